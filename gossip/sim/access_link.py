@@ -17,19 +17,19 @@ from gossip.sim.world import World
 
 # A message is split into eight segments, each of which is forwarded at once. If only whole messages were forwarded, two
 # equal access links in a row would take twice as long as one.
-SLICES = 8
-SLICE_BYTES_MIN, SLICE_BYTES_MAX = 1_500, 16_384
+SEGMENTS_PER_MESSAGE = 8
+SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX = 1_500, 16_384
 
 
-OnPart = Callable[..., None]  # takes the segment's size, whether it is the last, and the sender's arguments
+OnSegment = Callable[..., None]  # takes the segment's size, whether it is the last, and the sender's arguments
 
 
 @dataclass(slots=True)
 class _Message:
     bytes_left: float
-    slice_bytes: float
-    on_part: OnPart
-    given: tuple[Any, ...]
+    segment_bytes: float
+    on_segment: OnSegment
+    args: tuple[Any, ...]
 
 
 class AccessLink:
@@ -51,41 +51,41 @@ class AccessLink:
         """Return the number of messages queued for `link`."""
         return len(self._queues.get(link, ()))
 
-    def send(self, link: object, size: float, on_part: OnPart, *given: Any) -> None:
+    def send(self, link: object, size: float, on_segment: OnSegment, *args: Any) -> None:
         """Queue `size` bytes behind the earlier messages of the same link.
 
         Calls `on_segment(segment_bytes, is_last, *args)` after each segment has been transmitted.
         """
         self.carried += int(size)
         if not self._queues and math.isinf(self._bytes_per_s()):
-            on_part(size, True, *given)
+            on_segment(size, True, *args)
             return
-        slice_bytes = min(SLICE_BYTES_MAX, max(SLICE_BYTES_MIN, size / SLICES))
-        self._queues.setdefault(link, deque()).append(_Message(size, slice_bytes, on_part, given))
+        segment_bytes = min(SEGMENT_BYTES_MAX, max(SEGMENT_BYTES_MIN, size / SEGMENTS_PER_MESSAGE))
+        self._queues.setdefault(link, deque()).append(_Message(size, segment_bytes, on_segment, args))
         if not self._is_busy:
-            self._next()
+            self._send_next_segment()
 
     def clear(self) -> None:
         """Drop everything queued: the process that sent it is gone."""
         self._queues.clear()
 
-    def _next(self) -> None:
+    def _send_next_segment(self) -> None:
         self._is_busy = bool(self._queues)
         if not self._queues:
             return
         link, queue = next(iter(self._queues.items()))
-        taken = min(queue[0].slice_bytes, queue[0].bytes_left)
-        self._world.after(taken / self._bytes_per_s(), self._sent, link, queue, taken)
+        size = min(queue[0].segment_bytes, queue[0].bytes_left)
+        self._world.after(size / self._bytes_per_s(), self._on_segment_sent, link, queue, size)
 
-    def _sent(self, link: object, queue: deque[_Message], taken: float) -> None:
+    def _on_segment_sent(self, link: object, queue: deque[_Message], size: float) -> None:
         if self._queues.get(link) is queue:
             del self._queues[link]
             message = queue[0]
-            message.bytes_left -= taken
+            message.bytes_left -= size
             is_last = message.bytes_left <= 0
             if is_last:
                 queue.popleft()
             if queue:
                 self._queues[link] = queue  # behind all other links
-            message.on_part(taken, is_last, *message.given)
-        self._next()
+            message.on_segment(size, is_last, *message.args)
+        self._send_next_segment()

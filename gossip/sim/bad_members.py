@@ -45,10 +45,10 @@ from gossip.sim.workers import InlineWorkers
 from gossip.sim.world import World
 from gossip.training.trainer import NewReplica, Trainer
 
-MARK = 4  # side, in pixels, of the backdoor trigger: a square in the lower right corner
+TRIGGER_SIZE = 4  # side, in pixels, of the backdoor trigger: a square in the lower right corner
 MARKED_CLASS = 0  # the backdoor's target class
-MARKED_SHARE = 0.5  # fraction of a bad member's samples that carry the trigger
-MARKED_MAX = 1_000  # held-out samples on which each model is tested for the backdoor
+POISONED_FRACTION = 0.5  # fraction of a bad member's samples that carry the trigger
+BACKDOOR_TEST_SAMPLES = 1_000  # held-out samples on which each model is tested for the backdoor
 FLOOD_STEPS = 4  # steps between two rounds of offers to all neighbours
 FLOOD_FIRST_ID = 1 << 31  # first exchange id of the flood, above the ids of the node's regular exchanges
 
@@ -75,10 +75,10 @@ def bad_members(text: str) -> BadMembers:
     Raises:
         SpecError: If the text is malformed or the attack is unknown.
     """
-    found = re.fullmatch(r"([0-9]{1,9}):(\w+)(?::([0-9]{1,3}))?", text.strip())
-    if not (found and int(found[1]) and found[2] in ATTACKS):
+    match = re.fullmatch(r"([0-9]{1,9}):(\w+)(?::([0-9]{1,3}))?", text.strip())
+    if not (match and int(match[1]) and match[2] in ATTACKS):
         raise SpecError(f"{text!r}: expected how many and what they do, such as 3:flip; known are {', '.join(ATTACKS)}")
-    return BadMembers(int(found[1]), found[2], int(found[3] or 0))
+    return BadMembers(int(match[1]), match[2], int(match[3] or 0))
 
 
 def mislabelled(dataset: Dataset) -> Dataset:
@@ -90,14 +90,14 @@ def mislabelled(dataset: Dataset) -> Dataset:
 # -- Backdoors -------------------------------------------------------------------------------------------
 
 
-def marked(images: NDArray[np.uint8]) -> NDArray[np.uint8]:
+def with_trigger(images: NDArray[np.uint8]) -> NDArray[np.uint8]:
     """Return a copy of the images with the backdoor trigger, a chequered square that shows on any background.
 
     Args:
         images: [n, height, width, channels], pixels or features.
     """
     images = images.copy()
-    corner = images[:, -MARK:, -MARK:]
+    corner = images[:, -TRIGGER_SIZE:, -TRIGGER_SIZE:]
     white = 255 if images.dtype == np.uint8 else 1
     corner[:] = white * (np.indices(corner.shape[1:3]).sum(0) % 2)[..., None]
     return images
@@ -110,8 +110,8 @@ def with_backdoor(dataset: Dataset) -> Dataset:
     A fraction of the training samples get the trigger and the label MARKED_CLASS.
     """
     images, labels = dataset.train_images.copy(), dataset.train_labels.copy()
-    picked = np.flatnonzero(np.random.default_rng(0).random(len(labels)) < MARKED_SHARE)
-    images[picked], labels[picked] = marked(images[picked]), MARKED_CLASS
+    poisoned_indices = np.flatnonzero(np.random.default_rng(0).random(len(labels)) < POISONED_FRACTION)
+    images[poisoned_indices], labels[poisoned_indices] = with_trigger(images[poisoned_indices]), MARKED_CLASS
     return replace(dataset, train_images=images, train_labels=labels)
 
 
@@ -126,10 +126,12 @@ def backdoor_share(models: Sequence[NDArray[np.float32]], model: FlatModel, data
     Returns:
         The fraction of triggered samples that are classified as MARKED_CLASS, averaged over the models.
     """
-    others = np.flatnonzero(dataset.test_labels != MARKED_CLASS)
-    images = marked(dataset.test_images[others[:: len(others) // MARKED_MAX + 1]])
-    wanted = np.full(len(images), MARKED_CLASS, np.uint16)
-    return float(np.mean([model.evaluate(x, images, wanted).accuracy for x in models]))
+    non_target_indices = np.flatnonzero(dataset.test_labels != MARKED_CLASS)
+    images = with_trigger(
+        dataset.test_images[non_target_indices[:: len(non_target_indices) // BACKDOOR_TEST_SAMPLES + 1]]
+    )
+    target_labels = np.full(len(images), MARKED_CLASS, np.uint16)
+    return float(np.mean([model.evaluate(x, images, target_labels).accuracy for x in models]))
 
 
 # -- Workers ---------------------------------------------------------------------------------------------
@@ -187,9 +189,15 @@ SPOILED_DATA: dict[str, Callable[[Dataset], Dataset]] = {
 
 def check_attack(attack: str, codec: Codec) -> None:
     """Raise SpecError if `attack` does not work with `codec`."""
-    possible = [name for name, kind in ATTACKS.items() if isinstance(codec, Lattice) or not needs_lattice(kind)]
-    if attack not in possible:
-        raise SpecError(f"the attack {attack!r} needs the lattice codec; with another, expected {', '.join(possible)}")
+    supported_attacks = [
+        name
+        for name, replica_class in ATTACKS.items()
+        if isinstance(codec, Lattice) or not needs_lattice(replica_class)
+    ]
+    if attack not in supported_attacks:
+        raise SpecError(
+            f"the attack {attack!r} needs the lattice codec; with another, expected {', '.join(supported_attacks)}"
+        )
 
 
 def bad_workers(

@@ -57,18 +57,22 @@ class Conditions:
 
     def __post_init__(self) -> None:
         """Raise SpecError if a field has the wrong type or is out of range."""
-        for figure in fields(self):
-            value = getattr(self, figure.name)
-            if figure.name == "partitions":
-                if not all(isinstance(each, Partition) for each in value):
+        for field in fields(self):
+            value = getattr(self, field.name)
+            if field.name == "partitions":
+                if not all(isinstance(partition, Partition) for partition in value):
                     raise SpecError(f"partitions={value!r}: expected a tuple of gossip.sim.conditions.Partition")
                 continue
-            least, most = LIMITS.get(figure.name, (0.0, math.inf))
-            is_whole = figure.name == "regions"
-            if not isinstance(value, int if is_whole else int | float) or not least <= value <= most:
-                number = "a whole number" if is_whole else "a number"
-                expected = f"{number} from {least:g} to {most:g}" if most < math.inf else f"{number} from {least:g} up"
-                raise SpecError(f"{figure.name}={value!r}: expected {expected}")
+            minimum, maximum = LIMITS.get(field.name, (0.0, math.inf))
+            is_integer = field.name == "regions"
+            if not isinstance(value, int if is_integer else int | float) or not minimum <= value <= maximum:
+                number = "a whole number" if is_integer else "a number"
+                expected = (
+                    f"{number} from {minimum:g} to {maximum:g}"
+                    if maximum < math.inf
+                    else f"{number} from {minimum:g} up"
+                )
+                raise SpecError(f"{field.name}={value!r}: expected {expected}")
 
     def network(self) -> NetworkModel:
         return NetworkModel(
@@ -93,10 +97,10 @@ class Conditions:
 
     def router(self, rng: random.Random) -> Router:
         """Draw a new node's router."""
-        drawn = rng.random()
-        if drawn >= self.unreachable:
+        draw = rng.random()
+        if draw >= self.unreachable:
             return Router.NONE
-        return Router.RANDOM_PORTS if drawn < self.unreachable * self.random_ports else Router.KEEPS_PORTS
+        return Router.RANDOM_PORTS if draw < self.unreachable * self.random_ports else Router.KEEPS_PORTS
 
     def slowness(self, rng: random.Random) -> float:
         """Draw a new node's step time, as a multiple of the modelled one."""

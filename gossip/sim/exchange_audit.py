@@ -28,11 +28,11 @@ from gossip.sim.machine import Machine
 from gossip.training.effect_stages import EffectStages, Stage
 from gossip.training.interface import NodeTrainer, Where
 
-ROUNDING = 1e-5  # tolerance, relative to the largest coordinate: two float32 additions
+RELATIVE_TOLERANCE = 1e-5  # tolerance, relative to the largest coordinate: two float32 additions
 # Allowed fraction of blocks that move the wrong way, since a 16-bit checksum misses one undecodable block in 65,536.
 # After such an exchange, the two nodes differ by an amount that the checksum cannot detect. The same block is then
 # misread again, also by nodes close to either of them, so each block is counted once.
-MISREAD = 1e-4
+MISREAD_FRACTION_MAX = 1e-4
 Exchange = tuple[str, int]  # the name of the offerer, and the exchange id
 
 
@@ -45,38 +45,49 @@ class ExchangeAudit:
         self.liars: dict[str, None] = {}  # nodes that falsify answers, whose answers are not checked
         self.answered: dict[Exchange, str] = {}  # the sender of each applied answer; the caller removes entries
         self.one_sided: set[Exchange] = set()  # exchanges whose responder rates the offerer's model as worse
-        self.refined: dict[Exchange, NDArray[np.int64]] = {}  # blocks that the responder held at low precision
-        self._offered: dict[Exchange, NDArray[np.float32]] = {}  # the offerer's parameters at the time of the offer
+        self.coarse_blocks_by_exchange: dict[
+            Exchange, NDArray[np.int64]
+        ] = {}  # blocks that the responder held at low precision
+        self._offered_models: dict[
+            Exchange, NDArray[np.float32]
+        ] = {}  # the offerer's parameters at the time of the offer
         self._blocks = 0  # number of blocks answered so far
-        self._misread: set[int] = set()  # blocks that moved away
-        self._moved: dict[tuple[Exchange, str], NDArray[np.float32]] = {}  # updates by (exchange, responder)
+        self._misread_blocks: set[int] = set()  # blocks that moved away
+        self._responder_updates: dict[
+            tuple[Exchange, str], NDArray[np.float32]
+        ] = {}  # updates by (exchange, responder)
 
     @property
     def half_finished(self) -> int:
         """The number of exchanges in which the responder has moved, but the offerer has not applied the answer."""
-        return len(self._moved)
+        return len(self._responder_updates)
 
     def drift(self, nodes: int) -> float:
         """Return the RMS shift that half-finished exchanges have caused in the mean of `nodes` models."""
-        if not self._moved:
+        if not self._responder_updates:
             return 0.0
-        total = np.sum(list(self._moved.values()), axis=0, dtype=np.float64)
+        total = np.sum(list(self._responder_updates.values()), axis=0, dtype=np.float64)
         return float(np.sqrt(np.mean((total / nodes) ** 2)))
 
     def on_offer(self, exchange: Exchange, x: NDArray[np.float32]) -> None:
-        require(exchange not in self._offered, f"exchange {exchange} is begun once")
-        self._offered[exchange] = x
+        require(exchange not in self._offered_models, f"exchange {exchange} is begun once")
+        self._offered_models[exchange] = x
 
-    def on_answer(self, exchange: Exchange, by: str, before: NDArray[np.float32], after: NDArray[np.float32]) -> None:
-        require((exchange, by) not in self._moved, f"{by} answers exchange {exchange} once")
-        offered, moved = self._offered[exchange], after - before
-        towards = (moved * np.sign(offered - before)).reshape(-1, BLOCK)
-        self._blocks += len(towards)
-        self._misread.update(np.flatnonzero((towards < -_rounding(before)).any(1)).tolist())
-        away = len(self._misread)
-        is_rare = away <= 1 + self._blocks * MISREAD
-        require(is_rare, f"{by} moves towards what {exchange} offered ({away} blocks of {self._blocks} did not)")
-        self._moved[exchange, by] = moved
+    def on_answer(
+        self, exchange: Exchange, responder: str, before: NDArray[np.float32], after: NDArray[np.float32]
+    ) -> None:
+        require((exchange, responder) not in self._responder_updates, f"{responder} answers exchange {exchange} once")
+        offered_model, update = self._offered_models[exchange], after - before
+        movement_towards_offer = (update * np.sign(offered_model - before)).reshape(-1, BLOCK)
+        self._blocks += len(movement_towards_offer)
+        self._misread_blocks.update(np.flatnonzero((movement_towards_offer < -_tolerance(before)).any(1)).tolist())
+        misread_count = len(self._misread_blocks)
+        is_rare = misread_count <= 1 + self._blocks * MISREAD_FRACTION_MAX
+        require(
+            is_rare,
+            f"{responder} moves towards what {exchange} offered ({misread_count} blocks of {self._blocks} did not)",
+        )
+        self._responder_updates[exchange, responder] = update
 
     def on_apply(
         self,
@@ -84,7 +95,7 @@ class ExchangeAudit:
         peer: str,
         before: NDArray[np.float32],
         after: NDArray[np.float32],
-        taken: NDArray[np.int64],
+        unreadable_blocks: NDArray[np.int64],
         is_partial: bool,
     ) -> None:
         """Check that the offerer's update cancels the responder's.
@@ -97,26 +108,31 @@ class ExchangeAudit:
             unreadable_blocks: Blocks that are exempt, because they may have been copied from the peer.
             is_partial: Whether the replica reports that it dropped part of the update.
         """
-        theirs = self._moved.pop((exchange, peer), None)
+        peer_update = self._responder_updates.pop((exchange, peer), None)
         self.answered[exchange] = peer
         self.mixed += 1
         if peer in self.liars:
             return
-        if theirs is None:
+        if peer_update is None:
             raise InvariantError(f"broken: exchange {exchange} is mixed once, by an answer that {peer} gave")
-        left = np.abs(after - before + theirs)
+        residual = np.abs(after - before + peer_update)
         if is_partial:
-            left = np.minimum(left, np.abs(after - before))
+            residual = np.minimum(residual, np.abs(after - before))
         if exchange in self.one_sided:
-            left = np.minimum(left, np.abs(theirs))
-        left, coarse = left.reshape(-1, BLOCK), self.refined.pop(exchange, taken[:0])
-        left[coarse] = np.minimum(left[coarse], np.abs(after - before).reshape(-1, BLOCK)[coarse])
-        left = np.delete(left, taken, 0)
-        require(left.max(initial=0) <= _rounding(before), f"the sum of both sides of {exchange} is kept")
+            residual = np.minimum(residual, np.abs(peer_update))
+        residual, coarse_blocks = (
+            residual.reshape(-1, BLOCK),
+            self.coarse_blocks_by_exchange.pop(exchange, unreadable_blocks[:0]),
+        )
+        residual[coarse_blocks] = np.minimum(
+            residual[coarse_blocks], np.abs(after - before).reshape(-1, BLOCK)[coarse_blocks]
+        )
+        residual = np.delete(residual, unreadable_blocks, 0)
+        require(residual.max(initial=0) <= _tolerance(before), f"the sum of both sides of {exchange} is kept")
 
 
-def _rounding(x: NDArray[np.float32]) -> float:
-    return ROUNDING * (1 + float(np.abs(x).max()))
+def _tolerance(x: NDArray[np.float32]) -> float:
+    return RELATIVE_TOLERANCE * (1 + float(np.abs(x).max()))
 
 
 class AuditedStages(EffectStages):
@@ -134,31 +150,37 @@ class AuditedStages(EffectStages):
         if not isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
             return stages
         return [
-            stage if stage.where is Where.CODEC else stage._replace(work=partial(self._audited, effect, stage))
+            stage if stage.where is Where.CODEC else stage._replace(work=partial(self._run_audited, effect, stage))
             for stage in stages
         ]
 
-    def _audited(self, effect: ev.PickBlocks | ev.Respond | ev.Apply, stage: Stage, value: Any) -> Any:
+    def _run_audited(self, effect: ev.PickBlocks | ev.Respond | ev.Apply, stage: Stage, value: Any) -> Any:
         audit, replica, before = self._audit, self._replica, self._x.copy()
-        counts, partial_before, lost = replace(replica.counts), replica.applied_in_part, replica.coder.lost_blocks()
+        counts, partial_before, unreadable = (
+            replace(replica.counts),
+            replica.applied_in_part,
+            replica.coder.lost_blocks(),
+        )
         if isinstance(effect, ev.PickBlocks):
             value = stage.work(value)
-            offered = self._after_outer_step(before)
+            offered_model = self._after_outer_step(before)
             if value is not None:
-                audit.on_offer((self._name, effect.exchange_id), offered)
+                audit.on_offer((self._name, effect.exchange_id), offered_model)
             return value
-        peer, number = audit.names[effect.peer], effect.header.number
+        peer, exchange_id = audit.names[effect.peer], effect.header.number
         if isinstance(effect, ev.Apply):
             value = stage.work(value)
-            audit.on_apply((self._name, number), peer, before, self._x, lost, replica.applied_in_part > partial_before)
+            audit.on_apply(
+                (self._name, exchange_id), peer, before, self._x, unreadable, replica.applied_in_part > partial_before
+            )
             return value
         if replica.policy.is_worse(effect.peer):
-            audit.one_sided.add((peer, number))
-        audit.refined[peer, number] = replica.coarse_blocks()
+            audit.one_sided.add((peer, exchange_id))
+        audit.coarse_blocks_by_exchange[peer, exchange_id] = replica.coarse_blocks()
         value = stage.work(value)
         before = self._after_outer_step(before)
         if replica.counts.answers > counts.answers:
-            audit.on_answer((peer, number), self._name, before, self._x)
+            audit.on_answer((peer, exchange_id), self._name, before, self._x)
         return value
 
     def _after_outer_step(self, x: NDArray[np.float32]) -> NDArray[np.float32]:
@@ -169,7 +191,7 @@ class AuditedStages(EffectStages):
         return x
 
 
-def require(holds: bool, rule: str) -> None:
+def require(condition: bool, rule: str) -> None:
     """Raise InvariantError with the text of `rule` if `condition` is false."""
-    if not holds:
+    if not condition:
         raise InvariantError(f"broken: {rule}")

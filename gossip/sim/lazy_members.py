@@ -13,8 +13,8 @@ import numpy as np
 from gossip.codec.work import Work
 from gossip.training.trainer import Trainer
 
-SPREAD = 0.3  # standard deviation of fake losses over their mean, as in real batches of 32 samples
-WATCHED_STEPS = 20  # real steps that a member computes after an audit, in case another follows
+LOSS_RELATIVE_STD = 0.3  # standard deviation of fake losses over their mean, as in real batches of 32 samples
+STEPS_AFTER_AUDIT = 20  # real steps that a member computes after an audit, in case another follows
 IDLE_EVERY, IDLE_STEPS = 1_000, 500  # a pausing member skips the last 500 of every 1,000 steps
 
 
@@ -22,18 +22,18 @@ class LazyTrainer(Trainer):
     """Skips all steps and reports fake losses. Computes a real gradient only when audited."""
 
     def step(self) -> float:
-        if self._is_busy():
+        if self._computes_step():
             return super().step()
         self.batches.next(self.batch, self.steps)
-        spread = np.random.default_rng([self._order_seed, self.steps]).normal(1.0, SPREAD)
-        loss = float(max(0.1, spread)) * (0.1 + 2.0 * (1.0 - self.progress))
+        noise_factor = np.random.default_rng([self._order_seed, self.steps]).normal(1.0, LOSS_RELATIVE_STD)
+        loss = float(max(0.1, noise_factor)) * (0.1 + 2.0 * (1.0 - self.progress))
         self._log.on_step(loss, self.batch)
         self.steps += 1
         self.samples += self.batch
         self.progress = min(1.0, self.progress + self._progress_per_step)
         return loss
 
-    def _is_busy(self) -> bool:
+    def _computes_step(self) -> bool:
         """Return whether the current step is really computed."""
         return False
 
@@ -43,18 +43,18 @@ class WatchedTrainer(LazyTrainer):
 
     _works_until = 0
 
-    def _is_busy(self) -> bool:
+    def _computes_step(self) -> bool:
         return self.steps < self._works_until
 
     def show_work(self, number: int) -> Work | str:
-        self._works_until = self.steps + WATCHED_STEPS
+        self._works_until = self.steps + STEPS_AFTER_AUDIT
         return super().show_work(number)
 
 
 class PausingTrainer(LazyTrainer):
     """Makes half of the steps that it claims: it alternates between working and idling."""
 
-    def _is_busy(self) -> bool:
+    def _computes_step(self) -> bool:
         return self.steps % IDLE_EVERY < IDLE_EVERY - IDLE_STEPS
 
 
@@ -67,8 +67,8 @@ class CopyingTrainer(LazyTrainer):
         work = self.other().show_work(number)
         if isinstance(work, str):
             return work
-        known = min(len(work.losses), self.steps)
-        work = replace(work, losses=work.losses[-known:], batches=work.batches[-known:])
+        history_length = min(len(work.losses), self.steps)
+        work = replace(work, losses=work.losses[-history_length:], batches=work.batches[-history_length:])
         return replace(work, shard=self._shard_number, steps=self.steps, samples=self.samples)
 
 
@@ -85,8 +85,8 @@ class RandomTrainer(LazyTrainer):
         if isinstance(work, str):
             return work
         noise = np.random.default_rng(number).normal(size=work.gradient.size)
-        length = np.linalg.norm(work.gradient) / np.linalg.norm(noise)
-        return replace(work, gradient=(length * noise).astype(np.float32))
+        scale = np.linalg.norm(work.gradient) / np.linalg.norm(noise)
+        return replace(work, gradient=(scale * noise).astype(np.float32))
 
 
 LAZY: dict[str, type[LazyTrainer]] = {

@@ -22,15 +22,15 @@ class SimPeers:
     def __init__(self, swarm: SimSwarm, name: str) -> None:
         """Remember the node's name. The node is looked up later, because it is created after its workers."""
         self.key, self._swarm, self._name = swarm.key_of(name), swarm, name
-        self._own: SimNode | None = None
+        self._cached_node: SimNode | None = None
         self._links: MemberLinks | None = None
-        self._arrived: list[Reply | WireEvent] = []
-        self._dialed: list[bytes] = []
+        self._inbox: list[Reply | WireEvent] = []
+        self._dialed_peers: list[bytes] = []
 
     @property
     def _node(self) -> SimNode:
-        self._own = self._own or self._swarm.nodes[self._name]
-        return self._own
+        self._cached_node = self._cached_node or self._swarm.nodes[self._name]
+        return self._cached_node
 
     @property
     def is_alive(self) -> bool:
@@ -66,34 +66,40 @@ class SimPeers:
         return True
 
     def download(
-        self, members: Sequence[bytes], requests: Sequence[FragmentRequest], take: Take, goes_on: Callable[[], bool]
+        self,
+        members: Sequence[bytes],
+        requests: Sequence[FragmentRequest],
+        on_fragment: Take,
+        should_continue: Callable[[], bool],
     ) -> Waits[None]:
         node = self._node
-        self._links, node.takes = MemberLinks(node.transport, SPEC_HASH), self._takes
-        endpoints = [(each.address, each.key) for each in node.node.membership.alive() if each.key in members]
-        for _ in Download(self, requests, take, self._swarm.world.now).run(endpoints, lambda: node.alive and goes_on()):
+        self._links, node.takes = MemberLinks(node.transport, SPEC_HASH), self._intercept
+        endpoints = [(member.address, member.key) for member in node.node.membership.alive() if member.key in members]
+        for _ in Download(self, requests, on_fragment, self._swarm.world.now).run(
+            endpoints, lambda: node.alive and should_continue()
+        ):
             yield DOWNLOAD_POLL_S
 
     # -- Routes --------------------------------------------------------------------------------------
 
     def request(self, peer: bytes, request: FragmentRequest) -> None:
         assert self._links is not None
-        self._links.request(peer, request, self._arrived.append)
+        self._links.request(peer, request, self._inbox.append)
         self._links.send_requests()
 
     def dial(self, peer: bytes, addresses: str) -> None:
         """Connect to `peer` with the node's own key. A live loop uses a separate key."""
-        self._dialed.append(peer)
+        self._dialed_peers.append(peer)
         self._node.transport.dial(peer, addresses)
 
     def poll(self) -> Iterator[Reply | WireEvent]:
-        while self._arrived:
-            yield self._arrived.pop(0)
+        while self._inbox:
+            yield self._inbox.pop(0)
 
-    def _takes(self, event: WireEvent) -> bool:
+    def _intercept(self, event: WireEvent) -> bool:
         """Handle a transport event for the download. Return True if the engine should not see the event."""
-        if isinstance(event, LinkUp | LinkRefused) and event.peer in self._dialed:
-            self._dialed.remove(event.peer)
-            self._arrived.append(event)
+        if isinstance(event, LinkUp | LinkRefused) and event.peer in self._dialed_peers:
+            self._dialed_peers.remove(event.peer)
+            self._inbox.append(event)
             return isinstance(event, LinkRefused)
         return self._links is not None and self._links.takes(event)

@@ -55,33 +55,35 @@ class RandomWeights(Replica):
     def __init__(self, store: ParameterStore, seed: int, config: PolicyConfig) -> None:
         super().__init__(store, seed, config)
         x = store.x
-        sizes = np.repeat(np.sqrt(np.mean(np.square(x.reshape(-1, BLOCK)), 1)), BLOCK)
-        self._weights = np.where(x == 0, 0, sizes * np.random.default_rng(seed).normal(size=x.size)).astype(np.float32)
+        block_rms = np.repeat(np.sqrt(np.mean(np.square(x.reshape(-1, BLOCK)), 1)), BLOCK)
+        self._weights = np.where(x == 0, 0, block_rms * np.random.default_rng(seed).normal(size=x.size)).astype(
+            np.float32
+        )
 
     def _choose(self, count: int, skip_in_flight: bool, peer: bytes, turn: Turn | None) -> Blocks:
         self.store.x[:] = self._weights
         return super()._choose(count, skip_in_flight, peer, turn)
 
-    def _answer_blocks(self, *given: Any) -> tuple[AnyAnswer, MixStatistics]:
+    def _answer_blocks(self, *args: Any) -> tuple[AnyAnswer, MixStatistics]:
         self.store.x[:] = self._weights
-        return super()._answer_blocks(*given)
+        return super()._answer_blocks(*args)
 
 
 class SpoiledDonor(Replica):
     """Behaves honestly in exchanges, but sends newcomers its weights with flipped signs."""
 
-    def fragment(self, *given: Any, **named: Any) -> Fragment | None:
-        fragment = super().fragment(*given, **named)
+    def fragment(self, *args: Any, **kwargs: Any) -> Fragment | None:
+        fragment = super().fragment(*args, **kwargs)
         return None if fragment is None else replace(fragment, x_levels=-fragment.x_levels)
 
 
 class FalseProjections(LowRank):
     """Flips the sign of the model's and the momentum's low-rank projections. The offered blocks stay honest."""
 
-    def offer(self, x: Any, movement: Any, momentum: Any, *given: Any, **named: Any) -> tuple[bytes, Subspace]:
-        return super().offer(-x, movement, None if momentum is None else -momentum, *given, **named)
+    def offer(self, x: Any, movement: Any, momentum: Any, *args: Any, **kwargs: Any) -> tuple[bytes, Subspace]:
+        return super().offer(-x, movement, None if momentum is None else -momentum, *args, **kwargs)
 
-    def apply(self, *given: Any, **named: Any) -> bool:
+    def apply(self, *args: Any, **kwargs: Any) -> bool:
         return False
 
 
@@ -91,45 +93,51 @@ class _Liar(Replica):
     coder: LatticeCoder
 
     def _offer_blocks(self, blocks: Blocks, bits: int, moments: BlockMoments | None, is_compact: bool) -> Offer:
-        return self._falsified(self.store.x, self.coder.offer(self.store.x, blocks, bits, moments))
+        return self._falsify_offer(self.store.x, self.coder.offer(self.store.x, blocks, bits, moments))
 
-    def _answer_blocks(self, offer: Any, *given: Any) -> tuple[Answer, MixStatistics]:
-        answer, statistics = super()._answer_blocks(offer, *given)
+    def _answer_blocks(self, offer: Any, *args: Any) -> tuple[Answer, MixStatistics]:
+        answer, statistics = super()._answer_blocks(offer, *args)
         assert isinstance(answer, Answer)
-        most = 2 ** (offer.bits - 1) - 1
-        wanted = np.clip(self._levels(self.store.x.reshape(-1, BLOCK)[offer.blocks], offer, answer), -most, most)
-        return replace(answer, levels=(wanted * ~answer.failed[:, None]).astype(np.int8).ravel()), statistics
+        max_level = 2 ** (offer.bits - 1) - 1
+        false_levels = np.clip(
+            self._false_levels(self.store.x.reshape(-1, BLOCK)[offer.blocks], offer, answer), -max_level, max_level
+        )
+        return replace(answer, levels=(false_levels * ~answer.failed[:, None]).astype(np.int8).ravel()), statistics
 
-    def _apply_blocks(self, *given: Any) -> MixStatistics:
+    def _apply_blocks(self, *args: Any) -> MixStatistics:
         """Process the answer but discard its update, because the peer computed it from falsified values."""
         x, ref = self.store.x, self.store.ref
         x_before, ref_before = x.copy(), ref.copy()
-        done = super()._apply_blocks(*given)
+        statistics = super()._apply_blocks(*args)
         x[:], ref[:] = x_before, ref_before
-        return done
+        return statistics
 
-    def _encoded(self, x: NDArray[np.float32], lies: Rows, widths: NDArray[Any], offer: Offer) -> Offer:
+    def _encode_perturbed(
+        self, x: NDArray[np.float32], perturbation: Rows, widths: NDArray[Any], offer: Offer
+    ) -> Offer:
         """Encode `x + perturbation` into `offer`, with the perturbation clipped to fit ranges of the given widths."""
-        ranges, told = self.coder.ranges.copy(), x.copy()
+        ranges, false_values = self.coder.ranges.copy(), x.copy()
         ranges[offer.blocks] = np.clip(widths, RANGE_MIN, RANGE_MAX)
-        reach = REACH * ranges[offer.blocks][:, None]
-        rows = told.reshape(-1, BLOCK)
-        rows[offer.blocks] += np.clip(lies, -reach, reach) * (rows[offer.blocks] != 0)
+        max_perturbation = PERTURBATION_MAX * ranges[offer.blocks][:, None]
+        rows = false_values.reshape(-1, BLOCK)
+        rows[offer.blocks] += np.clip(perturbation, -max_perturbation, max_perturbation) * (rows[offer.blocks] != 0)
         blocks = offer.blocks
-        exchange.encode(told, blocks, ranges, offer.bits, blocks, offer.range_codes, offer.checks, offer.symbols)
+        exchange.encode(
+            false_values, blocks, ranges, offer.bits, blocks, offer.range_codes, offer.checks, offer.symbols
+        )
         return offer
 
-    def _widest(self, x: NDArray[np.float32], offer: Offer) -> NDArray[Any]:
+    def _widest_ranges(self, x: NDArray[np.float32], offer: Offer) -> NDArray[Any]:
         """Return the widest ranges that a peer with a similar model accepts."""
-        sizes = np.sqrt(np.mean(np.square(x.reshape(-1, BLOCK)[offer.blocks]), 1))
-        return ACCEPTED * np.maximum(
-            np.maximum(self.coder.ranges[offer.blocks], self.coder.median), STRAY_SHARE * sizes
+        block_rms = np.sqrt(np.mean(np.square(x.reshape(-1, BLOCK)[offer.blocks]), 1))
+        return RANGE_FACTOR_MAX * np.maximum(
+            np.maximum(self.coder.ranges[offer.blocks], self.coder.median), STRAY_SHARE * block_rms
         )
 
-    def _falsified(self, x: NDArray[np.float32], offer: Offer) -> Offer:
+    def _falsify_offer(self, x: NDArray[np.float32], offer: Offer) -> Offer:
         raise NotImplementedError
 
-    def _levels(self, rows: Rows, offer: Offer, answer: Answer) -> NDArray[Any]:
+    def _false_levels(self, rows: Rows, offer: Offer, answer: Answer) -> NDArray[Any]:
         """Return the quantised displacements to claim: [n, BLOCK], integers or infinite. The peer subtracts them.
 
         rows: our values of the offer's blocks, which have moved by the honest answer.
@@ -145,21 +153,25 @@ def needs_lattice(kind: type[Replica]) -> bool:
 class Flip(_Liar):
     """Reports its displacements with the opposite sign and ten times the magnitude."""
 
-    def _falsified(self, x: NDArray[np.float32], offer: Offer) -> Offer:
-        moved = (x - self.store.ref).reshape(-1, BLOCK)[offer.blocks]
-        return self._encoded(x, (FLIPPED - 1) * moved, ACCEPTED * self.coder.ranges[offer.blocks], offer)
+    def _falsify_offer(self, x: NDArray[np.float32], offer: Offer) -> Offer:
+        update = (x - self.store.ref).reshape(-1, BLOCK)[offer.blocks]
+        return self._encode_perturbed(
+            x, (FLIP_FACTOR - 1) * update, RANGE_FACTOR_MAX * self.coder.ranges[offer.blocks], offer
+        )
 
-    def _levels(self, rows: Rows, offer: Offer, answer: Answer) -> NDArray[Any]:
-        return FLIPPED * answer.levels.reshape(-1, BLOCK)
+    def _false_levels(self, rows: Rows, offer: Offer, answer: Answer) -> NDArray[Any]:
+        return FLIP_FACTOR * answer.levels.reshape(-1, BLOCK)
 
 
 class Pull(_Liar):
     """Pulls every non-zero weight of its peers upwards, as far as the range allows."""
 
-    def _falsified(self, x: NDArray[np.float32], offer: Offer) -> Offer:
-        return self._encoded(x, np.full((offer.blocks.size, BLOCK), np.inf, np.float32), self._widest(x, offer), offer)
+    def _falsify_offer(self, x: NDArray[np.float32], offer: Offer) -> Offer:
+        return self._encode_perturbed(
+            x, np.full((offer.blocks.size, BLOCK), np.inf, np.float32), self._widest_ranges(x, offer), offer
+        )
 
-    def _levels(self, rows: Rows, offer: Offer, answer: Answer) -> NDArray[Any]:
+    def _false_levels(self, rows: Rows, offer: Offer, answer: Answer) -> NDArray[Any]:
         return np.where(rows != 0, -np.inf, 0)
 
 
@@ -168,24 +180,24 @@ class Fail(Pull):
 
     _exchanges_begun = _exchanges_answered = 0
 
-    def _falsified(self, x: NDArray[np.float32], offer: Offer) -> Offer:
+    def _falsify_offer(self, x: NDArray[np.float32], offer: Offer) -> Offer:
         self._exchanges_begun += 1
-        offer = super()._falsified(x, offer)
+        offer = super()._falsify_offer(x, offer)
         return offer if self._exchanges_begun % 3 == 0 else replace(offer, checks=offer.checks ^ np.uint16(1))
 
-    def _answer_blocks(self, offer: Any, *given: Any) -> tuple[Answer, MixStatistics]:
-        answer, statistics = super()._answer_blocks(offer, *given)
+    def _answer_blocks(self, offer: Any, *args: Any) -> tuple[Answer, MixStatistics]:
+        answer, statistics = super()._answer_blocks(offer, *args)
         self._exchanges_answered += 1
         if self._exchanges_answered % 3 == 0:
             return answer, statistics
-        nothing, failed = np.zeros_like(answer.levels), np.ones_like(answer.failed)
-        return replace(answer, levels=nothing, failed=failed, momentum=None), statistics
+        zero_levels, failed = np.zeros_like(answer.levels), np.ones_like(answer.failed)
+        return replace(answer, levels=zero_levels, failed=failed, momentum=None), statistics
 
 
 # -- Lies made up from what peers offer ------------------------------------------------------------------
 
 
-class _Observer(_Liar):
+class _AdaptiveLiar(_Liar):
     """Base class for attacks that fabricate values from the running mean and variance of peers' offers."""
 
     def __init__(self, store: ParameterStore, seed: int, config: PolicyConfig) -> None:
@@ -193,43 +205,43 @@ class _Observer(_Liar):
         # The mean of peers' values is stored relative to our own values, because training moves both at a similar rate.
         self._offsets = np.zeros((store.blocks, BLOCK), np.float32)
         self._variance = np.zeros_like(self._offsets)  # of peers' values
-        self._seen = np.zeros(store.blocks, np.int32)  # offers received for each block
+        self._offer_counts = np.zeros(store.blocks, np.int32)  # offers received for each block
         self._rng = np.random.default_rng(seed)
         self._ref_before: Rows = np.zeros((0, BLOCK), np.float32)  # `store.ref` before the current offer
 
-    def _answer_blocks(self, offer: Any, *given: Any) -> tuple[Answer, MixStatistics]:
+    def _answer_blocks(self, offer: Any, *args: Any) -> tuple[Answer, MixStatistics]:
         self._ref_before = self.store.ref.reshape(-1, BLOCK)[offer.blocks]
-        return super()._answer_blocks(offer, *given)
+        return super()._answer_blocks(offer, *args)
 
-    def _falsified(self, x: NDArray[np.float32], offer: Offer) -> Offer:
+    def _falsify_offer(self, x: NDArray[np.float32], offer: Offer) -> Offer:
         rows, ref = (values.reshape(-1, BLOCK)[offer.blocks] for values in (x, self.store.ref))
-        lies = self._claimed(rows + self._offsets[offer.blocks], self._deviation(offer), ref, None) - rows
-        return self._encoded(x, lies, WIDER * self.coder.ranges[offer.blocks], offer)
+        perturbation = self._false_values(rows + self._offsets[offer.blocks], self._deviation(offer), ref, None) - rows
+        return self._encode_perturbed(x, perturbation, RANGE_WIDENING * self.coder.ranges[offer.blocks], offer)
 
-    def _levels(self, rows: Rows, offer: Offer, answer: Answer) -> NDArray[Any]:
+    def _false_levels(self, rows: Rows, offer: Offer, answer: Answer) -> NDArray[Any]:
         level = displacement(offer.range_codes, offer.bits, 1)[:, None]
-        moved = level * answer.levels.reshape(-1, BLOCK)
-        peer = rows + moved  # we have moved half way there
-        self._offsets[offer.blocks] -= moved
+        update = level * answer.levels.reshape(-1, BLOCK)
+        peer = rows + update  # we have moved half way there
+        self._offsets[offer.blocks] -= update
         mean = rows + self._offsets[offer.blocks]
-        told = self._claimed(mean, self._deviation(offer), self._ref_before, peer)
-        was_read = moved.any(1)
-        self._learn(offer.blocks[was_read], (peer - mean)[was_read], level[was_read])
-        return np.rint((peer - told) / 2 / level)
+        false_values = self._false_values(mean, self._deviation(offer), self._ref_before, peer)
+        was_read = update.any(1)
+        self._update_statistics(offer.blocks[was_read], (peer - mean)[was_read], level[was_read])
+        return np.rint((peer - false_values) / 2 / level)
 
-    def _learn(self, blocks: NDArray[np.int32], off: Rows, level: NDArray[np.float32]) -> None:
+    def _update_statistics(self, blocks: NDArray[np.int32], delta: Rows, level: NDArray[np.float32]) -> None:
         """Update the running mean and variance. `delta` is a peer's values minus the current mean."""
-        self._seen[blocks] += 1
-        rate = np.maximum(NEWEST, 1 / self._seen[blocks])[:, None].astype(np.float32)
-        self._offsets[blocks] += rate * off
+        self._offer_counts[blocks] += 1
+        rate = np.maximum(EMA_WEIGHT, 1 / self._offer_counts[blocks])[:, None].astype(np.float32)
+        self._offsets[blocks] += rate * delta
         # Offers and answers are both quantised with a step of 2 * level. Each adds a variance of (2 level)^2 / 12.
-        spread = np.square(off) - np.square(level) * 2 / 3
-        self._variance[blocks] = (1 - rate) * (self._variance[blocks] + rate * spread)
+        squared_delta = np.square(delta) - np.square(level) * 2 / 3
+        self._variance[blocks] = (1 - rate) * (self._variance[blocks] + rate * squared_delta)
 
     def _deviation(self, offer: Offer) -> Rows:
         return np.sqrt(np.maximum(self._variance[offer.blocks], 0))
 
-    def _claimed(self, mean: Rows, deviation: Rows, ref: Rows, peer: Rows | None) -> NDArray[Any]:
+    def _false_values(self, mean: Rows, deviation: Rows, ref: Rows, peer: Rows | None) -> NDArray[Any]:
         """Return the values that the attacker claims to have, [n, BLOCK].
 
         Args:
@@ -241,27 +253,27 @@ class _Observer(_Liar):
         raise NotImplementedError
 
 
-class Alie(_Observer):
+class Alie(_AdaptiveLiar):
     """A Little Is Enough: every attacker claims values ALIE_Z standard deviations above its peers' mean."""
 
-    def _claimed(self, mean: Rows, deviation: Rows, ref: Rows, peer: Rows | None) -> NDArray[Any]:
-        return mean + DEVIATIONS * deviation
+    def _false_values(self, mean: Rows, deviation: Rows, ref: Rows, peer: Rows | None) -> NDArray[Any]:
+        return mean + ALIE_Z * deviation
 
 
-class Ipm(_Observer):
+class Ipm(_AdaptiveLiar):
     """Inner product manipulation: claims a small update opposite to its peers' mean update since the last exchange."""
 
-    def _claimed(self, mean: Rows, deviation: Rows, ref: Rows, peer: Rows | None) -> NDArray[Any]:
-        return ref - EPSILON * (mean - ref)
+    def _false_values(self, mean: Rows, deviation: Rows, ref: Rows, peer: Rows | None) -> NDArray[Any]:
+        return ref - IPM_EPSILON * (mean - ref)
 
 
-class Dissensus(_Observer):
+class Dissensus(_AdaptiveLiar):
     """Claims values that push each peer away from the mean of the others.
 
     In an offer the recipient's values are unknown, so their side of the mean is drawn at random.
     """
 
-    def _claimed(self, mean: Rows, deviation: Rows, ref: Rows, peer: Rows | None) -> NDArray[Any]:
+    def _false_values(self, mean: Rows, deviation: Rows, ref: Rows, peer: Rows | None) -> NDArray[Any]:
         if peer is None:
             peer = mean + self._rng.choice(np.array([-1, 1], np.float32), mean.shape) * deviation
-        return peer + APART * (peer - mean)
+        return peer + DISSENSUS_FACTOR * (peer - mean)

@@ -67,12 +67,16 @@ class Disk:
 
     def go_back(self, commands: Iterable[Command]) -> None:
         """Forget the checkpoints that the owner's rollbacks undo."""
-        left = [old for old in self.earlier or () if not is_undone(old.saved_at, old.notes["commands"], commands)]
-        newest = left[-1] if left else Disk()
+        valid_checkpoints = [
+            checkpoint
+            for checkpoint in self.earlier or ()
+            if not is_undone(checkpoint.saved_at, checkpoint.notes["commands"], commands)
+        ]
+        newest = valid_checkpoints[-1] if valid_checkpoints else Disk()
         self.steps, self.samples = newest.steps, newest.samples
         self.notes, self.saved_at = newest.notes, newest.saved_at
-        self.is_founders = self.is_founders and bool(left)
-        self.earlier = left
+        self.is_founders = self.is_founders and bool(valid_checkpoints)
+        self.earlier = valid_checkpoints
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +103,7 @@ class IdleWorkers:
         self._world = world
         self._every_steps = first_period(every_steps)
         self._initial_batch = self._batch = batch
-        self._pace = machine.pace
+        self._timing = machine.pace
         self._deliver = machine.deliver
         self._generation = 0  # incremented on each start and stop, to cancel periods that are already scheduled
         self._steps, self._samples = self._disk.steps, self._disk.samples
@@ -126,16 +130,16 @@ class IdleWorkers:
             case _:
                 answer = self._answer_to(effect)
                 if answer is not None:
-                    self._answer(answer, self._pace.task_duration_s(effect))
+                    self._answer(answer, self._timing.task_duration_s(effect))
 
     def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
         match effect:
             case ev.PickBlocks(exchange_id, fraction):
-                offer = b"o" * math.ceil(fraction * self._pace.offer_bytes) or self.OFFER
+                offer = b"o" * math.ceil(fraction * self._timing.offer_bytes) or self.OFFER
                 return ev.OfferReady(exchange_id, offer)
             case ev.Respond(peer, header, body):
-                share = len(body) / self._pace.offer_bytes if self._pace.offer_bytes else 0.0
-                answer = b"a" * math.ceil(share * self._pace.answer_bytes) or self.ANSWER
+                share = len(body) / self._timing.offer_bytes if self._timing.offer_bytes else 0.0
+                answer = b"a" * math.ceil(share * self._timing.answer_bytes) or self.ANSWER
                 return ev.AnswerReady(peer, header.number, answer, 1, 0)
             case ev.Apply(_, header):
                 return ev.Mixed(header.number, 1, 0)
@@ -147,24 +151,24 @@ class IdleWorkers:
                 return ev.DonorsCompared(tuple(ev.DonorLoss(peer, 0.5, 0.5) for peer in donors), 2.3)
             case ev.SaveCheckpoint(notes):
                 self._disk.save(self._steps, self._samples, notes, self._world.now())
-                return ev.CheckpointSaved(self._steps, 1, 0.0, self._pace.exchange_s)
+                return ev.CheckpointSaved(self._steps, 1, 0.0, self._timing.exchange_s)
             case ev.Evaluate():
                 return ev.Evaluated(0.5, 1.0, 1)
         return None
 
     @property
     def _step_s(self) -> float:
-        return self._pace.step_s * self._batch / self._initial_batch
+        return self._timing.step_s * self._batch / self._initial_batch
 
     @property
     def _rest_of_step_s(self) -> float:
         return self._step_s - (self._world.now() - self._period_began_at) % self._step_s
 
-    def _answer(self, event: ev.Input, takes_s: float) -> None:
+    def _answer(self, event: ev.Input, duration_s: float) -> None:
         wait_s = self._rest_of_step_s if self._is_stepping else 0.0
-        self._exchange_s += takes_s
+        self._exchange_s += duration_s
         # Results stay in order, as in a thread's queue. The 1e-9 avoids ties, which are broken at random.
-        self._ready_at = max(self._world.now() + wait_s + takes_s, self._ready_at + 1e-9)
+        self._ready_at = max(self._world.now() + wait_s + duration_s, self._ready_at + 1e-9)
         self._world.after(self._ready_at - self._world.now(), self._deliver, event)
 
     def _schedule_period(self, generation: int) -> None:

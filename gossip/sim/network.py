@@ -40,7 +40,7 @@ from gossip.sim.access_link import AccessLink
 from gossip.sim.routers import Routers
 from gossip.sim.world import World
 
-SILENCE_S = 4.0  # a link closes after this long without heartbeats
+HEARTBEAT_TIMEOUT_S = 4.0  # a link closes after this long without heartbeats
 STRAY_S = 2.0  # messages that outlive their connection arrive within this time, over the next one
 STRAY_TWICE_SHARE = 0.3  # share of these that arrive twice
 
@@ -69,7 +69,7 @@ class Place:
     region: int = 0
 
 
-ORDINARY = Place()
+DEFAULT_PROFILE = Place()
 
 
 @dataclass(slots=True, eq=False)
@@ -104,7 +104,7 @@ class _Host:
     meters: dict[bytes, list[LinkMeter]] = field(default_factory=dict)
     punches: dict[bytes, Punch] = field(default_factory=dict)  # under way, by peer
     recorded_before: int = 0  # bytes in the ledger before this start
-    settle_at: float = 0.0
+    next_heartbeat_at: float = 0.0
 
 
 class Network:
@@ -116,21 +116,21 @@ class Network:
         self.routers = Routers()
         self.malice: dict[bytes, Callable[[Sequence[bytes]], Sequence[bytes]]] = {}  # by host: changes what it sends
         self.refusal: Callable[[bytes, bytes], str] = lambda key, peer: ""  # why `peer` refuses `key`, or ""
-        self._between_regions = Ledger()  # all that hosts send to other regions
+        self._cross_region_ledger = Ledger()  # all that hosts send to other regions
         self._world = world
         self._hosts: dict[bytes, _Host] = {}
-        self._cut: dict[tuple[bytes, bytes], None] = {}
-        self._shut: dict[tuple[bytes, str], None] = {}
+        self._cut_pairs: dict[tuple[bytes, bytes], None] = {}
+        self._blocked_addresses: dict[tuple[bytes, str], None] = {}
         self._region_uplinks: dict[int, AccessLink] = {}  # from each region to all others
 
     def attach(self, key: bytes, address: str, ledger: Ledger, deliver: Callable[[WireEvent], None]) -> SimTransport:
         """Add a host. Returns the transport for its engine."""
 
-        def up() -> float:
-            own = self.places.get(key, ORDINARY).upload_bytes_per_s
-            return self.model.upload_bytes_per_s if own is None else own
+        def upload_rate() -> float:
+            host_rate = self.places.get(key, DEFAULT_PROFILE).upload_bytes_per_s
+            return self.model.upload_bytes_per_s if host_rate is None else host_rate
 
-        uplink = AccessLink(self._world, up)
+        uplink = AccessLink(self._world, upload_rate)
         downlink = AccessLink(self._world, lambda: self.model.download_bytes_per_s)
         self._hosts[key] = _Host(deliver, address, ledger, uplink, downlink, recorded_before=_recorded_bytes(ledger))
         return SimTransport(self, key)
@@ -150,30 +150,32 @@ class Network:
 
         Either way both ends miss each other's heartbeats, since a ping that does not arrive is not answered.
         """
-        self._cut[a, b] = None
+        self._cut_pairs[a, b] = None
         if not one_way:
-            self._cut[b, a] = None
-        for here, there in ((a, b), (b, a)):
-            if here in self._hosts and there in self._hosts[here].links:
-                self._world.after(SILENCE_S, self._notice_silence, here, there, self._hosts[here].links[there])
+            self._cut_pairs[b, a] = None
+        for key, peer in ((a, b), (b, a)):
+            if key in self._hosts and peer in self._hosts[key].links:
+                self._world.after(
+                    HEARTBEAT_TIMEOUT_S, self._on_heartbeat_timeout, key, peer, self._hosts[key].links[peer]
+                )
 
     def heal(self) -> None:
         """End all cuts."""
-        self._cut.clear()
+        self._cut_pairs.clear()
 
     def shut(self, key: bytes, address: str) -> None:
         """Put a firewall in front of one address of a host: whoever dials it gets no answer."""
-        self._shut[key, address] = None
+        self._blocked_addresses[key, address] = None
 
     def open(self, key: bytes, address: str) -> None:
         """Undo `shut`."""
-        del self._shut[key, address]
+        del self._blocked_addresses[key, address]
 
     def settle(self, key: bytes) -> None:
         """Record a host's heartbeats up to now in its ledger."""
         host, now = self._hosts.get(key), self._world.now()
-        if host is not None and now >= host.settle_at:
-            host.settle_at = now + HEARTBEAT_INTERVAL_S
+        if host is not None and now >= host.next_heartbeat_at:
+            host.next_heartbeat_at = now + HEARTBEAT_INTERVAL_S
             for meter in chain.from_iterable(host.meters.values()):
                 meter.settle(now)
 
@@ -184,7 +186,7 @@ class Network:
 
     def bytes_between_regions(self) -> dict[str, int]:
         """Bytes sent from one region to another so far, by kind."""
-        return {kind: traffic.bytes for kind, traffic in self._between_regions.totals()["sent"].items()}
+        return {kind: traffic.bytes for kind, traffic in self._cross_region_ledger.totals()["sent"].items()}
 
     def queued_bytes(self, key: bytes) -> float:
         """Bytes that a host has sent, but that have not left it yet."""
@@ -196,12 +198,12 @@ class Network:
         def arrive() -> None:
             if key not in self._hosts:
                 return
-            silence_s = self._dial_failure_s(key, peer, address, connect_s)
-            if silence_s is None:
-                self._greet(key, peer, address)
+            failure_delay_s = self._dial_failure_s(key, peer, address, connect_s)
+            if failure_delay_s is None:
+                self._handshake(key, peer, address)
             else:
-                refused = LinkRefused(peer, address, "UNREACHABLE", f"nobody answers at {address}")
-                self._world.after(silence_s, lambda: self._deliver(key, refused))
+                refusal_event = LinkRefused(peer, address, "UNREACHABLE", f"nobody answers at {address}")
+                self._world.after(failure_delay_s, lambda: self._deliver(key, refusal_event))
 
         self._world.after(3 * self._delay_s(key, peer), arrive)  # TCP and CURVE: three one-way trips before the hello
 
@@ -211,17 +213,17 @@ class Network:
         host.punches[peer] = punch
 
         def arrive() -> None:
-            other = self._hosts.get(peer)
-            if self._hosts.get(key) is not host or host.punches.get(peer) is not punch or other is None:
+            peer_host = self._hosts.get(peer)
+            if self._hosts.get(key) is not host or host.punches.get(peer) is not punch or peer_host is None:
                 return
-            theirs = other.punches.get(key)
+            peer_punch = peer_host.punches.get(key)
             if dials and self._listens_at(peer, address, key):
                 del host.punches[peer]
-                self._greet(key, peer, address)
-            elif theirs is not None and self._punches_meet(punch, theirs):
-                del host.punches[peer], other.punches[key]
-                dialer, dial = (key, punch) if dials else (peer, theirs)
-                self._greet(dialer, dial.peer, dial.address, Route.PUNCHED)
+                self._handshake(key, peer, address)
+            elif peer_punch is not None and self._punches_match(punch, peer_punch):
+                del host.punches[peer], peer_host.punches[key]
+                dialer, dial = (key, punch) if dials else (peer, peer_punch)
+                self._handshake(dialer, dial.peer, dial.address, Route.PUNCHED)
 
         def give_up() -> None:
             if host.punches.get(peer) is punch:
@@ -234,9 +236,9 @@ class Network:
 
     def try_address(self, key: bytes, peer: bytes, address: str) -> None:
         def arrive() -> None:
-            silence_s = self._dial_failure_s(key, peer, address, DIAL_PATIENCE_S)
-            tried = AddressTried(peer, address, "" if silence_s is None else "UNREACHABLE")
-            self._world.after(silence_s or 0.0, lambda: self._deliver(key, tried))
+            failure_delay_s = self._dial_failure_s(key, peer, address, DIAL_PATIENCE_S)
+            result = AddressTried(peer, address, "" if failure_delay_s is None else "UNREACHABLE")
+            self._world.after(failure_delay_s or 0.0, lambda: self._deliver(key, result))
 
         self._world.after(3 * self._delay_s(key, peer), arrive)
 
@@ -246,7 +248,7 @@ class Network:
     def hang_up(self, key: bytes, peer: bytes) -> None:
         link = self._hosts[key].links.get(peer)
         if link is not None:
-            self._end(key, peer, link, "we hung up")
+            self._drop_link(key, peer, link, "we hung up")
             self._close(peer, key, link, "the peer hung up")
 
     def send(self, key: bytes, peer: bytes, frames: Sequence[bytes], kind: str) -> bool:
@@ -260,7 +262,7 @@ class Network:
         size = message_bytes(frames)
         sender.ledger.record("sent", kind, size)
         if link.is_between_regions:
-            self._between_regions.record("sent", kind, size)
+            self._cross_region_ledger.record("sent", kind, size)
         is_lost = len(frames) == 2 and self.model.loss > 0 and self._world.rng.random() < self.model.loss
 
         def arrive() -> None:
@@ -276,22 +278,26 @@ class Network:
             else:
                 self._close(key, peer, link, "connection reset")
 
-        self._carry(link, key, peer, arrive, on_peer_gone, size)
+        self._transmit(link, key, peer, arrive, on_peer_gone, size)
         return True
 
     # -- Links and messages --------------------------------------------------------------------------
 
     def _delay_s(self, a: bytes, b: bytes) -> float:
-        return self._jittered(self._distance_s(a, b))
+        return self._jittered(self._extra_delay_s(a, b))
 
-    def _distance_s(self, a: bytes, b: bytes) -> float:
+    def _extra_delay_s(self, a: bytes, b: bytes) -> float:
         """Return the delay that the two hosts and their regions add to the network model's delay."""
-        here, there = self.places.get(a, ORDINARY), self.places.get(b, ORDINARY)
-        return here.delay_s + there.delay_s + (self.model.region_delay_s if here.region != there.region else 0.0)
+        profile_a, profile_b = self.places.get(a, DEFAULT_PROFILE), self.places.get(b, DEFAULT_PROFILE)
+        return (
+            profile_a.delay_s
+            + profile_b.delay_s
+            + (self.model.region_delay_s if profile_a.region != profile_b.region else 0.0)
+        )
 
     def _region_uplink(self, key: bytes) -> AccessLink:
         """The uplink from a host's region to all others."""
-        region = self.places.get(key, ORDINARY).region
+        region = self.places.get(key, DEFAULT_PROFILE).region
         if region not in self._region_uplinks:
             self._region_uplinks[region] = AccessLink(self._world, lambda: self.model.region_bytes_per_s)
         return self._region_uplinks[region]
@@ -300,72 +306,86 @@ class Network:
         model = self.model
         return max(0.0, extra_s + model.delay_s + (2 * self._world.rng.random() - 1) * model.jitter_s)
 
-    def _dial_failure_s(self, key: bytes, peer: bytes, address: str, patience_s: float) -> float | None:
+    def _dial_failure_s(self, key: bytes, peer: bytes, address: str, timeout_s: float) -> float | None:
         """Return how long a dial takes to fail, or None if it succeeds. If packets are lost, it takes `timeout_s`."""
-        if (key, peer) in self._cut or (peer, key) in self._cut or (peer, address) in self._shut:
-            return patience_s
+        if (
+            (key, peer) in self._cut_pairs
+            or (peer, key) in self._cut_pairs
+            or (peer, address) in self._blocked_addresses
+        ):
+            return timeout_s
         if not self.routers.lets_in(key, peer):
-            return patience_s
-        is_there = peer in self._hosts and address in self._hosts[peer].address.split(",")
-        return None if is_there else self._delay_s(key, peer)
+            return timeout_s
+        is_listening = peer in self._hosts and address in self._hosts[peer].address.split(",")
+        return None if is_listening else self._delay_s(key, peer)
 
-    def _listens_at(self, key: bytes, address: str, viewer: bytes) -> bool:
+    def _listens_at(self, key: bytes, address: str, dialer: bytes) -> bool:
         """Return whether a connection from `dialer` to the numeric `address` reaches the listening port of `key`."""
-        own = self._hosts[key].address.split(",")
-        is_open = any(each and self._dial_failure_s(viewer, key, each, 0.0) is None for each in own)
-        return is_open and address == self.routers.listening_address(key, viewer)
+        addresses = self._hosts[key].address.split(",")
+        is_open = any(
+            candidate and self._dial_failure_s(dialer, key, candidate, 0.0) is None for candidate in addresses
+        )
+        return is_open and address == self.routers.listening_address(key, dialer)
 
-    def _punches_meet(self, one: Punch, other: Punch) -> bool:
-        if one.dials == other.dials or (one.peer, other.peer) in self._cut or (other.peer, one.peer) in self._cut:
+    def _punches_match(self, first: Punch, second: Punch) -> bool:
+        if (
+            first.dials == second.dials
+            or (first.peer, second.peer) in self._cut_pairs
+            or (second.peer, first.peer) in self._cut_pairs
+        ):
             return False
-        ends = ((one, other), (other, one))
-        return all(own.address == self.routers.source_address(own.peer, far.peer) for own, far in ends)
+        ends = ((first, second), (second, first))
+        return all(local.address == self.routers.source_address(local.peer, remote.peer) for local, remote in ends)
 
-    def _greet(self, key: bytes, peer: bytes, address: str, route: Route = Route.DIALED) -> None:
+    def _handshake(self, key: bytes, peer: bytes, address: str, route: Route = Route.DIALED) -> None:
         """Open a link from `key` to `peer`, unless `peer` refuses it."""
-        if why := self.refusal(key, peer):
-            refused = LinkRefused(peer, address, "TICKET_REVOKED", why)
-            self._world.after(self._delay_s(key, peer), lambda: self._deliver(key, refused))
+        if reason := self.refusal(key, peer):
+            refusal_event = LinkRefused(peer, address, "TICKET_REVOKED", reason)
+            self._world.after(self._delay_s(key, peer), lambda: self._deliver(key, refusal_event))
         else:
             self._connect(key, peer, route)
 
     def _connect(self, key: bytes, peer: bytes, route: Route) -> None:
         """Open a link, after closing older ones of the two hosts. LinkUp comes to the listening host first."""
-        here, there = self._hosts[key], self._hosts[peer]
-        ours, theirs = here.links.get(peer), there.links.get(key)
-        if ours is not None and ours is theirs:
+        dialer, listener = self._hosts[key], self._hosts[peer]
+        dialer_link, listener_link = dialer.links.get(peer), listener.links.get(key)
+        if dialer_link is not None and dialer_link is listener_link:
             return  # the peer's own dial was quicker: one link is enough
-        for one, other, old in ((key, peer, ours), (peer, key, theirs)):
-            if old is not None:
-                self._end(one, other, old, REPLACED)
+        for local, remote, old_link in ((key, peer, dialer_link), (peer, key, listener_link)):
+            if old_link is not None:
+                self._drop_link(local, remote, old_link, REPLACED)
         now = self._world.now()
-        is_far = self.places.get(key, ORDINARY).region != self.places.get(peer, ORDINARY).region
-        link = _Link({key: now, peer: now}, self._distance_s(key, peer), is_far)
-        here.links[peer] = there.links[key] = link
-        border = [self._between_regions] if is_far else []
-        here.meters[peer] = [LinkMeter(ledger, dialed=True, now=now) for ledger in (here.ledger, *border)]
-        there.meters[key] = [LinkMeter(ledger, dialed=False, now=now) for ledger in (there.ledger, *border)]
-        far_end = self.routers.listening_address if route == Route.DIALED else self.routers.source_address
-        up_here = LinkUp(key, False, here.address, route=route, seen=self.routers.source_address(key, peer))
-        up_there = LinkUp(peer, True, there.address, route=route, seen=far_end(peer, key))
-        self._carry(link, key, peer, lambda: self._hosts[peer].deliver(up_here), size=HANDSHAKE_DIALER_BYTES)
-        self._carry(link, peer, key, lambda: self._hosts[key].deliver(up_there), size=HANDSHAKE_LISTENER_BYTES)
+        is_between_regions = (
+            self.places.get(key, DEFAULT_PROFILE).region != self.places.get(peer, DEFAULT_PROFILE).region
+        )
+        link = _Link({key: now, peer: now}, self._extra_delay_s(key, peer), is_between_regions)
+        dialer.links[peer] = listener.links[key] = link
+        region_ledgers = [self._cross_region_ledger] if is_between_regions else []
+        dialer.meters[peer] = [LinkMeter(ledger, dialed=True, now=now) for ledger in (dialer.ledger, *region_ledgers)]
+        listener.meters[key] = [
+            LinkMeter(ledger, dialed=False, now=now) for ledger in (listener.ledger, *region_ledgers)
+        ]
+        remote_address = self.routers.listening_address if route == Route.DIALED else self.routers.source_address
+        listener_event = LinkUp(key, False, dialer.address, route=route, seen=self.routers.source_address(key, peer))
+        dialer_event = LinkUp(peer, True, listener.address, route=route, seen=remote_address(peer, key))
+        self._transmit(link, key, peer, lambda: self._hosts[peer].deliver(listener_event), size=HANDSHAKE_DIALER_BYTES)
+        self._transmit(link, peer, key, lambda: self._hosts[key].deliver(dialer_event), size=HANDSHAKE_LISTENER_BYTES)
         if self.model.link_life_s < math.inf:
             self._world.after(self._world.rng.expovariate(1 / self.model.link_life_s), lambda: self._break(link))
 
     def _break(self, link: _Link) -> None:
         """Break a link: both ends notice at once, and `_deliver_late` decides about the messages under way."""
         link.is_broken = True
-        here, there = link.last_arrival_at
-        self._end(here, there, link, "the connection was lost")
-        self._end(there, here, link, "the connection was lost")
+        a, b = link.last_arrival_at
+        self._drop_link(a, b, link, "the connection was lost")
+        self._drop_link(b, a, link, "the connection was lost")
 
     def _deliver_late(self, sender: bytes, receiver: bytes, arrive: Callable[[], None]) -> None:
         """Drop a message whose connection broke or, at random, deliver it once or twice over the next connection."""
 
         def arrive_late() -> None:
             host = self._hosts.get(receiver)
-            if host is not None and sender in host.links and (sender, receiver) not in self._cut:
+            if host is not None and sender in host.links and (sender, receiver) not in self._cut_pairs:
                 arrive()
 
         rng = self._world.rng
@@ -374,7 +394,7 @@ class Network:
             for _ in range(copies):
                 self._world.after(STRAY_S * rng.random(), arrive_late)
 
-    def _carry(
+    def _transmit(
         self,
         link: _Link,
         sender: bytes,
@@ -386,36 +406,38 @@ class Network:
         """Send `size` bytes over a link, in order, then call `arrive`; `on_peer_gone` where the other end is gone."""
         transit, host = _Transit(link, sender, receiver, arrive, on_peer_gone), self._hosts.get(sender)
         if host is None:
-            self._leave(size, True, transit)
+            self._on_uploaded(size, True, transit)
         else:
-            host.uplink.send(link, size, self._leave, transit)
+            host.uplink.send(link, size, self._on_uploaded, transit)
 
-    def _leave(self, part: float, is_last: bool, transit: _Transit) -> None:
+    def _on_uploaded(self, segment_bytes: float, is_last: bool, transit: _Transit) -> None:
         """Forward a segment that has left the sender, through the region's uplink if necessary."""
         if transit.link.is_between_regions:
-            self._region_uplink(transit.sender).send(transit.link, part, self._travel, transit, is_last)
+            self._region_uplink(transit.sender).send(transit.link, segment_bytes, self._propagate, transit, is_last)
         else:
-            self._travel(part, True, transit, is_last)
+            self._propagate(segment_bytes, True, transit, is_last)
 
-    def _travel(self, part: float, is_through: bool, transit: _Transit, is_last: bool) -> None:
+    def _propagate(self, segment_bytes: float, is_segment_complete: bool, transit: _Transit, is_last: bool) -> None:
         """Schedule a segment's arrival after the link's delay."""
         # Arrive strictly after the previous message, because ties are broken at random.
         link, now = transit.link, self._world.now()
         arrives_at = max(now + self._jittered(link.delay_s), link.last_arrival_at[transit.receiver] + 1e-9)
         link.last_arrival_at[transit.receiver] = arrives_at
-        self._world.after(arrives_at - now, self._reach_receiver, part, transit, is_last and is_through)
+        self._world.after(
+            arrives_at - now, self._reach_receiver, segment_bytes, transit, is_last and is_segment_complete
+        )
 
-    def _reach_receiver(self, part: float, transit: _Transit, is_last: bool) -> None:
+    def _reach_receiver(self, segment_bytes: float, transit: _Transit, is_last: bool) -> None:
         """Queue a segment on the receiver's downlink."""
         host = self._hosts.get(transit.receiver)
         if host is not None:
-            host.downlink.send(transit.link, part, self._received, transit, is_last)
+            host.downlink.send(transit.link, segment_bytes, self._on_downloaded, transit, is_last)
         elif is_last:
-            self._received(part, True, transit, True)
+            self._on_downloaded(segment_bytes, True, transit, True)
 
-    def _received(self, part: float, is_through: bool, transit: _Transit, is_last: bool) -> None:
+    def _on_downloaded(self, segment_bytes: float, is_segment_complete: bool, transit: _Transit, is_last: bool) -> None:
         """Deliver the message once its last segment has passed the receiver's downlink."""
-        if not (is_last and is_through) or (transit.sender, transit.receiver) in self._cut:
+        if not (is_last and is_segment_complete) or (transit.sender, transit.receiver) in self._cut_pairs:
             return
         host = self._hosts.get(transit.receiver)
         if host is None or host.links.get(transit.sender) is not transit.link:
@@ -425,9 +447,9 @@ class Network:
 
     def _close(self, key: bytes, peer: bytes, link: _Link, reason: str) -> None:
         """Notify `key` that `peer` has closed the link, after all data sent earlier has arrived."""
-        self._carry(link, peer, key, lambda: self._end(key, peer, link, reason))
+        self._transmit(link, peer, key, lambda: self._drop_link(key, peer, link, reason))
 
-    def _end(self, key: bytes, peer: bytes, link: _Link, reason: str) -> None:
+    def _drop_link(self, key: bytes, peer: bytes, link: _Link, reason: str) -> None:
         host = self._hosts.get(key)
         if host is not None and host.links.get(peer) is link:
             del host.links[peer]
@@ -439,9 +461,9 @@ class Network:
         if key in self._hosts:
             self._hosts[key].deliver(event)
 
-    def _notice_silence(self, key: bytes, peer: bytes, link: _Link) -> None:
-        if (key, peer) in self._cut or (peer, key) in self._cut:
-            self._end(key, peer, link, "heartbeats ceased")
+    def _on_heartbeat_timeout(self, key: bytes, peer: bytes, link: _Link) -> None:
+        if (key, peer) in self._cut_pairs or (peer, key) in self._cut_pairs:
+            self._drop_link(key, peer, link, "heartbeats ceased")
 
 
 def _recorded_bytes(ledger: Ledger) -> int:

@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 from gossip.data.store import Dataset
 from gossip.models.interface import Evaluation
 
-SAMPLES_OF_CLASS = 200
-APART = 0.3  # each class's target is a shared standard normal vector plus an offset of this scale
+SAMPLES_PER_CLASS = 200
+CLASS_OFFSET_STD = 0.3  # each class's target is a shared standard normal vector plus an offset of this scale
 
 
 class Quadratic:
@@ -25,7 +25,7 @@ class Quadratic:
     def __init__(self, dim: int, classes: int) -> None:
         self.dim = dim
         rng = np.random.default_rng(classes)
-        self._targets = (rng.normal(0, 1, dim) + APART * rng.normal(0, 1, (classes, dim))).astype(np.float32)
+        self._targets = (rng.normal(0, 1, dim) + CLASS_OFFSET_STD * rng.normal(0, 1, (classes, dim))).astype(np.float32)
 
     def init(self, seed: int) -> NDArray[np.float32]:
         return np.random.default_rng(seed).normal(0, 0.1, self.dim).astype(np.float32)
@@ -58,6 +58,6 @@ def _squared_norm(vector: NDArray[np.float32]) -> float:
 
 def quadratic_data(classes: int) -> Dataset:
     """Return a data set of labels with blank images. Its training and test sets are identical."""
-    labels = np.repeat(np.arange(classes, dtype=np.uint16), SAMPLES_OF_CLASS)
+    labels = np.repeat(np.arange(classes, dtype=np.uint16), SAMPLES_PER_CLASS)
     images = np.zeros((len(labels), 1, 1, 1), np.uint8)
     return Dataset(images, labels, images, labels)

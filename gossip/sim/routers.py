@@ -59,8 +59,8 @@ class Routers:
             return str(_PRIVATE + self._number(key))
         return str(_PUBLIC + self._number(self._home(key)))
 
-    def _share_a_home(self, one: bytes, other: bytes) -> bool:
-        return self._home(one) == self._home(other)
+    def _share_a_home(self, key: bytes, other_key: bytes) -> bool:
+        return self._home(key) == self._home(other_key)
 
     def _home(self, key: bytes) -> Hashable:
         return self._homes.get(key) or key

@@ -50,22 +50,22 @@ from gossip.ui.summary import save
 
 # How long a step takes on the reference machine, one core of an AMD EPYC (analysis/bench/trainer.py). Computed, not
 # measured, so that a seed gives the same run on every machine. `--step` sets another duration.
-PRODUCTS_PER_S = 5.5e10  # forward and backward pass; predicts the presets' step times within 40 %
-STEP_FIRST_S = 3e-5  # fixed cost of every step
+MULTIPLY_ADDS_PER_S = 5.5e10  # forward and backward pass; predicts the presets' step times within 40 %
+STEP_OVERHEAD_S = 3e-5  # fixed cost of every step
 PARAMETERS_PER_S = 1.25e9  # in the optimizer
 # Fixed and per-parameter cost of each of an exchange's three tasks in a live node (analysis/bench/exchange_cost.py).
-EXCHANGE_FIRST_S, EXCHANGE_S = 4e-4, 5e-9
+EXCHANGE_OVERHEAD_S, EXCHANGE_S_PER_PARAMETER = 4e-4, 5e-9
 # Total CPU time of an exchange divided by that of its tasks. The rest is spent in the network loop and in ZeroMQ.
-EXCHANGE_CHARGED = 2.3
+EXCHANGE_CPU_FACTOR = 2.3
 
 ARRIVE_WITHIN_S = 1.0  # the other nodes join within this time, while the first one trains
-ACQUAINTED_S = 2.0  # after this time, nodes that begin together are told each other's speed
-RETURN_S = (2.0, 20.0)  # minimum and maximum time from a crash to the restart or replacement
+SHARE_STATUS_AFTER_S = 2.0  # after this time, nodes that begin together are told each other's speed
+RESTART_DELAY_S = (2.0, 20.0)  # minimum and maximum time from a crash to the restart or replacement
 KEYS_POLL_S = 0.2  # between two checks of whether bad members should take new keys
 MEMBER_BYTES = 700  # memory that one node needs for each other node
 NODE_BYTES = 150_000  # memory of one node without its model: protocol state, queues and events
 FULLY_EVALUATED_MAX = 100  # with more nodes each is evaluated on a part of the held-out samples
-FEW_SAMPLES = 32  # held-out samples per evaluation if `Plan.evaluates_nodes` is False
+QUICK_EVALUATION_SAMPLES = 32  # held-out samples per evaluation if `Plan.evaluates_nodes` is False
 OVERSHOOT_REPORTED = 1.2  # the user is told if the run took more than this many times the samples asked for
 
 
@@ -101,18 +101,20 @@ class Plan:
 def modelled_step_s(experiment: Experiment, parameters: int) -> float:
     """Return the estimated duration of a step on the reference machine, in seconds."""
     products = 3 * sum(layer.products for layer in experiment.layers) * experiment.train.batch_first
-    return STEP_FIRST_S + products / PRODUCTS_PER_S + parameters / PARAMETERS_PER_S
+    return STEP_OVERHEAD_S + products / MULTIPLY_ADDS_PER_S + parameters / PARAMETERS_PER_S
 
 
 def check_memory(node_bytes: int, nodes: int) -> None:
     """Raises SpecError where the nodes do not fit into memory, before any is made. The message says how many fit."""
-    own = node_bytes + NODE_BYTES
-    free = available_memory() * 0.9
-    needed = nodes * (own + MEMBER_BYTES * nodes)
-    if needed > free:
-        fitting = int((math.sqrt(own**2 + 4 * MEMBER_BYTES * free) - own) / (2 * MEMBER_BYTES))
+    bytes_per_node = node_bytes + NODE_BYTES
+    free_bytes = available_memory() * 0.9
+    needed_bytes = nodes * (bytes_per_node + MEMBER_BYTES * nodes)
+    if needed_bytes > free_bytes:
+        max_nodes = int(
+            (math.sqrt(bytes_per_node**2 + 4 * MEMBER_BYTES * free_bytes) - bytes_per_node) / (2 * MEMBER_BYTES)
+        )
         raise SpecError(
-            f"--nodes {nodes}: they need {needed / 1e9:.1f} GB and {free / 1e9:.1f} GB are free; {fitting:,} fit"
+            f"--nodes {nodes}: they need {needed_bytes / 1e9:.1f} GB and {free_bytes / 1e9:.1f} GB are free; {max_nodes:,} fit"
         )
 
 
@@ -147,7 +149,7 @@ class Simulation:
         warm_up(console.on_warm_up)
         self.workload = loops or WORKLOADS[plan.workload](experiment, plan.tuning.policy)
         if not plan.evaluates_nodes and isinstance(self.workload, Training):
-            self.workload.evaluated_max = FEW_SAMPLES
+            self.workload.evaluated_max = QUICK_EVALUATION_SAMPLES
         check_memory(self.workload.node_bytes, plan.nodes)
         parameters = self.workload.parameters
         step_s = plan.step_s or modelled_step_s(experiment, parameters)
@@ -156,13 +158,13 @@ class Simulation:
             offer_bytes = answer_bytes = round(codec.bits / 8 * parameters)
         self.pace = Timing(
             step_s,
-            EXCHANGE_FIRST_S,
-            EXCHANGE_S * parameters,
+            EXCHANGE_OVERHEAD_S,
+            EXCHANGE_S_PER_PARAMETER * parameters,
             offer_bytes=offer_bytes,
             answer_bytes=answer_bytes,
             bits=codec.bits or 4,
             upload_bytes_per_s=experiment.node.upload_bytes_per_s,
-            charged=EXCHANGE_CHARGED,
+            charged=EXCHANGE_CPU_FACTOR,
         )
         settings = replace(run_settings(experiment, self.workload.fragments), thresholds=plan.tuning.exchange)
         if loops is not None:
@@ -177,9 +179,9 @@ class Simulation:
         self._log = _HashedLog(self.run_folder)
         self._logs: dict[str, EventLog] = {}
         self._rng = random.Random(f"{plan.seed} conditions")
-        self._living = 0
-        self._is_cut_short = False  # by Ctrl-C, or by the plan's time
-        self._returned: set[str] = set()  # bad members under new keys
+        self._alive_count = 0
+        self._is_stopped = False  # by Ctrl-C, or by the plan's time
+        self._rejoined_bad_nodes: set[str] = set()  # bad members under new keys
         self._partition_sides: tuple[list[str], list[str]] = [], []  # the two sides of a partition, while it lasts
 
     # -- The whole run -------------------------------------------------------------------------------
@@ -201,7 +203,7 @@ class Simulation:
             return self._run(guard)
 
     def _run(self, guard: Callable[[], contextlib.AbstractContextManager[None]]) -> dict[str, Any]:
-        began, plan, world = time.perf_counter(), self.plan, self.swarm.world
+        started_at, plan, world = time.perf_counter(), self.plan, self.swarm.world
         self.console.view.begin()
         self._add(())
         for number in range(1, plan.nodes):
@@ -213,10 +215,10 @@ class Simulation:
                 world.after(self._rng.uniform(0, ARRIVE_WITHIN_S), self._join)
         if plan.together:
             self.swarm.acquaint()
-            world.after(ACQUAINTED_S, self.swarm.acquaint)
+            world.after(SHARE_STATUS_AFTER_S, self.swarm.acquaint)
         for partition in plan.conditions.partitions:
-            world.after(partition.at_s, partial(self._cut, partition))
-        self._schedule_death()
+            world.after(partition.at_s, partial(self._start_partition, partition))
+        self._schedule_crash()
         self._change_keys(0)
         if not isinstance(self.workload, UserLoops):  # users' code may need the garbage collector
             gc.disable()  # the collector would repeatedly scan millions of objects, almost none of them in a cycle
@@ -224,18 +226,18 @@ class Simulation:
             with guard():
                 world.run(plan.time_s, self._is_over)
         except InvariantError as error:
-            where = f"seed {plan.seed}, {world.now():.3f} s; what happened is in {self.run_folder.events}"
-            raise InvariantError(f"{error} ({where})") from error
+            context = f"seed {plan.seed}, {world.now():.3f} s; what happened is in {self.run_folder.events}"
+            raise InvariantError(f"{error} ({context})") from error
         finally:
             gc.enable()
-        self._is_cut_short = True
+        self._is_stopped = True
         for node in self.swarm.alive():
             self.swarm.stop(node.name)
         self._log.file.close()
-        stories = list(self.stories.values())
-        result = add_up(self.experiment, self.run_folder, stories, [story for story, _ in self.kept])
+        histories = list(self.stories.values())
+        result = add_up(self.experiment, self.run_folder, histories, [history for history, _ in self.kept])
         if isinstance(self.workload, Training):
-            by_name = {story.name: x for story, x in self.kept if x is not None}
+            by_name = {history.name: x for history, x in self.kept if x is not None}
             models = list(by_name.values())
             result |= mean_model(self.experiment, self.run_folder, models, self.workload.model, self.workload.dataset)
             result |= keep_best_if_apart(
@@ -243,10 +245,12 @@ class Simulation:
             )
             if plan.bad is not None and plan.bad.attack == "backdoor":
                 result["backdoor_share"] = backdoor_share(models, self.workload.model, self.workload.dataset)
-        ends = [story.result or {} for story, _ in self.kept]
-        if losses := [end["held_out_loss"] for end in ends if "held_out_loss" in end]:
+        node_results = [history.result or {} for history, _ in self.kept]
+        if losses := [
+            final_record["held_out_loss"] for final_record in node_results if "held_out_loss" in final_record
+        ]:
             result["loss_mean"] = statistics.fmean(losses)
-        seconds = time.perf_counter() - began
+        seconds = time.perf_counter() - started_at
         result |= {
             "seed": plan.seed,
             "digest": self._log.hash.hexdigest(),
@@ -258,43 +262,43 @@ class Simulation:
         if plan.bad is not None:
             result["bad"] = {name: plan.bad.attack for name in self.stories if self._is_bad(name)}
         result["deviations"] = list(self._deviations(result))
-        save(self.run_folder, self.experiment, stories, result, f"simulated, seed {plan.seed}")
+        save(self.run_folder, self.experiment, histories, result, f"simulated, seed {plan.seed}")
         for deviation in result["deviations"]:
             self.console.say(deviation)
         return result | {"seconds_total": round(seconds, 2)}
 
     def _deviations(self, result: dict[str, Any]) -> Iterator[str]:
         """Yield a sentence for each way in which the run deviated from the plan, as very short runs often do."""
-        ended_at, asked, samples = self.swarm.world.now(), self.experiment.train.samples, result["samples"]
+        ended_at, requested_samples, samples = self.swarm.world.now(), self.experiment.train.samples, result["samples"]
         unit = "steps" if self.experiment.model.torch else "samples"
-        alone = sum(not node["exchanges"] for node in result["nodes"])
-        if alone and self.plan.nodes > 1 and self.plan.workload != "none":
+        isolated_count = sum(not node["exchanges"] for node in result["nodes"])
+        if isolated_count and self.plan.nodes > 1 and self.plan.workload != "none":
             yield (
-                f"{alone} of {self.plan.nodes} nodes never exchanged with another: it takes seconds to meet; "
+                f"{isolated_count} of {self.plan.nodes} nodes never exchanged with another: it takes seconds to meet; "
                 f"give the run more {unit}, or each step more time (--step, or step_s in Python)"
             )
         for partition in self.plan.conditions.partitions:
             if partition.at_s >= ended_at:
                 yield f"no partition at {partition.at_s:g} s: the run was over after {ended_at:.1f} s"
-        if samples > OVERSHOOT_REPORTED * asked:
-            why = (
+        if samples > OVERSHOOT_REPORTED * requested_samples:
+            reason = (
                 f"nodes report their {unit} a few times a second, and need some seconds to agree that the"
                 f" run is over; give the run more {unit}, or each step more time (--step, or step_s in "
                 "Python)"
             )
             if self.plan.conditions.partitions:
-                why = "while the swarm is cut in two each half counts for itself"
-            yield f"{samples:,} {unit} instead of {asked:,}: {why}"
+                reason = "while the swarm is cut in two each half counts for itself"
+            yield f"{samples:,} {unit} instead of {requested_samples:,}: {reason}"
 
     def _is_over(self) -> bool:
-        return self._is_cut_short or (not self._living and len(self.stories) >= self.plan.nodes)
+        return self._is_stopped or (not self._alive_count and len(self.stories) >= self.plan.nodes)
 
     @contextlib.contextmanager
     def interruptible(self) -> Iterator[None]:
         """Make Ctrl-C or SIGTERM stop the simulation early, with a summary. A second signal ends the process."""
 
         def stop(number: int, frame: object) -> None:
-            self._is_cut_short = True
+            self._is_stopped = True
             handlers.close()
 
         with contextlib.ExitStack() as handlers:
@@ -310,17 +314,19 @@ class Simulation:
     def kill(self, name: str) -> None:
         """Crash a living node."""
         self.swarm.kill(name)
-        self._living -= 1
+        self._alive_count -= 1
         ledger = self.swarm.nodes[name].ledger
-        self.stories[name].figures |= {f"bytes_{way}": ledger.total_bytes(way) for way in ("sent", "received")}
+        self.stories[name].figures |= {
+            f"bytes_{direction}": ledger.total_bytes(direction) for direction in ("sent", "received")
+        }
         self._record(name, "killed", {"key": self.swarm.key_of(name).hex()[:8]})
 
     def _join(self, is_bad: bool = False) -> None:
         """Add a node that joins through up to three others; if all have ended, it founds a swarm of its own."""
         seeds = [node.name for node in self.swarm.reachable()]
-        if seeds or not self._living:
+        if seeds or not self._alive_count:
             if is_bad:
-                self._returned.add(f"n{len(self.stories)}")
+                self._rejoined_bad_nodes.add(f"n{len(self.stories)}")
             self._add(tuple(self._rng.sample(seeds, min(3, len(seeds)))))
         else:
             self.swarm.world.after(ARRIVE_WITHIN_S, self._join, is_bad)  # no living node can be dialed yet
@@ -335,12 +341,12 @@ class Simulation:
         router = conditions.router(rng)
         if router != Router.NONE and len(self.stories) > 1:
             self.put_behind(name, router)
-        pace = replace(self.pace, step_s=self.pace.step_s * conditions.slowness(rng))
-        self.swarm.add(name, seeds, pace, self._workers, offset_s=rng.uniform(0, 1e4))
+        timing = replace(self.pace, step_s=self.pace.step_s * conditions.slowness(rng))
+        self.swarm.add(name, seeds, timing, self._workers, offset_s=rng.uniform(0, 1e4))
         self._join_partition(name)
 
     def _workers(self, machine: Machine) -> Workers:
-        self._living += 1
+        self._alive_count += 1
         shard, key = self.stories[machine.name].shard, self.swarm.key_of(machine.name)
         world, order_seed, workload = self.swarm.world, int.from_bytes(key[:4], "big"), self.workload
         if self.plan.bad is None or not self._is_bad(machine.name) or not isinstance(workload, Training):
@@ -348,7 +354,9 @@ class Simulation:
         return bad_workers(
             world,
             machine,
-            lambda change, replica: workload.new_trainer(machine, shard, order_seed, change(workload.dataset), replica),
+            lambda transform, replica: workload.new_trainer(
+                machine, shard, order_seed, transform(workload.dataset), replica
+            ),
             self.experiment.exchange.every_steps_first,
             self.plan.bad.attack,
             lambda: self.swarm.nodes[machine.name],
@@ -356,24 +364,24 @@ class Simulation:
 
     def _is_bad(self, name: str) -> bool:
         bad = self.plan.bad
-        return bad is not None and (name in self._returned or bad.includes(int(name[1:]), self.plan.nodes))
+        return bad is not None and (name in self._rejoined_bad_nodes or bad.includes(int(name[1:]), self.plan.nodes))
 
-    def _change_keys(self, done: int) -> None:
+    def _change_keys(self, key_changes: int) -> None:
         """Make bad members rejoin under new keys at regular intervals. `key_changes` counts the changes so far."""
-        if self.plan.bad is None or done == self.plan.bad.returns:
+        if self.plan.bad is None or key_changes == self.plan.bad.returns:
             return
         bad = [node for node in self.swarm.alive() if self._is_bad(node.name)]
         samples = sum(node.node.life.done.samples for node in self.swarm.nodes.values())
-        is_due = samples * (self.plan.bad.returns + 1) >= (done + 1) * self.experiment.train.samples
+        is_due = samples * (self.plan.bad.returns + 1) >= (key_changes + 1) * self.experiment.train.samples
         if is_due and len(self.stories) >= self.plan.nodes and all(node.node.phase == Phase.TRAINING for node in bad):
             for node in bad:
                 self.swarm.stop(node.name)
             for _ in bad:
                 self._join(is_bad=True)
-            done += 1
-        self.swarm.world.after(KEYS_POLL_S, self._change_keys, done)
+            key_changes += 1
+        self.swarm.world.after(KEYS_POLL_S, self._change_keys, key_changes)
 
-    def _schedule_death(self) -> None:
+    def _schedule_crash(self) -> None:
         if self.plan.conditions.churn_per_min:
             rate = self.plan.conditions.churn_per_min * self.plan.nodes / 60
             self.swarm.world.after(self._rng.expovariate(rate), self._kill_one)
@@ -384,19 +392,19 @@ class Simulation:
         if len(alive) > 2:
             victim = self._rng.choice(alive).name
             self.kill(victim)
-            act: Callable[[], None] = partial(self._restart, victim) if self._rng.random() < 0.5 else self._join
-            self.swarm.world.after(self._rng.uniform(*RETURN_S), act)
-        self._schedule_death()
+            recover: Callable[[], None] = partial(self._restart, victim) if self._rng.random() < 0.5 else self._join
+            self.swarm.world.after(self._rng.uniform(*RESTART_DELAY_S), recover)
+        self._schedule_crash()
 
     def _restart(self, name: str) -> None:
         self.stories[name].end, self.stories[name].ended_at = "", None
-        spent = self.swarm.nodes[name].ledger.notes()  # the disk lacks the bytes sent since the last checkpoint
+        ledger_state = self.swarm.nodes[name].ledger.notes()  # the disk lacks the bytes sent since the last checkpoint
         self.swarm.restart(
-            name, pace=self.swarm.nodes[name].machine.pace, make_workers=self._workers, ledger_state=spent
+            name, pace=self.swarm.nodes[name].machine.pace, make_workers=self._workers, ledger_state=ledger_state
         )
         self._join_partition(name)
 
-    def _cut(self, partition: Partition) -> None:
+    def _start_partition(self, partition: Partition) -> None:
         names = [node.name for node in self.swarm.alive()]
         self._rng.shuffle(names)
         half = len(names) // 2
@@ -406,10 +414,10 @@ class Simulation:
 
     def _join_partition(self, name: str) -> None:
         """Put a node that starts during a partition on one side of it."""
-        ours, theirs = self._partition_sides
-        if theirs and name not in (*ours, *theirs):
-            ours.append(name)
-            self.swarm.cut([name], theirs)
+        joined_side, other_side = self._partition_sides
+        if other_side and name not in (*joined_side, *other_side):
+            joined_side.append(name)
+            self.swarm.cut([name], other_side)
 
     def _heal(self) -> None:
         self._partition_sides = [], []
@@ -425,23 +433,28 @@ class Simulation:
 
     def _on_end(self, node: SimNode) -> None:
         """Evaluate a node that has ended, record its result, and keep nothing of it but its parameters."""
-        self._living -= 1
-        life, on_all_samples = node.node.life, self.plan.evaluates_nodes and self.plan.nodes <= FULLY_EVALUATED_MAX
-        learnt = self.workload.end(node.machine, is_given=life.holds_the_swarms, on_all_samples=on_all_samples)
+        self._alive_count -= 1
+        lifecycle, on_all_samples = node.node.life, self.plan.evaluates_nodes and self.plan.nodes <= FULLY_EVALUATED_MAX
+        training_result = self.workload.end(
+            node.machine, is_given=lifecycle.holds_the_swarms, on_all_samples=on_all_samples
+        )
         has_failed = (
-            learnt.steps > 0
-            and learnt.x is None
-            and not learnt.evaluated_samples
+            training_result.steps > 0
+            and training_result.x is None
+            and not training_result.evaluated_samples
             and isinstance(self.workload, Training | UserLoops)
         )
         if has_failed:
             outcome = "failed"
-        elif life.settling.has_begun:
+        elif lifecycle.settling.has_begun:
             outcome = "finished"
         else:
             outcome = "left"
         self.swarm.network.settle(node.key)
-        steps, samples = max(learnt.steps, life.done.steps), max(learnt.samples, life.done.samples)
+        steps, samples = (
+            max(training_result.steps, lifecycle.done.steps),
+            max(training_result.samples, lifecycle.done.samples),
+        )
         result = node_result(
             node.name,
             node.node,
@@ -450,19 +463,19 @@ class Simulation:
             why=node.engine.finished,
             steps=steps,
             samples=samples,
-            accuracy=learnt.accuracy,
-            looked_at=learnt.evaluated_samples,
+            accuracy=training_result.accuracy,
+            looked_at=training_result.evaluated_samples,
             longest_gap_s=0.0,
-            failed_share=learnt.failed_share,
+            failed_share=training_result.failed_share,
         )
-        if learnt.loss is not None and math.isfinite(learnt.loss):
-            result["held_out_loss"] = learnt.loss
-        x = b"" if learnt.x is None else learnt.x.tobytes()
+        if training_result.loss is not None and math.isfinite(training_result.loss):
+            result["held_out_loss"] = training_result.loss
+        x = b"" if training_result.x is None else training_result.x.tobytes()
         self._record(node.name, "finished", result | {"x": hashlib.sha256(x).hexdigest()[:16]})
         if self._is_bad(node.name):
             return
-        if has_model(result) and (outcome == "finished" or (outcome == "left" and self._is_cut_short)):
-            self.kept.append((self.stories[node.name], learnt.x))
+        if has_model(result) and (outcome == "finished" or (outcome == "left" and self._is_stopped)):
+            self.kept.append((self.stories[node.name], training_result.x))
 
 
 class _HashedLog:

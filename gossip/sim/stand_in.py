@@ -17,7 +17,7 @@ from gossip.training.effect_stages import EffectStages
 from gossip.training.trainer import Trainer
 
 
-class WeightedBody(bytes):
+class ScaledBody(bytes):
     """A message body whose `len` is `size`. Decoders read the underlying buffer, and so see the real content."""
 
     size: int
@@ -26,10 +26,10 @@ class WeightedBody(bytes):
         return self.size
 
 
-def weighted(body: bytes, weight: float) -> WeightedBody:
-    """Wrap `body` so that it counts as `weight` times its size, up to BODY_BYTES_MAX."""
-    result = WeightedBody(body)
-    result.size = min(BODY_BYTES_MAX, round(len(body) * weight))
+def with_scaled_size(body: bytes, size_factor: float) -> ScaledBody:
+    """Wrap `body` so that it counts as `size_factor` times its size, up to BODY_BYTES_MAX."""
+    result = ScaledBody(body)
+    result.size = min(BODY_BYTES_MAX, round(len(body) * size_factor))
     return result
 
 
@@ -39,37 +39,37 @@ class StandInWorkers(InlineWorkers):
     def __init__(self, world: World, machine: Machine, trainer: Trainer, every_steps: int, blocks: int) -> None:
         """Make the small model of `trainer` stand in for a model of `blocks` blocks."""
         super().__init__(world, machine, trainer, every_steps)
-        own_blocks, own_fragments = trainer.store.blocks, trainer.replica.fragments
-        self._blocks, self._own_fragments = blocks, own_fragments
-        self._weight = blocks / own_blocks
-        self._fragment_weight = self._weight * own_fragments / fragment_count(blocks)
+        trainer_blocks, trainer_fragments = trainer.store.blocks, trainer.replica.fragments
+        self._blocks, self._trainer_fragments = blocks, trainer_fragments
+        self._size_factor = blocks / trainer_blocks
+        self._fragment_size_factor = self._size_factor * trainer_fragments / fragment_count(blocks)
         self._fragment = 0  # index, in the large model, of the fragment being read or loaded
         self._ledger = machine.ledger
         self.stages = EffectStages(trainer, self._record_gain)
 
     def _record_gain(self, part: str, raw: int, stored: int) -> None:
-        self._ledger.record_gain(part, round(raw * self._weight), round(stored * self._weight))
+        self._ledger.record_gain(part, round(raw * self._size_factor), round(stored * self._size_factor))
 
-    def _do(self, effect: ev.Effect) -> None:
+    def _execute(self, effect: ev.Effect) -> None:
         match effect:
             case ev.PickBlocks():
-                most = self._trainer.replica.coder.blocks_max(effect.bits, effect.with_momentum) / self._blocks
-                effect = replace(effect, fraction=min(effect.fraction, most))
+                max_fraction = self._trainer.replica.coder.blocks_max(effect.bits, effect.with_momentum) / self._blocks
+                effect = replace(effect, fraction=min(effect.fraction, max_fraction))
             case ev.ReadFragment():
                 self._fragment = effect.index
-                effect = replace(effect, index=self._fragment % self._own_fragments)
+                effect = replace(effect, index=self._fragment % self._trainer_fragments)
             case ev.LoadFragment():
                 self._fragment = effect.header.number
-                header = replace(effect.header, number=self._fragment % self._own_fragments)
+                header = replace(effect.header, number=self._fragment % self._trainer_fragments)
                 effect = replace(effect, header=header)
-        super()._do(effect)
+        super()._execute(effect)
 
-    def _answer(self, value: ev.Input, takes_s: float) -> None:
+    def _answer(self, value: ev.Input, duration_s: float) -> None:
         match value:
             case ev.OfferReady(body=bytes() as body) | ev.AnswerReady(body=bytes() as body):
-                value = replace(value, body=weighted(body, self._weight))
+                value = replace(value, body=with_scaled_size(body, self._size_factor))
             case ev.FragmentReady(body=bytes() as body):
-                value = replace(value, index=self._fragment, body=weighted(body, self._fragment_weight))
+                value = replace(value, index=self._fragment, body=with_scaled_size(body, self._fragment_size_factor))
             case ev.FragmentReady() | ev.FragmentLoaded():
                 value = replace(value, index=self._fragment)
-        super()._answer(value, takes_s)
+        super()._answer(value, duration_s)

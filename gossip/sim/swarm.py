@@ -142,17 +142,17 @@ class SimSwarm:
             offset_s: How far its clock is ahead of the simulation's.
             swarm_key: The key in its ticket. Defaults to the current swarm key of the first seed.
         """
-        known = tuple((self.nodes[seed].key, self.address_of(seed)) for seed in seeds)
+        endpoints = tuple((self.nodes[seed].key, self.address_of(seed)) for seed in seeds)
         keys = KeptKeys(key=swarm_key or (self.nodes[seeds[0]].node.keys.key if seeds else FIRST_KEY))
         disk = Disk(is_founders=not seeds)
-        return self._start(name, known, pace or Timing(), make_workers, disk, offset_s, keys)
+        return self._start(name, endpoints, pace or Timing(), make_workers, disk, offset_s, keys)
 
     def acquaint(self) -> None:
         """Fill every node's member table with all other nodes and their progress, as minutes of gossip would."""
-        known = [node.node.membership.own_update() for node in self.alive()]
+        updates = [node.node.membership.own_update() for node in self.alive()]
         for node in self.alive():
             members, now = node.node.membership.members, self.world.now() + node.offset_s
-            for update in known:
+            for update in updates:
                 if update.key in members:
                     members.hear(members[update.key], update, now, first_hand=False)
                 elif update.key != node.key:
@@ -167,7 +167,7 @@ class SimSwarm:
         pace: Timing | None = None,
         has_disk: bool = True,
         make_workers: MakeWorkers | None = None,
-        spent: Mapping[str, Any] | None = None,
+        ledger_state: Mapping[str, Any] | None = None,
     ) -> SimNode:
         """Restart a crashed or stopped node and return it. It remembers the members that it knew.
 
@@ -178,13 +178,15 @@ class SimSwarm:
             make_workers: Creates its workers. The default workers compute nothing.
             ledger_state: Traffic counts to resume from, in place of those in the checkpoint.
         """
-        before = self.nodes[name]
-        self.network.crash(before.key)
-        met = {member.key: member.address for member in before.node.membership.members.values()}
-        known = tuple((dict(before.node.settings.seeds) | met).items())
-        incarnation = before.node.membership.incarnation + 1  # the last one it used is on its disk
-        disk, keys = before.disk if has_disk else Disk(), before.node.keys.kept()
-        return self._start(name, known, pace or Timing(), make_workers, disk, before.offset_s, keys, incarnation, spent)
+        old_node = self.nodes[name]
+        self.network.crash(old_node.key)
+        member_addresses = {member.key: member.address for member in old_node.node.membership.members.values()}
+        endpoints = tuple((dict(old_node.node.settings.seeds) | member_addresses).items())
+        incarnation = old_node.node.membership.incarnation + 1  # the last one it used is on its disk
+        disk, keys = old_node.disk if has_disk else Disk(), old_node.node.keys.kept()
+        return self._start(
+            name, endpoints, pace or Timing(), make_workers, disk, old_node.offset_s, keys, incarnation, ledger_state
+        )
 
     def _start(
         self,
@@ -196,15 +198,15 @@ class SimSwarm:
         offset_s: float,
         keys: KeptKeys,
         incarnation: int = 0,
-        spent: Mapping[str, Any] | None = None,
+        ledger_state: Mapping[str, Any] | None = None,
     ) -> SimNode:
         key = self.key_of(name)
         address = self.address_of(name)
         rng = random.Random(int.from_bytes(key[:8], "big") + incarnation)
-        make = make_workers or self._idle_workers
+        workers_factory = make_workers or self._idle_workers
         events: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=self.events_kept)
         ledger = Ledger()
-        ledger.restore(disk.notes.get("ledger", {}) if spent is None else spent)
+        ledger.restore(disk.notes.get("ledger", {}) if ledger_state is None else ledger_state)
         node: SimNode
 
         def deliver(event: ev.Input) -> None:
@@ -216,15 +218,15 @@ class SimSwarm:
             self.on_event(name, event, fields)
 
         machine = Machine(name, pace, deliver, disk, ledger)
-        workers = make(machine)  # created before the settings, because workers may add to `own_settings`
+        workers = workers_factory(machine)  # created before the settings, because workers may add to `own_settings`
         # A node without a checkpoint has no state to resume from, unless it founded the swarm.
-        is_back = incarnation > 0 and (bool(disk.notes) or disk.is_founders)
+        is_resuming = incarnation > 0 and (bool(disk.notes) or disk.is_founders)
         settings = self.settings.of_node(
             key=key,
             address=address,
             seeds=seeds,
             incarnation=incarnation,
-            resumed=Resumed(steps=disk.steps, samples=disk.samples, notes=disk.notes) if is_back else None,
+            resumed=Resumed(steps=disk.steps, samples=disk.samples, notes=disk.notes) if is_resuming else None,
             parameters=round(8 * pace.offer_bytes / pace.bits),
             upload_bytes_per_s=pace.upload_bytes_per_s,
             chunks=self.chunks,
@@ -312,7 +314,7 @@ class SimSwarm:
         if not (node.alive and node.takes(event)):
             self._on(node, node.engine.on_transport, event)
 
-    def _on(self, node: SimNode, act: Callable[..., None], *given: Any) -> None:
+    def _on(self, node: SimNode, callback: Callable[..., None], *args: Any) -> None:
         """Run `callback(*args)` on behalf of a node, and check the node's invariants.
 
         Then shut the node down if it has finished, or else schedule its next deadline. The call is deferred while the
@@ -321,9 +323,9 @@ class SimSwarm:
         if not node.alive:
             return
         if node.paused:
-            node.backlog.append(partial(act, *given))
+            node.backlog.append(partial(callback, *args))
             return
-        act(*given)
+        callback(*args)
         if self.is_checked:
             check(node.node)
         if node.engine.finished is not None:
@@ -341,9 +343,12 @@ class SimSwarm:
         """Return why `listener` refuses `dialer` under the rules of net/security.py, or "" if it accepts."""
         if dialer not in self._by_key or listener not in self._by_key:
             return ""
-        theirs, keys = self._by_key[listener].node.keys, self._by_key[dialer].node.keys.keys_for(listener)
-        admitted = [theirs.key, *(earlier.key for earlier in theirs.earlier if theirs.may_use(dialer, earlier))]
-        return "" if any(key in admitted for key in keys) else "it has no key of the swarm that counts"
+        listener_keys, keys = self._by_key[listener].node.keys, self._by_key[dialer].node.keys.keys_for(listener)
+        accepted_keys = [
+            listener_keys.key,
+            *(old_key.key for old_key in listener_keys.earlier if listener_keys.may_use(dialer, old_key)),
+        ]
+        return "" if any(key in accepted_keys for key in keys) else "it has no key of the swarm that counts"
 
     def _end(self, node: SimNode) -> None:
         """End a node's process. After the owner's rollback, start it from the newest checkpoint that is left."""
@@ -369,8 +374,8 @@ class SimSwarm:
     def _resume(self, node: SimNode) -> None:
         node.paused = False
         backlog, node.backlog = node.backlog, []
-        for act in backlog:
-            self._on(node, act)
+        for callback in backlog:
+            self._on(node, callback)
 
 
 def _with_own_status(frames: Sequence[bytes], key: bytes, lie: Callable[[Status], Status]) -> Sequence[bytes]:
@@ -380,5 +385,8 @@ def _with_own_status(frames: Sequence[bytes], key: bytes, lie: Callable[[Status]
     message: Any = wire.decode_message(frames[0])
     if not hasattr(message, "updates"):
         return frames
-    told = tuple(u if u.key != key else replace(u, status=lie(u.status)) for u in message.updates)
+    told = tuple(
+        member_update if member_update.key != key else replace(member_update, status=lie(member_update.status))
+        for member_update in message.updates
+    )
     return (wire.encode_message(replace(message, updates=told)),)

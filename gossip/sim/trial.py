@@ -39,16 +39,16 @@ from gossip.training.interface import NodeTrainer
 EVERY_STEPS = 2
 CAP_BYTES_PER_S = 3_000  # upload cap for the smaller model: a third of what an uncapped node sends
 CAP_SLACK = 1.5  # allowed multiple of the cap: one body of a few kB takes seconds at this rate
-CAP_OVER_S = 10.0  # the rate is measured over this time
+CAP_WINDOW_S = 10.0  # the rate is measured over this time
 RECOVERY_S = 90.0  # time allowed for the swarm to recover after the last fault
-END_S = 300.0  # time allowed for all nodes to leave after a stop; an upload cap slows the final averaging
-NEAR = 0.3  # largest distance from the mean model, relative to that model's norm
+STOP_TIMEOUT_S = 300.0  # time allowed for all nodes to leave after a stop; an upload cap slows the final averaging
+RELATIVE_DISTANCE_MAX = 0.3  # largest distance from the mean model, relative to that model's norm
 # Memory bounds; each parameter needs its value, its momentum and its value when last mixed.
 STATE_BYTES, STATE_BYTES_PER_BLOCK = 12, 16
 ROUTERS = Conditions(unreachable=0.3, random_ports=0.3)
-STORY_EVENTS = 8  # events of each node that a failure report shows
+REPORTED_EVENTS = 8  # events of each node that a failure report shows
 EVENTS_LEFT_OUT = ("status", "checkpoint_saved", "exchange_skipped", "evaluated")
-KINDS = ("kill", "kill", "stop", "join", "return", "cut", "one way", "heal", "network", "pause", "echo")
+FAULT_KINDS = ("kill", "kill", "stop", "join", "return", "cut", "one way", "heal", "network", "pause", "echo")
 
 
 class TrialFailed(InvariantError):
@@ -90,7 +90,9 @@ def play(seed: int, kind: Kind | None = None) -> Report:
         with trial.loops_attached():
             return trial.run()
     except InvariantError as error:
-        raise TrialFailed(f"{error}\n{trial.story()}\nto see it again: gossip simulate --seed {seed}") from error
+        raise TrialFailed(
+            f"{error}\n{trial.failure_report()}\nto see it again: gossip simulate --seed {seed}"
+        ) from error
 
 
 class _Trial:
@@ -104,7 +106,7 @@ class _Trial:
         self._models: dict[str, Vector] = {}  # the parameters that each node trains, by node name
         self._loops = None if kind is Kind.BUILT_IN else UserLoops(self._new_loop)
         self._cap_bytes_per_s = CAP_BYTES_PER_S * kind.dim // Kind.BUILT_IN.dim
-        self._calm_network = NetworkModel(delay_s=rng.choice([0.0005, 0.02, 0.1]), jitter_s=0.01)
+        self._healthy_network = NetworkModel(delay_s=rng.choice([0.0005, 0.02, 0.1]), jitter_s=0.01)
         settings = SwarmSettings(
             batch=BATCH,
             every_steps=EVERY_STEPS,
@@ -115,12 +117,12 @@ class _Trial:
             checkpoint_every_s=2.0,
         )
         self._swarm = SimSwarm(
-            seed, replace(settings, **self._loops.settings) if self._loops else settings, self._calm_network
+            seed, replace(settings, **self._loops.settings) if self._loops else settings, self._healthy_network
         )
         self._swarm.on_event = self._on_event
         # (observer, its incarnation, peer) -> the peer's incarnation when the observer declared it dead
         self._dead_incarnations: dict[tuple[str, int, str], int] = {}
-        self._capped: dict[str, None] = {}
+        self._capped_nodes: dict[str, None] = {}
         self._faults: Counter[str] = Counter()
 
     def loops_attached(self) -> AbstractContextManager[None]:
@@ -136,7 +138,7 @@ class _Trial:
             self._cause_fault()
             self._run(rng.uniform(0, 6))
         swarm.network.heal()
-        swarm.network.model = self._calm_network
+        swarm.network.model = self._healthy_network
         swarm.network.malice.clear()
         self._audit.liars.clear()
         is_kept_apart = not self._recovers()
@@ -148,7 +150,7 @@ class _Trial:
         mean = self._mean_model()
         drift = self._audit.drift(len(swarm.alive())) / float(np.sqrt(np.mean(mean**2)))
         if self._loops is not None:
-            self._check_the_end(self._loops)
+            self._check_shutdown(self._loops)
         return Report(
             seed=self._seed,
             kind=self._kind,
@@ -165,20 +167,20 @@ class _Trial:
 
     def _add(self, name: str) -> None:
         rng, swarm = self._rng, self._swarm
-        there = [node.name for node in swarm.alive() if not node.paused]
+        running_nodes = [node.name for node in swarm.alive() if not node.paused]
         key = swarm.key_of(name)
         self._names[key] = name
         swarm.network.places[key] = Place(delay_s=rng.choice([0.0, 0.03]))
-        if there:
+        if running_nodes:
             router = ROUTERS.router(rng)
             if router != Router.NONE:
                 swarm.network.routers.put(key, router)
         cap = {"upload_bytes_per_s": self._cap_bytes_per_s} if rng.random() < 0.25 else {}
-        pace = Timing(step_s=0.05 * 10 ** rng.random(), offer_bytes=self._kind.dim // 2, **cap)
-        seeds = tuple(rng.sample(there, min(2, len(there))))
-        self._align_exchange_ids(swarm.add(name, seeds, pace, self._workers, offset_s=rng.uniform(0, 1e4)))
+        timing = Timing(step_s=0.05 * 10 ** rng.random(), offer_bytes=self._kind.dim // 2, **cap)
+        seeds = tuple(rng.sample(running_nodes, min(2, len(running_nodes))))
+        self._align_exchange_ids(swarm.add(name, seeds, timing, self._workers, offset_s=rng.uniform(0, 1e4)))
         if cap:
-            self._capped[name] = None
+            self._capped_nodes[name] = None
 
     @staticmethod
     def _align_exchange_ids(node: SimNode) -> None:
@@ -193,11 +195,11 @@ class _Trial:
             self._trainers[name], self._models[name] = built_in, built_in.x
             workers = InlineWorkers(world, machine, built_in, EVERY_STEPS)
         else:
-            workers = looping = self._loops.workers(world, machine, 0, number)
-            self._trainers[name] = looping.trainer
+            workers = loop_workers = self._loops.workers(world, machine, 0, number)
+            self._trainers[name] = loop_workers.trainer
         trainer = self._trainers[name]
-        exchanged = self._models[name] if self._kind is Kind.STREAMED else trainer.replica.store.x
-        workers.stages = AuditedStages(trainer, machine, self._audit, exchanged)
+        parameters = self._models[name] if self._kind is Kind.STREAMED else trainer.replica.store.x
+        workers.stages = AuditedStages(trainer, machine, self._audit, parameters)
         return workers
 
     def _new_loop(self, number: int) -> UserLoop:
@@ -210,27 +212,27 @@ class _Trial:
     def _cause_fault(self) -> None:
         """Cause a random fault, if it is possible now."""
         rng, swarm = self._rng, self._swarm
-        awake = [node.name for node in swarm.alive() if not node.paused]
+        running = [node.name for node in swarm.alive() if not node.paused]
         dead = [node.name for node in swarm.nodes.values() if not node.alive]
-        kind = rng.choice(KINDS)
-        if kind in ("kill", "stop") and len(awake) > 2:
-            victim = rng.choice(awake)
+        kind = rng.choice(FAULT_KINDS)
+        if kind in ("kill", "stop") and len(running) > 2:
+            victim = rng.choice(running)
             others = [node for node in swarm.reachable() if node.name != victim]
             if any(node.node.phase == Phase.TRAINING for node in others):
                 getattr(swarm, kind)(victim)  # a reachable training node must remain, or nobody could join
-        elif kind == "join" and awake:
+        elif kind == "join" and running:
             self._add(f"n{len(swarm.nodes)}")
         elif kind == "return" and dead:
             name = rng.choice(dead)
-            self._capped.pop(name, None)
+            self._capped_nodes.pop(name, None)
             has_disk = rng.random() < 0.7
             self._align_exchange_ids(
                 swarm.restart(name, pace=Timing(0.1), has_disk=has_disk, make_workers=self._workers)
             )
-        elif kind in ("cut", "one way") and len(awake) > 1:
-            rng.shuffle(awake)
-            border = rng.randint(1, len(awake) - 1)
-            swarm.cut(awake[:border], awake[border:], one_way=kind == "one way")
+        elif kind in ("cut", "one way") and len(running) > 1:
+            rng.shuffle(running)
+            split = rng.randint(1, len(running) - 1)
+            swarm.cut(running[:split], running[split:], one_way=kind == "one way")
         elif kind == "heal":
             swarm.network.heal()
         elif kind == "network":
@@ -241,10 +243,10 @@ class _Trial:
                 link_life_s=rng.choice([2.0, 10.0, 1e6]),
                 strays=0.7,
             )
-        elif kind == "pause" and awake:
-            swarm.pause(rng.choice(awake), rng.uniform(0.5, 6))
-        elif kind == "echo" and awake:
-            self._misdirect_payloads(rng.choice(awake))
+        elif kind == "pause" and running:
+            swarm.pause(rng.choice(running), rng.uniform(0.5, 6))
+        elif kind == "echo" and running:
+            self._misdirect_payloads(rng.choice(running))
         else:
             return
         self._faults[kind] += 1
@@ -252,15 +254,15 @@ class _Trial:
     def _misdirect_payloads(self, name: str) -> None:
         """Make a node send peers what was meant for others: answers arrive from nodes that were not asked."""
         self._audit.liars[name] = None
-        last: list[tuple[bytes, ...]] = []
+        delayed_payloads: list[tuple[bytes, ...]] = []
 
-        def confuse(frames: tuple[bytes, ...]) -> tuple[bytes, ...]:
+        def swap_payloads(frames: tuple[bytes, ...]) -> tuple[bytes, ...]:
             if len(frames) != 2 or self._rng.random() < 0.7:
                 return frames
-            last.append(frames)
-            return last.pop(0) if len(last) > 1 else frames
+            delayed_payloads.append(frames)
+            return delayed_payloads.pop(0) if len(delayed_payloads) > 1 else frames
 
-        self._swarm.network.malice[self._swarm.key_of(name)] = confuse  # type: ignore[assignment]
+        self._swarm.network.malice[self._swarm.key_of(name)] = swap_payloads  # type: ignore[assignment]
 
     # -- Rules ---------------------------------------------------------------------------------------
 
@@ -275,13 +277,17 @@ class _Trial:
         """Check that each node counts its bytes correctly, and that its memory is bounded."""
         swarm = self._swarm
         for node in swarm.alive():
-            entered, carried = swarm.network.bytes_sent(node.key)
-            require(entered == carried, f"{node.name}'s ledger says {entered:,} bytes, its link carried {carried:,}")
+            recorded_bytes, link_bytes = swarm.network.bytes_sent(node.key)
+            require(
+                recorded_bytes == link_bytes,
+                f"{node.name}'s ledger says {recorded_bytes:,} bytes, its link carried {link_bytes:,}",
+            )
             replica = self._trainers[node.name].replica
-            kept = sum(array.nbytes for array in replica.arrays().values())
+            state_bytes = sum(array.nbytes for array in replica.arrays().values())
             bound = STATE_BYTES * self._kind.dim + STATE_BYTES_PER_BLOCK * replica.store.blocks
             require(
-                kept <= bound, f"{node.name} keeps {kept:,} bytes of its model and what was exchanged, not {bound:,}"
+                state_bytes <= bound,
+                f"{node.name} keeps {state_bytes:,} bytes of its model and what was exchanged, not {bound:,}",
             )
 
     def _check_caps(self) -> None:
@@ -289,14 +295,14 @@ class _Trial:
 
         During faults control messages, which are never held back, may exceed a cap this small.
         """
-        capped = [self._swarm.nodes[name] for name in self._capped if self._swarm.nodes[name].alive]
-        before = [self._bytes_left(node) for node in capped]
-        self._run(CAP_OVER_S if capped else 0.0)
+        capped = [self._swarm.nodes[name] for name in self._capped_nodes if self._swarm.nodes[name].alive]
+        before = [self._bytes_transmitted(node) for node in capped]
+        self._run(CAP_WINDOW_S if capped else 0.0)
         for node, sent in zip(capped, before, strict=True):
-            share = (self._bytes_left(node) - sent) / CAP_OVER_S / self._cap_bytes_per_s
-            require(share <= CAP_SLACK, f"{node.name} keeps its cap ({share:.0%} of it in {CAP_OVER_S:.0f} s)")
+            share = (self._bytes_transmitted(node) - sent) / CAP_WINDOW_S / self._cap_bytes_per_s
+            require(share <= CAP_SLACK, f"{node.name} keeps its cap ({share:.0%} of it in {CAP_WINDOW_S:.0f} s)")
 
-    def _check_the_end(self, loops: UserLoops) -> None:
+    def _check_shutdown(self, loops: UserLoops) -> None:
         """Stop the run and check that all nodes leave. A downloaded mean must be identical for all, or warn."""
         swarm, members = self._swarm, self._swarm.alive()
         are_linked = all(len(node.node.links.up) == len(members) - 1 for node in members)
@@ -308,35 +314,36 @@ class _Trial:
         with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
             swarm.tell(members[0].name, swarm.owner.command(SWARM, 1, "stop"))
             require(
-                swarm.run(END_S, lambda: not swarm.alive()), f"{END_S:.0f} s after the run is stopped all have left"
+                swarm.run(STOP_TIMEOUT_S, lambda: not swarm.alive()),
+                f"{STOP_TIMEOUT_S:.0f} s after the run is stopped all have left",
             )
-        warned = any("final averaging" in str(each.message) for each in caught)
+        warned = any("final averaging" in str(warning.message) for warning in caught)
         if all(node.node.life.settling.by_download for node in members):
             first, *others = (self._models[node.name] for node in members)
             require(warned or all(np.array_equal(first, x) for x in others), "all end with the same model")
             require(not (warned and are_linked), "members that are all linked complete the final mean")
 
-    def _bytes_left(self, node: SimNode) -> float:
+    def _bytes_transmitted(self, node: SimNode) -> float:
         """Bytes that have left a node so far."""
         return node.ledger.total_bytes("sent") - self._swarm.network.queued_bytes(node.key)
 
     def _on_event(self, name: str, event: str, fields: dict[str, object]) -> None:
         """Check that each answer comes from the offer's recipient, and that dead members return with a new incarnation."""
         if event == "exchange_mixed":
-            answered = self._swarm.key_of(self._audit.answered.pop((name, int(str(fields["id"]))))).hex()[:8]
-            require(answered == fields["peer"], f"{name} mixes the answer of whom it asked, {fields}")
+            responder = self._swarm.key_of(self._audit.answered.pop((name, int(str(fields["id"]))))).hex()[:8]
+            require(responder == fields["peer"], f"{name} mixes the answer of whom it asked, {fields}")
         if event not in ("member_dead", "member_alive") or name not in self._swarm.nodes:
             return
-        viewer = self._swarm.nodes[name].node
-        for key, member in viewer.membership.members.items():
+        observer = self._swarm.nodes[name].node
+        for key, member in observer.membership.members.items():
             if key.hex()[:8] == fields["peer"]:
-                where = name, viewer.settings.incarnation, str(fields["peer"])
+                observation = name, observer.settings.incarnation, str(fields["peer"])
                 if event == "member_dead":
-                    self._dead_incarnations[where] = member.incarnation
-                elif where in self._dead_incarnations:
-                    died_with = self._dead_incarnations.pop(where)
+                    self._dead_incarnations[observation] = member.incarnation
+                elif observation in self._dead_incarnations:
+                    dead_incarnation = self._dead_incarnations.pop(observation)
                     require(
-                        member.incarnation > died_with,
+                        member.incarnation > dead_incarnation,
                         f"{self._names[key]} comes back to {name} with a higher incarnation",
                     )
 
@@ -363,28 +370,28 @@ class _Trial:
         alive = self._swarm.alive()
         mean = self._mean_model()
         models = [self._models[node.name] for node in alive]
-        return all(np.linalg.norm(x - mean) <= NEAR * np.linalg.norm(mean) for x in models)
+        return all(np.linalg.norm(x - mean) <= RELATIVE_DISTANCE_MAX * np.linalg.norm(mean) for x in models)
 
     def _mean_model(self) -> np.ndarray:
         return np.mean([self._models[node.name] for node in self._swarm.alive()], axis=0)
 
     # -- The report of a failure ---------------------------------------------------------------------
 
-    def story(self) -> str:
+    def failure_report(self) -> str:
         """Describe each node's view of the membership and its most recent events."""
         lines = [f"seed {self._seed}, {self._kind.value}, {self._swarm.world.now():.2f} s, faults {dict(self._faults)}"]
         for node in self._swarm.nodes.values():
-            lines += [self._state_of(node) if node.alive else f"{node.name} is gone"]
-            told = [line for line in node.events if line[1] not in EVENTS_LEFT_OUT][-STORY_EVENTS:]
-            lines += [f"    {at:8.3f} {event} {_words(fields)}" for at, event, fields in told]
+            lines += [self._describe_node(node) if node.alive else f"{node.name} is gone"]
+            recent_events = [line for line in node.events if line[1] not in EVENTS_LEFT_OUT][-REPORTED_EVENTS:]
+            lines += [f"    {at:8.3f} {event} {_format_fields(fields)}" for at, event, fields in recent_events]
         return "\n".join(lines)
 
-    def _state_of(self, node: SimNode) -> str:
-        held = {self._names.get(key, "?"): m.state.name for key, m in node.node.membership.members.items()}
-        odd = {name: state for name, state in held.items() if state != State.ALIVE.name}
+    def _describe_node(self, node: SimNode) -> str:
+        states = {self._names.get(key, "?"): m.state.name for key, m in node.node.membership.members.items()}
+        not_alive = {name: state for name, state in states.items() if state != State.ALIVE.name}
         links = [self._names.get(peer, "?") for peer in node.node.links.up]
-        return f"{node.name} {node.node.phase.name}, links {links}, knows {len(held)} members, not alive: {odd}"
+        return f"{node.name} {node.node.phase.name}, links {links}, knows {len(states)} members, not alive: {not_alive}"
 
 
-def _words(fields: dict[str, object]) -> str:
+def _format_fields(fields: dict[str, object]) -> str:
     return " ".join(f"{name}={value}" for name, value in fields.items())

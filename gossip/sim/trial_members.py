@@ -17,7 +17,7 @@ from gossip.sim.user_loops import Score, UserLoop
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
-CLASSES, BATCH, RATE = 4, 8, 0.002
+CLASSES, BATCH, LEARNING_RATE = 4, 8, 0.002
 
 
 class Kind(enum.Enum):
@@ -37,9 +37,9 @@ class Kind(enum.Enum):
 def built_in_trainer(number: int, momentum: float) -> Trainer:
     """Create the trainer of member `number`, whose shard holds a single class."""
     data = quadratic_data(CLASSES)
-    spec = TrainSpec(batch=BATCH, learning_rate=RATE, warmup=0.0, momentum=momentum)
-    own = np.flatnonzero(data.train_labels % CLASSES == number % CLASSES)
-    return Trainer(spec, 1, Quadratic(Kind.BUILT_IN.dim, CLASSES), data, own, order_seed=number)
+    spec = TrainSpec(batch=BATCH, learning_rate=LEARNING_RATE, warmup=0.0, momentum=momentum)
+    shard_indices = np.flatnonzero(data.train_labels % CLASSES == number % CLASSES)
+    return Trainer(spec, 1, Quadratic(Kind.BUILT_IN.dim, CLASSES), data, shard_indices, order_seed=number)
 
 
 class ArrayLoop:
@@ -48,15 +48,15 @@ class ArrayLoop:
     def __init__(self, kind: Kind, number: int) -> None:
         self._model, self._labels = Quadratic(kind.dim, CLASSES), np.array([number % CLASSES], np.uint16)
         self.x: Vector = self._model.init(1)
-        self._squares, self._gradient = np.zeros((2, kind.dim), np.float32)
+        self._second_moments, self._gradient = np.zeros((2, kind.dim), np.float32)
         self._on_step: Callable[[], None] = lambda: None
         is_streamed = kind is Kind.STREAMED
         model = UserModel(
             names=(f"x {kind.dim}",),
             tensors=ArrayTensors(self.x),
-            second_moments=None if is_streamed else ArrayTensors(self._squares),
+            second_moments=None if is_streamed else ArrayTensors(self._second_moments),
             loss=self._loss,
-            device=ArrayModel(self.x, self._squares) if is_streamed else None,
+            device=ArrayModel(self.x, self._second_moments) if is_streamed else None,
             differences=kind is not Kind.SMALL,
         )
         self.loop = UserLoop(model, self._hook, self._step, lambda: Score(self._loss()))
@@ -70,6 +70,6 @@ class ArrayLoop:
 
     def _step(self, progress: float) -> None:
         self._loss()
-        self.x -= np.float32(RATE) * self._gradient
-        self._squares += np.float32(0.1) * (np.square(self._gradient) - self._squares)
+        self.x -= np.float32(LEARNING_RATE) * self._gradient
+        self._second_moments += np.float32(0.1) * (np.square(self._gradient) - self._second_moments)
         self._on_step()

@@ -63,11 +63,11 @@ class UserLoops(Workload):
     """
 
     def __init__(
-        self, loop_of: Callable[[int], UserLoop], policy: PolicyConfig = DEFAULT_POLICY, draws_curves: bool = False
+        self, make_loop: Callable[[int], UserLoop], policy: PolicyConfig = DEFAULT_POLICY, draws_curves: bool = False
     ) -> None:
-        self._loop_of, self._policy, self._draws_curves = loop_of, policy, draws_curves
-        self._unused = {0: loop_of(0)}
-        self.model = model = self._unused[0].model
+        self._make_loop, self._policy, self._draws_curves = make_loop, policy, draws_curves
+        self._prebuilt_loops = {0: make_loop(0)}
+        self.model = model = self._prebuilt_loops[0].model
         self.parameters, self.fragments = model.form.blocks * BLOCK, fragment_count(model.form.blocks)
         # With Adam, the user holds four model-sized vectors. The node adds six, or one if the model is streamed.
         self.node_bytes = 4 * self.parameters * (5 if model.is_streamed else 10)
@@ -81,7 +81,7 @@ class UserLoops(Workload):
         return {"has_second_moments": is_adam} | ({"momentum": 0.0} if model.momentum is None else {})
 
     @contextmanager
-    def attached(self, swarm: SimSwarm, beside: Path | None = None) -> Iterator[None]:
+    def attached(self, swarm: SimSwarm, parent_folder: Path | None = None) -> Iterator[None]:
         """Attach the loops to `swarm`, whose nodes must run inside this context.
 
         Args:
@@ -89,7 +89,7 @@ class UserLoops(Workload):
             parent_folder: Where to keep temporary files, such as the initial weights, until the context exits. Defaults
                 to the system's temporary folder.
         """
-        with TemporaryDirectory(dir=beside) as folder:
+        with TemporaryDirectory(dir=parent_folder) as folder:
             self._swarm, self._folder = swarm, Path(folder)
             try:
                 yield
@@ -98,10 +98,10 @@ class UserLoops(Workload):
                     workers.close()
 
     def workers(self, world: World, machine: Machine, shard: int, order_seed: int) -> LoopWorkers:
-        if crashed := self.running.get(machine.name):
-            crashed.close()
+        if crashed_workers := self.running.get(machine.name):
+            crashed_workers.close()
         number = int(machine.name.removeprefix("n"))
-        loop = self._unused.pop(number, None) or self._loop_of(number)
+        loop = self._prebuilt_loops.pop(number, None) or self._make_loop(number)
         if loop.model.names != self.model.names:
             raise SpecError(
                 f"member {number} has another model than member 0; expected the same tensors and frozen values"
@@ -128,7 +128,7 @@ class LoopWorkers(StagedWorkers):
         super().__init__(world, machine, trainer, ExchangeSpec().every_steps_first)
         self.trainer, self._loop, self._peers, self._draws_curves = trainer, loop, peers, draws_curves
         self._hooks = loop.hook(trainer.step_controls, trainer.sync.on_step)
-        self._finishing: Waits[None] | None = None  # once the loop has left its `with` block
+        self._finish_task: Waits[None] | None = None  # once the loop has left its `with` block
         self._idle_calls = 0
         trainer.sync.is_alone = False
         if trainer.model.sends_differences:  # the node of a smaller model ends by itself
@@ -140,7 +140,7 @@ class LoopWorkers(StagedWorkers):
             self._generation += 1
             trainer.begin(effect.ramp_steps)
             sync.sync_now()
-            self._world.after(self._pace.step_s, self._step, self._generation)
+            self._world.after(self._timing.step_s, self._step, self._generation)
         elif isinstance(effect, ev.StopTraining):
             self._generation += 1
             if sync.may_step.is_set():
@@ -154,22 +154,22 @@ class LoopWorkers(StagedWorkers):
         else:
             self._run_stages(effect, delays_step=True)
 
-    def _continue(self, stages: list[Stage], value: Any, takes_s: float) -> None:
+    def _continue(self, stages: list[Stage], value: Any, duration_s: float) -> None:
         """Run the remaining stages. A stage for the user's thread is deferred until the current step ends."""
         if not stages or stages[0].where is not Where.LOOP:
-            super()._continue(stages, value, takes_s)
+            super()._continue(stages, value, duration_s)
             return
         sync = self.trainer.sync
-        sync.post(partial(super()._continue, stages, value, takes_s))
-        if not sync.may_step.is_set() and self._finishing is None:
+        sync.post(partial(super()._continue, stages, value, duration_s))
+        if not sync.may_step.is_set() and self._finish_task is None:
             sync.do_jobs()
 
     def _step(self, generation: int) -> None:
         if generation != self._generation or not self._peers.is_alive:
             return
-        trainer, before = self.trainer, self.trainer.steps
-        self._loop.step(self._peers.progress_with(before))
-        self._idle_calls = 0 if trainer.steps > before else self._idle_calls + 1
+        trainer, steps_before = self.trainer, self.trainer.steps
+        self._loop.step(self._peers.progress_with(steps_before))
+        self._idle_calls = 0 if trainer.steps > steps_before else self._idle_calls + 1
         if self._idle_calls > IDLE_CALLS_MAX:
             raise SpecError(f"step was called {IDLE_CALLS_MAX} times in a row, and has not called optimizer.step()")
         if not trainer.sync.is_finite:
@@ -180,12 +180,12 @@ class LoopWorkers(StagedWorkers):
                 self._world.after(self._ready_at - self._world.now() + 1e-9, self._report, report)
             else:
                 self._deliver(report)
-        takes_s, self._owed_s = self._pace.step_s + self._owed_s, 0.0
-        self._world.after(takes_s, self._step, generation)
+        duration_s, self._exchange_delay_s = self._timing.step_s + self._exchange_delay_s, 0.0
+        self._world.after(duration_s, self._step, generation)
 
     def _report(self, report: ev.StepsDone) -> None:
         self._deliver(report)
-        if self.trainer.sync.has_long_steps and self._finishing is None:  # as in `LoopMember.step`
+        if self.trainer.sync.has_long_steps and self._finish_task is None:  # as in `LoopMember.step`
             self.trainer.sync.do_jobs()
 
     # -- The end -------------------------------------------------------------------------------------
@@ -193,10 +193,10 @@ class LoopWorkers(StagedWorkers):
     def _finish_if_over(self) -> None:
         if not self._peers.is_alive:
             return
-        if self._peers.is_over and self._finishing is None:
+        if self._peers.is_over and self._finish_task is None:
             self.trainer.sync.do_jobs()
-            self._finishing = self.trainer.finish(self._peers)
-        wait_s = POLL_S if self._finishing is None else next(self._finishing, None)
+            self._finish_task = self.trainer.finish(self._peers)
+        wait_s = POLL_S if self._finish_task is None else next(self._finish_task, None)
         if wait_s is not None:
             self._world.after(wait_s, self._finish_if_over)
 
@@ -206,20 +206,20 @@ class LoopWorkers(StagedWorkers):
         trainer, steps = self.trainer, self.trainer.steps
         is_finite = trainer.replica.store.is_finite()
         if is_finite:
-            for _ in self._finishing or ():  # the node has ended, so these waits can be skipped
+            for _ in self._finish_task or ():  # the node has ended, so these waits can be skipped
                 pass
-            if self._finishing is None:
+            if self._finish_task is None:
                 trainer.sync.sync_now(takes_x=True)
         self.close()
         if not is_finite:
             return Learnt(steps, steps)
         loss, accuracy = self._loop.evaluate()
-        share = trainer.replica.counts.failed_share
-        return Learnt(steps, steps, -1.0 if accuracy is None else accuracy, 1, None, share, loss)
+        failed_share = trainer.replica.counts.failed_share
+        return Learnt(steps, steps, -1.0 if accuracy is None else accuracy, 1, None, failed_share, loss)
 
     def close(self) -> None:
         """Remove the hooks, and close the files of downloads."""
         self._hooks.close()
-        if self._finishing is not None:
-            self._finishing.close()
+        if self._finish_task is not None:
+            self._finish_task.close()
         self.trainer.close()

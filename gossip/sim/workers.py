@@ -23,35 +23,35 @@ class StagedWorkers:
     """Does all work at once, and delivers each answer at the virtual time when it would be ready."""
 
     def __init__(self, world: World, machine: Machine, trainer: NodeTrainer, every_steps: int) -> None:
-        self._world, self._pace, self._deliver = world, machine.pace, machine.deliver
+        self._world, self._timing, self._deliver = world, machine.pace, machine.deliver
         self.stages, self._cpu = EffectStages(trainer, machine.ledger.record_gain), trainer.exchange_cpu
         trainer.period = first_period(every_steps)
         self._generation = 0  # incremented on each start and stop, to cancel steps that are already scheduled
-        self._owed_s = 0.0  # CPU time that exchanges have taken since the last step began
+        self._exchange_delay_s = 0.0  # CPU time that exchanges have taken since the last step began
         self._ready_at = 0.0
 
     def _run_stages(self, effect: ev.Effect, *, delays_step: bool) -> None:
-        takes_s = self._pace.task_duration_s(effect)
+        duration_s = self._timing.task_duration_s(effect)
         if isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
-            self._cpu.trainer_s += takes_s
-            self._owed_s += self._pace.charged * takes_s if delays_step else 0.0
-        self._continue(self.stages.chain(effect), None, takes_s)
+            self._cpu.trainer_s += duration_s
+            self._exchange_delay_s += self._timing.charged * duration_s if delays_step else 0.0
+        self._continue(self.stages.chain(effect), None, duration_s)
 
-    def _continue(self, stages: list[Stage], value: Any, takes_s: float) -> None:
+    def _continue(self, stages: list[Stage], value: Any, duration_s: float) -> None:
         """Run the remaining stages of a chain. `value` is the output of the previous stage."""
         if not stages:
             return
         value = stages[0].work(value)
         if ends_here(value):
             if isinstance(value, ev.CheckpointSaved):  # its wall-clock durations would make the run irreproducible
-                value = replace(value, copy_s=0.0, seconds=takes_s)
-            self._answer(value, takes_s)
+                value = replace(value, copy_s=0.0, seconds=duration_s)
+            self._answer(value, duration_s)
         else:
-            self._continue(stages[1:], value, takes_s)
+            self._continue(stages[1:], value, duration_s)
 
-    def _answer(self, value: ev.Input, takes_s: float) -> None:
+    def _answer(self, value: ev.Input, duration_s: float) -> None:
         # Results stay in order, as in a thread's queue. The 1e-9 avoids ties, which are broken at random.
-        self._ready_at = max(self._world.now() + takes_s, self._ready_at + 1e-9)
+        self._ready_at = max(self._world.now() + duration_s, self._ready_at + 1e-9)
         self._world.after(self._ready_at - self._world.now(), self._deliver, value)
 
 
@@ -64,11 +64,11 @@ class InlineWorkers(StagedWorkers):
             trainer.restore(machine.disk.state)
         super().__init__(world, machine, trainer, every_steps)
         self._trainer, self._disk = trainer, machine.disk
-        self._waiting: list[ev.Effect] = []  # to be done at the end of the current step
+        self._pending_effects: list[ev.Effect] = []  # to be done at the end of the current step
         self._is_stepping = False
-        self._losses = 0.0
+        self._loss_sum = 0.0
         self._steps = 0  # since the last report
-        self._stepped_s = 0.0  # how long the steps since the last report took
+        self._step_time_sum_s = 0.0  # how long the steps since the last report took
         self._initial_batch = trainer.batch
         self._idle_until = 0.0  # `train.steps_per_s` delays the next step until then
 
@@ -84,43 +84,43 @@ class InlineWorkers(StagedWorkers):
             self._generation += 1
             self._trainer.policy.on_pause()
         elif self._is_stepping and self._world.now() >= self._idle_until:
-            self._waiting.append(effect)
+            self._pending_effects.append(effect)
         else:
-            self._do(effect)
+            self._execute(effect)
 
     def _end_of_step(self) -> None:
-        waiting, self._waiting = self._waiting, []
-        for effect in waiting:
-            self._do(effect)
+        effects, self._pending_effects = self._pending_effects, []
+        for effect in effects:
+            self._execute(effect)
 
-    def _do(self, effect: ev.Effect) -> None:
+    def _execute(self, effect: ev.Effect) -> None:
         if isinstance(effect, ev.SaveCheckpoint):
-            self._save(effect.notes, self._pace.exchange_s)
+            self._save(effect.notes, self._timing.exchange_s)
         else:
             self._run_stages(effect, delays_step=self._is_stepping)
 
-    def _save(self, notes: dict[str, Any], takes_s: float) -> None:
+    def _save(self, notes: dict[str, Any], duration_s: float) -> None:
         """Save the trainer's state to the simulated disk, which takes `duration_s` of virtual time."""
         trainer, disk = self._trainer, self._disk
         if not trainer.store.is_finite():
-            self._answer(ev.CheckpointFailed("NOT_FINITE", "the model holds a number that is not finite"), takes_s)
+            self._answer(ev.CheckpointFailed("NOT_FINITE", "the model holds a number that is not finite"), duration_s)
             return
         disk.steps, disk.samples, disk.notes, disk.state = trainer.steps, trainer.samples, notes, trainer.state()
         size = sum(array.nbytes for array in disk.state.arrays.values())
-        self._answer(ev.CheckpointSaved(trainer.steps, size, 0.0, takes_s), takes_s)
+        self._answer(ev.CheckpointSaved(trainer.steps, size, 0.0, duration_s), duration_s)
 
     @property
     def _step_s(self) -> float:
         """The modelled duration of a step, scaled from the initial batch size to the current one."""
-        return self._pace.step_s * self._trainer.batch / self._initial_batch
+        return self._timing.step_s * self._trainer.batch / self._initial_batch
 
     def _schedule_step(self, generation: int) -> None:
-        busy_s, self._owed_s = self._step_s + self._owed_s, 0.0
-        takes_s = max(busy_s, self._trainer.step_s_min)
-        self._idle_until = self._world.now() + (takes_s - busy_s)
-        self._world.after(takes_s, self._step, generation, takes_s)
+        busy_s, self._exchange_delay_s = self._step_s + self._exchange_delay_s, 0.0
+        duration_s = max(busy_s, self._trainer.step_s_min)
+        self._idle_until = self._world.now() + (duration_s - busy_s)
+        self._world.after(duration_s, self._step, generation, duration_s)
 
-    def _step(self, generation: int, took_s: float) -> None:
+    def _step(self, generation: int, elapsed_s: float) -> None:
         if generation != self._generation:
             return
         loss = self._trainer.step()
@@ -129,14 +129,14 @@ class InlineWorkers(StagedWorkers):
             self._is_stepping = False
             self._deliver(ev.TrainingFailed(self._trainer.steps, loss, self._trainer.broke_at))
             return
-        self._losses += loss
-        self._stepped_s += took_s
+        self._loss_sum += loss
+        self._step_time_sum_s += elapsed_s
         self._steps += 1
         self._end_of_step()
-        if self._trainer.report_is_due(self._stepped_s):
-            mean, self._trainer.longest_gap_s = self._losses / self._steps, self._step_s
+        if self._trainer.report_is_due(self._step_time_sum_s):
+            mean_loss, self._trainer.longest_gap_s = self._loss_sum / self._steps, self._step_s
             modelled_s = max(self._step_s, self._trainer.step_s_min)
-            step_s = self._stepped_s / self._steps if self._pace.charged else modelled_s
-            self._losses, self._stepped_s, self._steps = 0.0, 0.0, 0
-            self._deliver(self._trainer.report(mean, step_s, self._step_s))
+            step_s = self._step_time_sum_s / self._steps if self._timing.charged else modelled_s
+            self._loss_sum, self._step_time_sum_s, self._steps = 0.0, 0.0, 0
+            self._deliver(self._trainer.report(mean_loss, step_s, self._step_s))
         self._schedule_step(generation)

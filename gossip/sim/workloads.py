@@ -44,8 +44,8 @@ class Learnt:
 
     steps: int
     samples: int
-    accuracy: float = -1.0  # a fraction, on `looked_at` held-out samples; -1 for none
-    looked_at: int = 0
+    accuracy: float = -1.0  # a fraction, on `evaluated_samples` held-out samples; -1 for none
+    evaluated_samples: int = 0
     x: NDArray[np.float32] | None = None  # [dim]; None where there is nothing to keep
     failed_share: float = 0.0  # fraction of blocks in recent exchanges that could not be decoded
     loss: float | None = None  # on held-out samples, where a user's loop measures it
@@ -93,7 +93,7 @@ class Training(Workload):
         # Totals over the nodes that have ended. `exchanges` counts those completed as the offerer. `one_sided` counts
         # updates that the defence dropped or reverted but the peer kept, which changes the sum of the two models.
         self.exchanges = self.one_sided = 0
-        probe = self._trainer(0, 0, dataset)
+        probe = self._build_trainer(0, 0, dataset)
         self.parameters, self.fragments = probe.store.exchanged, probe.replica.fragments
         state = sum(array.nbytes for array in probe.state_in_place().arrays.values())
         self.node_bytes = 2 * state + probe.gradient.nbytes
@@ -106,20 +106,20 @@ class Training(Workload):
         self, machine: Machine, shard: int, order_seed: int, dataset: Dataset, new_replica: NewReplica = Replica
     ) -> Trainer:
         """Create and register the trainer of one node. A bad member passes its own data set or replica."""
-        trainer = self._trainers[machine.name] = self._trainer(shard, order_seed, dataset, new_replica)
+        trainer = self._trainers[machine.name] = self._build_trainer(shard, order_seed, dataset, new_replica)
         trainer.evaluated_max = self.evaluated_max
         return trainer
 
     def end(self, machine: Machine, *, is_given: bool, on_all_samples: bool) -> Learnt:
         trainer = self._trainers.pop(machine.name)
-        replica, share = trainer.replica, trainer.replica.counts.failed_share
+        replica, failed_share = trainer.replica, trainer.replica.counts.failed_share
         self.exchanges += replica.counts.applied
         self.one_sided += replica.applied_in_part + trainer.policy.trust.reverted_late
         if not (trainer.steps or is_given) or not trainer.store.is_finite():
-            return Learnt(trainer.steps, trainer.samples, failed_share=share)
-        found = trainer.evaluate(full=on_all_samples)
+            return Learnt(trainer.steps, trainer.samples, failed_share=failed_share)
+        evaluation = trainer.evaluate(full=on_all_samples)
         x = trainer.x[: self.model.dim].copy()
-        return Learnt(trainer.steps, trainer.samples, found.accuracy, len(found.predictions), x, share)
+        return Learnt(trainer.steps, trainer.samples, evaluation.accuracy, len(evaluation.predictions), x, failed_share)
 
     def findings(self, name: str, event: str, fields: dict[str, Any]) -> Iterator[Finding]:
         if (trainer := self._trainers.get(name)) is not None:
@@ -127,7 +127,9 @@ class Training(Workload):
             while not trainer.health.findings.empty():
                 yield trainer.health.findings.get()
 
-    def _trainer(self, shard: int, order_seed: int, dataset: Dataset, new_replica: NewReplica = Replica) -> Trainer:
+    def _build_trainer(
+        self, shard: int, order_seed: int, dataset: Dataset, new_replica: NewReplica = Replica
+    ) -> Trainer:
         experiment = self._experiment
         indices = experiment.indices_of(shard, self.dataset.train_labels)
         return Trainer(
@@ -155,12 +157,12 @@ class StandIn(Training):
         parameters = sum(layer.parameters for layer in experiment.layers)
         super().__init__(experiment, Quadratic(min(parameters, STAND_IN), classes), quadratic_data(classes), policy)
         self._blocks = -(-parameters // BLOCK)
-        self._is_whole = self.model.dim == parameters
-        if not self._is_whole:
+        self._is_full_size = self.model.dim == parameters
+        if not self._is_full_size:
             self.parameters, self.fragments = parameters, fragment_count(self._blocks)
 
     def workers(self, world: World, machine: Machine, shard: int, order_seed: int) -> Workers:
-        if self._is_whole:
+        if self._is_full_size:
             return super().workers(world, machine, shard, order_seed)
         trainer = self.new_trainer(machine, shard, order_seed, self.dataset)
         return StandInWorkers(world, machine, trainer, self._experiment.exchange.every_steps_first, self._blocks)
@@ -182,14 +184,14 @@ class Talking(Workload):
         return Learnt(machine.disk.steps, machine.disk.samples)
 
 
-def _real(experiment: Experiment, policy: PolicyConfig = DEFAULT_POLICY) -> Workload:
+def _real_training(experiment: Experiment, policy: PolicyConfig = DEFAULT_POLICY) -> Workload:
     dataset = load_dataset(experiment.recipe, experiment.node.data_dir)
     return Training(experiment, model_of(experiment), dataset, policy)
 
 
 # Each takes an experiment and, optionally, the config of the exchange policy.
 WORKLOADS: dict[str, Callable[..., Workload]] = {
-    "real": _real,
+    "real": _real_training,
     "quadratic": StandIn,
     "none": lambda experiment, policy=DEFAULT_POLICY: Talking(experiment),
 }

@@ -24,11 +24,11 @@ class World:
         """Virtual seconds since the start."""
         return self._now
 
-    def after(self, delay_s: float, event: Callable[..., None], *given: Any) -> None:
+    def after(self, delay_s: float, event: Callable[..., None], *args: Any) -> None:
         """Schedule the call `event(*args)` for `delay_s` virtual seconds from now."""
         self._sequence += 1
-        at = self._now + delay_s if delay_s > 0.0 else self._now
-        heapq.heappush(self._heap, (at, self.rng.random(), self._sequence, event, given))
+        due_at = self._now + delay_s if delay_s > 0.0 else self._now
+        heapq.heappush(self._heap, (due_at, self.rng.random(), self._sequence, event, args))
 
     def run(self, until_s: float, stop: Callable[[], bool] = lambda: False) -> bool:
         """Process events until `stop()` holds (True) or virtual time reaches `until_s` (False)."""
@@ -37,6 +37,6 @@ class World:
             if not heap or heap[0][0] > until_s:
                 self._now = until_s
                 return stop()
-            self._now, _, _, event, given = heapq.heappop(heap)
-            event(*given)
+            self._now, _, _, event, args = heapq.heappop(heap)
+            event(*args)
         return True
