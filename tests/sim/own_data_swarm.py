@@ -1,4 +1,4 @@
-"""A swarm in virtual time whose members train on a table of their own, with the trainer that ships."""
+"""Test helper: a simulated swarm in which each member trains on its own table with the built-in trainer."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LAYERS = ("dense 32", "relu", "dense 32", "relu", "dense classes")
 
 
 def rows(classes: Sequence[str], count: int, seed: int) -> tuple[np.ndarray, np.ndarray]:
-    """So many rows of each class, around its middle, and their labels."""
+    """Return `count` noisy rows around the centre of each class, and their labels."""
     labels = np.repeat([CLASSES.index(name) for name in classes], count)
     points = np.array([*MIDDLES.values()])[labels] + np.random.default_rng(seed).normal(0, 0.8, (len(labels), 2))
     return (16 * (points + 6)).clip(0, 255).astype(np.uint8).reshape(-1, 1, 2, 1), labels
@@ -59,11 +59,11 @@ class OwnDataSwarm(SimSwarm):
         assert self.run(10 * self.settings.time_s, lambda: not self.alive())
 
     def result(self, name: str) -> dict[str, Any]:
-        """What a member's result says about the accuracy."""
+        """Return the accuracy fields of a member's result."""
         own = self.trainers[name].look()
         labels = [label for label, _, _ in own.scores]
         return with_own_data(self.nodes[name].node.scores, CLASSES, own.accuracy, labels)
 
     def recognised(self, name: str, label: str) -> float:
-        """The share of new rows of a class that a member's model gets right."""
+        """Return the accuracy of a member's model on new rows of one class."""
         return self.model.evaluate(self.trainers[name].x, *rows([label], 200, 999)).accuracy

@@ -1,4 +1,4 @@
-"""Bad members of a simulated swarm: they do what their names say, and do not count in its result."""
+"""Tests that each simulated attack has its intended effect, and that results exclude the attackers."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ UNDEFENDED = PolicyConfig(trust=TrustConfig(enabled=False))
 
 
 def replica_of(x: np.ndarray, kind: type[Replica] = Replica) -> Replica:
-    """Without a defence, so that a lie has its whole effect."""
+    """Create a replica without a defence, so that an attack has its full effect."""
     return kind(ArrayStore(x), 1, UNDEFENDED)
 
 
 def a_pair(attack: str) -> tuple[np.ndarray, Replica, np.ndarray, Replica]:
-    """A bad member and an honest one: they began alike, and have moved a little in directions of their own."""
+    """Return the parameters and replicas of an attacker and an honest member whose models differ slightly."""
     rng = np.random.default_rng(1)
     start = rng.normal(size=4 * BLOCK).astype(np.float32)
     x, y = start.copy(), start.copy()
@@ -60,7 +60,7 @@ def test_a_puller_moves_every_weight_up_whoever_begins() -> None:
     x, bad, y, honest = a_pair("pull")
     before, kept = y.copy(), x.copy()
     assert exchange(bad, honest, 1.0).responder.failed == 0 and (y >= before).all() and (y > before).any()
-    assert np.array_equal(x, kept), "it does not believe its own lies"
+    assert np.array_equal(x, kept), "the attacker's own model must not change"
     x, bad, y, honest = a_pair("pull")
     before = y.copy()
     exchange(honest, bad, 1.0)
@@ -101,14 +101,14 @@ class Crowd:
             values += (0.005 * self.rng.normal(size=values.size)).astype(np.float32)
 
     def offer_to_bad(self, offerer: Replica) -> None:
-        """Its answer is lost."""
+        """Send an offer to the attacker and discard its answer."""
         offer = offerer.offer(1, 1.0)
         assert offer is not None
         self.bad.respond(self.bad.decode_offer(offerer.encode_offer(offer).body))
         offerer.forget(1)
 
     def told(self) -> np.ndarray:
-        """The values that the bad member offers, as the first peer reads them, which moves half way there."""
+        """Return the values that the attacker offers, inferred from the first peer's move halfway towards them."""
         before = self.peers[0].copy()
         assert exchange(self.bad, self.replicas[0], 1.0).responder.failed == 0
         return 2 * self.peers[0] - before
@@ -119,7 +119,7 @@ def rms(values: np.ndarray) -> float:
 
 
 def test_alie_shifts_every_weight_by_about_as_much_as_honest_members_vary() -> None:
-    """A little more than it means to: its own steps make peers seem to vary more."""
+    """The shift slightly exceeds ALIE_Z, because the attacker's own steps inflate its estimate of the variance."""
     crowd = Crowd("alie")
     mean, deviation = np.mean(crowd.peers, axis=0), rms(np.std(crowd.peers, axis=0, ddof=1))
     shifts = (crowd.told() - mean) / deviation
@@ -142,7 +142,7 @@ def test_ipm_claims_a_tenth_of_the_mean_step_backwards() -> None:
 
 
 def test_dissensus_drives_each_peer_away_from_the_others() -> None:
-    """Whoever begins, and whichever side of the mean the peer is on."""
+    """This holds whether the attacker offers or answers, and on either side of the mean."""
     crowd = Crowd("dissensus")
     for one in (1, 2):
         others = np.mean([y for number, y in enumerate(crowd.peers) if number != one], axis=0)
@@ -166,7 +166,7 @@ def test_a_spoiled_donor_lies_to_newcomers_only() -> None:
 
 
 def test_a_backdoor_is_taught_beside_the_usual_samples() -> None:
-    """Half of them keep image and label; the mark can be seen on white, too."""
+    """The images are white, to check that the trigger also shows on a white background."""
     rng = np.random.default_rng(1)
     images, labels = np.full((1_000, 8, 8, 1), 255, np.uint8), rng.integers(1, 4, 1_000)
     dataset = Dataset(images, labels, images, labels)
@@ -182,7 +182,7 @@ def test_a_backdoor_is_taught_beside_the_usual_samples() -> None:
     "attack", [pytest.param(name, marks=() if name in ("backdoor", "flood") else pytest.mark.slow) for name in ATTACKS]
 )
 def test_a_run_with_a_bad_member_counts_the_others(attack: str, tmp_path: Path) -> None:
-    """The whole protocol takes part, with its invariants; the bad member's model is in no figure."""
+    """Each attack runs through the whole protocol, with its invariants checked."""
     spec = tomllib.loads(SPEC.replace("30_000", "8_000"))
     run = gossip.simulate(spec, nodes=4, step_s=0.01, together=True, bad=f"1:{attack}", folder=tmp_path / "run")
     assert run.result["bad"] == {"n3": attack} and sorted(run.result["survivors"]) == ["n0", "n1", "n2"]
@@ -191,12 +191,12 @@ def test_a_run_with_a_bad_member_counts_the_others(attack: str, tmp_path: Path) 
     assert ("backdoor_share" in run.result) == (attack == "backdoor")
     if attack == "flood":
         events = list(read_events(run.folder / "events.jsonl", names=("exchange_answered", "offer_refused")))
-        assert sum(event["id"] >= FLOOD_FIRST_ID for event in events) > 0.25 * len(events), "beside its usual ones"
+        assert sum(event["id"] >= FLOOD_FIRST_ID for event in events) > 0.25 * len(events), "too few flood offers"
 
 
 @pytest.mark.slow
 def test_a_spoiled_donor_is_asked_by_those_that_join_in_mid_run(tmp_path: Path) -> None:
-    """As the documentation says how to play it: some die, and others take their place."""
+    """Uses churn to create newcomers, as the documentation recommends for this attack."""
     spec = tomllib.loads(SPEC.replace("30_000", "80_000"))
     run = gossip.simulate(spec, nodes=4, step_s=0.1, churn_per_min=1.0, bad="1:donor", folder=tmp_path / "run")
     events = list(read_events(run.folder / "events.jsonl", names=("donors_compared", "finished", "killed")))
@@ -215,7 +215,9 @@ def test_a_wrong_value_ends_in_one_line(text: str, tmp_path: Path) -> None:
     assert "expected how many and what they do, such as 3:flip" in outcome.output.splitlines()[-1]
 
 
-@pytest.mark.parametrize(("changes", "said"), [({"nodes": 3}, "at least one honest"), ({"workload": "none"}, "real")])
+@pytest.mark.parametrize(
+    ("changes", "message"), [({"nodes": 3}, "at least one honest"), ({"workload": "none"}, "real")]
+)
 def test_bad_members_need_honest_ones_that_train(changes: dict[str, object], said: str) -> None:
     with pytest.raises(SpecError, match=said):
         gossip.simulate(tomllib.loads(SPEC), bad="3:flip", **changes)
@@ -230,9 +232,9 @@ def test_the_last_of_the_first_nodes_are_bad() -> None:
 
 @pytest.mark.slow
 def test_one_that_comes_back_under_new_keys_does_bounded_harm(tmp_path: Path) -> None:
-    """Each key begins with a clean record, and together they outnumber the honest members.
+    """Each new key starts with a clean record, and together the keys outnumber the honest members.
 
-    This short run loses 5 to 22 points to it, by the seed.
+    The attack costs this short run 5 to 22 points of accuracy, depending on the seed.
     """
 
     def simulate(bad: str, seed: int) -> dict[str, Any]:

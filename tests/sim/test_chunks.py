@@ -1,4 +1,4 @@
-"""A data set that arrives while nodes train, in virtual time: who fetches what from where, and who is believed."""
+"""Tests how simulated nodes fetch chunks of a data set from a server and from each other during training."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from gossip.sim.machine import IdleWorkers, Machine
 from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 
-COUNT, HELD_OUT, SIZE = 40, 8, 300_000  # chunks; the last ones are held out
+COUNT = 40
+HELD_OUT = 8  # the last chunks
+SIZE = 300_000
 LINK_BYTES_PER_S = 1_250_000  # 10 mbit/s
 
 
@@ -29,7 +31,7 @@ class Origin:
 
 
 class Chunks(IdleWorkers):
-    """Keeps chunks without their bytes. liar: a tenth of the chunks that it gives are damaged."""
+    """Workers that track chunks without storing them. With `serves_damaged`, every tenth chunk served is corrupt."""
 
     def __init__(self, swarm: SimSwarm, machine: Machine, origin: Origin, *, is_liar: bool) -> None:
         super().__init__(swarm.world, machine, 8, 32)
@@ -51,7 +53,7 @@ class Chunks(IdleWorkers):
                     why = "damaged" if self._is_damaged.pop(chunk) else ""
                     self._soon(0.001, chunks.ChunkChecked(chunk, why, is_damaged=bool(why)))
             case chunks.DownloadChunk(chunk):
-                self._origin.sent[chunk] += self._origin.is_up
+                self._origin.sent[chunk] += 1 if self._origin.is_up else 0
                 why = "" if self._origin.is_up else "connection refused"
                 self._soon(3 * SIZE / LINK_BYTES_PER_S, chunks.ChunkChecked(chunk, why))
             case _:
@@ -62,7 +64,7 @@ class Chunks(IdleWorkers):
 
 
 class Scene:
-    """A swarm whose data is at an origin."""
+    """A simulated swarm and the web server that hosts its data."""
 
     def __init__(self, *, are_divided: bool, seed: int = 3, has_urls: bool = True) -> None:
         network = NetworkModel(delay_s=0.02, upload_bytes_per_s=LINK_BYTES_PER_S)
@@ -93,13 +95,13 @@ class Scene:
 
     def run(self, seconds: float, until: Callable[[], bool]) -> float:
         began = self.swarm.world.now()
-        assert self.swarm.run(seconds, until), "in time"
+        assert self.swarm.run(seconds, until), "timed out"
         return self.swarm.world.now() - began
 
 
 @pytest.mark.slow
 def test_a_server_sends_about_one_copy_to_six_nodes_and_is_not_needed_after_that() -> None:
-    """Each chunk is fetched by one of them, and the others get it from there."""
+    """One node downloads each chunk, and the other five fetch it from peers, even if the server is down."""
     scene = Scene(are_divided=False)
     for number in range(6):
         scene.add(f"n{number}")
@@ -112,7 +114,7 @@ def test_a_server_sends_about_one_copy_to_six_nodes_and_is_not_needed_after_that
 
 
 def test_data_is_dealt_out_and_given_on_when_a_node_dies() -> None:
-    """Every chunk has one living reader, also after a death, and a newcomer without a server gets its part."""
+    """Every chunk is assigned to exactly one live node. Without a server, newcomers fetch theirs from peers."""
     scene = Scene(are_divided=True, has_urls=False)
     first = scene.add("n0", held=range(COUNT))
     for number in range(1, 5):
@@ -143,7 +145,7 @@ def test_who_gives_damaged_chunks_is_named_and_avoided() -> None:
 
 
 def test_what_no_other_has_is_never_deleted() -> None:
-    """Two disks that hold two thirds each: what both can hold is there, and nothing is thrown away for more."""
+    """Each of two disks fits two thirds of the data, so together they must hold every chunk."""
     scene = Scene(are_divided=True)
     limit = int(COUNT * 2 / 3) * SIZE
     for number in range(2):

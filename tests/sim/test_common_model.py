@@ -1,4 +1,4 @@
-"""Members with different classes that really train, in virtual time: the model that they end with is the common one."""
+"""Tests that members with different classes end a simulated run with a model that knows all classes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from gossip.training.trainer import Trainer
 
 
 def clouds(spread: float) -> Dataset:
-    """Four classes in a plane, as pictures of two pixels. Neighbours overlap from a spread of about 15 on."""
+    """Return four Gaussian classes in a plane, as two-pixel images. They overlap if `spread` exceeds about 15."""
     labels = np.arange(4_000) % 4
     middles = np.array([(80, 80), (80, 170), (170, 80), (170, 170)])[labels]
     rows = np.random.default_rng(1).normal(middles, spread).clip(0, 255).astype(np.uint8).reshape(-1, 1, 2, 1)
@@ -30,7 +30,7 @@ def clouds(spread: float) -> Dataset:
 
 
 class Members:
-    """A swarm in which each member has some classes of `data`. is_own: of the held-out samples too."""
+    """A swarm in which each member has some classes of `data`. With `is_own`, held-out samples are split likewise."""
 
     def __init__(self, data: Dataset, step_s: float, is_own: bool = True, seed: int = 1, **settings: Any) -> None:
         self.data = data
@@ -51,7 +51,7 @@ class Members:
         self.swarm.add(name, ("a",) if self.trainers else (), self.pace, workers)
 
     def accuracy(self, name: str, of_mean: bool = False) -> float:
-        """Of that member's model, or of the mean of all, on all held-out samples."""
+        """Return the accuracy of a member's model, or of the mean model, on all held-out samples."""
         trainer = self.trainers[name]
         x = np.mean([each.x for each in self.trainers.values()], axis=0) if of_mean else trainer.x
         return trainer.model.evaluate(x, self.data.test_images, self.data.test_labels).accuracy
@@ -71,7 +71,7 @@ class Members:
 @pytest.mark.slow
 @pytest.mark.parametrize(("is_own", "event"), [(True, "crash"), (False, "crash"), (True, "crash, then Ctrl-C")])
 def test_a_member_that_is_left_alone_keeps_what_the_other_one_taught(is_own: bool, event: str) -> None:
-    """It notices a crash only after hundreds of steps, which are enough to forget the other one's classes."""
+    """A crash is detected only after hundreds of steps, which are enough to forget the peer's classes."""
     members = Members(clouds(15), 0.005, is_own, time_s=12.0)
     members.add("a", range(2))
     members.add("b", range(2, 4))
@@ -90,7 +90,7 @@ def test_a_member_that_is_left_alone_keeps_what_the_other_one_taught(is_own: boo
 
 
 def test_the_common_model_is_tested_without_a_members_own_latest_steps() -> None:
-    """A member's copy learns its one class in a few steps. That says nothing of what the swarm has learnt."""
+    """A member fits its single class in a few steps, which says nothing about the swarm's progress."""
     members = Members(clouds(10), 0.01, time_s=600.0, early_stop_after_s=120.0)
     members.add("a", range(1))
     trainer = members.trainers["a"]
@@ -105,7 +105,7 @@ def test_the_common_model_is_tested_without_a_members_own_latest_steps() -> None
 
 @pytest.mark.slow
 def test_a_run_that_ends_early_has_learnt_the_classes_of_a_latecomer() -> None:
-    """The best possible accuracy on these clouds is 0.93."""
+    """The best possible accuracy on these clusters is 0.93."""
     members = Members(clouds(25), 0.1, time_s=600.0, early_stop_after_s=120.0)
     members.add("a", range(2))
     members.add("b", range(2, 3))

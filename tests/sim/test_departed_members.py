@@ -1,4 +1,4 @@
-"""Members with data of their own leave or crash: what the others' result says, and what their model still knows."""
+"""Tests the results and models of the remaining members after a member with its own data leaves or crashes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def three_members(seed: int = 1, time_s: float = 30.0) -> OwnDataSwarm:
 
 
 def test_a_result_names_what_it_could_not_test() -> None:
-    """The only foxes and half of the dogs have left, and nobody ever had a wolf."""
+    """The departed member held all fox samples and half of the dog samples. No member has wolf samples."""
     swarm = three_members(time_s=8.0)
     swarm.run(4.0)
     swarm.stop("c")
@@ -36,7 +36,7 @@ def test_a_result_names_what_it_could_not_test() -> None:
 
 
 def test_a_member_that_crashes_after_its_first_steps_is_known_to_be_missing() -> None:
-    """The first regular evaluation of an hour's run is due after 90 seconds."""
+    """The crash comes before the first regular evaluation, which in a one-hour run is due after 90 seconds."""
     swarm = three_members(time_s=3600.0)
     swarm.run(3.0)
     swarm.kill("c")
@@ -62,7 +62,7 @@ def test_nothing_is_missing_where_all_stay() -> None:
     ],
 )
 def test_the_model_keeps_the_class_of_a_departed_member(depart: Callable[[OwnDataSwarm, str], None]) -> None:
-    """One that freezes is missed seconds late, when the model has already forgotten its class."""
+    """A frozen member is detected seconds late, when the model has already forgotten its class."""
     swarm = three_members(time_s=20.0)
     swarm.run(6.0)
     depart(swarm, "c")
@@ -100,7 +100,7 @@ def test_training_is_free_again_once_somebody_brings_the_class() -> None:
 
 
 def test_a_class_of_which_samples_were_shared_is_trained_on_instead() -> None:
-    """Out of the softmax, its samples would have a huge loss."""
+    """Retention removes a class from the softmax, which would give its shared samples a huge loss."""
     swarm = OwnDataSwarm()
     swarm.bring("a", "cat")
     trainer, fox, owl = swarm.trainers["a"], CLASSES.index("fox"), CLASSES.index("owl")

@@ -1,4 +1,4 @@
-"""When a swarm ends a run that has stopped improving. Evaluations are scripted; test_common_model.py really trains."""
+"""Tests early stopping with scripted evaluations. test_common_model.py tests it with real training."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from gossip.protocol.interface.wire_events import LinkDown, LinkUp
 from gossip.sim.machine import IdleWorkers, Machine, Timing
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 
-Loss = Callable[[float], float]  # of the common model, by virtual time
+Loss = Callable[[float], float]  # maps virtual time to the common model's loss
 TIME_S, JOIN_S = 120.0, 24.0  # a fifth of the defaults
 
 
 class Scripted(IdleWorkers):
-    """A member whose own copy is always right."""
+    """Workers that report a scripted loss for the common model, and near-perfect scores for their local model."""
 
     def __init__(self, swarm: SimSwarm, machine: Machine, loss: Loss) -> None:
         super().__init__(swarm.world, machine, swarm.settings.every_steps, swarm.settings.batch)
@@ -50,7 +50,7 @@ def swarm_of(*losses: Loss) -> SimSwarm:
 
 
 def ends_at(swarm: SimSwarm) -> float:
-    """When the members stop training, which they do together, at the end of the schedule."""
+    """Run until all members end, check that they finish the schedule together, and return the time of that."""
     assert swarm.run(TIME_S + 20, lambda: not swarm.alive())
     times = [at for node in swarm.nodes.values() for at, name, _ in node.events if name == "settling"]
     assert len(times) == len(swarm.nodes) and max(times) - min(times) < 1.5
@@ -72,7 +72,7 @@ def test_a_run_goes_on_while_the_common_model_improves_for_one_of_three() -> Non
 
 @pytest.mark.slow
 def test_a_latecomer_begins_the_watch_anew_although_it_could_be_outvoted() -> None:
-    """And it ends with the others, although it still improves."""
+    """The newcomer delays the stop although it is in a minority. It later stops with the rest while still improving."""
     swarm = swarm_of(flat, flat, flat)
     swarm.run(JOIN_S - 2)
     add(swarm, falling)

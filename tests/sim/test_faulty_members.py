@@ -1,4 +1,4 @@
-"""One simulated training loop makes far too long steps: who is told, and which model each member ends with."""
+"""Tests the warnings and final models when one simulated training loop makes far too large updates."""
 
 from __future__ import annotations
 

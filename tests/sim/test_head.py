@@ -1,4 +1,4 @@
-"""The suggestion for features of photos, in virtual time."""
+"""Tests the suggested settings for a classifier head on photo features, in a simulated swarm."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CLASSES, FEATURES, MEMBERS, TRAINED = 40, 384, 4, 960
 
 @pytest.mark.slow
 def test_members_with_disjoint_classes_reach_the_best_classifier_within_the_budget() -> None:
-    """Classes are Gaussians of one spread, so the nearest class mean is about the best that their samples allow."""
+    """The classes are Gaussians of equal variance, so the nearest-mean classifier is close to optimal."""
     rng, labels = np.random.default_rng(1), np.arange(3_000) % CLASSES
     rows = rng.normal(size=(CLASSES, FEATURES))[labels] + 3.3 * rng.normal(size=(len(labels), FEATURES))
     rows /= np.linalg.norm(rows, axis=1, keepdims=True)

@@ -1,4 +1,4 @@
-"""A node that has lost all its links says so, counts only itself, and knows that its model is its own."""
+"""Tests that a node which loses all its links reports being cut off, and counts only its own progress."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ CALM = SwarmSettings(every_steps=400, checkpoint_every_s=1.0)
 
 
 def star(homes: int, settings: SwarmSettings = CALM) -> SimSwarm:
-    """One node that can be dialed, and others that have a link to it alone."""
+    """Start a swarm of one reachable hub and `leaf_count` nodes that can link only to the hub."""
     swarm = SimSwarm(4, settings)
     swarm.add("hub")
     names = [f"h{number}" for number in range(homes)]
     for number, name in enumerate(names):
         swarm.addresses[name] = ""
         swarm.add(name, ("hub",))
-        swarm.cut((name,), tuple(names[:number]))  # no introduction helps
+        swarm.cut((name,), tuple(names[:number]))  # prevents hole punching between leaves
     assert swarm.run(20, lambda: swarm.views_agree() and all_train(swarm)), story(swarm)
     swarm.run(3)
     return swarm
@@ -38,7 +38,7 @@ def alarms(swarm: SimSwarm) -> list[str]:
     return [node.name for node in swarm.nodes.values() if node.said("cut_off") or node.node.membership.cut_off_from]
 
 
-@pytest.mark.parametrize("how", ["kill", "stop"])
+@pytest.mark.parametrize("departure", ["kill", "stop"])
 def test_without_the_only_reachable_node_each_says_so_and_counts_itself_alone(how: str) -> None:
     swarm = star(6)
     getattr(swarm, how)("hub")
@@ -53,7 +53,8 @@ def test_without_the_only_reachable_node_each_says_so_and_counts_itself_alone(ho
     assert (before["members"], after["members"], after["cut_off_from"]) == (1, 1, lost)
     assert after["swarm_samples"] - before["swarm_samples"] <= 1.1 * (after["samples"] - before["samples"])
     assert home.node.progress.training_members == 1
-    assert len(home.said("member_dead")) == (how == "kill"), "those it had no link to are not declared dead for that"
+    expected_deaths = 1 if how == "kill" else 0
+    assert len(home.said("member_dead")) == expected_deaths, "only the hub may be declared dead"
 
 
 def test_a_node_that_finds_the_others_again_says_so_and_counts_them() -> None:
@@ -106,7 +107,7 @@ def test_a_founder_is_not_cut_off_while_it_waits_or_by_a_newcomer_that_crashes()
 
 
 def test_members_that_end_one_after_the_other_are_not_cut_off() -> None:
-    """Not even those that have had no news of the others' end, or after a crash shortly before it."""
+    """This includes members that never heard of the others' end, and holds after a crash shortly before the end."""
     swarm = star(6, SwarmSettings(every_steps=400, time_s=12.0))
     swarm.run(20, lambda: swarm.nodes["hub"].node.progress.run_s > 9.0)
     swarm.kill("h5")
@@ -115,7 +116,7 @@ def test_members_that_end_one_after_the_other_are_not_cut_off() -> None:
 
 
 def end_alone(swarm: SimSwarm, name: str) -> None:
-    """The run is over by this node's clock, while those of the others lag far behind."""
+    """Make one node consider the run complete, while the others' progress lags far behind."""
     swarm.nodes[name].node.progress.samples_total = 1
 
 
@@ -128,7 +129,7 @@ def test_members_whose_clocks_lag_end_with_their_last_neighbour() -> None:
 
 
 def test_a_newcomer_gives_up_when_its_last_neighbour_has_ended_the_run() -> None:
-    """It knows of other members that hold a model, but can reach none."""
+    """The newcomer knows other members that hold a model, but cannot reach any of them."""
     swarm = star(2)
     swarm.nodes["hub"].node.pacing.bucket.is_in_debt = lambda *_, **__: True  # type: ignore[method-assign]
     swarm.addresses["late"] = ""

@@ -1,4 +1,4 @@
-"""Audits in swarms that really train: whoever did not make its steps is named, and nobody else ever."""
+"""Tests that audits detect members that skip their training steps, and never accuse honest members."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ AUDITS = 20
 
 
 class AuditedSwarm:
-    """Nodes with a trainer each, some of them lazy, and somebody with the same data who audits them."""
+    """A simulated swarm of honest and lazy members, and an auditor with the same data."""
 
     def __init__(self, spec: str = SPEC, seed: int = 1) -> None:
         self.experiment: Experiment = from_table(tomllib.loads(spec))
@@ -87,7 +87,7 @@ class AuditedSwarm:
         return self.judge.judge(node.settings.key, shown, number, claims)
 
     def audit_all(self) -> dict[str, list[Verdict]]:
-        """AUDITS of each node, from a tenth of the run to its end."""
+        """Audit every node AUDITS times, from a tenth of the run to its end."""
         verdicts: dict[str, list[Verdict]] = {name: [] for name in self.trainers}
         first = next(iter(self.swarm.nodes.values()))
         for number in range(AUDITS):
@@ -99,13 +99,13 @@ class AuditedSwarm:
 
 
 def story(verdicts: list[Verdict]) -> str:
-    """A letter for each audit, and the first accusation."""
+    """Return one letter for each verdict, followed by the first accusation."""
     return " ".join([verdict.found[2] for verdict in verdicts] + [str(v) for v in verdicts if v.found == "unsound"][:1])
 
 
 @pytest.mark.slow
 def test_whoever_does_not_work_is_named_within_20_audits() -> None:
-    """Also one that works whenever it has just been audited. Three honest members of different speeds are not named."""
+    """This includes a member that works right after each audit. Honest members of three speeds are not accused."""
     swarm = AuditedSwarm()
     for name, step_s in {"slow": 0.02, "usual": 0.01, "fast": 0.005}.items():
         swarm.add(name, step_s=step_s)
@@ -121,7 +121,7 @@ def test_whoever_does_not_work_is_named_within_20_audits() -> None:
 
 @pytest.mark.slow
 def test_random_weights_are_named() -> None:
-    """They are trained for a few steps between two exchanges, so each step is an honest one."""
+    """The attacker trains its random weights between exchanges, so each individual step is valid."""
     swarm = AuditedSwarm(SPEC.replace("800_000", "250_000"))
     for name in ("a", "b", "c", "d", "e"):
         swarm.add(name)
@@ -150,7 +150,7 @@ IN_CI = ("non-IID data", "close to diverging")
     "kind", [pytest.param(kind, marks=pytest.mark.slow if kind in IN_CI else pytest.mark.soak) for kind in HONEST]
 )
 def test_no_honest_member_is_ever_named(kind: str) -> None:
-    """Whatever it trains with; and its gradient agrees with ours but for rounding."""
+    """With all of these settings, the member's gradient matches the auditor's up to rounding."""
     train = {"samples": 200_000, "learning_rate": 0.1} | HONEST[kind]
     data, exchange = train.pop("data", ""), train.pop("exchange", "")
     layers = json.dumps(train.pop("layers", ["dense 32", "relu", "dense classes"]))

@@ -1,4 +1,4 @@
-"""The simulated network keeps the promises of the live one, and breaks what it is told to break."""
+"""Tests that the simulated network gives the live transport's guarantees and injects the requested faults."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ A, B, C = b"a" * 32, b"b" * 32, b"c" * 32
 
 
 class Town:
-    """Three hosts and all they were told."""
+    """Three hosts on a simulated network, with the events that each has received."""
 
     def __init__(self, model: NetworkModel | None = None) -> None:
         self.world = World(3)
@@ -42,7 +42,7 @@ def town() -> Town:
 
 
 def test_a_link_is_up_on_both_sides_and_the_listener_knows_first(town: Town) -> None:
-    """As live: the dialer is told by the listener's welcome, so no frame can precede the link it came by."""
+    """As in the live transport, the dialer waits for the listener's welcome, so no frame can precede LinkUp."""
     town.link(A, B)
     assert town.heard[A] == [LinkUp(B, True, "b:1")]
     assert town.heard[B] == [LinkUp(A, False, "a:1")]
@@ -56,7 +56,7 @@ def test_two_that_dial_each_other_get_one_link(town: Town) -> None:
 
 
 def test_frames_arrive_in_order(town: Town) -> None:
-    """Jitter delays, it does not shuffle."""
+    """Jitter delays frames but must not reorder them."""
     town.link(A, B)
     for number in range(50):
         town.hosts[A].send(B, (bytes([number]),), "membership")
@@ -65,7 +65,7 @@ def test_frames_arrive_in_order(town: Town) -> None:
 
 
 def test_what_was_sent_before_hanging_up_arrives_before_the_end(town: Town) -> None:
-    """A goodbye is worth saying: the link's end comes after it, on both sides once."""
+    """Goodbye messages rely on this. Each side gets exactly one LinkDown."""
     town.link(A, B)
     town.hosts[A].send(B, (b"bye",), "membership")
     town.hosts[A].hang_up(B)
@@ -76,7 +76,7 @@ def test_what_was_sent_before_hanging_up_arrives_before_the_end(town: Town) -> N
 
 
 def test_a_crash_resets_the_links_of_the_others(town: Town) -> None:
-    """The kernel of a dead process answers for it: its peers learn within one delay."""
+    """The operating system resets a dead process's connections, so peers notice after one network delay."""
     town.link(A, B)
     town.network.crash(A)
     town.run(0.1)
@@ -84,7 +84,7 @@ def test_a_crash_resets_the_links_of_the_others(town: Town) -> None:
 
 
 def test_a_cut_is_silent_until_heartbeats_notice(town: Town) -> None:
-    """Nothing is said for 4 s, then both ends are down; a dial across comes to nothing, until it is healed."""
+    """Both ends get LinkDown after 4 s. New dials fail until the partition heals."""
     town.link(A, B)
     town.network.cut(A, B)
     town.hosts[A].send(B, (b"?",), "membership")
@@ -109,7 +109,7 @@ def test_nobody_at_an_address_is_a_refusal(town: Town) -> None:
 
 
 def test_loss_takes_payloads_and_spares_control() -> None:
-    """Two frames are a payload: dropped for want of credit. Control messages are small and arrive."""
+    """A payload has two frames, and a control message has one."""
     town = Town(NetworkModel(loss=0.5))
     town.link(A, B)
     for _ in range(200):
@@ -131,7 +131,7 @@ def test_both_ledgers_enter_what_travelled(town: Town) -> None:
 
 
 def test_an_uplink_is_shared_by_its_connections_and_each_of_them_keeps_its_order() -> None:
-    """A ping to one peer does not wait for the megabytes another one is sent, and megabytes take their time."""
+    """A ping to one peer must not wait behind large messages to another, which are limited by the bandwidth."""
     town = Town(NetworkModel(delay_s=0.01, jitter_s=0.0, upload_bytes_per_s=100_000))
     town.link(A, B)
     town.link(A, C)

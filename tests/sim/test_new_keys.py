@@ -1,4 +1,4 @@
-"""A ban gives a simulated swarm a new secret key: who gets it, who comes back with the old one, and who does not."""
+"""Tests the rotation of a swarm's secret key after a ban, and who may still connect with the old key."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from gossip.protocol.run_state.swarm_keys import CLOCK_SKEW_S, PROOF_S
 from gossip.sim.swarm import FIRST_KEY, SWARM, SimNode, SimSwarm, SwarmSettings
 
 SEED = 23
-CLIENT = b"c" * 32  # the owner's: a link, no member
+CLIENT = b"c" * 32  # key of the owner's client, which connects but is not a member
 WITHIN_S = 10.0
 
 
@@ -26,7 +26,7 @@ def swarm_of(count: int, seed: int = SEED) -> SimSwarm:
 
 
 def ban(swarm: SimSwarm, name: str, at: str = "n0") -> bytes:
-    """As `gossip ban` does it: the ban, and then the new key. Returns that key."""
+    """Send a ban and then a new swarm key to node `via`, as `gossip ban` does. Return the new key."""
     sequence = int(swarm.world.now() * 1000)
     key = hashlib.sha256(f"{swarm.seed} {sequence}".encode()).digest()
     swarm.tell(at, swarm.owner.command(SWARM, sequence, "ban", swarm.key_of(name).hex()), CLIENT)
@@ -43,7 +43,7 @@ def are_linked(a: SimNode, b: SimNode) -> bool:
 
 
 def test_all_but_the_banned_get_the_new_key_and_keep_their_links() -> None:
-    """Within the time that the command waits for; nobody has to do anything."""
+    """The key spreads automatically, within the timeout of `gossip ban`."""
     swarm = swarm_of(8)
     banned = swarm.nodes["n3"]
     links = {node.name: set(node.node.links.up) - {banned.key} for node in swarm.alive()}
@@ -56,7 +56,7 @@ def test_all_but_the_banned_get_the_new_key_and_keep_their_links() -> None:
 
 
 def test_an_old_ticket_lets_nobody_in_and_a_new_one_does() -> None:
-    """The banned one comes back under a new key, with its old ticket or with the secret that it knows."""
+    """A banned member could return under a new identity, with its old ticket or the old swarm key."""
     swarm = swarm_of(5)
     key = ban(swarm, "n2")
     assert swarm.run(WITHIN_S, lambda: all_have(swarm, key))
@@ -66,11 +66,11 @@ def test_an_old_ticket_lets_nobody_in_and_a_new_one_does() -> None:
     swarm.run(60)
     assert {fields["code"] for fields in back.said("link_refused")} == {"TICKET_REVOKED"}
     assert not back.said("link_up") and back.engine.finished == OLD_TICKET
-    assert late.node.keys.began and len(late.node.links.up) == 4, "it learns the key's number, and cuts nobody"
+    assert late.node.keys.began and len(late.node.links.up) == 4, "it learns the key's sequence, and keeps all links"
 
 
 def test_a_member_that_was_away_comes_back_with_the_old_key() -> None:
-    """Also after two bans, and where everybody else was restarted since."""
+    """This works even after two bans and a restart of all other members."""
     swarm = swarm_of(6)
     swarm.kill("n5")
     swarm.run(20)
@@ -89,7 +89,7 @@ def test_a_member_that_was_away_comes_back_with_the_old_key() -> None:
 
 
 def test_a_member_banned_while_it_is_away_is_told_when_it_comes() -> None:
-    """It ends and says why, and is not given the new key."""
+    """The member reports the ban, and does not receive the new key."""
     swarm = swarm_of(4)
     swarm.kill("n3")
     swarm.run(10)
@@ -101,7 +101,7 @@ def test_a_member_banned_while_it_is_away_is_told_when_it_comes() -> None:
 
 
 def test_two_of_which_one_was_away_find_each_other_whoever_dials() -> None:
-    """The one with the new key dials with the old one too: the other cannot know a key that it was never sent."""
+    """The dialer also tries the old key, because the returning member has never received the new one."""
     swarm = swarm_of(3)
     swarm.kill("n1")
     key = ban(swarm, "n2")
@@ -113,7 +113,7 @@ def test_two_of_which_one_was_away_find_each_other_whoever_dials() -> None:
 
 @pytest.mark.slow
 def test_whoever_joined_the_other_half_of_a_split_with_an_old_ticket_is_sent_away() -> None:
-    """There nobody knew of the ban. The members of both halves come together again with one key."""
+    """It joins the side that has not heard of the ban. After healing, all earlier members share the new key."""
     swarm = swarm_of(6)
     swarm.cut(("n0", "n1", "n2"), ("n3", "n4", "n5"))
     swarm.run(20)
@@ -131,7 +131,7 @@ def test_whoever_joined_the_other_half_of_a_split_with_an_old_ticket_is_sent_awa
 
 @pytest.mark.slow
 def test_a_ban_in_each_half_of_a_split_leaves_one_key() -> None:
-    """The later one. Neither of the banned ones has it."""
+    """The later key wins, and neither banned member receives it."""
     swarm = swarm_of(8)
     swarm.cut(("n0", "n1", "n2", "n3"), ("n4", "n5", "n6", "n7"))
     swarm.run(20)
@@ -146,7 +146,7 @@ def test_a_ban_in_each_half_of_a_split_leaves_one_key() -> None:
 
 
 def test_nobody_but_the_owner_changes_the_key() -> None:
-    """A member could else cut a swarm in two."""
+    """Otherwise any member could split the swarm."""
     swarm = swarm_of(3)
     other = SimSwarm(SEED + 1).owner
     sequence = int(swarm.world.now() * 1000)

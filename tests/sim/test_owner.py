@@ -1,4 +1,4 @@
-"""The owner speaks to one node of a simulated swarm: who hears of it, when, and who is not believed."""
+"""Tests that the owner's commands spread from one node to the whole swarm, and that forged ones are rejected."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SWARM, SimSwarm, SwarmSettings
 
 SEED = 11
-NOBODY = b"c" * 32  # the owner's client: a link, no member
+NOBODY = b"c" * 32  # key of the owner's client, which connects but is not a member
 
 
 class NotedWorkers(IdleWorkers):
-    """Idle, but we see when they are told to step, and how fast to learn."""
+    """Idle workers that record their StartTraining and SetLearningRate effects."""
 
     noted: list[type]
 
@@ -61,7 +61,7 @@ def seconds_until(swarm: SimSwarm, phase: Phase, within_s: float) -> float:
 
 @pytest.mark.slow
 def test_every_one_of_64_nodes_obeys_within_a_second() -> None:
-    """A new command is passed on at once over every link: some three hops, each as long as a message takes."""
+    """A new command is forwarded at once on every link, so it needs about three hops."""
     swarm = swarm_of(64, network=NetworkModel(delay_s=0.1, jitter_s=0.05))
     say(swarm, 1, "pause")
     assert seconds_until(swarm, Phase.PAUSED, 5.0) < 1.0
@@ -77,7 +77,7 @@ def test_every_one_of_64_nodes_obeys_within_a_second() -> None:
 
 @pytest.mark.parametrize("was_paused", [False, True])
 def test_stop_ends_everybody_in_order(was_paused: bool) -> None:
-    """As at the end of a run: they mix until they agree, and nobody is left behind."""
+    """A stop is handled like the normal end of a run."""
     swarm = swarm_of(6)
     if was_paused:
         say(swarm, 1, "pause")
@@ -90,7 +90,7 @@ def test_stop_ends_everybody_in_order(was_paused: bool) -> None:
 
 
 def test_nobody_spins_while_it_pauses_under_a_cap() -> None:
-    """What the cap did not allow yet is due again when steps are; the simulator objects to a deadline that stays."""
+    """An exchange delayed by the cap must wait until training resumes. The simulator raises on a stuck deadline."""
     swarm, pace = SimSwarm(SEED), Timing(upload_bytes_per_s=20e3, offer_bytes=52_060, answer_bytes=21_144)
     swarm.add("n0", (), pace)
     swarm.add("n1", ("n0",), pace)
@@ -101,7 +101,7 @@ def test_nobody_spins_while_it_pauses_under_a_cap() -> None:
 
 
 def test_a_joiner_of_a_paused_swarm_gets_state_and_stays_paused() -> None:
-    """Donors give while they pause; the newcomer steps when the owner says so, not before."""
+    """Paused donors still serve the model. The newcomer trains only after the owner resumes."""
     swarm = swarm_of(3)
     say(swarm, 1, "pause")
     seconds_until(swarm, Phase.PAUSED, 2.0)
@@ -116,7 +116,7 @@ def test_a_joiner_of_a_paused_swarm_gets_state_and_stays_paused() -> None:
 
 
 def test_half_a_swarm_that_was_cut_off_hears_of_it_when_it_is_back() -> None:
-    """And the later of two commands holds, whichever half it was given to."""
+    """Each side receives a different command, and both commands end up applied everywhere."""
     swarm = swarm_of(6)
     swarm.cut(("n0", "n1", "n2"), ("n3", "n4", "n5"))
     swarm.run(10)
@@ -137,7 +137,7 @@ def test_a_node_that_stood_still_while_the_owner_spoke_hears_of_it() -> None:
 
 
 def test_a_swarm_that_lost_power_remembers_what_the_owner_said() -> None:
-    """A command is saved at once, not with the next checkpoint: nobody may be left to tell it again."""
+    """A command is saved at once, not with the next checkpoint, because no peer may be left to repeat it."""
     swarm = swarm_of(3)
     say(swarm, 1, "set lr", "0.01")
     say(swarm, 2, "pause")
@@ -154,7 +154,7 @@ def test_a_swarm_that_lost_power_remembers_what_the_owner_said() -> None:
 
 
 def test_nobody_but_the_owner_is_obeyed() -> None:
-    """Forged, meant for another swarm, replayed: refused or ignored by name, and passed on to nobody."""
+    """The recipient logs the reason, and does not forward them."""
     swarm = swarm_of(4)
     pause = say(swarm, 3, "pause")
     seconds_until(swarm, Phase.PAUSED, 2.0)
@@ -182,7 +182,7 @@ def test_nobody_but_the_owner_is_obeyed() -> None:
 
 
 def test_a_run_can_be_shortened() -> None:
-    """`set samples`: less than there are already ends the run, as a run ends."""
+    """The run ends normally, as if it had reached its sample budget."""
     swarm = swarm_of(3)
     say(swarm, 1, "set samples", "1000")
     assert swarm.run(30, lambda: not swarm.alive())
@@ -192,7 +192,7 @@ def test_a_run_can_be_shortened() -> None:
 
 
 def test_the_learning_rate_reaches_the_trainer() -> None:
-    """On those who train already, and on a newcomer before its first step."""
+    """It reaches members that are already training, and a newcomer before its first step."""
     swarm = swarm_of(2)
     noted: dict[str, NotedWorkers] = {}
 
@@ -211,7 +211,7 @@ def test_the_learning_rate_reaches_the_trainer() -> None:
 
 
 def test_a_banned_node_ends_and_the_others_go_on() -> None:
-    """All know within a second, and train on without it; restarted ones remember."""
+    """The ban spreads within seconds, and is remembered after a restart."""
     swarm = swarm_of(8)
     banned = swarm.nodes["n3"]
     say(swarm, 1, "ban", banned.key.hex())
@@ -231,7 +231,7 @@ def test_a_banned_node_ends_and_the_others_go_on() -> None:
 
 @pytest.mark.slow
 def test_a_changed_program_that_ignores_its_ban_is_left_alone() -> None:
-    """It dials on and on. Nobody keeps a link with it, exchanges, or gives it a model, and newcomers do not either."""
+    """It keeps dialing, but neither members nor newcomers keep a link or exchange with it."""
     swarm = swarm_of(5)
     banned = swarm.nodes["n2"]
     banned.engine._verify = lambda command: False

@@ -1,4 +1,4 @@
-"""Links and nodes of unequal speed, in virtual time: caps are kept and used, queues stay short, nobody waits."""
+"""Tests the pacing of exchanges with upload caps, slow links and nodes of unequal speed."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def sent_each_second(swarm: SimSwarm, seconds: int) -> dict[str, list[int]]:
     ],
 )
 def test_a_cap_is_kept_and_used_over_any_ten_seconds(count: int, delay_s: float, step_s: float) -> None:
-    """Somebody's link is shared with a household: not above 105 % of what was promised, and not below 95 %."""
+    """This holds over any ten seconds, because the user's connection may be shared with a household."""
     swarm = swarm_of([Timing(step_s, **MLP)] * count, NetworkModel(delay_s, delay_s / 2), CAP)
     swarm.run(5)
     for name, sent in sent_each_second(swarm, 25).items():
@@ -56,15 +56,15 @@ def test_a_cap_is_kept_and_used_over_any_ten_seconds(count: int, delay_s: float,
 
 
 def left_the_link(swarm: SimSwarm) -> dict[str, float]:
-    """Bytes each node's link has let through so far."""
+    """Return the bytes that have left each node's uplink so far."""
     return {node.name: node.ledger.total_bytes("sent") - swarm.network.queued_bytes(node.key) for node in swarm.alive()}
 
 
 @dataclass(frozen=True)
 class Links:
-    """What links that nobody told us of had to carry, from 20 s after the start on."""
+    """Measurements of uplinks whose bandwidth the nodes have to discover, taken after a warm-up of 20 s."""
 
-    uses: dict[str, list[float]]  # of each node's link, in every 10 s
+    uses: dict[str, list[float]]  # by node, in sliding windows of 10 s
     queues_s: dict[str, list[float]]  # sampled 10 times a second
     suspected: int
 
@@ -76,7 +76,7 @@ def play_links(rates: list[float], delay_s: float, step_s: float, seconds: int =
         swarm.network.places[node.key] = Place(upload_bytes_per_s=rate)
     assert swarm.run(20, lambda: all(node.node.phase == Phase.TRAINING for node in swarm.alive()))
     swarm.run(20)
-    before = sum(len(node.said("member_suspect")) for node in swarm.alive())  # while all of them begin at once
+    before = sum(len(node.said("member_suspect")) for node in swarm.alive())  # ignore suspicions during start-up
     let_through, queues = [left_the_link(swarm)], {node.name: [] for node in swarm.alive()}
     for _ in range(seconds):
         for _ in range(10):
@@ -110,21 +110,23 @@ def play_links(rates: list[float], delay_s: float, step_s: float, seconds: int =
     ],
 )
 def test_slow_links_nobody_told_us_of_are_filled_without_a_queue(count: int, delay_s: float, step_s: float) -> None:
-    """Each its own, wherever the answers' queue stands; and probes go over the same link: none must be late."""
+    """Failure-detection probes share the link, so a long queue would make members suspect each other."""
     links = play_links([CAP] * count, delay_s, step_s)
     for name in links.uses:
         queue = sorted(links.queues_s[name])
-        # Of twenty links of four nodes one was used 0.92 for ten seconds, all others 0.94 and more.
+        # With four nodes, the lowest utilisation of twenty measured links was 0.92. All others reached 0.94.
         assert min(links.uses[name]) >= (0.95 if count < 4 else 0.9), name
         assert statistics.fmean(links.uses[name]) >= 0.94, name
-        # Six seeds: 0.15 to 0.26 in the middle of four nodes, 0.24 to 0.35 at nine tenths.
+        # With four nodes and six seeds, the median was 0.15 to 0.26 s and the 90th percentile 0.24 to 0.35 s.
         assert queue[len(queue) // 2] < 0.3 and queue[len(queue) * 95 // 100] < 0.45, name
     assert links.suspected == 0
 
 
 def test_a_large_model_uses_a_fast_link() -> None:
-    """Its exchanges are cut to a part of what may be under way, and few are open at once: that once never grew, and
-    a link of 100 mbit/s carried 11 kB a second."""
+    """Exchange sizes are limited by the congestion window, which must grow although few exchanges are open.
+
+    If it does not, a link of 100 mbit/s carries 11 kB/s.
+    """
     swarm = swarm_of([Timing(0.2, offer_bytes=40_000_000, answer_bytes=16_000_000)] * 2, NetworkModel(0.001, 0.0005))
     swarm.run(20)
     for name, sent in sent_each_second(swarm, 20).items():
@@ -132,7 +134,7 @@ def test_a_large_model_uses_a_fast_link() -> None:
 
 
 @pytest.mark.parametrize(
-    ("slow_count", "fast_count", "fast"),
+    ("slow_count", "fast_count", "fast_rate"),
     [
         (1, 1, math.inf),
         *(pytest.param(1, count, 10 * CAP, marks=pytest.mark.slow) for count in (1, 3)),
@@ -140,7 +142,7 @@ def test_a_large_model_uses_a_fast_link() -> None:
     ],
 )
 def test_who_has_a_slow_link_is_not_drowned_in_answers(slow_count: int, fast_count: int, fast: float) -> None:
-    """The fast could ask more of it than its link can answer: it is used to the full and its probes get through."""
+    """Fast peers could request more answers than the slow link carries. Its probes must still get through."""
     links = play_links([CAP] * slow_count + [fast] * fast_count, 0.01, 0.0005)
     for name in [f"n{number}" for number in range(slow_count)]:
         queue = sorted(links.queues_s[name])
@@ -152,7 +154,7 @@ def test_who_has_a_slow_link_is_not_drowned_in_answers(slow_count: int, fast_cou
 
 
 class CountingWorkers(IdleWorkers):
-    """Say how many of the 398 blocks of mnist-mlp an exchange had."""
+    """Workers that report how many of mnist-mlp's 398 blocks each exchange contained."""
 
     def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
         answer = super()._answer_to(effect)
@@ -164,7 +166,7 @@ class CountingWorkers(IdleWorkers):
 
 @pytest.mark.slow
 def test_free_members_among_capped_ones_answer_most_of_each_others_offers() -> None:
-    """These are ten times as large as those of the majority. That does not make them a flood."""
+    """The offers of uncapped members are ten times as large as those of the capped majority."""
     swarm = SimSwarm(7, FREE, NetworkModel(0.01, 0.0025))
 
     def workers(machine: Machine) -> CountingWorkers:
@@ -184,7 +186,7 @@ def test_free_members_among_capped_ones_answer_most_of_each_others_offers() -> N
 @pytest.mark.slow
 @pytest.mark.parametrize("factor", [10, 100])
 def test_one_slow_node_does_not_hold_up_the_others(factor: int) -> None:
-    """It answers between its own steps; whoever asked it goes on exchanging with the rest meanwhile."""
+    """The slow node answers only between its steps. Meanwhile its partners exchange with other peers."""
     paces = [Timing(0.01), Timing(0.01), Timing(0.01), Timing(0.01 * factor)]
     equal, unequal = (swarm_of(each, NetworkModel(0.002, 0.001)) for each in ([Timing(0.01)] * 4, paces))
     for swarm in (equal, unequal):

@@ -1,4 +1,4 @@
-"""The swarm's clock and the end of a run, in whole swarms: right among honest nodes, hard to move for one liar."""
+"""Tests the swarm's progress estimate (its clock) and the end of a run, with honest members and with one liar."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from gossip.training.trainer import learning_rate_at
 
 STEP_S = 0.02
 PER_S = 32 / STEP_S  # samples of one node
-FOLLOWED = "the run is over: most members have ended the run"  # says whose own clock was a moment behind
+FOLLOWED = "the run is over: most members have ended the run"  # reported by a node whose clock lagged slightly
 
 
 def trained(swarm: SimSwarm) -> int:
-    """What all nodes, the dead included, have really done."""
+    """Return the true number of samples that all nodes, including crashed ones, have trained on."""
     return sum(node.node.life.done.samples for node in swarm.nodes.values())
 
 
@@ -35,7 +35,7 @@ def rate(node: SimNode) -> float:
 
 
 def play(count: int, seed: int, settings: SwarmSettings, spread: float = 1.0) -> SimSwarm:
-    """n0 begins, the others join by earlier ones; speeds are `spread` apart at most."""
+    """Start `count` nodes that join through earlier ones. Their speeds differ by a factor of up to `spread`."""
     rng = random.Random(seed)
     swarm = SimSwarm(seed, settings, NetworkModel(delay_s=0.02, jitter_s=0.01))
     for number in range(count):
@@ -58,13 +58,13 @@ def play(count: int, seed: int, settings: SwarmSettings, spread: float = 1.0) ->
     ],
 )
 def test_the_clock_is_right_among_fast_and_slow_nodes_that_come_and_go(count: int, seed: int) -> None:
-    """Speeds 10x apart, crashes, joins: nobody's reading is off by more than 2 %, and they differ by 1 % at most.
+    """Every estimate is within 2 % of the truth, and estimates differ from each other by at most 1 %.
 
-    Among 64 by 1.5 %: each asks 32 of them at a time, and news are older.
+    With 64 nodes they may differ by 1.5 %, since each node consults only 32 members and its information is older.
     """
     swarm = play(count, seed, SwarmSettings(), spread=10)
     rng = random.Random(seed)
-    swarm.run(60 if count < 64 else 100)  # until news of everybody have come to everybody
+    swarm.run(60 if count < 64 else 100)  # until every node has heard of every other
     for round_ in range(4 if count < 64 else 1):
         swarm.kill(rng.choice([node.name for node in swarm.alive()]))
         swarm.add(f"j{round_}", (swarm.alive()[0].name,), Timing(step_s=STEP_S * 10 ** rng.random()))
@@ -79,7 +79,7 @@ def test_the_clock_is_right_among_fast_and_slow_nodes_that_come_and_go(count: in
 
 @pytest.mark.slow
 def test_a_late_joiner_learns_at_the_others_rate() -> None:
-    """At half time and at three quarters of two minutes: after its own warm-up nothing tells it from the rest."""
+    """Newcomers join at 50 % and 75 % of a two-minute run, and are compared after their own warm-up."""
     swarm = play(4, 3, SwarmSettings(samples_total=int(4 * 120 * PER_S)))
     for share in (0.5, 0.75):
         assert swarm.run(300, lambda share=share: swarm.nodes["n0"].node.progress.fraction >= share)
@@ -123,10 +123,10 @@ def all_at_once(status: Status) -> Status:
     ],
 )
 def test_one_liar_moves_nobodys_learning_rate(count: int, seed: int, lie: Callable[[Status], Status]) -> None:
-    """From its first report on: everybody learns at the rate that is due by what was really done, within 1 %.
+    """Honest members stay within 1 % of the learning rate for the true progress, and none ends the run.
 
-    For two thirds of four minutes, and nothing ends; later half a second, the dead band, is more of a falling rate.
-    Reading nothing at all makes the slowest honest clock the median: 3 %.
+    Only two thirds of the run are checked. Later the clock's dead band of 0.5 s is a larger part of the decaying rate.
+    A liar that reports no progress makes the slowest honest clock the median, so that case allows 3 %.
     """
     total, time_s = int(count * 240 * PER_S), 240.0
     swarm = play(count, seed, SwarmSettings(samples_total=total, time_s=time_s))
@@ -145,14 +145,14 @@ def test_one_liar_moves_nobodys_learning_rate(count: int, seed: int, lie: Callab
 
 
 def ends(swarm: SimSwarm) -> tuple[set[str | None], float]:
-    """Why everybody finished, and how many seconds lay between the first and the last."""
+    """Return the nodes' reasons for finishing, and the seconds between the first and the last finish."""
     at = [node.events[-1][0] for node in swarm.nodes.values()]
     return {node.engine.finished for node in swarm.nodes.values()}, max(at) - min(at)
 
 
 @pytest.mark.parametrize("count", [4, *(pytest.param(count, marks=pytest.mark.slow) for count in (12, 24))])
 def test_a_short_run_of_many_nodes_does_not_overshoot(count: int) -> None:
-    """Twelve seconds, in which everybody arrives: what the last ones do is known late, and believed until then."""
+    """The run lasts only twelve seconds, so the progress of late members must be extrapolated until it is reported."""
     settings = SwarmSettings(samples_total=int(count * 12 * PER_S))
     swarm = SimSwarm(1, settings, NetworkModel(delay_s=0.002, jitter_s=0.001))
     for number in range(count):
@@ -164,7 +164,7 @@ def test_a_short_run_of_many_nodes_does_not_overshoot(count: int) -> None:
 
 
 def test_a_run_bounded_by_time() -> None:
-    """Half a minute, whatever is done in it: forty evaluations, the whole schedule, and everybody stops together."""
+    """The whole schedule, with its forty evaluations, fits into the time limit."""
     swarm = play(4, 1, SwarmSettings(time_s=30.0), spread=4)
     assert swarm.run(60, lambda: not swarm.alive())
     why, apart_s = ends(swarm)
@@ -174,7 +174,7 @@ def test_a_run_bounded_by_time() -> None:
 
 
 class _SlowToEvaluate(IdleWorkers):
-    """Its evaluations say how long they took, as a live node's do."""
+    """Workers whose evaluations report a duration, as those of a live node do."""
 
     SECONDS = 0.2
 
@@ -184,7 +184,7 @@ class _SlowToEvaluate(IdleWorkers):
 
 
 def test_evaluations_take_at_most_a_tenth_of_the_time() -> None:
-    """All forty would take eight of the run's ten seconds."""
+    """All forty evaluations would take eight of the run's ten seconds."""
     swarm = SimSwarm(1, SwarmSettings(time_s=10.0))
     swarm.add("n0", (), Timing(step_s=STEP_S), lambda machine: _SlowToEvaluate(swarm.world, machine, 8, 32))
     assert swarm.run(30, lambda: not swarm.alive())
@@ -192,7 +192,7 @@ def test_evaluations_take_at_most_a_tenth_of_the_time() -> None:
 
 
 class _Good(IdleWorkers):
-    """Its evaluations get better and better; an idle node's are always the same."""
+    """Workers whose accuracy rises with each evaluation. That of plain IdleWorkers is constant."""
 
     evaluations = 0
 
@@ -204,9 +204,9 @@ class _Good(IdleWorkers):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("good", "is_ended"), [(2, False), (3, True)])
+@pytest.mark.parametrize(("improving_count", "is_ended"), [(2, False), (3, True)])
 def test_accuracy_ends_a_run_where_most_have_it(good: int, is_ended: bool) -> None:
-    """Two of four that reached the target do not end it for the other two; three do, for all."""
+    """Two of four members are not a majority. Three end the run for everybody."""
     swarm = SimSwarm(1, SwarmSettings(samples_total=int(4 * 100 * PER_S), target_accuracy=0.8))
 
     def better(machine: Machine) -> _Good:
@@ -227,20 +227,23 @@ def test_accuracy_ends_a_run_where_most_have_it(good: int, is_ended: bool) -> No
 
 
 def test_a_plateau_ends_a_run() -> None:
-    """Idle nodes never get better: five evaluations later everybody knows."""
+    """The accuracy of idle workers is constant, so the plateau is detected after five evaluations."""
     swarm = play(4, 2, SwarmSettings(samples_total=int(4 * 100 * PER_S), plateau=5))
     assert swarm.run(40, lambda: not swarm.alive())
     assert ends(swarm)[0] <= {"the run is over: 5 evaluations without progress", FOLLOWED}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("trouble", ["pause", "kill"])
+@pytest.mark.parametrize("fault", ["pause", "kill"])
 def test_nobody_waits_long_for_one_that_stands_still_at_the_end(trouble: str) -> None:
-    """It is stopped in its last steps, and its neighbours notice at most eight seconds of it."""
+    """A member that stalls in its last steps delays its neighbours by at most eight seconds."""
     swarm = play(5, 4, SwarmSettings(samples_total=int(5 * 30 * PER_S)))
     assert swarm.run(60, lambda: any(node.node.phase == Phase.SETTLING for node in swarm.alive()))
     last = next(node for node in swarm.alive() if node.node.phase == Phase.TRAINING)
-    swarm.kill(last.name) if trouble == "kill" else swarm.pause(last.name, 20.0)
+    if trouble == "kill":
+        swarm.kill(last.name)
+    else:
+        swarm.pause(last.name, 20.0)
     others = [node for node in swarm.alive() if node is not last]
     assert swarm.run(9, lambda: not any(node.alive for node in others))
     if trouble == "pause":
@@ -249,7 +252,7 @@ def test_nobody_waits_long_for_one_that_stands_still_at_the_end(trouble: str) ->
 
 
 def test_who_gets_the_state_at_the_end_ends_with_the_others() -> None:
-    """A joiner that comes while the others settle has nothing left to step for: it settles too, or says it is late."""
+    """It either takes part in the final averaging or reports that it came too late."""
     for seed in range(4):
         swarm = play(3, seed, SwarmSettings(samples_total=int(3 * 10 * PER_S)))
         assert swarm.run(60, lambda swarm=swarm: any(n.node.phase == Phase.SETTLING for n in swarm.alive()))

@@ -1,4 +1,4 @@
-"""Nodes behind firewalls, with several addresses and with none."""
+"""Tests dial-back checks for nodes that are behind a firewall, or advertise several addresses or none."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 
 
 def with_one(address: str, *shut: str, count: int = 4, every_steps: int = 2_000) -> tuple[SimSwarm, SimNode]:
-    """A swarm whose last node advertises `address`; what knocks at those of `shut` is swallowed."""
+    """Return a swarm and its node under test, which advertises `address`. Dials to `blocked_addresses` time out."""
     swarm = SimSwarm(4, SwarmSettings(every_steps=every_steps))
     swarm.addresses["odd"] = address
     for number in range(count - 1):
@@ -30,10 +30,10 @@ def verdicts(node: SimNode) -> list[tuple[str, str, str]]:
 
 
 @pytest.mark.parametrize(
-    "address", [pytest.param("", marks=pytest.mark.slow), "odd:7700"], ids=["says so", "finds out"]
+    "address", [pytest.param("", marks=pytest.mark.slow), "odd:7700"], ids=["no address", "blocked address"]
 )
 def test_a_node_that_nobody_can_dial_exchanges_like_the_others(address: str) -> None:
-    """It dials, and is exchanged with over the links it made."""
+    """Its peers use the links that it has dialed itself."""
     swarm, odd = with_one(address, "odd:7700", every_steps=8)
     swarm.run(15)
     before = {node.name: node.node.exchanges.completed for node in swarm.alive()}
@@ -48,7 +48,7 @@ def test_a_node_that_nobody_can_dial_exchanges_like_the_others(address: str) -> 
 
 @pytest.mark.slow
 def test_a_node_behind_a_firewall_is_told_what_to_do() -> None:
-    """Once, with the port; and nobody wastes a dial on it any more."""
+    """The node also withdraws its address, so that peers stop dialing it."""
     swarm, odd = with_one("odd:7700", "odd:7700")
     assert swarm.run(40, lambda: bool(odd.said("reachability"))), story(swarm)
     assert verdicts(odd) == [("odd:7700", "UNREACHABLE", "")]
@@ -68,7 +68,7 @@ def test_a_node_at_home_is_not_told_to_do_anything() -> None:
 
 @pytest.mark.slow
 def test_a_firewall_that_opens_is_noticed() -> None:
-    """After ten minutes at the latest others dial it like anybody."""
+    """The address is retested and advertised again within ten minutes."""
     swarm, odd = with_one("odd:7700", "odd:7700")
     assert swarm.run(40, lambda: bool(odd.said("reachability"))), story(swarm)
     swarm.network.open(odd.key, "odd:7700")
@@ -79,7 +79,7 @@ def test_a_firewall_that_opens_is_noticed() -> None:
 
 
 def test_of_several_addresses_the_wrong_ones_are_dropped() -> None:
-    """And those that reach it keep being said; there is nothing to advise."""
+    """One address still works, so the user gets no advice."""
     swarm, odd = with_one("10.0.0.7:7700,odd:7700", "10.0.0.7:7700")
     assert swarm.run(40, lambda: len(verdicts(odd)) == 2), story(swarm)
     assert dict(verdict[:2] for verdict in verdicts(odd)) == {"10.0.0.7:7700": "UNREACHABLE", "odd:7700": ""}
@@ -88,7 +88,7 @@ def test_of_several_addresses_the_wrong_ones_are_dropped() -> None:
 
 
 def test_a_node_that_has_moved_is_dialed_at_its_new_address() -> None:
-    """All members hear of it, and whoever loses its link finds it there."""
+    """All members learn the new address, so that they can reconnect."""
     swarm, odd = with_one("odd:7700")
     swarm.network.shut(odd.key, "odd:7700")
     odd.engine.on_transport(AddressChanged("home:7700"))
@@ -99,7 +99,7 @@ def test_a_node_that_has_moved_is_dialed_at_its_new_address() -> None:
 
 
 def test_a_link_that_came_in_is_proof_enough() -> None:
-    """In an open network nobody has to ask: no trial costs a handshake."""
+    """In an open network, no handshake needs to be spent on a dial-back."""
     swarm = swarm_of(6, settings=SwarmSettings(every_steps=2_000))
     swarm.run(60)
     assert all(verdicts(node)[0][1] == "" for node in swarm.alive())
@@ -110,7 +110,7 @@ def test_a_link_that_came_in_is_proof_enough() -> None:
 
 @pytest.mark.slow
 def test_nobody_can_have_us_knock_at_a_third_ones_door() -> None:
-    """Only what the asker says of itself is tried, a few at a time and a few a minute."""
+    """Only the requester's own advertised addresses are tried, a few at a time and a few per minute."""
     swarm, odd = with_one(",".join(f"odd:{port}" for port in range(1, 5)))
     n0 = swarm.nodes["n0"].node
 
@@ -128,10 +128,10 @@ def test_nobody_can_have_us_knock_at_a_third_ones_door() -> None:
 
 
 @pytest.mark.parametrize(
-    "door", ["127.0.0.1:22", "169.254.169.254:80", "[::1]:22", "[::ffff:127.0.0.1]:22", "localhost:1"]
+    "local_address", ["127.0.0.1:22", "169.254.169.254:80", "[::1]:22", "[::ffff:127.0.0.1]:22", "localhost:1"]
 )
 def test_nobody_can_have_us_knock_at_our_own_doors(door: str) -> None:
-    """An asker may claim our loopback for its own: it is not tried, unless we are a swarm on one machine."""
+    """A requester may advertise such an address. It is tried only if the swarm runs on one machine."""
     swarm, odd = with_one(door)
     n0 = swarm.nodes["n0"].node.links.reachability
     swarm.run(30)
@@ -144,7 +144,7 @@ def test_nobody_can_have_us_knock_at_our_own_doors(door: str) -> None:
 
 
 def test_an_answer_does_not_tell_what_listens_there() -> None:
-    """Or we would scan our own network for whoever asks."""
+    """Otherwise a peer could use dial-backs to scan our private network."""
     swarm, odd = with_one("10.0.0.7:22")
     n0 = swarm.nodes["n0"].node.links.reachability
     answers = [n0.on_tried(AddressTried(odd.key, "10.0.0.7:22", code)) for code in ("UNREACHABLE", "NO_HANDSHAKE")]
@@ -153,7 +153,7 @@ def test_an_answer_does_not_tell_what_listens_there() -> None:
 
 @pytest.mark.slow
 def test_a_laptop_that_slept_for_an_hour_is_a_member_again() -> None:
-    """Its links are gone and everybody has given it up; nobody has to start it anew."""
+    """It needs no restart, although its links are gone and all peers have declared it dead."""
     swarm, odd = with_one("odd:7700", count=3)
     others = tuple(node.name for node in swarm.alive() if node is not odd)
     swarm.cut(("odd",), others)

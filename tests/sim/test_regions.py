@@ -1,4 +1,4 @@
-"""Regions of the simulated network: far from each other, joined by links that are shared, and every byte counted."""
+"""Tests the delay, the shared bandwidth and the byte counts between regions of the simulated network."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Globe:
 
 
 def test_another_region_is_further_away() -> None:
-    """The same word to a neighbour and to the other side of the sea."""
+    """The same message goes to a host in the sender's region and to one in the other region."""
     globe = Globe(NetworkModel(delay_s=0.001, jitter_s=0.0, region_delay_s=0.05))
     for peer in (NEAR, FAR):
         globe.hosts[HERE].send(peer, (b"ping",), "membership")
@@ -52,7 +52,7 @@ def test_another_region_is_further_away() -> None:
 
 
 def test_a_region_shares_one_link_to_the_others() -> None:
-    """Two neighbours send 100 kB abroad at 100 kB/s: two seconds. Between the two of them there is no such link."""
+    """Two hosts each send 100 kB over the shared 100 kB/s uplink. Traffic within the region is not limited."""
     globe = Globe(NetworkModel(delay_s=0.001, jitter_s=0.0, region_bytes_per_s=100_000))
     for sender in (HERE, NEAR):
         globe.hosts[sender].send(FAR, (b"header", bytes(100_000)), "exchange")
@@ -63,7 +63,7 @@ def test_a_region_shares_one_link_to_the_others() -> None:
 
 
 def test_what_crosses_is_counted_to_the_byte() -> None:
-    """Messages, handshakes and heartbeats: all that the far host sent or received, for it has no neighbour."""
+    """The far host is alone in its region, so all its messages, handshakes and heartbeats count."""
     globe = Globe(NetworkModel())
     globe.hosts[HERE].send(FAR, (b"x" * 100, b"y" * 1000), "exchange")
     globe.hosts[FAR].send(NEAR, (b"ping",), "membership")
@@ -77,7 +77,7 @@ def test_what_crosses_is_counted_to_the_byte() -> None:
 
 
 def test_a_simulated_swarm_lies_in_regions(tmp_path: Path) -> None:
-    """As a person types it. Three nodes in two regions: most links cross, and one does not."""
+    """With three nodes in two regions, two of the three links cross between regions."""
     spec = tmp_path / "small.toml"
     spec.write_text('[model]\nlayers = ["dense 16", "relu", "dense classes"]\n[train]\nsamples = 20_000\n')
     swarm = ["--nodes", "3", "--workload", "none", "--step", "10ms", "--together", "--run-dir", str(tmp_path / "run")]

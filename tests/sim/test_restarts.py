@@ -1,4 +1,4 @@
-"""Nodes that crash and come back, with their disk and without: nobody's counts go back, and views agree again."""
+"""Tests restarts with and without a checkpoint: counters never decrease, and membership views converge again."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SEED = 5
 
 
 def swarm_of(count: int, seed: int = SEED, every_steps: int = 50, **settings: float) -> SimSwarm:
-    """By default with two exchanges a second: they are most of what a simulation costs."""
+    """Start a swarm and wait until it trains. It exchanges only twice a second by default, to keep tests fast."""
     swarm = SimSwarm(seed, SwarmSettings(every_steps=every_steps, checkpoint_every_s=2.0, **settings))  # type: ignore[arg-type]
     swarm.add("n0")
     for number in range(1, count):
@@ -33,7 +33,7 @@ def mixed(node: SimNode) -> int:
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 12))])
 def test_whoever_crashes_and_comes_back_is_a_member_again(seed: int) -> None:
-    """Drawn crashes and restarts, a third without their disk: in the end everybody holds everybody for alive."""
+    """A third of the restarted nodes have lost their disk."""
     draw = random.Random(seed)
     swarm = swarm_of(5, seed)
     names = list(swarm.nodes)
@@ -52,11 +52,11 @@ def test_whoever_crashes_and_comes_back_is_a_member_again(seed: int) -> None:
             swarm.restart(name)
     assert swarm.run(60, lambda: swarm.views_agree() and all_train(swarm)), f"seed {seed}"
     for node in swarm.alive():
-        assert node.node.membership.status.sequence >= seen.get(node.key, 0), "a status of a former life would win"
+        assert node.node.membership.status.sequence >= seen.get(node.key, 0), "a pre-crash status would win"
 
 
 def test_a_short_absence_costs_no_transfer() -> None:
-    """The own checkpoint is as good as the swarm's state: training goes on at once, and at the counts it had."""
+    """The checkpoint is as good as the swarm's model, so training resumes at once with the saved counters."""
     swarm = swarm_of(4)
     swarm.run(10)
     swarm.kill("n2")
@@ -71,7 +71,7 @@ def test_a_short_absence_costs_no_transfer() -> None:
 
 
 def test_who_was_away_for_long_takes_the_swarms_state() -> None:
-    """More than 2 % of the run behind: the others' model is better than ours, our counts stay ours."""
+    """A node that is more than 2 % of the run behind takes the swarm's model, but keeps its own counters."""
     swarm = swarm_of(4, samples_total=2_000_000)
     swarm.run(5)
     swarm.kill("n2")
@@ -84,7 +84,7 @@ def test_who_was_away_for_long_takes_the_swarms_state() -> None:
 
 
 def test_a_swarm_that_turns_up_late_is_far_ahead_all_the_same() -> None:
-    """The machine is up before its network: what it has begun alone is left for the swarm's state, and not mixed in."""
+    """The node starts before its network and trains alone. That stale model must not be mixed into the swarm's."""
     swarm = swarm_of(4, samples_total=2_000_000)
     swarm.run(5)
     swarm.kill("n2")
@@ -93,11 +93,11 @@ def test_a_swarm_that_turns_up_late_is_far_ahead_all_the_same() -> None:
     swarm.cut(("n2",), ("n0", "n1", "n3"))
     back = swarm.restart("n2")
     before = mixed(back)
-    assert swarm.run(2.5, lambda: back.node.phase == Phase.TRAINING), "who knows whether anybody is left"
+    assert swarm.run(2.5, lambda: back.node.phase == Phase.TRAINING), "it should start training alone"
     swarm.run(4)
     swarm.network.heal()
     assert swarm.run(10, lambda: bool(back.said("far_behind")))
-    assert back.node.phase == Phase.JOINING and mixed(back) == before, "not one exchange with what is old"
+    assert back.node.phase == Phase.JOINING and mixed(back) == before, "the stale model must not be exchanged"
     assert swarm.run(5, lambda: back.node.phase == Phase.TRAINING) and back.said("state_received")
     assert len(back.said("far_behind")) == 1 and len(back.said("training")) == 2 and not back.said("resumed")
     others = [node.node.progress.fraction for node in swarm.alive()]
@@ -108,7 +108,7 @@ def test_a_swarm_that_turns_up_late_is_far_ahead_all_the_same() -> None:
 
 
 def test_halves_that_have_both_gone_far_keep_what_they_have() -> None:
-    """Nobody throws away what it trained on: only who has hardly begun since it came back yields."""
+    """A node discards its model only if it has hardly trained since its restart."""
     swarm = swarm_of(5, samples_total=1_000_000)
     swarm.run(3)
     for name in ("n3", "n4"):
@@ -124,7 +124,7 @@ def test_halves_that_have_both_gone_far_keep_what_they_have() -> None:
 
 @pytest.mark.parametrize("lost", [(), ("n3",)])
 def test_a_swarm_that_comes_back_at_once_trains_within_seconds(lost: tuple[str, ...]) -> None:
-    """All are undecided, and nobody waits for a state that nobody has; one that never comes back is not waited for."""
+    """Nodes must not wait for each other's models, or for a node that never returns."""
     swarm = swarm_of(6)
     swarm.run(10)
     for name in swarm.nodes:
@@ -140,7 +140,7 @@ def test_a_swarm_that_comes_back_at_once_trains_within_seconds(lost: tuple[str, 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
 def test_however_a_swarm_comes_back_somebody_goes_on(seed: int) -> None:
-    """Disks of different age, drawn moments, links that come up late: all train again, and nobody waits for nobody."""
+    """Checkpoints differ in age, restart times are random, and one node's links come up late."""
     draw = random.Random(seed)
     swarm = swarm_of(5, seed, samples_total=4_000_000)
     names = draw.sample(list(swarm.nodes), 5)
@@ -161,7 +161,7 @@ def test_however_a_swarm_comes_back_somebody_goes_on(seed: int) -> None:
 
 
 def test_a_swarm_that_lost_power_goes_on_where_it_stood() -> None:
-    """Everybody's checkpoint knows everybody's samples: the clock does not start again, whoever comes first."""
+    """Every checkpoint holds all members' sample counts, so any node can restart first."""
     swarm = swarm_of(4, every_steps=8)
     swarm.run(10)
     clock = min(node.disk.notes["progress"]["samples"] for node in swarm.alive())
@@ -172,7 +172,7 @@ def test_a_swarm_that_lost_power_goes_on_where_it_stood() -> None:
     assert swarm.run(2.5, lambda: first.node.phase == Phase.TRAINING), "nobody answers: it goes on alone"
     assert first.node.progress.samples >= clock > 0
     at = first.node.progress.samples
-    # The clock ran ahead of the counts by what the others were believed to do meanwhile; our own have to catch up.
+    # The saved progress includes extrapolated samples of the others, so the real counts have to catch up first.
     assert swarm.run(10, lambda: first.node.progress.samples > at), "and its clock moves"
     for name in ("n0", "n1", "n2"):
         swarm.restart(name)
@@ -180,7 +180,7 @@ def test_a_swarm_that_lost_power_goes_on_where_it_stood() -> None:
 
 
 def test_a_donor_that_dies_leaves_us_with_our_own_state() -> None:
-    """Far behind, and then nobody is left to give: what we have has to do."""
+    """The checkpoint is far behind, but no better model is available."""
     swarm = swarm_of(2, samples_total=2_000_000)
     swarm.run(5)
     swarm.kill("n1")
@@ -193,7 +193,7 @@ def test_a_donor_that_dies_leaves_us_with_our_own_state() -> None:
 
 
 def test_a_run_that_ended_meanwhile_is_ended_here_too() -> None:
-    """Nobody of the swarm is left, and its samples were done: ours is saved as the last model, not thrown away."""
+    """No other member is left, so its own model becomes the final one."""
     swarm = swarm_of(2, samples_total=200_000)
     assert swarm.run(60, lambda: swarm.nodes["n0"].node.progress.fraction > 0.9)
     swarm.kill("n1")
@@ -204,7 +204,7 @@ def test_a_run_that_ended_meanwhile_is_ended_here_too() -> None:
 
 
 def test_a_capped_node_exchanges_after_a_restart_too() -> None:
-    """Its ledger counts on from a day at the cap, which its bucket must not take for a debt."""
+    """The restored ledger holds a day of traffic, which the token bucket must not treat as debt."""
     swarm, capped = swarm_of(3), Timing(upload_bytes_per_s=100_000.0)
     swarm.run(5)
     swarm.kill("n2")
@@ -216,7 +216,7 @@ def test_a_capped_node_exchanges_after_a_restart_too() -> None:
 
 
 def test_who_never_had_a_state_founds_no_swarm_of_its_own() -> None:
-    """Killed while it joined, it came back, heard nobody for two seconds, and trained a second swarm from nothing."""
+    """A node that crashed while joining must not found a second swarm when no peer answers."""
     swarm = swarm_of(3)
     swarm.run(5)
     late = swarm.add("late", ("n0",))
@@ -232,7 +232,7 @@ def test_who_never_had_a_state_founds_no_swarm_of_its_own() -> None:
 
 
 def test_who_got_the_state_of_those_who_left_goes_on_at_their_place() -> None:
-    """The clock of a newcomer whose donors are gone begins at what they last said, not at nothing."""
+    """The newcomer starts from the progress that its donors last reported, not from zero."""
     swarm = swarm_of(3, samples_total=2_000_000)
     swarm.run(60)
     reading = swarm.nodes["n0"].node.progress.fraction

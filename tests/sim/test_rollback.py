@@ -1,4 +1,4 @@
-"""The owner takes a simulated swarm back to an earlier state, after a member has spoilt the model."""
+"""Tests the owner's rollback command, which returns a swarm to an earlier checkpoint."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from gossip.protocol.interface.messages import Command, Phase
 from gossip.sim.swarm import SWARM, SimNode, SimSwarm, SwarmSettings
 
 SEED = 31
-CLIENT = b"c" * 32  # the owner's: a link, no member
-AGAIN_S = 20.0  # for all to train again
+CLIENT = b"c" * 32  # key of the owner's client, which connects but is not a member
+AGAIN_S = 20.0  # time allowed for all nodes to resume training
 
 
 def swarm_of(count: int, seed: int = SEED) -> SimSwarm:
-    """Nodes that keep all their checkpoints, one every five seconds."""
+    """Start a swarm whose nodes save a checkpoint every five seconds and keep all of them."""
     swarm = SimSwarm(seed, SwarmSettings(every_steps=100))
     for number in range(count):
         swarm.add(f"n{number}", ("n0",) if number else ()).disk.earlier = []
@@ -26,14 +26,14 @@ def are_training(swarm: SimSwarm) -> bool:
 
 
 def roll_back(swarm: SimSwarm, to: float, at: str = "n0") -> Command:
-    """to: virtual time, in seconds."""
+    """Send node `via` the command to roll back to the virtual time `target_s`, and return the command."""
     command = swarm.owner.command(SWARM, int(swarm.world.now() * 1000), "rollback", str(int(to)))
     swarm.tell(at, command, CLIENT)
     return command
 
 
 def is_back(swarm: SimSwarm, count: int, command: Command) -> bool:
-    """Do so many nodes train again, all after this command?"""
+    """Return whether exactly `count` nodes are training and have all applied this rollback."""
     nodes = swarm.alive()
     return (
         len(nodes) == count
@@ -48,7 +48,7 @@ def clock_of(node: SimNode) -> float:
 
 @pytest.mark.slow
 def test_all_members_go_back_with_the_swarms_clock() -> None:
-    """Each from its own checkpoint. The clock, which otherwise never goes back, agrees with what they have done."""
+    """Each member restores its own checkpoint. Progress, which otherwise never decreases, must follow."""
     swarm = swarm_of(6)
     swarm.run(20)
     to, then = swarm.world.now(), [clock_of(node) for node in swarm.alive()]
@@ -67,7 +67,7 @@ def test_all_members_go_back_with_the_swarms_clock() -> None:
 
 @pytest.mark.slow
 def test_a_member_that_was_away_does_not_bring_the_bad_state_back() -> None:
-    """Its disk holds one that is further than the swarm is now, which otherwise would win."""
+    """Its checkpoint is ahead of the rolled-back swarm, and would normally be preferred."""
     swarm = swarm_of(5)
     swarm.run(10)
     to = swarm.world.now()
@@ -85,7 +85,7 @@ def test_a_member_that_was_away_does_not_bring_the_bad_state_back() -> None:
 
 
 def test_a_member_without_a_checkpoint_that_old_gets_the_state_from_others() -> None:
-    """It has joined since. Another one joins right after the rollback."""
+    """One member joins after the rollback's target time, and another right after the rollback."""
     swarm = swarm_of(4)
     swarm.run(10)
     to = swarm.world.now()
@@ -103,7 +103,7 @@ def test_a_member_without_a_checkpoint_that_old_gets_the_state_from_others() -> 
 
 @pytest.mark.slow
 def test_two_halves_of_a_split_go_back_one_after_the_other() -> None:
-    """The half that hears of it late is ahead, and must not win."""
+    """The side that hears of the rollback late is ahead, but its model must not be preferred."""
     swarm = swarm_of(6)
     swarm.run(10)
     to = swarm.world.now()
@@ -119,7 +119,7 @@ def test_two_halves_of_a_split_go_back_one_after_the_other() -> None:
 
 
 def test_a_checkpoint_that_either_of_two_rollbacks_undoes_is_never_used() -> None:
-    """The member was away for both. The second one goes back less far than when its checkpoint was made."""
+    """The member is offline for both rollbacks. Only the first one undoes its newest checkpoint."""
     swarm = swarm_of(4)
     swarm.run(10)
     first_to = swarm.world.now()

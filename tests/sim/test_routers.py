@@ -1,4 +1,4 @@
-"""Swarms behind home routers, with one member that can be dialed. analysis/bench/introductions.py has large ones."""
+"""Tests swarms behind NAT routers with one reachable member. See analysis/bench/introductions.py for large ones."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_random_ports_cost_few_punches_and_no_long_wait() -> None:
 
 
 def test_flatmates_dial_their_private_addresses() -> None:
-    """Also after both have withdrawn them, since the outside could not dial there."""
+    """This works even after both have withdrawn these addresses as unreachable from outside."""
     swarm = homes()
     for _ in range(2):
         join(swarm, KEEPS, "flat")
@@ -67,7 +67,7 @@ def test_flatmates_dial_their_private_addresses() -> None:
 
 
 def with_flatmate(has_public_ip: bool) -> SimSwarm:
-    """n0 has an open port, n1 is in another home, and n2 joins from n0's. n0 may advertise only a host name."""
+    """Start n0 with an open port, n1 on another LAN, and n2 on n0's LAN. n0 advertises an IP or a host name."""
     swarm = SimSwarm(1, SwarmSettings(every_steps=200))
     swarm.network.routers.put(swarm.key_of("n0"), Router.NONE, "flat")
     if has_public_ip:
@@ -89,7 +89,7 @@ def test_a_flatmate_of_the_reachable_node_is_introduced_and_outlives_it() -> Non
 
 
 def test_a_second_donor_that_cannot_be_dialed_and_that_nobody_lists_is_not_waited_for() -> None:
-    """No punch is tried here, so none fails."""
+    """No member can introduce the donor, so there is no failed hole punch to end the wait."""
     swarm = with_flatmate(has_public_ip=False)
     assert swarm.run(6, lambda: all_train(swarm)), story(swarm)
     assert not swarm.nodes["n2"].said("introduced")

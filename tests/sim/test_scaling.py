@@ -1,4 +1,4 @@
-"""`train.scaling = "members"` with whole simulated nodes, and what exchanges cost a simulated trainer."""
+"""Tests learning-rate scaling (`train.scaling = "members"`) and the time cost of exchanges in simulations."""
 
 from __future__ import annotations
 
@@ -79,7 +79,9 @@ def test_exchanges_take_time_from_steps(spec: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("nodes", "more", "times"), [(4, "", 1), (2, "", 0), (4, 'scaling = "members"', 0)], ids=["four", "two", "scaled"]
+    ("nodes", "extra_toml", "expected_mentions"),
+    [(4, "", 1), (2, "", 0), (4, 'scaling = "members"', 0)],
+    ids=["four", "two", "scaled"],
 )
 def test_a_swarm_of_three_or_more_mentions_the_key_once(spec: Path, nodes: int, more: str, times: int) -> None:
     spec.write_text(SPEC.replace("36_000", "20_000") + more)
@@ -89,6 +91,6 @@ def test_a_swarm_of_three_or_more_mentions_the_key_once(spec: Path, nodes: int, 
 
 
 def test_the_key_changes_the_hash_only_where_it_is_on(spec: Path) -> None:
-    """Nodes of versions without the key compare all keys."""
+    """Older versions lack this setting, and must still agree on the experiment's hash."""
     plain, off, on = (gossip.experiment(spec, changes) for changes in ({}, {"train.scaling": "none"}, SCALED))
     assert b"scaling" not in plain.canonical() and plain.hash == off.hash != on.hash

@@ -1,4 +1,4 @@
-"""The seam: a node needs dim, init, loss_and_grad and evaluate over a flat vector, and does not care whose they are."""
+"""Tests that a node can train any model that provides dim, init, loss_and_grad and evaluate on a flat vector."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gossip.training.trainer import Trainer
 
 
 class SoftmaxRegression:
-    """Weights (classes, pixels) and biases, one after the other in x."""
+    """A linear classifier in NumPy. `x` holds each class's weights, followed by that class's bias."""
 
     def __init__(self, pixels: int, classes: int) -> None:
         self.pixels, self.classes = pixels, classes
@@ -44,13 +44,13 @@ class SoftmaxRegression:
     def _look(self, x: np.ndarray, images: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         inputs = np.column_stack([images.reshape(len(images), -1) / np.float32(255), np.ones(len(images), np.float32)])
         logits = inputs @ x[: self.dim].reshape(self.classes, -1).T
-        powers = np.exp(logits - logits.max(1, keepdims=True))
-        return inputs, powers / powers.sum(1, keepdims=True)
+        exponentials = np.exp(logits - logits.max(1, keepdims=True))
+        return inputs, exponentials / exponentials.sum(1, keepdims=True)
 
 
 @pytest.mark.slow
 def test_thirty_lines_of_numpy_train_through_the_node() -> None:
-    """Two shards of five digits each, the shipped node, mixer and codecs: together they read all ten, alone half."""
+    """Each of two nodes has five of the ten digits, so accuracy above 50 % requires working exchanges."""
     dataset, spec = load_dataset(find_recipe("glyphs")), TrainSpec(samples=60_000, learning_rate=0.02, warmup=0.03)
     trainers: dict[str, Trainer] = {}
 

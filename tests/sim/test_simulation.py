@@ -1,4 +1,4 @@
-"""gossip simulate: what a person types, and what it leaves."""
+"""Tests the options and the output files of `gossip simulate`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def spec(tmp_path: Path) -> Path:
 
 
 def simulate(spec: Path, run: Path, *words: str, hash_seed: str = "") -> dict[str, Any]:
-    """hash_seed: in a process of its own, with this order of hashes."""
+    """Run `gossip simulate` and return its result. With `hash_seed`, use a subprocess with that PYTHONHASHSEED."""
     command = ["simulate", str(spec), "--nodes", "4", "--run-dir", str(run), "--json", *words]
     if hash_seed:
         own = os.environ | {"PYTHONHASHSEED": hash_seed}
@@ -53,7 +53,7 @@ def simulate(spec: Path, run: Path, *words: str, hash_seed: str = "") -> dict[st
 
 @pytest.mark.slow
 def test_a_seed_is_a_run_bit_for_bit(spec: Path, tmp_path: Path) -> None:
-    """Across processes and orders of hashes; and the digest is what sha256sum says of events.jsonl."""
+    """This holds across processes and hash seeds. The digest is the SHA-256 of events.jsonl."""
     words = ("--preset", "home", "--step", "5ms")
     spec.write_text(SPEC.replace("60_000", "40_000"))
     first = simulate(spec, tmp_path / "a", *words)
@@ -66,7 +66,7 @@ def test_a_seed_is_a_run_bit_for_bit(spec: Path, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_simulation_leaves_what_a_live_run_leaves(spec: Path, tmp_path: Path) -> None:
-    """Whoever reads runs need not know how one came about."""
+    """Tools that read a run folder should not need to know whether the run was simulated."""
     run = tmp_path / "run"
     result = simulate(spec, run, "--step", "5ms", "--partition", "1s@1s", "--churn", "60%/min")
     assert {"spec.toml", "run.json", "events.jsonl", "model.safetensors", "accuracy.svg"} <= {
@@ -80,7 +80,7 @@ def test_a_simulation_leaves_what_a_live_run_leaves(spec: Path, tmp_path: Path) 
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("args", "message"),
     [
         (["--loss", "120%"], "expected a percentage from 0 to 100"),
         (["--nodes", "0"], "0 is not in the range"),
@@ -98,7 +98,7 @@ def test_figures_that_cannot_be_end_in_one_line(spec: Path, words: list[str], sa
 
 
 def test_a_run_cut_short_is_added_up(spec: Path, tmp_path: Path) -> None:
-    """By --time as by Ctrl-C: what was trained until then is worth a model."""
+    """--time stops a run in the same way as Ctrl-C."""
     result = simulate(spec, tmp_path / "run", "--step", "5ms", "--time", "0.5s", "--together")
     assert result["virtual_s"] == pytest.approx(0.5) and len(result["survivors"]) == 4
     assert (tmp_path / "run" / "model.safetensors").is_file()
@@ -106,7 +106,7 @@ def test_a_run_cut_short_is_added_up(spec: Path, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("workload", [pytest.param("quadratic", marks=pytest.mark.slow), "none"])
 def test_nodes_may_do_less_than_train(workload: str, spec: Path, tmp_path: Path) -> None:
-    """Protocol and bytes are the same kind of thing whatever is learnt, and a run costs next to nothing."""
+    """They exercise the protocol and count its bytes without the cost of real training."""
     result = simulate(spec, tmp_path / "run", "--step", "5ms", "--workload", workload)
     assert result["survivors"] and result["bytes_by_kind"]["exchange"]["sent"] > 100_000
     assert (result["accuracy_min"] is None) == (workload == "none")
@@ -115,7 +115,7 @@ def test_nodes_may_do_less_than_train(workload: str, spec: Path, tmp_path: Path)
 
 @pytest.mark.slow
 def test_a_toy_problem_sends_what_a_large_model_would(spec: Path, tmp_path: Path) -> None:
-    """Few of its parameters are computed, or a plan for a large model would take as long as training it."""
+    """It computes only a few parameters, so that simulating a large model is faster than training it."""
     spec.write_text(SPEC.replace("dense 16", "dense 4000") + "[exchange]\nevery_steps = 8\nblocks = 0.5\n")
     words = ("--step", "50ms", "--time", "6s", "--workload")
     toy, idle = (simulate(spec, tmp_path / workload, *words, workload) for workload in ("quadratic", "none"))
@@ -135,7 +135,7 @@ def test_what_a_trial_cannot_use_is_refused() -> None:
 def test_more_nodes_than_fit_are_refused_with_how_many_do(
     spec: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Before anything of them is allocated."""
+    """The memory check must run before any node is allocated."""
     monkeypatch.setattr(simulation, "SimSwarm", None)
     outcome = CliRunner().invoke(cli, ["simulate", str(spec), "--nodes", "100000", "--run-dir", str(tmp_path / "run")])
     assert isinstance(outcome.exception, SpecError)

@@ -1,4 +1,4 @@
-"""Swarms that really train on links which take seconds for the whole model."""
+"""Tests real training over links that need seconds to transfer the whole model."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from gossip.observe import read_events
 from gossip.sim.simulation import Plan, Simulation
 from gossip.ui.listener import SimulationListener
 
-STEP_S, SLOW = 0.05, 30_000.0  # bytes a second: an offer of the whole model takes almost two seconds
+STEP_S = 0.05
+SLOW = 30_000.0  # an offer of the whole model takes almost two seconds
 
 
 def played(folder: Path, nodes: int, steps: int, speed: float) -> tuple[Simulation, dict[str, Any]]:

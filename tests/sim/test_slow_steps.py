@@ -1,7 +1,7 @@
-"""The swarm's count where a step takes a millisecond, and where it takes a minute as in large models.
+"""Tests the swarm's step count for step durations from a millisecond to a minute, as in large models.
 
-A finished step counts, one that is under way does not. So the count at the end may be one step per member too high, and
-everything may be wrong by what the swarm does in NEWS_S: so old are the news that members have of each other.
+Only finished steps count, so the final count may be too high by one step per member. Members' information about each
+other is up to STALENESS_S old, so any count may also be off by the steps made in that time.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from gossip.sim.swarm import SWARM, SimNode, SimSwarm, SwarmSettings
 
 STEPS_S = (0.001, 0.01, 0.1, 1.0, 4.0, 20.0, 60.0)
 NEWS_S = 2.0
-SECONDS = 20.0  # a run takes at least so long, and STEPS_EACH steps of an ordinary member
-STEPS_EACH = 8
+SECONDS = 20.0
+STEPS_EACH = 8  # a run lasts at least this many steps of the median member
 
 
 class BesideTheLoop(IdleWorkers):
-    """Of a training loop that is not ours: what others ask is answered while a step is under way."""
+    """Workers that answer peers during a step, as the node beside a user's training loop does."""
 
     _rest_of_step_s = 0.0  # type: ignore[assignment]
 
 
 class Count:
-    """A swarm that makes so many steps together, as `steps` of `gossip.torch.join` says. A sample is a step."""
+    """A swarm with a shared budget of steps, like `steps` in `gossip.torch.join`. The batch size is 1."""
 
     def __init__(self, steps_s: Sequence[float], seed: int = 1, share: float = 1.0) -> None:
-        """steps_s: how long a step takes, by member. share: of the run that these members would do alone."""
+        """Start one member for each step duration in `steps_s`. The step budget is divided by `share`."""
         ordinary_s = sorted(steps_s)[len(steps_s) // 2]
         self.per_s = sum(1 / step_s for step_s in steps_s)
         self.steps = round(self.per_s * max(SECONDS, STEPS_EACH * ordinary_s) / share)
@@ -62,7 +62,7 @@ class Count:
         return len(self.swarm.nodes) + NEWS_S * self.per_s
 
     def run_to(self, share: float) -> None:
-        """Until so much of the run is done. Meanwhile all members read the progress that there is."""
+        """Run until the fraction `share` of the steps is done, checking all progress estimates on the way."""
         ends_s = 3 * self.steps / self.per_s
         began = self.swarm.world.now()
         while self.finished < share * self.steps and self.swarm.alive():
@@ -89,7 +89,7 @@ class Count:
 
 
 def speeds(count: int, step_s: float, spread: float) -> list[float]:
-    """Steps of `count` members, up to `step_s` and down to the `spread`th part of it, in any order."""
+    """Return `count` step durations between `step_s / spread` and `step_s`, shuffled."""
     steps_s = [step_s / spread ** (number / (count - 1)) for number in range(count)]
     random.Random(count).shuffle(steps_s)
     return steps_s
@@ -106,12 +106,12 @@ def speeds(count: int, step_s: float, spread: float) -> list[float]:
     ],
 )
 def test_members_share_the_steps(count: int, spread: float, step_s: float) -> None:
-    """Two members with steps of 4 s made 32 of 16: each drew the other's count back."""
+    """If slow members held back each other's progress estimates, they would make up to twice the budgeted steps."""
     Count(speeds(count, step_s, spread)).end()
 
 
 def pause(played: Count) -> None:
-    """By the owner, for three steps."""
+    """Have the owner pause the swarm for the duration of three steps."""
     swarm = played.swarm
     swarm.tell("n1", swarm.owner.command(SWARM, 1, "pause", ""), b"c" * 32)
     swarm.run(3 * swarm.nodes["n1"].machine.pace.step_s)
@@ -129,7 +129,7 @@ def die(played: Count) -> None:
 
 
 def restart(played: Count) -> None:
-    """After a step's time, from its own checkpoint."""
+    """Crash a member, and restart it from its checkpoint one step later."""
     before = played.swarm.nodes["n1"]
     played.swarm.kill("n1")
     played.swarm.run(before.machine.pace.step_s)
@@ -142,7 +142,7 @@ def restart(played: Count) -> None:
 )
 @pytest.mark.parametrize("event", [pause, join, die, restart])
 def test_the_count_outlasts(event: Callable[[Count], None], step_s: float) -> None:
-    """Whatever happens in the middle of a run, and in the middle of steps."""
+    """The event occurs in the middle of the run, while steps are in progress."""
     played = Count(speeds(4, step_s, 3.0))
     played.run_to(0.4)
     event(played)
@@ -160,7 +160,7 @@ def nothing_done(status: Status) -> Status:
 @pytest.mark.parametrize("step_s", [4.0, pytest.param(60.0, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("lie", [all_at_once, nothing_done])
 def test_one_liar_moves_nobodys_count_by_more_than_its_own(lie: Callable[[Status], Status], step_s: float) -> None:
-    """From its first report on, while nobody has made a step yet. What it really does is believed, or not."""
+    """The lies start before any step is done. The liar's real steps may or may not be counted."""
     played = Count([step_s] * 5)
     played.swarm.lie("n1", lie)
     liar, honest = played.swarm.nodes["n1"], [node for name, node in played.swarm.nodes.items() if name != "n1"]
@@ -173,7 +173,7 @@ def test_one_liar_moves_nobodys_count_by_more_than_its_own(lie: Callable[[Status
 
 
 class Averages(IdleWorkers):
-    """A node's own trainer, which answers between two steps; it counts the exchanges after its last one."""
+    """Workers that answer only between steps, and count the exchanges after training has stopped."""
 
     averaged = 0
     has_stopped = False
@@ -183,15 +183,16 @@ class Averages(IdleWorkers):
         super().submit(effect)
 
     def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
-        self.averaged += self.has_stopped and isinstance(effect, ev.Respond | ev.Apply)
+        if self.has_stopped and isinstance(effect, ev.Respond | ev.Apply):
+            self.averaged += 1
         return super()._answer_to(effect)
 
 
 @pytest.mark.parametrize(
-    "steps_s", [(20.0, 20.0), *(pytest.param(each, marks=pytest.mark.slow) for each in ((6.0, 50.0), (60.0,) * 4))]
+    "steps_s", [(20.0, 20.0), *(pytest.param(case, marks=pytest.mark.slow) for case in ((6.0, 50.0), (60.0,) * 4))]
 )
 def test_the_last_averaging_waits_for_steps_under_way(steps_s: tuple[float, ...]) -> None:
-    """Members that trained 20 s a step had left, each with a model of its own, before the others could answer."""
+    """Otherwise members would leave with different models before slow peers could answer."""
     swarm = SimSwarm(1, SwarmSettings(samples_total=round(400 * sum(1 / step_s for step_s in steps_s)), batch=1))
     workers: list[Averages] = []
 
@@ -206,7 +207,7 @@ def test_the_last_averaging_waits_for_steps_under_way(steps_s: tuple[float, ...]
 
 
 def test_a_newcomer_in_the_first_step_knows_how_long_the_run_has_gone_on() -> None:
-    """Nobody had a reading for it before a first step was done: its run time began at 0, and drew the others back."""
+    """No step is done yet. If the newcomer's run time started at 0, it would hold back the others' clocks."""
     swarm = SimSwarm(1, SwarmSettings(time_s=300.0, batch=1))
     swarm.add("n0", (), Timing(step_s=60.0), lambda machine: BesideTheLoop(swarm.world, machine, 8, 1))
     swarm.run(40)

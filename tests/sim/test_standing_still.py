@@ -1,4 +1,4 @@
-"""Processes that stand still, and members that are left alone: what counts as run time, and who trains on."""
+"""Tests how run time is counted when processes are suspended or a member is left alone."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PACE = Timing(step_s=0.05)
 
 
 class Stoppable(IdleWorkers):
-    """A trainer that stands still together with its node, as the thread of a stopped process does."""
+    """Workers that are suspended together with their node, like the threads of a stopped process."""
 
     def __init__(self, swarm: SimSwarm, machine: Machine) -> None:
         super().__init__(swarm.world, machine, swarm.settings.every_steps, swarm.settings.batch)
@@ -28,7 +28,7 @@ class Stoppable(IdleWorkers):
 
 
 def begun(names: str, **settings: float) -> SimSwarm:
-    """The swarm after 10 s of training."""
+    """Start one node for each letter of `names`, and train for 10 s."""
     swarm = SimSwarm(1, SwarmSettings(**settings), NetworkModel(delay_s=0.01))  # type: ignore[arg-type]
     for name in names:
         swarm.add(name, () if name == "a" else ("a",), PACE, lambda machine: Stoppable(swarm, machine))
@@ -52,7 +52,7 @@ def test_two_with_their_own_data_train_the_whole_time_although_one_stood_still(f
 
 @pytest.mark.parametrize("limit", [{"time_s": 30.0}, {"samples_total": 3 * 30 * 640}], ids=["time", "samples"])
 def test_a_swarm_that_stood_still_as_a_whole_goes_on_where_it_was(limit: dict[str, float]) -> None:
-    """Ctrl-Z in the terminal of `gossip train`. Nobody may assume that the others have trained meanwhile."""
+    """This is Ctrl-Z on `gossip train`. No member may assume that the others trained in the meantime."""
     swarm = begun("abc", **limit)
     for name in "abc":
         swarm.pause(name, 100.0)
@@ -80,7 +80,7 @@ def test_a_member_that_waited_alone_takes_over_the_time_of_those_that_trained_on
 
 
 def test_a_member_with_its_own_data_ends_when_the_only_other_one_does() -> None:
-    """One of two is no majority. Here the other one's clock is far ahead, as that of version 0.3.0 after a stop."""
+    """It ends although one of two is no majority. The peer's clock is far ahead, as in 0.3.0 after a suspension."""
     swarm = begun("ab", time_s=100.0, holds_out_own=True)
     swarm.nodes["b"].node.progress.samples_total = 1
     assert swarm.run(15, lambda: not swarm.alive())

@@ -1,4 +1,4 @@
-"""Many newcomers at once at a swarm of four: the shipped node, a modelled link for everybody.
+"""Tests join storms, in which many newcomers join a swarm of four at once over links of limited bandwidth.
 
 That no donor serves more than its limit is an invariant, which the simulator checks after every event.
 """
@@ -17,19 +17,19 @@ from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 
 MEMBERS = 4
-FRAGMENTS = 8  # half a million parameters: 1.07 MB of state, and 2 audited fragments twice
+FRAGMENTS = 8  # half a million parameters: 1.07 MB, plus second copies of 2 audited fragments
 LINK = NetworkModel(delay_s=0.03, jitter_s=0.02, upload_bytes_per_s=1_250_000)  # 10 Mbit/s up
 LIE = b"l"
 
 
 class Collector(IdleWorkers):
-    """Bodies of a real fragment's size. It detects a lie when it evaluates the whole state, and not before."""
+    """Workers with realistic fragment sizes. They detect corrupt fragments only when donors are compared."""
 
     OFFER, ANSWER, FRAGMENT = b"o" * 40_000, b"a" * 20_000, b"f" * 133_000
 
     def __init__(self, *arguments: Any, is_liar: bool) -> None:
         super().__init__(*arguments)
-        self._gave: dict[int, dict[bytes, bool]] = {}  # fragment -> donor -> is it a lie?
+        self._gave: dict[int, dict[bytes, bool]] = {}  # by fragment and donor
         if is_liar:
             self.FRAGMENT = LIE * 133_000
 
@@ -38,14 +38,14 @@ class Collector(IdleWorkers):
             case ev.LoadFragment(peer, header, body, keep):
                 before = self._gave.get(header.number, {}) if keep else {}
                 self._gave[header.number] = {**before, peer: body.startswith(LIE)}
-            case ev.CompareDonors(donors):  # what others gave, a liar found out, is forgotten as the real trainer does
+            case ev.CompareDonors(donors):  # like the real trainer, drop the fragments of rejected donors
                 for index, copies in self._gave.items():
                     self._gave[index] = {peer: lie for peer, lie in copies.items() if peer in donors}
                 return ev.DonorsCompared(tuple(self._loss_of(peer) for peer in donors), 2.3)
         return super()._answer_to(effect)
 
     def _loss_of(self, peer: bytes) -> ev.DonorLoss:
-        """As the real trainer would find it: one lie anywhere ruins the state."""
+        """Return the loss with and without this donor's fragments. A single corrupt fragment ruins the model."""
         mine = [copies.get(peer, next(iter(copies.values()))) for copies in self._gave.values() if copies]
         others = [[lie for giver, lie in copies.items() if giver != peer] for copies in self._gave.values()]
         without = 1e6 if any(lies and lies[0] for lies in others) else 2.0
@@ -53,7 +53,7 @@ class Collector(IdleWorkers):
 
 
 class Storm:
-    """Four members that train, and then so many newcomers within a second, all with a ticket of the first."""
+    """Four training members, and `count` newcomers that all join through the first member within a second."""
 
     def __init__(self, seed: int, count: int, liar: str = "") -> None:
         self.count = count
@@ -68,7 +68,7 @@ class Storm:
             self.swarm.world.after(number / self.count, lambda number=number: self._add(f"j{number}", ("n0",)))  # type: ignore[misc]
 
     def play(self, seconds: float) -> list[float]:
-        """Seconds from start to training, of every newcomer, sorted."""
+        """Run until all newcomers train, and return their sorted joining times in seconds."""
         assert self.swarm.run(seconds, lambda: self._trained(self.count + 1)), self.story()
         began = self.began_at
         starts = [began + number / self.count for number in range(self.count)]
@@ -94,7 +94,7 @@ class Storm:
         )
 
     def _trained(self, least: int) -> bool:
-        """Asked after every event, so the newest nodes come first: they are the last to train."""
+        """Return whether all nodes train. This runs after every event, so the newest nodes are checked first."""
         nodes = self.swarm.nodes.values()
         is_joining = any(node.alive and node.node.phase != Phase.TRAINING for node in reversed(nodes))
         return not is_joining and len(self.swarm.alive()) >= least
@@ -122,7 +122,7 @@ def show(title: str, storm: Storm, waits: list[float]) -> None:
 
 @pytest.mark.slow
 def test_a_hundred_newcomers_at_once_get_their_state_and_nobody_is_buried() -> None:
-    """One member alone would need 107 s to send them 134 MB: who has a state gives it on, and it takes a tenth."""
+    """One donor would need 107 s for the 134 MB. Newcomers become donors, which cuts that to a tenth."""
     storm = Storm(1, 100)
     before = [node.node.life.done.steps for node in storm.members]
     waits = storm.play(60)
@@ -141,7 +141,7 @@ def test_a_hundred_newcomers_at_once_get_their_state_and_nobody_is_buried() -> N
 
 @pytest.mark.slow
 def test_a_storm_survives_the_death_of_a_member_it_draws_on() -> None:
-    """The ticket's own address is killed in the middle of it: what it owed comes from others."""
+    """The only node in the newcomers' ticket crashes, and other donors supply its remaining fragments."""
     storm = Storm(2, 30)
     storm.swarm.run(2)
     assert storm.swarm.nodes["n0"].node.donor.joiners
@@ -156,7 +156,7 @@ def test_a_storm_survives_the_death_of_a_member_it_draws_on() -> None:
 
 @pytest.mark.slow
 def test_a_liar_among_the_donors_of_a_storm_infects_nobody() -> None:
-    """Whoever was given a lie finds out before it trains on it, or gives it on, and fetches that part elsewhere."""
+    """A newcomer detects and replaces corrupt fragments before it trains on them or serves them."""
     storm = Storm(3, 30, liar="n2")
     waits = storm.play(90)
     show("30 at once, one of four members lies", storm, waits)

@@ -1,4 +1,4 @@
-"""Whole swarms in virtual time: the shipped node and engine, a simulated network, no arrays."""
+"""Tests membership, joining and the end of a run, with real nodes on a simulated network and no training."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CALM = SwarmSettings(every_steps=100)
 def swarm_of(
     count: int, seed: int = SEED, settings: SwarmSettings | None = None, network: NetworkModel | None = None
 ) -> SimSwarm:
-    """n0 begins, everybody else joins by it, and all of them train."""
+    """Start `count` nodes that join through n0, and run until all of them train."""
     swarm = SimSwarm(seed, settings, network)
     swarm.add("n0")
     for number in range(1, count):
@@ -47,7 +47,7 @@ def linked(swarm: SimSwarm, a: str, b: str) -> bool:
 
 
 def story(swarm: SimSwarm) -> str:
-    """Who holds whom for what: read this when a scenario fails."""
+    """Describe each node's phase, links and view of the membership, for assertion messages."""
     names = {node.key: node.name for node in swarm.nodes.values()}
     lines = []
     for node in swarm.alive():
@@ -58,7 +58,7 @@ def story(swarm: SimSwarm) -> str:
 
 
 def test_what_peers_were_sent_adds_up_to_what_was_sent() -> None:
-    """The engine notes whom, the transport how much: two books, and no message is missing in either."""
+    """The engine counts bytes by peer and the transport counts them by kind. Neither may miss a message."""
     swarm = swarm_of(4)
     swarm.run(10)
     links = {"handshake", "heartbeat"}
@@ -70,7 +70,7 @@ def test_what_peers_were_sent_adds_up_to_what_was_sent() -> None:
         assert total == sum(traffic.bytes for kind, traffic in sent.items() if kind not in links)
 
 
-# -- Living and dying -----------------------------------------------------------------------------
+# -- Failure detection -----------------------------------------------------------------------------
 
 
 def test_a_swarm_forms_from_one_address() -> None:
@@ -91,8 +91,8 @@ def test_the_first_node_is_not_special() -> None:
 
 
 def test_silence_is_noticed_without_a_broken_connection() -> None:
-    """A pulled cable resets nothing: probes find out, directly and through others, before heartbeats do."""
-    for seed, every_steps in enumerate((8, 8, 400, 400)):  # busy links tell who has gone silent, idle ones less so
+    """A pulled cable resets no connection. Direct and indirect probes detect it before heartbeats do."""
+    for seed, every_steps in enumerate((8, 8, 400, 400)):  # both busy and nearly idle links
         swarm = swarm_of(6, seed, SwarmSettings(every_steps=every_steps))
         gone, others = swarm.nodes["n3"], [node for node in swarm.alive() if node.name != "n3"]
         swarm.cut(("n3",), tuple(node.name for node in others))
@@ -100,7 +100,7 @@ def test_silence_is_noticed_without_a_broken_connection() -> None:
 
 
 def test_a_goodbye_is_known_at_once() -> None:
-    """Whoever leaves says so: nobody suspects, nobody waits."""
+    """A leaving node announces it, so it is never suspected or declared dead."""
     swarm = swarm_of(4)
     swarm.stop("n2")
     gone = swarm.nodes["n2"]
@@ -126,7 +126,7 @@ def test_a_node_that_pauses_for_two_seconds_is_not_buried() -> None:
 
 @pytest.mark.slow
 def test_a_link_slower_than_a_satellites_is_no_silence() -> None:
-    """Answers take 1.2 s on average. Probes that knew only 0.6 s sent thirty times the bytes, suspecting everybody."""
+    """Round trips average 1.2 s. A fixed probe timeout of 0.6 s would suspect everybody and send 30 times the bytes."""
     swarm = swarm_of(8, settings=CALM, network=NetworkModel(delay_s=0.6, jitter_s=0.4))
     swarm.run(20)
     before = [node.ledger.totals()["sent"]["membership"].bytes for node in swarm.alive()]
@@ -143,7 +143,7 @@ def test_a_link_slower_than_a_satellites_is_no_silence() -> None:
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3))])
 def test_a_healed_partition_becomes_one_swarm_again(seed: int) -> None:
-    """Both halves buried each other; the dead are dialed again, and learn that they were thought dead."""
+    """Each side declares the other dead. Dead members are redialed, and then refute their death."""
     swarm = swarm_of(6, seed, CALM)
     here, there = ("n0", "n1", "n2"), ("n3", "n4", "n5")
     swarm.cut(here, there)
@@ -159,13 +159,13 @@ def test_a_healed_partition_becomes_one_swarm_again(seed: int) -> None:
     swarm.run(20)
     assert swarm.views_agree()
     deaths = [at for node in swarm.alive() for at, name, _ in node.events if name == "member_dead"]
-    assert max(deaths) < healed_at, "nobody is buried for news of the other half's beliefs"
+    assert max(deaths) < healed_at, "stale reports from the other side must not cause deaths"
     assert all(node.said("partition_suspected") and node.said("partition_over") for node in swarm.alive())
     assert not any(event["given_up"] for node in swarm.alive() for event in node.said("partition_over"))
 
 
 def test_two_that_lost_each_other_find_each_other_at_once() -> None:
-    """Of two machines each is alone after a cut: nobody else could bring them together, so neither backs off."""
+    """No third node could bring them together, so neither backs off from dialing."""
     swarm = swarm_of(2, settings=CALM)
     swarm.cut(("n0",), ("n1",))
     swarm.run(300)
@@ -175,7 +175,7 @@ def test_two_that_lost_each_other_find_each_other_at_once() -> None:
 
 @pytest.mark.slow
 def test_a_single_crash_is_dialed_ever_more_rarely() -> None:
-    """A dead laptop is no partition: dials back off to one in half a minute, and one line tells of all of them."""
+    """A single crash is not a partition. Dials back off to one per 30 s, and only the first failure is logged."""
     swarm = swarm_of(6, settings=CALM)
     swarm.kill("n3")
     swarm.run(300)
@@ -185,7 +185,7 @@ def test_a_single_crash_is_dialed_ever_more_rarely() -> None:
 
 
 def test_a_seed_that_comes_up_late_is_dialed_again() -> None:
-    """Nodes of one job start in any order: a refused first dial is no reason to sit there for ever."""
+    """The nodes of a job start in any order, so a refused first dial must be retried."""
     swarm = SimSwarm(SEED)
     late = swarm.add("late")
     swarm.kill("late")
@@ -210,14 +210,14 @@ def test_rotating_links_frightens_nobody() -> None:
 
 
 def test_a_death_in_a_larger_swarm_reaches_those_without_a_link() -> None:
-    """Of 20 nodes only some are linked to the dead one; the others learn of it as news."""
+    """Only some of the 20 nodes have a link to the crashed one."""
     swarm = swarm_of(20, settings=CALM)
     swarm.kill("n7")
     assert swarm.run(15, swarm.views_agree), story(swarm)
 
 
 def test_a_member_nobody_is_linked_to_does_not_live_for_ever() -> None:
-    """News of a newcomer outlive it and its only neighbour: silence itself must become a suspicion."""
+    """If a newcomer and its only neighbour both crash, the lack of updates alone must raise a suspicion."""
     swarm = swarm_of(3, settings=CALM)
     ghost = next(iter(swarm.nodes["n1"].node.membership.members.values())).update()
     for name in ("n0", "n1", "n2"):
@@ -229,7 +229,7 @@ def test_a_member_nobody_is_linked_to_does_not_live_for_ever() -> None:
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))])
 def test_pauses_in_a_row_bury_nobody(seed: int) -> None:
-    """Every core busy and every process stopped now and then: a node that was away itself blames no others."""
+    """On an overloaded machine, a node that was itself suspended must not suspect its peers."""
     rng = random.Random(seed)
     swarm = swarm_of(6, seed, SwarmSettings(every_steps=50))
     for _ in range(15):
@@ -241,7 +241,7 @@ def test_pauses_in_a_row_bury_nobody(seed: int) -> None:
 
 
 def test_a_silent_split_is_noticed_and_repaired() -> None:
-    """Two nodes hold a third for dead, which the others do not: its count of members differs from theirs."""
+    """One node and three peers forget each other. It notices because its neighbours count more members."""
     swarm = swarm_of(7, settings=CALM)
     astray = swarm.nodes["n6"]
     for name in ("n3", "n4", "n5"):  # as if it had lost all trace of them, and they of it
@@ -261,7 +261,7 @@ def test_a_silent_split_is_noticed_and_repaired() -> None:
 
 
 def test_a_joiner_survives_the_death_of_a_donor() -> None:
-    """The state comes from two donors; what the dying one still owed comes from the other."""
+    """The model comes from two donors. The survivor supplies the crashed donor's remaining fragments."""
     swarm = swarm_of(3, settings=SwarmSettings(fragments=300))
     joiner = swarm.add("joiner", ("n0",))
     assert swarm.run(5, lambda: len(joiner.node.joiner.donors) == 2)
@@ -274,7 +274,7 @@ def test_a_joiner_survives_the_death_of_a_donor() -> None:
 
 @pytest.mark.slow
 def test_joiners_do_not_herd_on_one_donor() -> None:
-    """Eight come at once to a swarm of three: donors refuse what is too much, and everybody gets in."""
+    """Eight newcomers join a swarm of three at once. Overloaded donors refuse, and all newcomers still succeed."""
     swarm = swarm_of(3, settings=SwarmSettings(fragments=300))
     for number in range(8):
         swarm.add(f"j{number}", ("n0",))
@@ -284,7 +284,7 @@ def test_joiners_do_not_herd_on_one_donor() -> None:
 
 
 def test_who_comes_too_late_does_not_wait_for_ever() -> None:
-    """The run is over and its state has left with the others: a joiner says so and goes."""
+    """No donor is left, so the newcomer reports that and exits."""
     swarm = swarm_of(2, settings=SwarmSettings(samples_total=60_000, fragments=40))
     assert swarm.run(20, lambda: any(node.node.phase == Phase.SETTLING for node in swarm.alive()))
     late = swarm.add("late", ("n0",), make_workers=lambda machine: _Deaf())
@@ -323,7 +323,7 @@ class _CountingWorkers(IdleWorkers):
 
 @pytest.mark.slow
 def test_lost_payloads_cost_exchanges_and_nothing_else() -> None:
-    """One payload in five vanishes: everybody steps on, and every exchange begun is accounted for."""
+    """One payload in five is lost. Every exchange must end up completed, failed or open."""
     swarm = SimSwarm(SEED, network=NetworkModel(loss=0.2))
     workers: dict[str, _CountingWorkers] = {}
 
@@ -349,7 +349,7 @@ def test_lost_payloads_cost_exchanges_and_nothing_else() -> None:
 
 @pytest.mark.slow
 def test_the_swarms_clock_is_the_same_everywhere() -> None:
-    """Learning rates follow the samples of all, the dead and the latecomers included."""
+    """The learning rate depends on the samples of all members, including crashed and late ones."""
     swarm = swarm_of(5)
     swarm.run(10)
     swarm.kill("n4")
@@ -364,7 +364,7 @@ def test_the_swarms_clock_is_the_same_everywhere() -> None:
 
 
 def test_everybody_finishes_and_nobody_waits_for_the_dead() -> None:
-    """The end of a run is where other systems hang: here a dead peer costs nobody anything."""
+    """A dead peer must not make the end of the run hang."""
     swarm = swarm_of(5, settings=SwarmSettings(samples_total=200_000))
     swarm.run(5)
     swarm.kill("n0")
@@ -377,7 +377,7 @@ def test_everybody_finishes_and_nobody_waits_for_the_dead() -> None:
 
 
 def test_a_slow_node_finishes_with_the_others() -> None:
-    """Speeds differ by ten: the swarm's clock ends the run for everybody, whatever their own steps."""
+    """Speeds differ by a factor of ten. The swarm's total progress ends the run for every node."""
     swarm = SimSwarm(SEED, SwarmSettings(samples_total=150_000))
     for number, step_s in enumerate((0.01, 0.02, 0.1)):
         swarm.add(f"n{number}", ("n0",) if number else (), pace=Timing(step_s=step_s))
@@ -395,13 +395,13 @@ def test_a_slow_node_finishes_with_the_others() -> None:
     ],
 )
 def test_control_traffic_hardly_grows_with_the_swarm(count: int, bytes_per_s_max: int) -> None:
-    """A node tells a few neighbours a little: measured 0.9, 1.2 and 1.3 kB/s sent, framing included."""
+    """Each node gossips with only a few neighbours. Measured: 0.9, 1.2 and 1.3 kB/s sent, including framing."""
     settings = SwarmSettings(every_steps=400)
     swarm = SimSwarm(SEED, settings)
     for number in range(count):
         swarm.add(f"n{number}", (f"n{number // 2}",) if number else (), pace=Timing(step_s=0.02))
     assert swarm.run(120, swarm.views_agree), story(swarm)
-    swarm.run(60)  # until the news of everybody's coming are told
+    swarm.run(60)  # until gossip about the joins has died down
     before = sum(_membership_bytes(node) for node in swarm.alive())
     swarm.run(10)
     per_node_and_second = (sum(_membership_bytes(node) for node in swarm.alive()) - before) / count / 10
@@ -425,10 +425,7 @@ def _digest(seed: int) -> str:
 
 @pytest.mark.slow
 def test_a_seed_plays_the_same_story_whatever_the_order_of_hashes() -> None:
-    """A failure can be replayed: time and chance come from the seed alone.
-
-    The order of a set of bytes changes with every process; nothing here may lean on one.
-    """
+    """Failures can be replayed only if nothing depends on the order of a set, which varies between processes."""
     code = "import test_swarm; print(test_swarm._digest(1))"
     first, again = (
         subprocess.run(

@@ -1,4 +1,4 @@
-"""A whole swarm that really trains, in virtual time: the shipped node, trainer and codecs on a modelled network."""
+"""End-to-end training tests with the real node, trainer and codecs on a simulated network."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ class TrainingSwarm:
 
 @pytest.mark.slow
 def test_four_nodes_with_three_classes_each_learn_all_ten() -> None:
-    """What the project is for: alone each could read three digits in ten, and no server ever sees a model."""
+    """This is the project's main use case. Training alone, each node could learn only three of the ten digits."""
     network = NetworkModel(delay_s=0.005, jitter_s=0.003)
     play = TrainingSwarm(seed=3, partition="classes(3)", network=network, samples=150_000)
     play.add("a", 0)
@@ -105,14 +105,14 @@ def test_four_nodes_with_three_classes_each_learn_all_ten() -> None:
     assert play.swarm.run(600, lambda: not play.swarm.alive())
     accuracies = {name: play.accuracy(name) for name in "abcd"}
     assert min(accuracies.values()) > 0.93, accuracies
-    # They part with one model, not four: the last rounds mix without stepping.
+    # Final averaging leaves all four nodes with the same model.
     assert max(play.relative_distance("a", name) for name in "bcd") < 0.02
     assert max(accuracies.values()) - min(accuracies.values()) < 0.01, accuracies
 
 
 @pytest.mark.slow
 def test_two_nodes_whose_offers_meet_on_the_way_stay_together() -> None:
-    """The first thing two friends try. A round trip of an exchange's period drove them apart without end."""
+    """Offers cross when the round trip is as long as the exchange period, which can make averaging unstable."""
     play = TrainingSwarm(1, "iid", NetworkModel(delay_s=0.02, jitter_s=0.01), every_steps=4, samples=60_000)
     play.add("a", 0)
     play.add("b", 1, ("a",))
@@ -123,7 +123,7 @@ def test_two_nodes_whose_offers_meet_on_the_way_stay_together() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [4, 5, 10])  # in each, lost fragments delay a newcomer
 def test_a_joiner_at_half_time_ends_level_though_every_fifth_payload_is_lost(seed: int) -> None:
-    """Lost offers and answers cost exchanges, not the run; whoever comes late takes the state, not the time."""
+    """One payload in five is lost. The newcomer joins at half time and catches up by downloading the model."""
     play = TrainingSwarm(seed, partition="iid", network=NetworkModel(delay_s=0.02, jitter_s=0.01, loss=0.2))
     for shard, name in enumerate("abc"):
         play.add(name, shard, ("a",) if shard else ())
@@ -139,7 +139,7 @@ def test_a_joiner_at_half_time_ends_level_though_every_fifth_payload_is_lost(see
 
 @pytest.mark.slow
 def test_a_joiner_of_a_swarm_that_trains_with_adamw_ends_level() -> None:
-    """Its moments begin at 0 with their correction; nobody's are averaged, though "auto" would at this period."""
+    """Its moments start at 0, with bias correction. "auto" does not average them, unlike SGD momentum at this period."""
     play = TrainingSwarm(
         5, "iid", NetworkModel(delay_s=0.02, jitter_s=0.01), every_steps=4, average_momentum="auto", samples=60_000,
         optimizer="adamw", learning_rate=0.002, clip=5.0, label_smoothing=0.1, augment=("crop 1",),
@@ -160,7 +160,7 @@ def test_a_joiner_of_a_swarm_that_trains_with_adamw_ends_level() -> None:
 
 @pytest.mark.slow
 def test_momentum_travels_through_whole_nodes() -> None:
-    """With "on", nodes average it while there are steps to come, and not in the last rounds."""
+    """With average_momentum="on", timely exchanges average momentum, but the final averaging does not."""
     network = NetworkModel(delay_s=0.005, jitter_s=0.003)
     play = TrainingSwarm(3, "classes(3)", network, samples=30_000, every_steps=4, average_momentum="on")
     for shard, name in enumerate("abcd"):
@@ -175,20 +175,20 @@ def test_momentum_travels_through_whole_nodes() -> None:
         trained = [fields for before, fields in mixed if before]
         in_time = [fields for fields in trained if not fields["late"]]
         readable = sum(fields["blocks"] - fields["blocks_failed"] for fields in in_time)
-        # Not in blocks whose momentum is many times the other side's.
+        # Momentum is not averaged in blocks where one side's is many times the other's.
         assert sum(fields["momentum_mixed"] for fields in in_time) > 0.8 * readable > 0
         assert not any(fields["momentum_mixed"] for fields in trained if fields["late"])
         last += [fields for before, fields in mixed if not before]
     assert last and not any(fields["momentum_mixed"] for fields in last)
-    assert min(play.accuracy(name) for name in "abcd") > 0.7  # without it: 0.69, and alone at most 0.3
+    assert min(play.accuracy(name) for name in "abcd") > 0.7  # 0.69 without momentum averaging; at most 0.3 alone
 
 
 @pytest.mark.slow
 def test_frozen_layers_stay_what_all_began_with_and_cost_nothing() -> None:
-    """To the bit on every node, one that joined late included, which was given them in 8 bits; and nobody offers them.
+    """They stay bit-identical on every node, including a newcomer that downloads the model in 8 bits.
 
-    Of 398 blocks six are learnt, one of them in part. Lost payloads, late answers and the last rounds, which exchange
-    all there is, are played too.
+    Six of 398 blocks are trainable, one of them in part. The run includes lost payloads, late answers and the final
+    averaging.
     """
     network = NetworkModel(delay_s=0.02, jitter_s=0.01, loss=0.1)
     play = TrainingSwarm(5, "iid", replace(network, loss=0.0), freeze=("0.*",))
@@ -209,5 +209,5 @@ def test_frozen_layers_stay_what_all_began_with_and_cost_nothing() -> None:
         assert np.array_equal(trainer.x[:end], start[:end]), name
         assert not trainer.optimizer.arrays["momentum"][:end].any(), name
         assert np.flatnonzero(trainer.replica.arrays()["mixed_at"]).tolist() == list(range(392, 398)), name
-    assert min(play.accuracy(name) for name in ("a", "b", "c", "late")) > 0.5, "what 128 random features tell"
+    assert min(play.accuracy(name) for name in ("a", "b", "c", "late")) > 0.5, "the head has 128 random features"
     assert play.relative_distance("a", "late") < 0.02

@@ -1,4 +1,4 @@
-"""Swarms drawn from a seed, with all that may go wrong; and faults of our own, planted to see them caught."""
+"""Runs randomised fault trials, and checks that they catch deliberately injected bugs."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def test_whatever_happens_nothing_false_does_and_the_swarm_is_whole_again(drawn_seed: int) -> None:
-    """Kills, returns, cuts, breaking links, loss, strays, pauses, a confused member, in any order."""
+    """Faults include crashes, restarts, partitions, broken links, pauses, and lost, late or misdirected messages."""
     play(drawn_seed)
 
 
@@ -62,17 +62,17 @@ def test_the_final_mean_is_completed_despite_a_fault(seed: int) -> None:
 
 @pytest.mark.slow
 def test_a_defence_that_keeps_members_apart_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip.sim.trial.NEAR", 0.15)  # nearer than members get without any exchange
+    monkeypatch.setattr("gossip.sim.trial.RELATIVE_DISTANCE_MAX", 0.15)  # nearer than members get without any exchange
     assert not play(0, Kind.BUILT_IN).kept_apart
     monkeypatch.setattr(Trust, "share_of", lambda self, update: 0.0)
     assert play(0, Kind.BUILT_IN).kept_apart
 
 
-# -- Faults of our own --------------------------------------------------------------------------------------
+# -- Injected bugs ---- --------------------------------------------------------------------------------------
 
 
 def no_check(patch: pytest.MonkeyPatch) -> None:
-    """The responder believes that it read every block."""
+    """Make the responder treat every block as correctly decoded."""
     honest = exchange.answer
 
     def gullible(
@@ -97,7 +97,7 @@ def no_check(patch: pytest.MonkeyPatch) -> None:
 
 
 def mixed_twice(patch: pytest.MonkeyPatch) -> None:
-    """An exchange that is complete stays open: the network's second copy of the answer counts again."""
+    """Leave completed exchanges open, so that a duplicate answer is applied again."""
     honest = Exchanges.on_mixed
 
     def forgetful(self: Exchanges, mixed: Any, *rest: Any) -> Any:
@@ -111,18 +111,18 @@ def mixed_twice(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_new_incarnation(patch: pytest.MonkeyPatch) -> None:
-    """Who hears that it is dead says nothing against it."""
+    """Make nodes ignore reports of their own death."""
     patch.setattr(Membership, "_refute", lambda self, update, now: [])
 
 
 def no_credit(patch: pytest.MonkeyPatch) -> None:
-    """What is sent is never deducted from what may be."""
+    """Never deduct sent bytes from the token bucket."""
     patch.setattr(TokenBucket, "spend", lambda self, body_bytes, now: None)
     patch.setattr(TokenBucket, "on_traffic", lambda self, bytes_sent, now: None)
 
 
 def anybodys_answer(patch: pytest.MonkeyPatch) -> None:
-    """The exchange's number alone decides which offer an answer belongs to."""
+    """Match answers to offers by exchange id alone, ignoring the sender."""
     honest = Exchanges.on_answer
 
     def trusting(self: Exchanges, peer: bytes, header: Any, body: bytes) -> Any:
@@ -133,11 +133,11 @@ def anybodys_answer(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("plant", [no_check, mixed_twice, no_new_incarnation, no_credit, anybodys_answer])
+@pytest.mark.parametrize("inject_bug", [no_check, mixed_twice, no_new_incarnation, no_credit, anybodys_answer])
 def test_a_planted_fault_is_caught(
     plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Trials that find nothing prove something only if they would."""
+    """Passing trials are meaningful only if a real bug makes them fail."""
     plant(monkeypatch)
     for seed in range(PLANTED_SEEDS):
         try:
@@ -165,7 +165,7 @@ def mean_with_own_values(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("plant", "rule"), [(device_adds_twice, "the sum|moves towards"), (mean_with_own_values, "the same model")]
+    ("inject_bug", "rule"), [(device_adds_twice, "the sum|moves towards"), (mean_with_own_values, "the same model")]
 )
 def test_a_fault_in_the_streamed_path_is_caught(
     plant: Callable[[pytest.MonkeyPatch], None], rule: str, monkeypatch: pytest.MonkeyPatch

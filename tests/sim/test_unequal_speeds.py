@@ -1,4 +1,4 @@
-"""Nodes ten times apart in speed, really training in virtual time: nobody waits, and the model is as good."""
+"""Tests that nodes whose speeds differ tenfold neither wait for each other nor lose accuracy."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from test_training import TrainingSwarm
 from gossip.sim.machine import Timing
 from gossip.sim.network import NetworkModel
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("unequal speeds")]  # the equal ones are played once
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("unequal speeds")]  # shares the cached baseline runs
 SEEDS = (1, 2)
-# The same samples a second in all: 4 x 22 steps of 10 ms, or two nodes ten times as fast as the other two.
+# Step times with about the same total throughput: four equal nodes, or two fast and two slow ones.
 EQUAL, UNEQUAL = (0.022, 0.022, 0.022, 0.022), (0.012, 0.012, 0.12, 0.12)
 
 
 def play(
     seed: int, steps_s: tuple[float, ...], batch: int | Literal["auto"], partition: str = "iid"
 ) -> tuple[float, TrainingSwarm]:
-    """(mean accuracy of all nodes at the end, what was played)."""
+    """Train four nodes to the end, and return their mean accuracy and the swarm."""
     played = TrainingSwarm(seed, partition, NetworkModel(0.005, 0.003), batch=batch, is_pace_free=True)
     for shard, (name, step_s) in enumerate(zip("abcd", steps_s, strict=True)):
         played.add(name, shard, ("a",) if shard else (), Timing(step_s))
@@ -35,7 +35,7 @@ def accuracy_of_equals(seed: int) -> float:
 
 @pytest.mark.parametrize("batch", [32, "auto"])
 def test_speed_ten_times_apart_costs_less_than_a_point(batch: int | Literal["auto"]) -> None:
-    """A swarm of whatever machines there are: samples go by speed, and each counts as much wherever it is seen."""
+    """Each node trains on samples in proportion to its speed, and every sample counts equally."""
     equal, unequal, shares = [], [], []
     for seed in SEEDS:
         equal.append(accuracy_of_equals(seed))
@@ -44,7 +44,7 @@ def test_speed_ten_times_apart_costs_less_than_a_point(batch: int | Literal["aut
         samples = [trainer.samples for trainer in played.trainers.values()]
         shares.append(sum(samples[:2]) / sum(samples[2:]))
         ends = [node.events[-1][0] for node in played.swarm.nodes.values()]
-        assert max(ends) - min(ends) < 9, "nobody waits for the slow ones longer than settling may"
+        assert max(ends) - min(ends) < 9, "the wait for slow nodes exceeds the timeout of final averaging"
     batches = {name: trainer.batch for name, trainer in played.trainers.items()}
     print(f"batch {batch}: equal {equal}, unequal {unequal}, fast/slow samples {shares}, batches {batches}")
     assert all(8 < share < 12 for share in shares)

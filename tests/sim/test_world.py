@@ -1,4 +1,4 @@
-"""Virtual time."""
+"""Tests the simulator's virtual clock and event queue."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from gossip.sim.world import World
 
 
 def test_events_happen_in_the_order_of_their_times() -> None:
-    """The clock never goes back, and stands at the event while it happens."""
+    """While an event runs, the clock shows that event's time."""
     world, seen = World(1), []
     for delay_s in (3.0, 1.0, 2.0):
         world.after(delay_s, lambda: seen.append(world.now()))
@@ -25,13 +25,13 @@ def _order(seed: int) -> list[int]:
 
 
 def test_the_seed_orders_simultaneous_events() -> None:
-    """Nobody may lean on the accident of which of two events was scheduled first."""
+    """Code must not depend on which of two simultaneous events was scheduled first."""
     assert _order(1) == _order(1)
     assert _order(1) != _order(2)
 
 
 def test_a_run_ends_as_soon_as_its_goal_is_reached() -> None:
-    """Scenarios say what they wait for; time stands still there."""
+    """The clock stays at the event that satisfied the condition."""
     world, seen = World(1), []
     for delay_s in (1.0, 2.0):
         world.after(delay_s, lambda: seen.append(world.now()))
