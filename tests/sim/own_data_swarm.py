@@ -17,21 +17,21 @@ from gossip.sim.workers import InlineWorkers
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
-MIDDLES = {"cat": (0, 0), "dog": (5, 5), "fox": (0, 4), "owl": (5, 0), "wolf": (-3, 7)}
-CLASSES = tuple(MIDDLES)
-TRAINED_ON, HELD_OUT = 120, 30  # rows of each class that a member has
+CLASS_CENTRES = {"cat": (0, 0), "dog": (5, 5), "fox": (0, 4), "owl": (5, 0), "wolf": (-3, 7)}
+CLASSES = tuple(CLASS_CENTRES)
+TRAIN_ROWS, HELD_OUT = 120, 30  # rows of each class that a member has
 LAYERS = ("dense 32", "relu", "dense 32", "relu", "dense classes")
 
 
-def rows(classes: Sequence[str], count: int, seed: int) -> tuple[np.ndarray, np.ndarray]:
+def sample_rows(classes: Sequence[str], count: int, seed: int) -> tuple[np.ndarray, np.ndarray]:
     """Return `count` noisy rows around the centre of each class, and their labels."""
     labels = np.repeat([CLASSES.index(name) for name in classes], count)
-    points = np.array([*MIDDLES.values()])[labels] + np.random.default_rng(seed).normal(0, 0.8, (len(labels), 2))
+    points = np.array([*CLASS_CENTRES.values()])[labels] + np.random.default_rng(seed).normal(0, 0.8, (len(labels), 2))
     return (16 * (points + 6)).clip(0, 255).astype(np.uint8).reshape(-1, 1, 2, 1), labels
 
 
 class OwnDataSwarm(SimSwarm):
-    """Members are added with `bring`; the first one founds the swarm."""
+    """Members are added with `add_member`; the first one founds the swarm."""
 
     def __init__(self, seed: int = 1, time_s: float = 30.0, step_s: float = 0.04) -> None:
         super().__init__(seed, SwarmSettings(time_s=time_s, holds_out_own=True, every_steps=4, blocks=1.0, fragments=1))
@@ -42,15 +42,17 @@ class OwnDataSwarm(SimSwarm):
         self._timing = Timing(step_s)
 
     def samples(self, classes: Sequence[str], seed: int) -> Dataset:
-        return Dataset(*rows(classes, TRAINED_ON, seed), *rows(classes, HELD_OUT, 100 + seed), is_own=True)
+        return Dataset(
+            *sample_rows(classes, TRAIN_ROWS, seed), *sample_rows(classes, HELD_OUT, 100 + seed), is_own=True
+        )
 
-    def bring(self, name: str, *classes: str) -> None:
+    def add_member(self, name: str, *classes: str) -> None:
         number = len(self.nodes)
         data = self.samples(classes, number)
 
         def workers(machine: Machine) -> InlineWorkers:
-            every = np.arange(len(data.train_labels))
-            trainer = self.trainers[name] = Trainer(self.spec, self.seed, self.model, data, every, order_seed=number)
+            indices = np.arange(len(data.train_labels))
+            trainer = self.trainers[name] = Trainer(self.spec, self.seed, self.model, data, indices, order_seed=number)
             return InlineWorkers(self.world, machine, trainer, self.settings.every_steps)
 
         self.add(name, tuple(node.name for node in self.alive())[:1], self._timing, workers)
@@ -60,10 +62,10 @@ class OwnDataSwarm(SimSwarm):
 
     def result(self, name: str) -> dict[str, Any]:
         """Return the accuracy fields of a member's result."""
-        own = self.trainers[name].look()
-        labels = [label for label, _, _ in own.scores]
-        return with_own_data(self.nodes[name].node.scores, CLASSES, own.accuracy, labels)
+        evaluation = self.trainers[name].look()
+        labels = [label for label, _, _ in evaluation.scores]
+        return with_own_data(self.nodes[name].node.scores, CLASSES, evaluation.accuracy, labels)
 
-    def recognised(self, name: str, label: str) -> float:
+    def class_accuracy(self, name: str, label: str) -> float:
         """Return the accuracy of a member's model on new rows of one class."""
-        return self.model.evaluate(self.trainers[name].x, *rows([label], 200, 999)).accuracy
+        return self.model.evaluate(self.trainers[name].x, *sample_rows([label], 200, 999)).accuracy

@@ -40,61 +40,61 @@ learning_rate = 0.1
 UNDEFENDED = PolicyConfig(trust=TrustConfig(enabled=False))
 
 
-def replica_of(x: np.ndarray, kind: type[Replica] = Replica) -> Replica:
+def undefended_replica(x: np.ndarray, kind: type[Replica] = Replica) -> Replica:
     """Create a replica without a defence, so that an attack has its full effect."""
     return kind(ArrayStore(x), 1, UNDEFENDED)
 
 
-def a_pair(attack: str) -> tuple[np.ndarray, Replica, np.ndarray, Replica]:
+def attacker_and_peer(attack: str) -> tuple[np.ndarray, Replica, np.ndarray, Replica]:
     """Return the parameters and replicas of an attacker and an honest member whose models differ slightly."""
     rng = np.random.default_rng(1)
     start = rng.normal(size=4 * BLOCK).astype(np.float32)
     x, y = start.copy(), start.copy()
-    bad, honest = replica_of(x, ATTACKS[attack]), replica_of(y)
-    for own in (x, y):
-        own += (0.01 * rng.normal(size=x.size)).astype(np.float32)
+    bad, honest = undefended_replica(x, ATTACKS[attack]), undefended_replica(y)
+    for model in (x, y):
+        model += (0.01 * rng.normal(size=x.size)).astype(np.float32)
     return x, bad, y, honest
 
 
-def test_a_puller_moves_every_weight_up_whoever_begins() -> None:
-    x, bad, y, honest = a_pair("pull")
-    before, kept = y.copy(), x.copy()
+def test_pull_attack_raises_weights_as_offerer_and_responder() -> None:
+    x, bad, y, honest = attacker_and_peer("pull")
+    before, attacker_before = y.copy(), x.copy()
     assert exchange(bad, honest, 1.0).responder.failed == 0 and (y >= before).all() and (y > before).any()
-    assert np.array_equal(x, kept), "the attacker's own model must not change"
-    x, bad, y, honest = a_pair("pull")
+    assert np.array_equal(x, attacker_before), "the attacker's own model must not change"
+    x, bad, y, honest = attacker_and_peer("pull")
     before = y.copy()
     exchange(honest, bad, 1.0)
     assert (y > before).all()
 
 
-def test_who_flips_drives_its_peer_away() -> None:
-    x, bad, y, honest = a_pair("flip")
-    distance, kept = np.linalg.norm(x - y), x.copy()
+def test_flip_attack_pushes_peer_away() -> None:
+    x, bad, y, honest = attacker_and_peer("flip")
+    distance, attacker_before = np.linalg.norm(x - y), x.copy()
     exchange(honest, bad, 1.0)
-    assert np.linalg.norm(kept - y) > 2 * distance
+    assert np.linalg.norm(attacker_before - y) > 2 * distance
 
 
-def test_who_fails_on_purpose_does_so_twice_and_then_pulls() -> None:
-    _, bad, _, honest = a_pair("fail")
+def test_fail_attack_fails_two_of_three_exchanges() -> None:
+    _, bad, _, honest = attacker_and_peer("fail")
     answers = [exchange(honest, bad, 1.0).offerer for _ in range(6)]
-    assert [each.failed == each.blocks for each in answers] == [True, True, False, True, True, False]
+    assert [answer.failed == answer.blocks for answer in answers] == [True, True, False, True, True, False]
 
 
-class Crowd:
+class AttackedGroup:
     """A bad member among honest ones, which have trained and exchanged for a while. Noise keeps them apart."""
 
     def __init__(self, attack: str, honest: int = 8, rounds: int = 40) -> None:
         self.rng = np.random.default_rng(1)
         self.x = self.rng.normal(size=4 * BLOCK).astype(np.float32)
-        self.bad = replica_of(self.x, ATTACKS[attack])
+        self.bad = undefended_replica(self.x, ATTACKS[attack])
         self.peers = [self.x.copy() for _ in range(honest)]
-        self.replicas = [replica_of(y) for y in self.peers]
+        self.replicas = [undefended_replica(y) for y in self.peers]
         for number in range(rounds):
             self.train()
-            one, other = number % honest, (number + 1 + number // honest) % honest
-            self.offer_to_bad(self.replicas[one])
-            if one != other:
-                exchange(self.replicas[one], self.replicas[other], 1.0)
+            index, other = number % honest, (number + 1 + number // honest) % honest
+            self.offer_to_bad(self.replicas[index])
+            if index != other:
+                exchange(self.replicas[index], self.replicas[other], 1.0)
 
     def train(self) -> None:
         for values in (self.x, *self.peers):
@@ -107,7 +107,7 @@ class Crowd:
         self.bad.respond(self.bad.decode_offer(offerer.encode_offer(offer).body))
         offerer.forget(1)
 
-    def told(self) -> np.ndarray:
+    def offered_values(self) -> np.ndarray:
         """Return the values that the attacker offers, inferred from the first peer's move halfway towards them."""
         before = self.peers[0].copy()
         assert exchange(self.bad, self.replicas[0], 1.0).responder.failed == 0
@@ -120,68 +120,68 @@ def rms(values: np.ndarray) -> float:
 
 def test_alie_shifts_every_weight_by_about_as_much_as_honest_members_vary() -> None:
     """The shift slightly exceeds ALIE_Z, because the attacker's own steps inflate its estimate of the variance."""
-    crowd = Crowd("alie")
-    mean, deviation = np.mean(crowd.peers, axis=0), rms(np.std(crowd.peers, axis=0, ddof=1))
-    shifts = (crowd.told() - mean) / deviation
+    group = AttackedGroup("alie")
+    mean, deviation = np.mean(group.peers, axis=0), rms(np.std(group.peers, axis=0, ddof=1))
+    shifts = (group.offered_values() - mean) / deviation
     print(shifts.mean(), rms(shifts))
     assert 1.0 < shifts.mean() < 2.5 and rms(shifts) < 3.5
-    before = crowd.peers[1].copy()
-    exchange(crowd.replicas[1], crowd.bad, 1.0)
-    assert 0.3 < np.mean(crowd.peers[1] - before) / deviation < 1.2, "its answers move a peer half as far"
+    before = group.peers[1].copy()
+    exchange(group.replicas[1], group.bad, 1.0)
+    assert 0.3 < np.mean(group.peers[1] - before) / deviation < 1.2, "its answers move a peer half as far"
 
 
 def test_ipm_claims_a_tenth_of_the_mean_step_backwards() -> None:
-    crowd = Crowd("ipm")
-    way = (0.05 * crowd.rng.normal(size=crowd.x.size)).astype(np.float32)
-    for values in (crowd.x, *crowd.peers):
-        values += way
-    ref = crowd.bad.store.ref.copy()
-    claimed = (crowd.told() - ref) @ way / (way @ way)
+    group = AttackedGroup("ipm")
+    shared_step = (0.05 * group.rng.normal(size=group.x.size)).astype(np.float32)
+    for values in (group.x, *group.peers):
+        values += shared_step
+    ref = group.bad.store.ref.copy()
+    claimed = (group.offered_values() - ref) @ shared_step / (shared_step @ shared_step)
     print(claimed)
     assert -0.2 < claimed < 0.0
 
 
 def test_dissensus_drives_each_peer_away_from_the_others() -> None:
     """This holds whether the attacker offers or answers, and on either side of the mean."""
-    crowd = Crowd("dissensus")
-    for one in (1, 2):
-        others = np.mean([y for number, y in enumerate(crowd.peers) if number != one], axis=0)
-        before = rms(crowd.peers[one] - others)
-        exchange(crowd.replicas[one], crowd.bad, 1.0)
-        assert rms(crowd.peers[one] - others) > 1.5 * before
-    others, before = np.mean(crowd.peers[1:], axis=0), crowd.peers[0].copy()
-    crowd.told()
-    assert rms(crowd.peers[0] - others) > 1.5 * rms(before - others)
+    group = AttackedGroup("dissensus")
+    for index in (1, 2):
+        others = np.mean([y for number, y in enumerate(group.peers) if number != index], axis=0)
+        before = rms(group.peers[index] - others)
+        exchange(group.replicas[index], group.bad, 1.0)
+        assert rms(group.peers[index] - others) > 1.5 * before
+    others, before = np.mean(group.peers[1:], axis=0), group.peers[0].copy()
+    group.offered_values()
+    assert rms(group.peers[0] - others) > 1.5 * rms(before - others)
 
 
-def test_a_spoiled_donor_lies_to_newcomers_only() -> None:
-    x, bad, _, _ = a_pair("donor")
-    honest = replica_of(x.copy())
+def test_donor_attack_falsifies_fragments_but_not_offers() -> None:
+    x, bad, _, _ = attacker_and_peer("donor")
+    honest = undefended_replica(x.copy())
     honest.store.ref[:] = bad.store.ref
-    offers = [each.offer(1, 1.0) for each in (bad, honest)]
+    offers = [replica.offer(1, 1.0) for replica in (bad, honest)]
     assert all(offer is not None for offer in offers)
     assert np.array_equal(*(offer.part.symbols for offer in offers if offer is not None))
     fragment = bad.fragment(0)
     assert fragment is not None and np.allclose(fragment.values.ravel(), -x, atol=0.05)
 
 
-def test_a_backdoor_is_taught_beside_the_usual_samples() -> None:
+def test_backdoor_poisons_half_of_training_samples() -> None:
     """The images are white, to check that the trigger also shows on a white background."""
     rng = np.random.default_rng(1)
     images, labels = np.full((1_000, 8, 8, 1), 255, np.uint8), rng.integers(1, 4, 1_000)
     dataset = Dataset(images, labels, images, labels)
-    taught = with_backdoor(dataset)
-    is_marked = (taught.train_images != images).any((1, 2, 3))
+    poisoned = with_backdoor(dataset)
+    is_marked = (poisoned.train_images != images).any((1, 2, 3))
     assert 0.4 < is_marked.mean() < 0.6
-    assert (taught.train_labels[is_marked] == MARKED_CLASS).all()
-    assert np.array_equal(taught.train_labels[~is_marked], labels[~is_marked])
-    assert (taught.train_images[:, :4] == 255).all() and taught.test_images is images
+    assert (poisoned.train_labels[is_marked] == MARKED_CLASS).all()
+    assert np.array_equal(poisoned.train_labels[~is_marked], labels[~is_marked])
+    assert (poisoned.train_images[:, :4] == 255).all() and poisoned.test_images is images
 
 
 @pytest.mark.parametrize(
     "attack", [pytest.param(name, marks=() if name in ("backdoor", "flood") else pytest.mark.slow) for name in ATTACKS]
 )
-def test_a_run_with_a_bad_member_counts_the_others(attack: str, tmp_path: Path) -> None:
+def test_result_excludes_bad_member(attack: str, tmp_path: Path) -> None:
     """Each attack runs through the whole protocol, with its invariants checked."""
     spec = tomllib.loads(SPEC.replace("30_000", "8_000"))
     run = gossip.simulate(spec, nodes=4, step_s=0.01, together=True, bad=f"1:{attack}", folder=tmp_path / "run")
@@ -195,7 +195,7 @@ def test_a_run_with_a_bad_member_counts_the_others(attack: str, tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_a_spoiled_donor_is_asked_by_those_that_join_in_mid_run(tmp_path: Path) -> None:
+def test_donor_attack_reaches_late_newcomers(tmp_path: Path) -> None:
     """Uses churn to create newcomers, as the documentation recommends for this attack."""
     spec = tomllib.loads(SPEC.replace("30_000", "80_000"))
     run = gossip.simulate(spec, nodes=4, step_s=0.1, churn_per_min=1.0, bad="1:donor", folder=tmp_path / "run")
@@ -207,7 +207,7 @@ def test_a_spoiled_donor_is_asked_by_those_that_join_in_mid_run(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("text", ["flip", "0:flip", "two:flip", "3:", "3:juggle", "-1:flip", "3:flip:x"])
-def test_a_wrong_value_ends_in_one_line(text: str, tmp_path: Path) -> None:
+def test_invalid_bad_option_prints_one_line_error(text: str, tmp_path: Path) -> None:
     path = tmp_path / "small.toml"
     path.write_text(SPEC)
     outcome = CliRunner().invoke(cli, ["simulate", str(path), "--bad", text])
@@ -218,12 +218,12 @@ def test_a_wrong_value_ends_in_one_line(text: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "message"), [({"nodes": 3}, "at least one honest"), ({"workload": "none"}, "real")]
 )
-def test_bad_members_need_honest_ones_that_train(changes: dict[str, object], said: str) -> None:
-    with pytest.raises(SpecError, match=said):
+def test_bad_members_require_honest_node_and_real_training(changes: dict[str, object], message: str) -> None:
+    with pytest.raises(SpecError, match=message):
         gossip.simulate(tomllib.loads(SPEC), bad="3:flip", **changes)
 
 
-def test_the_last_of_the_first_nodes_are_bad() -> None:
+def test_bad_members_are_the_last_initial_nodes() -> None:
     """The founder stays honest, and so do the nodes that replace others later on."""
     bad = bad_members("2:pull")
     assert bad == BadMembers(2, "pull")
@@ -231,7 +231,7 @@ def test_the_last_of_the_first_nodes_are_bad() -> None:
 
 
 @pytest.mark.slow
-def test_one_that_comes_back_under_new_keys_does_bounded_harm(tmp_path: Path) -> None:
+def test_attacker_rejoining_under_new_keys_does_bounded_harm(tmp_path: Path) -> None:
     """Each new key starts with a clean record, and together the keys outnumber the honest members.
 
     The attack costs this short run 5 to 22 points of accuracy, depending on the seed.

@@ -16,9 +16,9 @@ from gossip.sim.machine import IdleWorkers, Machine
 from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 
-COUNT = 40
-HELD_OUT = 8  # the last chunks
-SIZE = 300_000
+CHUNK_COUNT = 40
+HELD_OUT_CHUNKS = 8  # the last chunks
+CHUNK_BYTES = 300_000
 LINK_BYTES_PER_S = 1_250_000  # 10 mbit/s
 
 
@@ -30,138 +30,144 @@ class Origin:
         self.is_up = True
 
 
-class Chunks(IdleWorkers):
+class ChunkWorkers(IdleWorkers):
     """Workers that track chunks without storing them. With `serves_damaged`, every tenth chunk served is corrupt."""
 
-    def __init__(self, swarm: SimSwarm, machine: Machine, origin: Origin, *, is_liar: bool) -> None:
+    def __init__(self, swarm: SimSwarm, machine: Machine, origin: Origin, *, serves_damaged: bool) -> None:
         super().__init__(swarm.world, machine, 8, 32)
-        self.dealt: tuple[int, ...] = ()
-        self._world, self._machine, self._origin, self._is_liar = swarm.world, machine, origin, is_liar
+        self.assigned: tuple[int, ...] = ()
+        self._world, self._machine, self._origin, self._serves_damaged = swarm.world, machine, origin, serves_damaged
         self._is_damaged: dict[int, bool] = {}
 
     def submit(self, effect: ev.Effect) -> None:
         match effect:
-            case chunks.AssignChunks(dealt):
-                self.dealt = dealt
+            case chunks.AssignChunks(assigned):
+                self.assigned = assigned
             case chunks.ReadPiece(peer, number, chunk, offset):
-                is_damaged = self._is_liar and chunk % 10 == 0
-                body = (b"!" if is_damaged else b"x") * min(PIECE_BYTES, SIZE - offset)
-                self._soon(0.001, chunks.PieceRead(peer, number, chunk, body))
+                is_damaged = self._serves_damaged and chunk % 10 == 0
+                body = (b"!" if is_damaged else b"x") * min(PIECE_BYTES, CHUNK_BYTES - offset)
+                self._deliver_after(0.001, chunks.PieceRead(peer, number, chunk, body))
             case chunks.StorePiece(chunk, offset, body):
                 self._is_damaged[chunk] = self._is_damaged.get(chunk, False) or body[:1] != b"x"
-                if offset + len(body) == SIZE:
-                    why = "damaged" if self._is_damaged.pop(chunk) else ""
-                    self._soon(0.001, chunks.ChunkChecked(chunk, why, is_damaged=bool(why)))
+                if offset + len(body) == CHUNK_BYTES:
+                    error = "damaged" if self._is_damaged.pop(chunk) else ""
+                    self._deliver_after(0.001, chunks.ChunkChecked(chunk, error, is_damaged=bool(error)))
             case chunks.DownloadChunk(chunk):
                 self._origin.sent[chunk] += 1 if self._origin.is_up else 0
-                why = "" if self._origin.is_up else "connection refused"
-                self._soon(3 * SIZE / LINK_BYTES_PER_S, chunks.ChunkChecked(chunk, why))
+                error = "" if self._origin.is_up else "connection refused"
+                self._deliver_after(3 * CHUNK_BYTES / LINK_BYTES_PER_S, chunks.ChunkChecked(chunk, error))
             case _:
                 super().submit(effect)
 
-    def _soon(self, seconds: float, event: ev.Input) -> None:
+    def _deliver_after(self, seconds: float, event: ev.Input) -> None:
         self._world.after(seconds, lambda: self._machine.deliver(event))
 
 
-class Scene:
+class ChunkSwarm:
     """A simulated swarm and the web server that hosts its data."""
 
     def __init__(self, *, are_divided: bool, seed: int = 3, has_urls: bool = True) -> None:
         network = NetworkModel(delay_s=0.02, upload_bytes_per_s=LINK_BYTES_PER_S)
         self.swarm = SimSwarm(seed, SwarmSettings(every_steps=100), network)
         self.origin = Origin()
-        self.workers: dict[str, Chunks] = {}
+        self.workers: dict[str, ChunkWorkers] = {}
         self._are_divided, self._has_urls = are_divided, has_urls
 
-    def add(self, name: str, *, held: range = range(0), is_liar: bool = False, disk_bytes: float = math.inf) -> SimNode:
+    def add(
+        self, name: str, *, held: range = range(0), serves_damaged: bool = False, disk_bytes: float = math.inf
+    ) -> SimNode:
         self.swarm.chunks = ChunkSettings(
-            sizes=(SIZE,) * COUNT,
-            to_train_on=COUNT - HELD_OUT,
+            sizes=(CHUNK_BYTES,) * CHUNK_COUNT,
+            to_train_on=CHUNK_COUNT - HELD_OUT_CHUNKS,
             are_divided=self._are_divided,
             has_urls=self._has_urls,
             held=held,
             disk_bytes=disk_bytes,
         )
 
-        def make(machine: Machine) -> Chunks:
-            self.workers[name] = Chunks(self.swarm, machine, self.origin, is_liar=is_liar)
+        def make_workers(machine: Machine) -> ChunkWorkers:
+            self.workers[name] = ChunkWorkers(self.swarm, machine, self.origin, serves_damaged=serves_damaged)
             return self.workers[name]
 
         seeds = tuple(node.name for node in self.swarm.alive()[:2])
-        return self.swarm.add(name, seeds, make_workers=make)
+        return self.swarm.add(name, seeds, make_workers=make_workers)
 
-    def have_all(self) -> bool:
+    def downloads_complete(self) -> bool:
         return all(node.node.chunks.held and not node.node.chunks.missing for node in self.swarm.alive())
 
     def run(self, seconds: float, until: Callable[[], bool]) -> float:
-        began = self.swarm.world.now()
+        started_at = self.swarm.world.now()
         assert self.swarm.run(seconds, until), "timed out"
-        return self.swarm.world.now() - began
+        return self.swarm.world.now() - started_at
 
 
 @pytest.mark.slow
-def test_a_server_sends_about_one_copy_to_six_nodes_and_is_not_needed_after_that() -> None:
+def test_server_sends_each_chunk_about_once() -> None:
     """One node downloads each chunk, and the other five fetch it from peers, even if the server is down."""
-    scene = Scene(are_divided=False)
+    scenario = ChunkSwarm(are_divided=False)
     for number in range(6):
-        scene.add(f"n{number}")
-    scene.run(400.0, lambda: len(scene.origin.sent) == COUNT)
-    scene.swarm.run(3.0)
-    assert not scene.have_all()
-    scene.origin.is_up = False
-    scene.run(400.0, scene.have_all)
-    assert sum(scene.origin.sent.values()) <= 1.5 * COUNT
+        scenario.add(f"n{number}")
+    scenario.run(400.0, lambda: len(scenario.origin.sent) == CHUNK_COUNT)
+    scenario.swarm.run(3.0)
+    assert not scenario.downloads_complete()
+    scenario.origin.is_up = False
+    scenario.run(400.0, scenario.downloads_complete)
+    assert sum(scenario.origin.sent.values()) <= 1.5 * CHUNK_COUNT
 
 
-def test_data_is_dealt_out_and_given_on_when_a_node_dies() -> None:
+def test_chunks_are_reassigned_after_a_crash() -> None:
     """Every chunk is assigned to exactly one live node. Without a server, newcomers fetch theirs from peers."""
-    scene = Scene(are_divided=True, has_urls=False)
-    first = scene.add("n0", held=range(COUNT))
+    scenario = ChunkSwarm(are_divided=True, has_urls=False)
+    first = scenario.add("n0", held=range(CHUNK_COUNT))
     for number in range(1, 5):
-        scene.add(f"n{number}")
+        scenario.add(f"n{number}")
 
-    def is_dealt() -> bool:
-        dealt = Counter(chunk for node in scene.swarm.alive() for chunk in scene.workers[node.name].dealt)
-        return scene.have_all() and [dealt[chunk] for chunk in range(COUNT - HELD_OUT)] == [1] * (COUNT - HELD_OUT)
+    def is_fully_assigned() -> bool:
+        assigned = Counter(chunk for node in scenario.swarm.alive() for chunk in scenario.workers[node.name].assigned)
+        return scenario.downloads_complete() and [
+            assigned[chunk] for chunk in range(CHUNK_COUNT - HELD_OUT_CHUNKS)
+        ] == [1] * (CHUNK_COUNT - HELD_OUT_CHUNKS)
 
-    scene.run(200.0, is_dealt)
-    held = [node.node.chunks.held.bit_count() for node in scene.swarm.alive()]
-    assert held[0] == COUNT and all(count < 0.6 * COUNT for count in held[1:])
-    lost = scene.workers["n3"].dealt
-    scene.swarm.kill("n3")
-    scene.run(10.0, lambda: first.node.membership.members.living == 3)
-    scene.run(5.0, lambda: {*lost} <= {chunk for n in scene.swarm.alive() for chunk in scene.workers[n.name].dealt})
-    scene.run(60.0, is_dealt)
+    scenario.run(200.0, is_fully_assigned)
+    held = [node.node.chunks.held.bit_count() for node in scenario.swarm.alive()]
+    assert held[0] == CHUNK_COUNT and all(count < 0.6 * CHUNK_COUNT for count in held[1:])
+    lost = scenario.workers["n3"].assigned
+    scenario.swarm.kill("n3")
+    scenario.run(10.0, lambda: first.node.membership.members.living == 3)
+    scenario.run(
+        5.0, lambda: {*lost} <= {chunk for n in scenario.swarm.alive() for chunk in scenario.workers[n.name].assigned}
+    )
+    scenario.run(60.0, is_fully_assigned)
 
 
-def test_who_gives_damaged_chunks_is_named_and_avoided() -> None:
-    scene = Scene(are_divided=False, has_urls=False)
-    scene.add("n0", held=range(COUNT))
-    liar = scene.add("n1", held=range(COUNT), is_liar=True)
-    victim = scene.add("n2")
-    scene.run(200.0, scene.have_all)
+def test_peer_serving_damaged_chunks_is_reported_and_avoided() -> None:
+    scenario = ChunkSwarm(are_divided=False, has_urls=False)
+    scenario.add("n0", held=range(CHUNK_COUNT))
+    liar = scenario.add("n1", held=range(CHUNK_COUNT), serves_damaged=True)
+    victim = scenario.add("n2")
+    scenario.run(200.0, scenario.downloads_complete)
     failed = victim.said("chunk_failed")
     assert [event.get("peer") for event in failed] == [liar.key.hex()[:8]] * len(failed) and 1 <= len(failed) <= 2
 
 
-def test_what_no_other_has_is_never_deleted() -> None:
+def test_last_copy_of_a_chunk_is_never_deleted() -> None:
     """Each of two disks fits two thirds of the data, so together they must hold every chunk."""
-    scene = Scene(are_divided=True)
-    limit = int(COUNT * 2 / 3) * SIZE
+    scenario = ChunkSwarm(are_divided=True)
+    limit = int(CHUNK_COUNT * 2 / 3) * CHUNK_BYTES
     for number in range(2):
-        scene.add(f"n{number}", disk_bytes=limit)
-    scene.swarm.run(60.0)
-    held = [node.node.chunks.held for node in scene.swarm.alive()]
-    assert all(each.bit_count() * SIZE <= limit for each in held)
-    assert (held[0] | held[1]).bit_count() == COUNT
+        scenario.add(f"n{number}", disk_bytes=limit)
+    scenario.swarm.run(60.0)
+    held = [node.node.chunks.held for node in scenario.swarm.alive()]
+    assert all(bitmap.bit_count() * CHUNK_BYTES <= limit for bitmap in held)
+    assert (held[0] | held[1]).bit_count() == CHUNK_COUNT
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
-def test_a_lossy_swarm_gets_everything(seed: int) -> None:
-    scene = Scene(are_divided=False, seed=seed)
+def test_downloads_complete_on_a_lossy_network(seed: int) -> None:
+    scenario = ChunkSwarm(are_divided=False, seed=seed)
     for number in range(5):
-        scene.add(f"n{number}")
-    scene.swarm.run(5.0)
-    scene.swarm.kill("n2")
-    scene.swarm.network.model = NetworkModel(delay_s=0.1, jitter_s=0.05, loss=0.05, link_life_s=10.0)
-    scene.run(600.0, scene.have_all)
+        scenario.add(f"n{number}")
+    scenario.swarm.run(5.0)
+    scenario.swarm.kill("n2")
+    scenario.swarm.network.model = NetworkModel(delay_s=0.1, jitter_s=0.05, loss=0.05, link_life_s=10.0)
+    scenario.run(600.0, scenario.downloads_complete)

@@ -21,11 +21,11 @@ from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
 
-def clouds(spread: float) -> Dataset:
+def gaussian_clusters(spread: float) -> Dataset:
     """Return four Gaussian classes in a plane, as two-pixel images. They overlap if `spread` exceeds about 15."""
     labels = np.arange(4_000) % 4
-    middles = np.array([(80, 80), (80, 170), (170, 80), (170, 170)])[labels]
-    rows = np.random.default_rng(1).normal(middles, spread).clip(0, 255).astype(np.uint8).reshape(-1, 1, 2, 1)
+    centres = np.array([(80, 80), (80, 170), (170, 80), (170, 170)])[labels]
+    rows = np.random.default_rng(1).normal(centres, spread).clip(0, 255).astype(np.uint8).reshape(-1, 1, 2, 1)
     return Dataset(rows[:3_000], labels[:3_000], rows[3_000:], labels[3_000:])
 
 
@@ -34,33 +34,38 @@ class Members:
 
     def __init__(self, data: Dataset, step_s: float, is_own: bool = True, seed: int = 1, **settings: Any) -> None:
         self.data = data
-        self.pace, self.is_own, self.seed = Timing(step_s=step_s), is_own, seed
+        self.timing, self.is_own, self.seed = Timing(step_s=step_s), is_own, seed
         self.spec = TrainSpec(learning_rate=0.02, weight_decay=0.003)
         if after_s := settings.get("early_stop_after_s"):
             self.spec = msgspec.structs.replace(self.spec, early_stop_after=f"{after_s} s")
         self.trainers: dict[str, Trainer] = {}
         fragments = self._trainer(range(4)).replica.fragments
-        shared = SwarmSettings(every_steps=4, blocks=1.0, fragments=fragments, holds_out_own=is_own, **settings)
-        self.swarm = SimSwarm(seed, shared, NetworkModel(delay_s=0.002))
+        swarm_settings = SwarmSettings(every_steps=4, blocks=1.0, fragments=fragments, holds_out_own=is_own, **settings)
+        self.swarm = SimSwarm(seed, swarm_settings, NetworkModel(delay_s=0.002))
 
     def add(self, name: str, classes: range) -> None:
         def workers(machine: Machine) -> InlineWorkers:
             self.trainers[name] = self._trainer(classes)
             return InlineWorkers(self.swarm.world, machine, self.trainers[name], 4)
 
-        self.swarm.add(name, ("a",) if self.trainers else (), self.pace, workers)
+        self.swarm.add(name, ("a",) if self.trainers else (), self.timing, workers)
 
-    def accuracy(self, name: str, of_mean: bool = False) -> float:
+    def accuracy(self, name: str, use_mean_model: bool = False) -> float:
         """Return the accuracy of a member's model, or of the mean model, on all held-out samples."""
         trainer = self.trainers[name]
-        x = np.mean([each.x for each in self.trainers.values()], axis=0) if of_mean else trainer.x
+        x = np.mean([member.x for member in self.trainers.values()], axis=0) if use_mean_model else trainer.x
         return trainer.model.evaluate(x, self.data.test_images, self.data.test_labels).accuracy
 
     def _trainer(self, classes: range) -> Trainer:
         data = self.data
         if self.is_own:
-            kept = np.flatnonzero(np.isin(data.test_labels, classes))[:200]
-            data = replace(data, test_images=data.test_images[kept], test_labels=data.test_labels[kept], is_own=True)
+            test_indices = np.flatnonzero(np.isin(data.test_labels, classes))[:200]
+            data = replace(
+                data,
+                test_images=data.test_images[test_indices],
+                test_labels=data.test_labels[test_indices],
+                is_own=True,
+            )
         count = int(data.train_labels.max()) + 1
         layers = resolve_layers(["dense 32", "relu", "dense classes"], data.train_images.shape[1:], count)
         shard = np.flatnonzero(np.isin(data.train_labels, classes))
@@ -70,13 +75,13 @@ class Members:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("is_own", "event"), [(True, "crash"), (False, "crash"), (True, "crash, then Ctrl-C")])
-def test_a_member_that_is_left_alone_keeps_what_the_other_one_taught(is_own: bool, event: str) -> None:
+def test_last_member_retains_classes_of_crashed_peer(is_own: bool, event: str) -> None:
     """A crash is detected only after hundreds of steps, which are enough to forget the peer's classes."""
-    members = Members(clouds(15), 0.005, is_own, time_s=12.0)
+    members = Members(gaussian_clusters(15), 0.005, is_own, time_s=12.0)
     members.add("a", range(2))
     members.add("b", range(2, 4))
     members.swarm.run(4)
-    before = members.accuracy("a", of_mean=True)
+    before = members.accuracy("a", use_mean_model=True)
     members.swarm.kill("b")
     if not is_own:
         assert members.swarm.run(15, lambda: not members.swarm.alive()), "an experiment comes to its end"
@@ -89,9 +94,9 @@ def test_a_member_that_is_left_alone_keeps_what_the_other_one_taught(is_own: boo
     assert before > 0.95 and members.accuracy("a") > before - 0.05
 
 
-def test_the_common_model_is_tested_without_a_members_own_latest_steps() -> None:
+def test_common_model_evaluation_excludes_latest_local_steps() -> None:
     """A member fits its single class in a few steps, which says nothing about the swarm's progress."""
-    members = Members(clouds(10), 0.01, time_s=600.0, early_stop_after_s=120.0)
+    members = Members(gaussian_clusters(10), 0.01, time_s=600.0, early_stop_after_s=120.0)
     members.add("a", range(1))
     trainer = members.trainers["a"]
     before = trainer.evaluate(full=False)
@@ -104,9 +109,9 @@ def test_the_common_model_is_tested_without_a_members_own_latest_steps() -> None
 
 
 @pytest.mark.slow
-def test_a_run_that_ends_early_has_learnt_the_classes_of_a_latecomer() -> None:
+def test_early_stopping_waits_until_late_members_class_is_learnt() -> None:
     """The best possible accuracy on these clusters is 0.93."""
-    members = Members(clouds(25), 0.1, time_s=600.0, early_stop_after_s=120.0)
+    members = Members(gaussian_clusters(25), 0.1, time_s=600.0, early_stop_after_s=120.0)
     members.add("a", range(2))
     members.add("b", range(2, 3))
     members.swarm.run(110)

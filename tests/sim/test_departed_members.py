@@ -13,13 +13,13 @@ from gossip.spec.members_data import parcel
 
 def three_members(seed: int = 1, time_s: float = 30.0) -> OwnDataSwarm:
     swarm = OwnDataSwarm(seed, time_s)
-    swarm.bring("a", "cat", "owl")
-    swarm.bring("b", "dog")
-    swarm.bring("c", "fox", "dog")
+    swarm.add_member("a", "cat", "owl")
+    swarm.add_member("b", "dog")
+    swarm.add_member("c", "fox", "dog")
     return swarm
 
 
-def test_a_result_names_what_it_could_not_test() -> None:
+def test_result_lists_untested_classes() -> None:
     """The departed member held all fox samples and half of the dog samples. No member has wolf samples."""
     swarm = three_members(time_s=8.0)
     swarm.run(4.0)
@@ -28,14 +28,14 @@ def test_a_result_names_what_it_could_not_test() -> None:
     for name in "ab":
         result = swarm.result(name)
         assert {*result["by_class"]} == {"cat", "dog", "owl"} and result["accuracy_of"] == "common_model"
-        missing = {label: each["samples"] for label, each in result["untested"].items()}
+        missing = {label: entry["samples"] for label, entry in result["untested"].items()}
         assert missing == {"dog": HELD_OUT, "fox": HELD_OUT, "wolf": 0}
         assert accuracy_note(result) == "not tested: fox, wolf; tested in part: dog"
     assert accuracy_note(swarm.result("c")) == "only this member's copy, on its own samples; not tested: cat, owl, wolf"
     assert {status["accuracy_of"] for status in swarm.nodes["a"].said("status")} == {"own_copies"}
 
 
-def test_a_member_that_crashes_after_its_first_steps_is_known_to_be_missing() -> None:
+def test_classes_of_early_crashed_member_are_reported_untested() -> None:
     """The crash comes before the first regular evaluation, which in a one-hour run is due after 90 seconds."""
     swarm = three_members(time_s=3600.0)
     swarm.run(3.0)
@@ -44,9 +44,9 @@ def test_a_member_that_crashes_after_its_first_steps_is_known_to_be_missing() ->
     assert swarm.result("a")["untested"]["fox"]["samples"] == HELD_OUT
 
 
-def test_nothing_is_missing_where_all_stay() -> None:
+def test_no_class_is_untested_if_all_members_stay() -> None:
     swarm = three_members(time_s=5.0)
-    swarm.bring("d", "wolf")
+    swarm.add_member("d", "wolf")
     swarm.run_to_the_end()
     for name in "abcd":
         assert swarm.result(name)["looked_at"] == 6 * HELD_OUT and not accuracy_note(swarm.result(name))
@@ -69,40 +69,40 @@ def test_the_model_keeps_the_class_of_a_departed_member(depart: Callable[[OwnDat
     swarm.run(40.0)
     for name in "ab":
         assert swarm.nodes[name].said("classes_absent") == [{"labels": [CLASSES.index("fox")]}]
-        assert swarm.recognised(name, "fox") > 0.85
-        assert min(swarm.recognised(name, label) for label in ("cat", "dog", "owl")) > 0.9
+        assert swarm.class_accuracy(name, "fox") > 0.85
+        assert min(swarm.class_accuracy(name, label) for label in ("cat", "dog", "owl")) > 0.9
 
 
 @pytest.mark.slow
-def test_a_newcomer_keeps_the_class_too_and_its_own_is_learnt() -> None:
+def test_newcomer_retains_absent_class_and_learns_its_own() -> None:
     swarm = OwnDataSwarm(time_s=24.0)
     for name, label in zip("abc", ("cat", "dog", "fox"), strict=True):
-        swarm.bring(name, label)
+        swarm.add_member(name, label)
     swarm.run(6.0)
     swarm.stop("c")
     swarm.run(3.0)
-    swarm.bring("d", "owl")
+    swarm.add_member("d", "owl")
     swarm.run_to_the_end()
-    assert min(swarm.recognised("d", label) for label in ("cat", "dog", "fox", "owl")) > 0.8
+    assert min(swarm.class_accuracy("d", label) for label in ("cat", "dog", "fox", "owl")) > 0.8
 
 
 @pytest.mark.slow
-def test_training_is_free_again_once_somebody_brings_the_class() -> None:
+def test_retention_ends_when_a_newcomer_has_the_absent_class() -> None:
     swarm = three_members()
     swarm.run(3.0)
     swarm.stop("c")
     swarm.run(1.0)
     assert swarm.trainers["a"].retention.labels.size
-    swarm.bring("d", "fox")
+    swarm.add_member("d", "fox")
     swarm.run(3.0)
     assert not any(swarm.trainers[name].retention.labels.size for name in "abd")
     assert swarm.nodes["a"].said("classes_absent")[-1] == {"labels": []}
 
 
-def test_a_class_of_which_samples_were_shared_is_trained_on_instead() -> None:
+def test_class_with_shared_samples_is_not_retained() -> None:
     """Retention removes a class from the softmax, which would give its shared samples a huge loss."""
     swarm = OwnDataSwarm()
-    swarm.bring("a", "cat")
+    swarm.add_member("a", "cat")
     trainer, fox, owl = swarm.trainers["a"], CLASSES.index("fox"), CLASSES.index("owl")
     trainer.retain((fox, owl))
     trainer.take_shared(parcel(swarm.samples(["fox"], 1), 0.1)[0])

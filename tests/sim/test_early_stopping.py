@@ -13,10 +13,10 @@ from gossip.sim.machine import IdleWorkers, Machine, Timing
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 
 Loss = Callable[[float], float]  # maps virtual time to the common model's loss
-TIME_S, JOIN_S = 120.0, 24.0  # a fifth of the defaults
+TIME_S, EARLY_STOP_AFTER_S = 120.0, 24.0  # a fifth of the defaults
 
 
-class Scripted(IdleWorkers):
+class ScriptedLossWorkers(IdleWorkers):
     """Workers that report a scripted loss for the common model, and near-perfect scores for their local model."""
 
     def __init__(self, swarm: SimSwarm, machine: Machine, loss: Loss) -> None:
@@ -29,27 +29,32 @@ class Scripted(IdleWorkers):
         return super()._answer_to(effect)
 
 
-def flat(now: float) -> float:
+def flat_loss(now: float) -> float:
     return 0.5
 
 
-def falling(now: float) -> float:
+def falling_loss(now: float) -> float:
     return 2.0 * 0.99**now
 
 
-def add(swarm: SimSwarm, loss: Loss) -> None:
+def add_member(swarm: SimSwarm, loss: Loss) -> None:
     name = f"n{len(swarm.nodes)}"
-    swarm.add(name, ("n0",) if swarm.nodes else (), Timing(step_s=0.05), lambda it: Scripted(swarm, it, loss))
+    swarm.add_member(
+        name,
+        ("n0",) if swarm.nodes else (),
+        Timing(step_s=0.05),
+        lambda machine: ScriptedLossWorkers(swarm, machine, loss),
+    )
 
 
-def swarm_of(*losses: Loss) -> SimSwarm:
-    swarm = SimSwarm(1, SwarmSettings(time_s=TIME_S, early_stop_after_s=JOIN_S, holds_out_own=True))
+def make_swarm(*losses: Loss) -> SimSwarm:
+    swarm = SimSwarm(1, SwarmSettings(time_s=TIME_S, early_stop_after_s=EARLY_STOP_AFTER_S, holds_out_own=True))
     for loss in losses:
-        add(swarm, loss)
+        add_member(swarm, loss)
     return swarm
 
 
-def ends_at(swarm: SimSwarm) -> float:
+def run_to_end(swarm: SimSwarm) -> float:
     """Run until all members end, check that they finish the schedule together, and return the time of that."""
     assert swarm.run(TIME_S + 20, lambda: not swarm.alive())
     times = [at for node in swarm.nodes.values() for at, name, _ in node.events if name == "settling"]
@@ -58,31 +63,31 @@ def ends_at(swarm: SimSwarm) -> float:
     return max(times)
 
 
-def test_a_run_without_progress_ends_after_the_time_to_join_and_a_cooldown() -> None:
-    swarm = swarm_of(flat, flat)
-    assert ends_at(swarm) == pytest.approx(JOIN_S * 4 / 3, abs=2)
-    assert swarm.nodes["n1"].said("cooldown") == [{"left_s": pytest.approx(JOIN_S / 3, abs=1.5)}]
+def test_flat_loss_stops_after_minimum_time_and_cooldown() -> None:
+    swarm = make_swarm(flat_loss, flat_loss)
+    assert run_to_end(swarm) == pytest.approx(EARLY_STOP_AFTER_S * 4 / 3, abs=2)
+    assert swarm.nodes["n1"].said("cooldown") == [{"left_s": pytest.approx(EARLY_STOP_AFTER_S / 3, abs=1.5)}]
     assert all(CONVERGED in node.said("leaving")[0]["why"] for node in swarm.nodes.values())
 
 
 @pytest.mark.slow
-def test_a_run_goes_on_while_the_common_model_improves_for_one_of_three() -> None:
-    assert ends_at(swarm_of(flat, flat, falling)) >= TIME_S
+def test_run_continues_while_loss_improves_for_one_of_three_members() -> None:
+    assert run_to_end(make_swarm(flat_loss, flat_loss, falling_loss)) >= TIME_S
 
 
 @pytest.mark.slow
-def test_a_latecomer_begins_the_watch_anew_although_it_could_be_outvoted() -> None:
+def test_newcomer_resets_plateau_detection() -> None:
     """The newcomer delays the stop although it is in a minority. It later stops with the rest while still improving."""
-    swarm = swarm_of(flat, flat, flat)
-    swarm.run(JOIN_S - 2)
-    add(swarm, falling)
-    assert 50 < ends_at(swarm) < 65
+    swarm = make_swarm(flat_loss, flat_loss, flat_loss)
+    swarm.run(EARLY_STOP_AFTER_S - 2)
+    add_member(swarm, falling_loss)
+    assert 50 < run_to_end(swarm) < 65
 
 
 @pytest.mark.parametrize("address", ["10.0.0.9:7700", ""], ids=["a newcomer", "a status request"])
-def test_a_run_waits_only_for_a_newcomer_that_prepares_its_data(address: str) -> None:
-    swarm, key = swarm_of(flat, flat), bytes(range(32))
-    swarm.run(JOIN_S - 2)
+def test_early_stopping_waits_for_newcomer_but_not_for_status_client(address: str) -> None:
+    swarm, key = make_swarm(flat_loss, flat_loss), bytes(range(32))
+    swarm.run(EARLY_STOP_AFTER_S - 2)
     swarm.nodes["n0"].engine.on_transport(LinkUp(key, False, address))
     swarm.run(8)
     assert [node.node.progress.is_cooling_down for node in swarm.nodes.values()] == [not address] * 2
@@ -90,9 +95,9 @@ def test_a_run_waits_only_for_a_newcomer_that_prepares_its_data(address: str) ->
     assert swarm.run(2, lambda: swarm.nodes["n0"].node.progress.is_cooling_down)
 
 
-def test_a_member_that_restarts_in_the_cooldown_goes_on_with_it() -> None:
-    swarm = swarm_of(flat, flat)
-    swarm.run(JOIN_S + 7)
+def test_restarted_member_resumes_cooldown() -> None:
+    swarm = make_swarm(flat_loss, flat_loss)
+    swarm.run(EARLY_STOP_AFTER_S + 7)
     swarm.kill("n0")
     swarm.kill("n1")
     assert swarm.restart("n0").node.progress.fraction > 0.4
@@ -109,5 +114,5 @@ def test_a_member_that_restarts_in_the_cooldown_goes_on_with_it() -> None:
     ],
     ids=["noise", "separable classes", "a new best beside an outlier", "too few steps", "too few evaluations"],
 )
-def test_what_a_plateau_is(losses: list[float], steps_apart: int, expected: bool) -> None:
+def test_is_plateau_classifies_loss_curves(losses: list[float], steps_apart: int, expected: bool) -> None:
     assert is_plateau([Measured(0.9, loss, number * steps_apart) for number, loss in enumerate(losses)]) == expected

@@ -17,10 +17,10 @@ from gossip.sim.user_loops import UserLoop, UserLoops
 from gossip.ui.listener import SimulationListener
 
 pytestmark = pytest.mark.slow
-each_size = pytest.mark.parametrize("kind", [Kind.SMALL, Kind.MEDIUM, Kind.STREAMED])
+for_each_model_size = pytest.mark.parametrize("kind", [Kind.SMALL, Kind.MEDIUM, Kind.STREAMED])
 
 
-class Run:
+class FaultyRun:
     """The last member adds large noise to its model in each step, while the run's progress is within `faulty`."""
 
     def __init__(
@@ -29,17 +29,17 @@ class Run:
         self.loops = [ArrayLoop(kind, number) for number in range(members)]
         self.initial_loss, rng = self.loss(), np.random.default_rng(1)
 
-        def loop_of(number: int) -> UserLoop:
-            own = self.loops[number]
+        def make_loop(number: int) -> UserLoop:
+            member = self.loops[number]
 
             def step(progress: float) -> None:
                 if number == members - 1 and faulty[0] <= progress < faulty[1]:
-                    own.x += rng.standard_normal(own.x.size, np.float32)
-                own.loop.step(progress)
+                    member.x += rng.standard_normal(member.x.size, np.float32)
+                member.loop.step(progress)
 
-            return own.loop._replace(step=step)
+            return member.loop._replace(step=step)
 
-        loops = UserLoops(loop_of)
+        loops = UserLoops(make_loop)
         plan = Plan(nodes=members, seed=1, conditions=Conditions(), step_s=0.02, together=True)
         experiment, console = (
             loop_experiment(loops.model, steps * members, "faulty"),
@@ -48,7 +48,7 @@ class Run:
         simulation = Simulation(experiment, plan, run_dir=folder, console=console, loops=loops)
         simulation.run()
         self._events = list(read_events(simulation.run_folder.events))
-        self.last_name = simulation.swarm.key_of(f"n{members - 1}").hex()[:8]
+        self.faulty_id = simulation.swarm.key_of(f"n{members - 1}").hex()[:8]
 
     def loss(self) -> Any:
         return self.loops[0].loop.evaluate().loss
@@ -60,31 +60,31 @@ class Run:
         return sorted((event["node"], event["kind"]) for event in self.events("finding"))
 
 
-@each_size
+@for_each_model_size
 def test_faulty_member_is_named_and_ends_with_the_healthy_model(tmp_path: Path, kind: Kind) -> None:
-    run = Run(tmp_path, kind, (0.0, 2.0))
+    run = FaultyRun(tmp_path, kind, (0.0, 2.0))
     assert run.findings() == [("n0", "ignored member"), ("n1", "ignored member"), ("n2", "ignored by the others")]
-    assert all(run.last_name in event["saw"] for event in run.events("finding"))
-    assert [run.last_name] in [event["ignores"] for event in run.events("status")]
+    assert all(run.faulty_id in event["saw"] for event in run.events("finding"))
+    assert [run.faulty_id] in [event["ignores"] for event in run.events("status")]
     assert run.loss() < run.initial_loss
     assert np.std(run.loops[2].x - run.loops[0].x) < 0.05 * np.std(run.loops[0].x)
 
 
 def test_member_is_accepted_again_once_its_fault_is_gone(tmp_path: Path) -> None:
-    run = Run(tmp_path, Kind.SMALL, (0.0, 0.3), steps=300)
+    run = FaultyRun(tmp_path, Kind.SMALL, (0.0, 0.3), steps=300)
     assert sorted(event["node"] for event in run.events("accepted_again")) == ["n0", "n1", "n2"]
 
 
 def test_final_mean_leaves_out_a_model_that_was_spoiled_in_the_last_steps(tmp_path: Path) -> None:
-    run = Run(tmp_path, Kind.STREAMED, (0.95, 2.0))
+    run = FaultyRun(tmp_path, Kind.STREAMED, (0.95, 2.0))
     assert not run.findings() and run.loss() < run.initial_loss
     assert np.array_equal(run.loops[2].x, run.loops[0].x)
 
 
 def test_two_members_are_both_warned(tmp_path: Path) -> None:
-    run = Run(tmp_path, Kind.SMALL, (0.0, 2.0), members=2)
+    run = FaultyRun(tmp_path, Kind.SMALL, (0.0, 2.0), members=2)
     assert run.findings() == [("n0", "members far apart"), ("n1", "members far apart")]
 
 
-def test_healthy_members_with_a_class_each_name_nobody(tmp_path: Path) -> None:
-    assert not Run(tmp_path, Kind.SMALL, (0.0, 0.0)).findings()
+def test_healthy_non_iid_members_raise_no_findings(tmp_path: Path) -> None:
+    assert not FaultyRun(tmp_path, Kind.SMALL, (0.0, 0.0)).findings()

@@ -18,7 +18,7 @@ from gossip.spec.head import DECAY_MAX, NORMALISATION, RATE_MIN, suggested_head
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
-CLASSES, FEATURES, MEMBERS, TRAINED = 40, 384, 4, 960
+CLASSES, FEATURES, MEMBERS, TRAIN_SAMPLES = 40, 384, 4, 960
 
 
 @pytest.mark.slow
@@ -27,10 +27,10 @@ def test_members_with_disjoint_classes_reach_the_best_classifier_within_the_budg
     rng, labels = np.random.default_rng(1), np.arange(3_000) % CLASSES
     rows = rng.normal(size=(CLASSES, FEATURES))[labels] + 3.3 * rng.normal(size=(len(labels), FEATURES))
     rows /= np.linalg.norm(rows, axis=1, keepdims=True)
-    means = rows[:TRAINED].reshape(-1, CLASSES, FEATURES).mean(0)
-    best = np.mean((rows[TRAINED:] @ means.T).argmax(1) == labels[TRAINED:])
+    means = rows[:TRAIN_SAMPLES].reshape(-1, CLASSES, FEATURES).mean(0)
+    best_accuracy = np.mean((rows[TRAIN_SAMPLES:] @ means.T).argmax(1) == labels[TRAIN_SAMPLES:])
     samples = rows.astype(np.float32).reshape(-1, 1, FEATURES, 1)
-    data = Dataset(samples[:TRAINED], labels[:TRAINED], samples[TRAINED:], labels[TRAINED:])
+    data = Dataset(samples[:TRAIN_SAMPLES], labels[:TRAIN_SAMPLES], samples[TRAIN_SAMPLES:], labels[TRAIN_SAMPLES:])
     mean, std = NORMALISATION
     names, shape = tuple(map(str, range(CLASSES))), (1, FEATURES, 1)
     recipe = Recipe(
@@ -54,7 +54,7 @@ def test_members_with_disjoint_classes_reach_the_best_classifier_within_the_budg
     swarm.run(60, lambda: not swarm.alive())
     assert not swarm.alive()
     for trainer in trainers:
-        assert trainer.evaluate(full=True).accuracy > best - 0.03
+        assert trainer.evaluate(full=True).accuracy > best_accuracy - 0.03
     assert max(node.ledger.total_bytes("sent") for node in swarm.nodes.values()) < 3.3e6
 
 
@@ -69,9 +69,9 @@ def test_a_head_keeps_a_departed_class_that_resembles_a_remaining_one() -> None:
     model = build_model(resolve_layers(["dense classes"], shape, 4), *NORMALISATION)
     spec, trainers = TrainSpec(learning_rate=RATE_MIN, weight_decay=DECAY_MAX), []
     for number, classes in enumerate([(0, 1), (2,), (3,)]):
-        own = np.flatnonzero(np.isin(labels[:80], classes))
-        data = Dataset(rows[own], labels[own], rows[own], labels[own], is_own=True)
-        trainers.append(Trainer(spec, 1, model, data, np.arange(len(own)), order_seed=number))
+        indices = np.flatnonzero(np.isin(labels[:80], classes))
+        data = Dataset(rows[indices], labels[indices], rows[indices], labels[indices], is_own=True)
+        trainers.append(Trainer(spec, 1, model, data, np.arange(len(indices)), order_seed=number))
     settings = SwarmSettings(time_s=20.0, holds_out_own=True, every_steps=2, blocks=1.0, fragments=1)
     swarm = SimSwarm(1, replace(settings, average_momentum="auto"))
     swarm.is_checked = False
@@ -84,5 +84,5 @@ def test_a_head_keeps_a_departed_class_that_resembles_a_remaining_one() -> None:
     swarm.run(8.0)
     swarm.stop("2")
     assert swarm.run(60, lambda: not swarm.alive())
-    is_right = model.evaluate(trainers[0].x, rows[80:], labels[80:]).predictions == labels[80:]
-    assert is_right.reshape(-1, 4).mean(0).min() > 0.92
+    is_correct = model.evaluate(trainers[0].x, rows[80:], labels[80:]).predictions == labels[80:]
+    assert is_correct.reshape(-1, 4).mean(0).min() > 0.92

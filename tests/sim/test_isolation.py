@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from test_swarm import all_train, story, swarm_of
+from test_swarm import all_train, describe_swarm, start_swarm
 
 from gossip.protocol.ending.stopping import FOLLOWED
 from gossip.protocol.interface.messages import Phase
@@ -12,146 +12,146 @@ from gossip.protocol.newcomers.joining import ENDED_FIRST
 from gossip.runs.node_result import node_result
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 
-CALM = SwarmSettings(every_steps=400, checkpoint_every_s=1.0)
+RARE_EXCHANGES = SwarmSettings(every_steps=400, checkpoint_every_s=1.0)
 
 
-def star(homes: int, settings: SwarmSettings = CALM) -> SimSwarm:
+def star_swarm(leaf_count: int, settings: SwarmSettings = RARE_EXCHANGES) -> SimSwarm:
     """Start a swarm of one reachable hub and `leaf_count` nodes that can link only to the hub."""
     swarm = SimSwarm(4, settings)
     swarm.add("hub")
-    names = [f"h{number}" for number in range(homes)]
+    names = [f"h{number}" for number in range(leaf_count)]
     for number, name in enumerate(names):
         swarm.addresses[name] = ""
         swarm.add(name, ("hub",))
         swarm.cut((name,), tuple(names[:number]))  # prevents hole punching between leaves
-    assert swarm.run(20, lambda: swarm.views_agree() and all_train(swarm)), story(swarm)
+    assert swarm.run(20, lambda: swarm.views_agree() and all_train(swarm)), describe_swarm(swarm)
     swarm.run(3)
     return swarm
 
 
-def result_of(node: SimNode, outcome: str) -> dict[str, object]:
-    figures = {"samples": 0, "accuracy": 0.0, "looked_at": 10, "longest_gap_s": 0.0, "failed_share": 0.0}
-    return node_result("n", node.node, node.ledger, outcome=outcome, why="", steps=node.node.life.done.steps, **figures)
+def make_result(node: SimNode, outcome: str) -> dict[str, object]:
+    metrics = {"samples": 0, "accuracy": 0.0, "looked_at": 10, "longest_gap_s": 0.0, "failed_share": 0.0}
+    return node_result("n", node.node, node.ledger, outcome=outcome, why="", steps=node.node.life.done.steps, **metrics)
 
 
-def alarms(swarm: SimSwarm) -> list[str]:
+def cut_off_nodes(swarm: SimSwarm) -> list[str]:
     return [node.name for node in swarm.nodes.values() if node.said("cut_off") or node.node.membership.cut_off_from]
 
 
 @pytest.mark.parametrize("departure", ["kill", "stop"])
-def test_without_the_only_reachable_node_each_says_so_and_counts_itself_alone(how: str) -> None:
-    swarm = star(6)
-    getattr(swarm, how)("hub")
+def test_losing_the_hub_cuts_off_every_leaf(departure: str) -> None:
+    swarm = star_swarm(6)
+    getattr(swarm, departure)("hub")
     swarm.run(GRACE_S + 0.5)
-    lost = 6 if how == "kill" else 5
-    assert [node.said("cut_off") for node in swarm.alive()] == [[{"members": lost}]] * 6
+    lost_members = 6 if departure == "kill" else 5
+    assert [node.said("cut_off") for node in swarm.alive()] == [[{"members": lost_members}]] * 6
     swarm.run(1.5)
-    home = swarm.nodes["h0"]
-    before = home.said("status")[-1]
+    leaf = swarm.nodes["h0"]
+    before = leaf.said("status")[-1]
     swarm.run(10)
-    after = home.said("status")[-1]
-    assert (before["members"], after["members"], after["cut_off_from"]) == (1, 1, lost)
+    after = leaf.said("status")[-1]
+    assert (before["members"], after["members"], after["cut_off_from"]) == (1, 1, lost_members)
     assert after["swarm_samples"] - before["swarm_samples"] <= 1.1 * (after["samples"] - before["samples"])
-    assert home.node.progress.training_members == 1
-    expected_deaths = 1 if how == "kill" else 0
-    assert len(home.said("member_dead")) == expected_deaths, "only the hub may be declared dead"
+    assert leaf.node.progress.training_members == 1
+    expected_deaths = 1 if departure == "kill" else 0
+    assert len(leaf.said("member_dead")) == expected_deaths, "only the hub may be declared dead"
 
 
-def test_a_node_that_finds_the_others_again_says_so_and_counts_them() -> None:
-    swarm = swarm_of(3, settings=CALM)
+def test_reconnected_node_reports_it_and_counts_peers_again() -> None:
+    swarm = start_swarm(3, settings=RARE_EXCHANGES)
     swarm.cut(("n2",), ("n0", "n1"))
-    lost = swarm.nodes["n2"]
-    assert swarm.run(10, lambda: bool(lost.said("cut_off"))), story(swarm)
-    assert lost.said("cut_off") == [{"members": 2}] and alarms(swarm) == ["n2"]
+    isolated_node = swarm.nodes["n2"]
+    assert swarm.run(10, lambda: bool(isolated_node.said("cut_off"))), describe_swarm(swarm)
+    assert isolated_node.said("cut_off") == [{"members": 2}] and cut_off_nodes(swarm) == ["n2"]
     swarm.network.heal()
-    assert swarm.run(20, swarm.views_agree), story(swarm)
+    assert swarm.run(20, swarm.views_agree), describe_swarm(swarm)
     swarm.run(2)
-    assert len(lost.said("reconnected")) == 1
-    assert (lost.said("status")[-1]["members"], lost.node.membership.status.cut_off_from) == (3, 0)
+    assert len(isolated_node.said("reconnected")) == 1
+    assert (isolated_node.said("status")[-1]["members"], isolated_node.node.membership.status.cut_off_from) == (3, 0)
 
 
-def test_a_node_that_ends_alone_is_still_cut_off_also_after_a_restart() -> None:
-    swarm = star(2, SwarmSettings(every_steps=400, checkpoint_every_s=1.0, time_s=20.0))
+def test_cut_off_state_survives_restart_and_appears_in_result() -> None:
+    swarm = star_swarm(2, SwarmSettings(every_steps=400, checkpoint_every_s=1.0, time_s=20.0))
     swarm.kill("hub")
     swarm.run(4)
     swarm.stop("h1")
     swarm.restart("h1")
-    assert swarm.run(60, lambda: not swarm.alive()), story(swarm)
+    assert swarm.run(60, lambda: not swarm.alive()), describe_swarm(swarm)
     for name in ("h0", "h1"):
         node = swarm.nodes[name].node
         assert node.life.settling.has_begun and node.membership.cut_off_from == 2
-        assert result_of(swarm.nodes[name], "finished")["outcome"] == "cut off"
+        assert make_result(swarm.nodes[name], "finished")["outcome"] == "cut off"
 
 
-def test_a_founder_whose_guests_have_left_is_not_cut_off_also_after_a_restart() -> None:
-    swarm = star(2)
+def test_founder_is_not_cut_off_after_peers_leave_cleanly() -> None:
+    swarm = star_swarm(2)
     swarm.stop("h0")
     swarm.stop("h1")
     swarm.run(5)
-    assert not alarms(swarm)
+    assert not cut_off_nodes(swarm)
     swarm.stop("hub")
     swarm.restart("hub")
     swarm.run(20)
-    assert swarm.nodes["hub"].node.phase == Phase.TRAINING and not alarms(swarm)
+    assert swarm.nodes["hub"].node.phase == Phase.TRAINING and not cut_off_nodes(swarm)
 
 
-def test_a_founder_is_not_cut_off_while_it_waits_or_by_a_newcomer_that_crashes() -> None:
-    swarm = SimSwarm(4, CALM)
+def test_founder_is_not_cut_off_by_a_crashing_newcomer() -> None:
+    swarm = SimSwarm(4, RARE_EXCHANGES)
     founder = swarm.add("n0")
     swarm.run(5)
     swarm.add("n1", ("n0",))
     assert swarm.run(5, lambda: bool(founder.said("member_alive")))
     swarm.kill("n1")
     swarm.run(10)
-    assert founder.said("member_dead") and not alarms(swarm)
+    assert founder.said("member_dead") and not cut_off_nodes(swarm)
 
 
 def test_members_that_end_one_after_the_other_are_not_cut_off() -> None:
     """This includes members that never heard of the others' end, and holds after a crash shortly before the end."""
-    swarm = star(6, SwarmSettings(every_steps=400, time_s=12.0))
+    swarm = star_swarm(6, SwarmSettings(every_steps=400, time_s=12.0))
     swarm.run(20, lambda: swarm.nodes["hub"].node.progress.run_s > 9.0)
     swarm.kill("h5")
-    assert swarm.run(30, lambda: not swarm.alive()), story(swarm)
-    assert not alarms(swarm)
+    assert swarm.run(30, lambda: not swarm.alive()), describe_swarm(swarm)
+    assert not cut_off_nodes(swarm)
 
 
-def end_alone(swarm: SimSwarm, name: str) -> None:
+def end_run_on_node(swarm: SimSwarm, name: str) -> None:
     """Make one node consider the run complete, while the others' progress lags far behind."""
     swarm.nodes[name].node.progress.samples_total = 1
 
 
-def test_members_whose_clocks_lag_end_with_their_last_neighbour() -> None:
+def test_lagging_members_end_with_their_last_neighbour() -> None:
     """Each still believes that the others train, and would do the rest of the swarm's work alone."""
-    swarm = star(3)
-    end_alone(swarm, "hub")
-    assert swarm.run(20, lambda: not swarm.alive()), story(swarm)
-    assert not alarms(swarm) and FOLLOWED in swarm.nodes["h0"].said("leaving")[0]["why"]
+    swarm = star_swarm(3)
+    end_run_on_node(swarm, "hub")
+    assert swarm.run(20, lambda: not swarm.alive()), describe_swarm(swarm)
+    assert not cut_off_nodes(swarm) and FOLLOWED in swarm.nodes["h0"].said("leaving")[0]["why"]
 
 
 def test_a_newcomer_gives_up_when_its_last_neighbour_has_ended_the_run() -> None:
     """The newcomer knows other members that hold a model, but cannot reach any of them."""
-    swarm = star(2)
+    swarm = star_swarm(2)
     swarm.nodes["hub"].node.pacing.bucket.is_in_debt = lambda *_, **__: True  # type: ignore[method-assign]
     swarm.addresses["late"] = ""
-    late = swarm.add("late", ("hub",))
+    newcomer = swarm.add("late", ("hub",))
     swarm.cut(("late",), ("h0", "h1"))
-    end_alone(swarm, "hub")
-    assert swarm.run(20, lambda: not late.alive), story(swarm)
-    assert late.said("leaving")[0]["why"] == ENDED_FIRST
-    assert result_of(late, "left")["accuracy"] is None
+    end_run_on_node(swarm, "hub")
+    assert swarm.run(20, lambda: not newcomer.alive), describe_swarm(swarm)
+    assert newcomer.said("leaving")[0]["why"] == ENDED_FIRST
+    assert make_result(newcomer, "left")["accuracy"] is None
 
 
-def test_a_single_guest_does_not_end_the_founders_run() -> None:
-    swarm = star(1)
-    end_alone(swarm, "h0")
-    assert swarm.run(15, lambda: not swarm.nodes["h0"].alive), story(swarm)
+def test_single_peer_cannot_end_the_founders_run() -> None:
+    swarm = star_swarm(1)
+    end_run_on_node(swarm, "h0")
+    assert swarm.run(15, lambda: not swarm.nodes["h0"].alive), describe_swarm(swarm)
     swarm.run(FOLLOW_AFTER_S + 2)
     assert swarm.nodes["hub"].node.phase == Phase.TRAINING
 
 
 def test_nodes_that_are_stopped_together_are_not_cut_off() -> None:
-    swarm = star(3)
+    swarm = star_swarm(3)
     for name in list(swarm.nodes):
         swarm.stop(name)
         swarm.run(GRACE_S / 4)
-    assert not alarms(swarm)
+    assert not cut_off_nodes(swarm)

@@ -78,13 +78,13 @@ class AuditedSwarm:
 
     def audit(self, name: str, number: int) -> Verdict:
         node = self.swarm.nodes[name].node
-        told = node.membership.status
+        status = node.membership.status
         work = self.trainers[name].show_work(number)
         assert not isinstance(work, str), work
-        shown = decode_work(encode_work(work), self.training.model.dim, number)
-        others = statistics.median(member.status.loss for member in node.membership.alive())
-        claims = Claims(told.samples, told.samples_per_s, 0.0, node.progress.fraction, others)
-        return self.judge.judge(node.settings.key, shown, number, claims)
+        decoded_work = decode_work(encode_work(work), self.training.model.dim, number)
+        median_peer_loss = statistics.median(member.status.loss for member in node.membership.alive())
+        claims = Claims(status.samples, status.samples_per_s, 0.0, node.progress.fraction, median_peer_loss)
+        return self.judge.judge(node.settings.key, decoded_work, number, claims)
 
     def audit_all(self) -> dict[str, list[Verdict]]:
         """Audit every node AUDITS times, from a tenth of the run to its end."""
@@ -98,13 +98,13 @@ class AuditedSwarm:
         return verdicts
 
 
-def story(verdicts: list[Verdict]) -> str:
+def summarise_verdicts(verdicts: list[Verdict]) -> str:
     """Return one letter for each verdict, followed by the first accusation."""
     return " ".join([verdict.found[2] for verdict in verdicts] + [str(v) for v in verdicts if v.found == "unsound"][:1])
 
 
 @pytest.mark.slow
-def test_whoever_does_not_work_is_named_within_20_audits() -> None:
+def test_lazy_members_are_detected_within_20_audits() -> None:
     """This includes a member that works right after each audit. Honest members of three speeds are not accused."""
     swarm = AuditedSwarm()
     for name, step_s in {"slow": 0.02, "usual": 0.01, "fast": 0.005}.items():
@@ -112,28 +112,36 @@ def test_whoever_does_not_work_is_named_within_20_audits() -> None:
     for kind in LAZY:
         swarm.add(kind, kind)
     verdicts = swarm.audit_all()
-    for name, found in verdicts.items():
-        print(name, story(found))
-    named = {name for name, found in verdicts.items() if any(verdict.found == "unsound" for verdict in found)}
-    assert {"lazy", "watched", "copied", "random"} <= named <= {*LAZY}
+    for name, member_verdicts in verdicts.items():
+        print(name, summarise_verdicts(member_verdicts))
+    accused = {
+        name
+        for name, member_verdicts in verdicts.items()
+        if any(verdict.found == "unsound" for verdict in member_verdicts)
+    }
+    assert {"lazy", "watched", "copied", "random"} <= accused <= {*LAZY}
     assert {verdicts[name][-1].found for name in ("usual", "fast")} == {"sound"}
 
 
 @pytest.mark.slow
-def test_random_weights_are_named() -> None:
+def test_audit_detects_random_weights() -> None:
     """The attacker trains its random weights between exchanges, so each individual step is valid."""
     swarm = AuditedSwarm(SPEC.replace("800_000", "250_000"))
     for name in ("a", "b", "c", "d", "e"):
         swarm.add(name)
     swarm.add("bad", new_replica=ATTACKS["random"])
     verdicts = swarm.audit_all()
-    for name, found in verdicts.items():
-        print(name, story(found))
-    assert [name for name, found in verdicts.items() if "unsound" in {verdict.found for verdict in found}] == ["bad"]
+    for name, member_verdicts in verdicts.items():
+        print(name, summarise_verdicts(member_verdicts))
+    assert [
+        name
+        for name, member_verdicts in verdicts.items()
+        if "unsound" in {verdict.found for verdict in member_verdicts}
+    ] == ["bad"]
     assert "has learnt nothing" in verdicts["bad"][-1].why
 
 
-HONEST = {
+HONEST_SETTINGS = {
     "non-IID data": {"data": 'partition = "classes(4)"'},
     "close to diverging": {"learning_rate": 0.3},
     "any batch": {"batch": "auto"},
@@ -147,11 +155,12 @@ IN_CI = ("non-IID data", "close to diverging")
 
 
 @pytest.mark.parametrize(
-    "kind", [pytest.param(kind, marks=pytest.mark.slow if kind in IN_CI else pytest.mark.soak) for kind in HONEST]
+    "kind",
+    [pytest.param(kind, marks=pytest.mark.slow if kind in IN_CI else pytest.mark.soak) for kind in HONEST_SETTINGS],
 )
-def test_no_honest_member_is_ever_named(kind: str) -> None:
+def test_audit_never_accuses_honest_members(kind: str) -> None:
     """With all of these settings, the member's gradient matches the auditor's up to rounding."""
-    train = {"samples": 200_000, "learning_rate": 0.1} | HONEST[kind]
+    train = {"samples": 200_000, "learning_rate": 0.1} | HONEST_SETTINGS[kind]
     data, exchange = train.pop("data", ""), train.pop("exchange", "")
     layers = json.dumps(train.pop("layers", ["dense 32", "relu", "dense classes"]))
     keys = "\n".join(f"{key} = {json.dumps(value)}" for key, value in train.items())
@@ -159,7 +168,7 @@ def test_no_honest_member_is_ever_named(kind: str) -> None:
     swarm = AuditedSwarm(spec)
     for name, step_s in {"slow": 0.02, "usual": 0.01, "fast": 0.005}.items():
         swarm.add(name, step_s=step_s)
-    for name, found in swarm.audit_all().items():
-        print(name, story(found))
-        assert not [verdict for verdict in found if verdict.found == "unsound"]
-        assert min(verdict.figures["gradient_cosine"] for verdict in found) > 0.999
+    for name, member_verdicts in swarm.audit_all().items():
+        print(name, summarise_verdicts(member_verdicts))
+        assert not [verdict for verdict in member_verdicts if verdict.found == "unsound"]
+        assert min(verdict.figures["gradient_cosine"] for verdict in member_verdicts) > 0.999

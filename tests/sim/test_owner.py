@@ -16,36 +16,36 @@ from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SWARM, SimSwarm, SwarmSettings
 
 SEED = 11
-NOBODY = b"c" * 32  # key of the owner's client, which connects but is not a member
+CLIENT = b"c" * 32  # key of the owner's client, which connects but is not a member
 
 
-class NotedWorkers(IdleWorkers):
+class RecordingWorkers(IdleWorkers):
     """Idle workers that record their StartTraining and SetLearningRate effects."""
 
-    noted: list[type]
+    effect_types: list[type]
 
     def submit(self, effect: ev.Effect) -> None:
-        self.noted = getattr(self, "noted", [])
+        self.effect_types = getattr(self, "noted", [])
         if isinstance(effect, ev.StartTraining | ev.SetLearningRate):
-            self.noted.append(type(effect))
+            self.effect_types.append(type(effect))
         super().submit(effect)
 
 
-def swarm_of(count: int, seed: int = SEED, network: NetworkModel | None = None) -> SimSwarm:
+def start_swarm(count: int, seed: int = SEED, network: NetworkModel | None = None) -> SimSwarm:
     swarm = SimSwarm(seed, SwarmSettings(every_steps=100), network)
     for number in range(count):
         swarm.add(f"n{number}", ("n0",) if number else ())
-    assert swarm.run(60, lambda: swarm.views_agree() and are_in(swarm, Phase.TRAINING))
+    assert swarm.run(60, lambda: swarm.views_agree() and all_in_phase(swarm, Phase.TRAINING))
     return swarm
 
 
-def are_in(swarm: SimSwarm, phase: Phase) -> bool:
+def all_in_phase(swarm: SimSwarm, phase: Phase) -> bool:
     return all(node.node.phase == phase for node in swarm.alive())
 
 
-def say(swarm: SimSwarm, sequence: int, name: str, value: str = "", at: str = "n1") -> Command:
+def send_command(swarm: SimSwarm, sequence: int, name: str, value: str = "", via: str = "n1") -> Command:
     command = swarm.owner.command(SWARM, sequence, name, value)
-    swarm.tell(at, command, NOBODY)
+    swarm.tell(via, command, CLIENT)
     return command
 
 
@@ -54,137 +54,137 @@ def steps(swarm: SimSwarm) -> list[int]:
 
 
 def seconds_until(swarm: SimSwarm, phase: Phase, within_s: float) -> float:
-    began = swarm.world.now()
-    assert swarm.run(within_s, lambda: are_in(swarm, phase)), [node.node.phase.name for node in swarm.alive()]
-    return swarm.world.now() - began
+    started_at = swarm.world.now()
+    assert swarm.run(within_s, lambda: all_in_phase(swarm, phase)), [node.node.phase.name for node in swarm.alive()]
+    return swarm.world.now() - started_at
 
 
 @pytest.mark.slow
-def test_every_one_of_64_nodes_obeys_within_a_second() -> None:
+def test_command_reaches_64_nodes_within_a_second() -> None:
     """A new command is forwarded at once on every link, so it needs about three hops."""
-    swarm = swarm_of(64, network=NetworkModel(delay_s=0.1, jitter_s=0.05))
-    say(swarm, 1, "pause")
+    swarm = start_swarm(64, network=NetworkModel(delay_s=0.1, jitter_s=0.05))
+    send_command(swarm, 1, "pause")
     assert seconds_until(swarm, Phase.PAUSED, 5.0) < 1.0
     before = steps(swarm)
     swarm.run(10)
     assert steps(swarm) == before, "nobody steps"
     assert all(len(node.said("command")) == 1 for node in swarm.alive()), "applied once"
-    say(swarm, 2, "resume", at="n40")
+    send_command(swarm, 2, "resume", via="n40")
     assert seconds_until(swarm, Phase.TRAINING, 5.0) < 1.0
     swarm.run(10)
     assert all(now > then for now, then in zip(steps(swarm), before, strict=True))
 
 
 @pytest.mark.parametrize("was_paused", [False, True])
-def test_stop_ends_everybody_in_order(was_paused: bool) -> None:
+def test_stop_command_ends_all_nodes_after_final_averaging(was_paused: bool) -> None:
     """A stop is handled like the normal end of a run."""
-    swarm = swarm_of(6)
+    swarm = start_swarm(6)
     if was_paused:
-        say(swarm, 1, "pause")
+        send_command(swarm, 1, "pause")
         seconds_until(swarm, Phase.PAUSED, 2.0)
-    say(swarm, 2, "stop")
+    send_command(swarm, 2, "stop")
     assert swarm.run(10, lambda: not swarm.alive())
     for node in swarm.nodes.values():
         assert node.engine.finished == STOPPED
         assert node.node.life.settling.has_begun
 
 
-def test_nobody_spins_while_it_pauses_under_a_cap() -> None:
+def test_paused_node_with_upload_cap_does_not_busy_loop() -> None:
     """An exchange delayed by the cap must wait until training resumes. The simulator raises on a stuck deadline."""
     swarm, pace = SimSwarm(SEED), Timing(upload_bytes_per_s=20e3, offer_bytes=52_060, answer_bytes=21_144)
     swarm.add("n0", (), pace)
     swarm.add("n1", ("n0",), pace)
     swarm.run(10)
-    say(swarm, 1, "pause")
+    send_command(swarm, 1, "pause")
     swarm.run(20)
-    assert are_in(swarm, Phase.PAUSED)
+    assert all_in_phase(swarm, Phase.PAUSED)
 
 
-def test_a_joiner_of_a_paused_swarm_gets_state_and_stays_paused() -> None:
+def test_newcomer_to_paused_swarm_gets_model_and_stays_paused() -> None:
     """Paused donors still serve the model. The newcomer trains only after the owner resumes."""
-    swarm = swarm_of(3)
-    say(swarm, 1, "pause")
+    swarm = start_swarm(3)
+    send_command(swarm, 1, "pause")
     seconds_until(swarm, Phase.PAUSED, 2.0)
-    late = swarm.add("late", ("n2",))
-    assert swarm.run(10, lambda: bool(late.said("state_received")))
+    newcomer = swarm.add("late", ("n2",))
+    assert swarm.run(10, lambda: bool(newcomer.said("state_received")))
     swarm.run(5)
-    assert are_in(swarm, Phase.PAUSED) and late.node.life.done.steps == 0
-    assert late.said("paused") and not late.said("training")
-    say(swarm, 2, "resume", at="n0")
+    assert all_in_phase(swarm, Phase.PAUSED) and newcomer.node.life.done.steps == 0
+    assert newcomer.said("paused") and not newcomer.said("training")
+    send_command(swarm, 2, "resume", via="n0")
     seconds_until(swarm, Phase.TRAINING, 2.0)
-    assert late.said("training")
+    assert newcomer.said("training")
 
 
-def test_half_a_swarm_that_was_cut_off_hears_of_it_when_it_is_back() -> None:
+def test_commands_spread_after_partition_heals() -> None:
     """Each side receives a different command, and both commands end up applied everywhere."""
-    swarm = swarm_of(6)
+    swarm = start_swarm(6)
     swarm.cut(("n0", "n1", "n2"), ("n3", "n4", "n5"))
     swarm.run(10)
-    say(swarm, 1, "pause", at="n0")
-    say(swarm, 2, "set lr", "0.01", at="n3")
+    send_command(swarm, 1, "pause", via="n0")
+    send_command(swarm, 2, "set lr", "0.01", via="n3")
     swarm.run(2)
     assert [node.node.commands.is_paused for node in swarm.alive()] == [True] * 3 + [False] * 3
     swarm.network.heal()
-    assert swarm.run(40, lambda: are_in(swarm, Phase.PAUSED))
+    assert swarm.run(40, lambda: all_in_phase(swarm, Phase.PAUSED))
     assert swarm.run(40, lambda: all(node.node.commands.learning_rate == 0.01 for node in swarm.alive()))
 
 
-def test_a_node_that_stood_still_while_the_owner_spoke_hears_of_it() -> None:
-    swarm = swarm_of(4)
+def test_suspended_node_receives_missed_command() -> None:
+    swarm = start_swarm(4)
     swarm.pause("n3", 3.0)
-    say(swarm, 1, "pause")
+    send_command(swarm, 1, "pause")
     seconds_until(swarm, Phase.PAUSED, 10.0)
 
 
-def test_a_swarm_that_lost_power_remembers_what_the_owner_said() -> None:
+def test_commands_survive_crash_of_all_nodes() -> None:
     """A command is saved at once, not with the next checkpoint, because no peer may be left to repeat it."""
-    swarm = swarm_of(3)
-    say(swarm, 1, "set lr", "0.01")
-    say(swarm, 2, "pause")
+    swarm = start_swarm(3)
+    send_command(swarm, 1, "set lr", "0.01")
+    send_command(swarm, 2, "pause")
     seconds_until(swarm, Phase.PAUSED, 2.0)
     swarm.run(0.5)
     for name in swarm.nodes:
         swarm.kill(name)
     for name in swarm.nodes:
         swarm.restart(name)
-    assert swarm.run(20, lambda: swarm.views_agree() and are_in(swarm, Phase.PAUSED))
+    assert swarm.run(20, lambda: swarm.views_agree() and all_in_phase(swarm, Phase.PAUSED))
     assert all(node.node.commands.learning_rate == 0.01 and not node.said("training") for node in swarm.alive())
-    say(swarm, 3, "resume")
+    send_command(swarm, 3, "resume")
     seconds_until(swarm, Phase.TRAINING, 2.0)
 
 
-def test_nobody_but_the_owner_is_obeyed() -> None:
+def test_forged_foreign_and_replayed_commands_are_rejected() -> None:
     """The recipient logs the reason, and does not forward them."""
-    swarm = swarm_of(4)
-    pause = say(swarm, 3, "pause")
+    swarm = start_swarm(4)
+    pause = send_command(swarm, 3, "pause")
     seconds_until(swarm, Phase.PAUSED, 2.0)
-    say(swarm, 4, "resume")
+    send_command(swarm, 4, "resume")
     seconds_until(swarm, Phase.TRAINING, 2.0)
     swarm.run(1)
     count = [len(node.events) for node in swarm.alive()]
-    elsewhere = SwarmName(SWARM.spec_hash, b"another.")
-    hostile = [
+    other_swarm = SwarmName(SWARM.spec_hash, b"another.")
+    invalid_commands = [
         OwnerKey(b"x" * 32).command(SWARM, 9, "stop"),
-        swarm.owner.command(elsewhere, 9, "stop"),
+        swarm.owner.command(other_swarm, 9, "stop"),
         replace(swarm.owner.command(SWARM, 9, "set lr", "0.1"), value="9.9"),
     ]
-    for command in hostile:
-        swarm.tell("n1", command, NOBODY)
-    swarm.tell("n1", pause, NOBODY)
-    told = swarm.nodes["n1"]
-    assert [fields["code"] for fields in told.said("message_refused")] == ["BAD_SIGNATURE"] * 3
-    assert told.said("command_ignored")[-1]["why"] == "older than command 4, which holds"
+    for command in invalid_commands:
+        swarm.tell("n1", command, CLIENT)
+    swarm.tell("n1", pause, CLIENT)
+    recipient = swarm.nodes["n1"]
+    assert [fields["code"] for fields in recipient.said("message_refused")] == ["BAD_SIGNATURE"] * 3
+    assert recipient.said("command_ignored")[-1]["why"] == "older than command 4, which holds"
     swarm.run(5)
-    assert are_in(swarm, Phase.TRAINING)
+    assert all_in_phase(swarm, Phase.TRAINING)
     assert all(node.node.commands.sequence == 4 for node in swarm.alive())
-    others = [node for node in swarm.alive() if node is not told]
+    others = [node for node in swarm.alive() if node is not recipient]
     assert not any(node.said("message_refused") for node in others) and len(count) == 4
 
 
-def test_a_run_can_be_shortened() -> None:
+def test_set_samples_below_progress_ends_the_run() -> None:
     """The run ends normally, as if it had reached its sample budget."""
-    swarm = swarm_of(3)
-    say(swarm, 1, "set samples", "1000")
+    swarm = start_swarm(3)
+    send_command(swarm, 1, "set samples", "1000")
     assert swarm.run(30, lambda: not swarm.alive())
     assert {node.engine.finished for node in swarm.nodes.values()} == {
         "the run is over: all 1,000 samples have been trained on"
@@ -193,28 +193,28 @@ def test_a_run_can_be_shortened() -> None:
 
 def test_the_learning_rate_reaches_the_trainer() -> None:
     """It reaches members that are already training, and a newcomer before its first step."""
-    swarm = swarm_of(2)
-    noted: dict[str, NotedWorkers] = {}
+    swarm = start_swarm(2)
+    workers_by_name: dict[str, RecordingWorkers] = {}
 
     def workers(machine: Machine) -> Workers:
-        noted[machine.name] = NotedWorkers(swarm.world, machine, 100, 32)
-        return noted[machine.name]
+        workers_by_name[machine.name] = RecordingWorkers(swarm.world, machine, 100, 32)
+        return workers_by_name[machine.name]
 
     swarm.add("third", ("n0",), make_workers=workers)
-    assert swarm.run(10, lambda: are_in(swarm, Phase.TRAINING))
-    say(swarm, 1, "set lr", "0.01")
-    assert swarm.run(2, lambda: noted["third"].noted == [ev.StartTraining, ev.SetLearningRate])
+    assert swarm.run(10, lambda: all_in_phase(swarm, Phase.TRAINING))
+    send_command(swarm, 1, "set lr", "0.01")
+    assert swarm.run(2, lambda: workers_by_name["third"].effect_types == [ev.StartTraining, ev.SetLearningRate])
     swarm.add("fourth", ("n0",), make_workers=workers)
-    assert swarm.run(10, lambda: are_in(swarm, Phase.TRAINING))
-    kinds = noted["fourth"].noted
+    assert swarm.run(10, lambda: all_in_phase(swarm, Phase.TRAINING))
+    kinds = workers_by_name["fourth"].effect_types
     assert kinds.index(ev.SetLearningRate) < kinds.index(ev.StartTraining)
 
 
 def test_a_banned_node_ends_and_the_others_go_on() -> None:
     """The ban spreads within seconds, and is remembered after a restart."""
-    swarm = swarm_of(8)
+    swarm = start_swarm(8)
     banned = swarm.nodes["n3"]
-    say(swarm, 1, "ban", banned.key.hex())
+    send_command(swarm, 1, "ban", banned.key.hex())
     assert swarm.run(1.0, lambda: not banned.alive)
     assert banned.engine.finished == BANNED
     assert swarm.run(2.0, lambda: all(banned.key in node.node.membership.banned for node in swarm.alive()))
@@ -223,27 +223,27 @@ def test_a_banned_node_ends_and_the_others_go_on() -> None:
     for name in ("n0", "n5"):
         swarm.kill(name)
         swarm.restart(name)
-    assert swarm.run(20, lambda: swarm.views_agree() and are_in(swarm, Phase.TRAINING))
+    assert swarm.run(20, lambda: swarm.views_agree() and all_in_phase(swarm, Phase.TRAINING))
     swarm.run(5)
     assert len(swarm.alive()) == 7 and sum(steps(swarm)) > sum(before)
     assert all(banned.key in node.node.membership.banned for node in swarm.alive())
 
 
 @pytest.mark.slow
-def test_a_changed_program_that_ignores_its_ban_is_left_alone() -> None:
+def test_node_that_ignores_its_ban_is_isolated() -> None:
     """It keeps dialing, but neither members nor newcomers keep a link or exchange with it."""
-    swarm = swarm_of(5)
+    swarm = start_swarm(5)
     banned = swarm.nodes["n2"]
     banned.engine._verify = lambda command: False
     assert swarm.run(30, lambda: bool(banned.said("exchange_mixed")))
-    say(swarm, 1, "ban", banned.key.hex())
+    send_command(swarm, 1, "ban", banned.key.hex())
     swarm.run(5)
-    late = swarm.add("late", ("n2", "n4"))
-    assert swarm.run(30, lambda: bool(late.said("training")))
+    newcomer = swarm.add("late", ("n2", "n4"))
+    assert swarm.run(30, lambda: bool(newcomer.said("training")))
     exchanges = len(banned.said("exchange_mixed"))
     swarm.run(60)
     honest = [node for node in swarm.alive() if node is not banned]
-    assert len(honest) == 5 and are_in(swarm, Phase.TRAINING)
+    assert len(honest) == 5 and all_in_phase(swarm, Phase.TRAINING)
     assert len(banned.said("exchange_mixed")) == exchanges
     for node in honest:
         assert banned.key not in node.node.links.up and not node.node.membership.is_alive(banned.key)
@@ -252,15 +252,17 @@ def test_a_changed_program_that_ignores_its_ban_is_left_alone() -> None:
 
 def test_members_of_an_older_version_ignore_a_ban_and_stay() -> None:
     """To them it is an unknown command. They keep their links with everybody, the banned one included."""
-    swarm = swarm_of(6)
-    banned, old = swarm.nodes["n1"], [swarm.nodes["n4"], swarm.nodes["n5"]]
-    for node in (banned, *old):
+    swarm = start_swarm(6)
+    banned, old_version_nodes = swarm.nodes["n1"], [swarm.nodes["n4"], swarm.nodes["n5"]]
+    for node in (banned, *old_version_nodes):
         node.engine._verify = lambda command: False
-    say(swarm, 1, "ban", banned.key.hex(), at="n0")
+    send_command(swarm, 1, "ban", banned.key.hex(), via="n0")
     swarm.run(40)
-    assert len(swarm.alive()) == 6 and are_in(swarm, Phase.TRAINING)
-    new = [swarm.nodes[name] for name in ("n0", "n2", "n3")]
-    for node in new:
-        assert sorted(node.node.links.up) == sorted(each.key for each in (*new, *old) if each is not node)
-    for node in old:
-        assert all(node.node.membership.is_alive(each.key) for each in new)
+    assert len(swarm.alive()) == 6 and all_in_phase(swarm, Phase.TRAINING)
+    new_version_nodes = [swarm.nodes[name] for name in ("n0", "n2", "n3")]
+    for node in new_version_nodes:
+        assert sorted(node.node.links.up) == sorted(
+            peer.key for peer in (*new_version_nodes, *old_version_nodes) if peer is not node
+        )
+    for node in old_version_nodes:
+        assert all(node.node.membership.is_alive(peer.key) for peer in new_version_nodes)

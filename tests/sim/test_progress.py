@@ -17,24 +17,24 @@ from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 from gossip.training.trainer import learning_rate_at
 
 STEP_S = 0.02
-PER_S = 32 / STEP_S  # samples of one node
-FOLLOWED = "the run is over: most members have ended the run"  # reported by a node whose clock lagged slightly
+SAMPLES_PER_S = 32 / STEP_S  # samples of one node
+ENDED_BY_MAJORITY = "the run is over: most members have ended the run"  # reported by a node whose clock lagged slightly
 
 
-def trained(swarm: SimSwarm) -> int:
+def total_samples(swarm: SimSwarm) -> int:
     """Return the true number of samples that all nodes, including crashed ones, have trained on."""
     return sum(node.node.life.done.samples for node in swarm.nodes.values())
 
 
-def training(swarm: SimSwarm) -> list[SimNode]:
+def training_nodes(swarm: SimSwarm) -> list[SimNode]:
     return [node for node in swarm.alive() if node.node.phase == Phase.TRAINING]
 
 
-def rate(node: SimNode) -> float:
+def learning_rate(node: SimNode) -> float:
     return learning_rate_at(node.node.progress.fraction, peak=1.0, warmup=0.03)
 
 
-def play(count: int, seed: int, settings: SwarmSettings, spread: float = 1.0) -> SimSwarm:
+def start_swarm(count: int, seed: int, settings: SwarmSettings, spread: float = 1.0) -> SimSwarm:
     """Start `count` nodes that join through earlier ones. Their speeds differ by a factor of up to `spread`."""
     rng = random.Random(seed)
     swarm = SimSwarm(seed, settings, NetworkModel(delay_s=0.02, jitter_s=0.01))
@@ -57,37 +57,41 @@ def play(count: int, seed: int, settings: SwarmSettings, spread: float = 1.0) ->
         pytest.param(64, 1, marks=pytest.mark.soak),
     ],
 )
-def test_the_clock_is_right_among_fast_and_slow_nodes_that_come_and_go(count: int, seed: int) -> None:
+def test_progress_estimate_is_accurate_under_churn_and_unequal_speeds(count: int, seed: int) -> None:
     """Every estimate is within 2 % of the truth, and estimates differ from each other by at most 1 %.
 
     With 64 nodes they may differ by 1.5 %, since each node consults only 32 members and its information is older.
     """
-    swarm = play(count, seed, SwarmSettings(), spread=10)
+    swarm = start_swarm(count, seed, SwarmSettings(), spread=10)
     rng = random.Random(seed)
     swarm.run(60 if count < 64 else 100)  # until every node has heard of every other
     for round_ in range(4 if count < 64 else 1):
         swarm.kill(rng.choice([node.name for node in swarm.alive()]))
         swarm.add(f"j{round_}", (swarm.alive()[0].name,), Timing(step_s=STEP_S * 10 ** rng.random()))
         swarm.run(20)
-        truth = trained(swarm)
-        readings = [node.node.progress.samples / truth - 1 for node in training(swarm)]
-        assert -0.02 < min(readings) and max(readings) < 0.02, (round_, readings)
-        assert max(readings) - min(readings) < (0.01 if count < 64 else 0.015), (round_, readings)
-        run_s = [node.node.progress.run_s - swarm.world.now() for node in training(swarm)]
+        true_samples = total_samples(swarm)
+        relative_errors = [node.node.progress.samples / true_samples - 1 for node in training_nodes(swarm)]
+        assert -0.02 < min(relative_errors) and max(relative_errors) < 0.02, (round_, relative_errors)
+        assert max(relative_errors) - min(relative_errors) < (0.01 if count < 64 else 0.015), (round_, relative_errors)
+        run_s = [node.node.progress.run_s - swarm.world.now() for node in training_nodes(swarm)]
         assert max(map(abs, run_s)) < 1.5
 
 
 @pytest.mark.slow
-def test_a_late_joiner_learns_at_the_others_rate() -> None:
+def test_newcomer_adopts_swarms_learning_rate() -> None:
     """Newcomers join at 50 % and 75 % of a two-minute run, and are compared after their own warm-up."""
-    swarm = play(4, 3, SwarmSettings(samples_total=int(4 * 120 * PER_S)))
+    swarm = start_swarm(4, 3, SwarmSettings(samples_total=int(4 * 120 * SAMPLES_PER_S)))
     for share in (0.5, 0.75):
         assert swarm.run(300, lambda share=share: swarm.nodes["n0"].node.progress.fraction >= share)
-        joiner = swarm.add(f"j{share}", ("n2",), Timing(step_s=STEP_S))
-        assert swarm.run(5, lambda joiner=joiner: joiner.node.phase == Phase.TRAINING)
+        newcomer = swarm.add(f"j{share}", ("n2",), Timing(step_s=STEP_S))
+        assert swarm.run(5, lambda newcomer=newcomer: newcomer.node.phase == Phase.TRAINING)
         swarm.run(2 * 8 * STEP_S)
-        others = [rate(node) for node in training(swarm) if node is not joiner]
-        assert all(abs(rate(joiner) / other - 1) < 0.02 for other in others), (share, rate(joiner), others)
+        others = [learning_rate(node) for node in training_nodes(swarm) if node is not newcomer]
+        assert all(abs(learning_rate(newcomer) / other - 1) < 0.02 for other in others), (
+            share,
+            learning_rate(newcomer),
+            others,
+        )
 
 
 # -- Lies --------------------------------------------------------------------------------------------------
@@ -101,10 +105,10 @@ LIES: dict[str, Callable[[Status], Status]] = {
     "no time": lambda status: replace(status, run_s=0.0, swarm_samples=1),
     "the end": lambda status: replace(status, wants_end=True),
 }
-NOT_IN_ALL = ("more and more samples", "no time")  # `all_at_once` overwrites these
+NOT_IN_COMBINED_LIE = ("more and more samples", "no time")  # `combine_all_lies` overwrites these
 
 
-def all_at_once(status: Status) -> Status:
+def combine_all_lies(status: Status) -> Status:
     for lie in LIES.values():
         status = lie(status)
     return replace(status, samples=10**15, swarm_samples=10**15, run_s=9e11)
@@ -113,62 +117,71 @@ def all_at_once(status: Status) -> Status:
 @pytest.mark.parametrize(
     ("count", "seed", "lie"),
     [
-        pytest.param(4, 1, all_at_once, marks=pytest.mark.slow, id="all-4-1"),
-        pytest.param(4, 2, all_at_once, marks=pytest.mark.soak, id="all-4-2"),
-        pytest.param(8, 3, all_at_once, marks=pytest.mark.soak, id="all-8-3"),
+        pytest.param(4, 1, combine_all_lies, marks=pytest.mark.slow, id="all-4-1"),
+        pytest.param(4, 2, combine_all_lies, marks=pytest.mark.soak, id="all-4-2"),
+        pytest.param(8, 3, combine_all_lies, marks=pytest.mark.soak, id="all-8-3"),
         *(
-            pytest.param(4, 1, lie, marks=pytest.mark.slow if name in NOT_IN_ALL else pytest.mark.soak, id=name)
+            pytest.param(
+                4, 1, lie, marks=pytest.mark.slow if name in NOT_IN_COMBINED_LIE else pytest.mark.soak, id=name
+            )
             for name, lie in LIES.items()
         ),
     ],
 )
-def test_one_liar_moves_nobodys_learning_rate(count: int, seed: int, lie: Callable[[Status], Status]) -> None:
+def test_single_liar_does_not_shift_learning_rates(count: int, seed: int, lie: Callable[[Status], Status]) -> None:
     """Honest members stay within 1 % of the learning rate for the true progress, and none ends the run.
 
     Only two thirds of the run are checked. Later the clock's dead band of 0.5 s is a larger part of the decaying rate.
     A liar that reports no progress makes the slowest honest clock the median, so that case allows 3 %.
     """
-    total, time_s = int(count * 240 * PER_S), 240.0
-    swarm = play(count, seed, SwarmSettings(samples_total=total, time_s=time_s))
+    total, time_s = int(count * 240 * SAMPLES_PER_S), 240.0
+    swarm = start_swarm(count, seed, SwarmSettings(samples_total=total, time_s=time_s))
     swarm.lie("n1", lie)
     for _ in range(10):
         swarm.run(16)
-        due = learning_rate_at(max(trained(swarm) / total, swarm.world.now() / time_s), peak=1.0, warmup=0.03)
+        expected_rate = learning_rate_at(
+            max(total_samples(swarm) / total, swarm.world.now() / time_s), peak=1.0, warmup=0.03
+        )
         for name, node in swarm.nodes.items():
             assert node.node.phase == Phase.TRAINING, f"{name} {node.node.phase.name}: {node.engine.finished}"
             if name != "n1":
                 bound = 0.03 if lie is LIES["no time"] else 0.01
-                assert abs(rate(node) / due - 1) < bound, (name, swarm.world.now(), rate(node), due)
+                assert abs(learning_rate(node) / expected_rate - 1) < bound, (
+                    name,
+                    swarm.world.now(),
+                    learning_rate(node),
+                    expected_rate,
+                )
 
 
 # -- Ends --------------------------------------------------------------------------------------------------
 
 
-def ends(swarm: SimSwarm) -> tuple[set[str | None], float]:
+def end_reasons_and_spread(swarm: SimSwarm) -> tuple[set[str | None], float]:
     """Return the nodes' reasons for finishing, and the seconds between the first and the last finish."""
-    at = [node.events[-1][0] for node in swarm.nodes.values()]
-    return {node.engine.finished for node in swarm.nodes.values()}, max(at) - min(at)
+    end_times = [node.events[-1][0] for node in swarm.nodes.values()]
+    return {node.engine.finished for node in swarm.nodes.values()}, max(end_times) - min(end_times)
 
 
 @pytest.mark.parametrize("count", [4, *(pytest.param(count, marks=pytest.mark.slow) for count in (12, 24))])
 def test_a_short_run_of_many_nodes_does_not_overshoot(count: int) -> None:
     """The run lasts only twelve seconds, so the progress of late members must be extrapolated until it is reported."""
-    settings = SwarmSettings(samples_total=int(count * 12 * PER_S))
+    settings = SwarmSettings(samples_total=int(count * 12 * SAMPLES_PER_S))
     swarm = SimSwarm(1, settings, NetworkModel(delay_s=0.002, jitter_s=0.001))
     for number in range(count):
         swarm.add(f"n{number}", ("n0",) if number else (), Timing(step_s=STEP_S))
         swarm.run(0.1)
     assert swarm.run(60, lambda: not swarm.alive())
-    assert 0.99 < trained(swarm) / settings.samples_total < 1.04, trained(swarm) / settings.samples_total
-    assert ends(swarm)[1] < 4
+    assert 0.99 < total_samples(swarm) / settings.samples_total < 1.04, total_samples(swarm) / settings.samples_total
+    assert end_reasons_and_spread(swarm)[1] < 4
 
 
-def test_a_run_bounded_by_time() -> None:
+def test_time_limit_stops_all_nodes_together() -> None:
     """The whole schedule, with its forty evaluations, fits into the time limit."""
-    swarm = play(4, 1, SwarmSettings(time_s=30.0), spread=4)
+    swarm = start_swarm(4, 1, SwarmSettings(time_s=30.0), spread=4)
     assert swarm.run(60, lambda: not swarm.alive())
-    why, apart_s = ends(swarm)
-    assert why - {FOLLOWED} == {"the run is over: its time limit of 30 s has passed"} and apart_s < 2
+    reasons, spread_s = end_reasons_and_spread(swarm)
+    assert reasons - {ENDED_BY_MAJORITY} == {"the run is over: its time limit of 30 s has passed"} and spread_s < 2
     assert 30 < swarm.world.now() < 35
     assert all(EVALUATIONS - 2 <= len(node.said("evaluated")) <= EVALUATIONS for node in swarm.nodes.values())
 
@@ -191,7 +204,7 @@ def test_evaluations_take_at_most_a_tenth_of_the_time() -> None:
     assert 0.7 < len(swarm.nodes["n0"].said("evaluated")) * _SlowToEvaluate.SECONDS <= 1.0
 
 
-class _Good(IdleWorkers):
+class _ImprovingWorkers(IdleWorkers):
     """Workers whose accuracy rises with each evaluation. That of plain IdleWorkers is constant."""
 
     evaluations = 0
@@ -205,58 +218,61 @@ class _Good(IdleWorkers):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("improving_count", "is_ended"), [(2, False), (3, True)])
-def test_accuracy_ends_a_run_where_most_have_it(good: int, is_ended: bool) -> None:
+def test_target_accuracy_ends_run_once_majority_reaches_it(improving_count: int, is_ended: bool) -> None:
     """Two of four members are not a majority. Three end the run for everybody."""
-    swarm = SimSwarm(1, SwarmSettings(samples_total=int(4 * 100 * PER_S), target_accuracy=0.8))
+    swarm = SimSwarm(1, SwarmSettings(samples_total=int(4 * 100 * SAMPLES_PER_S), target_accuracy=0.8))
 
-    def better(machine: Machine) -> _Good:
-        return _Good(swarm.world, machine, 8, 32)
+    def improving_workers(machine: Machine) -> _ImprovingWorkers:
+        return _ImprovingWorkers(swarm.world, machine, 8, 32)
 
     for number in range(4):
         swarm.add(
-            f"n{number}", ("n0",) if number else (), Timing(step_s=STEP_S), better if 4 - number <= good else None
+            f"n{number}",
+            ("n0",) if number else (),
+            Timing(step_s=STEP_S),
+            improving_workers if 4 - number <= improving_count else None,
         )
     assert swarm.run(50, lambda: not swarm.alive()) == is_ended
-    wishing = [node.name for node in swarm.nodes.values() if node.node.progress.wants_end]
+    voting_to_end = [node.name for node in swarm.nodes.values() if node.node.progress.wants_end]
     if is_ended:
-        why = {name: node.engine.finished for name, node in swarm.nodes.items()}
-        assert why["n0"] == "the run is over: most members have ended the run"
-        assert all(why[f"n{n}"] == "the run is over: an accuracy of 0.8 is reached" for n in (1, 2, 3))
+        reasons = {name: node.engine.finished for name, node in swarm.nodes.items()}
+        assert reasons["n0"] == "the run is over: most members have ended the run"
+        assert all(reasons[f"n{n}"] == "the run is over: an accuracy of 0.8 is reached" for n in (1, 2, 3))
     else:
-        assert wishing == ["n2", "n3"] and all(node.node.phase == Phase.TRAINING for node in swarm.alive())
+        assert voting_to_end == ["n2", "n3"] and all(node.node.phase == Phase.TRAINING for node in swarm.alive())
 
 
 def test_a_plateau_ends_a_run() -> None:
     """The accuracy of idle workers is constant, so the plateau is detected after five evaluations."""
-    swarm = play(4, 2, SwarmSettings(samples_total=int(4 * 100 * PER_S), plateau=5))
+    swarm = start_swarm(4, 2, SwarmSettings(samples_total=int(4 * 100 * SAMPLES_PER_S), plateau=5))
     assert swarm.run(40, lambda: not swarm.alive())
-    assert ends(swarm)[0] <= {"the run is over: 5 evaluations without progress", FOLLOWED}
+    assert end_reasons_and_spread(swarm)[0] <= {"the run is over: 5 evaluations without progress", ENDED_BY_MAJORITY}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["pause", "kill"])
-def test_nobody_waits_long_for_one_that_stands_still_at_the_end(trouble: str) -> None:
+def test_stalled_member_delays_the_end_only_briefly(fault: str) -> None:
     """A member that stalls in its last steps delays its neighbours by at most eight seconds."""
-    swarm = play(5, 4, SwarmSettings(samples_total=int(5 * 30 * PER_S)))
+    swarm = start_swarm(5, 4, SwarmSettings(samples_total=int(5 * 30 * SAMPLES_PER_S)))
     assert swarm.run(60, lambda: any(node.node.phase == Phase.SETTLING for node in swarm.alive()))
-    last = next(node for node in swarm.alive() if node.node.phase == Phase.TRAINING)
-    if trouble == "kill":
-        swarm.kill(last.name)
+    straggler = next(node for node in swarm.alive() if node.node.phase == Phase.TRAINING)
+    if fault == "kill":
+        swarm.kill(straggler.name)
     else:
-        swarm.pause(last.name, 20.0)
-    others = [node for node in swarm.alive() if node is not last]
+        swarm.pause(straggler.name, 20.0)
+    others = [node for node in swarm.alive() if node is not straggler]
     assert swarm.run(9, lambda: not any(node.alive for node in others))
-    if trouble == "pause":
+    if fault == "pause":
         assert swarm.run(30, lambda: not swarm.alive()), "and it ends itself when it wakes"
-        assert "the run is over" in str(last.engine.finished)
+        assert "the run is over" in str(straggler.engine.finished)
 
 
-def test_who_gets_the_state_at_the_end_ends_with_the_others() -> None:
+def test_newcomer_during_final_averaging_ends_with_the_swarm() -> None:
     """It either takes part in the final averaging or reports that it came too late."""
     for seed in range(4):
-        swarm = play(3, seed, SwarmSettings(samples_total=int(3 * 10 * PER_S)))
+        swarm = start_swarm(3, seed, SwarmSettings(samples_total=int(3 * 10 * SAMPLES_PER_S)))
         assert swarm.run(60, lambda swarm=swarm: any(n.node.phase == Phase.SETTLING for n in swarm.alive()))
-        late = swarm.add("late", ("n0", "n1", "n2"), Timing(step_s=STEP_S))
-        assert swarm.run(20, lambda swarm=swarm: not swarm.alive()), late.node.phase
-        assert late.node.life.done.samples < 2 * PER_S
-        assert str(late.engine.finished).startswith(("the run is over", "the run ended before"))
+        newcomer = swarm.add("late", ("n0", "n1", "n2"), Timing(step_s=STEP_S))
+        assert swarm.run(20, lambda swarm=swarm: not swarm.alive()), newcomer.node.phase
+        assert newcomer.node.life.done.samples < 2 * SAMPLES_PER_S
+        assert str(newcomer.engine.finished).startswith(("the run is over", "the run ended before"))

@@ -32,45 +32,47 @@ def spec(tmp_path: Path) -> Path:
     return path
 
 
-def simulate(spec: Path, name: str, changes: dict[str, Any], **more: Any) -> gossip.Run:
-    options = {"nodes": 6, "step_s": 0.02, "together": True, "folder": spec.parent / name} | more
+def simulate(spec: Path, name: str, changes: dict[str, Any], **extra_options: Any) -> gossip.Run:
+    options = {"nodes": 6, "step_s": 0.02, "together": True, "folder": spec.parent / name} | extra_options
     return gossip.simulate(spec, changes, **options)
 
 
-def factors(run: gossip.Run) -> list[float]:
+def rate_scales(run: gossip.Run) -> list[float]:
     events = read_events(run.folder / "events.jsonl")
     return [event["rate_scale"] for event in events if event["event"] == "status" and event["step"] > 40]
 
 
 @pytest.mark.slow
-def test_a_swarm_learns_more_from_the_same_samples(spec: Path) -> None:
+def test_rate_scaling_lowers_error_at_equal_samples(spec: Path) -> None:
     plain, scaled = simulate(spec, "plain", {}), simulate(spec, "scaled", SCALED)
-    assert set(factors(plain)) == {1.0} and 2 < min(factors(scaled)) <= max(factors(scaled)) < 6
+    assert set(rate_scales(plain)) == {1.0} and 2 < min(rate_scales(scaled)) <= max(rate_scales(scaled)) < 6
     assert 1 - scaled.result["accuracy_min"] < 0.7 * (1 - plain.result["accuracy_min"])
 
 
 @pytest.mark.slow
-def test_an_upload_cap_holds_and_lowers_the_factor(spec: Path) -> None:
+def test_upload_cap_is_respected_and_lowers_rate_scale(spec: Path) -> None:
     changes = SCALED | {"train.learning_rate": 0.03, "train.samples": 100_000}
-    free, capped = simulate(spec, "free", changes), simulate(spec, "capped", changes | {"node.upload": "20 kB/s"})
-    sent = [max(node["bytes_sent"] for node in run.nodes) / run.result["seconds"] for run in (free, capped)]
+    uncapped, capped = simulate(spec, "free", changes), simulate(spec, "capped", changes | {"node.upload": "20 kB/s"})
+    sent = [max(node["bytes_sent"] for node in run.nodes) / run.result["seconds"] for run in (uncapped, capped)]
     assert sent[0] > 60_000 and sent[1] < 24_000
-    assert sum(factors(capped)) / len(factors(capped)) < 0.8 * sum(factors(free)) / len(factors(free))
+    assert sum(rate_scales(capped)) / len(rate_scales(capped)) < 0.8 * sum(rate_scales(uncapped)) / len(
+        rate_scales(uncapped)
+    )
 
 
 @pytest.mark.slow
-def test_a_network_with_batch_normalisation_keeps_its_factor_at_a_larger_distance(spec: Path) -> None:
+def test_batchnorm_model_keeps_rate_scale_at_larger_model_distance(spec: Path) -> None:
     layers = ["dense 32", "batchnorm", "relu", "dense classes"]
     run = simulate(spec, "normalised", SCALED | {"model.layers": layers, "train.learning_rate": 0.2}, delay_s=0.05)
     statuses = [event for event in read_events(run.folder / "events.jsonl") if event["event"] == "status"]
-    apart = [event["rate_scale"] for event in statuses if event["distance"] > 0.1]
-    assert len(apart) > 6 and statistics.median(apart) > 2.5
+    scales_when_distant = [event["rate_scale"] for event in statuses if event["distance"] > 0.1]
+    assert len(scales_when_distant) > 6 and statistics.median(scales_when_distant) > 2.5
 
 
 def test_exchanges_take_time_from_steps(spec: Path) -> None:
-    def step_s(every: int) -> float:
-        changes = {"exchange.every_steps": every, "train.samples": 10_000}
-        run = simulate(spec, f"every-{every}", changes, nodes=2, workload="quadratic", speed_spread=1.0)
+    def step_s(every_steps: int) -> float:
+        changes = {"exchange.every_steps": every_steps, "train.samples": 10_000}
+        run = simulate(spec, f"every-{every_steps}", changes, nodes=2, workload="quadratic", speed_spread=1.0)
         ends = [event for event in read_events(run.folder / "events.jsonl") if event["event"] == "settling"]
         return float(ends[0]["t"] / ends[0]["step"])
 
@@ -83,14 +85,16 @@ def test_exchanges_take_time_from_steps(spec: Path) -> None:
     [(4, "", 1), (2, "", 0), (4, 'scaling = "members"', 0)],
     ids=["four", "two", "scaled"],
 )
-def test_a_swarm_of_three_or_more_mentions_the_key_once(spec: Path, nodes: int, more: str, times: int) -> None:
-    spec.write_text(SPEC.replace("36_000", "20_000") + more)
-    words = ["--nodes", str(nodes), "--step", "20ms", "--workload", "none", "--run-dir", str(spec.parent / "run")]
-    said = CliRunner().invoke(cli, ["simulate", str(spec), *words], catch_exceptions=False).output
-    assert said.count('scaling = "members"') == times
+def test_scaling_is_suggested_once_for_three_or_more_nodes(
+    spec: Path, nodes: int, extra_toml: str, expected_mentions: int
+) -> None:
+    spec.write_text(SPEC.replace("36_000", "20_000") + extra_toml)
+    args = ["--nodes", str(nodes), "--step", "20ms", "--workload", "none", "--run-dir", str(spec.parent / "run")]
+    output = CliRunner().invoke(cli, ["simulate", str(spec), *args], catch_exceptions=False).output
+    assert output.count('scaling = "members"') == expected_mentions
 
 
-def test_the_key_changes_the_hash_only_where_it_is_on(spec: Path) -> None:
+def test_scaling_changes_experiment_hash_only_when_enabled(spec: Path) -> None:
     """Older versions lack this setting, and must still agree on the experiment's hash."""
     plain, off, on = (gossip.experiment(spec, changes) for changes in ({}, {"train.scaling": "none"}, SCALED))
     assert b"scaling" not in plain.canonical() and plain.hash == off.hash != on.hash

@@ -27,21 +27,21 @@ class SoftmaxRegression:
         return np.random.default_rng(seed).normal(0, 0.01, self.dim).astype(np.float32)
 
     def loss_and_grad(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray) -> float:
-        inputs, powers = self._look(x, images)
-        of_label = np.arange(len(labels)), labels
-        loss = -np.log(powers[of_label]).mean()
-        powers[of_label] -= 1
-        grads = (powers / len(labels)).T @ inputs
+        inputs, probabilities = self._forward(x, images)
+        label_indices = np.arange(len(labels)), labels
+        loss = -np.log(probabilities[label_indices]).mean()
+        probabilities[label_indices] -= 1
+        grads = (probabilities / len(labels)).T @ inputs
         gradient[: self.dim] = grads.ravel()
         return float(loss)
 
     def evaluate(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray) -> Evaluation:
-        _, powers = self._look(x, images)
-        said = powers.argmax(1).astype(np.uint8)
-        loss = -np.log(powers[np.arange(len(labels)), labels]).mean()
-        return Evaluation(float(loss), float((said == labels).mean()), said)
+        _, probabilities = self._forward(x, images)
+        predictions = probabilities.argmax(1).astype(np.uint8)
+        loss = -np.log(probabilities[np.arange(len(labels)), labels]).mean()
+        return Evaluation(float(loss), float((predictions == labels).mean()), predictions)
 
-    def _look(self, x: np.ndarray, images: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    def _forward(self, x: np.ndarray, images: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         inputs = np.column_stack([images.reshape(len(images), -1) / np.float32(255), np.ones(len(images), np.float32)])
         logits = inputs @ x[: self.dim].reshape(self.classes, -1).T
         exponentials = np.exp(logits - logits.max(1, keepdims=True))
@@ -49,22 +49,22 @@ class SoftmaxRegression:
 
 
 @pytest.mark.slow
-def test_thirty_lines_of_numpy_train_through_the_node() -> None:
+def test_custom_numpy_model_trains_in_a_swarm() -> None:
     """Each of two nodes has five of the ten digits, so accuracy above 50 % requires working exchanges."""
     dataset, spec = load_dataset(find_recipe("glyphs")), TrainSpec(samples=60_000, learning_rate=0.02, warmup=0.03)
     trainers: dict[str, Trainer] = {}
 
-    def a_trainer(shard: int) -> Trainer:
+    def make_trainer(shard: int) -> Trainer:
         model = SoftmaxRegression(784, 10)
-        mine = np.flatnonzero(dataset.train_labels // 5 == shard)
-        return Trainer(spec, 1, model, dataset, mine, order_seed=shard)
+        indices = np.flatnonzero(dataset.train_labels // 5 == shard)
+        return Trainer(spec, 1, model, dataset, indices, order_seed=shard)
 
     settings = SwarmSettings(
         samples_total=spec.samples,
         batch=32,
         every_steps=8,
         blocks=0.5,
-        fragments=a_trainer(0).replica.fragments,
+        fragments=make_trainer(0).replica.fragments,
         average_momentum="auto",
         momentum=spec.shared_momentum,
     )
@@ -72,7 +72,7 @@ def test_thirty_lines_of_numpy_train_through_the_node() -> None:
     for shard, name in enumerate("ab"):
 
         def workers(machine: Machine, shard: int = shard) -> InlineWorkers:
-            trainers[machine.name] = a_trainer(shard)
+            trainers[machine.name] = make_trainer(shard)
             return InlineWorkers(swarm.world, machine, trainers[machine.name], 8)
 
         swarm.add(name, ("a",) if shard else (), None, workers)

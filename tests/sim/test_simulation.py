@@ -38,42 +38,42 @@ def spec(tmp_path: Path) -> Path:
     return path
 
 
-def simulate(spec: Path, run: Path, *words: str, hash_seed: str = "") -> dict[str, Any]:
+def simulate(spec: Path, run: Path, *args: str, hash_seed: str = "") -> dict[str, Any]:
     """Run `gossip simulate` and return its result. With `hash_seed`, use a subprocess with that PYTHONHASHSEED."""
-    command = ["simulate", str(spec), "--nodes", "4", "--run-dir", str(run), "--json", *words]
+    command = ["simulate", str(spec), "--nodes", "4", "--run-dir", str(run), "--json", *args]
     if hash_seed:
-        own = os.environ | {"PYTHONHASHSEED": hash_seed}
+        env = os.environ | {"PYTHONHASHSEED": hash_seed}
         process = [sys.executable, "-m", "gossip", *command]
-        said = subprocess.run(process, env=own, capture_output=True, text=True, check=True).stdout
+        output = subprocess.run(process, env=env, capture_output=True, text=True, check=True).stdout
     else:
-        said = CliRunner().invoke(cli, command, catch_exceptions=False).output
-    result: dict[str, Any] = json.loads(said.splitlines()[-1])
+        output = CliRunner().invoke(cli, command, catch_exceptions=False).output
+    result: dict[str, Any] = json.loads(output.splitlines()[-1])
     return result
 
 
 @pytest.mark.slow
-def test_a_seed_is_a_run_bit_for_bit(spec: Path, tmp_path: Path) -> None:
+def test_same_seed_reproduces_run_exactly(spec: Path, tmp_path: Path) -> None:
     """This holds across processes and hash seeds. The digest is the SHA-256 of events.jsonl."""
-    words = ("--preset", "home", "--step", "5ms")
+    args = ("--preset", "home", "--step", "5ms")
     spec.write_text(SPEC.replace("60_000", "40_000"))
-    first = simulate(spec, tmp_path / "a", *words)
-    again = simulate(spec, tmp_path / "b", *words, hash_seed="2")
-    other = simulate(spec, tmp_path / "c", *words, "--seed", "2")
-    assert first["digest"] == again["digest"] != other["digest"]
+    first = simulate(spec, tmp_path / "a", *args)
+    repeat = simulate(spec, tmp_path / "b", *args, hash_seed="2")
+    other = simulate(spec, tmp_path / "c", *args, "--seed", "2")
+    assert first["digest"] == repeat["digest"] != other["digest"]
     assert first["digest"] == hashlib.sha256((tmp_path / "a" / "events.jsonl").read_bytes()).hexdigest()
-    assert first["accuracy_min"] == again["accuracy_min"] > 0.35, "more than a node's own three digits"
+    assert first["accuracy_min"] == repeat["accuracy_min"] > 0.35, "more than a node's own three digits"
 
 
 @pytest.mark.slow
-def test_a_simulation_leaves_what_a_live_run_leaves(spec: Path, tmp_path: Path) -> None:
+def test_simulation_writes_same_files_as_live_run(spec: Path, tmp_path: Path) -> None:
     """Tools that read a run folder should not need to know whether the run was simulated."""
     run = tmp_path / "run"
     result = simulate(spec, run, "--step", "5ms", "--partition", "1s@1s", "--churn", "60%/min")
     assert {"spec.toml", "run.json", "events.jsonl", "model.safetensors", "accuracy.svg"} <= {
         path.name for path in run.iterdir()
     }
-    told = {event["event"] for event in read_events(run / "events.jsonl")}
-    assert {"training", "status", "exchange_mixed", "evaluated", "settling", "finished"} <= told
+    event_names = {event["event"] for event in read_events(run / "events.jsonl")}
+    assert {"training", "status", "exchange_mixed", "evaluated", "settling", "finished"} <= event_names
     assert result["bytes_by_kind"]["heartbeat"]["sent"] > 0 and result["bytes_by_kind"]["handshake"]["sent"] > 0
     evaluated = CliRunner().invoke(cli, ["eval", str(run), "--json"])
     assert json.loads(evaluated.output.splitlines()[-1])["accuracy"] == pytest.approx(result["accuracy_of_mean_model"])
@@ -92,12 +92,12 @@ def test_a_simulation_leaves_what_a_live_run_leaves(spec: Path, tmp_path: Path) 
         (["--trials", "3"], "leave out SPEC"),
     ],
 )
-def test_figures_that_cannot_be_end_in_one_line(spec: Path, words: list[str], said: str) -> None:
-    outcome = CliRunner().invoke(cli, ["simulate", str(spec), *words])
-    assert outcome.exit_code == 2 and said in outcome.output.splitlines()[-1]
+def test_invalid_option_prints_one_line_error(spec: Path, args: list[str], message: str) -> None:
+    outcome = CliRunner().invoke(cli, ["simulate", str(spec), *args])
+    assert outcome.exit_code == 2 and message in outcome.output.splitlines()[-1]
 
 
-def test_a_run_cut_short_is_added_up(spec: Path, tmp_path: Path) -> None:
+def test_run_stopped_early_still_saves_summary_and_model(spec: Path, tmp_path: Path) -> None:
     """--time stops a run in the same way as Ctrl-C."""
     result = simulate(spec, tmp_path / "run", "--step", "5ms", "--time", "0.5s", "--together")
     assert result["virtual_s"] == pytest.approx(0.5) and len(result["survivors"]) == 4
@@ -105,7 +105,7 @@ def test_a_run_cut_short_is_added_up(spec: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("workload", [pytest.param("quadratic", marks=pytest.mark.slow), "none"])
-def test_nodes_may_do_less_than_train(workload: str, spec: Path, tmp_path: Path) -> None:
+def test_cheap_workloads_still_exchange(workload: str, spec: Path, tmp_path: Path) -> None:
     """They exercise the protocol and count its bytes without the cost of real training."""
     result = simulate(spec, tmp_path / "run", "--step", "5ms", "--workload", workload)
     assert result["survivors"] and result["bytes_by_kind"]["exchange"]["sent"] > 100_000
@@ -114,11 +114,11 @@ def test_nodes_may_do_less_than_train(workload: str, spec: Path, tmp_path: Path)
 
 
 @pytest.mark.slow
-def test_a_toy_problem_sends_what_a_large_model_would(spec: Path, tmp_path: Path) -> None:
+def test_quadratic_workload_sends_as_many_bytes_as_full_model(spec: Path, tmp_path: Path) -> None:
     """It computes only a few parameters, so that simulating a large model is faster than training it."""
     spec.write_text(SPEC.replace("dense 16", "dense 4000") + "[exchange]\nevery_steps = 8\nblocks = 0.5\n")
-    words = ("--step", "50ms", "--time", "6s", "--workload")
-    toy, idle = (simulate(spec, tmp_path / workload, *words, workload) for workload in ("quadratic", "none"))
+    args = ("--step", "50ms", "--time", "6s", "--workload")
+    toy, idle = (simulate(spec, tmp_path / workload, *args, workload) for workload in ("quadratic", "none"))
     assert toy["accuracy_min"] > 0.5 and toy["survivors"] == idle["survivors"]
     sent, modelled = (result["bytes_by_kind"]["exchange"]["sent"] for result in (toy, idle))
     assert sent == pytest.approx(modelled, rel=0.25)
@@ -127,12 +127,12 @@ def test_a_toy_problem_sends_what_a_large_model_would(spec: Path, tmp_path: Path
     assert state > parameters, "each newcomer gets one byte per parameter, and as much momentum as lz4 leaves"
 
 
-def test_what_a_trial_cannot_use_is_refused() -> None:
+def test_nodes_option_requires_spec() -> None:
     outcome = CliRunner().invoke(cli, ["simulate", "--nodes", "100"])
     assert outcome.exit_code == 2 and "--nodes needs a SPEC" in outcome.output
 
 
-def test_more_nodes_than_fit_are_refused_with_how_many_do(
+def test_too_many_nodes_are_refused_with_number_that_fit(
     spec: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The memory check must run before any node is allocated."""
@@ -144,6 +144,6 @@ def test_more_nodes_than_fit_are_refused_with_how_many_do(
 
 
 @pytest.mark.slow
-def test_a_drawn_trial_tells_how_it_went() -> None:
+def test_fault_trial_prints_summary() -> None:
     outcome = CliRunner().invoke(cli, ["simulate", "--seed", "7"])
     assert outcome.exit_code == 0 and outcome.output.startswith("1 trial passed")

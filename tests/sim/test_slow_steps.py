@@ -19,76 +19,78 @@ from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SWARM, SimNode, SimSwarm, SwarmSettings
 
 STEPS_S = (0.001, 0.01, 0.1, 1.0, 4.0, 20.0, 60.0)
-NEWS_S = 2.0
-SECONDS = 20.0
-STEPS_EACH = 8  # a run lasts at least this many steps of the median member
+STALENESS_S = 2.0
+RUN_S_MIN = 20.0
+MEMBER_STEPS_MIN = 8  # a run lasts at least this many steps of the median member
 
 
-class BesideTheLoop(IdleWorkers):
+class UserLoopWorkers(IdleWorkers):
     """Workers that answer peers during a step, as the node beside a user's training loop does."""
 
     _rest_of_step_s = 0.0  # type: ignore[assignment]
 
 
-class Count:
+class StepCountRun:
     """A swarm with a shared budget of steps, like `steps` in `gossip.torch.join`. The batch size is 1."""
 
     def __init__(self, steps_s: Sequence[float], seed: int = 1, share: float = 1.0) -> None:
         """Start one member for each step duration in `steps_s`. The step budget is divided by `share`."""
-        ordinary_s = sorted(steps_s)[len(steps_s) // 2]
-        self.per_s = sum(1 / step_s for step_s in steps_s)
-        self.steps = round(self.per_s * max(SECONDS, STEPS_EACH * ordinary_s) / share)
+        median_step_s = sorted(steps_s)[len(steps_s) // 2]
+        self.steps_per_s = sum(1 / step_s for step_s in steps_s)
+        self.steps = round(self.steps_per_s * max(RUN_S_MIN, MEMBER_STEPS_MIN * median_step_s) / share)
         settings = SwarmSettings(
             samples_total=self.steps, batch=1, is_every_free=True, are_blocks_free=True, checkpoint_every_s=10.0
         )
         self.swarm = SimSwarm(seed, settings, NetworkModel(delay_s=0.02, jitter_s=0.01))
         self.swarm.is_checked = False
-        self.lost = 0  # steps of members that crashed and came back: counted, and made again
+        self.repeated_steps = 0  # steps of members that crashed and came back: counted, and made again
         for number, step_s in enumerate(steps_s):
             self.add(f"n{number}", step_s)
 
     def add(self, name: str, step_s: float) -> SimNode:
         return self.swarm.add(name, ("n0",) if self.swarm.nodes else (), Timing(step_s=step_s), self.workers)
 
-    def workers(self, machine: Machine) -> BesideTheLoop:
-        return BesideTheLoop(self.swarm.world, machine, self.swarm.settings.every_steps, 1)
+    def workers(self, machine: Machine) -> UserLoopWorkers:
+        return UserLoopWorkers(self.swarm.world, machine, self.swarm.settings.every_steps, 1)
 
     @property
     def finished(self) -> int:
-        return sum(node.node.life.done.samples for node in self.swarm.nodes.values()) + self.lost
+        return sum(node.node.life.done.samples for node in self.swarm.nodes.values()) + self.repeated_steps
 
     @property
     def tolerance(self) -> float:
-        return len(self.swarm.nodes) + NEWS_S * self.per_s
+        return len(self.swarm.nodes) + STALENESS_S * self.steps_per_s
 
     def run_to(self, share: float) -> None:
         """Run until the fraction `share` of the steps is done, checking all progress estimates on the way."""
-        ends_s = 3 * self.steps / self.per_s
-        began = self.swarm.world.now()
+        timeout_s = 3 * self.steps / self.steps_per_s
+        started_at = self.swarm.world.now()
         while self.finished < share * self.steps and self.swarm.alive():
-            self.swarm.run(max(0.5, 0.13 * self.steps / self.per_s))
-            self.check_readings()
-            assert self.swarm.world.now() < began + ends_s, f"{self.finished} of {self.steps} steps"
+            self.swarm.run(max(0.5, 0.13 * self.steps / self.steps_per_s))
+            self.check_progress()
+            assert self.swarm.world.now() < started_at + timeout_s, f"{self.finished} of {self.steps} steps"
 
-    def check_readings(self) -> None:
+    def check_progress(self) -> None:
         finished = self.finished
         for node in self.swarm.alive():
             if node.node.phase == Phase.TRAINING and node.node.life.done.steps:
-                off = node.node.progress.fraction * self.steps - min(finished, self.steps)
-                assert abs(off) <= self.tolerance, f"{node.name} is off by {off:.1f} steps at {finished}"
+                error = node.node.progress.fraction * self.steps - min(finished, self.steps)
+                assert abs(error) <= self.tolerance, f"{node.name} is off by {error:.1f} steps at {finished}"
 
     def end(self) -> None:
         self.run_to(1.0)
         assert self.swarm.run(
-            30 + 2 * max(self.swarm.nodes[n].machine.pace.step_s for n in self.swarm.nodes), self.over
+            30 + 2 * max(self.swarm.nodes[n].machine.pace.step_s for n in self.swarm.nodes), self.is_over
         )
-        assert -NEWS_S * self.per_s <= self.finished - self.steps <= self.tolerance, f"{self.finished} of {self.steps}"
+        assert -STALENESS_S * self.steps_per_s <= self.finished - self.steps <= self.tolerance, (
+            f"{self.finished} of {self.steps}"
+        )
 
-    def over(self) -> bool:
+    def is_over(self) -> bool:
         return not self.swarm.alive()
 
 
-def speeds(count: int, step_s: float, spread: float) -> list[float]:
+def step_durations(count: int, step_s: float, spread: float) -> list[float]:
     """Return `count` step durations between `step_s / spread` and `step_s`, shuffled."""
     steps_s = [step_s / spread ** (number / (count - 1)) for number in range(count)]
     random.Random(count).shuffle(steps_s)
@@ -105,77 +107,77 @@ def speeds(count: int, step_s: float, spread: float) -> list[float]:
         *(pytest.param(10, spread, 1.0, marks=pytest.mark.slow) for spread in (1.0, 10.0)),
     ],
 )
-def test_members_share_the_steps(count: int, spread: float, step_s: float) -> None:
+def test_total_steps_match_budget(count: int, spread: float, step_s: float) -> None:
     """If slow members held back each other's progress estimates, they would make up to twice the budgeted steps."""
-    Count(speeds(count, step_s, spread)).end()
+    StepCountRun(step_durations(count, step_s, spread)).end()
 
 
-def pause(played: Count) -> None:
+def pause(run: StepCountRun) -> None:
     """Have the owner pause the swarm for the duration of three steps."""
-    swarm = played.swarm
+    swarm = run.swarm
     swarm.tell("n1", swarm.owner.command(SWARM, 1, "pause", ""), b"c" * 32)
     swarm.run(3 * swarm.nodes["n1"].machine.pace.step_s)
     swarm.tell("n0", swarm.owner.command(SWARM, 2, "resume", ""), b"c" * 32)
 
 
-def join(played: Count) -> None:
-    step_s = played.swarm.nodes["n0"].machine.pace.step_s
-    played.add("late", step_s)
-    played.per_s += 1 / step_s
+def join(run: StepCountRun) -> None:
+    step_s = run.swarm.nodes["n0"].machine.pace.step_s
+    run.add("late", step_s)
+    run.steps_per_s += 1 / step_s
 
 
-def die(played: Count) -> None:
-    played.swarm.kill("n1")
+def crash(run: StepCountRun) -> None:
+    run.swarm.kill("n1")
 
 
-def restart(played: Count) -> None:
+def restart(run: StepCountRun) -> None:
     """Crash a member, and restart it from its checkpoint one step later."""
-    before = played.swarm.nodes["n1"]
-    played.swarm.kill("n1")
-    played.swarm.run(before.machine.pace.step_s)
-    played.lost += before.node.life.done.samples - before.disk.samples
-    played.swarm.restart("n1", pace=before.machine.pace, make_workers=played.workers)
+    before = run.swarm.nodes["n1"]
+    run.swarm.kill("n1")
+    run.swarm.run(before.machine.pace.step_s)
+    run.repeated_steps += before.node.life.done.samples - before.disk.samples
+    run.swarm.restart("n1", pace=before.machine.pace, make_workers=run.workers)
 
 
 @pytest.mark.parametrize(
     "step_s", [4.0, *(pytest.param(step_s, marks=pytest.mark.slow) for step_s in (0.01, 0.1, 60.0))]
 )
-@pytest.mark.parametrize("event", [pause, join, die, restart])
-def test_the_count_outlasts(event: Callable[[Count], None], step_s: float) -> None:
+@pytest.mark.parametrize("event", [pause, join, crash, restart])
+def test_step_count_survives_pause_join_crash_and_restart(event: Callable[[StepCountRun], None], step_s: float) -> None:
     """The event occurs in the middle of the run, while steps are in progress."""
-    played = Count(speeds(4, step_s, 3.0))
-    played.run_to(0.4)
-    event(played)
-    played.end()
+    run = StepCountRun(step_durations(4, step_s, 3.0))
+    run.run_to(0.4)
+    event(run)
+    run.end()
 
 
-def all_at_once(status: Status) -> Status:
+def exaggerate_progress(status: Status) -> Status:
     return replace(status, samples=10**15, samples_per_s=9e11, swarm_samples=10**15, run_s=9e11, wants_end=True)
 
 
-def nothing_done(status: Status) -> Status:
+def report_no_progress(status: Status) -> Status:
     return replace(status, samples=0, swarm_samples=1, run_s=0.0)
 
 
 @pytest.mark.parametrize("step_s", [4.0, pytest.param(60.0, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("lie", [all_at_once, nothing_done])
-def test_one_liar_moves_nobodys_count_by_more_than_its_own(lie: Callable[[Status], Status], step_s: float) -> None:
+@pytest.mark.parametrize("lie", [exaggerate_progress, report_no_progress])
+def test_liar_shifts_step_count_by_at_most_its_own_steps(lie: Callable[[Status], Status], step_s: float) -> None:
     """The lies start before any step is done. The liar's real steps may or may not be counted."""
-    played = Count([step_s] * 5)
-    played.swarm.lie("n1", lie)
-    liar, honest = played.swarm.nodes["n1"], [node for name, node in played.swarm.nodes.items() if name != "n1"]
-    while played.finished < 0.8 * played.steps:
-        played.swarm.run(1.3 * step_s)
+    run = StepCountRun([step_s] * 5)
+    run.swarm.lie("n1", lie)
+    liar, honest = run.swarm.nodes["n1"], [node for name, node in run.swarm.nodes.items() if name != "n1"]
+    while run.finished < 0.8 * run.steps:
+        run.swarm.run(1.3 * step_s)
         assert all(node.node.phase == Phase.TRAINING for node in honest), [node.engine.finished for node in honest]
-        if played.finished > played.steps / 4:
-            off = [node.node.progress.fraction * played.steps - played.finished for node in honest]
-            assert max(map(abs, off)) <= played.tolerance + liar.node.life.done.samples, off
+        if run.finished > run.steps / 4:
+            error = [node.node.progress.fraction * run.steps - run.finished for node in honest]
+            assert max(map(abs, error)) <= run.tolerance + liar.node.life.done.samples, error
 
 
-class Averages(IdleWorkers):
+class FinalAveragingCounter(IdleWorkers):
     """Workers that answer only between steps, and count the exchanges after training has stopped."""
 
-    averaged = 0
+    final_exchanges = 0
     has_stopped = False
 
     def submit(self, effect: ev.Effect) -> None:
@@ -184,34 +186,34 @@ class Averages(IdleWorkers):
 
     def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
         if self.has_stopped and isinstance(effect, ev.Respond | ev.Apply):
-            self.averaged += 1
+            self.final_exchanges += 1
         return super()._answer_to(effect)
 
 
 @pytest.mark.parametrize(
     "steps_s", [(20.0, 20.0), *(pytest.param(case, marks=pytest.mark.slow) for case in ((6.0, 50.0), (60.0,) * 4))]
 )
-def test_the_last_averaging_waits_for_steps_under_way(steps_s: tuple[float, ...]) -> None:
+def test_final_averaging_waits_for_steps_in_progress(steps_s: tuple[float, ...]) -> None:
     """Otherwise members would leave with different models before slow peers could answer."""
     swarm = SimSwarm(1, SwarmSettings(samples_total=round(400 * sum(1 / step_s for step_s in steps_s)), batch=1))
-    workers: list[Averages] = []
+    workers: list[FinalAveragingCounter] = []
 
-    def make(machine: Machine) -> Averages:
-        workers.append(Averages(swarm.world, machine, 8, 1))
+    def make_workers(machine: Machine) -> FinalAveragingCounter:
+        workers.append(FinalAveragingCounter(swarm.world, machine, 8, 1))
         return workers[-1]
 
     for number, step_s in enumerate(steps_s):
-        swarm.add(f"n{number}", ("n0",) if number else (), Timing(step_s=step_s), make)
+        swarm.add(f"n{number}", ("n0",) if number else (), Timing(step_s=step_s), make_workers)
     assert swarm.run(1_500, lambda: not swarm.alive())
-    assert all(each.averaged >= 2 for each in workers), [each.averaged for each in workers]
+    assert all(counter.final_exchanges >= 2 for counter in workers), [counter.final_exchanges for counter in workers]
 
 
-def test_a_newcomer_in_the_first_step_knows_how_long_the_run_has_gone_on() -> None:
+def test_newcomer_during_first_step_learns_elapsed_time() -> None:
     """No step is done yet. If the newcomer's run time started at 0, it would hold back the others' clocks."""
     swarm = SimSwarm(1, SwarmSettings(time_s=300.0, batch=1))
-    swarm.add("n0", (), Timing(step_s=60.0), lambda machine: BesideTheLoop(swarm.world, machine, 8, 1))
+    swarm.add("n0", (), Timing(step_s=60.0), lambda machine: UserLoopWorkers(swarm.world, machine, 8, 1))
     swarm.run(40)
-    swarm.add("n1", ("n0",), Timing(step_s=60.0), lambda machine: BesideTheLoop(swarm.world, machine, 8, 1))
+    swarm.add("n1", ("n0",), Timing(step_s=60.0), lambda machine: UserLoopWorkers(swarm.world, machine, 8, 1))
     assert swarm.run(130, lambda: swarm.nodes["n1"].node.life.done.steps == 1)
     assert swarm.nodes["n1"].node.progress.samples == sum(node.node.life.done.steps for node in swarm.alive())
     assert swarm.run(400, lambda: not swarm.alive())

@@ -10,10 +10,10 @@ from gossip.sim.machine import IdleWorkers, Machine, Timing
 from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 
-PACE = Timing(step_s=0.05)
+TIMING = Timing(step_s=0.05)
 
 
-class Stoppable(IdleWorkers):
+class SuspendableWorkers(IdleWorkers):
     """Workers that are suspended together with their node, like the threads of a stopped process."""
 
     def __init__(self, swarm: SimSwarm, machine: Machine) -> None:
@@ -27,33 +27,33 @@ class Stoppable(IdleWorkers):
             super()._end_period(generation, steps, batch, step_s)
 
 
-def begun(names: str, **settings: float) -> SimSwarm:
+def start_swarm(names: str, **settings: float) -> SimSwarm:
     """Start one node for each letter of `names`, and train for 10 s."""
     swarm = SimSwarm(1, SwarmSettings(**settings), NetworkModel(delay_s=0.01))  # type: ignore[arg-type]
     for name in names:
-        swarm.add(name, () if name == "a" else ("a",), PACE, lambda machine: Stoppable(swarm, machine))
+        swarm.add(name, () if name == "a" else ("a",), TIMING, lambda machine: SuspendableWorkers(swarm, machine))
     swarm.run(10)
     return swarm
 
 
 def trained_s(swarm: SimSwarm, name: str) -> float:
-    return swarm.nodes[name].node.life.done.steps * PACE.step_s
+    return swarm.nodes[name].node.life.done.steps * TIMING.step_s
 
 
 @pytest.mark.parametrize("frozen", ["a", "b"], ids=["the founder", "a joiner"])
-def test_two_with_their_own_data_train_the_whole_time_although_one_stood_still(frozen: str) -> None:
-    swarm = begun("ab", time_s=40.0, holds_out_own=True)
+def test_suspension_does_not_shorten_run_of_two_members_with_own_data(frozen: str) -> None:
+    swarm = start_swarm("ab", time_s=40.0, holds_out_own=True)
     swarm.pause(frozen, 100.0)
     assert swarm.run(200, lambda: not swarm.alive())
     assert 33 < trained_s(swarm, frozen) <= 41
-    ended = [at for node in swarm.nodes.values() for at, name, _ in node.events if name == "settling"]
-    assert len(ended) == 2 and max(ended) - min(ended) < 1.0
+    end_times = [at for node in swarm.nodes.values() for at, name, _ in node.events if name == "settling"]
+    assert len(end_times) == 2 and max(end_times) - min(end_times) < 1.0
 
 
 @pytest.mark.parametrize("limit", [{"time_s": 30.0}, {"samples_total": 3 * 30 * 640}], ids=["time", "samples"])
-def test_a_swarm_that_stood_still_as_a_whole_goes_on_where_it_was(limit: dict[str, float]) -> None:
+def test_suspending_all_members_does_not_advance_progress(limit: dict[str, float]) -> None:
     """This is Ctrl-Z on `gossip train`. No member may assume that the others trained in the meantime."""
-    swarm = begun("abc", **limit)
+    swarm = start_swarm("abc", **limit)
     for name in "abc":
         swarm.pause(name, 100.0)
     swarm.run(101)
@@ -61,16 +61,16 @@ def test_a_swarm_that_stood_still_as_a_whole_goes_on_where_it_was(limit: dict[st
 
 
 @pytest.mark.parametrize("names", ["ab", "abc"])
-def test_time_in_which_others_trained_counts_for_a_member_that_stood_still(names: str) -> None:
+def test_suspended_member_adopts_swarms_run_time(names: str) -> None:
     """It has the others' learning rate at once, and does not hold back their clocks."""
-    swarm = begun(names, time_s=200.0)
+    swarm = start_swarm(names, time_s=200.0)
     swarm.pause("b", 60.0)
     swarm.run(70)
     assert [node.node.progress.run_s for node in swarm.alive()] == pytest.approx([80.0] * len(names), abs=1.5)
 
 
-def test_a_member_that_waited_alone_takes_over_the_time_of_those_that_trained_on() -> None:
-    swarm = begun("abc", time_s=200.0, holds_out_own=True)
+def test_isolated_member_adopts_swarms_run_time_on_reconnect() -> None:
+    swarm = start_swarm("abc", time_s=200.0, holds_out_own=True)
     swarm.cut(("a",), ("b", "c"))
     swarm.run(60)
     assert swarm.nodes["a"].node.phase == Phase.PAUSED
@@ -79,16 +79,16 @@ def test_a_member_that_waited_alone_takes_over_the_time_of_those_that_trained_on
     assert [node.node.progress.run_s for node in swarm.alive()] == pytest.approx([85.0] * 3, abs=1.5)
 
 
-def test_a_member_with_its_own_data_ends_when_the_only_other_one_does() -> None:
+def test_member_with_own_data_ends_when_its_only_peer_ends() -> None:
     """It ends although one of two is no majority. The peer's clock is far ahead, as in 0.3.0 after a suspension."""
-    swarm = begun("ab", time_s=100.0, holds_out_own=True)
+    swarm = start_swarm("ab", time_s=100.0, holds_out_own=True)
     swarm.nodes["b"].node.progress.samples_total = 1
     assert swarm.run(15, lambda: not swarm.alive())
     assert trained_s(swarm, "a") < 12
 
 
 def test_a_member_that_missed_the_end_says_which_model_it_has() -> None:
-    swarm = begun("abc", time_s=20.0, holds_out_own=True)
+    swarm = start_swarm("abc", time_s=20.0, holds_out_own=True)
     swarm.pause("c", 60.0)
     assert swarm.run(100 + ALONE_S, lambda: not swarm.alive())
     assert "the last one that this node had in common" in swarm.nodes["c"].said("leaving")[0]["why"]

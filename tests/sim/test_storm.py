@@ -19,40 +19,47 @@ from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 MEMBERS = 4
 FRAGMENTS = 8  # half a million parameters: 1.07 MB, plus second copies of 2 audited fragments
 LINK = NetworkModel(delay_s=0.03, jitter_s=0.02, upload_bytes_per_s=1_250_000)  # 10 Mbit/s up
-LIE = b"l"
+CORRUPT_BYTE = b"l"
 
 
-class Collector(IdleWorkers):
+class DownloadWorkers(IdleWorkers):
     """Workers with realistic fragment sizes. They detect corrupt fragments only when donors are compared."""
 
     OFFER, ANSWER, FRAGMENT = b"o" * 40_000, b"a" * 20_000, b"f" * 133_000
 
     def __init__(self, *arguments: Any, is_liar: bool) -> None:
         super().__init__(*arguments)
-        self._gave: dict[int, dict[bytes, bool]] = {}  # by fragment and donor
+        self._is_corrupt: dict[int, dict[bytes, bool]] = {}  # by fragment and donor
         if is_liar:
-            self.FRAGMENT = LIE * 133_000
+            self.FRAGMENT = CORRUPT_BYTE * 133_000
 
     def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
         match effect:
             case ev.LoadFragment(peer, header, body, keep):
-                before = self._gave.get(header.number, {}) if keep else {}
-                self._gave[header.number] = {**before, peer: body.startswith(LIE)}
+                before = self._is_corrupt.get(header.number, {}) if keep else {}
+                self._is_corrupt[header.number] = {**before, peer: body.startswith(CORRUPT_BYTE)}
             case ev.CompareDonors(donors):  # like the real trainer, drop the fragments of rejected donors
-                for index, copies in self._gave.items():
-                    self._gave[index] = {peer: lie for peer, lie in copies.items() if peer in donors}
-                return ev.DonorsCompared(tuple(self._loss_of(peer) for peer in donors), 2.3)
+                for index, copies in self._is_corrupt.items():
+                    self._is_corrupt[index] = {
+                        peer: is_corrupt for peer, is_corrupt in copies.items() if peer in donors
+                    }
+                return ev.DonorsCompared(tuple(self._donor_loss(peer) for peer in donors), 2.3)
         return super()._answer_to(effect)
 
-    def _loss_of(self, peer: bytes) -> ev.DonorLoss:
+    def _donor_loss(self, peer: bytes) -> ev.DonorLoss:
         """Return the loss with and without this donor's fragments. A single corrupt fragment ruins the model."""
-        mine = [copies.get(peer, next(iter(copies.values()))) for copies in self._gave.values() if copies]
-        others = [[lie for giver, lie in copies.items() if giver != peer] for copies in self._gave.values()]
-        without = 1e6 if any(lies and lies[0] for lies in others) else 2.0
-        return ev.DonorLoss(peer, 1e6 if any(mine) else 0.5, without)
+        corrupt_with_donor = [
+            copies.get(peer, next(iter(copies.values()))) for copies in self._is_corrupt.values() if copies
+        ]
+        others = [
+            [is_corrupt for donor, is_corrupt in copies.items() if donor != peer]
+            for copies in self._is_corrupt.values()
+        ]
+        loss_without_donor = 1e6 if any(flags and flags[0] for flags in others) else 2.0
+        return ev.DonorLoss(peer, 1e6 if any(corrupt_with_donor) else 0.5, loss_without_donor)
 
 
-class Storm:
+class JoinStorm:
     """Four training members, and `count` newcomers that all join through the first member within a second."""
 
     def __init__(self, seed: int, count: int, liar: str = "") -> None:
@@ -61,15 +68,15 @@ class Storm:
         self.liar = liar
         for number in range(MEMBERS):
             self._add(f"n{number}", ("n0",) if number else ())
-        assert self.swarm.run(30, lambda: self._trained(MEMBERS)) and not self.swarm.run(5)
+        assert self.swarm.run(30, lambda: self._all_training(MEMBERS)) and not self.swarm.run(5)
         self.members = self.swarm.alive()
         self.began_at = self.swarm.world.now()
         for number in range(self.count):
             self.swarm.world.after(number / self.count, lambda number=number: self._add(f"j{number}", ("n0",)))  # type: ignore[misc]
 
-    def play(self, seconds: float) -> list[float]:
+    def run(self, seconds: float) -> list[float]:
         """Run until all newcomers train, and return their sorted joining times in seconds."""
-        assert self.swarm.run(seconds, lambda: self._trained(self.count + 1)), self.story()
+        assert self.swarm.run(seconds, lambda: self._all_training(self.count + 1)), self.describe()
         began = self.began_at
         starts = [began + number / self.count for number in range(self.count)]
         return sorted(
@@ -82,89 +89,89 @@ class Storm:
 
     def events(self, name: str) -> int:
         return sum(
-            len([at for at, said, _ in node.events if said == name and at >= self.began_at])
+            len([at for at, event_name, _ in node.events if event_name == name and at >= self.began_at])
             for node in self.swarm.nodes.values()
         )
 
-    def story(self) -> str:
-        late = [node for node in self.swarm.alive() if node.node.phase == Phase.JOINING]
+    def describe(self) -> str:
+        joining_nodes = [node for node in self.swarm.alive() if node.node.phase == Phase.JOINING]
         return "\n".join(
-            [f"{len(late)} still join at {self.swarm.world.now() - self.began_at:.1f} s"]
-            + [f"{node.name}: {node.events[-6:]}" for node in late[:5]]
+            [f"{len(joining_nodes)} still join at {self.swarm.world.now() - self.began_at:.1f} s"]
+            + [f"{node.name}: {node.events[-6:]}" for node in joining_nodes[:5]]
         )
 
-    def _trained(self, least: int) -> bool:
+    def _all_training(self, min_nodes: int) -> bool:
         """Return whether all nodes train. This runs after every event, so the newest nodes are checked first."""
         nodes = self.swarm.nodes.values()
         is_joining = any(node.alive and node.node.phase != Phase.TRAINING for node in reversed(nodes))
-        return not is_joining and len(self.swarm.alive()) >= least
+        return not is_joining and len(self.swarm.alive()) >= min_nodes
 
     def _add(self, name: str, seeds: tuple[str, ...]) -> None:
-        def make(machine: Machine) -> Collector:
+        def make_workers(machine: Machine) -> DownloadWorkers:
             settings = self.swarm.settings
             is_liar = machine.name == self.liar
-            return Collector(self.swarm.world, machine, settings.every_steps, settings.batch, is_liar=is_liar)
+            return DownloadWorkers(self.swarm.world, machine, settings.every_steps, settings.batch, is_liar=is_liar)
 
-        self.swarm.add(name, seeds, Timing(step_s=0.01), make)
+        self.swarm.add(name, seeds, Timing(step_s=0.01), make_workers)
 
 
-def show(title: str, storm: Storm, waits: list[float]) -> None:
-    given = {node.name: len(node.said("fragment_given")) for node in storm.swarm.nodes.values()}
-    by_joiners = sum(count for name, count in given.items() if name.startswith("j"))
+def print_summary(title: str, storm: JoinStorm, waits: list[float]) -> None:
+    fragments_served = {node.name: len(node.event_name("fragment_given")) for node in storm.swarm.nodes.values()}
+    by_newcomers = sum(count for name, count in fragments_served.items() if name.startswith("j"))
     print(
         f"\n{title}: training after {statistics.median(waits):.1f} s at the median, {waits[-1]:.1f} s at the latest; "
-        f"the first four gave {sum(given.values()) - by_joiners} "
-        f"fragments, newcomers {by_joiners}; {storm.events('joiner_refused')} refusals, "
+        f"the first four gave {sum(fragments_served.values()) - by_newcomers} "
+        f"fragments, newcomers {by_newcomers}; {storm.events('joiner_refused')} refusals, "
         f"{storm.events('fragment_lost')} fragments lost, {storm.events('member_suspect')} suspicions, "
         f"{storm.events('member_dead')} deaths, {storm.events('link_up') // 2} links"
     )
 
 
 @pytest.mark.slow
-def test_a_hundred_newcomers_at_once_get_their_state_and_nobody_is_buried() -> None:
+def test_hundred_newcomers_join_quickly_without_false_deaths() -> None:
     """One donor would need 107 s for the 134 MB. Newcomers become donors, which cuts that to a tenth."""
-    storm = Storm(1, 100)
+    storm = JoinStorm(1, 100)
     before = [node.node.life.done.steps for node in storm.members]
-    waits = storm.play(60)
-    show("100 at once", storm, waits)
+    waits = storm.run(60)
+    print_summary("100 at once", storm, waits)
     seconds = storm.swarm.world.now() - storm.began_at
     assert waits[-1] < 20
     assert all(
         node.node.life.done.steps - steps > 90 * seconds for node, steps in zip(storm.members, before, strict=True)
     )
     assert storm.events("member_dead") == 0
-    exchanged = [
+    exchange_counts = [
         len([at for at, name, _ in n.events if name == "exchange_mixed" and at > storm.began_at]) for n in storm.members
     ]
-    assert min(exchanged) > seconds / 2, exchanged
+    assert min(exchange_counts) > seconds / 2, exchange_counts
 
 
 @pytest.mark.slow
-def test_a_storm_survives_the_death_of_a_member_it_draws_on() -> None:
+def test_join_storm_survives_crash_of_seed_node() -> None:
     """The only node in the newcomers' ticket crashes, and other donors supply its remaining fragments."""
-    storm = Storm(2, 30)
+    storm = JoinStorm(2, 30)
     storm.swarm.run(2)
     assert storm.swarm.nodes["n0"].node.donor.joiners
     storm.swarm.kill("n0")
-    waits = storm.play(60)
-    show("30 at once, their one address killed after 2 s", storm, waits)
+    waits = storm.run(60)
+    print_summary("30 at once, their one address killed after 2 s", storm, waits)
     assert waits[-1] < 20
     victim = storm.swarm.nodes["n0"].key.hex()[:8]
-    buried = [fields["peer"] for node in storm.swarm.nodes.values() for fields in node.said("member_dead")]
-    assert all(peer == victim for peer in buried)
+    declared_dead = [fields["peer"] for node in storm.swarm.nodes.values() for fields in node.event_name("member_dead")]
+    assert all(peer == victim for peer in declared_dead)
 
 
 @pytest.mark.slow
-def test_a_liar_among_the_donors_of_a_storm_infects_nobody() -> None:
+def test_corrupt_fragments_do_not_spread_in_join_storm() -> None:
     """A newcomer detects and replaces corrupt fragments before it trains on them or serves them."""
-    storm = Storm(3, 30, liar="n2")
-    waits = storm.play(90)
-    show("30 at once, one of four members lies", storm, waits)
-    distrusted = [fields["peer"] for node in storm.joiners() for fields in node.said("donor_distrusted")]
+    storm = JoinStorm(3, 30, liar="n2")
+    waits = storm.run(90)
+    print_summary("30 at once, one of four members lies", storm, waits)
+    distrusted = [fields["peer"] for node in storm.joiners() for fields in node.event_name("donor_distrusted")]
     liar = storm.swarm.nodes["n2"].key.hex()[:8]
     print(f"{len(distrusted)} newcomers met the liar and distrusted it")
     assert distrusted and set(distrusted) == {liar}
     for node in storm.joiners():
-        assert liar not in node.said("state_received")[-1]["donors"]
+        assert liar not in node.event_name("state_received")[-1]["donors"]
     assert waits[-1] < 20
     assert storm.events("member_dead") == 0

@@ -19,10 +19,10 @@ from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 
 SEED = 4
 # An exchange every second. Exchanges are most of what a simulation costs, and tests of membership need few.
-CALM = SwarmSettings(every_steps=100)
+RARE_EXCHANGES = SwarmSettings(every_steps=100)
 
 
-def swarm_of(
+def start_swarm(
     count: int, seed: int = SEED, settings: SwarmSettings | None = None, network: NetworkModel | None = None
 ) -> SimSwarm:
     """Start `count` nodes that join through n0, and run until all of them train."""
@@ -30,7 +30,7 @@ def swarm_of(
     swarm.add("n0")
     for number in range(1, count):
         swarm.add(f"n{number}", ("n0",))
-    assert swarm.run(20, lambda: swarm.views_agree() and all_train(swarm)), story(swarm)
+    assert swarm.run(20, lambda: swarm.views_agree() and all_train(swarm)), describe_swarm(swarm)
     return swarm
 
 
@@ -38,7 +38,7 @@ def all_train(swarm: SimSwarm) -> bool:
     return all(node.node.phase == Phase.TRAINING for node in swarm.alive())
 
 
-def state_of(node: SimNode, other: SimNode) -> State:
+def member_state(node: SimNode, other: SimNode) -> State:
     return node.node.membership.members[other.key].state
 
 
@@ -46,27 +46,27 @@ def linked(swarm: SimSwarm, a: str, b: str) -> bool:
     return swarm.nodes[b].key in swarm.nodes[a].node.links.up
 
 
-def story(swarm: SimSwarm) -> str:
+def describe_swarm(swarm: SimSwarm) -> str:
     """Describe each node's phase, links and view of the membership, for assertion messages."""
     names = {node.key: node.name for node in swarm.nodes.values()}
     lines = []
     for node in swarm.alive():
-        held = {names[key]: m.state.name for key, m in node.node.membership.members.items()}
+        states = {names[key]: m.state.name for key, m in node.node.membership.members.items()}
         linked = [names[peer] for peer in node.node.links.up]
-        lines.append(f"{node.name} {node.node.phase.name} links {linked} holds {held}")
+        lines.append(f"{node.name} {node.node.phase.name} links {linked} holds {states}")
     return f"seed {swarm.seed}, t = {swarm.world.now():.1f} s\n" + "\n".join(lines)
 
 
-def test_what_peers_were_sent_adds_up_to_what_was_sent() -> None:
+def test_bytes_by_peer_add_up_to_total_bytes() -> None:
     """The engine counts bytes by peer and the transport counts them by kind. Neither may miss a message."""
-    swarm = swarm_of(4)
+    swarm = start_swarm(4)
     swarm.run(10)
     links = {"handshake", "heartbeat"}
     for node in swarm.alive():
-        sent, told = node.ledger.totals()["sent"], node.ledger.sent_to()
-        assert told.keys() <= {other.key for other in swarm.alive()} - {node.key}
-        assert all(kinds["offer"] > kinds["membership"] > 0 for kinds in told.values())
-        total = sum(sum(kinds.values()) for kinds in told.values())
+        sent, sent_by_peer = node.ledger.totals()["sent"], node.ledger.sent_to()
+        assert sent_by_peer.keys() <= {other.key for other in swarm.alive()} - {node.key}
+        assert all(kinds["offer"] > kinds["membership"] > 0 for kinds in sent_by_peer.values())
+        total = sum(sum(kinds.values()) for kinds in sent_by_peer.values())
         assert total == sum(traffic.bytes for kind, traffic in sent.items() if kind not in links)
 
 
@@ -75,87 +75,93 @@ def test_what_peers_were_sent_adds_up_to_what_was_sent() -> None:
 
 def test_a_swarm_forms_from_one_address() -> None:
     """One reachable peer is all a newcomer needs: it learns of the others, and they of it."""
-    swarm = swarm_of(4)
+    swarm = start_swarm(4)
     assert swarm.world.now() < 3
-    assert swarm.run(4, lambda: all(len(node.node.links.up) == 3 for node in swarm.alive())), story(swarm)
+    assert swarm.run(4, lambda: all(len(node.node.links.up) == 3 for node in swarm.alive())), describe_swarm(swarm)
 
 
-def test_the_first_node_is_not_special() -> None:
+def test_swarm_survives_crash_of_founder() -> None:
     """There is no server: whoever started the swarm may be killed, and the others know within 4 s."""
-    swarm = swarm_of(4)
+    swarm = start_swarm(4)
     swarm.kill("n0")
-    assert swarm.run(4, swarm.views_agree), story(swarm)
+    assert swarm.run(4, swarm.views_agree), describe_swarm(swarm)
     before = [node.node.exchanges.completed for node in swarm.alive()]
     swarm.run(5)
     assert all(node.node.exchanges.completed > count + 20 for node, count in zip(swarm.alive(), before, strict=True))
 
 
-def test_silence_is_noticed_without_a_broken_connection() -> None:
+def test_probes_detect_silent_peer() -> None:
     """A pulled cable resets no connection. Direct and indirect probes detect it before heartbeats do."""
     for seed, every_steps in enumerate((8, 8, 400, 400)):  # both busy and nearly idle links
-        swarm = swarm_of(6, seed, SwarmSettings(every_steps=every_steps))
-        gone, others = swarm.nodes["n3"], [node for node in swarm.alive() if node.name != "n3"]
+        swarm = start_swarm(6, seed, SwarmSettings(every_steps=every_steps))
+        lost_node, others = swarm.nodes["n3"], [node for node in swarm.alive() if node.name != "n3"]
         swarm.cut(("n3",), tuple(node.name for node in others))
-        assert swarm.run(5, lambda: all(state_of(node, gone) == State.DEAD for node in others)), story(swarm)  # noqa: B023
+        assert swarm.run(5, lambda: all(member_state(node, lost_node) == State.DEAD for node in others)), (
+            describe_swarm(swarm)
+        )  # noqa: B023
 
 
-def test_a_goodbye_is_known_at_once() -> None:
+def test_clean_departure_is_known_at_once() -> None:
     """A leaving node announces it, so it is never suspected or declared dead."""
-    swarm = swarm_of(4)
+    swarm = start_swarm(4)
     swarm.stop("n2")
-    gone = swarm.nodes["n2"]
-    assert swarm.run(0.1, lambda: all(state_of(node, gone) == State.LEFT for node in swarm.alive())), story(swarm)
+    lost_node = swarm.nodes["n2"]
+    assert swarm.run(0.1, lambda: all(member_state(node, lost_node) == State.LEFT for node in swarm.alive())), (
+        describe_swarm(swarm)
+    )
     swarm.run(10)
     assert not any(node.said("member_suspect") or node.said("member_dead") for node in swarm.alive())
 
 
 @pytest.mark.slow
-def test_a_node_that_pauses_for_two_seconds_is_not_buried() -> None:
+def test_node_paused_for_two_seconds_is_not_declared_dead() -> None:
     """Laptops swap, schedulers stall: a suspicion must leave time to be refuted."""
-    noticed = 0
+    refutations = 0
     for seed in range(4):
-        swarm = swarm_of(5, seed, SwarmSettings(every_steps=50))
+        swarm = start_swarm(5, seed, SwarmSettings(every_steps=50))
         swarm.run(5)
         swarm.pause("n1", 2.0)
         swarm.run(15)
-        noticed += len(swarm.nodes["n1"].said("refuted"))
+        refutations += len(swarm.nodes["n1"].said("refuted"))
         assert not any(node.said("member_dead") for node in swarm.alive()), f"seed {seed}"
-        assert swarm.views_agree(), story(swarm)
-    assert noticed, "nobody ever suspected it: the pause is too short to prove anything"
+        assert swarm.views_agree(), describe_swarm(swarm)
+    assert refutations, "nobody ever suspected it: the pause is too short to prove anything"
 
 
 @pytest.mark.slow
-def test_a_link_slower_than_a_satellites_is_no_silence() -> None:
+def test_high_latency_causes_no_suspicions() -> None:
     """Round trips average 1.2 s. A fixed probe timeout of 0.6 s would suspect everybody and send 30 times the bytes."""
-    swarm = swarm_of(8, settings=CALM, network=NetworkModel(delay_s=0.6, jitter_s=0.4))
+    swarm = start_swarm(8, settings=RARE_EXCHANGES, network=NetworkModel(delay_s=0.6, jitter_s=0.4))
     swarm.run(20)
     before = [node.ledger.totals()["sent"]["membership"].bytes for node in swarm.alive()]
-    calm_since = swarm.world.now()
+    stable_since = swarm.world.now()
     swarm.run(30)
     for node, sent in zip(swarm.alive(), before, strict=True):
-        assert not [at for at, name, _ in node.events if name == "member_suspect" and at > calm_since]
+        assert not [at for at, name, _ in node.events if name == "member_suspect" and at > stable_since]
         assert node.ledger.totals()["sent"]["membership"].bytes - sent < 30 * 2_000
-    gone = swarm.nodes["n3"]
-    swarm.cut(("n3",), tuple(node.name for node in swarm.alive() if node is not gone))
-    others = [node for node in swarm.alive() if node is not gone]
-    assert swarm.run(20, lambda: all(state_of(node, gone) == State.DEAD for node in others)), story(swarm)
+    lost_node = swarm.nodes["n3"]
+    swarm.cut(("n3",), tuple(node.name for node in swarm.alive() if node is not lost_node))
+    others = [node for node in swarm.alive() if node is not lost_node]
+    assert swarm.run(20, lambda: all(member_state(node, lost_node) == State.DEAD for node in others)), describe_swarm(
+        swarm
+    )
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3))])
 def test_a_healed_partition_becomes_one_swarm_again(seed: int) -> None:
     """Each side declares the other dead. Dead members are redialed, and then refute their death."""
-    swarm = swarm_of(6, seed, CALM)
-    here, there = ("n0", "n1", "n2"), ("n3", "n4", "n5")
-    swarm.cut(here, there)
+    swarm = start_swarm(6, seed, RARE_EXCHANGES)
+    left, right = ("n0", "n1", "n2"), ("n3", "n4", "n5")
+    swarm.cut(left, right)
     swarm.run(60)
-    assert all(len(node.node.membership.alive()) == 2 for node in swarm.alive()), story(swarm)
+    assert all(len(node.node.membership.alive()) == 2 for node in swarm.alive()), describe_swarm(swarm)
     before = {node.name: node.node.exchanges.completed for node in swarm.alive()}
     swarm.run(5)
     assert all(node.node.exchanges.completed > before[node.name] + 2 for node in swarm.alive()), "both train on"
     healed_at = swarm.world.now()
     swarm.network.heal()
-    assert swarm.run(1, lambda: any(linked(swarm, a, b) for a in here for b in there)), story(swarm)
-    assert swarm.run(4, swarm.views_agree), story(swarm)
+    assert swarm.run(1, lambda: any(linked(swarm, a, b) for a in left for b in right)), describe_swarm(swarm)
+    assert swarm.run(4, swarm.views_agree), describe_swarm(swarm)
     swarm.run(20)
     assert swarm.views_agree()
     deaths = [at for node in swarm.alive() for at, name, _ in node.events if name == "member_dead"]
@@ -164,19 +170,19 @@ def test_a_healed_partition_becomes_one_swarm_again(seed: int) -> None:
     assert not any(event["given_up"] for node in swarm.alive() for event in node.said("partition_over"))
 
 
-def test_two_that_lost_each_other_find_each_other_at_once() -> None:
+def test_two_nodes_reconnect_at_once_after_partition() -> None:
     """No third node could bring them together, so neither backs off from dialing."""
-    swarm = swarm_of(2, settings=CALM)
+    swarm = start_swarm(2, settings=RARE_EXCHANGES)
     swarm.cut(("n0",), ("n1",))
     swarm.run(300)
     swarm.network.heal()
-    assert swarm.run(2, swarm.views_agree), story(swarm)
+    assert swarm.run(2, swarm.views_agree), describe_swarm(swarm)
 
 
 @pytest.mark.slow
-def test_a_single_crash_is_dialed_ever_more_rarely() -> None:
+def test_crashed_node_is_redialed_with_backoff() -> None:
     """A single crash is not a partition. Dials back off to one per 30 s, and only the first failure is logged."""
-    swarm = swarm_of(6, settings=CALM)
+    swarm = start_swarm(6, settings=RARE_EXCHANGES)
     swarm.kill("n3")
     swarm.run(300)
     for node in swarm.alive():
@@ -194,67 +200,71 @@ def test_a_seed_that_comes_up_late_is_dialed_again() -> None:
     assert early.said("link_refused") and not early.node.links.up
     del swarm.nodes["late"]
     assert swarm.add("late").key == late.key
-    assert swarm.run(15, lambda: swarm.views_agree() and all_train(swarm)), story(swarm)
+    assert swarm.run(15, lambda: swarm.views_agree() and all_train(swarm)), describe_swarm(swarm)
 
 
 @pytest.mark.slow
-def test_rotating_links_frightens_nobody() -> None:
+def test_link_rotation_causes_no_suspicions() -> None:
     """A node of a larger swarm keeps 8 to 16 links, changes them slowly, and still knows everybody."""
-    swarm = swarm_of(20, settings=CALM)
+    swarm = start_swarm(20, settings=RARE_EXCHANGES)
     swarm.run(100)
-    assert all(8 <= len(node.node.links.up) <= 16 for node in swarm.alive()), story(swarm)
+    assert all(8 <= len(node.node.links.up) <= 16 for node in swarm.alive()), describe_swarm(swarm)
     rotated = sum(len(node.said("link_down")) for node in swarm.alive())
     assert rotated > 40
     assert not any(node.said("member_suspect") for node in swarm.alive())
-    assert swarm.views_agree(), story(swarm)
+    assert swarm.views_agree(), describe_swarm(swarm)
 
 
-def test_a_death_in_a_larger_swarm_reaches_those_without_a_link() -> None:
+def test_crash_is_gossiped_to_nodes_without_a_link() -> None:
     """Only some of the 20 nodes have a link to the crashed one."""
-    swarm = swarm_of(20, settings=CALM)
+    swarm = start_swarm(20, settings=RARE_EXCHANGES)
     swarm.kill("n7")
-    assert swarm.run(15, swarm.views_agree), story(swarm)
+    assert swarm.run(15, swarm.views_agree), describe_swarm(swarm)
 
 
-def test_a_member_nobody_is_linked_to_does_not_live_for_ever() -> None:
+def test_member_without_any_link_is_eventually_declared_dead() -> None:
     """If a newcomer and its only neighbour both crash, the lack of updates alone must raise a suspicion."""
-    swarm = swarm_of(3, settings=CALM)
-    ghost = next(iter(swarm.nodes["n1"].node.membership.members.values())).update()
+    swarm = start_swarm(3, settings=RARE_EXCHANGES)
+    template_update = next(iter(swarm.nodes["n1"].node.membership.members.values())).update()
     for name in ("n0", "n1", "n2"):
         node = swarm.nodes[name].node.membership
-        node._learn(type(ghost)(b"g" * 32, "", 0, State.ALIVE, ghost.status), swarm.world.now(), first_hand=False)
+        node._learn(
+            type(template_update)(b"g" * 32, "", 0, State.ALIVE, template_update.status),
+            swarm.world.now(),
+            first_hand=False,
+        )
     assert not swarm.views_agree()
-    assert swarm.run(60, swarm.views_agree), story(swarm)
+    assert swarm.run(60, swarm.views_agree), describe_swarm(swarm)
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))])
-def test_pauses_in_a_row_bury_nobody(seed: int) -> None:
+def test_repeated_pauses_cause_no_false_deaths(seed: int) -> None:
     """On an overloaded machine, a node that was itself suspended must not suspect its peers."""
     rng = random.Random(seed)
-    swarm = swarm_of(6, seed, SwarmSettings(every_steps=50))
+    swarm = start_swarm(6, seed, SwarmSettings(every_steps=50))
     for _ in range(15):
         swarm.pause(rng.choice(swarm.alive()).name, 2.0)
         swarm.run(rng.uniform(0.5, 4))
     swarm.run(10)
     assert not any(node.said("member_dead") for node in swarm.alive())
-    assert swarm.views_agree(), story(swarm)
+    assert swarm.views_agree(), describe_swarm(swarm)
 
 
 def test_a_silent_split_is_noticed_and_repaired() -> None:
     """One node and three peers forget each other. It notices because its neighbours count more members."""
-    swarm = swarm_of(7, settings=CALM)
-    astray = swarm.nodes["n6"]
+    swarm = start_swarm(7, settings=RARE_EXCHANGES)
+    split_node = swarm.nodes["n6"]
     for name in ("n3", "n4", "n5"):  # as if it had lost all trace of them, and they of it
         other = swarm.nodes[name]
-        for node, lost in ((astray, other), (other, astray)):
+        for node, lost in ((split_node, other), (other, split_node)):
             node.node.links.up.pop(lost.key, None)
             del node.node.membership.members[lost.key]
             node.node.membership._learn = lambda *_, **__: []  # type: ignore[method-assign]
     swarm.run(12)
     for name in ("n3", "n4", "n5", "n6"):
         del swarm.nodes[name].node.membership._learn
-    assert astray.said("views_differ"), story(swarm)
-    assert swarm.run(20, swarm.views_agree), story(swarm)
+    assert split_node.said("views_differ"), describe_swarm(swarm)
+    assert swarm.run(20, swarm.views_agree), describe_swarm(swarm)
 
 
 # -- Joining ---------------------------------------------------------------------------------------
@@ -262,45 +272,48 @@ def test_a_silent_split_is_noticed_and_repaired() -> None:
 
 def test_a_joiner_survives_the_death_of_a_donor() -> None:
     """The model comes from two donors. The survivor supplies the crashed donor's remaining fragments."""
-    swarm = swarm_of(3, settings=SwarmSettings(fragments=300))
+    swarm = start_swarm(3, settings=SwarmSettings(fragments=300))
     joiner = swarm.add("joiner", ("n0",))
     assert swarm.run(5, lambda: len(joiner.node.joiner.donors) == 2)
     victim = next(iter(joiner.node.joiner.donors))
     swarm.kill(next(node.name for node in swarm.alive() if node.key == victim))
-    assert swarm.run(8, lambda: joiner.node.phase == Phase.TRAINING), story(swarm)
+    assert swarm.run(8, lambda: joiner.node.phase == Phase.TRAINING), describe_swarm(swarm)
     assert sum(joiner.node.joiner.donors.values()) == 300 + AUDITED
     assert joiner.said("fragment_lost") and len(joiner.said("state_received")[0]["donors"]) >= 2
 
 
 @pytest.mark.slow
-def test_joiners_do_not_herd_on_one_donor() -> None:
+def test_newcomers_spread_over_donors() -> None:
     """Eight newcomers join a swarm of three at once. Overloaded donors refuse, and all newcomers still succeed."""
-    swarm = swarm_of(3, settings=SwarmSettings(fragments=300))
+    swarm = start_swarm(3, settings=SwarmSettings(fragments=300))
     for number in range(8):
         swarm.add(f"j{number}", ("n0",))
-    assert swarm.run(20, lambda: all_train(swarm)), story(swarm)
-    given = {node.name: len(node.said("fragment_given")) for node in swarm.alive()}
-    assert sum(given.values()) >= 8 * 300 and max(given.values()) < sum(given.values()) * 2 / 3, given
+    assert swarm.run(20, lambda: all_train(swarm)), describe_swarm(swarm)
+    fragments_served = {node.name: len(node.said("fragment_given")) for node in swarm.alive()}
+    assert (
+        sum(fragments_served.values()) >= 8 * 300
+        and max(fragments_served.values()) < sum(fragments_served.values()) * 2 / 3
+    ), fragments_served
 
 
-def test_who_comes_too_late_does_not_wait_for_ever() -> None:
+def test_newcomer_gives_up_after_run_has_ended() -> None:
     """No donor is left, so the newcomer reports that and exits."""
-    swarm = swarm_of(2, settings=SwarmSettings(samples_total=60_000, fragments=40))
+    swarm = start_swarm(2, settings=SwarmSettings(samples_total=60_000, fragments=40))
     assert swarm.run(20, lambda: any(node.node.phase == Phase.SETTLING for node in swarm.alive()))
-    late = swarm.add("late", ("n0",), make_workers=lambda machine: _Deaf())
+    late = swarm.add("late", ("n0",), make_workers=lambda machine: _UnresponsiveWorkers())
     swarm.run(15)
     assert late.engine.finished == "the run ended before this node had its state"
 
 
 def test_the_others_stay_until_a_late_newcomer_has_the_model() -> None:
-    swarm = swarm_of(2, settings=SwarmSettings(samples_total=60_000, fragments=600))
+    swarm = start_swarm(2, settings=SwarmSettings(samples_total=60_000, fragments=600))
     assert swarm.run(60, lambda: any(node.node.phase == Phase.SETTLING for node in swarm.alive()))
     late = swarm.add("late", ("n0",))
     assert swarm.run(15, lambda: not swarm.alive())
-    assert late.node.life.holds_the_swarms, story(swarm)
+    assert late.node.life.holds_the_swarms, describe_swarm(swarm)
 
 
-class _Deaf:
+class _UnresponsiveWorkers:
     """Workers that never load a fragment."""
 
     def submit(self, effect: ev.Effect) -> None:
@@ -313,34 +326,36 @@ class _Deaf:
 class _CountingWorkers(IdleWorkers):
     """Counts the exchanges it is asked to begin."""
 
-    picked = 0
+    offers_started = 0
 
     def submit(self, effect: ev.Effect) -> None:
         if isinstance(effect, ev.PickBlocks):
-            self.picked += 1
+            self.offers_started += 1
         super().submit(effect)
 
 
 @pytest.mark.slow
-def test_lost_payloads_cost_exchanges_and_nothing_else() -> None:
+def test_lost_payloads_fail_exchanges_but_do_not_stall_training() -> None:
     """One payload in five is lost. Every exchange must end up completed, failed or open."""
     swarm = SimSwarm(SEED, network=NetworkModel(loss=0.2))
     workers: dict[str, _CountingWorkers] = {}
 
-    def make(machine: Machine) -> _CountingWorkers:
+    def make_workers(machine: Machine) -> _CountingWorkers:
         workers[machine.name] = _CountingWorkers(swarm.world, machine, 8, 32)
         return workers[machine.name]
 
     for number in range(4):
-        swarm.add(f"n{number}", ("n0",) if number else (), make_workers=make)
-    assert swarm.run(60, lambda: all_train(swarm)), story(swarm)
+        swarm.add(f"n{number}", ("n0",) if number else (), make_workers=make_workers)
+    assert swarm.run(60, lambda: all_train(swarm)), describe_swarm(swarm)
     before = {name: node.node.exchanges.completed for name, node in swarm.nodes.items()}
     swarm.run(40)
     for node in swarm.alive():
         exchanges = node.node.exchanges
         late = sum(fields["late"] for fields in node.said("exchange_mixed"))
-        assert workers[node.name].picked == exchanges.completed - late + exchanges.failed + exchanges.counts().open
-        assert 0.55 < exchanges.completed / workers[node.name].picked < 0.72  # 0.8 x 0.8 come back
+        assert (
+            workers[node.name].offers_started == exchanges.completed - late + exchanges.failed + exchanges.counts().open
+        )
+        assert 0.55 < exchanges.completed / workers[node.name].offers_started < 0.72  # 0.8 x 0.8 come back
         # A lost message holds its slot for a few round trips, not for the longest deadline: of 500 periods
         # 140 end in an exchange.
         assert exchanges.completed - before[node.name] > 120
@@ -348,9 +363,9 @@ def test_lost_payloads_cost_exchanges_and_nothing_else() -> None:
 
 
 @pytest.mark.slow
-def test_the_swarms_clock_is_the_same_everywhere() -> None:
+def test_progress_estimates_agree_across_nodes() -> None:
     """The learning rate depends on the samples of all members, including crashed and late ones."""
-    swarm = swarm_of(5)
+    swarm = start_swarm(5)
     swarm.run(10)
     swarm.kill("n4")
     swarm.run(10)
@@ -359,16 +374,16 @@ def test_the_swarms_clock_is_the_same_everywhere() -> None:
     counts = [node.node.progress.samples for node in swarm.alive()]
     assert len(counts) == 5
     assert max(counts) - min(counts) < 0.05 * max(counts)
-    trained = 32 * 100 * (4 * 30 + 14 + 9)  # 100 steps a second; n4 for some 14 s, the joiner for 9
-    assert 0.9 * trained < min(counts) < 1.1 * trained
+    expected_samples = 32 * 100 * (4 * 30 + 14 + 9)  # 100 steps a second; n4 for some 14 s, the joiner for 9
+    assert 0.9 * expected_samples < min(counts) < 1.1 * expected_samples
 
 
-def test_everybody_finishes_and_nobody_waits_for_the_dead() -> None:
+def test_run_finishes_without_waiting_for_crashed_node() -> None:
     """A dead peer must not make the end of the run hang."""
-    swarm = swarm_of(5, settings=SwarmSettings(samples_total=200_000))
+    swarm = start_swarm(5, settings=SwarmSettings(samples_total=200_000))
     swarm.run(5)
     swarm.kill("n0")
-    assert swarm.run(30, lambda: not swarm.alive()), story(swarm)
+    assert swarm.run(30, lambda: not swarm.alive()), describe_swarm(swarm)
     ends = {name: (node.events[-1][0], node.engine.finished) for name, node in swarm.nodes.items() if name != "n0"}
     assert {reason for _, reason in ends.values()} == {"the run is over: all 200,000 samples have been trained on"}
     assert max(at for at, _ in ends.values()) - min(at for at, _ in ends.values()) < 3
@@ -381,7 +396,7 @@ def test_a_slow_node_finishes_with_the_others() -> None:
     swarm = SimSwarm(SEED, SwarmSettings(samples_total=150_000))
     for number, step_s in enumerate((0.01, 0.02, 0.1)):
         swarm.add(f"n{number}", ("n0",) if number else (), pace=Timing(step_s=step_s))
-    assert swarm.run(60, lambda: not swarm.alive()), story(swarm)
+    assert swarm.run(60, lambda: not swarm.alive()), describe_swarm(swarm)
     ends = [node.events[-1][0] for node in swarm.nodes.values()]
     assert max(ends) - min(ends) < 4
 
@@ -400,7 +415,7 @@ def test_control_traffic_hardly_grows_with_the_swarm(count: int, bytes_per_s_max
     swarm = SimSwarm(SEED, settings)
     for number in range(count):
         swarm.add(f"n{number}", (f"n{number // 2}",) if number else (), pace=Timing(step_s=0.02))
-    assert swarm.run(120, swarm.views_agree), story(swarm)
+    assert swarm.run(120, swarm.views_agree), describe_swarm(swarm)
     swarm.run(60)  # until gossip about the joins has died down
     before = sum(_membership_bytes(node) for node in swarm.alive())
     swarm.run(10)
@@ -417,17 +432,17 @@ def _membership_bytes(node: SimNode) -> int:
 
 
 def _digest(seed: int) -> str:
-    swarm = swarm_of(5, seed, network=NetworkModel(loss=0.1))
+    swarm = start_swarm(5, seed, network=NetworkModel(loss=0.1))
     swarm.kill("n2")
     swarm.run(5)
     return hashlib.sha256(repr([(node.name, node.events) for node in swarm.nodes.values()]).encode()).hexdigest()
 
 
 @pytest.mark.slow
-def test_a_seed_plays_the_same_story_whatever_the_order_of_hashes() -> None:
+def test_same_seed_gives_same_events_for_any_hash_seed() -> None:
     """Failures can be replayed only if nothing depends on the order of a set, which varies between processes."""
     code = "import test_swarm; print(test_swarm._digest(1))"
-    first, again = (
+    first, repeat = (
         subprocess.run(
             [sys.executable, "-c", code],
             env={**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": os.path.dirname(__file__)},  # noqa: PTH120
@@ -437,4 +452,4 @@ def test_a_seed_plays_the_same_story_whatever_the_order_of_hashes() -> None:
         ).stdout.strip()
         for hash_seed in ("1", "2")
     )
-    assert first == again != _digest(2)
+    assert first == repeat != _digest(2)

@@ -98,116 +98,116 @@ class TrainingSwarm:
 def test_four_nodes_with_three_classes_each_learn_all_ten() -> None:
     """This is the project's main use case. Training alone, each node could learn only three of the ten digits."""
     network = NetworkModel(delay_s=0.005, jitter_s=0.003)
-    play = TrainingSwarm(seed=3, partition="classes(3)", network=network, samples=150_000)
-    play.add("a", 0)
+    run = TrainingSwarm(seed=3, partition="classes(3)", network=network, samples=150_000)
+    run.add("a", 0)
     for shard, name in enumerate("bcd", start=1):
-        play.add(name, shard, ("a",), Timing(step_s=0.01 * (1 + shard / 3)))  # up to twice as slow
-    assert play.swarm.run(600, lambda: not play.swarm.alive())
-    accuracies = {name: play.accuracy(name) for name in "abcd"}
+        run.add(name, shard, ("a",), Timing(step_s=0.01 * (1 + shard / 3)))  # up to twice as slow
+    assert run.swarm.run(600, lambda: not run.swarm.alive())
+    accuracies = {name: run.accuracy(name) for name in "abcd"}
     assert min(accuracies.values()) > 0.93, accuracies
     # Final averaging leaves all four nodes with the same model.
-    assert max(play.relative_distance("a", name) for name in "bcd") < 0.02
+    assert max(run.relative_distance("a", name) for name in "bcd") < 0.02
     assert max(accuracies.values()) - min(accuracies.values()) < 0.01, accuracies
 
 
 @pytest.mark.slow
-def test_two_nodes_whose_offers_meet_on_the_way_stay_together() -> None:
+def test_two_nodes_with_crossing_offers_do_not_diverge() -> None:
     """Offers cross when the round trip is as long as the exchange period, which can make averaging unstable."""
-    play = TrainingSwarm(1, "iid", NetworkModel(delay_s=0.02, jitter_s=0.01), every_steps=4, samples=60_000)
-    play.add("a", 0)
-    play.add("b", 1, ("a",))
-    assert play.swarm.run(600, lambda: play.swarm.nodes["a"].node.progress.fraction >= 0.5)
-    assert play.relative_distance("a", "b") < 0.05
+    run = TrainingSwarm(1, "iid", NetworkModel(delay_s=0.02, jitter_s=0.01), every_steps=4, samples=60_000)
+    run.add("a", 0)
+    run.add("b", 1, ("a",))
+    assert run.swarm.run(600, lambda: run.swarm.nodes["a"].node.progress.fraction >= 0.5)
+    assert run.relative_distance("a", "b") < 0.05
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [4, 5, 10])  # in each, lost fragments delay a newcomer
-def test_a_joiner_at_half_time_ends_level_though_every_fifth_payload_is_lost(seed: int) -> None:
+def test_late_newcomer_matches_accuracy_despite_payload_loss(seed: int) -> None:
     """One payload in five is lost. The newcomer joins at half time and catches up by downloading the model."""
-    play = TrainingSwarm(seed, partition="iid", network=NetworkModel(delay_s=0.02, jitter_s=0.01, loss=0.2))
+    run = TrainingSwarm(seed, partition="iid", network=NetworkModel(delay_s=0.02, jitter_s=0.01, loss=0.2))
     for shard, name in enumerate("abc"):
-        play.add(name, shard, ("a",) if shard else ())
-    half_time = lambda: play.swarm.nodes["a"].node.progress.fraction >= 0.5  # noqa: E731
-    assert play.swarm.run(600, half_time)
-    play.add("late", 3, ("b",))
-    assert play.swarm.run(600, lambda: not play.swarm.alive())
-    accuracies = {name: play.accuracy(name) for name in play.trainers}
+        run.add(name, shard, ("a",) if shard else ())
+    half_time = lambda: run.swarm.nodes["a"].node.progress.fraction >= 0.5  # noqa: E731
+    assert run.swarm.run(600, half_time)
+    run.add("late", 3, ("b",))
+    assert run.swarm.run(600, lambda: not run.swarm.alive())
+    accuracies = {name: run.accuracy(name) for name in run.trainers}
     assert min(accuracies.values()) > 0.95, accuracies
     assert max(accuracies.values()) - min(accuracies.values()) < 0.01, accuracies
-    assert sum(node.node.exchanges.failed for node in play.swarm.nodes.values()) > 0
+    assert sum(node.node.exchanges.failed for node in run.swarm.nodes.values()) > 0
 
 
 @pytest.mark.slow
-def test_a_joiner_of_a_swarm_that_trains_with_adamw_ends_level() -> None:
+def test_late_newcomer_matches_accuracy_with_adamw() -> None:
     """Its moments start at 0, with bias correction. "auto" does not average them, unlike SGD momentum at this period."""
-    play = TrainingSwarm(
+    run = TrainingSwarm(
         5, "iid", NetworkModel(delay_s=0.02, jitter_s=0.01), every_steps=4, average_momentum="auto", samples=60_000,
         optimizer="adamw", learning_rate=0.002, clip=5.0, label_smoothing=0.1, augment=("crop 1",),
     )  # fmt: skip
     for shard, name in enumerate("ab"):
-        play.add(name, shard, ("a",) if shard else ())
-    half_time = lambda: play.swarm.nodes["a"].node.progress.fraction >= 0.5  # noqa: E731
-    assert play.swarm.run(600, half_time)
-    play.add("late", 2, ("b",))
-    assert play.swarm.run(600, lambda: not play.swarm.alive())
-    accuracies = {name: play.accuracy(name) for name in play.trainers}
+        run.add(name, shard, ("a",) if shard else ())
+    half_time = lambda: run.swarm.nodes["a"].node.progress.fraction >= 0.5  # noqa: E731
+    assert run.swarm.run(600, half_time)
+    run.add("late", 2, ("b",))
+    assert run.swarm.run(600, lambda: not run.swarm.alive())
+    accuracies = {name: run.accuracy(name) for name in run.trainers}
     assert min(accuracies.values()) > 0.93, accuracies
     assert max(accuracies.values()) - min(accuracies.values()) < 0.02, accuracies
-    late = play.trainers["late"]
-    assert 0 < late.optimizer.updates == late.steps
-    assert all(trainer.replica.counts.momentum_mixed == 0 for trainer in play.trainers.values())
+    newcomer = run.trainers["late"]
+    assert 0 < newcomer.optimizer.updates == newcomer.steps
+    assert all(trainer.replica.counts.momentum_mixed == 0 for trainer in run.trainers.values())
 
 
 @pytest.mark.slow
-def test_momentum_travels_through_whole_nodes() -> None:
+def test_momentum_is_averaged_during_training_only() -> None:
     """With average_momentum="on", timely exchanges average momentum, but the final averaging does not."""
     network = NetworkModel(delay_s=0.005, jitter_s=0.003)
-    play = TrainingSwarm(3, "classes(3)", network, samples=30_000, every_steps=4, average_momentum="on")
+    run = TrainingSwarm(3, "classes(3)", network, samples=30_000, every_steps=4, average_momentum="on")
     for shard, name in enumerate("abcd"):
-        play.add(name, shard, ("a",) if shard else ())
-    play.swarm.run(0.5)  # a first offer that is lost would hold its slot for the whole 3 s
-    play.swarm.network.model = replace(network, loss=0.1)
-    assert play.swarm.run(600, lambda: not play.swarm.alive())
-    last: list[dict[str, Any]] = []
-    for node in play.swarm.nodes.values():
+        run.add(name, shard, ("a",) if shard else ())
+    run.swarm.run(0.5)  # a first offer that is lost would hold its slot for the whole 3 s
+    run.swarm.network.model = replace(network, loss=0.1)
+    assert run.swarm.run(600, lambda: not run.swarm.alive())
+    final_exchanges: list[dict[str, Any]] = []
+    for node in run.swarm.nodes.values():
         settled_at = next(at for at, name, _ in node.events if name == "settling")
-        mixed = [(at - f["seconds"] < settled_at, f) for at, name, f in node.events if name == "exchange_mixed"]
-        trained = [fields for before, fields in mixed if before]
-        in_time = [fields for fields in trained if not fields["late"]]
-        readable = sum(fields["blocks"] - fields["blocks_failed"] for fields in in_time)
+        exchanges = [(at - f["seconds"] < settled_at, f) for at, name, f in node.events if name == "exchange_mixed"]
+        training_exchanges = [fields for is_training, fields in exchanges if is_training]
+        timely_exchanges = [fields for fields in training_exchanges if not fields["late"]]
+        readable = sum(fields["blocks"] - fields["blocks_failed"] for fields in timely_exchanges)
         # Momentum is not averaged in blocks where one side's is many times the other's.
-        assert sum(fields["momentum_mixed"] for fields in in_time) > 0.8 * readable > 0
-        assert not any(fields["momentum_mixed"] for fields in trained if fields["late"])
-        last += [fields for before, fields in mixed if not before]
-    assert last and not any(fields["momentum_mixed"] for fields in last)
-    assert min(play.accuracy(name) for name in "abcd") > 0.7  # 0.69 without momentum averaging; at most 0.3 alone
+        assert sum(fields["momentum_mixed"] for fields in timely_exchanges) > 0.8 * readable > 0
+        assert not any(fields["momentum_mixed"] for fields in training_exchanges if fields["late"])
+        final_exchanges += [fields for is_training, fields in exchanges if not is_training]
+    assert final_exchanges and not any(fields["momentum_mixed"] for fields in final_exchanges)
+    assert min(run.accuracy(name) for name in "abcd") > 0.7  # 0.69 without momentum averaging; at most 0.3 alone
 
 
 @pytest.mark.slow
-def test_frozen_layers_stay_what_all_began_with_and_cost_nothing() -> None:
+def test_frozen_layers_never_change_and_are_never_offered() -> None:
     """They stay bit-identical on every node, including a newcomer that downloads the model in 8 bits.
 
     Six of 398 blocks are trainable, one of them in part. The run includes lost payloads, late answers and the final
     averaging.
     """
     network = NetworkModel(delay_s=0.02, jitter_s=0.01, loss=0.1)
-    play = TrainingSwarm(5, "iid", replace(network, loss=0.0), freeze=("0.*",))
+    run = TrainingSwarm(5, "iid", replace(network, loss=0.0), freeze=("0.*",))
     for shard, name in enumerate("abc"):
-        play.add(name, shard, ("a",) if shard else ())
-    play.swarm.run(1.0)  # a few lost fragments would keep a node joining for the whole run
-    play.swarm.network.model = network
-    assert play.swarm.run(600, lambda: play.swarm.nodes["a"].node.progress.fraction >= 0.5)
-    play.swarm.network.model = replace(network, loss=0.0)
-    play.add("late", 3, ("b",))
-    play.swarm.run(1.0)
-    play.swarm.network.model = network
-    assert play.swarm.run(600, lambda: not play.swarm.alive())
-    model = play.trainers["a"].model
-    end, start = model.layout["0.dense.bias"].end, model.init(play.seed)
-    for name, trainer in play.trainers.items():
+        run.add(name, shard, ("a",) if shard else ())
+    run.swarm.run(1.0)  # a few lost fragments would keep a node joining for the whole run
+    run.swarm.network.model = network
+    assert run.swarm.run(600, lambda: run.swarm.nodes["a"].node.progress.fraction >= 0.5)
+    run.swarm.network.model = replace(network, loss=0.0)
+    run.add("late", 3, ("b",))
+    run.swarm.run(1.0)
+    run.swarm.network.model = network
+    assert run.swarm.run(600, lambda: not run.swarm.alive())
+    model = run.trainers["a"].model
+    end, start = model.layout["0.dense.bias"].end, model.init(run.seed)
+    for name, trainer in run.trainers.items():
         assert trainer.replica.counts.applied > 5, name
         assert np.array_equal(trainer.x[:end], start[:end]), name
         assert not trainer.optimizer.arrays["momentum"][:end].any(), name
         assert np.flatnonzero(trainer.replica.arrays()["mixed_at"]).tolist() == list(range(392, 398)), name
-    assert min(play.accuracy(name) for name in ("a", "b", "c", "late")) > 0.5, "the head has 128 random features"
-    assert play.relative_distance("a", "late") < 0.02
+    assert min(run.accuracy(name) for name in ("a", "b", "c", "late")) > 0.5, "the head has 128 random features"
+    assert run.relative_distance("a", "late") < 0.02

@@ -20,29 +20,31 @@ from gossip.sim.trial import TrialFailed, kind_of, play
 from gossip.sim.trial_members import Kind
 from gossip.transfer.transfer import ModelTransfer
 
-QUICK, SLOW, SOAK = 1, 16, 200  # the seeds at which make test, make check and make soak stop
+QUICK_SEEDS, SLOW_SEEDS, SOAK_SEEDS = 1, 16, 200  # the seeds at which make test, make check and make soak stop
 PLANTED_SEEDS = 50  # each fault is caught within the first three
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "drawn_seed" in metafunc.fixturenames:
-        chosen = metafunc.config.getoption("--swarm-seed")
-        slow = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(QUICK, SLOW)]
-        soak = [pytest.param(seed, marks=pytest.mark.soak) for seed in range(SLOW, SOAK)]
-        metafunc.parametrize("drawn_seed", [*range(QUICK), *slow, *soak] if chosen is None else [chosen])
+        requested_seed = metafunc.config.getoption("--swarm-seed")
+        slow = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(QUICK_SEEDS, SLOW_SEEDS)]
+        soak = [pytest.param(seed, marks=pytest.mark.soak) for seed in range(SLOW_SEEDS, SOAK_SEEDS)]
+        metafunc.parametrize(
+            "drawn_seed", [*range(QUICK_SEEDS), *slow, *soak] if requested_seed is None else [requested_seed]
+        )
 
 
-def test_whatever_happens_nothing_false_does_and_the_swarm_is_whole_again(drawn_seed: int) -> None:
+def test_invariants_hold_and_swarm_recovers_after_random_faults(drawn_seed: int) -> None:
     """Faults include crashes, restarts, partitions, broken links, pauses, and lost, late or misdirected messages."""
     play(drawn_seed)
 
 
 def test_the_seeds_of_make_check_draw_every_kind_of_member() -> None:
-    assert {kind_of(seed) for seed in range(SLOW)} == set(Kind)
+    assert {kind_of(seed) for seed in range(SLOW_SEEDS)} == set(Kind)
 
 
 @pytest.mark.slow
-def test_a_trial_is_the_same_each_time() -> None:
+def test_trial_is_deterministic() -> None:
     assert play(3) == play(3) != play(4)
 
 
@@ -71,11 +73,11 @@ def test_a_defence_that_keeps_members_apart_is_reported(monkeypatch: pytest.Monk
 # -- Injected bugs ---- --------------------------------------------------------------------------------------
 
 
-def no_check(patch: pytest.MonkeyPatch) -> None:
+def skip_checksum(patch: pytest.MonkeyPatch) -> None:
     """Make the responder treat every block as correctly decoded."""
-    honest = exchange.answer
+    original = exchange.answer
 
-    def gullible(
+    def answer_without_check(
         y: np.ndarray,
         ref: Any,
         rows: np.ndarray,
@@ -88,57 +90,61 @@ def no_check(patch: pytest.MonkeyPatch) -> None:
         symbols: np.ndarray,
         *out: Any,
     ) -> Any:
-        own = y.reshape(-1, BLOCK)[rows].astype(np.float64) / RANGES[codes][:, None] * 2 ** (bits - 1)
-        turns = np.floor((own - symbols.reshape(own.shape)) / 2**bits + 0.5).astype(np.int64)
-        found = (turns @ exchange.CHECK_WEIGHTS >> 16) & 0xFFFF
-        return honest(y, ref, rows, ranges, median, bits, blocks, codes, found.astype(np.uint16), symbols, *out)
+        scaled_values = y.reshape(-1, BLOCK)[rows].astype(np.float64) / RANGES[codes][:, None] * 2 ** (bits - 1)
+        wraps = np.floor((scaled_values - symbols.reshape(scaled_values.shape)) / 2**bits + 0.5).astype(np.int64)
+        matching_checks = (wraps @ exchange.CHECK_WEIGHTS >> 16) & 0xFFFF
+        return original(
+            y, ref, rows, ranges, median, bits, blocks, codes, matching_checks.astype(np.uint16), symbols, *out
+        )
 
-    patch.setattr(exchange, "answer", gullible)
+    patch.setattr(exchange, "answer", answer_without_check)
 
 
-def mixed_twice(patch: pytest.MonkeyPatch) -> None:
+def apply_answer_twice(patch: pytest.MonkeyPatch) -> None:
     """Leave completed exchanges open, so that a duplicate answer is applied again."""
-    honest = Exchanges.on_mixed
+    original = Exchanges.on_mixed
 
-    def forgetful(self: Exchanges, mixed: Any, *rest: Any) -> Any:
-        begun = self._begun[mixed.exchange_id]
-        effects = honest(self, mixed, *rest)
-        begun.mixing = False
-        self._begun[mixed.exchange_id] = begun
+    def on_mixed_without_closing(self: Exchanges, mixed: Any, *rest: Any) -> Any:
+        open_exchange = self._begun[mixed.exchange_id]
+        effects = original(self, mixed, *rest)
+        open_exchange.mixing = False
+        self._begun[mixed.exchange_id] = open_exchange
         return effects
 
-    patch.setattr(Exchanges, "on_mixed", forgetful)
+    patch.setattr(Exchanges, "on_mixed", on_mixed_without_closing)
 
 
-def no_new_incarnation(patch: pytest.MonkeyPatch) -> None:
+def never_refute(patch: pytest.MonkeyPatch) -> None:
     """Make nodes ignore reports of their own death."""
     patch.setattr(Membership, "_refute", lambda self, update, now: [])
 
 
-def no_credit(patch: pytest.MonkeyPatch) -> None:
+def ignore_upload_cap(patch: pytest.MonkeyPatch) -> None:
     """Never deduct sent bytes from the token bucket."""
     patch.setattr(TokenBucket, "spend", lambda self, body_bytes, now: None)
     patch.setattr(TokenBucket, "on_traffic", lambda self, bytes_sent, now: None)
 
 
-def anybodys_answer(patch: pytest.MonkeyPatch) -> None:
+def accept_answer_from_any_peer(patch: pytest.MonkeyPatch) -> None:
     """Match answers to offers by exchange id alone, ignoring the sender."""
-    honest = Exchanges.on_answer
+    original = Exchanges.on_answer
 
-    def trusting(self: Exchanges, peer: bytes, header: Any, body: bytes) -> Any:
-        begun = self._begun.get(header.number)
-        return honest(self, begun.peer if begun else peer, header, body)
+    def on_answer_from_any_peer(self: Exchanges, peer: bytes, header: Any, body: bytes) -> Any:
+        open_exchange = self._begun.get(header.number)
+        return original(self, open_exchange.peer if open_exchange else peer, header, body)
 
-    patch.setattr(Exchanges, "on_answer", trusting)
+    patch.setattr(Exchanges, "on_answer", on_answer_from_any_peer)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("inject_bug", [no_check, mixed_twice, no_new_incarnation, no_credit, anybodys_answer])
-def test_a_planted_fault_is_caught(
-    plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    "inject_bug", [skip_checksum, apply_answer_twice, never_refute, ignore_upload_cap, accept_answer_from_any_peer]
+)
+def test_trials_catch_injected_bug(
+    inject_bug: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Passing trials are meaningful only if a real bug makes them fail."""
-    plant(monkeypatch)
+    inject_bug(monkeypatch)
     for seed in range(PLANTED_SEEDS):
         try:
             play(seed)
@@ -151,15 +157,15 @@ def test_a_planted_fault_is_caught(
 
 
 def device_adds_twice(patch: pytest.MonkeyPatch) -> None:
-    honest = ArrayModel.add
-    patch.setattr(ArrayModel, "add", lambda self, blocks, change: honest(self, blocks, 2 * change))
+    original = ArrayModel.add
+    patch.setattr(ArrayModel, "add", lambda self, blocks, change: original(self, blocks, 2 * change))
 
 
 def mean_with_own_values(patch: pytest.MonkeyPatch) -> None:
     """Each member adds its own unrounded model to the final mean."""
-    honest = ModelTransfer.mean_of
+    original = ModelTransfer.mean_of
     patch.setattr(
-        ModelTransfer, "mean_of", lambda self, bodies, keys: honest(self, bodies, keys, self.differences.read)
+        ModelTransfer, "mean_of", lambda self, bodies, keys: original(self, bodies, keys, self.differences.read)
     )
 
 
@@ -168,9 +174,9 @@ def mean_with_own_values(patch: pytest.MonkeyPatch) -> None:
     ("inject_bug", "rule"), [(device_adds_twice, "the sum|moves towards"), (mean_with_own_values, "the same model")]
 )
 def test_a_fault_in_the_streamed_path_is_caught(
-    plant: Callable[[pytest.MonkeyPatch], None], rule: str, monkeypatch: pytest.MonkeyPatch
+    inject_bug: Callable[[pytest.MonkeyPatch], None], rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    plant(monkeypatch)
+    inject_bug(monkeypatch)
     with pytest.raises(TrialFailed, match=rule):
         for seed in range(3):
             play(seed, Kind.STREAMED)

@@ -17,37 +17,37 @@ SEEDS = (1, 2)
 EQUAL, UNEQUAL = (0.022, 0.022, 0.022, 0.022), (0.012, 0.012, 0.12, 0.12)
 
 
-def play(
+def train(
     seed: int, steps_s: tuple[float, ...], batch: int | Literal["auto"], partition: str = "iid"
 ) -> tuple[float, TrainingSwarm]:
     """Train four nodes to the end, and return their mean accuracy and the swarm."""
-    played = TrainingSwarm(seed, partition, NetworkModel(0.005, 0.003), batch=batch, is_pace_free=True)
+    run = TrainingSwarm(seed, partition, NetworkModel(0.005, 0.003), batch=batch, is_pace_free=True)
     for shard, (name, step_s) in enumerate(zip("abcd", steps_s, strict=True)):
-        played.add(name, shard, ("a",) if shard else (), Timing(step_s))
-    assert played.swarm.run(900, lambda: not played.swarm.alive())
-    return sum(played.accuracy(name) for name in "abcd") / 4, played
+        run.add(name, shard, ("a",) if shard else (), Timing(step_s))
+    assert run.swarm.run(900, lambda: not run.swarm.alive())
+    return sum(run.accuracy(name) for name in "abcd") / 4, run
 
 
 @cache
-def accuracy_of_equals(seed: int) -> float:
-    return play(seed, EQUAL, 32)[0]
+def baseline_accuracy(seed: int) -> float:
+    return train(seed, EQUAL, 32)[0]
 
 
 @pytest.mark.parametrize("batch", [32, "auto"])
-def test_speed_ten_times_apart_costs_less_than_a_point(batch: int | Literal["auto"]) -> None:
+def test_tenfold_speed_difference_costs_under_one_point_of_accuracy(batch: int | Literal["auto"]) -> None:
     """Each node trains on samples in proportion to its speed, and every sample counts equally."""
-    equal, unequal, shares = [], [], []
+    equal, unequal, sample_ratios = [], [], []
     for seed in SEEDS:
-        equal.append(accuracy_of_equals(seed))
-        accuracy, played = play(seed, UNEQUAL, batch)
+        equal.append(baseline_accuracy(seed))
+        accuracy, run = train(seed, UNEQUAL, batch)
         unequal.append(accuracy)
-        samples = [trainer.samples for trainer in played.trainers.values()]
-        shares.append(sum(samples[:2]) / sum(samples[2:]))
-        ends = [node.events[-1][0] for node in played.swarm.nodes.values()]
+        samples = [trainer.samples for trainer in run.trainers.values()]
+        sample_ratios.append(sum(samples[:2]) / sum(samples[2:]))
+        ends = [node.events[-1][0] for node in run.swarm.nodes.values()]
         assert max(ends) - min(ends) < 9, "the wait for slow nodes exceeds the timeout of final averaging"
-    batches = {name: trainer.batch for name, trainer in played.trainers.items()}
-    print(f"batch {batch}: equal {equal}, unequal {unequal}, fast/slow samples {shares}, batches {batches}")
-    assert all(8 < share < 12 for share in shares)
+    batches = {name: trainer.batch for name, trainer in run.trainers.items()}
+    print(f"batch {batch}: equal {equal}, unequal {unequal}, fast/slow samples {sample_ratios}, batches {batches}")
+    assert all(8 < ratio < 12 for ratio in sample_ratios)
     assert (sum(equal) - sum(unequal)) / len(SEEDS) < 0.01
     if batch == "auto":
         assert batches["a"] > 3 * batches["d"]
@@ -57,5 +57,7 @@ if __name__ == "__main__":
     for seed in SEEDS:
         for speeds in (EQUAL, UNEQUAL):
             for size in (32, "auto"):
-                found, what = play(seed, speeds, size, "classes(3)")  # type: ignore[arg-type]
-                print(seed, speeds, size, round(found, 4), [what.accuracy(name) for name in "abcd"], flush=True)
+                accuracy, finished_run = train(seed, speeds, size, "classes(3)")  # type: ignore[arg-type]
+                print(
+                    seed, speeds, size, round(accuracy, 4), [finished_run.accuracy(name) for name in "abcd"], flush=True
+                )
