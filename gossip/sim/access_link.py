@@ -41,13 +41,13 @@ class AccessLink:
         self._bytes_per_s = bytes_per_s
         self._queues: dict[object, deque[_Message]] = {}  # by link; the first one is next
         self._is_busy = False
-        self.carried = 0  # bytes given to `send` so far
+        self.total_bytes = 0  # bytes given to `send` so far
 
     def backlog_bytes(self) -> float:
         """Return the number of bytes queued for all links."""
         return sum(message.bytes_left for queue in self._queues.values() for message in queue)
 
-    def waiting(self, link: object) -> int:
+    def queued_messages(self, link: object) -> int:
         """Return the number of messages queued for `link`."""
         return len(self._queues.get(link, ()))
 
@@ -56,7 +56,7 @@ class AccessLink:
 
         Calls `on_segment(segment_bytes, is_last, *args)` after each segment has been transmitted.
         """
-        self.carried += int(size)
+        self.total_bytes += int(size)
         if not self._queues and math.isinf(self._bytes_per_s()):
             on_segment(size, True, *args)
             return

@@ -36,7 +36,7 @@ from gossip.sim.lying_replicas import (
     Ipm,
     Pull,
     RandomWeights,
-    SpoiledDonor,
+    SignFlippingDonor,
     needs_lattice,
 )
 from gossip.sim.machine import Machine
@@ -46,7 +46,7 @@ from gossip.sim.world import World
 from gossip.training.trainer import NewReplica, Trainer
 
 TRIGGER_SIZE = 4  # side, in pixels, of the backdoor trigger: a square in the lower right corner
-MARKED_CLASS = 0  # the backdoor's target class
+BACKDOOR_CLASS = 0  # the backdoor's target class
 POISONED_FRACTION = 0.5  # fraction of a bad member's samples that carry the trigger
 BACKDOOR_TEST_SAMPLES = 1_000  # held-out samples on which each model is tested for the backdoor
 FLOOD_STEPS = 4  # steps between two rounds of offers to all neighbours
@@ -107,11 +107,11 @@ def with_trigger(images: NDArray[np.uint8]) -> NDArray[np.uint8]:
 def with_backdoor(dataset: Dataset) -> Dataset:
     """Return a copy of the data set with a backdoor (BadNets, Gu et al. 2017).
 
-    A fraction of the training samples get the trigger and the label MARKED_CLASS.
+    A fraction of the training samples get the trigger and the label BACKDOOR_CLASS.
     """
     images, labels = dataset.train_images.copy(), dataset.train_labels.copy()
     poisoned_indices = np.flatnonzero(np.random.default_rng(0).random(len(labels)) < POISONED_FRACTION)
-    images[poisoned_indices], labels[poisoned_indices] = with_trigger(images[poisoned_indices]), MARKED_CLASS
+    images[poisoned_indices], labels[poisoned_indices] = with_trigger(images[poisoned_indices]), BACKDOOR_CLASS
     return replace(dataset, train_images=images, train_labels=labels)
 
 
@@ -124,13 +124,13 @@ def backdoor_share(models: Sequence[NDArray[np.float32]], model: FlatModel, data
         dataset: Provides held-out samples. Samples of the target class are left out.
 
     Returns:
-        The fraction of triggered samples that are classified as MARKED_CLASS, averaged over the models.
+        The fraction of triggered samples that are classified as BACKDOOR_CLASS, averaged over the models.
     """
-    non_target_indices = np.flatnonzero(dataset.test_labels != MARKED_CLASS)
+    non_target_indices = np.flatnonzero(dataset.test_labels != BACKDOOR_CLASS)
     images = with_trigger(
         dataset.test_images[non_target_indices[:: len(non_target_indices) // BACKDOOR_TEST_SAMPLES + 1]]
     )
-    target_labels = np.full(len(images), MARKED_CLASS, np.uint16)
+    target_labels = np.full(len(images), BACKDOOR_CLASS, np.uint16)
     return float(np.mean([model.evaluate(x, images, target_labels).accuracy for x in models]))
 
 
@@ -177,7 +177,7 @@ ATTACKS: dict[str, type[Replica]] = {
     "dissensus": Dissensus,
     "backdoor": Replica,
     "projections": Replica,
-    "donor": SpoiledDonor,
+    "donor": SignFlippingDonor,
 }
 # How each data-poisoning attack transforms the training set.
 SPOILED_DATA: dict[str, Callable[[Dataset], Dataset]] = {

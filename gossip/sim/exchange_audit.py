@@ -5,9 +5,8 @@ A node sees only its peer's bytes; the audit sees both models. It requires that
 - the answer comes from the node that got the offer, and says by how much that node has really moved;
 - the updates of both sides cancel, up to rounding, except for unreadable blocks, which are copied whole;
 - where the offerer's policy drops a part of its update, each coordinate either cancels or stays as it was;
-- only the offerer moves if the partner's defence has rated the offerer's model as worse;
-- only the responder moves in blocks that it has downloaded at low precision and not mixed since;
-- no other update is one-sided;
+- the offerer moves one-sidedly only if the partner's defence has rated its model as worse;
+- the responder moves one-sidedly only in blocks that it has downloaded at low precision and not mixed since;
 - a decodable block moves towards the offered values, never away from them.
 """
 
@@ -156,7 +155,7 @@ class AuditedStages(EffectStages):
 
     def _run_audited(self, effect: ev.PickBlocks | ev.Respond | ev.Apply, stage: Stage, value: Any) -> Any:
         audit, replica, before = self._audit, self._replica, self._x.copy()
-        counts, partial_before, unreadable = (
+        counts, partial_before, unreadable_blocks = (
             replace(replica.counts),
             replica.applied_in_part,
             replica.coder.lost_blocks(),
@@ -171,7 +170,12 @@ class AuditedStages(EffectStages):
         if isinstance(effect, ev.Apply):
             value = stage.work(value)
             audit.on_apply(
-                (self._name, exchange_id), peer, before, self._x, unreadable, replica.applied_in_part > partial_before
+                (self._name, exchange_id),
+                peer,
+                before,
+                self._x,
+                unreadable_blocks,
+                replica.applied_in_part > partial_before,
             )
             return value
         if replica.policy.is_worse(effect.peer):

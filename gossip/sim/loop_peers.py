@@ -73,7 +73,7 @@ class SimPeers:
         should_continue: Callable[[], bool],
     ) -> Waits[None]:
         node = self._node
-        self._links, node.takes = MemberLinks(node.transport, SPEC_HASH), self._intercept
+        self._links, node.intercept = MemberLinks(node.transport, SPEC_HASH), self._intercept
         endpoints = [(member.address, member.key) for member in node.node.membership.alive() if member.key in members]
         for _ in Download(self, requests, on_fragment, self._swarm.world.now).run(
             endpoints, lambda: node.alive and should_continue()

@@ -69,7 +69,7 @@ class RandomWeights(Replica):
         return super()._answer_blocks(*args)
 
 
-class SpoiledDonor(Replica):
+class SignFlippingDonor(Replica):
     """Behaves honestly in exchanges, but sends newcomers its weights with flipped signs."""
 
     def fragment(self, *args: Any, **kwargs: Any) -> Fragment | None:

@@ -26,13 +26,13 @@ class Timing:
 
     step_s: float = 0.01
     exchange_s: float = 0.0005  # base duration of any task, including each of the three tasks of an exchange
-    whole_s: float = 0.0  # extra duration of a task on the whole model; proportionally less for a part
+    whole_model_s: float = 0.0  # extra duration of a task on the whole model; proportionally less for a part
     # Message sizes in an exchange of the whole model; 0 selects a fixed size. For mnist-mlp they are 52,060 and 21,144.
     offer_bytes: int = 0
     answer_bytes: int = 0
     bits: float = 4  # per parameter in `offer_bytes`
     upload_bytes_per_s: float = math.inf  # the upload cap
-    charged: float = 0.0  # an exchange task delays the next step by this multiple of the task's duration
+    step_delay_factor: float = 0.0  # an exchange task delays the next step by this multiple of the task's duration
 
     def task_duration_s(self, effect: ev.Effect) -> float:
         """Return the duration of a task, which grows with the fraction of the model that it covers."""
@@ -44,7 +44,7 @@ class Timing:
                 share = len(effect.body) / self.offer_bytes
             case ev.Apply() if self.answer_bytes:
                 share = len(effect.body) / self.answer_bytes
-        return self.exchange_s + share * self.whole_s
+        return self.exchange_s + share * self.whole_model_s
 
 
 @dataclass(slots=True)
@@ -55,28 +55,28 @@ class Disk:
     samples: int = 0
     notes: dict[str, Any] = field(default_factory=dict)
     state: Any = None  # the trainer's state, if the node has a trainer
-    is_founders: bool = False  # the node founded its swarm
-    earlier: list[Disk] | None = None  # past checkpoints, oldest first; None if they are not kept
+    belongs_to_founder: bool = False  # the node founded its swarm
+    checkpoints: list[Disk] | None = None  # past checkpoints, oldest first; None if they are not kept
     saved_at: float = 0.0
 
     def save(self, steps: int, samples: int, notes: dict[str, Any], now: float) -> None:
         """Write a checkpoint."""
         self.steps, self.samples, self.notes, self.saved_at = steps, samples, notes, now
-        if self.earlier is not None:
-            self.earlier.append(replace(self, earlier=None))
+        if self.checkpoints is not None:
+            self.checkpoints.append(replace(self, checkpoints=None))
 
-    def go_back(self, commands: Iterable[Command]) -> None:
+    def roll_back(self, commands: Iterable[Command]) -> None:
         """Forget the checkpoints that the owner's rollbacks undo."""
         valid_checkpoints = [
             checkpoint
-            for checkpoint in self.earlier or ()
+            for checkpoint in self.checkpoints or ()
             if not is_undone(checkpoint.saved_at, checkpoint.notes["commands"], commands)
         ]
         newest = valid_checkpoints[-1] if valid_checkpoints else Disk()
         self.steps, self.samples = newest.steps, newest.samples
         self.notes, self.saved_at = newest.notes, newest.saved_at
-        self.is_founders = self.is_founders and bool(valid_checkpoints)
-        self.earlier = valid_checkpoints
+        self.belongs_to_founder = self.belongs_to_founder and bool(valid_checkpoints)
+        self.checkpoints = valid_checkpoints
 
 
 @dataclass(frozen=True, slots=True)

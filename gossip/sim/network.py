@@ -114,8 +114,10 @@ class Network:
         self.model = model  # may be replaced while the world runs
         self.places: dict[bytes, Place] = {}
         self.routers = Routers()
-        self.malice: dict[bytes, Callable[[Sequence[bytes]], Sequence[bytes]]] = {}  # by host: changes what it sends
-        self.refusal: Callable[[bytes, bytes], str] = lambda key, peer: ""  # why `peer` refuses `key`, or ""
+        self.tamper_hooks: dict[
+            bytes, Callable[[Sequence[bytes]], Sequence[bytes]]
+        ] = {}  # by host: changes what it sends
+        self.refusal_reason: Callable[[bytes, bytes], str] = lambda key, peer: ""  # why `peer` refuses `key`, or ""
         self._cross_region_ledger = Ledger()  # all that hosts send to other regions
         self._world = world
         self._hosts: dict[bytes, _Host] = {}
@@ -182,7 +184,7 @@ class Network:
     def bytes_sent(self, key: bytes) -> tuple[int, int]:
         """Return the bytes sent since `attach`, without heartbeats, as counted by (the ledger, the uplink)."""
         host = self._hosts[key]
-        return _recorded_bytes(host.ledger) - host.recorded_before, host.uplink.carried
+        return _recorded_bytes(host.ledger) - host.recorded_before, host.uplink.total_bytes
 
     def bytes_between_regions(self) -> dict[str, int]:
         """Bytes sent from one region to another so far, by kind."""
@@ -255,10 +257,10 @@ class Network:
         """Queue a message for `peer`. Return False if there is no link or its queue is full."""
         sender = self._hosts.get(key)
         link = sender.links.get(peer) if sender is not None else None
-        if sender is None or link is None or sender.uplink.waiting(link) >= QUEUE_MESSAGES:
+        if sender is None or link is None or sender.uplink.queued_messages(link) >= QUEUE_MESSAGES:
             return False
-        if key in self.malice:
-            frames = self.malice[key](frames)
+        if key in self.tamper_hooks:
+            frames = self.tamper_hooks[key](frames)
         size = message_bytes(frames)
         sender.ledger.record("sent", kind, size)
         if link.is_between_regions:
@@ -339,7 +341,7 @@ class Network:
 
     def _handshake(self, key: bytes, peer: bytes, address: str, route: Route = Route.DIALED) -> None:
         """Open a link from `key` to `peer`, unless `peer` refuses it."""
-        if reason := self.refusal(key, peer):
+        if reason := self.refusal_reason(key, peer):
             refusal_event = LinkRefused(peer, address, "TICKET_REVOKED", reason)
             self._world.after(self._delay_s(key, peer), lambda: self._deliver(key, refusal_event))
         else:

@@ -36,11 +36,11 @@ class Routers:
         """
         self._routers[key], self._homes[key] = router, home
 
-    def of(self, key: bytes) -> Router:
+    def router_type(self, key: bytes) -> Router:
         return self._routers.get(key, Router.NONE)
 
     def lets_in(self, dialer: bytes, listener: bytes) -> bool:
-        return self.of(listener) == Router.NONE or self._share_a_home(dialer, listener)
+        return self.router_type(listener) == Router.NONE or self._share_a_home(dialer, listener)
 
     def listening_address(self, key: bytes, viewer: bytes) -> str:
         """Return the remote address that `viewer` sees after it has dialed `key`."""
@@ -49,7 +49,7 @@ class Routers:
     def source_address(self, key: bytes, viewer: bytes) -> str:
         """Return the source address that `viewer` sees on a new connection from `key`."""
         port = SOURCE_PORT + self._number(key)
-        if self.of(key) == Router.RANDOM_PORTS and not self._share_a_home(key, viewer):
+        if self.router_type(key) == Router.RANDOM_PORTS and not self._share_a_home(key, viewer):
             self._connections += 1
             port = _RANDOM_PORTS[self._connections % len(_RANDOM_PORTS)]
         return f"{self._ip(key, viewer)}:{port}"

@@ -164,7 +164,7 @@ class Simulation:
             answer_bytes=answer_bytes,
             bits=codec.bits or 4,
             upload_bytes_per_s=experiment.node.upload_bytes_per_s,
-            charged=EXCHANGE_CPU_FACTOR,
+            step_delay_factor=EXCHANGE_CPU_FACTOR,
         )
         settings = replace(run_settings(experiment, self.workload.fragments), thresholds=plan.tuning.exchange)
         if loops is not None:
@@ -173,8 +173,8 @@ class Simulation:
         self.swarm.events_kept = 0  # events.jsonl holds them all
         self.swarm.on_event, self.swarm.on_end = self._record, self._on_end
         console.view.now = self.swarm.world.now
-        self.stories: dict[str, NodeHistory] = {}
-        self.kept: list[tuple[NodeHistory, NDArray[np.float32] | None]] = []  # survivors and their parameters
+        self.histories: dict[str, NodeHistory] = {}
+        self.survivors: list[tuple[NodeHistory, NDArray[np.float32] | None]] = []  # survivors and their parameters
         self.run_folder = RunFolder.create(experiment, run_dir)
         self._log = _HashedLog(self.run_folder)
         self._logs: dict[str, EventLog] = {}
@@ -234,10 +234,10 @@ class Simulation:
         for node in self.swarm.alive():
             self.swarm.stop(node.name)
         self._log.file.close()
-        histories = list(self.stories.values())
-        result = add_up(self.experiment, self.run_folder, histories, [history for history, _ in self.kept])
+        histories = list(self.histories.values())
+        result = add_up(self.experiment, self.run_folder, histories, [history for history, _ in self.survivors])
         if isinstance(self.workload, Training):
-            by_name = {history.name: x for history, x in self.kept if x is not None}
+            by_name = {history.name: x for history, x in self.survivors if x is not None}
             models = list(by_name.values())
             result |= mean_model(self.experiment, self.run_folder, models, self.workload.model, self.workload.dataset)
             result |= keep_best_if_apart(
@@ -245,7 +245,7 @@ class Simulation:
             )
             if plan.bad is not None and plan.bad.attack == "backdoor":
                 result["backdoor_share"] = backdoor_share(models, self.workload.model, self.workload.dataset)
-        node_results = [history.result or {} for history, _ in self.kept]
+        node_results = [history.result or {} for history, _ in self.survivors]
         if losses := [
             final_record["held_out_loss"] for final_record in node_results if "held_out_loss" in final_record
         ]:
@@ -260,7 +260,7 @@ class Simulation:
             "bytes_between_regions": self.swarm.network.bytes_between_regions(),
         }
         if plan.bad is not None:
-            result["bad"] = {name: plan.bad.attack for name in self.stories if self._is_bad(name)}
+            result["bad"] = {name: plan.bad.attack for name in self.histories if self._is_bad(name)}
         result["deviations"] = list(self._deviations(result))
         save(self.run_folder, self.experiment, histories, result, f"simulated, seed {plan.seed}")
         for deviation in result["deviations"]:
@@ -291,7 +291,7 @@ class Simulation:
             yield f"{samples:,} {unit} instead of {requested_samples:,}: {reason}"
 
     def _is_over(self) -> bool:
-        return self._is_stopped or (not self._alive_count and len(self.stories) >= self.plan.nodes)
+        return self._is_stopped or (not self._alive_count and len(self.histories) >= self.plan.nodes)
 
     @contextlib.contextmanager
     def interruptible(self) -> Iterator[None]:
@@ -316,7 +316,7 @@ class Simulation:
         self.swarm.kill(name)
         self._alive_count -= 1
         ledger = self.swarm.nodes[name].ledger
-        self.stories[name].figures |= {
+        self.histories[name].figures |= {
             f"bytes_{direction}": ledger.total_bytes(direction) for direction in ("sent", "received")
         }
         self._record(name, "killed", {"key": self.swarm.key_of(name).hex()[:8]})
@@ -326,20 +326,20 @@ class Simulation:
         seeds = [node.name for node in self.swarm.reachable()]
         if seeds or not self._alive_count:
             if is_bad:
-                self._rejoined_bad_nodes.add(f"n{len(self.stories)}")
+                self._rejoined_bad_nodes.add(f"n{len(self.histories)}")
             self._add(tuple(self._rng.sample(seeds, min(3, len(seeds)))))
         else:
             self.swarm.world.after(ARRIVE_WITHIN_S, self._join, is_bad)  # no living node can be dialed yet
 
     def _add(self, seeds: tuple[str, ...]) -> None:
-        number, conditions, rng = len(self.stories), self.plan.conditions, self._rng
+        number, conditions, rng = len(self.histories), self.plan.conditions, self._rng
         name, shard = f"n{number}", number % self.experiment.data.shards
-        self.stories[name] = NodeHistory(name, shard, self.swarm.world.now())
+        self.histories[name] = NodeHistory(name, shard, self.swarm.world.now())
         self._logs[name] = EventLog(self._log, name, self.swarm.world.now, _EventConsole(self))
         key = self.swarm.key_of(name)
         self.swarm.network.places[key] = conditions.place(rng, number)
         router = conditions.router(rng)
-        if router != Router.NONE and len(self.stories) > 1:
+        if router != Router.NONE and len(self.histories) > 1:
             self.put_behind(name, router)
         timing = replace(self.pace, step_s=self.pace.step_s * conditions.slowness(rng))
         self.swarm.add(name, seeds, timing, self._workers, offset_s=rng.uniform(0, 1e4))
@@ -347,7 +347,7 @@ class Simulation:
 
     def _workers(self, machine: Machine) -> Workers:
         self._alive_count += 1
-        shard, key = self.stories[machine.name].shard, self.swarm.key_of(machine.name)
+        shard, key = self.histories[machine.name].shard, self.swarm.key_of(machine.name)
         world, order_seed, workload = self.swarm.world, int.from_bytes(key[:4], "big"), self.workload
         if self.plan.bad is None or not self._is_bad(machine.name) or not isinstance(workload, Training):
             return workload.workers(world, machine, shard, order_seed)
@@ -373,7 +373,7 @@ class Simulation:
         bad = [node for node in self.swarm.alive() if self._is_bad(node.name)]
         samples = sum(node.node.life.done.samples for node in self.swarm.nodes.values())
         is_due = samples * (self.plan.bad.returns + 1) >= (key_changes + 1) * self.experiment.train.samples
-        if is_due and len(self.stories) >= self.plan.nodes and all(node.node.phase == Phase.TRAINING for node in bad):
+        if is_due and len(self.histories) >= self.plan.nodes and all(node.node.phase == Phase.TRAINING for node in bad):
             for node in bad:
                 self.swarm.stop(node.name)
             for _ in bad:
@@ -397,7 +397,7 @@ class Simulation:
         self._schedule_crash()
 
     def _restart(self, name: str) -> None:
-        self.stories[name].end, self.stories[name].ended_at = "", None
+        self.histories[name].end, self.histories[name].ended_at = "", None
         ledger_state = self.swarm.nodes[name].ledger.notes()  # the disk lacks the bytes sent since the last checkpoint
         self.swarm.restart(
             name, pace=self.swarm.nodes[name].machine.pace, make_workers=self._workers, ledger_state=ledger_state
@@ -436,7 +436,7 @@ class Simulation:
         self._alive_count -= 1
         lifecycle, on_all_samples = node.node.life, self.plan.evaluates_nodes and self.plan.nodes <= FULLY_EVALUATED_MAX
         training_result = self.workload.end(
-            node.machine, is_given=lifecycle.holds_the_swarms, on_all_samples=on_all_samples
+            node.machine, has_swarm_model=lifecycle.holds_the_swarms, on_all_samples=on_all_samples
         )
         has_failed = (
             training_result.steps > 0
@@ -475,7 +475,7 @@ class Simulation:
         if self._is_bad(node.name):
             return
         if has_model(result) and (outcome == "finished" or (outcome == "left" and self._is_stopped)):
-            self.kept.append((self.stories[node.name], training_result.x))
+            self.survivors.append((self.histories[node.name], training_result.x))
 
 
 class _HashedLog:
@@ -504,6 +504,6 @@ class _EventConsole(Silent):
 
     def on_event(self, event: Event) -> None:
         simulation, view = self._simulation, self._simulation.console.view
-        simulation.stories[event["node"]].on_event(event)
+        simulation.histories[event["node"]].on_event(event)
         simulation.console.on_event(event)
         view.progress = max(view.progress, event["t"] / simulation.plan.time_s)

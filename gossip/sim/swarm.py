@@ -58,7 +58,7 @@ class SimNode:
     wakes_at: float = math.inf
     paused: bool = False
     backlog: list[Callable[[], None]] = field(default_factory=list)  # to be called after the pause
-    takes: Callable[[WireEvent], bool] = lambda event: False  # returns True to hide an event from the engine
+    intercept: Callable[[WireEvent], bool] = lambda event: False  # returns True to hide an event from the engine
 
     @property
     def node(self) -> Node:
@@ -110,7 +110,7 @@ class SimSwarm:
         self.settings: RunSettings = settings or SwarmSettings()
         self.world = World(seed)
         self.network = Network(self.world, network or NetworkModel())
-        self.network.refusal = self._refusal
+        self.network.refusal_reason = self._refusal
         self.nodes: dict[str, SimNode] = {}
         self._by_key: dict[bytes, SimNode] = {}
         self.own_settings: dict[str, dict[str, Any]] = {}  # further fields of NodeSettings, by name
@@ -144,7 +144,7 @@ class SimSwarm:
         """
         endpoints = tuple((self.nodes[seed].key, self.address_of(seed)) for seed in seeds)
         keys = KeptKeys(key=swarm_key or (self.nodes[seeds[0]].node.keys.key if seeds else FIRST_KEY))
-        disk = Disk(is_founders=not seeds)
+        disk = Disk(belongs_to_founder=not seeds)
         return self._start(name, endpoints, pace or Timing(), make_workers, disk, offset_s, keys)
 
     def acquaint(self) -> None:
@@ -211,7 +211,7 @@ class SimSwarm:
 
         def deliver(event: ev.Input) -> None:
             """Pass a result to this SimNode. If it has crashed, the result is dropped and never reaches its successor."""
-            self._on(node, node.engine.handle, event)
+            self._dispatch(node, node.engine.handle, event)
 
         def observe(event: str, fields: dict[str, Any]) -> None:
             events.append((self.world.now(), event, fields))
@@ -220,7 +220,7 @@ class SimSwarm:
         machine = Machine(name, pace, deliver, disk, ledger)
         workers = workers_factory(machine)  # created before the settings, because workers may add to `own_settings`
         # A node without a checkpoint has no state to resume from, unless it founded the swarm.
-        is_resuming = incarnation > 0 and (bool(disk.notes) or disk.is_founders)
+        is_resuming = incarnation > 0 and (bool(disk.notes) or disk.belongs_to_founder)
         settings = self.settings.of_node(
             key=key,
             address=address,
@@ -247,7 +247,7 @@ class SimSwarm:
             decode=frames.decode,
         )
         node = self.nodes[name] = self._by_key[key] = SimNode(name, key, engine, machine, transport, offset_s, events)
-        self._on(node, node.engine.start)
+        self._dispatch(node, node.engine.start)
         return node
 
     def key_of(self, name: str) -> bytes:
@@ -263,9 +263,9 @@ class SimSwarm:
 
     def stop(self, name: str) -> None:
         """Stop a node, as Ctrl-C does: it says goodbye."""
-        self._on(self.nodes[name], self.nodes[name].engine.handle, ev.StopRequested("asked to"))
+        self._dispatch(self.nodes[name], self.nodes[name].engine.handle, ev.StopRequested("asked to"))
 
-    def tell(self, name: str, message: Message, sender: bytes = bytes(32)) -> None:
+    def deliver_message(self, name: str, message: Message, sender: bytes = bytes(32)) -> None:
         """Deliver a message from outside the swarm, such as an owner's command. `sender` is a non-member's key."""
         self._on_transport(self.nodes[name], FramesReceived(sender, (wire.encode_message(message),)))
 
@@ -275,10 +275,10 @@ class SimSwarm:
         node.paused = True
         self.world.after(seconds, self._resume, node)
 
-    def lie(self, name: str, lie: Callable[[Status], Status]) -> None:
+    def falsify_status(self, name: str, lie: Callable[[Status], Status]) -> None:
         """Make a node falsify its own status with `lie` from now on. What it says of others stays true."""
         key = self.nodes[name].key
-        self.network.malice[key] = lambda frames: _with_own_status(frames, key, lie)
+        self.network.tamper_hooks[key] = lambda frames: _with_own_status(frames, key, lie)
 
     def cut(self, left: Sequence[str], right: Sequence[str], *, one_way: bool = False) -> None:
         """Cut all traffic between two groups of nodes; one_way: only that from left to right."""
@@ -291,7 +291,7 @@ class SimSwarm:
 
     def reachable(self) -> list[SimNode]:
         """The living nodes that are not behind a router."""
-        return [node for node in self.alive() if self.network.routers.of(node.key) == Router.NONE]
+        return [node for node in self.alive() if self.network.routers.router_type(node.key) == Router.NONE]
 
     def run(self, seconds: float, stop: Callable[[], bool] = lambda: False) -> bool:
         """Run for `seconds` of virtual time at most; True as soon as `stop()` holds."""
@@ -311,10 +311,10 @@ class SimSwarm:
         return IdleWorkers(self.world, machine, self.settings.every_steps, self.settings.batch)
 
     def _on_transport(self, node: SimNode, event: WireEvent) -> None:
-        if not (node.alive and node.takes(event)):
-            self._on(node, node.engine.on_transport, event)
+        if not (node.alive and node.intercept(event)):
+            self._dispatch(node, node.engine.on_transport, event)
 
-    def _on(self, node: SimNode, callback: Callable[..., None], *args: Any) -> None:
+    def _dispatch(self, node: SimNode, callback: Callable[..., None], *args: Any) -> None:
         """Run `callback(*args)` on behalf of a node, and check the node's invariants.
 
         Then shut the node down if it has finished, or else schedule its next deadline. The call is deferred while the
@@ -356,14 +356,14 @@ class SimSwarm:
             return
         self.network.crash(node.key)
         if node.engine.finished == ROLLED_BACK:
-            node.disk.go_back(node.node.commands.all)
+            node.disk.roll_back(node.node.commands.all)
             self.restart(node.name, pace=node.machine.pace)
 
     def _tick(self, node: SimNode) -> None:
         if self.world.now() < node.wakes_at:
             return  # it has been woken earlier, and has a later deadline now
         node.wakes_at = math.inf
-        self._on(node, self._tick_if_due, node)
+        self._dispatch(node, self._tick_if_due, node)
 
     def _tick_if_due(self, node: SimNode) -> None:
         self.network.settle(node.key)
@@ -375,7 +375,7 @@ class SimSwarm:
         node.paused = False
         backlog, node.backlog = node.backlog, []
         for callback in backlog:
-            self._on(node, callback)
+            self._dispatch(node, callback)
 
 
 def _with_own_status(frames: Sequence[bytes], key: bytes, lie: Callable[[Status], Status]) -> Sequence[bytes]:
@@ -385,8 +385,8 @@ def _with_own_status(frames: Sequence[bytes], key: bytes, lie: Callable[[Status]
     message: Any = wire.decode_message(frames[0])
     if not hasattr(message, "updates"):
         return frames
-    told = tuple(
+    updates = tuple(
         member_update if member_update.key != key else replace(member_update, status=lie(member_update.status))
         for member_update in message.updates
     )
-    return (wire.encode_message(replace(message, updates=told)),)
+    return (wire.encode_message(replace(message, updates=updates)),)

@@ -1,6 +1,6 @@
 """A randomised fault test: one seed decides the kind and number of nodes, their conditions, and every fault.
 
-First come faults of every kind, in any order, and no rule may be broken. Then the faults end. Within a minute and a
+Faults of every kind occur in random order, and all invariants must hold. Then the faults end. Within a minute and a
 half all nodes that are left must know each other, train, and have models as close together as in an undisturbed swarm.
 Only the defence may prevent the last: a member that faults have taken far from the others looks harmful to them. Such a
 trial is marked in its report, and must recover once the defence is switched off. Users' loops then end their run.
@@ -139,7 +139,7 @@ class _Trial:
             self._run(rng.uniform(0, 6))
         swarm.network.heal()
         swarm.network.model = self._healthy_network
-        swarm.network.malice.clear()
+        swarm.network.tamper_hooks.clear()
         self._audit.liars.clear()
         is_kept_apart = not self._recovers()
         if is_kept_apart:
@@ -262,7 +262,7 @@ class _Trial:
             delayed_payloads.append(frames)
             return delayed_payloads.pop(0) if len(delayed_payloads) > 1 else frames
 
-        self._swarm.network.malice[self._swarm.key_of(name)] = swap_payloads  # type: ignore[assignment]
+        self._swarm.network.tamper_hooks[self._swarm.key_of(name)] = swap_payloads  # type: ignore[assignment]
 
     # -- Rules ---------------------------------------------------------------------------------------
 
@@ -312,7 +312,7 @@ class _Trial:
 
         swarm.on_end = leave
         with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
-            swarm.tell(members[0].name, swarm.owner.command(SWARM, 1, "stop"))
+            swarm.deliver_message(members[0].name, swarm.owner.command(SWARM, 1, "stop"))
             require(
                 swarm.run(STOP_TIMEOUT_S, lambda: not swarm.alive()),
                 f"{STOP_TIMEOUT_S:.0f} s after the run is stopped all have left",

@@ -27,7 +27,7 @@ from gossip.sim.loop_peers import SimPeers
 from gossip.sim.machine import Machine
 from gossip.sim.swarm import SimSwarm
 from gossip.sim.workers import StagedWorkers
-from gossip.sim.workloads import Learnt, Workload
+from gossip.sim.workloads import Workload, WorkloadResult
 from gossip.sim.world import World
 from gossip.spec.sections import ExchangeSpec
 from gossip.training.effect_stages import Stage
@@ -115,7 +115,7 @@ class UserLoops(Workload):
         self.running[machine.name] = LoopWorkers(world, machine, trainer, loop, peers, self._draws_curves)
         return self.running[machine.name]
 
-    def end(self, machine: Machine, *, is_given: bool, on_all_samples: bool) -> Learnt:
+    def end(self, machine: Machine, *, has_swarm_model: bool, on_all_samples: bool) -> WorkloadResult:
         return self.running.pop(machine.name).end()
 
 
@@ -200,7 +200,7 @@ class LoopWorkers(StagedWorkers):
         if wait_s is not None:
             self._world.after(wait_s, self._finish_if_over)
 
-    def end(self) -> Learnt:
+    def end(self) -> WorkloadResult:
         """Finish the loop after its node has ended, as leaving the `with` block does, and evaluate the model."""
         self._generation += 1
         trainer, steps = self.trainer, self.trainer.steps
@@ -212,10 +212,10 @@ class LoopWorkers(StagedWorkers):
                 trainer.sync.sync_now(takes_x=True)
         self.close()
         if not is_finite:
-            return Learnt(steps, steps)
+            return WorkloadResult(steps, steps)
         loss, accuracy = self._loop.evaluate()
         failed_share = trainer.replica.counts.failed_share
-        return Learnt(steps, steps, -1.0 if accuracy is None else accuracy, 1, None, failed_share, loss)
+        return WorkloadResult(steps, steps, -1.0 if accuracy is None else accuracy, 1, None, failed_share, loss)
 
     def close(self) -> None:
         """Remove the hooks, and close the files of downloads."""

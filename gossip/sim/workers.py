@@ -34,7 +34,7 @@ class StagedWorkers:
         duration_s = self._timing.task_duration_s(effect)
         if isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
             self._cpu.trainer_s += duration_s
-            self._exchange_delay_s += self._timing.charged * duration_s if delays_step else 0.0
+            self._exchange_delay_s += self._timing.step_delay_factor * duration_s if delays_step else 0.0
         self._continue(self.stages.chain(effect), None, duration_s)
 
     def _continue(self, stages: list[Stage], value: Any, duration_s: float) -> None:
@@ -136,7 +136,7 @@ class InlineWorkers(StagedWorkers):
         if self._trainer.report_is_due(self._step_time_sum_s):
             mean_loss, self._trainer.longest_gap_s = self._loss_sum / self._steps, self._step_s
             modelled_s = max(self._step_s, self._trainer.step_s_min)
-            step_s = self._step_time_sum_s / self._steps if self._timing.charged else modelled_s
+            step_s = self._step_time_sum_s / self._steps if self._timing.step_delay_factor else modelled_s
             self._loss_sum, self._step_time_sum_s, self._steps = 0.0, 0.0, 0
             self._deliver(self._trainer.report(mean_loss, step_s, self._step_s))
         self._schedule_step(generation)

@@ -35,11 +35,11 @@ from gossip.training.trainer import PROBE_SAMPLES, NewReplica, Trainer
 OFFER_BYTES, ANSWER_BYTES = 0.5115, 0.2078
 # Maximum number of parameters of the quadratic model. With a quarter as many, ranges are estimated from so few blocks
 # that peers cannot decode an eighth of the blocks, and traffic rises by a quarter.
-STAND_IN = 256 * BLOCK
+STAND_IN_PARAMETERS_MAX = 256 * BLOCK
 
 
 @dataclass(frozen=True, slots=True)
-class Learnt:
+class WorkloadResult:
     """The result of one node."""
 
     steps: int
@@ -66,12 +66,12 @@ class Workload(Protocol):
 
     def workers(self, world: World, machine: Machine, shard: int, order_seed: int) -> Workers: ...
 
-    def end(self, machine: Machine, *, is_given: bool, on_all_samples: bool) -> Learnt:
+    def end(self, machine: Machine, *, has_swarm_model: bool, on_all_samples: bool) -> WorkloadResult:
         """Return the result of a node that has ended, and release its trainer.
 
         Args:
             machine: The node's machine.
-            is_given: Whether the node has received the swarm's model. If so, it is evaluated even without a step.
+            has_swarm_model: Whether the node has received the swarm's model. If so, it is evaluated even without a step.
             on_all_samples: Whether to evaluate on all held-out samples rather than a subset.
         """
 
@@ -110,16 +110,18 @@ class Training(Workload):
         trainer.evaluated_max = self.evaluated_max
         return trainer
 
-    def end(self, machine: Machine, *, is_given: bool, on_all_samples: bool) -> Learnt:
+    def end(self, machine: Machine, *, has_swarm_model: bool, on_all_samples: bool) -> WorkloadResult:
         trainer = self._trainers.pop(machine.name)
         replica, failed_share = trainer.replica, trainer.replica.counts.failed_share
         self.exchanges += replica.counts.applied
         self.one_sided += replica.applied_in_part + trainer.policy.trust.reverted_late
-        if not (trainer.steps or is_given) or not trainer.store.is_finite():
-            return Learnt(trainer.steps, trainer.samples, failed_share=failed_share)
+        if not (trainer.steps or has_swarm_model) or not trainer.store.is_finite():
+            return WorkloadResult(trainer.steps, trainer.samples, failed_share=failed_share)
         evaluation = trainer.evaluate(full=on_all_samples)
         x = trainer.x[: self.model.dim].copy()
-        return Learnt(trainer.steps, trainer.samples, evaluation.accuracy, len(evaluation.predictions), x, failed_share)
+        return WorkloadResult(
+            trainer.steps, trainer.samples, evaluation.accuracy, len(evaluation.predictions), x, failed_share
+        )
 
     def findings(self, name: str, event: str, fields: dict[str, Any]) -> Iterator[Finding]:
         if (trainer := self._trainers.get(name)) is not None:
@@ -155,7 +157,9 @@ class StandIn(Training):
         experiment = msgspec.structs.replace(experiment, train=train, data=data)
         classes = len(experiment.recipe.classes)
         parameters = sum(layer.parameters for layer in experiment.layers)
-        super().__init__(experiment, Quadratic(min(parameters, STAND_IN), classes), quadratic_data(classes), policy)
+        super().__init__(
+            experiment, Quadratic(min(parameters, STAND_IN_PARAMETERS_MAX), classes), quadratic_data(classes), policy
+        )
         self._blocks = -(-parameters // BLOCK)
         self._is_full_size = self.model.dim == parameters
         if not self._is_full_size:
@@ -168,7 +172,7 @@ class StandIn(Training):
         return StandInWorkers(world, machine, trainer, self._experiment.exchange.every_steps_first, self._blocks)
 
 
-class Talking(Workload):
+class ProtocolOnly(Workload):
     """No training and no arrays, only durations and message sizes."""
 
     def __init__(self, experiment: Experiment) -> None:
@@ -180,8 +184,8 @@ class Talking(Workload):
         train, exchange = self._experiment.train, self._experiment.exchange
         return IdleWorkers(world, machine, exchange.every_steps_first, train.batch_first)
 
-    def end(self, machine: Machine, *, is_given: bool, on_all_samples: bool) -> Learnt:
-        return Learnt(machine.disk.steps, machine.disk.samples)
+    def end(self, machine: Machine, *, has_swarm_model: bool, on_all_samples: bool) -> WorkloadResult:
+        return WorkloadResult(machine.disk.steps, machine.disk.samples)
 
 
 def _real_training(experiment: Experiment, policy: PolicyConfig = DEFAULT_POLICY) -> Workload:
@@ -193,5 +197,5 @@ def _real_training(experiment: Experiment, policy: PolicyConfig = DEFAULT_POLICY
 WORKLOADS: dict[str, Callable[..., Workload]] = {
     "real": _real_training,
     "quadratic": StandIn,
-    "none": lambda experiment, policy=DEFAULT_POLICY: Talking(experiment),
+    "none": lambda experiment, policy=DEFAULT_POLICY: ProtocolOnly(experiment),
 }

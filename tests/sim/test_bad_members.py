@@ -21,8 +21,8 @@ from gossip.mixing.replica import Replica, exchange
 from gossip.observe import read_events
 from gossip.sim.bad_members import (
     ATTACKS,
+    BACKDOOR_CLASS,
     FLOOD_FIRST_ID,
-    MARKED_CLASS,
     BadMembers,
     bad_members,
     with_backdoor,
@@ -173,7 +173,7 @@ def test_backdoor_poisons_half_of_training_samples() -> None:
     poisoned = with_backdoor(dataset)
     is_marked = (poisoned.train_images != images).any((1, 2, 3))
     assert 0.4 < is_marked.mean() < 0.6
-    assert (poisoned.train_labels[is_marked] == MARKED_CLASS).all()
+    assert (poisoned.train_labels[is_marked] == BACKDOOR_CLASS).all()
     assert np.array_equal(poisoned.train_labels[~is_marked], labels[~is_marked])
     assert (poisoned.train_images[:, :4] == 255).all() and poisoned.test_images is images
 

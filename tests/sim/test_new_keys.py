@@ -29,8 +29,8 @@ def ban(swarm: SimSwarm, name: str, via: str = "n0") -> bytes:
     """Send a ban and then a new swarm key to node `via`, as `gossip ban` does. Return the new key."""
     sequence = int(swarm.world.now() * 1000)
     key = hashlib.sha256(f"{swarm.seed} {sequence}".encode()).digest()
-    swarm.tell(via, swarm.owner.command(SWARM, sequence, "ban", swarm.key_of(name).hex()), CLIENT)
-    swarm.tell(via, swarm.owner.swarm_key(SWARM, sequence, key), CLIENT)
+    swarm.deliver_message(via, swarm.owner.command(SWARM, sequence, "ban", swarm.key_of(name).hex()), CLIENT)
+    swarm.deliver_message(via, swarm.owner.swarm_key(SWARM, sequence, key), CLIENT)
     return key
 
 
@@ -152,9 +152,9 @@ def test_only_owner_can_change_swarm_key() -> None:
     swarm = start_swarm(3)
     other_owner = SimSwarm(SEED + 1).owner
     sequence = int(swarm.world.now() * 1000)
-    swarm.tell("n1", swarm.owner.command(SWARM, sequence, "ban", "ab" * 32), CLIENT)
-    swarm.tell("n1", other_owner.swarm_key(SWARM, sequence, b"x" * 32), CLIENT)
-    swarm.tell("n1", swarm.owner.swarm_key(SWARM, sequence + 1, b"y" * 32), CLIENT)
+    swarm.deliver_message("n1", swarm.owner.command(SWARM, sequence, "ban", "ab" * 32), CLIENT)
+    swarm.deliver_message("n1", other_owner.swarm_key(SWARM, sequence, b"x" * 32), CLIENT)
+    swarm.deliver_message("n1", swarm.owner.swarm_key(SWARM, sequence + 1, b"y" * 32), CLIENT)
     swarm.run(5)
     assert all_have_key(swarm, FIRST_KEY)
     node = swarm.nodes["n1"]

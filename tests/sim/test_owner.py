@@ -45,7 +45,7 @@ def all_in_phase(swarm: SimSwarm, phase: Phase) -> bool:
 
 def send_command(swarm: SimSwarm, sequence: int, name: str, value: str = "", via: str = "n1") -> Command:
     command = swarm.owner.command(SWARM, sequence, name, value)
-    swarm.tell(via, command, CLIENT)
+    swarm.deliver_message(via, command, CLIENT)
     return command
 
 
@@ -169,8 +169,8 @@ def test_forged_foreign_and_replayed_commands_are_rejected() -> None:
         replace(swarm.owner.command(SWARM, 9, "set lr", "0.1"), value="9.9"),
     ]
     for command in invalid_commands:
-        swarm.tell("n1", command, CLIENT)
-    swarm.tell("n1", pause, CLIENT)
+        swarm.deliver_message("n1", command, CLIENT)
+    swarm.deliver_message("n1", pause, CLIENT)
     recipient = swarm.nodes["n1"]
     assert [fields["code"] for fields in recipient.said("message_refused")] == ["BAD_SIGNATURE"] * 3
     assert recipient.said("command_ignored")[-1]["why"] == "older than command 4, which holds"

@@ -136,7 +136,7 @@ def test_single_liar_does_not_shift_learning_rates(count: int, seed: int, lie: C
     """
     total, time_s = int(count * 240 * SAMPLES_PER_S), 240.0
     swarm = start_swarm(count, seed, SwarmSettings(samples_total=total, time_s=time_s))
-    swarm.lie("n1", lie)
+    swarm.falsify_status("n1", lie)
     for _ in range(10):
         swarm.run(16)
         expected_rate = learning_rate_at(

@@ -16,7 +16,7 @@ def start_swarm(count: int, seed: int = SEED) -> SimSwarm:
     """Start a swarm whose nodes save a checkpoint every five seconds and keep all of them."""
     swarm = SimSwarm(seed, SwarmSettings(every_steps=100))
     for number in range(count):
-        swarm.add(f"n{number}", ("n0",) if number else ()).disk.earlier = []
+        swarm.add(f"n{number}", ("n0",) if number else ()).disk.checkpoints = []
     assert swarm.run(60, lambda: swarm.views_agree() and are_training(swarm))
     return swarm
 
@@ -28,7 +28,7 @@ def are_training(swarm: SimSwarm) -> bool:
 def roll_back(swarm: SimSwarm, target_s: float, via: str = "n0") -> Command:
     """Send node `via` the command to roll back to the virtual time `target_s`, and return the command."""
     command = swarm.owner.command(SWARM, int(swarm.world.now() * 1000), "rollback", str(int(target_s)))
-    swarm.tell(via, command, CLIENT)
+    swarm.deliver_message(via, command, CLIENT)
     return command
 
 
@@ -95,7 +95,7 @@ def test_member_without_old_checkpoint_downloads_model() -> None:
     swarm.run(10)
     target_s = swarm.world.now()
     swarm.run(15)
-    swarm.add("late", ("n1",)).disk.earlier = []
+    swarm.add("late", ("n1",)).disk.checkpoints = []
     assert swarm.run(20, lambda: are_training(swarm))
     swarm.run(15)
     command = roll_back(swarm, target_s, via="late")
@@ -140,5 +140,5 @@ def test_a_checkpoint_that_either_of_two_rollbacks_undoes_is_never_used() -> Non
     assert swarm.run(RESUME_TIMEOUT_S, lambda: has_rolled_back(swarm, 4, command))
     assert restarted_node.said("rolled_back") and all(
         checkpoint.saved_at <= first_target_s or checkpoint.saved_at > second_target_s
-        for checkpoint in swarm.nodes["n3"].disk.earlier
+        for checkpoint in swarm.nodes["n3"].disk.checkpoints
     )

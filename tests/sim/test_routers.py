@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from test_swarm import all_train, linked, describe_swarm, start_swarm
+from test_swarm import all_train, describe_swarm, linked, start_swarm
 
 from gossip.protocol.connections.room import LINKS_WANTED
 from gossip.sim.network import NetworkModel

@@ -34,7 +34,7 @@ def events(folder: Path, name: str) -> list[Any]:
 @pytest.mark.parametrize(("nodes", "passes"), [(2, 1), (4, 2), (3, 6)])
 def test_final_averaging_converges_quickly_on_slow_links(tmp_path: Path, nodes: int, passes: int) -> None:
     simulation, result = run_simulation(tmp_path, nodes, 200, SLOW_BYTES_PER_S)
-    models = np.array([x for _, x in simulation.kept])
+    models = np.array([x for _, x in simulation.survivors])
     averaging_start_s = min(event["t"] for event in events(tmp_path, "settling"))
     training_distance = np.mean(
         [

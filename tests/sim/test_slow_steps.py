@@ -115,9 +115,9 @@ def test_total_steps_match_budget(count: int, spread: float, step_s: float) -> N
 def pause(run: StepCountRun) -> None:
     """Have the owner pause the swarm for the duration of three steps."""
     swarm = run.swarm
-    swarm.tell("n1", swarm.owner.command(SWARM, 1, "pause", ""), b"c" * 32)
+    swarm.deliver_message("n1", swarm.owner.command(SWARM, 1, "pause", ""), b"c" * 32)
     swarm.run(3 * swarm.nodes["n1"].machine.pace.step_s)
-    swarm.tell("n0", swarm.owner.command(SWARM, 2, "resume", ""), b"c" * 32)
+    swarm.deliver_message("n0", swarm.owner.command(SWARM, 2, "resume", ""), b"c" * 32)
 
 
 def join(run: StepCountRun) -> None:
@@ -164,7 +164,7 @@ def report_no_progress(status: Status) -> Status:
 def test_liar_shifts_step_count_by_at_most_its_own_steps(lie: Callable[[Status], Status], step_s: float) -> None:
     """The lies start before any step is done. The liar's real steps may or may not be counted."""
     run = StepCountRun([step_s] * 5)
-    run.swarm.lie("n1", lie)
+    run.swarm.falsify_status("n1", lie)
     liar, honest = run.swarm.nodes["n1"], [node for name, node in run.swarm.nodes.items() if name != "n1"]
     while run.finished < 0.8 * run.steps:
         run.swarm.run(1.3 * step_s)

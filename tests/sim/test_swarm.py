@@ -98,7 +98,7 @@ def test_probes_detect_silent_peer() -> None:
         swarm.cut(("n3",), tuple(node.name for node in others))
         assert swarm.run(5, lambda: all(member_state(node, lost_node) == State.DEAD for node in others)), (
             describe_swarm(swarm)
-        )  # noqa: B023
+        )
 
 
 def test_clean_departure_is_known_at_once() -> None:
