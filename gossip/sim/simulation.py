@@ -114,7 +114,8 @@ def check_memory(node_bytes: int, nodes: int) -> None:
             (math.sqrt(bytes_per_node**2 + 4 * MEMBER_BYTES * free_bytes) - bytes_per_node) / (2 * MEMBER_BYTES)
         )
         raise SpecError(
-            f"--nodes {nodes}: they need {needed_bytes / 1e9:.1f} GB and {free_bytes / 1e9:.1f} GB are free; {max_nodes:,} fit"
+            f"--nodes {nodes}: they need {needed_bytes / 1e9:.1f} GB and {free_bytes / 1e9:.1f} GB are free; "
+            f"{max_nodes:,} fit"
         )
 
 
@@ -400,7 +401,7 @@ class Simulation:
         self.histories[name].end, self.histories[name].ended_at = "", None
         ledger_state = self.swarm.nodes[name].ledger.notes()  # the disk lacks the bytes sent since the last checkpoint
         self.swarm.restart(
-            name, pace=self.swarm.nodes[name].machine.pace, make_workers=self._workers, ledger_state=ledger_state
+            name, pace=self.swarm.nodes[name].machine.pace, make_workers=self._workers, spent=ledger_state
         )
         self._join_partition(name)
 

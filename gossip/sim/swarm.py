@@ -167,7 +167,7 @@ class SimSwarm:
         pace: Timing | None = None,
         has_disk: bool = True,
         make_workers: MakeWorkers | None = None,
-        ledger_state: Mapping[str, Any] | None = None,
+        spent: Mapping[str, Any] | None = None,
     ) -> SimNode:
         """Restart a crashed or stopped node and return it. It remembers the members that it knew.
 
@@ -176,7 +176,7 @@ class SimSwarm:
             pace: The durations of its work.
             has_disk: Whether its checkpoint has survived.
             make_workers: Creates its workers. The default workers compute nothing.
-            ledger_state: Traffic counts to resume from, in place of those in the checkpoint.
+            spent: Traffic counts to resume from, in place of those in the checkpoint.
         """
         old_node = self.nodes[name]
         self.network.crash(old_node.key)
@@ -185,7 +185,7 @@ class SimSwarm:
         incarnation = old_node.node.membership.incarnation + 1  # the last one it used is on its disk
         disk, keys = old_node.disk if has_disk else Disk(), old_node.node.keys.kept()
         return self._start(
-            name, endpoints, pace or Timing(), make_workers, disk, old_node.offset_s, keys, incarnation, ledger_state
+            name, endpoints, pace or Timing(), make_workers, disk, old_node.offset_s, keys, incarnation, spent
         )
 
     def _start(
@@ -198,7 +198,7 @@ class SimSwarm:
         offset_s: float,
         keys: KeptKeys,
         incarnation: int = 0,
-        ledger_state: Mapping[str, Any] | None = None,
+        spent: Mapping[str, Any] | None = None,
     ) -> SimNode:
         key = self.key_of(name)
         address = self.address_of(name)
@@ -206,11 +206,11 @@ class SimSwarm:
         workers_factory = make_workers or self._idle_workers
         events: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=self.events_kept)
         ledger = Ledger()
-        ledger.restore(disk.notes.get("ledger", {}) if ledger_state is None else ledger_state)
+        ledger.restore(disk.notes.get("ledger", {}) if spent is None else spent)
         node: SimNode
 
         def deliver(event: ev.Input) -> None:
-            """Pass a result to this SimNode. If it has crashed, the result is dropped and never reaches its successor."""
+            """Pass a result to this SimNode. After a crash it is dropped, and never reaches the successor."""
             self._dispatch(node, node.engine.handle, event)
 
         def observe(event: str, fields: dict[str, Any]) -> None:

@@ -328,7 +328,7 @@ class _Trial:
         return node.ledger.total_bytes("sent") - self._swarm.network.queued_bytes(node.key)
 
     def _on_event(self, name: str, event: str, fields: dict[str, object]) -> None:
-        """Check that each answer comes from the offer's recipient, and that dead members return with a new incarnation."""
+        """Check that answers come from the right peer, and that dead members return with a new incarnation."""
         if event == "exchange_mixed":
             responder = self._swarm.key_of(self._audit.answered.pop((name, int(str(fields["id"]))))).hex()[:8]
             require(responder == fields["peer"], f"{name} mixes the answer of whom it asked, {fields}")

@@ -71,7 +71,7 @@ class Workload(Protocol):
 
         Args:
             machine: The node's machine.
-            has_swarm_model: Whether the node has received the swarm's model. If so, it is evaluated even without a step.
+            has_swarm_model: Whether the node has received the swarm's model, which counts even without a step.
             on_all_samples: Whether to evaluate on all held-out samples rather than a subset.
         """
 
@@ -93,7 +93,7 @@ class Training(Workload):
         # Totals over the nodes that have ended. `exchanges` counts those completed as the offerer. `one_sided` counts
         # updates that the defence dropped or reverted but the peer kept, which changes the sum of the two models.
         self.exchanges = self.one_sided = 0
-        probe = self._build_trainer(0, 0, dataset)
+        probe = self._trainer(0, 0, dataset)
         self.parameters, self.fragments = probe.store.exchanged, probe.replica.fragments
         state = sum(array.nbytes for array in probe.state_in_place().arrays.values())
         self.node_bytes = 2 * state + probe.gradient.nbytes
@@ -106,7 +106,7 @@ class Training(Workload):
         self, machine: Machine, shard: int, order_seed: int, dataset: Dataset, new_replica: NewReplica = Replica
     ) -> Trainer:
         """Create and register the trainer of one node. A bad member passes its own data set or replica."""
-        trainer = self._trainers[machine.name] = self._build_trainer(shard, order_seed, dataset, new_replica)
+        trainer = self._trainers[machine.name] = self._trainer(shard, order_seed, dataset, new_replica)
         trainer.evaluated_max = self.evaluated_max
         return trainer
 
@@ -129,7 +129,7 @@ class Training(Workload):
             while not trainer.health.findings.empty():
                 yield trainer.health.findings.get()
 
-    def _build_trainer(
+    def _trainer(
         self, shard: int, order_seed: int, dataset: Dataset, new_replica: NewReplica = Replica
     ) -> Trainer:
         experiment = self._experiment

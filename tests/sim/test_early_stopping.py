@@ -39,7 +39,7 @@ def falling_loss(now: float) -> float:
 
 def add_member(swarm: SimSwarm, loss: Loss) -> None:
     name = f"n{len(swarm.nodes)}"
-    swarm.add_member(
+    swarm.add(
         name,
         ("n0",) if swarm.nodes else (),
         Timing(step_s=0.05),

@@ -25,7 +25,7 @@ class RecordingWorkers(IdleWorkers):
     effect_types: list[type]
 
     def submit(self, effect: ev.Effect) -> None:
-        self.effect_types = getattr(self, "noted", [])
+        self.effect_types = getattr(self, "effect_types", [])
         if isinstance(effect, ev.StartTraining | ev.SetLearningRate):
             self.effect_types.append(type(effect))
         super().submit(effect)

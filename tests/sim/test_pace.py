@@ -96,7 +96,8 @@ def measure_links(rates: list[float], delay_s: float, step_s: float, seconds: in
     for name, link_utilisation in utilisation.items():
         queue = sorted(queues[name])
         print(
-            f"{name}: {min(link_utilisation):.3f} to {max(link_utilisation):.3f}, queue {queue[len(queue) // 2]:.2f} s, worst {queue[-1]:.2f}"
+            f"{name}: {min(link_utilisation):.3f} to {max(link_utilisation):.3f}, "
+            f"queue {queue[len(queue) // 2]:.2f} s, worst {queue[-1]:.2f}"
         )
     return LinkStatistics(utilisation, queues, suspected)
 

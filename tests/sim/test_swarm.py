@@ -96,7 +96,7 @@ def test_probes_detect_silent_peer() -> None:
         swarm = start_swarm(6, seed, SwarmSettings(every_steps=every_steps))
         lost_node, others = swarm.nodes["n3"], [node for node in swarm.alive() if node.name != "n3"]
         swarm.cut(("n3",), tuple(node.name for node in others))
-        assert swarm.run(5, lambda: all(member_state(node, lost_node) == State.DEAD for node in others)), (
+        assert swarm.run(5, lambda: all(member_state(node, lost_node) == State.DEAD for node in others)), (  # noqa: B023
             describe_swarm(swarm)
         )
 

@@ -139,7 +139,7 @@ def test_late_newcomer_matches_accuracy_despite_payload_loss(seed: int) -> None:
 
 @pytest.mark.slow
 def test_late_newcomer_matches_accuracy_with_adamw() -> None:
-    """Its moments start at 0, with bias correction. "auto" does not average them, unlike SGD momentum at this period."""
+    """Its moments start at 0, with bias correction. "auto" does not average them, unlike SGD momentum."""
     run = TrainingSwarm(
         5, "iid", NetworkModel(delay_s=0.02, jitter_s=0.01), every_steps=4, average_momentum="auto", samples=60_000,
         optimizer="adamw", learning_rate=0.002, clip=5.0, label_smoothing=0.1, augment=("crop 1",),
