@@ -1,4 +1,4 @@
-"""Quantises blocks of a state to 8 bits: the largest magnitude of a block, and a signed byte per coordinate."""
+"""Absmax quantisation to 8 bits: each block stores its largest magnitude, and one signed byte per coordinate."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from gossip.kernels.compiling import kernel
 
 @kernel
 def quantise(x, peaks, levels):
-    """levels = round(127 x / peak), peak = max |x| over the block.
+    """Quantise `x`: levels = round(127 x / peak), where peak = max |x| over the block.
 
     x: float32[blocks * width]. Overwritten: peaks float32[blocks], levels int8[blocks * width], -127..127.
     The maximum is taken on the integer bits, which order like the magnitudes: that is 9 times as fast as a maximum of
@@ -30,7 +30,7 @@ def quantise(x, peaks, levels):
 
 @kernel
 def dequantise(peaks, levels, x):
-    """x = levels * peak / 127. Shapes as in `quantise`; x is overwritten."""
+    """Overwrite `x` with levels * peak / 127. The shapes are those of `quantise`."""
     width = x.size // peaks.size
     for block in range(peaks.size):
         level_size = np.float32(peaks[block] / np.float32(127.0))

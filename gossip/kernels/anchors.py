@@ -1,6 +1,11 @@
-"""The arithmetic of outer momentum's anchors (rule/outer_momentum.py), which are integers with a scale for each block.
+"""Kernels for the anchors of outer momentum (rule/outer_momentum.py).
 
-levels: int16[all blocks, BLOCK]. scales: float32[all blocks], 0 where a block has no anchor. most: the largest level.
+An anchor is a block's reference position, from which its movement is measured. It is stored as integers with one scale
+for each block. All kernels share these arguments:
+
+    levels: int16[all blocks, BLOCK], the quantised anchors.
+    scales: float32[all blocks], 0 for a block without an anchor.
+    max_level: The largest integer that is stored.
 """
 
 from __future__ import annotations
@@ -14,7 +19,7 @@ from gossip.kernels.momentum import largest_magnitude
 
 @kernel
 def put(levels, scales, most, block, values, peak):
-    """Round values, float32[BLOCK], and make them this block's anchor. peak: their largest magnitude."""
+    """Quantise `values`, float32[BLOCK], and store them as the block's anchor. `peak` is their largest magnitude."""
     scales[block] = np.float32(peak / most) + np.float32(1e-30)
     per_level = np.float32(1.0) / scales[block]
     for c in range(BLOCK):
@@ -23,9 +28,10 @@ def put(levels, scales, most, block, values, peak):
 
 @kernel
 def step(levels, scales, most, blocks, values, momentum, change):
-    """Move anchors to these values, float32[n, BLOCK], and write momentum times their movement to `change`, as large.
+    """Move the anchors of `blocks` to `values`, and write `momentum` times their movement to `change`.
 
-    That is 0 for a block that had no anchor. One that is not finite loses its anchor.
+    `values` and `change` are float32[n, BLOCK]. The change is 0 for a block that had no anchor. A block with non-finite
+    values loses its anchor.
     """
     for n in range(blocks.size):
         block, peak = blocks[n], largest_magnitude(values[n])
@@ -44,7 +50,7 @@ def step(levels, scales, most, blocks, values, momentum, change):
 
 @kernel
 def add(levels, scales, most, blocks, update, by):
-    """Add update[n, BLOCK] times by, float32[n], to the anchors that these blocks have."""
+    """Add update[n, BLOCK] times `by`, float32[n], to the anchors of `blocks`. Blocks without one are skipped."""
     values = np.empty(BLOCK, np.float32)
     for n in range(blocks.size):
         block, scale = blocks[n], scales[blocks[n]]

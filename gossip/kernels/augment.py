@@ -1,4 +1,4 @@
-"""Copies training images into a batch and augments them: mirrors them, and shifts them with a border around.
+"""Copies training images into a batch, with random horizontal flips and random padded crops.
 
 The random numbers for a sample are a function of a key, the number of steps before, and its place in the batch. So a
 node that continues from a checkpoint gets the same images as if it had not stopped.
@@ -16,12 +16,17 @@ GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
 @kernel
 def augment(images, picked, is_flipped, margin, border, key, step, into):
-    """into[i] = images[picked[i]], perhaps mirrored, and shifted by up to `margin` pixels in each direction.
+    """Write randomly flipped and shifted copies of `images[indices]` to `out`.
 
-    images: uint8[n, height, width, channels], C-contiguous. picked: int64[batch], not checked.
-    is_flipped: mirror each image with a probability of 1/2. margin: 0 to the shorter side.
-    border: uint8[channels], the colour of pixels from outside the image.
-    key, step: uint64. into: uint8[>= batch, height, width, channels].
+    Args:
+        images: uint8[n, height, width, channels], C-contiguous.
+        indices: int64[batch]. Not bounds-checked.
+        is_flipped: Whether to mirror each image with a probability of 1/2.
+        margin: The largest shift in each direction, in pixels, from 0 to the shorter side.
+        border: uint8[channels], the colour of pixels from outside the image.
+        key: uint64, the random seed.
+        step: uint64, the number of the training step.
+        out: uint8[>= batch, height, width, channels].
     """
     height, width, channels = images.shape[1:]
     pixels, written = images.reshape(-1), into.reshape(-1)
@@ -53,7 +58,7 @@ def copy(source, first, into, start, count):
 
 @kernel
 def fill(border, into, first, end):
-    """Give pixels first to end the border's colour."""
+    """Set the pixels in range(first, end) to the border colour."""
     for pixel in range(first, end):
         for c in range(border.size):
             into[pixel * border.size + c] = border[c]
@@ -70,5 +75,5 @@ def mirror(row, start, width, channels):
 
 @kernel
 def draw_of(key, step, i):
-    """64 random bits for sample i of a step."""
+    """Return 64 random bits for sample `i` of a step."""
     return mixed(key_of(key, step) + GOLDEN * np.uint64(i + 1))

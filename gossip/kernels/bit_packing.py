@@ -12,22 +12,22 @@ import numpy as np
 from gossip.kernels.compiling import kernel
 
 _ONES = np.uint64(0x0101010101010101)  # the lowest bit of each byte
-_GATHER = np.uint64(0x0102040810204080)  # a word of such bits times this has byte i's as bit i of its highest byte
+_GATHER = np.uint64(0x0102040810204080)  # multiplying by this moves the lowest bit of byte i to bit i of the top byte
 _FOUR, _SEVEN, _EIGHT, _TOP = (np.uint64(bits) for bits in (4, 7, 8, 56))
 _BYTE, _NIBBLE = np.uint64(255), np.uint64(15)
-_FULL = np.uint64(48)  # most sign bits that may wait in a word, so that another eight fit
+_FULL = np.uint64(48)  # flush the sign buffer above this many bits, so that another eight always fit
 
 
 def _spread() -> np.ndarray:
-    """uint64[256]: the inverse of `gather`."""
+    """Build the lookup table, uint64[256], that inverts `gather`."""
     return np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1, bitorder="little").view("<u8").ravel()
 
 
 def _chosen() -> tuple[np.ndarray, np.ndarray]:
-    """Two tables, uint64[256], with index 16 * mask + bits, where mask and bits have four bits each.
+    """Build 4-bit lookup tables for bit extraction and deposit, like the x86 instructions PEXT and PDEP.
 
-    The first moves those bits together that are where the mask has ones. The second is its inverse: it moves the lowest
-    bits apart, to where the mask has ones.
+    Both are uint64[256], indexed by 16 * mask + bits. The first packs the bits selected by the mask into the lowest
+    positions. The second is its inverse.
     """
     together, apart = np.zeros((2, 256), np.uint64)
     for entry in range(256):
@@ -44,13 +44,13 @@ _COUNT = np.array([bits.bit_count() for bits in range(256)], np.uint64)
 
 @kernel
 def gather(word):
-    """uint64 of eight bytes, each 0 or 1 -> eight bits."""
+    """Pack the eight bytes of a uint64, each 0 or 1, into eight bits."""
     return (word * _GATHER) >> _TOP
 
 
 @kernel
 def plane_of(word, bit):
-    """uint64 of eight bytes -> eight bits: bit number `bit` of each."""
+    """Collect bit number `bit` from each of the eight bytes of a uint64."""
     return gather((word >> np.uint64(bit)) & _ONES)
 
 
@@ -62,13 +62,18 @@ def from_plane(byte, bit):
 
 @kernel
 def pack(levels, planes, signs):
-    """Returns how many levels are not 0, which is how many sign bits were written.
+    """Pack signed levels into bit planes of their magnitudes, and one sign bit for each non-zero level.
 
-    levels: int8[n], n a multiple of 8. Overwritten: planes uint8[bits, n / 8], the lowest bits of |level|; signs
-    uint8[n / 8 at least], 1 for a negative level, in the first ceil(count / 8) bytes.
+    Args:
+        levels: int8[n], where n is a multiple of 8.
+        planes: Output, uint8[bits, n / 8]: the lowest bits of |level|.
+        signs: Output, uint8[>= n / 8]: 1 for a negative level, in the first ceil(count / 8) bytes.
+
+    Returns:
+        The count of non-zero levels, which is the number of sign bits written.
     """
     words = levels.view(np.uint64)
-    waiting, held, written = np.uint64(0), np.uint64(0), 0  # sign bits not written yet, their number; bytes written
+    waiting, held, written = np.uint64(0), np.uint64(0), 0
     for byte in range(words.size):
         is_negative = (words[byte] >> _SEVEN) & _ONES
         magnitudes = (words[byte] ^ (is_negative * _BYTE)) + is_negative  # two's complement, in each byte
@@ -98,7 +103,7 @@ def pack(levels, planes, signs):
 
 @kernel
 def count_nonzero(planes):
-    """How many levels are not 0, from their planes, uint8[bits, n / 8]: the number of ones in the planes' union."""
+    """Count the non-zero levels, given their bit planes, uint8[bits, n / 8]."""
     count = np.uint64(0)
     for byte in range(planes.shape[1]):
         moved = np.uint8(0)
@@ -136,7 +141,7 @@ def unpack(planes, signs, levels):
 
 @kernel
 def split(symbols, planes):
-    """Symbols -> one plane for each of their bits. symbols: uint8[n], n a multiple of 8. planes: uint8[bits, n / 8]."""
+    """Split `symbols`, uint8[n] with n a multiple of 8, into bit `planes`, uint8[bits, n / 8]."""
     words = symbols.view(np.uint64)
     for byte in range(words.size):
         for bit in range(planes.shape[0]):

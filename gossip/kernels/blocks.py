@@ -1,6 +1,6 @@
 """Blocks, the units of an exchange: BLOCK consecutive coordinates of a flat float32 vector, padded with zeros.
 
-At equal bytes, exchanging the single parameters that moved most gives no better models.
+Selecting individual parameters instead of blocks gives no better models for the same number of bytes.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ _MAGNITUDE_BITS = int(np.float32(MAGNITUDE_MAX).view(np.int32))
 
 @kernel
 def in_blocks(values):
-    """The same array with a row per block. Making a slice for each block would take as long as some loops over it."""
+    """Return a view with one row per block. Slicing each block would cost as much as several loops over it."""
     return values.reshape((values.size // BLOCK, BLOCK))
 
 
 @kernel
 def is_readable(bits, n):
-    """Whether block n of some x holds only numbers within MAGNITUDE_MAX. bits: x as int32[blocks, BLOCK].
+    """Return whether block `n` is finite and within MAGNITUDE_MAX. `bits` views the floats as int32[blocks, BLOCK].
 
     The maximum is taken on the integer bits: they order like the magnitudes, put infinity and NaN on top, and
     the loop vectorises.
@@ -36,7 +36,7 @@ def is_readable(bits, n):
 
 @kernel(fastmath={"reassoc"})
 def squared_norm(x, n):
-    """|x|^2 of block n of x, float32[blocks, BLOCK]. Reassociation lets the sum vectorise."""
+    """Return the squared norm of block `n` of `x`, float32[blocks, BLOCK]. Reassociation lets the sum vectorise."""
     total = np.float32(0.0)
     for c in range(BLOCK):
         total += x[n, c] * x[n, c]
@@ -45,7 +45,7 @@ def squared_norm(x, n):
 
 @kernel(fastmath={"reassoc"})
 def squared_distance(x, ref, n):
-    """|x - ref|^2 of block n, float32[blocks, BLOCK] both."""
+    """Return the squared distance between `x` and `ref`, both float32[blocks, BLOCK], in block `n`."""
     total = np.float32(0.0)
     for c in range(BLOCK):
         change = x[n, c] - ref[n, c]

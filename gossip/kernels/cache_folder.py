@@ -21,12 +21,16 @@ from gossip.errors import GossipError
 from gossip.platforms.folders import is_own_temporary, user_temporary
 
 TEMPORARY_NAME = "gossip-kernels"
-TEMPORARY_MAX = 100  # numbers to try behind that name: other users may have taken some of them
+TEMPORARY_MAX = 100  # numeric suffixes to try, since other users may have taken some of the names
 REMEDY = "set NUMBA_CACHE_DIR to a folder that stays and that you can write to"
 
 
 def find_folder() -> Path:
-    """The folder of compiled kernels; to be called before the first kernel is declared. Raises GossipError."""
+    """Return the cache folder for compiled kernels. Call this before the first kernel is declared.
+
+    Raises:
+        GossipError: If no writable folder can be found or created.
+    """
     try:
         Path.home()
     except RuntimeError:  # the user is unknown to the machine: Numba would make a folder named ~ in the current one
@@ -40,9 +44,13 @@ def find_folder() -> Path:
 
 
 def shared_folder(sources: str) -> Path | None:
-    """A folder below $NUMBA_CACHE_DIR that all installations of the same sources share; Numba has one for each path.
+    """Return a cache folder that all installations of the same sources share. Numba would use one per path.
 
-    None if NUMBA_CACHE_DIR is not set, or if no folder can be made in it. sources: their SHA-256, hexadecimal.
+    Args:
+        sources: The hexadecimal SHA-256 of the kernels' sources.
+
+    Returns:
+        A folder in $NUMBA_CACHE_DIR, or None if that variable is unset or the folder cannot be created.
     """
     if not os.environ.get("NUMBA_CACHE_DIR"):
         return None
@@ -61,7 +69,7 @@ def is_temporary() -> bool:
 
 @cache
 def say_what_it_costs() -> None:
-    """Say, once per process, that the folder is temporary, if it is. To be called when something was compiled."""
+    """Warn once per process if the cache folder is temporary. Call this after compiling a kernel."""
     if is_temporary():
         print(
             f"compiled kernels are kept in {_given()}; whenever that is gone, a start takes half a minute longer: "
@@ -75,7 +83,7 @@ def _given() -> Path:
 
 
 def _temporary_folder() -> Path:
-    """A folder that all processes of this user share, and nobody else can write to: the code in it is executed.
+    """Return a temporary folder that only this user can write to, since the code in it is executed.
 
     Everybody may make folders in /tmp. One with our name that belongs to another user, or that others can enter, is
     skipped.

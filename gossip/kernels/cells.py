@@ -1,4 +1,4 @@
-"""Reads the cells of a CSV file: numbers become float64, and of all others the place in the file is found.
+"""A fast CSV parser: converts numeric cells to float64, and locates all other cells in the file.
 
 Python's csv module and float() take ten times as long, and ten times the file's size in memory.
 """
@@ -9,20 +9,20 @@ import numpy as np
 
 from gossip.kernels.compiling import kernel
 
-# What is known of a column, as bits.
+# Bit flags that describe the contents of a column.
 HAS_NUMBERS, HAS_TEXT = 1, 2
-HAS_COMMA, HAS_UNCLEAR_COMMA = 4, 8  # 1,5 and 1,234, which may be 1234
+HAS_COMMA, HAS_UNCLEAR_COMMA = 4, 8  # 1,5 has a decimal comma, but 1,234 may also mean 1234
 
 _QUOTE, _NEWLINE, _RETURN, _SPACE, _TAB = (np.uint8(ord(letter)) for letter in '"\n\r \t')
 _POINT, _COMMA, _PLUS, _MINUS, _E = (np.uint8(ord(letter)) for letter in ".,+-e")
 _ZERO, _NINE, _CAPITAL = np.uint8(ord("0")), np.uint8(ord("9")), np.uint8(32)
-_POWERS = 10.0 ** np.arange(23)  # those that float64 holds exactly
-_DIGITS = 10**17  # a larger number of digits would not fit into an int64 with the next one
+_POWERS = 10.0 ** np.arange(23)  # the powers of ten that float64 represents exactly
+_DIGITS = 10**17  # appending a digit to a larger mantissa could overflow int64
 
 
 @kernel
 def _end_of(letters, at, separator):
-    """Where the cell at `at` ends: at a separator, a newline or the file's end; -1 where its quotes do not fit."""
+    """Return the end of the cell at `pos` (a separator, a newline or the file's end), or -1 for invalid quoting."""
     size = letters.size
     if at < size and letters[at] == _QUOTE:
         at += 1
@@ -41,7 +41,7 @@ def _end_of(letters, at, separator):
 
 @kernel
 def _trimmed(letters, begin, end):
-    """Without quotes and the spaces around."""
+    """Return the bounds of a cell without its quotes and surrounding whitespace."""
     while begin < end and (letters[end - 1] == _SPACE or letters[end - 1] == _RETURN or letters[end - 1] == _TAB):
         end -= 1
     if end - begin > 1 and letters[begin] == _QUOTE:
@@ -55,9 +55,9 @@ def _trimmed(letters, begin, end):
 
 @kernel
 def _number(letters, at, end, mark):
-    """The number with which letters[at:end] begins: (value, HAS_NUMBERS and what its comma tells, its end).
+    """Parse the number at the start of text[pos:end].
 
-    The second is 0 where there is none.
+    Returns (value, column flags, position after the number). The flags are 0 if there is no number.
     """
     is_negative = at < end and letters[at] == _MINUS
     if is_negative or (at < end and letters[at] == _PLUS):
@@ -110,10 +110,18 @@ def _number(letters, at, end, mark):
 
 @kernel
 def read_numbers(letters, separator, mark, missing, numbers, columns):
-    """Returns how many rows have content; -1 where one has more or fewer cells than there are columns.
+    """Parse the numeric cells of a CSV file, and classify its columns.
 
-    letters: uint8[bytes]. mark: of decimals, a point or a comma. missing: int64[words], as `word_code` has them.
-    Overwritten: numbers float64[columns, rows at least], NaN for other cells; columns uint8[columns], what is in them.
+    Args:
+        text: The file's bytes, uint8.
+        separator: The byte between cells.
+        decimal_mark: The byte of a point or a comma.
+        missing_codes: int64, the `word_code` of each word that denotes a missing value.
+        numbers: Output, float64[columns, >= rows]. Non-numeric cells become NaN.
+        columns: Output, uint8[columns]. The HAS_* flags of each column are set here.
+
+    Returns:
+        The number of non-blank rows, or -1 if a row has the wrong number of cells or invalid quoting.
     """
     at, row, size = 0, 0, letters.size
     while at < size:
@@ -121,13 +129,13 @@ def read_numbers(letters, separator, mark, missing, numbers, columns):
         for column in range(columns.size):
             value, known, end = _number(letters, at, size, mark)
             if known and end < size and letters[end] == (separator if column + 1 < columns.size else _NEWLINE):
-                numbers[column, row] = value  # as most cells are
+                numbers[column, row] = value  # fast path for a plain number
                 columns[column] |= known
                 at, is_blank = end + 1, False
                 continue
             end = _end_of(letters, at, separator)
             if end < 0 or (column + 1 < columns.size) != (end < size and letters[end] == separator):
-                # An empty line has no separators, and is none of the table.
+                # An empty line has no separators either, but is skipped rather than refused.
                 if column or end < 0 or _trimmed(letters, at, end)[0] < _trimmed(letters, at, end)[1]:
                     return -1
                 at = end + 1
@@ -147,13 +155,14 @@ def read_numbers(letters, separator, mark, missing, numbers, columns):
             numbers[column, row] = value
             columns[column] |= known
             at = end + 1
-        row += not is_blank
+        if not is_blank:
+            row += 1
     return row
 
 
 @kernel
 def word_code(letters, begin, end):
-    """A short word in small letters as one number; -1 for a longer one."""
+    """Encode a word of up to 7 bytes as one integer, ignoring case. Return -1 for a longer word."""
     if end - begin > 7:
         return -1
     code = 0
@@ -166,9 +175,13 @@ def word_code(letters, begin, end):
 
 @kernel
 def find_cells(letters, separator, is_wanted, places):
-    """Overwrite places, int64[rows, wanted columns, 2], with where each cell begins and ends, quotes included.
+    """Locate the cells of some columns in a file that `read_numbers` has accepted.
 
-    As for `read_numbers`, which has returned the number of rows. is_wanted: bool[columns].
+    Args:
+        text: The file's bytes, uint8.
+        separator: The byte between cells.
+        is_wanted: bool[columns], the columns to locate.
+        spans: Output, int64[rows, wanted columns, 2]: the start and end of each cell, quotes included.
     """
     at, row, size = 0, 0, letters.size
     while at < size and row < places.shape[0]:
@@ -184,4 +197,5 @@ def find_cells(letters, separator, is_wanted, places):
             at = end + 1
             if end >= size or letters[end] == _NEWLINE:
                 break
-        row += not is_blank
+        if not is_blank:
+            row += 1

@@ -33,7 +33,7 @@ from gossip.kernels.cache_folder import find_folder, say_what_it_costs, shared_f
 
 SOURCES = hashlib.sha256(b"".join(path.read_bytes() for path in sorted(Path(__file__).parent.glob("*.py")))).hexdigest()
 BESIDE_THE_SOURCE = Path(__file__).parent / "__pycache__"
-# Errors of the cache's files: one belongs to another user, the disk is full, or a power failure cut one short.
+# Cache files may belong to another user, fail on a full disk, or be truncated by a power failure.
 NOT_KEPT = (OSError, EOFError, pickle.UnpicklingError)
 
 find_folder()
@@ -79,7 +79,7 @@ def link() -> None:
 
 
 def steps_to_link() -> dict[str, Callable[[], None]]:
-    """What `link` still has to do: a call for each function, by its name, in this order."""
+    """Return the remaining work of `link`: one callable for each unlinked function, by name and in order."""
     return {
         compiled._pyfunc.__name__: partial(_link, symbol, compiled)
         for symbol, compiled in _declared.items()
@@ -139,13 +139,13 @@ class CacheFile(IndexDataCacheFile):
         return super().load(key) or self._prepared.load(key)
 
     def has(self, key) -> bool:
-        """Whether `load` would find it."""
+        """Return whether `load` would find machine code for `key`."""
         with contextlib.suppress(*NOT_KEPT):
             return key in self._load_index() or key in self._prepared._load_index()
         return False
 
     def has_any(self, key) -> bool:
-        """Whether it has the function of `key` for the same processor, with whatever arguments."""
+        """Return whether the function of `key` is cached for the same processor, with any argument types."""
         with contextlib.suppress(*NOT_KEPT):
             return any(kept[1:] == key[1:] for kept in (*self._load_index(), *self._prepared._load_index()))
         return False
@@ -163,6 +163,7 @@ class CacheFile(IndexDataCacheFile):
 
 
 def _stamp(compiled) -> None:
+    """Give a compiled function our cache file, which is invalidated when any kernel's source changes."""
     # Numba has no public interface for this. tests/kernels/test_compiling.py fails if these names change.
     cache = compiled._cache
     folder = shared_folder(SOURCES) or cache.cache_path
@@ -172,10 +173,10 @@ def _stamp(compiled) -> None:
 
 
 def _load(cache, signature, target_context):
-    """The machine code from the disk cache; None where it is not there.
+    """Load machine code from the disk cache, or return None if it is not cached.
 
-    Numba would first import all that it can compile, from linear algebra to dictionaries. That takes half of the time
-    in which a node loads its kernels, and 20 MB. It still does so before it compiles.
+    Numba's own loader first imports all of its implementations, from linear algebra to dictionaries. That costs 20 MB
+    and half of a node's time for loading kernels. Numba still imports them before it compiles anything.
     """
     rtsys.initialize(target_context)  # counts references to arrays
     with cache._guard_against_spurious_io_errors():
@@ -187,9 +188,9 @@ def _load(cache, signature, target_context):
 
 
 def _put_away(library) -> None:
-    """Keep LLVM's form of a loaded kernel as a file's content, an eighth of its size.
+    """Replace a loaded kernel's LLVM module with its bitcode, which takes an eighth of the memory.
 
-    It is needed only where a function is compiled that calls this one.
+    The module is needed again only to compile a function that calls this kernel.
     """
     module, library._shared_module = library._shared_module, None
     bitcode = module.as_bitcode()

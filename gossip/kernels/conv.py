@@ -1,9 +1,9 @@
 """Convolution with any kernel size and stride, and its two gradients, as tiles over pixels of the image.
 
-An image is float32[row][column][channel][16] per group of samples, groups `gap` numbers apart; weights are
-float32[filter][row][column][channel]. A filter's weights over one row of the kernel, and the values under that row,
-are both contiguous: a tile's steps walk kernel columns and channels at once, its runs the kernel's rows. Where the
-kernel reaches beyond the image only the part inside is computed; nothing is padded.
+An image is float32[row][column][channel][16] for each group of 16 samples, and groups are `gap` floats apart. Weights
+are float32[filter][row][column][channel]. The weights of one kernel row are contiguous, and so are the inputs under it.
+The micro-kernel (tile.py) therefore covers kernel columns and channels in its inner loop, and kernel rows in its outer
+loop. At the image's border only the part of the kernel inside the image is computed, so no padded copy is made.
 
 `layer` is a row of table.py's table. `grads` are d loss / d value.
 """
@@ -19,15 +19,15 @@ from gossip.kernels.tile import ADD, BIASES, PLAIN, SIZE, VECTORS, ZEROS, multip
 
 @kernel
 def inside(start, count, size):
-    """The part of range(count) for which start + i lies in range(size): (first, end)."""
+    """Return (first, end), the indices i in range(count) for which start + i lies in range(size)."""
     return max(0, -start), min(count, size - start)
 
 
 @shared(LAYER, POINTER, POINTER)
 def turn_weights(row, weights, turned):
-    """turned[c, row, column, o] = weights[o, row', column', c], rows and columns counted from the other end.
+    """Flip and transpose the weights: flipped[c, row, column, o] = weights[o, -1 - row, -1 - column, c].
 
-    With stride 1 a convolution's backward pass is a convolution of the output's gradients with these.
+    With stride 1, the backward pass is a convolution of the output gradients with the flipped weights.
     """
     layer = fields(row)
     taps = layer.kernel * layer.kernel
@@ -71,7 +71,7 @@ def convolve(
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 4)
 def conv_forward(row, finish, groups, gap, weights, biases, inputs, outputs):
-    """finish: PLAIN or RELU."""
+    """Compute the forward pass of a convolution. `finish` is PLAIN or RELU."""
     layer = fields(row)
     convolve(
         layer.height, layer.width, layer.channels, layer.kernel, layer.stride, layer.padding,
@@ -82,7 +82,7 @@ def conv_forward(row, finish, groups, gap, weights, biases, inputs, outputs):
 
 @kernel
 def _end_pixel(rows, vectors, gap, begin, finish, target, mask):
-    """Finish a pixel's grads: 0 if no tap of the kernel touched it, and masked if a relu made the pixel."""
+    """Zero a pixel's gradients if no kernel tap covered it, and otherwise apply the ReLU mask if requested."""
     for vector in range(vectors):
         for row in range(rows):
             grads = ahead(target, vector * gap)
@@ -94,7 +94,7 @@ def _end_pixel(rows, vectors, gap, begin, finish, target, mask):
 
 @kernel
 def _scatter(layer, start, finish, groups, gap, turned, output_grads, inputs, input_grads):
-    """`conv_backward` for any stride: for each pixel, add up the taps of the kernel that touched it."""
+    """Compute the input gradients for any stride, by summing over the kernel taps that cover each pixel."""
     taps = layer.kernel * layer.kernel
     tile_height = even(layer.channels)
     for group in range(0, groups, VECTORS):
@@ -128,7 +128,7 @@ def _scatter(layer, start, finish, groups, gap, turned, output_grads, inputs, in
 
 @shared(LAYER, *(SIZE,) * 4, *(POINTER,) * 4)
 def conv_backward(row, start, finish, groups, gap, turned, output_grads, inputs, input_grads):
-    """Compute input_grads from output_grads. turned: by `turn_weights`. finish: PLAIN, or MASKED by the inputs."""
+    """Compute the input gradients, with weights from `turn_weights`. `finish` is PLAIN, or MASKED by the inputs."""
     layer = fields(row)
     if layer.stride == 1:
         convolve(
@@ -142,7 +142,7 @@ def conv_backward(row, start, finish, groups, gap, turned, output_grads, inputs,
 
 @kernel
 def turn_row(row_size, overhang, length, inputs, turned):
-    """turned[sample][overhang + i] = inputs[i][sample] for a row of an image, with zeros at both ends."""
+    """Transpose one image row: transposed[sample][overhang + i] = inputs[i][sample], with zeros at both ends."""
     for first in range(0, row_size, LANES):
         transpose(ahead(inputs, first * LANES), LANES, ahead(turned, overhang + first), length)
     for sample in range(LANES):

@@ -1,4 +1,4 @@
-"""Lets a thread take denormals as 0: numbers too small for float32's exponent, below 1.2e-38.
+"""Makes a thread flush denormals (float32 values below 1.2e-38) to zero.
 
 They do occur. Without weight decay, the momentum of a unit whose relu is never active again shrinks by a tenth every
 step, and is a denormal for ever after 800 steps: 2 to 3 % of LeNet's momentum on MNIST. That costs 1 % of a step on a
@@ -22,7 +22,7 @@ MXCSR_BITS = 0x8040
 
 @intrinsic
 def _set_mxcsr_bits(typing_context):
-    """Set them. Does nothing on a CPU without this register: others are not slowed down by denormals."""
+    """Set MXCSR_BITS on x86. Do nothing on other CPUs, which denormals do not slow down."""
 
     def emit(context, builder, signature, args):
         if IS_X86:
@@ -40,5 +40,5 @@ def _set_mxcsr_bits(typing_context):
 
 @kernel
 def flush_denormals():
-    """Take denormals as 0 from here on, in the thread that calls this."""
+    """Flush denormals to zero in the calling thread from now on."""
     _set_mxcsr_bits()

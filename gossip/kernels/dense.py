@@ -15,7 +15,7 @@ from gossip.kernels.tile import ADD, BIASES, PLAIN, ROWS, SIZE, VECTORS, ZEROS, 
 
 @kernel
 def even(count):
-    """Rows per tile such that all tiles of `count` rows have about the same height: 5 and 5 for 10, not 8 and 2."""
+    """Return a tile height that splits `count` rows evenly: 10 rows become 5 and 5, not 8 and 2."""
     tiles = -(-count // ROWS)
     return -(-count // tiles)
 
@@ -48,7 +48,7 @@ def add_gradient(
 
 @kernel
 def copy(rows, columns, source, source_row, target, target_row):
-    """Copy rows by columns numbers. source_row, target_row: numbers from one row to the next."""
+    """Copy a matrix of `rows` by `columns` floats. `source_row` and `target_row` are the row strides."""
     for row in range(rows):
         for column in range(columns):
             target[row * target_row + column] = source[row * source_row + column]
@@ -56,7 +56,10 @@ def copy(rows, columns, source, source_row, target, target_row):
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 4)
 def dense_forward(row, finish, groups, gap, weights, biases, inputs, outputs):
-    """outputs[o] = biases[o] + sum over k of weights[o, k] * inputs[k]; finish: PLAIN or RELU."""
+    """Compute the forward pass of a dense layer.
+
+    outputs[o] = biases[o] + sum over k of weights[o, k] * inputs[k]; finish: PLAIN or RELU.
+    """
     layer = fields(row)
     height = even(layer.out_channels)
     for first in range(0, layer.out_channels, height):
@@ -73,7 +76,10 @@ def dense_forward(row, finish, groups, gap, weights, biases, inputs, outputs):
 
 @shared(LAYER, *(SIZE,) * 4, *(POINTER,) * 4)
 def dense_backward(row, start, finish, groups, gap, weights, output_grads, inputs, input_grads):
-    """input_grads[k] = sum over o of weights[o, k] * output_grads[o]; finish: PLAIN, or MASKED by the inputs."""
+    """Compute the gradients of a dense layer's inputs.
+
+    input_grads[k] = sum over o of weights[o, k] * output_grads[o]; finish: PLAIN, or MASKED by the inputs.
+    """
     layer = fields(row)
     height = even(layer.channels)
     for first in range(0, layer.channels, height):
@@ -91,9 +97,10 @@ def dense_backward(row, start, finish, groups, gap, weights, output_grads, input
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 5)
 def dense_gradient(row, is_first, groups, gap, inputs, output_grads, weight_gradient, bias_gradient, scratch):
-    """weight_gradient[o, k] (+)= sum over samples of output_grads[o] * inputs[k]; is_first: = instead of +=.
+    """Compute the gradients of a dense layer's weights and biases. Overwrite them if `is_first`, else add to them.
 
-    The sum is over samples, so the inputs are transposed: scratch[sample][k]. Its size is in models/execution_plan.py.
+    weight_gradient[o, k] is the sum over samples of output_grads[o] * inputs[k], so the inputs are first transposed to
+    scratch[sample][k]. models/execution_plan.py computes the size of `scratch`.
     """
     layer = fields(row)
     width = -(-layer.channels // LANES) * LANES

@@ -5,13 +5,14 @@
     j: answer      read these relative to j's own values, move half way to i's, and say by how much
     i: apply       move by the very same amounts the other way, so that the sum over both nodes is kept
 
-A block's range R (ranges.py) is the largest difference at which j can read it. `bits`, 3 to 8, is how many bits of a
-lattice integer are sent. The lattice's *step* is s = R / 2^(bits - 1); a *turn*, 2^bits steps, is what the sent bits
-cannot tell apart. Displacements are whole multiples, *levels*, of s / 2: as precise as the values that are sent. In
-multiples of s two thirds of the parameters would not move at all, and nodes would stay twice as far apart. The finer
-answers cost a tenth more bytes.
+Values are quantised to integers on a lattice, and only the lowest `bits` bits (3 to 8) are sent. A block's range R
+(ranges.py) is the largest difference at which j can still decode it. The lattice's *step* is s = R / 2^(bits - 1). The
+sent bits wrap around every 2^bits steps, and j infers the number of *wraps* from its own values. Displacements are
+integer multiples (*levels*) of s / 2, so they are as precise as the sent values. With multiples of s, two thirds of the
+parameters would not move at all, and nodes would stay twice as far apart. The finer answers cost a tenth more bytes.
 
-x and ref may hold only some blocks of the model. `blocks` are numbers in the model, and `rows` say where x has them.
+`ref` holds each block's values when it was last mixed. `x` and `ref` may hold only some blocks of the model: `blocks`
+are indices in the model, and `rows` the corresponding indices in `x`.
 """
 
 from __future__ import annotations
@@ -37,12 +38,11 @@ from gossip.kernels.ranges import (
 
 
 def _check_weights() -> np.ndarray:
-    """int64[BLOCK]: odd 32-bit weights, murmur3's finaliser of the numbers 512..767.
+    """Return the checksum's weights, int64[BLOCK]: murmur3's finaliser of 512..767, made odd.
 
-    A plain sum would miss many wrong readings: one coordinate a turn too high and another a turn too low cancel. With
-    these weights every error of a single coordinate by up to 128 turns is found, and every error of two coordinates by
-    one turn each; a test goes through them all. The numbers 0..255 would not do, since the finaliser maps 0 to 0:
-    errors of the first coordinate were not found, both sides took themselves to agree, and it drifted apart for good.
+    A plain sum would miss many decoding errors, because one wrap too many and one too few cancel. These weights detect
+    every error of up to 128 wraps in one coordinate, and of one wrap each in two coordinates. A test checks them all.
+    The inputs 0..255 would not work: the finaliser maps 0 to 0, so errors in the first coordinate would go undetected.
     """
     weights = []
     for h in range(2 * BLOCK, 3 * BLOCK):
@@ -57,19 +57,22 @@ def _check_weights() -> np.ndarray:
 CHECK_WEIGHTS = _check_weights()
 _CHECK_WEIGHTS_32 = CHECK_WEIGHTS.astype(np.uint32).view(np.int32)  # only sums modulo 2^32 matter
 
-# A whole number within 2^51 plus this float64 has the number's lowest 32 bits as its own lowest 32.
+# Adding this to an integer-valued float64 within 2^51 puts the integer's low 32 bits into the low mantissa bits.
 _WHOLE = 1.5 * 2.0**52
 
-SMALL_SHARE_USUAL = 1 / 3  # of gaps below half a step, where differences are Gaussian and the range suits them
+SMALL_SHARE_USUAL = 1 / 3  # expected fraction of gaps below half a step, for Gaussian differences and a fitting range
 DEAD_ZONE_SLOPE = 0.7
 
 
 @kernel
 def measure(x, ref, rows, ranges, drift, blocks):
-    """Write |x - ref|^2 of each block to drift, -1 for an unreadable one, and raise each range to its floor.
+    """Measure how far blocks have moved since they were last mixed, and raise their ranges to the floor.
 
-    x, ref: float32[dim]. ranges: float32[all blocks], changed in place; a block that never moved keeps 0. drift:
-    float32[all blocks], overwritten. blocks, rows: which ones, int32[n].
+    Args:
+        x, ref: float32[dim].
+        rows, blocks: int32[n], the blocks to measure.
+        ranges: float32[all blocks], updated in place. A block that never moved keeps 0.
+        drift: Output, float32[all blocks]: |x - ref|^2, or -1 for an unreadable block.
     """
     x, ref, words = in_blocks(x), in_blocks(ref), in_blocks(x).view(np.int32)
     for n in range(blocks.size):
@@ -84,19 +87,19 @@ def measure(x, ref, rows, ranges, drift, blocks):
 
 @kernel
 def in_steps(x, per_step):
-    """x * per_step in float64, rounded. A function of its own, since its callers may fuse products into sums."""
+    """Convert `x` to lattice steps. This is a separate function so that callers cannot fuse the product into a sum."""
     return x * per_step
 
 
 @kernel
 def low_bits(whole):
-    """A whole float64 within 2^51 as an int64 whose lowest 32 bits are the number's: works for vectors on any CPU."""
+    """Return an int64 with the low 32 bits of an integer-valued float64 within 2^51. This vectorises on any CPU."""
     return np.float64(whole + _WHOLE).view(np.int64)
 
 
 @kernel
 def check_of(turns):
-    """The high half of sum(weight * turn) mod 2^32. turns: int32[BLOCK]."""
+    """Return the high 16 bits of sum(weight * wrap) mod 2^32. `wraps` is int32[BLOCK]."""
     total = np.int32(0)
     for c in range(BLOCK):
         total = np.int32(total + _CHECK_WEIGHTS_32[c] * turns[c])
@@ -105,13 +108,19 @@ def check_of(turns):
 
 @kernel(fastmath={"contract"})
 def encode(x, rows, ranges, bits, blocks, codes, checks, symbols):
-    """Encode the chosen blocks for an offer as lattice integers k = floor(x / s + 1/2), of which `bits` bits are sent.
+    """Encode blocks for an offer as lattice integers k = floor(x / s + 1/2), of which `bits` bits are sent.
 
-    x: float32[dim]. ranges: float32[all blocks]; 0 means RANGE_FIRST. blocks, rows: int32[n], readable.
-    Overwritten: codes uint8[n], the ranges as bytes, which define s; checks uint16[n], the high half of
-    sum(weight * (k >> bits)) mod 2^32; symbols uint8[n * BLOCK], k mod 2^bits.
     Float64 holds every k exactly. 64-bit integers are avoided, since few CPUs can convert vectors of float64 to them.
-    Products may be fused into sums ("contract"): those that are left to fuse are exact.
+    Fusing products into sums ("contract") is safe, because the products that can be fused are exact.
+
+    Args:
+        x: float32[dim].
+        rows, blocks: int32[n], the blocks to encode. They must be readable.
+        ranges: float32[all blocks]. 0 means RANGE_FIRST.
+        bits: Bits per coordinate.
+        codes: Output, uint8[n]: the range codes, which define s.
+        checks: Output, uint16[n]: the checksum of k >> bits.
+        symbols: Output, uint8[n * BLOCK]: k mod 2^bits.
     """
     x, symbols, turns = in_blocks(x), in_blocks(symbols), np.empty(BLOCK, np.int32)
     modulus = 2.0**bits
@@ -130,9 +139,10 @@ def encode(x, rows, ranges, bits, blocks, codes, checks, symbols):
 
 @kernel(fastmath={"contract"})
 def read(y, row, symbols, n, per_step, modulus, turns, gaps):
-    """Read block n of an offer relative to y, see `answer`. Overwritten: turns int32[BLOCK], gaps float64[BLOCK].
+    """Decode block `n` of an offer to the lattice integers k' nearest to `y`. See `answer`.
 
-    gaps: s k' - y, in steps. turns: k' >> bits. Products may be fused into sums as in `encode`.
+    Writes k' >> bits to `wraps`, int32[BLOCK], and s k' - y in steps to `gaps`, float64[BLOCK]. Products may be fused
+    into sums as in `encode`.
     """
     per_turn = 1.0 / modulus
     for c in range(BLOCK):
@@ -145,7 +155,7 @@ def read(y, row, symbols, n, per_step, modulus, turns, gaps):
 
 @kernel
 def dead_zone(gaps):
-    """By how many steps gaps are shortened before they are rounded: up to 0.47, the more of them are below half a step.
+    """Return how far to shrink gaps before rounding: 0 to 0.47 steps, more if many gaps are below half a step.
 
     Where most true differences are far below a step, a gap just above half a step is mostly the offer's rounding error.
     Following it would put two members further apart than they were.
@@ -173,7 +183,7 @@ def halve(gaps, modulus, towards_zero, levels, n):
 
 @kernel
 def large_share(levels, n, modulus):
-    """The share of a block's coordinates with at least half the largest level: half the range apart, or more."""
+    """Return the fraction of a block's coordinates in which the two nodes differ by at least half the range."""
     large, half_range = np.int32(0), np.int32(0.25 * modulus)
     for c in range(BLOCK):
         large = np.int32(large + (abs(np.int32(levels[n, c])) >= half_range))
@@ -198,22 +208,31 @@ def answer(
     failed,
     sparing=False,
 ):
-    """Read the offered blocks relative to our own y, move y half way, in place, and return by how much.
+    """Decode the offered blocks, move our parameters `y` halfway towards them, and record the update.
 
-    Of all integers that are q mod M = 2^bits the one nearest to y / s is taken: k' = q + M round((y / s - q) / M). It
-    is i's k whenever |x - y| <= R - s / 2. And |s k' - y| <= R whatever arrives, so that no peer can move us further
-    than the range we accept. The displacement is d = (s k' - y) / 2, in levels of s / 2; what is clipped stays as a
-    difference.
+    For a symbol q, the decoder picks the integer nearest to y / s that equals q mod M = 2^bits: k' = q + M round((y / s
+    - q) / M). This is the offerer's k whenever |x - y| <= R - s / 2. For any input, |s k' - y| <= R, so no peer can
+    move us further than the range we accept. The displacement is (s k' - y) / 2 in levels of s / 2. Any part that is
+    clipped remains as a difference between the nodes.
 
-    Failed blocks are not moved: those where the check finds that k' is not k, unreadable ones, those with code 0, and
-    refused ones. A block is refused if its range is more than 8 times the largest of our own range, our median range,
-    and a quarter of the block's rms. Blocks in `still` are not moved either, but their ranges are adapted.
+    A block fails, and does not move, if its checksum is wrong, it is unreadable, its code is 0, or it is refused. It is
+    refused if its range exceeds 8 times the largest of our range, our median range, and a quarter of its rms.
 
-    y, ref: float32[dim]; ranges: float32[all blocks]: changed on these blocks. median: our median range.
-    blocks, rows: int32[n]; codes: uint8[n]; checks: uint16[n]; symbols: uint8[n * BLOCK]: the offer. still: bool[n].
-    sparing: whether small gaps are rounded towards 0, see `dead_zone`.
-    Overwritten: levels int8[n * BLOCK], 0 on failed blocks; answer_codes uint8[n], our new ranges; failed bool[n].
-    Returns (failed blocks, refused among them, sum of (s k' - y)^2, of y^2, of displacement^2, over mixed blocks).
+    Args:
+        y, ref: float32[dim], updated in place.
+        rows, blocks: int32[n], the offered blocks.
+        ranges: float32[all blocks], updated in place.
+        median: Our median range.
+        bits, codes, checks, symbols: The offer, as `encode` writes it.
+        is_pinned: bool[n], blocks that must not move. Their ranges are still adapted.
+        levels: Output, int8[n * BLOCK]: our update, 0 in failed blocks.
+        answer_codes: Output, uint8[n]: our new ranges.
+        failed: Output, bool[n].
+        use_dead_zone: Whether to round small gaps towards 0. See `dead_zone`.
+
+    Returns:
+        The numbers of failed and of refused blocks, and the sums of (s k' - y)^2, y^2 and displacement^2 over the mixed
+        blocks.
     """
     y, ref, symbols, levels = in_blocks(y), in_blocks(ref), in_blocks(symbols), in_blocks(levels)
     failures, refusals, gap_squares, squares, moved_squares = 0, 0, 0.0, 0.0, 0.0
@@ -236,7 +255,8 @@ def answer(
         if failed[n]:
             levels[n] = 0
             failures += 1
-            refusals += refused
+            if refused:
+                refusals += 1
             if readable and not refused:
                 size = range_after_failure(size, message, ceiling)
         else:
@@ -254,7 +274,7 @@ def answer(
 
 @kernel
 def move(x, ref, row, levels, n, by):
-    """x += levels[n] * by on one block, in place, and ref = x. Returns the sum of the squares of what was added."""
+    """Add levels[n] * scale to one block of `x`, and copy the block to `ref`. Return the update's squared norm."""
     squares, by_32 = np.int32(0), np.float32(by)
     for c in range(BLOCK):
         level = levels[n, c]
@@ -267,18 +287,23 @@ def move(x, ref, row, levels, n, by):
 
 @kernel
 def apply(x, ref, rows, ranges, median, bits, blocks, codes, levels, answer_codes, failed):
-    """x -= levels * s / 2, in place, on the blocks that the peer could read; the peer added the very same numbers.
+    """Apply an answer: x -= levels * s / 2 in the blocks that the peer decoded. The peer added the same values.
 
-    x, ref: float32[dim]; ranges: float32[all blocks]: changed on these blocks. median: our median range.
-    bits; blocks, rows: int32[n]; codes: uint8[n]: our own offer, which defines the steps, however long ago it was.
-    levels: int8[n * BLOCK]; answer_codes: uint8[n], the peer's ranges; failed: bool[n].
+    A failed block was refused if our range is more than 8 times the peer's, which means that we have moved much further
+    since the last mix than the peers differ among themselves. Our range then becomes the widest that the peer accepts.
+    `ref` is reset to `x`, because the floor would otherwise raise the range again. Without this, two of 300 simulated
+    swarms had a node that no peer would mix with.
 
-    A failed block was refused if our range is more than 8 times the peer's. Then we have moved much further since the
-    last mix than the peers differ among themselves. Our range becomes the widest that the peer accepts, and ref becomes
-    x, since the floor would raise the range again: otherwise two of 300 simulated swarms had a node that no peer would
-    mix with any more.
+    Args:
+        x, ref: float32[dim], updated in place.
+        rows, blocks: int32[n], the offered blocks.
+        ranges: float32[all blocks], updated in place.
+        median: Our median range.
+        bits, codes: From our offer, however old it is. They define the step s.
+        levels, answer_codes, failed: The peer's answer, as `answer` writes it.
 
-    Returns (failed blocks, refused among them, sum of (2 displacement)^2, of x^2, of displacement^2).
+    Returns:
+        The numbers of failed and of refused blocks, and the sums of (2 displacement)^2, x^2 and displacement^2.
     """
     x, ref, levels, modulus = in_blocks(x), in_blocks(ref), in_blocks(levels), 2.0**bits
     words, failures, refusals, squares, moved_squares = x.view(np.int32), 0, 0, 0.0, 0.0

@@ -6,7 +6,7 @@ number of channels. No layer needs padding, im2col, or a special case for few ch
 register of AVX-512, two of AVX or four of NEON.
 
 This has two costs. The values of a layer for 16 samples seldom fit into a core's second-level cache, while those of one
-sample would; and a batch whose size is no multiple of 16 leaves lanes idle. What is gained is much more:
+sample would; and a batch whose size is no multiple of 16 leaves lanes idle. The gain outweighs both:
 analysis/bench/trainer.py compares a step with PyTorch's.
 
 Kernels address memory by pointers: at(array, number) is the address of array[number], and `feature` below counts
@@ -47,7 +47,7 @@ lanes = LanesType()
 
 
 def address(context, builder, signature, args):
-    """Code for the address of args[1] in the C-contiguous array args[0]."""
+    """Emit the address of element args[1] of the C-contiguous array args[0]."""
     data = context.make_array(signature.args[0])(context, builder, args[0]).data
     return builder.gep(data, [args[1]])
 
@@ -60,7 +60,7 @@ def at(typing_context, array, number):
 
 @intrinsic
 def ahead(typing_context, pointer, numbers):
-    """The address so many numbers behind the pointer."""
+    """Return the pointer advanced by `numbers` elements."""
 
     def emit(context, builder, signature, args):
         return builder.gep(args[0], [args[1]])
@@ -70,7 +70,7 @@ def ahead(typing_context, pointer, numbers):
 
 @intrinsic
 def load(typing_context, pointer, feature):
-    """The vector number `feature` from pointer on."""
+    """Load the vector at index `feature` from `pointer`."""
 
     def emit(context, builder, signature, args):
         return builder.load(_vector_at(builder, *args), align=4)
@@ -80,7 +80,7 @@ def load(typing_context, pointer, feature):
 
 @intrinsic
 def store(typing_context, pointer, feature, value):
-    """Write `value` to the vector number `feature` from pointer on."""
+    """Store `value` as the vector at index `feature` from `pointer`."""
 
     def emit(context, builder, signature, args):
         builder.store(args[2], _vector_at(builder, *args[:2]), align=4)
@@ -91,7 +91,7 @@ def store(typing_context, pointer, feature, value):
 
 @intrinsic
 def prefetch(typing_context, pointer, feature):
-    """Start to load the vector number `feature` from pointer on into the second-level cache. Any address is allowed."""
+    """Prefetch the vector at index `feature` from `pointer` into the L2 cache. Any address is allowed."""
 
     def emit(context, builder, signature, args):
         byte, number = ir.IntType(8).as_pointer(), ir.IntType(32)
@@ -107,7 +107,7 @@ def prefetch(typing_context, pointer, feature):
 
 @intrinsic
 def splat(typing_context, number):
-    """A number in all 16 lanes."""
+    """Broadcast a scalar to all 16 lanes."""
 
     def emit(context, builder, signature, args):
         return splat_number(builder, args[0])
@@ -171,7 +171,7 @@ def multiply(typing_context, a, b):
 
 @intrinsic
 def maximum(typing_context, a, b):
-    """The larger one; NaN where either is NaN."""
+    """Return the element-wise maximum, or NaN where either input is NaN."""
 
     def emit(context, builder, signature, args):
         return call_llvm(builder, "llvm.maximum", args)
@@ -257,20 +257,20 @@ def _exchange_blocks(builder, rows, distance):
 
 
 def multiply_add(builder, a, b, total):
-    """a * b + total, rounded once where the CPU can: elsewhere LLVM would call a library function per number."""
+    """Emit a * b + total. It is fused only if the CPU has FMA, since LLVM would otherwise call a library per lane."""
     if not HAS_FMA:
         return builder.fadd(builder.fmul(a, b), total)
     return call_llvm(builder, "llvm.fma", (a, b, total))
 
 
 def call_llvm(builder, name, args):
-    """LLVM's own function of that name on vectors."""
+    """Emit a call to the vector version of the LLVM intrinsic `name`."""
     kind = ir.FunctionType(VECTOR, [VECTOR] * len(args))
     return builder.call(cgutils.get_or_insert_function(builder.module, kind, f"{name}.v{LANES}f32"), args)
 
 
 def splat_number(builder, number):
-    """A vector of one number."""
+    """Emit a broadcast of a scalar to all lanes."""
     vector = builder.insert_element(ir.Constant(VECTOR, ir.Undefined), number, ir.Constant(ir.IntType(32), 0))
     return builder.shuffle_vector(vector, vector, ir.Constant(ir.VectorType(ir.IntType(32), LANES), None))
 
@@ -281,6 +281,6 @@ def _vector_at(builder, pointer, feature):
 
 
 def _pick(builder, a, b, lanes_of_both):
-    """The lanes named, of a and then b."""
+    """Emit a shuffle that selects `indices` from the concatenation of `a` and `b`."""
     mask = ir.Constant(ir.VectorType(ir.IntType(32), len(lanes_of_both)), list(lanes_of_both))
     return builder.shuffle_vector(a, b, mask)

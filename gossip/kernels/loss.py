@@ -10,7 +10,7 @@ from gossip.kernels.lanes import LANES, at
 
 @kernel
 def softmax_loss(last, labels, chunk, smoothing, share, values):
-    """The sum of the samples' cross-entropies. Writes the gradients, times `share`, to `values`.
+    """Return the summed cross-entropy of the samples, and write its gradients times `share` to `values`.
 
     NaN if a logit is not finite or a label is not a class.
     """
@@ -30,7 +30,7 @@ def softmax_loss(last, labels, chunk, smoothing, share, values):
 
 @kernel
 def sample_loss(logits, classes, lane, label, smoothing, share, grads):
-    """-sum over classes of target * log softmax(logits). Writes the sample's gradients.
+    """Return the label-smoothed cross-entropy of the sample in `lane`, and write its gradients to `grads`.
 
     The largest logit is subtracted first, so that exp cannot overflow.
     """
@@ -52,7 +52,7 @@ def sample_loss(logits, classes, lane, label, smoothing, share, grads):
 
 @kernel
 def likeliest(logits, classes, lane):
-    """The class with the largest logit of one sample; the first one of equal logits."""
+    """Return the class with the largest logit for the sample in `lane`. Ties go to the first class."""
     best = 0
     for c in range(1, classes):
         if logits[c * LANES + lane] > logits[best * LANES + lane]:

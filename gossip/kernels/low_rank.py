@@ -1,7 +1,11 @@
-"""Products of a model's matrices with a few directions each, for rule/low_rank.py.
+"""Projects a model's weight matrices onto a few directions each, for rule/low_rank.py.
 
-shapes: int64[tensors, 4], of each matrix X its start in the flat vector x, its rows, its columns and its rank r.
-directions: each matrix's Q, [r, columns], one after another. projections: likewise its P, [r, rows]. All are float32.
+The kernels share these arguments:
+
+    shapes: int64[matrices, 4]. For each matrix X: its offset in `x`, its rows, its columns and its rank r.
+    x: float32, the flat parameter vector.
+    directions: float32, the concatenated matrices Q, each [r, columns].
+    projections: float32, the concatenated matrices P, each [r, rows].
 """
 
 from __future__ import annotations
@@ -12,7 +16,7 @@ import numpy as np
 
 from gossip.kernels.compiling import kernel
 
-INDEPENDENT = 1e-4  # the least share of a direction's length that is not in the earlier ones; less is rounding error
+INDEPENDENT = 1e-4  # a direction is linearly dependent if less than this fraction of its norm survives Gram-Schmidt
 
 
 @kernel(fastmath={"reassoc", "contract"})
@@ -31,7 +35,7 @@ def _add(target, factor, source):
 
 @kernel
 def project(shapes, x, directions, projections):
-    """P = Q X^T."""
+    """Write P = Q X^T to `projections`, for every matrix."""
     q = p = 0
     for t in range(len(shapes)):
         start, rows, columns, rank = shapes[t]
@@ -44,7 +48,7 @@ def project(shapes, x, directions, projections):
 
 @kernel
 def add_product(shapes, x, directions, projections):
-    """X += P^T Q."""
+    """Add P^T Q to every matrix X, in place."""
     q = p = 0
     for t in range(len(shapes)):
         start, rows, columns, rank = shapes[t]

@@ -2,7 +2,7 @@
 
 The scale S is the block's largest magnitude, rounded up, and the levels are -S, -S/3, S/3 and S. Sender and receiver
 draw the same random number u for every coordinate. The sender adds it before it rounds, and the receiver subtracts it
-(subtractive dither, Roberts 1962; Schuchman 1964). What is received is then right on average, and its error has a
+(subtractive dither, Roberts 1962; Schuchman 1964). The received value is then unbiased, and its error has a
 variance of step^2 / 12 whatever the momentum. Rounding up or down at random is as unbiased, but near 0, where most
 coordinates are, its variance is three times as large, which costs accuracy.
 
@@ -21,7 +21,7 @@ from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX, in_blocks
 from gossip.kernels.compiling import kernel
 from gossip.kernels.ranges import CODE_OF_ONE, CODES_PER_OCTAVE, RANGE_CODE_MAX, RANGES
 
-BLOCK_BYTES = BLOCK // 8  # of one bit plane: a bit per coordinate
+BLOCK_BYTES = BLOCK // 8  # bytes in one bit plane of a block
 REFUSE_MULTIPLE = 8.0  # a peer's scale above this multiple of our largest magnitude is refused, see `mix`
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
@@ -33,13 +33,18 @@ _POSITIVE, _OUTER = 1, 2
 
 @kernel
 def quantise(momentum, blocks, key, codes, signs, outer):
-    """Quantise the chosen blocks: k = floor(m / step + u), step = 2 S / 3; k = -2..1 stands for (k + 1/2 - u) step.
+    """Quantise blocks of momentum to 2 bits per coordinate.
 
-    momentum: float32[dim]. blocks: int32[n]. key: uint64, the seed of the random numbers; a new one for every call, or
-    the errors of two calls are equal and do not average out.
-    Overwritten: codes uint8[n], S as a byte, see `scale_code`; 0 for a block without momentum, or with a number that
-    is NaN or above MAGNITUDE_MAX. signs, outer: uint8[n * BLOCK_BYTES], bit planes from the little end: whether the
-    level is positive, and whether it is -S or S; 0 for blocks with code 0.
+    With step = 2 S / 3, k = floor(m / step + u) lies in -2..1, and stands for (k + 1/2 - u) step.
+
+    Args:
+        momentum: float32[dim].
+        blocks: int32[n], the blocks to quantise.
+        key: uint64, the dither's seed. Use a new one for every call, or the errors do not average out.
+        codes: Output, uint8[n]: S as a byte (see `scale_code`). It is 0 for a block without momentum, or with a value
+            that is NaN or above MAGNITUDE_MAX. Such a block's bit planes are 0.
+        signs: Output, uint8[n * BLOCK_BYTES], a little-endian bit plane: whether each level is positive.
+        outer: Output, a second such plane: whether each level is -S or S.
     """
     momentum, words = in_blocks(momentum), np.empty(BLOCK // 4, np.uint64)
     flags, draws = np.empty(BLOCK, np.uint8), words.view(np.uint16)
@@ -64,7 +69,7 @@ def quantise(momentum, blocks, key, codes, signs, outer):
 
 @kernel
 def mix(momentum, blocks, key, codes, signs, outer):
-    """m = (m + Q) / 2, in place, Q the peer's momentum. Returns how many blocks were mixed.
+    """Average our momentum with a peer's quantised momentum, in place. Return the number of blocks mixed.
 
     momentum: float32[dim]. blocks: int32[n]. key, codes, signs, outer: input and output of the peer's `quantise`.
     Not mixed: blocks with code 0, blocks whose own momentum is 0, NaN or above MAGNITUDE_MAX, and blocks whose scale is
@@ -99,7 +104,7 @@ def mix(momentum, blocks, key, codes, signs, outer):
 
 @kernel
 def key_of(seed, draw):
-    """A different key for every (seed, draw), uint64 each."""
+    """Derive a distinct uint64 key from a seed and a counter `draw`, both uint64."""
     return mixed(mixed(seed) + draw * _GOLDEN)
 
 
@@ -112,7 +117,7 @@ def draw_block(key, block, words):
 
 @kernel
 def four_draws(key, block, four):
-    """64 random bits for the coordinates 4 four .. 4 four + 3 of a block: 16 each, the first one's lowest."""
+    """Return 64 random bits for four consecutive coordinates of a block: 16 bits each, starting with the lowest."""
     return mixed(key + np.uint64(block * (BLOCK // 4) + four) * _GOLDEN)
 
 
@@ -124,7 +129,7 @@ def dither(word):
 
 @kernel
 def scale_code(peak):
-    """The least code whose scale 2 ** (code / 4 - 30) is not below peak, 1..RANGE_CODE_MAX; 0 below 2^-30.
+    """Return the smallest code, 1..RANGE_CODE_MAX, whose scale 2 ** (code / 4 - 30) covers `peak`; 0 below 2^-30.
 
     Rounded up, not to the nearest: a scale below the largest coordinate would clip that, which is a bias.
     peak: at most MAGNITUDE_MAX. Momentum below 2^-30 is too small to change a float32 weight.
@@ -137,7 +142,7 @@ def scale_code(peak):
 
 @kernel
 def largest_magnitude(x):
-    """max |x| of a block, float32[BLOCK]; NaN or infinite if a coordinate is.
+    """Return max |x| of a block, float32[BLOCK]. The result is not finite if any coordinate is not.
 
     Computed on the integer bits, as in `gossip.kernels.blocks.is_readable`.
     """

@@ -2,7 +2,7 @@
 optimizer for hidden layers in neural networks").
 
 A few directions dominate a layer's gradient. Orthogonalising gives all of them about the same weight. The result is
-scaled to the length of Nesterov's step (grafting: Agarwal et al. 2020, arXiv 2002.11803), so both optimizers take the
+scaled to the norm of Nesterov's step (grafting: Agarwal et al. 2020, arXiv 2002.11803), so both optimizers take the
 same learning rate and weight decay.
 
 The products are computed here, not by NumPy: the threads of its BLAS would compete with the trainer's.
@@ -17,16 +17,23 @@ import numpy as np
 from gossip.kernels.compiling import kernel
 
 MATRIX = np.dtype([("start", np.int64), ("rows", np.int64), ("columns", np.int64)])  # in x, row by row
-# Jordan's Newton-Schulz iteration. It brings singular values from 1/500 of the norm on to between 0.68 and 1.21.
+# Jordan's Newton-Schulz iteration. It maps singular values above 1/500 of the norm to between 0.68 and 1.21.
 ITERATIONS, LINEAR, CUBIC, QUINTIC = 5, 3.4445, -4.775, 2.0315
 SUMS_IN_ANY_ORDER = {"reassoc", "contract"}
 
 
 @kernel
 def step(matrices, x, gradient, momentum, rate, coefficient, decay):
-    """Update x and momentum, float32[>= dim], in the MATRIX rows. gradient is overwritten there.
+    """Apply one Muon step to the given weight matrices, in place.
 
-    coefficient: of the momentum, below 1. Weights shrink by as much as `decay` shrinks them with Nesterov's momentum.
+    Args:
+        matrices: MATRIX records that locate the matrices in the vectors.
+        x: float32[>= dim], the parameters.
+        gradient: float32[>= dim]. It is overwritten within the matrices.
+        momentum: float32[>= dim], the momentum buffer.
+        rate: The learning rate.
+        coefficient: The momentum coefficient, below 1.
+        decay: The weight decay, scaled to have the same effect as with Nesterov's momentum.
     """
     shrink = np.float32(max(0.0, 1 - rate * decay / (1 - coefficient)))
     rate, coefficient = np.float32(rate), np.float32(coefficient)
@@ -73,7 +80,7 @@ def orthogonalise(values, rows, columns):
 
 @kernel
 def polynomial(gram):
-    """The factor of one iteration, for gram = X X'."""
+    """Return the Newton-Schulz polynomial p(gram), the factor of one iteration. `gram` is X X'."""
     found = product(gram, gram)
     for i in range(len(gram)):
         for j in range(len(gram)):
@@ -89,7 +96,7 @@ def product(left, right):
     found = np.empty((m, n), np.float32)
     for i in range(0, m, 2):
         below = min(i + 1, m - 1)
-        for j in range(0, n, 2):  # two by two: each number that is loaded serves twice
+        for j in range(0, n, 2):  # 2 x 2 tiles use each loaded value twice
             beside = min(j + 1, n - 1)
             a = b = c = d = np.float32(0)
             for k in range(inner):

@@ -1,19 +1,19 @@
 """Batch and group normalisation, optionally with a sum with an earlier tensor and a relu in the same pass.
 
-Ioffe & Szegedy (arXiv 1502.03167) and Wu & He (arXiv 1803.08494). Images are float32[pixel][channel][16] per group
-of samples, groups `gap` numbers apart. `live` is float32[groups][16]: 1 for a sample, 0 for an idle lane, which
-must neither count nor get gradients. `grads` are d loss / d value.
+See Ioffe & Szegedy (arXiv 1502.03167) and Wu & He (arXiv 1803.08494). Images are float32[pixel][channel][16] for each
+group of 16 samples, and groups are `gap` floats apart. `live`, float32[groups][16], is 1 for a sample and 0 for an idle
+lane, which must neither count nor get gradients. `grads` are d loss / d value.
 
-Batch normalisation needs the whole batch. `kept`, float32[KEPT][channels], holds the batch's mean and 1 / deviation
-(the root of variance + epsilon), three factors, and r and d. The running statistics are in the parameter vector.
-Their "gradient" is their difference from this batch's statistics, so that the optimizer moves them by a fixed share of
-it. So a training step writes to nothing but its gradient, also where several threads share it, and exchanges average
-the statistics like any other parameter.
+Batch normalisation needs the whole batch. `kept`, float32[CACHE_ROWS][channels], holds the batch's mean, 1 /
+sqrt(variance + epsilon), three temporary factors, and r and d (see below). The running statistics are in the parameter
+vector. Their "gradient" is their difference from this batch's statistics, and the optimizer moves them by a fixed
+fraction of it. A forward and backward pass therefore writes only to the gradient, even with several threads, and
+exchanges average the statistics like any other parameter.
 
 A normalised value is multiplied by r, and d is added. They are 1 and 0, except in batch renormalisation (Ioffe 2017,
 arXiv 1702.03275): there they turn the value into what the running statistics would give, and count as constants.
 
-Group normalisation is computed for each sample alone, so its `kept` has a number per lane.
+Group normalisation is computed for each sample alone, so its `kept` has one value per lane.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from gossip.kernels.table import LAYER, fields
 from gossip.kernels.tile import ADD, MASKED, RELU, SIZE
 
 EPSILON = 1e-5
-KEPT, R, D = 7, 5, 6  # rows of `kept`, and those of r and d
+KEPT, R, D = 7, 5, 6  # the number of rows in `kept`, and the row indices of r and d
 R_MAX, D_MAX = 3.0, 5.0  # as in the paper: beyond them, running statistics are taken to be out of date
 SUMS = types.CPointer(types.float64)
 
@@ -76,7 +76,7 @@ def batch_statistics(row, groups, gap, live, inputs, sums):
 
 @shared(LAYER, SIZE, SUMS, *(POINTER,) * 3)
 def batchnorm_begin(row, samples, sums, statistics, statistics_gradient, kept):
-    """From the sums of the whole batch: its statistics, to `kept`, and the gradient of the running statistics.
+    """Compute the batch's statistics from `sums`, store them in `kept`, and set the running statistics' gradient.
 
     statistics: float32[2][channels], running mean and variance (the unbiased estimate, as is usual).
     """
@@ -102,7 +102,7 @@ def batchnorm_begin(row, samples, sums, statistics, statistics_gradient, kept):
 
 @shared(LAYER, POINTER, POINTER)
 def batchnorm_recall(row, statistics, kept):
-    """For an evaluation: write the running statistics to `kept`. Exchanges may have rounded a variance to below 0."""
+    """Copy the running statistics to `kept` for evaluation. Variances that exchanges rounded below 0 become 0."""
     layer = fields(row)
     for c in range(layer.channels):
         kept[c] = statistics[c]
@@ -134,7 +134,7 @@ def batchnorm_forward(row, finish, groups, gap, scales, biases, kept, inputs, ot
 
 @shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 3, SUMS)
 def batchnorm_grads(row, groups, gap, kept, inputs, output_grads, sums):
-    """sums, float64[2][channels], become those of the output's gradients, and of these times the normalised values."""
+    """Write the sums of output_grads and of output_grads * normalised inputs to `sums`, float64[2][channels]."""
     layer = fields(row)
     channels, width = layer.channels, layer.width
     for i in range(2 * channels):
@@ -158,7 +158,10 @@ def batchnorm_grads(row, groups, gap, kept, inputs, output_grads, sums):
 def batchnorm_backward(
     row, start, finish, groups, gap, samples, live, scales, kept, sums, inputs, output_grads, input_grads
 ):
-    """input_grads = r * scales / deviation * (gradient - its mean - normalised * mean of gradient * normalised)."""
+    """Compute the input gradients of a batch normalisation.
+
+    With g = output_grads and normalised inputs z: input_grads = r * scales / std * (g - mean(g) - z * mean(g * z)).
+    """
     layer = fields(row)
     channels = layer.channels
     count = samples * layer.height * layer.width
@@ -189,7 +192,7 @@ def batchnorm_backward(
 
 @shared(LAYER, SIZE, *(POINTER,) * 6)
 def groupnorm_forward(row, finish, scales, biases, kept, inputs, other, outputs):
-    """Normalise one group of samples, as `batchnorm_forward`, but over each part of a sample's channels.
+    """Apply group normalisation to 16 samples. `layer.parts` is the number of channel groups.
 
     kept: float32[2][layer.parts][16], overwritten with the mean and 1 / deviation of every part and sample.
     """
@@ -230,7 +233,7 @@ def groupnorm_forward(row, finish, scales, biases, kept, inputs, other, outputs)
 def groupnorm_backward(
     row, start, finish, needs_grads, scales, kept, inputs, output_grads, input_grads, scale_gradient, bias_gradient
 ):
-    """The input's gradients of one group of samples; adds to the gradients of scales and biases."""
+    """Compute the input gradients for 16 samples, and add to the gradients of the scales and biases."""
     layer = fields(row)
     members = layer.channels // layer.parts
     pixels = layer.height * layer.width

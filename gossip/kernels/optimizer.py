@@ -1,8 +1,9 @@
 """Optimizer steps, gradient descent with momentum and AdamW, and gradient clipping.
 
-The parameter vector is cut into segments, SEGMENT rows. Learnt parameters follow the optimizer. Running statistics move
-a fixed share of the way to the batch's (norm.py). What is in no segment, frozen layers and the padding behind the last
-parameter, stays as it is. x and gradient are float32[>= dim], and the arrays of the optimizer's state are as long.
+The parameter vector is divided into segments, which SEGMENT records describe. Trainable parameters follow the
+optimizer. Running statistics move a fixed fraction of the way to the batch's statistics (norm.py). Values outside all
+segments, which are frozen layers and trailing padding, do not change. `x`, `gradient` and the optimizer's state arrays
+are float32[>= dim].
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ from gossip.kernels.compiling import kernel
 
 TRAINED, STATISTIC = range(2)
 SEGMENT = np.dtype([("start", np.int64), ("end", np.int64), ("kind", np.int64)])
-STATISTIC_RATE = 0.1  # of running statistics, as PyTorch's default has it
+STATISTIC_RATE = 0.1  # update rate of running statistics; the default momentum of PyTorch's BatchNorm
 
 
 @kernel
 def sgd(segments, x, gradient, momentum, rate, coefficient, decay, is_nesterov):
-    """momentum = coefficient * momentum + gradient + decay * x;  x -= rate * momentum, for weights and biases alike.
+    """Apply one step of SGD with momentum to weights and biases, in place.
 
-    coefficient: of the momentum. decay: of the weights. This is heavy ball (Polyak 1964). With is_nesterov it
-    is Nesterov's momentum as in Sutskever et al. (2013): x -= rate * (gradient + decay * x + coefficient * momentum).
+    momentum = coefficient * momentum + gradient + decay * x, and then x -= rate * momentum (heavy ball, Polyak 1964).
+    With `is_nesterov`, x -= rate * (gradient + decay * x + coefficient * momentum) instead (Sutskever et al. 2013).
     """
     rate, coefficient, decay = np.float32(rate), np.float32(coefficient), np.float32(decay)
     for row in range(segments.size):
@@ -101,7 +102,7 @@ def norm_of(segments, gradient):
 def clip(segments, gradient, longest):
     """Scale the gradient down to a norm of `longest` at most (Pascanu et al. 2013, arXiv 1211.5063).
 
-    Returns the norm that it had.
+    Returns the norm before clipping.
     """
     length = norm_of(segments, gradient)
     if length > longest:

@@ -27,7 +27,10 @@ from gossip.kernels.tile import ADD, MASKED, SIZE
 
 @shared(LAYER, *(POINTER,) * 2)
 def maxpool_forward(row_of_table, inputs, outputs):
-    """outputs[y, x, c] = the largest of inputs[y * kernel + row, x * kernel + column, c]; NaN if one is NaN."""
+    """Compute max pooling.
+
+    outputs[y, x, c] = the largest of inputs[y * kernel + row, x * kernel + column, c]; NaN if one is NaN.
+    """
     layer = fields(row_of_table)
     for y in range(layer.out_height):
         for x in range(layer.out_width):

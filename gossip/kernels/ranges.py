@@ -1,4 +1,4 @@
-"""The range of a block: the largest difference between two nodes' values at which one can read the other's offer.
+"""Adapts each block's range: the largest difference between two nodes at which one can decode the other's offer.
 
 Each node has a range for every block. It should be wide enough that few exchanges fail, but no wider, since the step of
 the lattice grows with it (exchange.py). On the wire a range is one byte, its code.
@@ -21,60 +21,64 @@ CODES_PER_OCTAVE = 4
 CODE_OF_ONE = 120
 RANGE_MIN = 2.0**-29.75
 RANGE_MAX = 2.0**20
-RANGE_FIRST = 2.0**-20  # of a block that is offered, or answered, before it ever moved
+RANGE_FIRST = 2.0**-20  # initial range of a block that is exchanged before it has ever moved
 
 DRIFT_MULTIPLE = 8.0  # see `range_floor`
 CEILING_MULTIPLE = 16.0  # see `range_ceiling`
 LARGE_SHARE_WANTED = 0.001  # tau in `next_range`
-GROWTH_MAX = 1.1  # of a range in one exchange
+GROWTH_MAX = 1.1  # largest factor by which a range grows in one exchange
 FAILURE_GROWTH = 1.5  # see `range_after_failure`
-REFUSE_CODES = 12  # a range is refused if it is wider than ours by more than so many codes: a factor of 8
-STRAY_SHARE = 0.25  # a range up to 8 times this share of a block's own rms is not refused: twice the rms
+REFUSE_CODES = 12  # a range that exceeds ours by more than this many codes (a factor of 8) is refused
+STRAY_SHARE = 0.25  # a range up to 8 times this fraction of a block's rms, so twice the rms, is always accepted
 
 
 def _ranges() -> np.ndarray:
-    """float64[256]: the range by its code, built from four constants so that every machine agrees."""
+    """Return the range of every code, float64[256]. It is built from four constants so that all machines agree."""
     fractions = (1.0, 1.189207115002721, 1.4142135623730951, 1.681792830507429)
     return np.array([math.ldexp(fractions[code % 4], code // 4 - CODE_OF_ONE // 4) for code in range(256)])
 
 
 RANGES = _ranges()
-_QUIET = (0.002 / (LARGE_SHARE_WANTED + 0.002)) ** 0.3  # factor for g = 0, three blocks in four: saves a slow power
+# The factor of `next_range` for g = 0, precomputed because three blocks in four need it.
+_QUIET = (0.002 / (LARGE_SHARE_WANTED + 0.002)) ** 0.3
 
 
 @kernel
 def range_code(size):
-    """Range (float, > 0) -> the nearest code, 1..RANGE_CODE_MAX."""
+    """Return the code nearest to a positive range, in 1..RANGE_CODE_MAX."""
     code = math.floor(CODES_PER_OCTAVE * math.log2(size) + CODE_OF_ONE + 0.5)
     return min(max(code, 1), RANGE_CODE_MAX)
 
 
 @kernel
 def range_codes(ranges, codes):
-    """Codes of the ranges in a fragment. ranges: float32[n]. codes: uint8[n], overwritten; 0: the block never moved."""
+    """Write the codes of `ranges`, float32[n], to `codes`, uint8[n]. A block that never moved gets code 0."""
     for block in range(ranges.size):
         codes[block] = range_code(ranges[block]) if ranges[block] > 0.0 else 0
 
 
 @kernel
 def next_range(own, message, large_share, floor, ceiling):
-    """The range of a block after it was mixed. This feedback keeps failures rare and the lattice fine.
+    """Return a block's range after a successful mix. This feedback keeps failures rare and the lattice fine.
 
-    own: our range. message: the peer's. large_share: g, the share of the block's coordinates in which the two nodes
-    differed by more than half the offer's range. floor, ceiling: see `range_floor` and `range_ceiling`.
+    1. Take the geometric mean of both ranges, or the larger one if they differ by more than a factor of 3. A range
+       that is too wide costs precision, but one that is too narrow makes the exchange fail.
+    2. Multiply by ((g + 0.002) / (tau + 0.002)) ** 0.3, at most 1.5, which steers g towards tau. At tau, one
+       coordinate of a block differs by more than half the range in every fourth exchange. A multiple of the standard
+       deviation would collapse, because the tails are heavy. A larger tau makes more blocks of non-IID members fail,
+       which costs accuracy (analysis/exchange_convergence.py). Ranges must not shrink faster: if they halve with each
+       exchange, they are close to 0 by the time of a slow node's last exchanges.
+    3. Limit growth to 1.1 times our range, *after* steps 1 and 2. Otherwise two nodes that adopt each other's
+       maximum in turn would diverge, and a single peer could inflate our range without bound.
+    4. Stop growth at the ceiling. A range above it may only shrink.
+    5. Apply the floor last, because it follows from our own movement and not from a peer's claims.
 
-    1. The new range is the geometric mean of both, or the larger one if they differ by more than a factor of 3: a range
-       that is too wide costs precision, but one that is too narrow costs the exchange.
-    2. It is multiplied by ((g + 0.002) / (tau + 0.002)) ** 0.3, at most 1.5, which steers g to tau: one coordinate of a
-       block differs by more than half the range in every fourth exchange. A multiple of the standard deviation would
-       collapse, because the tails are heavy. With a larger tau, more blocks of non-IID members fail,
-       which costs accuracy (analysis/exchange_convergence.py).
-       It must not shrink ranges faster: when these halved with each exchange, they were close to 0 by the time a slow
-       node came to its last exchanges.
-    3. Growth is limited to 1.1 x own *after* 1 and 2. If it were limited before, two nodes that take over each other's
-       maximum in turn would run away, and a single peer could push our range as far as it likes.
-    4. The ceiling stops growth: a range above it may shrink, but does not grow.
-    5. The floor overrides both limits: it follows from our own movement, not from what peers say.
+    Args:
+        local_range: Our range.
+        peer_range: The peer's range.
+        large_share: g, the fraction of coordinates in which the nodes differed by more than half the offer's range.
+        floor: See `range_floor`.
+        ceiling: See `range_ceiling`.
     """
     if message > 3.0 * own or own > 3.0 * message:
         met = max(own, message)
@@ -89,28 +93,28 @@ def next_range(own, message, large_share, floor, ceiling):
 
 @kernel
 def range_after_failure(own, message, ceiling):
-    """The range of a block that could not be read: at least 1.5 x the *offer's* range, on both sides.
+    """Return a block's range after a decoding failure: both sides raise it to 1.5 times the offer's range.
 
-    Not 1.5 x own: with several exchanges in flight the factors would multiply. GROWTH_MAX does not apply.
+    Scaling our own range instead would compound when several exchanges are in flight. GROWTH_MAX does not apply.
     """
     return bounded_range(max(own, min(FAILURE_GROWTH * message, ceiling)))
 
 
 @kernel
 def bounded_range(size):
-    """size within RANGE_MIN .. RANGE_MAX."""
+    """Clip a range to RANGE_MIN .. RANGE_MAX."""
     return min(max(size, RANGE_MIN), RANGE_MAX)
 
 
 @kernel
 def range_floor(drift):
-    """The least range: 8 x the rms of our own movement since the last mix (drift = |x - ref|^2 of the block)."""
+    """Return the minimum range: 8 times the rms of our movement since the last mix. `drift` is |x - ref|^2."""
     return DRIFT_MULTIPLE * math.sqrt(drift / BLOCK)
 
 
 @kernel
 def range_ceiling(median, squared_size):
-    """Where growth stops: 16 x our median range, or 16 x the block's own rms (squared_size = |x|^2) if that is larger.
+    """Return the range at which growth stops: 16 times the larger of our median range and the block's rms.
 
     It keeps a peer that fails on purpose from widening our ranges until nothing is mixed. The median alone would
     exclude layers with large weights for good: their nodes differ by more, so that every exchange fails.

@@ -1,4 +1,4 @@
-"""Sums of two tensors, the shortcuts of residual networks, and a relu that no other layer can include.
+"""Kernels for residual connections, and for a ReLU that cannot be fused into another layer.
 
 He et al., "Deep Residual Learning for Image Recognition" (CVPR 2016, arXiv 1512.03385). If the earlier tensor is
 larger, only every `stride`-th row and column of it is added. Channels that it lacks stay as they are (the paper's
@@ -16,7 +16,7 @@ from gossip.kernels.tile import ADD, MASKED, RELU, SIZE
 
 @shared(LAYER, SIZE, *(POINTER,) * 3)
 def sum_forward(row, finish, inputs, other, outputs):
-    """outputs = inputs + other; finish: PLAIN or RELU."""
+    """Compute outputs = inputs + shortcut. `finish` is PLAIN or RELU."""
     layer = fields(row)
     for y in range(layer.out_height):
         for x in range(layer.out_width):
@@ -34,7 +34,7 @@ def sum_forward(row, finish, inputs, other, outputs):
 
 @shared(*(SIZE,) * 3, *(POINTER,) * 3)
 def pass_grads(count, start, finish, values, output_grads, input_grads):
-    """input_grads (+)= output_grads of so many features; with MASKED, 0 where the values, made by a relu, are 0."""
+    """Copy or add the gradients of `count` features to `input_grads`. MASKED zeroes them where `values` are 0."""
     for i in range(count):
         grad = load(output_grads, i)
         if start == ADD:
@@ -46,7 +46,7 @@ def pass_grads(count, start, finish, values, output_grads, input_grads):
 
 @shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 3)
 def shortcut_backward(row, start, finish, other, output_grads, other_grads):
-    """`pass_grads` for the earlier tensor."""
+    """Propagate the output gradients to the shortcut tensor, taking its stride and channel offset into account."""
     layer = fields(row)
     if start != ADD:
         for i in range(layer.height * layer.width * layer.channels):

@@ -1,4 +1,4 @@
-"""Computes loss and gradient in one compiled call, which walks the model's table.
+"""Computes the loss and the gradient in one compiled call, by interpreting the model's layer table.
 
 The table has one row of TABLE_ROW per layer, so code that is compiled once serves every model, and the disk cache
 works. A batch is processed in chunks of a few groups of 16 samples (lanes.py), layer by layer. A relu is applied when
@@ -39,38 +39,43 @@ class Samples(NamedTuple):
 
     images: np.ndarray  # uint8[n, features], or the bytes of float32[n, features]; C-contiguous
     labels: np.ndarray  # uint16[n]
-    picked: np.ndarray  # int64[batch], rows of both; not checked, so they must lie inside
+    picked: np.ndarray  # int64[batch], rows of `images` and `labels`; not bounds-checked
     scale: np.ndarray  # float32[features]: the model sees images * scale + shift
     shift: np.ndarray
 
 
 class Workspace(NamedTuple):
-    """Memory for one thread, in the sizes of gossip.models.execution_plan; overwritten."""
+    """One thread's working memory, sized by gossip.models.execution_plan. Every step overwrites it."""
 
     values: np.ndarray  # float32[groups, ...], all tensors and their gradients, 16 numbers a feature
     live: np.ndarray  # float32[groups, 16]: 1 for a sample, 0 for an idle lane
-    prepared: np.ndarray  # float32: weights in the form that a step needs
+    prepared: np.ndarray  # float32: flipped and Winograd-transformed weights, and batch statistics
     scratch: np.ndarray  # float32
     sums: np.ndarray  # float64[2 * channels]
     me: int  # number of this thread in its team (team.py)
     size: int  # threads in the team
-    flags: np.ndarray  # int64, shared by the team
-    board: np.ndarray  # float64[size, 2 * channels], shared by the team
+    flags: np.ndarray  # int64, the team's synchronisation counters
+    board: np.ndarray  # float64[size, 2 * channels], through which the team's threads add up their `sums`
 
 
 @kernel
 def loss_and_grad(table, x, gradient, samples, smoothing, work):
-    """gradient = d loss / dx, 0 where nothing is learnt; returns the mean cross-entropy of the picked samples.
+    """Return the mean cross-entropy of the samples, and write its gradient to `gradient`.
 
-    table: TABLE_ROW[layers]. x, gradient: float32[>= dim], all parameters. smoothing: share of every label that is
-    spread over all classes (Szegedy et al. 2016, arXiv 1512.00567).
+    Args:
+        table: TABLE_ROW[layers].
+        x: float32[>= dim], the parameters.
+        gradient: Output, float32[>= dim]. It is 0 for frozen layers.
+        samples: The batch.
+        smoothing: The amount of label smoothing (Szegedy et al. 2016, arXiv 1512.00567).
+        work: This thread's workspace.
     """
     prepare(table, x, work.prepared)
     clear(table, gradient)
     loss = 0.0
     batch = samples.picked.size
     size = work.values.shape[0] * LANES
-    first, end = team.share(batch, work)
+    first, end = team.sample_range(batch, work)
     for start in range(first, end, size):
         chunk = samples.picked[start : min(start + size, end)]
         gather(samples, chunk, work)
@@ -82,9 +87,9 @@ def loss_and_grad(table, x, gradient, samples, smoothing, work):
 
 @kernel
 def loss_and_grad_together(table, x, gradient, others, samples, smoothing, work):
-    """`loss_and_grad` by a team of threads. Each calls this with its own workspace, and all get the same loss.
+    """Run `loss_and_grad` on several threads. Each calls this with its own workspace, and all get the same loss.
 
-    others: float32[size - 1, n], the gradients of all threads but the first, whose is `gradient`.
+    `others`, float32[size - 1, n], holds the partial gradients of the helper threads. Their sum is added to `gradient`.
     """
     own = gradient if work.me == 0 else others[work.me - 1]
     loss = loss_and_grad(table, x, own, samples, smoothing, work)
@@ -97,10 +102,7 @@ def loss_and_grad_together(table, x, gradient, others, samples, smoothing, work)
 
 @kernel
 def evaluate(table, x, samples, work, predictions):
-    """predictions[i] = the likeliest class of sample picked[i]; returns the sum of the losses.
-
-    predictions: uint16[picked.size].
-    """
+    """Return the summed loss of the samples, and write their predicted classes to `predictions`, uint16[batch]."""
     prepare(table, x, work.prepared)
     loss = 0.0
     last, values = table[-1], work.values
@@ -121,7 +123,7 @@ def evaluate(table, x, samples, work, predictions):
 
 @kernel
 def gather(samples, chunk, work):
-    """The first tensor: [group, feature, lane] = images[sample, feature] * scale[feature] + shift[feature].
+    """Normalise the samples of a micro-batch, and transpose them into the input tensor [group, feature, lane].
 
     Pixels and float32 features come in one type of array, so that a step is compiled once for both.
     """
@@ -149,12 +151,12 @@ def normalise(image, scale, shift, row):
         row[feature] = np.float32(image[feature]) * scale[feature] + shift[feature]
 
 
-# -- Before the first chunk ----------------------------------------------------------------------------------
+# -- Before the first micro-batch ----------------------------------------------------------------------------
 
 
 @kernel
 def clear(table, gradient):
-    """Set the gradient to 0, except for dense layers, which overwrite theirs in the first chunk."""
+    """Set the gradient to 0, except for dense layers, which overwrite theirs in the first micro-batch."""
     end = 0
     for row in range(table.size):
         layer = table[row]
@@ -167,7 +169,7 @@ def clear(table, gradient):
 
 @kernel
 def prepare(table, x, prepared):
-    """Turn the weights of convolutions for the backward pass, and transform them for Winograd's convolution."""
+    """Flip the weights of convolutions for the backward pass, and transform them for Winograd's convolution."""
     for index in range(table.size):
         row = row_of(table, index)
         layer = fields(row)
@@ -189,7 +191,7 @@ def prepare(table, x, prepared):
 
 @kernel
 def forward(table, x, gradient, count, batch, work):
-    """Compute all tensors behind the first one, for `count` samples of a batch; batch = 0 for an evaluation."""
+    """Run the forward pass on `count` samples. `batch` is the size of the whole batch, or 0 for evaluation."""
     for index in range(table.size):
         row = row_of(table, index)
         layer = fields(row)
@@ -204,7 +206,7 @@ def forward(table, x, gradient, count, batch, work):
 
 @kernel
 def forward_affine(row, x, groups, work):
-    """A dense layer or a convolution."""
+    """Run the forward pass of a dense layer or a convolution."""
     layer = fields(row)
     values, gap = work.values, work.values.shape[1]
     inputs, outputs = at(values, layer.input_at), at(values, layer.output_at)
@@ -221,7 +223,7 @@ def forward_affine(row, x, groups, work):
 
 @kernel
 def forward_batchnorm(row, x, gradient, count, batch, work):
-    """A batch normalisation. In training the chunk is this thread's whole part of the batch."""
+    """Run the forward pass of a batch normalisation. In training, it needs all of this thread's samples at once."""
     layer = fields(row)
     values, gap, sums = work.values, work.values.shape[1], at(work.sums, 0)
     groups = -(-count // LANES)
@@ -244,7 +246,7 @@ def forward_batchnorm(row, x, gradient, count, batch, work):
 
 @kernel
 def forward_group(row, x, begin, values):
-    """Any other layer, for one group of samples."""
+    """Run the forward pass of a pooling, group normalisation, sum or ReLU layer on one group of 16 samples."""
     layer = fields(row)
     inputs, outputs = at(values, begin + layer.input_at), at(values, begin + layer.output_at)
     other = at(values, begin + layer.other_at)
@@ -267,7 +269,7 @@ def forward_group(row, x, begin, values):
 
 @kernel
 def backward(table, x, gradient, is_first, count, batch, work):
-    """Add this chunk's part to `gradient`. The gradients of the last layer's outputs have been computed before."""
+    """Backpropagate from the gradients of the logits, and add this micro-batch's contribution to `gradient`."""
     for index in range(table.size - 1, -1, -1):
         row = row_of(table, index)
         layer = fields(row)
@@ -289,7 +291,7 @@ def backward(table, x, gradient, is_first, count, batch, work):
 
 @kernel
 def backward_dense(row, x, gradient, is_first, groups, work):
-    """A dense layer's gradient if it learns, and the gradients of its input if an earlier layer does."""
+    """Backpropagate through a dense layer, computing only the gradients that trainable layers need."""
     layer = fields(row)
     values, gap = work.values, work.values.shape[1]
     inputs, input_grads = at(values, layer.input_at), at(values, layer.input_grads_at)
@@ -306,7 +308,7 @@ def backward_dense(row, x, gradient, is_first, groups, work):
 
 @kernel
 def backward_conv(row, gradient, groups, work):
-    """`backward_dense` for a convolution."""
+    """Backpropagate through a convolution, computing only the gradients that trainable layers need."""
     layer = fields(row)
     values, gap, scratch = work.values, work.values.shape[1], at(work.scratch, 0)
     inputs, input_grads = at(values, layer.input_at), at(values, layer.input_grads_at)
@@ -321,7 +323,7 @@ def backward_conv(row, gradient, groups, work):
     if not layer.needs_input_grads:
         return
     if m:
-        before = layer.kernel**2 + (m + layer.kernel - 1) ** 2  # the turned weights, and those for the forward pass
+        before = layer.kernel**2 + (m + layer.kernel - 1) ** 2  # skip the flipped and the forward weights
         transformed = ahead(turned, before * layer.channels * layer.out_channels)
         winograd_backward(
             row, layer.start, layer.finish, groups, gap, transformed, output_grads, inputs, input_grads, scratch
@@ -332,7 +334,7 @@ def backward_conv(row, gradient, groups, work):
 
 @kernel
 def backward_batchnorm(row, x, gradient, count, batch, work):
-    """`backward_dense` for a batch normalisation. The chunk is this thread's whole part of the batch."""
+    """Backpropagate through a batch normalisation, on all of this thread's samples at once."""
     layer = fields(row)
     if not layer.needs_gradient and not layer.needs_input_grads:
         return
@@ -358,7 +360,7 @@ def backward_batchnorm(row, x, gradient, count, batch, work):
 
 @kernel
 def backward_group(row, x, gradient, begin, values):
-    """`backward_dense` for any other layer, for one group of samples."""
+    """Backpropagate through a pooling, group normalisation, sum or ReLU layer, for one group of 16 samples."""
     layer = fields(row)
     inputs, outputs = at(values, begin + layer.input_at), at(values, begin + layer.output_at)
     grads, input_grads = at(values, begin + layer.output_grads_at), at(values, begin + layer.input_grads_at)

@@ -17,17 +17,24 @@ from gossip.kernels.compiling import kernel
 from gossip.kernels.exchange import CHECK_WEIGHTS, in_steps, low_bits
 from gossip.kernels.ranges import RANGES
 
-SENT = 32  # parity bits
-# Of the parity-check matrix, with 48 bits each: any random words would do.
+SENT = 32  # parity bits that are sent
+# The columns of the parity-check matrix, 48 bits each. Any random words would work.
 COLUMNS = CHECK_WEIGHTS | CHECK_WEIGHTS[::-1] >> 16 << SENT
 SENT_MASK = 2**SENT - 1
 SUSPECTS = 36  # values that may be corrected; a few more than 32, since some columns depend on the others
-MARGINS = 64  # grades of a value's distance from the limit; a power of two
+MARGINS = 64  # buckets for a value's distance from the decoding limit; a power of two
 
 
 @kernel
 def compute(symbols, bits, syndromes, checks):
-    """symbols: uint8[n * BLOCK], below 2^bits. syndromes: uint32[n], overwritten. checks: uint16[n], changed."""
+    """Compute the syndrome of each block's highest symbol bits.
+
+    Args:
+        symbols: uint8[n * BLOCK], below 2^bits.
+        bits: Bits per symbol.
+        syndromes: Output, uint32[n].
+        checks: uint16[n], the blocks' checksums. 16 more parity bits are XORed into them.
+    """
     symbols = in_blocks(symbols)
     for n in range(syndromes.size):
         syndrome = 0
@@ -39,7 +46,7 @@ def compute(symbols, bits, syndromes, checks):
 
 @kernel
 def restore(y, rows, bits, codes, syndromes, checks, symbols):
-    """Give the symbols of an offer their highest bits, in place, as our own values y and the syndromes say.
+    """Recover the highest bit of each symbol in place, from our own values `y` and the syndromes.
 
     y: float32[dim]. rows: int32[n], where y has the blocks. codes: uint8[n], their ranges. syndromes: uint32[n].
     checks: uint16[n]; `compute`'s change is undone where all bits are right.
@@ -68,7 +75,7 @@ def restore(y, rows, bits, codes, syndromes, checks, symbols):
 
 @kernel
 def sort_places(margins, places):
-    """Counting sort. margins: uint8[BLOCK], below MARGINS. places: int64[BLOCK], overwritten, by rising margin."""
+    """Write the indices that sort `margins`, uint8[BLOCK], to `places`, int64[BLOCK], by counting sort."""
     starts = np.zeros(MARGINS + 1, np.int64)
     for c in range(BLOCK):
         starts[margins[c] + 1] += 1

@@ -1,6 +1,8 @@
 """The table that describes a model to the kernels: one row per operation, all int64.
 
-Kernels pass a row on by its address, from `row_of`, and read it by `fields`: layer = fields(row), then layer.height.
+Kernels pass a row by its address, which `row_of` returns, and dereference it with `fields`. For example,
+`fields(row).height` is the height of the layer's input. Fields that end in `_at` are offsets, and `other` is the
+shortcut tensor of a residual connection.
 """
 
 from __future__ import annotations
@@ -14,10 +16,10 @@ TABLE_ROW = np.dtype(
     [
         (name, np.int64)
         for name in (
-            *("kind", "place"),  # place: of its layer in the chain, from 0
+            *("kind", "place"),  # the operation, and the zero-based index of its layer
             *("has_relu", "adds"),  # whether a relu, or a sum with `other`, is applied when the outputs are stored
             *("weights_at", "biases_at", "parameters_end", "statistics_at"),  # in x; biases_at: -1 for none
-            *("input_at", "output_at", "other_at", "kept_at"),  # in values, from the beginning of a group
+            *("input_at", "output_at", "other_at", "kept_at"),  # in `values`, from the start of a group
             *("input_grads_at", "output_grads_at", "other_grads_at"),  # likewise
             *("needs_gradient", "needs_input_grads", "needs_other_grads"),
             "keeps_statistics",  # a frozen batch normalisation: uses its running statistics in training, too
@@ -25,7 +27,7 @@ TABLE_ROW = np.dtype(
             *("start", "finish", "other_start", "other_finish"),  # how gradients are written: constants of tile.py
             *("prepared_at", "winograd"),  # in prepared; winograd: 0, 2 or 4, the m of F(m x m, kernel x kernel)
             *("height", "width", "channels", "kernel", "stride", "padding", "out_height", "out_width", "out_channels"),
-            "parts",  # of a group normalisation
+            "parts",  # number of channel groups in a group normalisation
         )
     ]
 )
@@ -46,7 +48,7 @@ def row_of(typing_context, table, index):
 
 @intrinsic
 def fields(typing_context, row):
-    """The row at that address."""
+    """Dereference a row's address, so that its fields can be read."""
 
     def emit(context, builder, signature, args):
         return builder.bitcast(args[0], context.get_value_type(_RECORD))

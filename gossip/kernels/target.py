@@ -31,7 +31,7 @@ def assembly(code: str, machine: llvm.TargetMachine | None = None) -> str:
 
 
 def registers(text: str) -> tuple[int, int, bool]:
-    """(float32 per register, registers, whether there is a fused multiply-add), from the assembly of `_PROBE`."""
+    """Return (floats per register, number of registers, has FMA), parsed from the assembly of `_PROBE`."""
     if "zmm" in text:
         return 16, 32, True
     if "ymm" in text:

@@ -1,9 +1,9 @@
 """Synchronises the threads that compute the gradient of one batch together.
 
-Every thread runs the same kernels on its own workspace, whose `me` and `size` say which groups of samples are its part.
-Where a thread needs results of others, all wait at a barrier. The wait spins, because it is shorter than waking a
-thread would take, but yields the core now and then on a busy machine. Sums over threads are taken in the order of the
-threads, so that a team of the same size gets the same bits.
+These threads are called a team. Each runs the same kernels on its own workspace, whose `me` and `size` determine its
+part of the batch. When a thread needs the others' results, all wait at a barrier. They spin, because the wait is
+shorter than waking a thread would take, but yield the core periodically in case the machine is busy. Sums over threads
+are taken in a fixed order, so results are bit-identical for a given team size.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from gossip.kernels.compiling import kernel
 from gossip.kernels.lanes import LANES, address
 from gossip.platforms.limits import YIELD_FUNCTION
 
-ARRIVED, GENERATION, STARTED, PARKED = (8 * index for index in range(4))  # places in `flags`, a cache line apart
-TEAM_MAX = 64  # threads; from PARKED on `flags` has a number for each
-SPINS = 20_000  # of a thread that waits for the next step, about 100 us, before it sleeps
-SPINS_AT_ONCE = 500  # of a thread at a barrier, before it offers its core to others
+ARRIVED, GENERATION, STARTED, PARKED = (8 * index for index in range(4))  # indices into `flags`, a cache line apart
+TEAM_MAX = 64  # maximum number of threads; each has a flag at PARKED + its rank
+SPINS = 20_000  # spins (about 100 us) in waiting for the next step before a thread sleeps
+SPINS_AT_ONCE = 500  # spins at a barrier before a thread yields its core
 
 give_way = types.ExternalFunction(YIELD_FUNCTION, types.int32())
 
@@ -106,7 +106,7 @@ def barrier(work):
 
 @kernel
 def share(count, work):
-    """(first, end) of this thread's part of `count` samples: whole groups of 16."""
+    """Return (first, end), this thread's part of `count` samples, aligned to groups of 16."""
     groups = -(-count // LANES)
     first, end = groups * work.me // work.size * LANES, groups * (work.me + 1) // work.size * LANES
     return min(first, count), min(end, count)
@@ -130,7 +130,7 @@ def add_up(sums, count, work):
 
 @kernel
 def gather_gradients(total, others, work):
-    """total += the other threads' gradients; each thread adds its part of the vector. others: float32[size - 1, n]."""
+    """Add the helpers' gradients, float32[size - 1, n], to `total`. Each thread sums one part of the vector."""
     barrier(work)
     first, end = total.size * work.me // work.size, total.size * (work.me + 1) // work.size
     for thread in range(work.size - 1):
@@ -142,7 +142,7 @@ def gather_gradients(total, others, work):
 
 @kernel
 def started(flags, seen):
-    """Spin until a step after number `seen` has begun; False if none has after SPINS."""
+    """Spin until a step after `seen` begins, and return True. Return False after SPINS_BEFORE_SLEEP spins."""
     for _ in range(SPINS):
         if fetch(flags, STARTED) != seen:
             return True
@@ -164,12 +164,12 @@ def start(flags):
 
 @kernel
 def park(flags, me, seen):
-    """Announce that this thread is about to sleep. False if it must not: a step has begun, and nobody would wake it."""
+    """Mark this thread as about to sleep. Return False if a step has begun, so that nobody would wake it."""
     exchange(flags, PARKED + me, 1)
     return fetch(flags, STARTED) == seen or exchange(flags, PARKED + me, 0) == 0
 
 
 @kernel
 def wake(flags, other):
-    """Whether that thread sleeps, or is about to, so that it has to be woken. True only once per sleep."""
+    """Clear a thread's sleep flag, and return whether the caller has to wake it. This is True once per sleep."""
     return exchange(flags, PARKED + other, 0) == 1

@@ -26,7 +26,7 @@ from gossip.kernels.target import REGISTER_FLOATS, REGISTERS
 
 
 def tile_size(register_floats, registers):
-    """(rows, vectors) of the largest tile that fits into the registers, beside one row of vectors and one number."""
+    """Return (rows, vectors) of the largest tile whose sums fit into the registers beside the operands."""
     vectors = 2 if register_floats >= LANES else 1
     held = vectors * -(-LANES // register_floats)  # registers for the sums of a row
     return min(8, (registers - held - 1) // held), vectors
@@ -56,7 +56,7 @@ def _multiply(
     right, right_gap, right_step, right_run,
     runs, steps,
 ):  # fmt: skip
-    """`multiply`, whose code is copied into every caller."""
+    """Emit the code of `multiply` inline, with one specialised version for each tile size."""
 
     def emit(context, builder, signature, args):
         given = dict(zip(_PARAMETERS, args, strict=True))
@@ -135,7 +135,7 @@ class _Tile:
         return cells
 
     def _begin(self):
-        """The cells' initial values, by ZEROS, BIASES or ADD."""
+        """Emit the initial values of the tile's sums, for `start` equal to ZEROS, BIASES or ADD."""
         zero = ir.Constant(VECTOR, None)
 
         def biases():
@@ -166,7 +166,7 @@ class _Tile:
             builder.store(value, pointer, align=4)
 
     def _choose(self, name, otherwise, cases):
-        """The cells of the case that the argument `name` selects; `otherwise` for a value without a case."""
+        """Emit a switch on the argument `name`, and return the selected case's values, or `otherwise` by default."""
         builder = self.builder
         after = builder.append_basic_block(f"{name}.done")
         switch = builder.switch(self.given[name], after)

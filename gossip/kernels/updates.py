@@ -1,6 +1,7 @@
-"""The sums by which a peer's update is judged (mixing/trust.py), in one pass over it.
+"""Dot products and norms with which the defence (mixing/trust.py) assesses a peer's update, in one pass.
 
-An update adds levels[n] * by[n] to block blocks[n]. blocks: int32[n]. levels: int8[n, BLOCK]. by: float32[n].
+An update adds levels[n] * scales[n] to block blocks[n]. `blocks` is int32[n], `levels` int8[n, BLOCK], and `scales`
+float32[n].
 """
 
 from __future__ import annotations
@@ -10,12 +11,12 @@ import numpy as np
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.compiling import kernel
 
-WATCHED_EVERY = 8  # of a block's coordinates, one in so many is kept of a peer's mean update
+WATCHED_EVERY = 8  # a peer's mean update is tracked on every eighth coordinate of a block
 
 
 @kernel(fastmath={"reassoc"})
 def products(vector, blocks, levels, by):
-    """(v . c, |v|^2 |c|^2) of an update c and of v, the same blocks of a vector. vector: float32[all blocks, BLOCK]."""
+    """Return (v . u, |v|^2 |u|^2) for an update u and the same blocks v of `vector`, float32[all blocks, BLOCK]."""
     both = first = second = 0.0
     for n in range(blocks.size):
         block = blocks[n]
@@ -26,15 +27,18 @@ def products(vector, blocks, levels, by):
             own += vector[block, c] * vector[block, c]
             of_levels += level * level
         size = np.float64(by[n])
-        both, first, second = both + size * with_levels, first + own, second + size * size * of_levels
+        both += size * with_levels
+        first += own
+        second += size * size * of_levels
     return both, first * second
 
 
 @kernel(fastmath={"reassoc"})
 def follow_direction(direction, stride, weight, blocks, levels, by):
-    """As `products`, with a peer's mean update; then direction += weight * (update - direction), in place.
+    """Return `products` of an update with the peer's mean update `direction`, and then update that moving average.
 
-    direction: float32[ceil(all blocks / stride), BLOCK / WATCHED_EVERY], of every `stride`-th block.
+    `direction` is float32[ceil(all blocks / stride), BLOCK / WATCHED_EVERY], and covers every `stride`-th block. It
+    moves towards the update by the fraction `weight`, in place.
     """
     both = first = second = 0.0
     for n in range(blocks.size):
@@ -42,20 +46,22 @@ def follow_direction(direction, stride, weight, blocks, levels, by):
             row = blocks[n] // stride
             for c in range(BLOCK // WATCHED_EVERY):
                 usual, now = np.float64(direction[row, c]), np.float64(by[n]) * levels[n, c * WATCHED_EVERY]
-                both, first, second = both + usual * now, first + usual * usual, second + now * now
+                both += usual * now
+                first += usual * usual
+                second += now * now
                 direction[row, c] = usual + weight * (now - usual)
     return both, first * second
 
 
 @kernel
 def judge(gradient, direction, stride, weight, blocks, levels, by):
-    """`products` with `gradient`, then `follow_direction`, in one call: for a small update, calls dominate."""
+    """Return the results of `products` with `gradient` and of `follow_direction`, in one call to save overhead."""
     return products(gradient, blocks, levels, by) + follow_direction(direction, stride, weight, blocks, levels, by)
 
 
 @kernel
 def approach(mean, vector, scale, weight):
-    """mean += weight * (scale * vector - mean), in place. Both are float32[dim]."""
+    """Update a moving average in place: mean += weight * (scale * vector - mean). Both arrays are float32[dim]."""
     scale, weight = np.float32(scale), np.float32(weight)
     for i in range(mean.size):
         mean[i] += weight * (scale * vector[i] - mean[i])

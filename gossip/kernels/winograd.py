@@ -1,13 +1,13 @@
 """Convolution with fewer products: Winograd's F(m x m, 3 x 3) for m = 2 and 4, and F(2 x 2, 5 x 5).
 
-Lavin & Gray, "Fast Algorithms for Convolutional Neural Networks" (CVPR 2016, arXiv 1509.09308). An image is cut
-into patches of m + 2 by m + 2 pixels that overlap by 2; patch and kernel are transformed, multiplied number by number
-(each of the (m + 2)^2 numbers is a product of matrices over channels), and transformed back to m by m pixels:
+See Lavin & Gray, "Fast Algorithms for Convolutional Neural Networks" (CVPR 2016, arXiv 1509.09308). An image is split
+into patches of m + 2 by m + 2 pixels that overlap by 2. Patch and kernel are transformed, multiplied element-wise (each
+of the (m + 2)^2 elements is a matrix product over channels), and transformed back to m by m pixels:
 
     outputs = A^T [ (G weights G^T) * (B^T patch B) ] A
 
 That takes 36 products instead of 144 (m = 4), or 16 instead of 36 (m = 2). The backward pass to the inputs is the same
-with the weights turned, and the weights' gradient is G^T [ (A gradients A^T) * (B^T patch B) ] G, summed over patches
+with flipped weights, and the weights' gradient is G^T [ (A gradients A^T) * (B^T patch B) ] G, summed over patches
 and samples. `grads` are d loss / d value.
 
 Kernels of 5 x 5 (`taps` is 3 or 5) take the patches of m = 4, which then overlap by 4 and give 2 by 2 pixels: 36
@@ -16,14 +16,15 @@ products instead of 100.
 Every one of these transforms is M X M^T for a small constant matrix M (winograd_transforms.py). The numbers of channels
 and filters must be multiples of 16, because weights are transformed 16 channels at a time.
 
-m = 4 costs digits, because its matrices hold numbers up to 8. Relative to direct convolution, gradients are off by
+m = 4 loses precision, because its matrices hold numbers up to 8. Relative to direct convolution, gradients are off by
 
     channels and filters     16        64       128
     m = 2                4.3e-7    9.9e-7    1.3e-6
     m = 4                7.8e-7    1.8e-6    2.1e-6
     5 x 5                1.3e-6    2.2e-6    3.2e-6
 
-(models/winograd_accuracy.py measures it, again before any m is used; tests/kernels/test_winograd.py has the command)
+models/winograd_accuracy.py measures this error before any m is used. tests/kernels/test_winograd.py has the command
+that prints the table.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ TILES = 2  # patches whose products are added to the weights' gradient at once: 
 def transform_patches(
     side, channels, source, row, column, row_first, row_end, column_first, column_end, target, step, number
 ):
-    """target = B^T patch B of every channel: channels `step` numbers apart, the results of each `number` apart."""
+    """Write B^T patch B to `target` for every channel. Channels are `step` floats apart, and elements `number`."""
     if side == 6:
         for c in range(channels):
             winograd_transforms.patch4(
@@ -73,7 +74,7 @@ def transform_patches(
 
 @kernel
 def transform_grads(m, taps, channels, source, row, column, row_end, column_end, target, step, number):
-    """target = A gradients A^T of every channel; step and number as in `transform_patches`."""
+    """Write A gradients A^T to `target` for every channel, with the strides of `transform_patches`."""
     if m == 4:
         for c in range(channels):
             winograd_transforms.grads4(
@@ -96,7 +97,7 @@ def transform_grads(m, taps, channels, source, row, column, row_end, column_end,
 
 @shared(*(SIZE,) * 4, POINTER, POINTER)
 def transform_weights(m, taps, filters, channels, weights, transformed):
-    """transformed[number, o, c] = G weights[o, :, :, c] G^T."""
+    """Transform the weights: transformed[:, o, c] = G weights[o, :, :, c] G^T."""
     number = filters * channels
     for o in range(filters):
         for c in range(0, channels, LANES):
@@ -111,11 +112,10 @@ def transform_weights(m, taps, filters, channels, weights, transformed):
 
 @shared(*(SIZE,) * 4, POINTER)
 def fetch(number, m, width, channels, corner):
-    """Prefetch the pixel of that number, of m by m pixels of an image from `corner` on; nothing for a larger number.
+    """Prefetch pixel number `element` of the m by m pixels at `corner`. Do nothing if there is no such pixel.
 
-    A tensor for 16 samples is larger than a core's cache. So while the products of a patch are computed, one number
-    after the other, the pixels that are needed next are loaded, one for each number. Of the next patch these are all
-    but the first rows and columns, which earlier patches have read.
+    A tensor for 16 samples does not fit into a core's cache. So each element-wise product of a patch is overlapped with
+    loading one pixel of the next patch. That patch's first rows and columns have already been read by earlier patches.
     """
     if number < m * m:
         pixel = (number // m * width + number % m) * channels
@@ -127,7 +127,7 @@ def fetch(number, m, width, channels, corner):
 
 
 def scratch_numbers(m: int, channels: int, filters: int, taps: int = 3) -> int:
-    """Numbers of scratch that `winograd` and `winograd_gradient` need. Called by Python, which allocates them."""
+    """Return the floats of scratch memory that `winograd` and `winograd_gradient` need, for Python to allocate."""
     patches_and_pixels = LANES * max(VECTORS, TILES) * (channels + filters) + 2 * LANES
     sums_and_a_tile = channels * filters + LANES * LANES
     return (m + taps - 1) ** 2 * (patches_and_pixels + sums_and_a_tile) + 16 * LANES * VECTORS
@@ -170,8 +170,8 @@ def winograd(
     m, taps, height, width, channels, padding, out_height, out_width, filters,
     start, finish, groups, gap, transformed, biases, inputs, mask, outputs, scratch,
 ):  # fmt: skip
-    """conv.convolve for stride 1. transformed: weights by `transform_weights`."""
-    side = m + taps - 1  # of a patch
+    """Compute the same as `conv.convolve` with stride 1, using weights from `transform_weights`."""
+    side = m + taps - 1
     numbers = side * side
     tile_height = even(filters)
     for group in range(groups):
@@ -223,7 +223,7 @@ def winograd(
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 5)
 def winograd_forward(row, finish, groups, gap, transformed, biases, inputs, outputs, scratch):
-    """finish: PLAIN or RELU."""
+    """Compute the forward pass of a Winograd convolution. `finish` is PLAIN or RELU."""
     layer = fields(row)
     winograd(
         layer.winograd, layer.kernel, layer.height, layer.width, layer.channels, layer.padding,
@@ -234,7 +234,7 @@ def winograd_forward(row, finish, groups, gap, transformed, biases, inputs, outp
 
 @shared(LAYER, *(SIZE,) * 4, *(POINTER,) * 5)
 def winograd_backward(row, start, finish, groups, gap, transformed, output_grads, inputs, input_grads, scratch):
-    """Compute input_grads from output_grads. transformed: the turned weights. finish: PLAIN, or MASKED by inputs."""
+    """Compute the input gradients from the transformed flipped weights. `finish` is PLAIN, or MASKED by inputs."""
     layer = fields(row)
     winograd(
         layer.winograd, layer.kernel, layer.out_height, layer.out_width, layer.out_channels,
@@ -248,13 +248,13 @@ def winograd_backward(row, start, finish, groups, gap, transformed, output_grads
 
 @shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 5)
 def winograd_gradient(row, groups, gap, inputs, output_grads, weight_gradient, bias_gradient, scratch):
-    """conv.conv_gradient for stride 1.
+    """Add to the weight and bias gradients, as `conv.conv_gradient` does, for stride 1.
 
-    The sum is over samples, so the patches are transposed: [number][sample][channel].
+    The sum is over samples, so the patches are transposed to [element][sample][channel].
     """
     layer = fields(row)
     m, taps = layer.winograd, layer.kernel
-    side = m + taps - 1  # of a patch
+    side = m + taps - 1
     numbers = side * side
     channels, filters = layer.channels, layer.out_channels
     tile_height = even(filters)
@@ -314,16 +314,16 @@ def winograd_gradient(row, groups, gap, inputs, output_grads, weight_gradient, b
                             )  # fmt: skip
         if layer.biases_at >= 0:
             add_bias_gradient(layer, grads_here, bias_gradient)
-    number = filters * channels
+    stride = filters * channels
     for o in range(filters):
         for c in range(0, channels, LANES):
             source = ahead(total, o * channels + c)
             if m == 4:
-                winograd_transforms.gradient4(source, 6 * number, number, 0, 6, 0, 6, lying, 3 * LANES, LANES)
+                winograd_transforms.gradient4(source, 6 * stride, stride, 0, 6, 0, 6, lying, 3 * LANES, LANES)
             elif taps == 5:
-                winograd_transforms.gradient5(source, 6 * number, number, 0, 6, 0, 6, lying, 5 * LANES, LANES)
+                winograd_transforms.gradient5(source, 6 * stride, stride, 0, 6, 0, 6, lying, 5 * LANES, LANES)
             else:
-                winograd_transforms.gradient2(source, 4 * number, number, 0, 4, 0, 4, lying, 3 * LANES, LANES)
+                winograd_transforms.gradient2(source, 4 * stride, stride, 0, 4, 0, 4, lying, 3 * LANES, LANES)
             target = ahead(weight_gradient, o * taps * taps * channels + c)
             for tap in range(taps * taps):
                 there = ahead(target, tap * channels)

@@ -48,7 +48,7 @@ _A5 = ((1, 1, 1, 1, 1, 0), (0, 1, -1, 2, -2, 1))
 
 
 def _sandwich(matrix):
-    """An intrinsic that computes target = matrix source matrix^T on vectors.
+    """Return an intrinsic that computes target = matrix source matrix^T on vectors.
 
     f(source, row, column, row_first, row_end, column_first, column_end, target, target_row, target_column)
     row, column, target_row, target_column: distances of neighbours, in numbers. Elements outside the given rows and
@@ -101,7 +101,7 @@ def _sandwich(matrix):
 
 
 def _apply(builder, matrix, vectors):
-    """matrix times vectors. Rows that differ only in signs share their sums: s + d and s - d."""
+    """Emit matrix @ vectors. Two rows that differ only in signs share their partial sums, as s + d and s - d."""
     result = {}
     for index, row in enumerate(matrix):
         if index in result:
