@@ -23,9 +23,9 @@ def quantise(x, peaks, levels):
         for c in range(block * width, (block + 1) * width):
             largest = max(largest, bits[c] & np.int32(0x7FFFFFFF))
         peak_bits[block] = largest
-        per_level = np.float32(127.0 / peaks[block]) if 1e-30 < peaks[block] < np.inf else np.float32(0.0)
+        inverse_scale = np.float32(127.0 / peaks[block]) if 1e-30 < peaks[block] < np.inf else np.float32(0.0)
         for c in range(block * width, (block + 1) * width):
-            levels[c] = int(np.rint(x[c] * per_level)) if per_level > 0.0 else 0
+            levels[c] = int(np.rint(x[c] * inverse_scale)) if inverse_scale > 0.0 else 0
 
 
 @kernel

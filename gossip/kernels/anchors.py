@@ -18,16 +18,16 @@ from gossip.kernels.momentum import largest_magnitude
 
 
 @kernel
-def put(levels, scales, most, block, values, peak):
+def put(levels, scales, max_level, block, values, peak):
     """Quantise `values`, float32[BLOCK], and store them as the block's anchor. `peak` is their largest magnitude."""
-    scales[block] = np.float32(peak / most) + np.float32(1e-30)
-    per_level = np.float32(1.0) / scales[block]
+    scales[block] = np.float32(peak / max_level) + np.float32(1e-30)
+    inverse_scale = np.float32(1.0) / scales[block]
     for c in range(BLOCK):
-        levels[block, c] = np.int32(np.rint(values[c] * per_level))
+        levels[block, c] = np.int32(np.rint(values[c] * inverse_scale))
 
 
 @kernel
-def step(levels, scales, most, blocks, values, momentum, change):
+def step(levels, scales, max_level, blocks, values, momentum, change):
     """Move the anchors of `blocks` to `values`, and write `momentum` times their movement to `change`.
 
     `values` and `change` are float32[n, BLOCK]. The change is 0 for a block that had no anchor. A block with non-finite
@@ -35,26 +35,26 @@ def step(levels, scales, most, blocks, values, momentum, change):
     """
     for n in range(blocks.size):
         block, peak = blocks[n], largest_magnitude(values[n])
-        before = scales[block]
+        old_scale = scales[block]
         if not peak <= MAGNITUDE_MAX:
             scales[block] = 0.0
             change[n] = 0.0
             continue
         for c in range(BLOCK):
-            change[n, c] = np.float32(levels[block, c]) * before
-        put(levels, scales, most, block, values[n], peak)
-        after, factor = scales[block], np.float32(momentum if before > 0 else 0.0)
+            change[n, c] = np.float32(levels[block, c]) * old_scale
+        put(levels, scales, max_level, block, values[n], peak)
+        new_scale, factor = scales[block], np.float32(momentum if old_scale > 0 else 0.0)
         for c in range(BLOCK):
-            change[n, c] = factor * (np.float32(levels[block, c]) * after - change[n, c])
+            change[n, c] = factor * (np.float32(levels[block, c]) * new_scale - change[n, c])
 
 
 @kernel
-def add(levels, scales, most, blocks, update, by):
-    """Add update[n, BLOCK] times `by`, float32[n], to the anchors of `blocks`. Blocks without one are skipped."""
+def add(levels, scales, max_level, blocks, update, update_scales):
+    """Add update[n, BLOCK] times `update_scales`, float32[n], to the anchors of `blocks`. Blocks without one are skipped."""
     values = np.empty(BLOCK, np.float32)
     for n in range(blocks.size):
         block, scale = blocks[n], scales[blocks[n]]
         if scale > 0:
             for c in range(BLOCK):
-                values[c] = np.float32(levels[block, c]) * scale + np.float32(update[n, c]) * by[n]
-            put(levels, scales, most, block, values, largest_magnitude(values))
+                values[c] = np.float32(levels[block, c]) * scale + np.float32(update[n, c]) * update_scales[n]
+            put(levels, scales, max_level, block, values, largest_magnitude(values))

@@ -15,7 +15,7 @@ GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
 
 @kernel
-def augment(images, picked, is_flipped, margin, border, key, step, into):
+def augment(images, indices, is_flipped, margin, border, key, step, out):
     """Write randomly flipped and shifted copies of `images[indices]` to `out`.
 
     Args:
@@ -29,39 +29,39 @@ def augment(images, picked, is_flipped, margin, border, key, step, into):
         out: uint8[>= batch, height, width, channels].
     """
     height, width, channels = images.shape[1:]
-    pixels, written = images.reshape(-1), into.reshape(-1)
-    shifts = np.uint64(2 * margin + 1)
-    for i in range(picked.size):
+    pixels, out_pixels = images.reshape(-1), out.reshape(-1)
+    shift_count = np.uint64(2 * margin + 1)
+    for i in range(indices.size):
         draw = draw_of(key, step, i)
-        down = np.int64((draw >> np.uint64(32)) % shifts) - margin
-        right = np.int64((draw & np.uint64(0xFFFFFFFF)) % shifts) - margin
+        shift_y = np.int64((draw >> np.uint64(32)) % shift_count) - margin
+        shift_x = np.int64((draw & np.uint64(0xFFFFFFFF)) % shift_count) - margin
         is_mirrored = is_flipped and (draw >> np.uint64(63)) == np.uint64(1)
-        first, end = max(0, -right), min(width, width - right)  # columns of `into` that have a source
+        first, end = max(0, -shift_x), min(width, width - shift_x)  # columns of `out` that have a source
         for y in range(height):
             row = (i * height + y) * width
-            if not 0 <= y + down < height:
-                fill(border, written, row, row + width)
+            if not 0 <= y + shift_y < height:
+                fill(border, out_pixels, row, row + width)
                 continue
-            source = (picked[i] * height + y + down) * width + right
-            copy(pixels, (source + first) * channels, written, (row + first) * channels, (end - first) * channels)
-            fill(border, written, row, row + first)
-            fill(border, written, row + end, row + width)
+            source = (indices[i] * height + y + shift_y) * width + shift_x
+            copy(pixels, (source + first) * channels, out_pixels, (row + first) * channels, (end - first) * channels)
+            fill(border, out_pixels, row, row + first)
+            fill(border, out_pixels, row + end, row + width)
             if is_mirrored:
-                mirror(written, row * channels, width, channels)
+                mirror(out_pixels, row * channels, width, channels)
 
 
 @kernel
-def copy(source, first, into, start, count):
+def copy(source, first, out, start, count):
     for i in range(count):
-        into[start + i] = source[first + i]
+        out[start + i] = source[first + i]
 
 
 @kernel
-def fill(border, into, first, end):
+def fill(border, out, first, end):
     """Set the pixels in range(first, end) to the border colour."""
     for pixel in range(first, end):
         for c in range(border.size):
-            into[pixel * border.size + c] = border[c]
+            out[pixel * border.size + c] = border[c]
 
 
 @kernel

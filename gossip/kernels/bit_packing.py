@@ -15,31 +15,31 @@ _ONES = np.uint64(0x0101010101010101)  # the lowest bit of each byte
 _GATHER = np.uint64(0x0102040810204080)  # multiplying by this moves the lowest bit of byte i to bit i of the top byte
 _FOUR, _SEVEN, _EIGHT, _TOP = (np.uint64(bits) for bits in (4, 7, 8, 56))
 _BYTE, _NIBBLE = np.uint64(255), np.uint64(15)
-_FULL = np.uint64(48)  # flush the sign buffer above this many bits, so that another eight always fit
+_BUFFER_BITS_MAX = np.uint64(48)  # flush the sign buffer above this many bits, so that another eight always fit
 
 
-def _spread() -> np.ndarray:
+def _spread_table() -> np.ndarray:
     """Build the lookup table, uint64[256], that inverts `gather`."""
     return np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1, bitorder="little").view("<u8").ravel()
 
 
-def _chosen() -> tuple[np.ndarray, np.ndarray]:
+def _extract_and_deposit_tables() -> tuple[np.ndarray, np.ndarray]:
     """Build 4-bit lookup tables for bit extraction and deposit, like the x86 instructions PEXT and PDEP.
 
     Both are uint64[256], indexed by 16 * mask + bits. The first packs the bits selected by the mask into the lowest
     positions. The second is its inverse.
     """
-    together, apart = np.zeros((2, 256), np.uint64)
+    extract, deposit = np.zeros((2, 256), np.uint64)
     for entry in range(256):
-        places = [place for place in range(4) if entry >> 4 >> place & 1]
-        together[entry] = sum((entry >> place & 1) << i for i, place in enumerate(places))
-        apart[entry] = sum((entry >> i & 1) << place for i, place in enumerate(places))
-    return together, apart
+        positions = [position for position in range(4) if entry >> 4 >> position & 1]
+        extract[entry] = sum((entry >> position & 1) << i for i, position in enumerate(positions))
+        deposit[entry] = sum((entry >> i & 1) << position for i, position in enumerate(positions))
+    return extract, deposit
 
 
-_SPREAD = _spread()
-_TOGETHER, _APART = _chosen()
-_COUNT = np.array([bits.bit_count() for bits in range(256)], np.uint64)
+_SPREAD = _spread_table()
+_EXTRACT, _DEPOSIT = _extract_and_deposit_tables()
+_POPCOUNT = np.array([bits.bit_count() for bits in range(256)], np.uint64)
 
 
 @kernel
@@ -73,31 +73,31 @@ def pack(levels, planes, signs):
         The count of non-zero levels, which is the number of sign bits written.
     """
     words = levels.view(np.uint64)
-    waiting, held, written = np.uint64(0), np.uint64(0), 0
+    sign_buffer, buffered_bits, bytes_written = np.uint64(0), np.uint64(0), 0
     for byte in range(words.size):
         is_negative = (words[byte] >> _SEVEN) & _ONES
         magnitudes = (words[byte] ^ (is_negative * _BYTE)) + is_negative  # two's complement, in each byte
-        moved, negative = np.uint64(0), gather(is_negative)
+        nonzero, negative = np.uint64(0), gather(is_negative)
         for bit in range(planes.shape[0]):
             plane = plane_of(magnitudes, bit)
             planes[bit, byte] = plane
-            moved |= plane
-        first, second = moved & _NIBBLE, moved >> _FOUR
-        waiting |= _TOGETHER[(first << _FOUR) | (negative & _NIBBLE)] << held
-        held += _COUNT[first]
-        waiting |= _TOGETHER[(second << _FOUR) | (negative >> _FOUR)] << held
-        held += _COUNT[second]
-        if held > _FULL:
+            nonzero |= plane
+        low_mask, high_mask = nonzero & _NIBBLE, nonzero >> _FOUR
+        sign_buffer |= _EXTRACT[(low_mask << _FOUR) | (negative & _NIBBLE)] << buffered_bits
+        buffered_bits += _POPCOUNT[low_mask]
+        sign_buffer |= _EXTRACT[(high_mask << _FOUR) | (negative >> _FOUR)] << buffered_bits
+        buffered_bits += _POPCOUNT[high_mask]
+        if buffered_bits > _BUFFER_BITS_MAX:
             for _ in range(6):
-                signs[written] = waiting & _BYTE
-                waiting >>= _EIGHT
-                written += 1
-            held -= _FULL
-    count = written * 8 + np.int64(held)
-    while written * 8 < count:
-        signs[written] = waiting & _BYTE
-        waiting >>= _EIGHT
-        written += 1
+                signs[bytes_written] = sign_buffer & _BYTE
+                sign_buffer >>= _EIGHT
+                bytes_written += 1
+            buffered_bits -= _BUFFER_BITS_MAX
+    count = bytes_written * 8 + np.int64(buffered_bits)
+    while bytes_written * 8 < count:
+        signs[bytes_written] = sign_buffer & _BYTE
+        sign_buffer >>= _EIGHT
+        bytes_written += 1
     return count
 
 
@@ -106,10 +106,10 @@ def count_nonzero(planes):
     """Count the non-zero levels, given their bit planes, uint8[bits, n / 8]."""
     count = np.uint64(0)
     for byte in range(planes.shape[1]):
-        moved = np.uint8(0)
+        nonzero = np.uint8(0)
         for bit in range(planes.shape[0]):
-            moved |= planes[bit, byte]
-        count += _COUNT[moved]
+            nonzero |= planes[bit, byte]
+        count += _POPCOUNT[nonzero]
     return np.int64(count)
 
 
@@ -117,24 +117,24 @@ def count_nonzero(planes):
 def unpack(planes, signs, levels):
     """The inverse of `pack`. signs: uint8[ceil(count_nonzero / 8) or more]. levels: overwritten."""
     words = levels.view(np.uint64)
-    waiting, held, taken = np.uint64(0), np.uint64(0), 0
+    sign_buffer, buffered_bits, bytes_read = np.uint64(0), np.uint64(0), 0
     for byte in range(words.size):
-        if held < _EIGHT:
-            while held <= _FULL and taken < signs.size:
-                waiting |= np.uint64(signs[taken]) << held
-                held += _EIGHT
-                taken += 1
-        moved, magnitudes = np.uint64(0), np.uint64(0)
+        if buffered_bits < _EIGHT:
+            while buffered_bits <= _BUFFER_BITS_MAX and bytes_read < signs.size:
+                sign_buffer |= np.uint64(signs[bytes_read]) << buffered_bits
+                buffered_bits += _EIGHT
+                bytes_read += 1
+        nonzero, magnitudes = np.uint64(0), np.uint64(0)
         for bit in range(planes.shape[0]):
             plane = planes[bit, byte]
-            moved |= np.uint64(plane)
+            nonzero |= np.uint64(plane)
             magnitudes |= from_plane(plane, bit)
-        first, second = moved & _NIBBLE, moved >> _FOUR
-        negative = _APART[(first << _FOUR) | (waiting & _NIBBLE)]
-        waiting >>= _COUNT[first]
-        negative |= _APART[(second << _FOUR) | (waiting & _NIBBLE)] << _FOUR
-        waiting >>= _COUNT[second]
-        held -= _COUNT[moved]
+        low_mask, high_mask = nonzero & _NIBBLE, nonzero >> _FOUR
+        negative = _DEPOSIT[(low_mask << _FOUR) | (sign_buffer & _NIBBLE)]
+        sign_buffer >>= _POPCOUNT[low_mask]
+        negative |= _DEPOSIT[(high_mask << _FOUR) | (sign_buffer & _NIBBLE)] << _FOUR
+        sign_buffer >>= _POPCOUNT[high_mask]
+        buffered_bits -= _POPCOUNT[nonzero]
         is_negative = _SPREAD[negative]
         words[byte] = (magnitudes ^ (is_negative * _BYTE)) + is_negative
 

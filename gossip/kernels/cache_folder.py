@@ -54,7 +54,7 @@ def shared_folder(sources: str) -> Path | None:
     """
     if not os.environ.get("NUMBA_CACHE_DIR"):
         return None
-    folder = _given() / f"gossip-{sources[:16]}"
+    folder = _configured_folder() / f"gossip-{sources[:16]}"
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError:
@@ -64,7 +64,7 @@ def shared_folder(sources: str) -> Path | None:
 
 def is_temporary() -> bool:
     """Whether compiled kernels are kept in a temporary folder."""
-    return _given().name.startswith(f"{TEMPORARY_NAME}-")
+    return _configured_folder().name.startswith(f"{TEMPORARY_NAME}-")
 
 
 @cache
@@ -72,13 +72,13 @@ def say_what_it_costs() -> None:
     """Warn once per process if the cache folder is temporary. Call this after compiling a kernel."""
     if is_temporary():
         print(
-            f"compiled kernels are kept in {_given()}; whenever that is gone, a start takes half a minute longer: "
+            f"compiled kernels are kept in {_configured_folder()}; whenever that is gone, a start takes half a minute longer: "
             f"to avoid it, {REMEDY}",
             file=sys.stderr,
         )
 
 
-def _given() -> Path:
+def _configured_folder() -> Path:
     return Path(os.environ.get("NUMBA_CACHE_DIR", ""))
 
 

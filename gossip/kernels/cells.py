@@ -13,89 +13,89 @@ from gossip.kernels.compiling import kernel
 HAS_NUMBERS, HAS_TEXT = 1, 2
 HAS_COMMA, HAS_UNCLEAR_COMMA = 4, 8  # 1,5 has a decimal comma, but 1,234 may also mean 1234
 
-_QUOTE, _NEWLINE, _RETURN, _SPACE, _TAB = (np.uint8(ord(letter)) for letter in '"\n\r \t')
-_POINT, _COMMA, _PLUS, _MINUS, _E = (np.uint8(ord(letter)) for letter in ".,+-e")
-_ZERO, _NINE, _CAPITAL = np.uint8(ord("0")), np.uint8(ord("9")), np.uint8(32)
+_QUOTE, _NEWLINE, _RETURN, _SPACE, _TAB = (np.uint8(ord(char)) for char in '"\n\r \t')
+_POINT, _COMMA, _PLUS, _MINUS, _E = (np.uint8(ord(char)) for char in ".,+-e")
+_ZERO, _NINE, _CASE_BIT = np.uint8(ord("0")), np.uint8(ord("9")), np.uint8(32)
 _POWERS = 10.0 ** np.arange(23)  # the powers of ten that float64 represents exactly
-_DIGITS = 10**17  # appending a digit to a larger mantissa could overflow int64
+_MANTISSA_MAX = 10**17  # appending a digit to a larger mantissa could overflow int64
 
 
 @kernel
-def _end_of(letters, at, separator):
+def _cell_end(text, pos, separator):
     """Return the end of the cell at `pos` (a separator, a newline or the file's end), or -1 for invalid quoting."""
-    size = letters.size
-    if at < size and letters[at] == _QUOTE:
-        at += 1
-        while at < size and (letters[at] != _QUOTE or (at + 1 < size and letters[at + 1] == _QUOTE)):
-            at += 1 if letters[at] != _QUOTE else 2
-        at += 1
-        if at < size and letters[at] == _RETURN:
-            at += 1
-        if at > size or (at < size and letters[at] != separator and letters[at] != _NEWLINE):
+    size = text.size
+    if pos < size and text[pos] == _QUOTE:
+        pos += 1
+        while pos < size and (text[pos] != _QUOTE or (pos + 1 < size and text[pos + 1] == _QUOTE)):
+            pos += 1 if text[pos] != _QUOTE else 2
+        pos += 1
+        if pos < size and text[pos] == _RETURN:
+            pos += 1
+        if pos > size or (pos < size and text[pos] != separator and text[pos] != _NEWLINE):
             return -1
-        return at
-    while at < size and letters[at] != separator and letters[at] != _NEWLINE:
-        at += 1
-    return at
+        return pos
+    while pos < size and text[pos] != separator and text[pos] != _NEWLINE:
+        pos += 1
+    return pos
 
 
 @kernel
-def _trimmed(letters, begin, end):
+def _trim(text, begin, end):
     """Return the bounds of a cell without its quotes and surrounding whitespace."""
-    while begin < end and (letters[end - 1] == _SPACE or letters[end - 1] == _RETURN or letters[end - 1] == _TAB):
+    while begin < end and (text[end - 1] == _SPACE or text[end - 1] == _RETURN or text[end - 1] == _TAB):
         end -= 1
-    if end - begin > 1 and letters[begin] == _QUOTE:
+    if end - begin > 1 and text[begin] == _QUOTE:
         begin, end = begin + 1, end - 1
-    while begin < end and (letters[begin] == _SPACE or letters[begin] == _TAB):
+    while begin < end and (text[begin] == _SPACE or text[begin] == _TAB):
         begin += 1
-    while begin < end and (letters[end - 1] == _SPACE or letters[end - 1] == _TAB):
+    while begin < end and (text[end - 1] == _SPACE or text[end - 1] == _TAB):
         end -= 1
     return begin, end
 
 
 @kernel
-def _number(letters, at, end, mark):
+def _parse_number(text, pos, end, decimal_mark):
     """Parse the number at the start of text[pos:end].
 
     Returns (value, column flags, position after the number). The flags are 0 if there is no number.
     """
-    is_negative = at < end and letters[at] == _MINUS
-    if is_negative or (at < end and letters[at] == _PLUS):
-        at += 1
-    begin, mantissa, exponent, digits = at, 0, 0, 0
-    while at < end and _ZERO <= letters[at] <= _NINE:
-        if mantissa < _DIGITS:
-            mantissa = mantissa * 10 + np.int64(letters[at] - _ZERO)
+    is_negative = pos < end and text[pos] == _MINUS
+    if is_negative or (pos < end and text[pos] == _PLUS):
+        pos += 1
+    begin, mantissa, exponent, digits = pos, 0, 0, 0
+    while pos < end and _ZERO <= text[pos] <= _NINE:
+        if mantissa < _MANTISSA_MAX:
+            mantissa = mantissa * 10 + np.int64(text[pos] - _ZERO)
         else:
             exponent += 1
-        at += 1
-    digits, known = at - begin, HAS_NUMBERS
-    if at < end and letters[at] == mark:
-        at += 1
-        first = at
-        while at < end and _ZERO <= letters[at] <= _NINE:
-            if mantissa < _DIGITS:
-                mantissa = mantissa * 10 + np.int64(letters[at] - _ZERO)
+        pos += 1
+    digits, flags = pos - begin, HAS_NUMBERS
+    if pos < end and text[pos] == decimal_mark:
+        pos += 1
+        first = pos
+        while pos < end and _ZERO <= text[pos] <= _NINE:
+            if mantissa < _MANTISSA_MAX:
+                mantissa = mantissa * 10 + np.int64(text[pos] - _ZERO)
                 exponent -= 1
-            at += 1
-        if mark == _COMMA:
-            is_unclear = at - first == 3 and 0 < digits < 4 and letters[begin] != _ZERO
-            known |= HAS_UNCLEAR_COMMA if is_unclear else HAS_COMMA
-        digits += at - first
-    if digits and at < end and letters[at] | _CAPITAL == _E:
-        at += 1
-        is_small = at < end and letters[at] == _MINUS
-        if at < end and (is_small or letters[at] == _PLUS):
-            at += 1
-        power, first = 0, at
-        while at < end and _ZERO <= letters[at] <= _NINE:
-            power = min(power * 10 + np.int64(letters[at] - _ZERO), 9999)
-            at += 1
-        if at == first:
-            return np.nan, 0, at
-        exponent += -power if is_small else power
+            pos += 1
+        if decimal_mark == _COMMA:
+            is_unclear = pos - first == 3 and 0 < digits < 4 and text[begin] != _ZERO
+            flags |= HAS_UNCLEAR_COMMA if is_unclear else HAS_COMMA
+        digits += pos - first
+    if digits and pos < end and text[pos] | _CASE_BIT == _E:
+        pos += 1
+        is_negative_power = pos < end and text[pos] == _MINUS
+        if pos < end and (is_negative_power or text[pos] == _PLUS):
+            pos += 1
+        power, first = 0, pos
+        while pos < end and _ZERO <= text[pos] <= _NINE:
+            power = min(power * 10 + np.int64(text[pos] - _ZERO), 9999)
+            pos += 1
+        if pos == first:
+            return np.nan, 0, pos
+        exponent += -power if is_negative_power else power
     if not digits:
-        return np.nan, 0, at
+        return np.nan, 0, pos
     value = float(mantissa)
     if 0 < exponent <= 22:
         value *= _POWERS[exponent]
@@ -105,11 +105,11 @@ def _number(letters, at, end, mark):
         value *= 10.0**exponent
     if np.isinf(value):
         value = np.nan
-    return -value if is_negative else value, known, at
+    return -value if is_negative else value, flags, pos
 
 
 @kernel
-def read_numbers(letters, separator, mark, missing, numbers, columns):
+def read_numbers(text, separator, decimal_mark, missing_codes, numbers, columns):
     """Parse the numeric cells of a CSV file, and classify its columns.
 
     Args:
@@ -123,58 +123,58 @@ def read_numbers(letters, separator, mark, missing, numbers, columns):
     Returns:
         The number of non-blank rows, or -1 if a row has the wrong number of cells or invalid quoting.
     """
-    at, row, size = 0, 0, letters.size
-    while at < size:
+    pos, row, size = 0, 0, text.size
+    while pos < size:
         is_blank = True
         for column in range(columns.size):
-            value, known, end = _number(letters, at, size, mark)
-            if known and end < size and letters[end] == (separator if column + 1 < columns.size else _NEWLINE):
+            value, flags, end = _parse_number(text, pos, size, decimal_mark)
+            if flags and end < size and text[end] == (separator if column + 1 < columns.size else _NEWLINE):
                 numbers[column, row] = value  # fast path for a plain number
-                columns[column] |= known
-                at, is_blank = end + 1, False
+                columns[column] |= flags
+                pos, is_blank = end + 1, False
                 continue
-            end = _end_of(letters, at, separator)
-            if end < 0 or (column + 1 < columns.size) != (end < size and letters[end] == separator):
+            end = _cell_end(text, pos, separator)
+            if end < 0 or (column + 1 < columns.size) != (end < size and text[end] == separator):
                 # An empty line has no separators either, but is skipped rather than refused.
-                if column or end < 0 or _trimmed(letters, at, end)[0] < _trimmed(letters, at, end)[1]:
+                if column or end < 0 or _trim(text, pos, end)[0] < _trim(text, pos, end)[1]:
                     return -1
-                at = end + 1
+                pos = end + 1
                 break
-            begin, last = _trimmed(letters, at, end)
-            value, known = np.nan, 0
+            begin, last = _trim(text, pos, end)
+            value, flags = np.nan, 0
             if begin < last:
                 is_blank = False
-                value, known, stop = _number(letters, begin, last, mark)
-                if not known or stop < last:
+                value, flags, stop = _parse_number(text, begin, last, decimal_mark)
+                if not flags or stop < last:
                     value = np.nan
-                    code = word_code(letters, begin, last)
-                    known = HAS_TEXT
-                    for word in missing:
+                    code = word_code(text, begin, last)
+                    flags = HAS_TEXT
+                    for word in missing_codes:
                         if word == code:
-                            known = 0
+                            flags = 0
             numbers[column, row] = value
-            columns[column] |= known
-            at = end + 1
+            columns[column] |= flags
+            pos = end + 1
         if not is_blank:
             row += 1
     return row
 
 
 @kernel
-def word_code(letters, begin, end):
+def word_code(text, begin, end):
     """Encode a word of up to 7 bytes as one integer, ignoring case. Return -1 for a longer word."""
     if end - begin > 7:
         return -1
     code = 0
-    for place in range(begin, end):
-        letter = letters[place]
-        is_capital = ord("A") <= letter <= ord("Z")
-        code = code * 256 + np.int64(letter | _CAPITAL if is_capital else letter)
+    for i in range(begin, end):
+        char = text[i]
+        is_capital = ord("A") <= char <= ord("Z")
+        code = code * 256 + np.int64(char | _CASE_BIT if is_capital else char)
     return code
 
 
 @kernel
-def find_cells(letters, separator, is_wanted, places):
+def find_cells(text, separator, is_wanted, spans):
     """Locate the cells of some columns in a file that `read_numbers` has accepted.
 
     Args:
@@ -183,19 +183,19 @@ def find_cells(letters, separator, is_wanted, places):
         is_wanted: bool[columns], the columns to locate.
         spans: Output, int64[rows, wanted columns, 2]: the start and end of each cell, quotes included.
     """
-    at, row, size = 0, 0, letters.size
-    while at < size and row < places.shape[0]:
-        is_blank, wanted = True, 0
+    pos, row, size = 0, 0, text.size
+    while pos < size and row < spans.shape[0]:
+        is_blank, out_column = True, 0
         for column in range(is_wanted.size):
-            end = _end_of(letters, at, separator)
-            begin, last = _trimmed(letters, at, end)
+            end = _cell_end(text, pos, separator)
+            begin, last = _trim(text, pos, end)
             is_blank &= begin == last
             if is_wanted[column]:
-                places[row, wanted, 0] = at
-                places[row, wanted, 1] = end
-                wanted += 1
-            at = end + 1
-            if end >= size or letters[end] == _NEWLINE:
+                spans[row, out_column, 0] = pos
+                spans[row, out_column, 1] = end
+                out_column += 1
+            pos = end + 1
+            if end >= size or text[end] == _NEWLINE:
                 break
         if not is_blank:
             row += 1

@@ -34,7 +34,7 @@ from gossip.kernels.cache_folder import find_folder, say_what_it_costs, shared_f
 SOURCES = hashlib.sha256(b"".join(path.read_bytes() for path in sorted(Path(__file__).parent.glob("*.py")))).hexdigest()
 BESIDE_THE_SOURCE = Path(__file__).parent / "__pycache__"
 # Cache files may belong to another user, fail on a full disk, or be truncated by a power failure.
-NOT_KEPT = (OSError, EOFError, pickle.UnpicklingError)
+CACHE_ERRORS = (OSError, EOFError, pickle.UnpicklingError)
 
 find_folder()
 
@@ -94,7 +94,7 @@ def is_kept() -> bool:
 
 def steps_missing() -> list[str]:
     """The names of the `shared` functions that the disk cache lacks for this processor."""
-    return [compiled._pyfunc.__name__ for compiled in _declared.values() if not _is_kept(compiled)]
+    return [compiled._pyfunc.__name__ for compiled in _declared.values() if not _is_cached(compiled)]
 
 
 def has_machine_code(compiled) -> bool:
@@ -107,7 +107,7 @@ def kept_in(compiled) -> Path:
     return Path(compiled._cache._cache_file._cache_path)
 
 
-def _is_kept(compiled) -> bool:
+def _is_cached(compiled) -> bool:
     key = compiled._cache._index_key(compiled._sig, compiled._targetdescr.target_context.codegen())
     return compiled._cache._cache_file.has(key)
 
@@ -129,25 +129,25 @@ class CacheFile(IndexDataCacheFile):
 
     def __init__(self, cache_path, filename_base, source_stamp) -> None:
         super().__init__(cache_path, filename_base, source_stamp)
-        self._prepared = IndexDataCacheFile(BESIDE_THE_SOURCE, filename_base, source_stamp)
+        self._prebuilt = IndexDataCacheFile(BESIDE_THE_SOURCE, filename_base, source_stamp)
 
     def load(self, key):
         """The machine code from the cache, or from beside the source.
 
         `gossip warmup` leaves it there when an image is built that is read-only later.
         """
-        return super().load(key) or self._prepared.load(key)
+        return super().load(key) or self._prebuilt.load(key)
 
     def has(self, key) -> bool:
         """Return whether `load` would find machine code for `key`."""
-        with contextlib.suppress(*NOT_KEPT):
-            return key in self._load_index() or key in self._prepared._load_index()
+        with contextlib.suppress(*CACHE_ERRORS):
+            return key in self._load_index() or key in self._prebuilt._load_index()
         return False
 
     def has_any(self, key) -> bool:
         """Return whether the function of `key` is cached for the same processor, with any argument types."""
-        with contextlib.suppress(*NOT_KEPT):
-            return any(kept[1:] == key[1:] for kept in (*self._load_index(), *self._prepared._load_index()))
+        with contextlib.suppress(*CACHE_ERRORS):
+            return any(cached_key[1:] == key[1:] for cached_key in (*self._load_index(), *self._prebuilt._load_index()))
         return False
 
     def save(self, key, data) -> None:
@@ -157,7 +157,7 @@ class CacheFile(IndexDataCacheFile):
         self._save_index({**self._load_index(), key: name})
 
     def _load_index(self):
-        with contextlib.suppress(*NOT_KEPT):
+        with contextlib.suppress(*CACHE_ERRORS):
             return super()._load_index()
         return {}
 
@@ -168,7 +168,7 @@ def _stamp(compiled) -> None:
     cache = compiled._cache
     folder = shared_folder(SOURCES) or cache.cache_path
     cache._cache_file = CacheFile(folder, cache._impl.filename_base, SOURCES)
-    cache._guard_against_spurious_io_errors = partial(contextlib.suppress, *NOT_KEPT)
+    cache._guard_against_spurious_io_errors = partial(contextlib.suppress, *CACHE_ERRORS)
     cache.load_overload = partial(_load, cache)
 
 
@@ -180,14 +180,14 @@ def _load(cache, signature, target_context):
     """
     rtsys.initialize(target_context)  # counts references to arrays
     with cache._guard_against_spurious_io_errors():
-        found = cache._load_overload(signature, target_context)
-        if found is not None:
-            _put_away(found.library)
-        return found
+        overload = cache._load_overload(signature, target_context)
+        if overload is not None:
+            _compact_to_bitcode(overload.library)
+        return overload
     return None
 
 
-def _put_away(library) -> None:
+def _compact_to_bitcode(library) -> None:
     """Replace a loaded kernel's LLVM module with its bitcode, which takes an eighth of the memory.
 
     The module is needed again only to compile a function that calls this kernel.
@@ -196,9 +196,9 @@ def _put_away(library) -> None:
     bitcode = module.as_bitcode()
     module.close()
 
-    def bring_back():
+    def restore_module():
         if library._shared_module is None:
             library._shared_module = llvm.parse_bitcode(bitcode)
         return library._shared_module
 
-    library._get_module_for_linking = bring_back
+    library._get_module_for_linking = restore_module

@@ -1,6 +1,6 @@
 """Convolution with any kernel size and stride, and its two gradients, as tiles over pixels of the image.
 
-An image is float32[row][column][channel][16] for each group of 16 samples, and groups are `gap` floats apart. Weights
+An image is float32[row][column][channel][16] for each group of 16 samples, and groups are `group_stride` floats apart. Weights
 are float32[filter][row][column][channel]. The weights of one kernel row are contiguous, and so are the inputs under it.
 The micro-kernel (tile.py) therefore covers kernel columns and channels in its inner loop, and kernel rows in its outer
 loop. At the image's border only the part of the kernel inside the image is computed, so no padded copy is made.
@@ -24,7 +24,7 @@ def inside(start, count, size):
 
 
 @shared(LAYER, POINTER, POINTER)
-def turn_weights(row, weights, turned):
+def turn_weights(row, weights, flipped):
     """Flip and transpose the weights: flipped[c, row, column, o] = weights[o, -1 - row, -1 - column, c].
 
     With stride 1, the backward pass is a convolution of the output gradients with the flipped weights.
@@ -34,7 +34,7 @@ def turn_weights(row, weights, turned):
     for o in range(layer.out_channels):
         for tap in range(taps):
             for c in range(layer.channels):
-                turned[(c * taps + taps - 1 - tap) * layer.out_channels + o] = weights[
+                flipped[(c * taps + taps - 1 - tap) * layer.out_channels + o] = weights[
                     (o * taps + tap) * layer.channels + c
                 ]
 
@@ -42,7 +42,7 @@ def turn_weights(row, weights, turned):
 @kernel
 def convolve(
     height, width, channels, kernel_size, stride, padding, out_height, out_width, out_channels,
-    start, finish, groups, gap, weights, biases, inputs, mask, outputs,
+    start, finish, groups, group_stride, weights, biases, inputs, mask, outputs,
 ):  # fmt: skip
     """outputs[y, x, o] = sum over k of weights[o, k] * inputs[patch of (y, x), k]; start, finish: see tile.py."""
     filter_size = kernel_size * kernel_size * channels
@@ -56,44 +56,44 @@ def convolve(
                 left = x * stride - padding
                 column_first, column_end = inside(left, kernel_size, width)
                 corner = ((top + row_first) * width + left + column_first) * channels
-                patch = ahead(inputs, group * gap + corner * LANES)
+                patch = ahead(inputs, group * group_stride + corner * LANES)
                 tap = (row_first * kernel_size + column_first) * channels
                 for first in range(0, out_channels, tile_height):
-                    pixel = group * gap + ((y * out_width + x) * out_channels + first) * LANES
+                    pixel = group * group_stride + ((y * out_width + x) * out_channels + first) * LANES
                     multiply(
                         min(tile_height, out_channels - first), vectors, start, finish,
-                        ahead(outputs, pixel), LANES, gap, ahead(biases, first), ahead(mask, pixel),
+                        ahead(outputs, pixel), LANES, group_stride, ahead(biases, first), ahead(mask, pixel),
                         ahead(weights, first * filter_size + tap), filter_size, 1, kernel_size * channels,
-                        patch, gap, LANES, width * channels * LANES,
+                        patch, group_stride, LANES, width * channels * LANES,
                         row_end - row_first, (column_end - column_first) * channels,
                     )  # fmt: skip
 
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 4)
-def conv_forward(row, finish, groups, gap, weights, biases, inputs, outputs):
+def conv_forward(row, finish, groups, group_stride, weights, biases, inputs, outputs):
     """Compute the forward pass of a convolution. `finish` is PLAIN or RELU."""
     layer = fields(row)
     convolve(
         layer.height, layer.width, layer.channels, layer.kernel, layer.stride, layer.padding,
         layer.out_height, layer.out_width, layer.out_channels,
-        BIASES if layer.biases_at >= 0 else ZEROS, finish, groups, gap, weights, biases, inputs, inputs, outputs,
+        BIASES if layer.biases_at >= 0 else ZEROS, finish, groups, group_stride, weights, biases, inputs, inputs, outputs,
     )  # fmt: skip
 
 
 @kernel
-def _end_pixel(rows, vectors, gap, begin, finish, target, mask):
+def _finish_pixel(rows, vectors, group_stride, init_mode, finish, target, mask):
     """Zero a pixel's gradients if no kernel tap covered it, and otherwise apply the ReLU mask if requested."""
     for vector in range(vectors):
         for row in range(rows):
-            grads = ahead(target, vector * gap)
-            if begin == ZEROS:
+            grads = ahead(target, vector * group_stride)
+            if init_mode == ZEROS:
                 store(grads, row, zeros())
             elif finish != PLAIN:
-                store(grads, row, where_positive(load(ahead(mask, vector * gap), row), load(grads, row)))
+                store(grads, row, where_positive(load(ahead(mask, vector * group_stride), row), load(grads, row)))
 
 
 @kernel
-def _scatter(layer, start, finish, groups, gap, turned, output_grads, inputs, input_grads):
+def _strided_backward(layer, start, finish, groups, group_stride, flipped, output_grads, inputs, input_grads):
     """Compute the input gradients for any stride, by summing over the kernel taps that cover each pixel."""
     taps = layer.kernel * layer.kernel
     tile_height = even(layer.channels)
@@ -102,54 +102,57 @@ def _scatter(layer, start, finish, groups, gap, turned, output_grads, inputs, in
         for y in range(layer.height):
             for x in range(layer.width):
                 for first in range(0, layer.channels, tile_height):
-                    pixel = group * gap + ((y * layer.width + x) * layer.channels + first) * LANES
+                    pixel = group * group_stride + ((y * layer.width + x) * layer.channels + first) * LANES
                     target = ahead(input_grads, pixel)
                     rows = min(tile_height, layer.channels - first)
-                    begin = start
+                    init_mode = start
                     for tap in range(taps):
-                        down, along = y + layer.padding - tap // layer.kernel, x + layer.padding - tap % layer.kernel
-                        if down % layer.stride or along % layer.stride or down < 0 or along < 0:
+                        offset_y, offset_x = (
+                            y + layer.padding - tap // layer.kernel,
+                            x + layer.padding - tap % layer.kernel,
+                        )
+                        if offset_y % layer.stride or offset_x % layer.stride or offset_y < 0 or offset_x < 0:
                             continue
-                        out_y, out_x = down // layer.stride, along // layer.stride
+                        out_y, out_x = offset_y // layer.stride, offset_x // layer.stride
                         if out_y >= layer.out_height or out_x >= layer.out_width:
                             continue
                         multiply(
-                            rows, vectors, begin, PLAIN,
-                            target, LANES, gap, turned, target,
-                            ahead(turned, (first * taps + taps - 1 - tap) * layer.out_channels),
+                            rows, vectors, init_mode, PLAIN,
+                            target, LANES, group_stride, flipped, target,
+                            ahead(flipped, (first * taps + taps - 1 - tap) * layer.out_channels),
                             taps * layer.out_channels, 1, 0,
-                            ahead(output_grads, group * gap + (out_y * layer.out_width + out_x)
-                                  * layer.out_channels * LANES), gap, LANES, 0,
+                            ahead(output_grads, group * group_stride + (out_y * layer.out_width + out_x)
+                                  * layer.out_channels * LANES), group_stride, LANES, 0,
                             1, layer.out_channels,
                         )  # fmt: skip
-                        begin = ADD
-                    _end_pixel(rows, vectors, gap, begin, finish, target, ahead(inputs, pixel))
+                        init_mode = ADD
+                    _finish_pixel(rows, vectors, group_stride, init_mode, finish, target, ahead(inputs, pixel))
 
 
 @shared(LAYER, *(SIZE,) * 4, *(POINTER,) * 4)
-def conv_backward(row, start, finish, groups, gap, turned, output_grads, inputs, input_grads):
+def conv_backward(row, start, finish, groups, group_stride, flipped, output_grads, inputs, input_grads):
     """Compute the input gradients, with weights from `turn_weights`. `finish` is PLAIN, or MASKED by the inputs."""
     layer = fields(row)
     if layer.stride == 1:
         convolve(
             layer.out_height, layer.out_width, layer.out_channels, layer.kernel, 1, layer.kernel - 1 - layer.padding,
             layer.height, layer.width, layer.channels,
-            start, finish, groups, gap, turned, turned, output_grads, inputs, input_grads,
+            start, finish, groups, group_stride, flipped, flipped, output_grads, inputs, input_grads,
         )  # fmt: skip
     else:
-        _scatter(layer, start, finish, groups, gap, turned, output_grads, inputs, input_grads)
+        _strided_backward(layer, start, finish, groups, group_stride, flipped, output_grads, inputs, input_grads)
 
 
 @kernel
-def turn_row(row_size, overhang, length, inputs, turned):
+def transpose_row(row_size, overhang, length, inputs, transposed):
     """Transpose one image row: transposed[sample][overhang + i] = inputs[i][sample], with zeros at both ends."""
     for first in range(0, row_size, LANES):
-        transpose(ahead(inputs, first * LANES), LANES, ahead(turned, overhang + first), length)
+        transpose(ahead(inputs, first * LANES), LANES, ahead(transposed, overhang + first), length)
     for sample in range(LANES):
         for i in range(overhang):
-            turned[sample * length + i] = 0
+            transposed[sample * length + i] = 0
         for i in range(overhang + row_size, length):
-            turned[sample * length + i] = 0
+            transposed[sample * length + i] = 0
 
 
 @kernel
@@ -164,38 +167,40 @@ def add_bias_gradient(layer, output_grads, bias_gradient):
 
 
 @shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 5)
-def conv_gradient(row_of_table, groups, gap, inputs, output_grads, weight_gradient, bias_gradient, scratch):
+def conv_gradient(layer_row, groups, group_stride, inputs, output_grads, weight_gradient, bias_gradient, scratch):
     """weight_gradient[o, k] += sum over pixels and samples of output_grads[o] * inputs[k]; biases likewise.
 
     The sum is over samples and pixels. So each row of an image is transposed once, to scratch[sample][column, channel],
     with zeros at both ends for the kernel's overhang, and multiplied with every row of the output that it touched.
     """
-    layer = fields(row_of_table)
-    run = layer.kernel * layer.channels
+    layer = fields(layer_row)
+    kernel_row_size = layer.kernel * layer.channels
     overhang = layer.padding * layer.channels
     row_size = layer.width * layer.channels
     length = 2 * overhang + -(-row_size // LANES) * LANES
-    corner = ahead(scratch, length * LANES)
+    edge_buffer = ahead(scratch, length * LANES)
     tile_height = even(layer.out_channels)
     out_row = layer.out_width * layer.out_channels * LANES
     for group in range(groups):
         for y in range(layer.height):
-            turn_row(row_size, overhang, length, ahead(inputs, group * gap + y * row_size * LANES), scratch)
+            transpose_row(
+                row_size, overhang, length, ahead(inputs, group * group_stride + y * row_size * LANES), scratch
+            )
             for row in range(layer.kernel):
-                down = y + layer.padding - row
-                out_y = down // layer.stride
-                if down < 0 or down % layer.stride or out_y >= layer.out_height:
+                offset_y = y + layer.padding - row
+                out_y = offset_y // layer.stride
+                if offset_y < 0 or offset_y % layer.stride or out_y >= layer.out_height:
                     continue
                 for first in range(0, layer.out_channels, tile_height):
-                    grads = ahead(output_grads, group * gap + out_y * out_row + first * LANES)
-                    for column in range(0, run, VECTORS * LANES):
+                    grads = ahead(output_grads, group * group_stride + out_y * out_row + first * LANES)
+                    for column in range(0, kernel_row_size, VECTORS * LANES):
                         add_gradient(
-                            min(tile_height, layer.out_channels - first), min(VECTORS * LANES, run - column), ADD,
-                            ahead(weight_gradient, (first * layer.kernel + row) * run + column),
-                            layer.kernel * run, corner,
+                            min(tile_height, layer.out_channels - first), min(VECTORS * LANES, kernel_row_size - column), ADD,
+                            ahead(weight_gradient, (first * layer.kernel + row) * kernel_row_size + column),
+                            layer.kernel * kernel_row_size, edge_buffer,
                             grads, LANES, 1, layer.out_channels * LANES,
                             ahead(scratch, column), length, layer.stride * layer.channels,
                             layer.out_width, LANES,
                         )  # fmt: skip
         if layer.biases_at >= 0:
-            add_bias_gradient(layer, ahead(output_grads, group * gap), bias_gradient)
+            add_bias_gradient(layer, ahead(output_grads, group * group_stride), bias_gradient)

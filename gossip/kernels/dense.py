@@ -1,6 +1,6 @@
 """Dense layers: forward pass, backward pass and weight gradient, each a product of matrices computed in tiles.
 
-inputs, outputs and their gradients (d loss / d value) are float32[feature][16] per group of samples; groups are `gap`
+inputs, outputs and their gradients (d loss / d value) are float32[feature][16] per group of samples; groups are `group_stride`
 numbers apart. Weights are float32[outputs][inputs], read in place from the parameter vector. `layer` is a row of
 table.py's table, in which `channels` is the number of inputs, and `out_channels` that of outputs.
 """
@@ -22,12 +22,12 @@ def even(count):
 
 @kernel
 def add_gradient(
-    rows, columns, start, out, out_row, corner,
+    rows, columns, start, out, out_row, edge_buffer,
     left, left_row, left_step, left_run, right, right_step, right_run, runs, steps,
 ):  # fmt: skip
     """Compute a tile of a weight gradient: at most VECTORS vectors, each 16 columns wide. start: ZEROS or ADD.
 
-    If the last vector would reach beyond the row, the tile is computed in `corner`, ROWS * VECTORS * 16 numbers of
+    If the last vector would reach beyond the row, the tile is computed in `edge_buffer`, ROWS * VECTORS * 16 numbers of
     scratch, and then copied.
     """
     vectors = -(-columns // LANES)
@@ -38,12 +38,12 @@ def add_gradient(
         )  # fmt: skip
         return
     if start == ADD:
-        copy(rows, columns, out, out_row, corner, vectors * LANES)
+        copy(rows, columns, out, out_row, edge_buffer, vectors * LANES)
     multiply(
-        rows, vectors, start, PLAIN, corner, vectors * LANES, LANES, out, out,
+        rows, vectors, start, PLAIN, edge_buffer, vectors * LANES, LANES, out, out,
         left, left_row, left_step, left_run, right, LANES, right_step, right_run, runs, steps,
     )  # fmt: skip
-    copy(rows, columns, corner, vectors * LANES, out, out_row)
+    copy(rows, columns, edge_buffer, vectors * LANES, out, out_row)
 
 
 @kernel
@@ -55,7 +55,7 @@ def copy(rows, columns, source, source_row, target, target_row):
 
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 4)
-def dense_forward(row, finish, groups, gap, weights, biases, inputs, outputs):
+def dense_forward(row, finish, groups, group_stride, weights, biases, inputs, outputs):
     """Compute the forward pass of a dense layer.
 
     outputs[o] = biases[o] + sum over k of weights[o, k] * inputs[k]; finish: PLAIN or RELU.
@@ -67,15 +67,15 @@ def dense_forward(row, finish, groups, gap, weights, biases, inputs, outputs):
         for group in range(0, groups, VECTORS):
             multiply(
                 rows, min(VECTORS, groups - group), BIASES, finish,
-                ahead(outputs, group * gap + first * LANES), LANES, gap, ahead(biases, first), biases,
+                ahead(outputs, group * group_stride + first * LANES), LANES, group_stride, ahead(biases, first), biases,
                 ahead(weights, first * layer.channels), layer.channels, 1, 0,
-                ahead(inputs, group * gap), gap, LANES, 0,
+                ahead(inputs, group * group_stride), group_stride, LANES, 0,
                 1, layer.channels,
             )  # fmt: skip
 
 
 @shared(LAYER, *(SIZE,) * 4, *(POINTER,) * 4)
-def dense_backward(row, start, finish, groups, gap, weights, output_grads, inputs, input_grads):
+def dense_backward(row, start, finish, groups, group_stride, weights, output_grads, inputs, input_grads):
     """Compute the gradients of a dense layer's inputs.
 
     input_grads[k] = sum over o of weights[o, k] * output_grads[o]; finish: PLAIN, or MASKED by the inputs.
@@ -85,18 +85,18 @@ def dense_backward(row, start, finish, groups, gap, weights, output_grads, input
     for first in range(0, layer.channels, height):
         rows = min(height, layer.channels - first)
         for group in range(0, groups, VECTORS):
-            corner = group * gap + first * LANES
+            offset = group * group_stride + first * LANES
             multiply(
                 rows, min(VECTORS, groups - group), start, finish,
-                ahead(input_grads, corner), LANES, gap, weights, ahead(inputs, corner),
+                ahead(input_grads, offset), LANES, group_stride, weights, ahead(inputs, offset),
                 ahead(weights, first), 1, layer.channels, 0,
-                ahead(output_grads, group * gap), gap, LANES, 0,
+                ahead(output_grads, group * group_stride), group_stride, LANES, 0,
                 1, layer.out_channels,
             )  # fmt: skip
 
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 5)
-def dense_gradient(row, is_first, groups, gap, inputs, output_grads, weight_gradient, bias_gradient, scratch):
+def dense_gradient(row, is_first, groups, group_stride, inputs, output_grads, weight_gradient, bias_gradient, scratch):
     """Compute the gradients of a dense layer's weights and biases. Overwrite them if `is_first`, else add to them.
 
     weight_gradient[o, k] is the sum over samples of output_grads[o] * inputs[k], so the inputs are first transposed to
@@ -106,9 +106,9 @@ def dense_gradient(row, is_first, groups, gap, inputs, output_grads, weight_grad
     width = -(-layer.channels // LANES) * LANES
     for group in range(groups):
         for first in range(0, layer.channels, LANES):
-            source = ahead(inputs, group * gap + first * LANES)
+            source = ahead(inputs, group * group_stride + first * LANES)
             transpose(source, LANES, ahead(scratch, group * LANES * width + first), width)
-    corner = ahead(scratch, groups * LANES * width)
+    edge_buffer = ahead(scratch, groups * LANES * width)
     start = ZEROS if is_first else ADD
     height = even(layer.out_channels)
     for first in range(0, layer.out_channels, height):
@@ -117,15 +117,15 @@ def dense_gradient(row, is_first, groups, gap, inputs, output_grads, weight_grad
         for column in range(0, layer.channels, VECTORS * LANES):
             add_gradient(
                 rows, min(VECTORS * LANES, layer.channels - column), start,
-                ahead(weight_gradient, first * layer.channels + column), layer.channels, corner,
-                grads, LANES, 1, gap,
+                ahead(weight_gradient, first * layer.channels + column), layer.channels, edge_buffer,
+                grads, LANES, 1, group_stride,
                 ahead(scratch, column), width, LANES * width,
                 groups, LANES,
             )  # fmt: skip
     for o in range(layer.out_channels):
         total = zeros()
         for group in range(groups):
-            total = add(total, load(ahead(output_grads, group * gap), o))
+            total = add(total, load(ahead(output_grads, group * group_stride), o))
         if is_first:
             bias_gradient[o] = 0
         bias_gradient[o] += sum_lanes(total)

@@ -58,7 +58,7 @@ CHECK_WEIGHTS = _check_weights()
 _CHECK_WEIGHTS_32 = CHECK_WEIGHTS.astype(np.uint32).view(np.int32)  # only sums modulo 2^32 matter
 
 # Adding this to an integer-valued float64 within 2^51 puts the integer's low 32 bits into the low mantissa bits.
-_WHOLE = 1.5 * 2.0**52
+_INTEGER_BIAS = 1.5 * 2.0**52
 
 SMALL_SHARE_USUAL = 1 / 3  # expected fraction of gaps below half a step, for Gaussian differences and a fitting range
 DEAD_ZONE_SLOPE = 0.7
@@ -86,23 +86,23 @@ def measure(x, ref, rows, ranges, drift, blocks):
 
 
 @kernel
-def in_steps(x, per_step):
+def in_steps(x, inverse_step):
     """Convert `x` to lattice steps. This is a separate function so that callers cannot fuse the product into a sum."""
-    return x * per_step
+    return x * inverse_step
 
 
 @kernel
-def low_bits(whole):
+def low_bits(value):
     """Return an int64 with the low 32 bits of an integer-valued float64 within 2^51. This vectorises on any CPU."""
-    return np.float64(whole + _WHOLE).view(np.int64)
+    return np.float64(value + _INTEGER_BIAS).view(np.int64)
 
 
 @kernel
-def check_of(turns):
+def checksum(wraps):
     """Return the high 16 bits of sum(weight * wrap) mod 2^32. `wraps` is int32[BLOCK]."""
     total = np.int32(0)
     for c in range(BLOCK):
-        total = np.int32(total + _CHECK_WEIGHTS_32[c] * turns[c])
+        total = np.int32(total + _CHECK_WEIGHTS_32[c] * wraps[c])
     return (total >> 16) & 0xFFFF
 
 
@@ -122,35 +122,35 @@ def encode(x, rows, ranges, bits, blocks, codes, checks, symbols):
         checks: Output, uint16[n]: the checksum of k >> bits.
         symbols: Output, uint8[n * BLOCK]: k mod 2^bits.
     """
-    x, symbols, turns = in_blocks(x), in_blocks(symbols), np.empty(BLOCK, np.int32)
+    x, symbols, wraps = in_blocks(x), in_blocks(symbols), np.empty(BLOCK, np.int32)
     modulus = 2.0**bits
-    per_turn = 1.0 / modulus
+    inverse_modulus = 1.0 / modulus
     for n in range(blocks.size):
         block, row = blocks[n], rows[n]
         codes[n] = range_code(range_in_use(ranges[block], 0.0))
-        per_step = 0.5 * modulus / RANGES[codes[n]]
+        inverse_step = 0.5 * modulus / RANGES[codes[n]]
         for c in range(BLOCK):
-            k = np.floor(in_steps(x[row, c], per_step) + 0.5)
-            turn = np.floor(k * per_turn)
-            symbols[n, c] = np.int32(k - modulus * turn)
-            turns[c] = low_bits(turn)
-        checks[n] = check_of(turns)
+            k = np.floor(in_steps(x[row, c], inverse_step) + 0.5)
+            wrap = np.floor(k * inverse_modulus)
+            symbols[n, c] = np.int32(k - modulus * wrap)
+            wraps[c] = low_bits(wrap)
+        checks[n] = checksum(wraps)
 
 
 @kernel(fastmath={"contract"})
-def read(y, row, symbols, n, per_step, modulus, turns, gaps):
+def decode_block(y, row, symbols, n, inverse_step, modulus, wraps, gaps):
     """Decode block `n` of an offer to the lattice integers k' nearest to `y`. See `answer`.
 
     Writes k' >> bits to `wraps`, int32[BLOCK], and s k' - y in steps to `gaps`, float64[BLOCK]. Products may be fused
     into sums as in `encode`.
     """
-    per_turn = 1.0 / modulus
+    inverse_modulus = 1.0 / modulus
     for c in range(BLOCK):
-        place = in_steps(y[row, c], per_step)
+        position = in_steps(y[row, c], inverse_step)
         q = float(symbols[n, c])
-        turn = np.floor((place - q) * per_turn + 0.5)
-        gaps[c] = q + modulus * turn - place
-        turns[c] = low_bits(turn)
+        wrap = np.floor((position - q) * inverse_modulus + 0.5)
+        gaps[c] = q + modulus * wrap - position
+        wraps[c] = low_bits(wrap)
 
 
 @kernel
@@ -160,10 +160,10 @@ def dead_zone(gaps):
     Where most true differences are far below a step, a gap just above half a step is mostly the offer's rounding error.
     Following it would put two members further apart than they were.
     """
-    small = np.int32(0)
+    small_count = np.int32(0)
     for c in range(BLOCK):
-        small = np.int32(small + (abs(gaps[c]) < 0.5))
-    return DEAD_ZONE_SLOPE * max(0.0, small / BLOCK - SMALL_SHARE_USUAL)
+        small_count = np.int32(small_count + (abs(gaps[c]) < 0.5))
+    return DEAD_ZONE_SLOPE * max(0.0, small_count / BLOCK - SMALL_SHARE_USUAL)
 
 
 @kernel(fastmath={"reassoc", "contract"})
@@ -184,10 +184,10 @@ def halve(gaps, modulus, towards_zero, levels, n):
 @kernel
 def large_share(levels, n, modulus):
     """Return the fraction of a block's coordinates in which the two nodes differ by at least half the range."""
-    large, half_range = np.int32(0), np.int32(0.25 * modulus)
+    large_count, half_range = np.int32(0), np.int32(0.25 * modulus)
     for c in range(BLOCK):
-        large = np.int32(large + (abs(np.int32(levels[n, c])) >= half_range))
-    return large / BLOCK
+        large_count = np.int32(large_count + (abs(np.int32(levels[n, c])) >= half_range))
+    return large_count / BLOCK
 
 
 @kernel
@@ -202,11 +202,11 @@ def answer(
     codes,
     checks,
     symbols,
-    still,
+    is_pinned,
     levels,
     answer_codes,
     failed,
-    sparing=False,
+    use_dead_zone=False,
 ):
     """Decode the offered blocks, move our parameters `y` halfway towards them, and record the update.
 
@@ -235,54 +235,54 @@ def answer(
         blocks.
     """
     y, ref, symbols, levels = in_blocks(y), in_blocks(ref), in_blocks(symbols), in_blocks(levels)
-    failures, refusals, gap_squares, squares, moved_squares = 0, 0, 0.0, 0.0, 0.0
-    words, turns, gaps, modulus = y.view(np.int32), np.empty(BLOCK, np.int32), np.empty(BLOCK), 2.0**bits
+    failures, refusals, gap_squares, squares, update_squares = 0, 0, 0.0, 0.0, 0.0
+    words, wraps, gaps, modulus = y.view(np.int32), np.empty(BLOCK, np.int32), np.empty(BLOCK), 2.0**bits
     for n in range(blocks.size):
         block, row = blocks[n], rows[n]
-        message = RANGES[codes[n]]
-        step = 2.0 * message / modulus
-        squared_size = squared_norm(y, row)
-        readable = squared_size < MAGNITUDE_MAX or is_readable(words, row)  # a small sum rules out a large number
+        offer_range = RANGES[codes[n]]
+        step = 2.0 * offer_range / modulus
+        block_squares = squared_norm(y, row)
+        readable = block_squares < MAGNITUDE_MAX or is_readable(words, row)  # a small sum rules out a large number
         floor = range_floor(squared_distance(y, ref, row)) if readable else 0.0
-        size = range_in_use(ranges[block], floor)
-        ceiling = range_ceiling(median, squared_size)
+        local_range = range_in_use(ranges[block], floor)
+        ceiling = range_ceiling(median, block_squares)
         # The first comparison below is enough for most blocks, and saves them a logarithm.
-        widest = max(size, median, STRAY_SHARE * math.sqrt(squared_size / BLOCK))
-        refused = message > 4.0 * widest and codes[n] > range_code(widest) + REFUSE_CODES
+        widest = max(local_range, median, STRAY_SHARE * math.sqrt(block_squares / BLOCK))
+        refused = offer_range > 4.0 * widest and codes[n] > range_code(widest) + REFUSE_CODES
         if readable and not refused:
-            read(y, row, symbols, n, 1.0 / step, modulus, turns, gaps)
-        failed[n] = not readable or refused or codes[n] == 0 or check_of(turns) != checks[n]
+            decode_block(y, row, symbols, n, 1.0 / step, modulus, wraps, gaps)
+        failed[n] = not readable or refused or codes[n] == 0 or checksum(wraps) != checks[n]
         if failed[n]:
             levels[n] = 0
             failures += 1
             if refused:
                 refusals += 1
             if readable and not refused:
-                size = range_after_failure(size, message, ceiling)
+                local_range = range_after_failure(local_range, offer_range, ceiling)
         else:
-            gap_squares += step * step * halve(gaps, modulus, dead_zone(gaps) if sparing else 0.0, levels, n)
-            size = next_range(size, message, large_share(levels, n, modulus), floor, ceiling)
-            if still[n]:
+            gap_squares += step * step * halve(gaps, modulus, dead_zone(gaps) if use_dead_zone else 0.0, levels, n)
+            local_range = next_range(local_range, offer_range, large_share(levels, n, modulus), floor, ceiling)
+            if is_pinned[n]:
                 levels[n] = 0
-            moved_squares += move(y, ref, row, levels, n, 0.5 * step)
-            squares += squared_size
+            update_squares += move(y, ref, row, levels, n, 0.5 * step)
+            squares += block_squares
         if readable:
-            ranges[block] = size
-        answer_codes[n] = range_code(size)
-    return failures, refusals, gap_squares, squares, moved_squares
+            ranges[block] = local_range
+        answer_codes[n] = range_code(local_range)
+    return failures, refusals, gap_squares, squares, update_squares
 
 
 @kernel
-def move(x, ref, row, levels, n, by):
+def move(x, ref, row, levels, n, scale):
     """Add levels[n] * scale to one block of `x`, and copy the block to `ref`. Return the update's squared norm."""
-    squares, by_32 = np.int32(0), np.float32(by)
+    squares, scale_32 = np.int32(0), np.float32(scale)
     for c in range(BLOCK):
         level = levels[n, c]
-        moved = np.float32(x[row, c] + np.float32(level) * by_32)
-        x[row, c] = moved
-        ref[row, c] = moved
+        new_value = np.float32(x[row, c] + np.float32(level) * scale_32)
+        x[row, c] = new_value
+        ref[row, c] = new_value
         squares = np.int32(squares + np.int32(level) * np.int32(level))
-    return by * by * squares
+    return scale * scale * squares
 
 
 @kernel
@@ -306,29 +306,31 @@ def apply(x, ref, rows, ranges, median, bits, blocks, codes, levels, answer_code
         The numbers of failed and of refused blocks, and the sums of (2 displacement)^2, x^2 and displacement^2.
     """
     x, ref, levels, modulus = in_blocks(x), in_blocks(ref), in_blocks(levels), 2.0**bits
-    words, failures, refusals, squares, moved_squares = x.view(np.int32), 0, 0, 0.0, 0.0
+    words, failures, refusals, squares, update_squares = x.view(np.int32), 0, 0, 0.0, 0.0
     for n in range(blocks.size):
         block, row = blocks[n], rows[n]
-        squared_size = squared_norm(x, row)
-        if not (squared_size < MAGNITUDE_MAX or is_readable(words, row)):
+        block_squares = squared_norm(x, row)
+        if not (block_squares < MAGNITUDE_MAX or is_readable(words, row)):
             failures += 1
             continue
-        message = RANGES[codes[n]]
+        offer_range = RANGES[codes[n]]
         floor = range_floor(squared_distance(x, ref, row))
-        size = range_in_use(ranges[block], floor)
-        ceiling = range_ceiling(median, squared_size)
+        local_range = range_in_use(ranges[block], floor)
+        ceiling = range_ceiling(median, block_squares)
         if failed[n]:
             failures += 1
             if codes[n] > answer_codes[n] + REFUSE_CODES:
                 refusals += 1
-                size = bounded_range(RANGES[answer_codes[n] + REFUSE_CODES])
+                local_range = bounded_range(RANGES[answer_codes[n] + REFUSE_CODES])
                 for c in range(BLOCK):
                     ref[row, c] = x[row, c]
             else:
-                size = range_after_failure(size, message, ceiling)
+                local_range = range_after_failure(local_range, offer_range, ceiling)
         else:
-            squares += squared_size
-            moved_squares += move(x, ref, row, levels, n, -message / modulus)
-            size = next_range(size, RANGES[answer_codes[n]], large_share(levels, n, modulus), floor, ceiling)
-        ranges[block] = size
-    return failures, refusals, 4.0 * moved_squares, squares, moved_squares
+            squares += block_squares
+            update_squares += move(x, ref, row, levels, n, -offer_range / modulus)
+            local_range = next_range(
+                local_range, RANGES[answer_codes[n]], large_share(levels, n, modulus), floor, ceiling
+            )
+        ranges[block] = local_range
+    return failures, refusals, 4.0 * update_squares, squares, update_squares

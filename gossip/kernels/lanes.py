@@ -37,8 +37,8 @@ class LanesType(types.Type):
 
 @register_model(LanesType)
 class _LanesModel(models.PrimitiveModel):
-    def __init__(self, manager, kind) -> None:
-        super().__init__(manager, kind, VECTOR)
+    def __init__(self, manager, function_type) -> None:
+        super().__init__(manager, function_type, VECTOR)
 
 
 lanes = LanesType()
@@ -59,8 +59,8 @@ def at(typing_context, array, number):
 
 
 @intrinsic
-def ahead(typing_context, pointer, numbers):
-    """Return the pointer advanced by `numbers` elements."""
+def ahead(typing_context, pointer, count):
+    """Return the pointer advanced by `count` elements."""
 
     def emit(context, builder, signature, args):
         return builder.gep(args[0], [args[1]])
@@ -94,11 +94,11 @@ def prefetch(typing_context, pointer, feature):
     """Prefetch the vector at index `feature` from `pointer` into the L2 cache. Any address is allowed."""
 
     def emit(context, builder, signature, args):
-        byte, number = ir.IntType(8).as_pointer(), ir.IntType(32)
-        kind = ir.FunctionType(ir.VoidType(), [byte, number, number, number])
-        function = cgutils.get_or_insert_function(builder.module, kind, "llvm.prefetch.p0")
-        to_read, second_level, data = number(0), number(2), number(1)
-        address = builder.bitcast(_vector_at(builder, *args), byte)
+        byte_pointer, int32 = ir.IntType(8).as_pointer(), ir.IntType(32)
+        function_type = ir.FunctionType(ir.VoidType(), [byte_pointer, int32, int32, int32])
+        function = cgutils.get_or_insert_function(builder.module, function_type, "llvm.prefetch.p0")
+        to_read, second_level, data = int32(0), int32(2), int32(1)
+        address = builder.bitcast(_vector_at(builder, *args), byte_pointer)
         builder.call(function, [address, to_read, second_level, data])
         return context.get_dummy_value()
 
@@ -212,7 +212,7 @@ def sum_lanes(typing_context, value):
     def emit(context, builder, signature, args):
         vector = args[0]
         for half in (8, 4, 2, 1):
-            low, high = (_pick(builder, vector, vector, part) for part in (range(half), range(half, 2 * half)))
+            low, high = (_shuffle(builder, vector, vector, part) for part in (range(half), range(half, 2 * half)))
             vector = builder.fadd(low, high)
         return builder.extract_element(vector, ir.Constant(ir.IntType(32), 0))
 
@@ -247,9 +247,11 @@ def _exchange_blocks(builder, rows, distance):
         if index & distance:
             continue
         upper, lower = rows[index], rows[index | distance]
-        stay = [lane if not lane & distance else LANES + lane - distance for lane in range(LANES)]
-        move = [lane + distance if not lane & distance else LANES + lane for lane in range(LANES)]
-        result[index], result[index | distance] = (_pick(builder, upper, lower, part) for part in (stay, move))
+        upper_lanes = [lane if not lane & distance else LANES + lane - distance for lane in range(LANES)]
+        lower_lanes = [lane + distance if not lane & distance else LANES + lane for lane in range(LANES)]
+        result[index], result[index | distance] = (
+            _shuffle(builder, upper, lower, part) for part in (upper_lanes, lower_lanes)
+        )
     return result
 
 
@@ -265,8 +267,8 @@ def multiply_add(builder, a, b, total):
 
 def call_llvm(builder, name, args):
     """Emit a call to the vector version of the LLVM intrinsic `name`."""
-    kind = ir.FunctionType(VECTOR, [VECTOR] * len(args))
-    return builder.call(cgutils.get_or_insert_function(builder.module, kind, f"{name}.v{LANES}f32"), args)
+    function_type = ir.FunctionType(VECTOR, [VECTOR] * len(args))
+    return builder.call(cgutils.get_or_insert_function(builder.module, function_type, f"{name}.v{LANES}f32"), args)
 
 
 def splat_number(builder, number):
@@ -280,7 +282,7 @@ def _vector_at(builder, pointer, feature):
     return builder.bitcast(builder.gep(pointer, [offset]), VECTOR.as_pointer())
 
 
-def _pick(builder, a, b, lanes_of_both):
+def _shuffle(builder, a, b, indices):
     """Emit a shuffle that selects `indices` from the concatenation of `a` and `b`."""
-    mask = ir.Constant(ir.VectorType(ir.IntType(32), len(lanes_of_both)), list(lanes_of_both))
+    mask = ir.Constant(ir.VectorType(ir.IntType(32), len(indices)), list(indices))
     return builder.shuffle_vector(a, b, mask)

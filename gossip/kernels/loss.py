@@ -9,45 +9,47 @@ from gossip.kernels.lanes import LANES, at
 
 
 @kernel
-def softmax_loss(last, labels, chunk, smoothing, share, values):
-    """Return the summed cross-entropy of the samples, and write its gradients times `share` to `values`.
+def softmax_loss(last_layer, labels, indices, smoothing, grad_scale, values):
+    """Return the summed cross-entropy of the samples, and write its gradients times `grad_scale` to `values`.
 
     NaN if a logit is not finite or a label is not a class.
     """
     loss = 0.0
-    for group in range(-(-chunk.size // LANES)):
+    for group in range(-(-indices.size // LANES)):
         begin = group * values.shape[1]
-        logits, grads = at(values, begin + last.output_at), at(values, begin + last.output_grads_at)
+        logits, grads = at(values, begin + last_layer.output_at), at(values, begin + last_layer.output_grads_at)
         for lane in range(LANES):
             sample = group * LANES + lane
-            if sample < chunk.size:
-                loss += sample_loss(logits, last.out_channels, lane, labels[chunk[sample]], smoothing, share, grads)
+            if sample < indices.size:
+                loss += sample_loss(
+                    logits, last_layer.out_channels, lane, labels[indices[sample]], smoothing, grad_scale, grads
+                )
             else:
-                for c in range(last.out_channels):
+                for c in range(last_layer.out_channels):
                     grads[c * LANES + lane] = 0
     return loss
 
 
 @kernel
-def sample_loss(logits, classes, lane, label, smoothing, share, grads):
+def sample_loss(logits, classes, lane, label, smoothing, grad_scale, grads):
     """Return the label-smoothed cross-entropy of the sample in `lane`, and write its gradients to `grads`.
 
     The largest logit is subtracted first, so that exp cannot overflow.
     """
     largest = logits[likeliest(logits, classes, lane) * LANES + lane]
-    total, spread = 0.0, 0.0
+    total, logit_sum = 0.0, 0.0
     for c in range(classes):
-        power = math.exp(logits[c * LANES + lane] - largest)
-        grads[c * LANES + lane] = power
-        total += power
-        spread += logits[c * LANES + lane] - largest
+        exponential = math.exp(logits[c * LANES + lane] - largest)
+        grads[c * LANES + lane] = exponential
+        total += exponential
+        logit_sum += logits[c * LANES + lane] - largest
     for c in range(classes):
         target = smoothing / classes + (1.0 - smoothing if c == label else 0.0)
-        grads[c * LANES + lane] = share * (grads[c * LANES + lane] / total - target)
+        grads[c * LANES + lane] = grad_scale * (grads[c * LANES + lane] / total - target)
     if label >= classes:
         return math.nan
-    hit = logits[label * LANES + lane] - largest
-    return math.log(total) - (1.0 - smoothing) * hit - smoothing * spread / classes
+    label_logit = logits[label * LANES + lane] - largest
+    return math.log(total) - (1.0 - smoothing) * label_logit - smoothing * logit_sum / classes
 
 
 @kernel

@@ -16,7 +16,9 @@ import numpy as np
 
 from gossip.kernels.compiling import kernel
 
-INDEPENDENT = 1e-4  # a direction is linearly dependent if less than this fraction of its norm survives Gram-Schmidt
+RESIDUAL_NORM_MIN = (
+    1e-4  # a direction is linearly dependent if less than this fraction of its norm survives Gram-Schmidt
+)
 
 
 @kernel(fastmath={"reassoc", "contract"})
@@ -62,15 +64,15 @@ def add_product(shapes, x, directions, projections):
 @kernel
 def power_step(shapes, x, directions):
     """Returns Q X^T X, which is nearer to the leading right singular vectors of X than Q is."""
-    q, found = 0, np.zeros_like(directions)
+    q, result = 0, np.zeros_like(directions)
     for t in range(len(shapes)):
         start, rows, columns, rank = shapes[t]
         for i in range(rows):
             row = x[start + i * columns : start + (i + 1) * columns]
-            for at in range(q, q + rank * columns, columns):
-                _add(found[at : at + columns], _dot(row, directions[at : at + columns]), row)
+            for offset in range(q, q + rank * columns, columns):
+                _add(result[offset : offset + columns], _dot(row, directions[offset : offset + columns]), row)
         q += rank * columns
-    return found
+    return result
 
 
 @kernel
@@ -79,14 +81,14 @@ def orthonormalise(shapes, directions):
     q = 0
     for t in range(len(shapes)):
         _, _, columns, rank = shapes[t]
-        for at in range(q, q + rank * columns, columns):
-            own = directions[at : at + columns]
-            before = math.sqrt(_dot(own, own))
-            for other in range(q, at, columns):
-                earlier = directions[other : other + columns]
-                _add(own, -_dot(own, earlier), earlier)
-            length = math.sqrt(_dot(own, own))
-            is_kept = INDEPENDENT * before < length < math.inf
+        for offset in range(q, q + rank * columns, columns):
+            direction = directions[offset : offset + columns]
+            initial_norm = math.sqrt(_dot(direction, direction))
+            for previous_offset in range(q, offset, columns):
+                previous = directions[previous_offset : previous_offset + columns]
+                _add(direction, -_dot(direction, previous), previous)
+            norm = math.sqrt(_dot(direction, direction))
+            is_independent = RESIDUAL_NORM_MIN * initial_norm < norm < math.inf
             for c in range(columns):
-                own[c] = own[c] / length if is_kept else 0.0
+                direction[c] = direction[c] / norm if is_independent else 0.0
         q += rank * columns

@@ -48,7 +48,7 @@ def quantise(momentum, blocks, key, codes, signs, outer):
     """
     momentum, words = in_blocks(momentum), np.empty(BLOCK // 4, np.uint64)
     flags, draws = np.empty(BLOCK, np.uint8), words.view(np.uint16)
-    eight_flags = flags.view(np.uint64)
+    flag_words = flags.view(np.uint64)
     for n in range(blocks.size):
         block, planes_at = blocks[n], n * BLOCK_BYTES
         peak = largest_magnitude(momentum[block])
@@ -57,14 +57,14 @@ def quantise(momentum, blocks, key, codes, signs, outer):
             signs[planes_at : planes_at + BLOCK_BYTES] = 0
             outer[planes_at : planes_at + BLOCK_BYTES] = 0
             continue
-        per_step = 1.5 / RANGES[codes[n]]
+        inverse_step = 1.5 / RANGES[codes[n]]
         draw_block(key, block, words)
         for c in range(BLOCK):
-            place = momentum[block, c] * per_step + dither(draws[c])  # k is its floor
-            flags[c] = _POSITIVE * (place >= 0.0) + _OUTER * ((place < -1.0) | (place >= 1.0))
+            position = momentum[block, c] * inverse_step + dither(draws[c])  # k is its floor
+            flags[c] = _POSITIVE * (position >= 0.0) + _OUTER * ((position < -1.0) | (position >= 1.0))
         for byte in range(BLOCK_BYTES):
-            signs[planes_at + byte] = plane_of(eight_flags[byte], 0)
-            outer[planes_at + byte] = plane_of(eight_flags[byte], 1)
+            signs[planes_at + byte] = plane_of(flag_words[byte], 0)
+            outer[planes_at + byte] = plane_of(flag_words[byte], 1)
 
 
 @kernel
@@ -82,7 +82,7 @@ def mix(momentum, blocks, key, codes, signs, outer):
     """
     momentum, words, count = in_blocks(momentum), np.empty(BLOCK // 4, np.uint64), 0
     flags, draws = np.empty(BLOCK, np.uint8), words.view(np.uint16)
-    eight_flags = flags.view(np.uint64)
+    flag_words = flags.view(np.uint64)
     for n in range(blocks.size):
         block, planes_at = blocks[n], n * BLOCK_BYTES
         peak = largest_magnitude(momentum[block])
@@ -92,12 +92,12 @@ def mix(momentum, blocks, key, codes, signs, outer):
         step = scale / 1.5
         draw_block(key, block, words)
         for byte in range(BLOCK_BYTES):
-            eight_flags[byte] = from_plane(signs[planes_at + byte], 0) | from_plane(outer[planes_at + byte], 1)
+            flag_words[byte] = from_plane(signs[planes_at + byte], 0) | from_plane(outer[planes_at + byte], 1)
         for c in range(BLOCK):
-            own, level = momentum[block, c], 1.5 if flags[c] & _OUTER else 0.5
-            given = step * ((level if flags[c] & _POSITIVE else -level) - dither(draws[c]))
-            middle = np.float32(0.5 * (own + given))
-            momentum[block, c] = min(max(middle, -peak), peak) if own != 0.0 else own
+            local_value, level = momentum[block, c], 1.5 if flags[c] & _OUTER else 0.5
+            peer_value = step * ((level if flags[c] & _POSITIVE else -level) - dither(draws[c]))
+            average = np.float32(0.5 * (local_value + peer_value))
+            momentum[block, c] = min(max(average, -peak), peak) if local_value != 0.0 else local_value
         count += 1
     return count
 
@@ -111,14 +111,14 @@ def key_of(seed, draw):
 @kernel
 def draw_block(key, block, words):
     """Overwrite words, uint64[BLOCK / 4], with the random bits of a block: a uint16 for each coordinate."""
-    for four in range(BLOCK // 4):
-        words[four] = four_draws(key, block, four)
+    for word_index in range(BLOCK // 4):
+        words[word_index] = random_word(key, block, word_index)
 
 
 @kernel
-def four_draws(key, block, four):
+def random_word(key, block, word_index):
     """Return 64 random bits for four consecutive coordinates of a block: 16 bits each, starting with the lowest."""
-    return mixed(key + np.uint64(block * (BLOCK // 4) + four) * _GOLDEN)
+    return mixed(key + np.uint64(block * (BLOCK // 4) + word_index) * _GOLDEN)
 
 
 @kernel

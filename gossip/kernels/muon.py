@@ -55,25 +55,25 @@ def orthogonalise(values, rows, columns):
 
     The iteration X <- p(X X') X runs on the small matrix X X' alone, and its factors are applied to X once.
     """
-    norm = norm_of(values)
+    norm = l2_norm(values)
     if not 1e-30 < norm < math.inf:
         return
     short, long = min(rows, columns), max(rows, columns)
-    down, across = (columns, 1) if rows <= columns else (1, columns)
+    short_stride, long_stride = (columns, 1) if rows <= columns else (1, columns)
     wide, tall = np.empty((short, long), np.float32), np.empty((long, short), np.float32)
     scale = np.float32(1 / norm)
     for i in range(short):
         for j in range(long):
-            wide[i, j] = tall[j, i] = values[i * down + j * across] * scale
+            wide[i, j] = tall[j, i] = values[i * short_stride + j * long_stride] * scale
     gram = product(wide, wide)
-    factors = polynomial(gram)
-    factor = factors
+    total_factor = polynomial(gram)
+    factor = total_factor
     for _ in range(ITERATIONS - 1):  # all of these are symmetric, and commute
         gram = product(product(factor, gram), factor)
         factor = polynomial(gram)
-        factors = product(factor, factors)
-    result = (product(factors, tall) if rows <= columns else product(tall, factors)).ravel()
-    scale = np.float32(norm / norm_of(result))
+        total_factor = product(factor, total_factor)
+    result = (product(total_factor, tall) if rows <= columns else product(tall, total_factor)).ravel()
+    scale = np.float32(norm / l2_norm(result))
     for i in range(values.size):
         values[i] = scale * result[i]
 
@@ -81,35 +81,35 @@ def orthogonalise(values, rows, columns):
 @kernel
 def polynomial(gram):
     """Return the Newton-Schulz polynomial p(gram), the factor of one iteration. `gram` is X X'."""
-    found = product(gram, gram)
+    result = product(gram, gram)
     for i in range(len(gram)):
         for j in range(len(gram)):
-            found[i, j] = np.float32(QUINTIC) * found[i, j] + np.float32(CUBIC) * gram[i, j]
-        found[i, i] += np.float32(LINEAR)
-    return found
+            result[i, j] = np.float32(QUINTIC) * result[i, j] + np.float32(CUBIC) * gram[i, j]
+        result[i, i] += np.float32(LINEAR)
+    return result
 
 
 @kernel(fastmath=SUMS_IN_ANY_ORDER)
 def product(left, right):
     """left @ right.T, as float32[m, n]. left: float32[m, k]. right: float32[n, k]."""
     (m, inner), n = left.shape, len(right)
-    found = np.empty((m, n), np.float32)
+    result = np.empty((m, n), np.float32)
     for i in range(0, m, 2):
-        below = min(i + 1, m - 1)
+        next_i = min(i + 1, m - 1)
         for j in range(0, n, 2):  # 2 x 2 tiles use each loaded value twice
-            beside = min(j + 1, n - 1)
+            next_j = min(j + 1, n - 1)
             a = b = c = d = np.float32(0)
             for k in range(inner):
                 a += left[i, k] * right[j, k]
-                b += left[i, k] * right[beside, k]
-                c += left[below, k] * right[j, k]
-                d += left[below, k] * right[beside, k]
-            found[i, j], found[i, beside], found[below, j], found[below, beside] = a, b, c, d
-    return found
+                b += left[i, k] * right[next_j, k]
+                c += left[next_i, k] * right[j, k]
+                d += left[next_i, k] * right[next_j, k]
+            result[i, j], result[i, next_j], result[next_i, j], result[next_i, next_j] = a, b, c, d
+    return result
 
 
 @kernel(fastmath=SUMS_IN_ANY_ORDER)
-def norm_of(values):
+def l2_norm(values):
     total = 0.0
     for i in range(values.size):
         total += np.float64(values[i]) * np.float64(values[i])

@@ -1,10 +1,10 @@
 """Batch and group normalisation, optionally with a sum with an earlier tensor and a relu in the same pass.
 
 See Ioffe & Szegedy (arXiv 1502.03167) and Wu & He (arXiv 1803.08494). Images are float32[pixel][channel][16] for each
-group of 16 samples, and groups are `gap` floats apart. `live`, float32[groups][16], is 1 for a sample and 0 for an idle
+group of 16 samples, and groups are `group_stride` floats apart. `lane_mask`, float32[groups][16], is 1 for a sample and 0 for an idle
 lane, which must neither count nor get gradients. `grads` are d loss / d value.
 
-Batch normalisation needs the whole batch. `kept`, float32[CACHE_ROWS][channels], holds the batch's mean, 1 /
+Batch normalisation needs the whole batch. `cache`, float32[CACHE_ROWS][channels], holds the batch's mean, 1 /
 sqrt(variance + epsilon), three temporary factors, and r and d (see below). The running statistics are in the parameter
 vector. Their "gradient" is their difference from this batch's statistics, and the optimizer moves them by a fixed
 fraction of it. A forward and backward pass therefore writes only to the gradient, even with several threads, and
@@ -13,7 +13,7 @@ exchanges average the statistics like any other parameter.
 A normalised value is multiplied by r, and d is added. They are 1 and 0, except in batch renormalisation (Ioffe 2017,
 arXiv 1702.03275): there they turn the value into what the running statistics would give, and count as constants.
 
-Group normalisation is computed for each sample alone, so its `kept` has one value per lane.
+Group normalisation is computed for each sample alone, so its `cache` has one value per lane.
 """
 
 from __future__ import annotations
@@ -44,13 +44,13 @@ from gossip.kernels.table import LAYER, fields
 from gossip.kernels.tile import ADD, MASKED, RELU, SIZE
 
 EPSILON = 1e-5
-KEPT, R, D = 7, 5, 6  # the number of rows in `kept`, and the row indices of r and d
+KEPT, R, D = 7, 5, 6  # the number of rows in `cache`, and the row indices of r and d
 R_MAX, D_MAX = 3.0, 5.0  # as in the paper: beyond them, running statistics are taken to be out of date
 SUMS = types.CPointer(types.float64)
 
 
 @shared(LAYER, SIZE, SIZE, POINTER, POINTER, SUMS)
-def batch_statistics(row, groups, gap, live, inputs, sums):
+def batch_statistics(row, groups, group_stride, lane_mask, inputs, sums):
     """Write to sums, float64[2][channels], the sum of every channel's values and that of their squares.
 
     Values are added in float32 along a row of the image, and in float64 from there on. A mean far from 0 costs digits:
@@ -61,13 +61,13 @@ def batch_statistics(row, groups, gap, live, inputs, sums):
     for i in range(2 * channels):
         sums[i] = 0
     for group in range(groups):
-        alive = load(live, group)
+        mask = load(lane_mask, group)
         for y in range(layer.height):
-            line = ahead(inputs, group * gap + y * width * channels * LANES)
+            image_row = ahead(inputs, group * group_stride + y * width * channels * LANES)
             for c in range(channels):
                 total = squares = zeros()
                 for x in range(width):
-                    value = multiply(load(line, x * channels + c), alive)
+                    value = multiply(load(image_row, x * channels + c), mask)
                     total = add(total, value)
                     squares = add_product(squares, value, value)
                 sums[c] += sum_lanes(total)
@@ -75,8 +75,8 @@ def batch_statistics(row, groups, gap, live, inputs, sums):
 
 
 @shared(LAYER, SIZE, SUMS, *(POINTER,) * 3)
-def batchnorm_begin(row, samples, sums, statistics, statistics_gradient, kept):
-    """Compute the batch's statistics from `sums`, store them in `kept`, and set the running statistics' gradient.
+def batchnorm_begin(row, samples, sums, statistics, statistics_gradient, cache):
+    """Compute the batch's statistics from `sums`, store them in `cache`, and set the running statistics' gradient.
 
     statistics: float32[2][channels], running mean and variance (the unbiased estimate, as is usual).
     """
@@ -86,54 +86,54 @@ def batchnorm_begin(row, samples, sums, statistics, statistics_gradient, kept):
     for c in range(channels):
         mean = sums[c] / count
         variance = max(0.0, sums[channels + c] / count - mean * mean)
-        kept[c] = mean
-        kept[layer.channels + c] = 1 / math.sqrt(variance + EPSILON)
+        cache[c] = mean
+        cache[layer.channels + c] = 1 / math.sqrt(variance + EPSILON)
         statistics_gradient[c] = statistics[c] - mean
         statistics_gradient[layer.channels + c] = statistics[layer.channels + c] - variance * count / max(1, count - 1)
         r, d = 1.0, 0.0
         if layer.renormalises:
-            inverse = 1 / math.sqrt(max(np.float32(0), statistics[channels + c]) + EPSILON)
-            r = min(max(math.sqrt(variance + EPSILON) * inverse, 1 / R_MAX), R_MAX)
-            d = min(max((mean - statistics[c]) * inverse, -D_MAX), D_MAX)
+            inverse_std = 1 / math.sqrt(max(np.float32(0), statistics[channels + c]) + EPSILON)
+            r = min(max(math.sqrt(variance + EPSILON) * inverse_std, 1 / R_MAX), R_MAX)
+            d = min(max((mean - statistics[c]) * inverse_std, -D_MAX), D_MAX)
             strength = layer.renormalises / 100
             r, d = 1 + strength * (r - 1), strength * d
-        kept[R * channels + c], kept[D * channels + c] = r, d
+        cache[R * channels + c], cache[D * channels + c] = r, d
 
 
 @shared(LAYER, POINTER, POINTER)
-def batchnorm_recall(row, statistics, kept):
-    """Copy the running statistics to `kept` for evaluation. Variances that exchanges rounded below 0 become 0."""
+def batchnorm_recall(row, statistics, cache):
+    """Copy the running statistics to `cache` for evaluation. Variances that exchanges rounded below 0 become 0."""
     layer = fields(row)
     for c in range(layer.channels):
-        kept[c] = statistics[c]
+        cache[c] = statistics[c]
         variance = max(np.float32(0), statistics[layer.channels + c])
-        kept[layer.channels + c] = 1 / math.sqrt(variance + EPSILON)
-        kept[R * layer.channels + c], kept[D * layer.channels + c] = 1, 0
+        cache[layer.channels + c] = 1 / math.sqrt(variance + EPSILON)
+        cache[R * layer.channels + c], cache[D * layer.channels + c] = 1, 0
 
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 6)
-def batchnorm_forward(row, finish, groups, gap, scales, biases, kept, inputs, other, outputs):
+def batchnorm_forward(row, finish, groups, group_stride, scales, biases, cache, inputs, shortcut, outputs):
     """outputs = scales * (r * normalised inputs + d) + biases (+ other if layer.adds); finish: PLAIN or RELU."""
     layer = fields(row)
     channels = layer.channels
-    factors, constants = ahead(kept, 2 * channels), ahead(kept, 3 * channels)
+    factors, constants = ahead(cache, 2 * channels), ahead(cache, 3 * channels)
     for c in range(channels):
-        factors[c] = scales[c] * kept[R * channels + c] * kept[channels + c]
-        constants[c] = biases[c] + scales[c] * kept[D * channels + c] - kept[c] * factors[c]
+        factors[c] = scales[c] * cache[R * channels + c] * cache[channels + c]
+        constants[c] = biases[c] + scales[c] * cache[D * channels + c] - cache[c] * factors[c]
     for group in range(groups):
         for pixel in range(layer.height * layer.width):
-            at_pixel = group * gap + pixel * channels * LANES
+            pixel_offset = group * group_stride + pixel * channels * LANES
             for c in range(channels):
-                value = add_product(splat(constants[c]), load(ahead(inputs, at_pixel), c), splat(factors[c]))
+                value = add_product(splat(constants[c]), load(ahead(inputs, pixel_offset), c), splat(factors[c]))
                 if layer.adds:
-                    value = add(value, load(ahead(other, at_pixel), c))
+                    value = add(value, load(ahead(shortcut, pixel_offset), c))
                 if finish == RELU:
                     value = maximum(value, zeros())
-                store(ahead(outputs, at_pixel), c, value)
+                store(ahead(outputs, pixel_offset), c, value)
 
 
 @shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 3, SUMS)
-def batchnorm_grads(row, groups, gap, kept, inputs, output_grads, sums):
+def batchnorm_grads(row, groups, group_stride, cache, inputs, output_grads, sums):
     """Write the sums of output_grads and of output_grads * normalised inputs to `sums`, float64[2][channels]."""
     layer = fields(row)
     channels, width = layer.channels, layer.width
@@ -141,22 +141,22 @@ def batchnorm_grads(row, groups, gap, kept, inputs, output_grads, sums):
         sums[i] = 0
     for group in range(groups):
         for y in range(layer.height):
-            at_row = group * gap + y * width * channels * LANES
+            row_offset = group * group_stride + y * width * channels * LANES
             for c in range(channels):
                 total = products = zeros()
-                mean = splat(kept[c])
+                mean = splat(cache[c])
                 for x in range(width):
-                    grad = load(ahead(output_grads, at_row), x * channels + c)
+                    grad = load(ahead(output_grads, row_offset), x * channels + c)
                     total = add(total, grad)
-                    deviation = subtract(load(ahead(inputs, at_row), x * channels + c), mean)
+                    deviation = subtract(load(ahead(inputs, row_offset), x * channels + c), mean)
                     products = add_product(products, grad, deviation)
                 sums[c] += sum_lanes(total)
-                sums[channels + c] += sum_lanes(products) * np.float64(kept[channels + c])
+                sums[channels + c] += sum_lanes(products) * np.float64(cache[channels + c])
 
 
 @shared(LAYER, *(SIZE,) * 5, *(POINTER,) * 3, SUMS, *(POINTER,) * 3)
 def batchnorm_backward(
-    row, start, finish, groups, gap, samples, live, scales, kept, sums, inputs, output_grads, input_grads
+    row, start, finish, groups, group_stride, samples, lane_mask, scales, cache, sums, inputs, output_grads, input_grads
 ):
     """Compute the input gradients of a batch normalisation.
 
@@ -165,65 +165,71 @@ def batchnorm_backward(
     layer = fields(row)
     channels = layer.channels
     count = samples * layer.height * layer.width
-    by_grad, by_value, constants = ahead(kept, 2 * channels), ahead(kept, 3 * channels), ahead(kept, 4 * channels)
+    grad_factors, value_factors, constants = (
+        ahead(cache, 2 * channels),
+        ahead(cache, 3 * channels),
+        ahead(cache, 4 * channels),
+    )
     for c in range(channels):
-        inverse = np.float64(kept[channels + c])
-        factor = scales[c] * kept[R * channels + c] * inverse
-        of_value = -factor * inverse * sums[channels + c] / count
-        by_grad[c], by_value[c] = factor, of_value
-        constants[c] = -factor * sums[c] / count - of_value * kept[c]
+        inverse_std = np.float64(cache[channels + c])
+        factor = scales[c] * cache[R * channels + c] * inverse_std
+        value_factor = -factor * inverse_std * sums[channels + c] / count
+        grad_factors[c], value_factors[c] = factor, value_factor
+        constants[c] = -factor * sums[c] / count - value_factor * cache[c]
     for group in range(groups):
-        alive = load(live, group)
+        mask = load(lane_mask, group)
         for pixel in range(layer.height * layer.width):
-            at_pixel = group * gap + pixel * channels * LANES
+            pixel_offset = group * group_stride + pixel * channels * LANES
             for c in range(channels):
-                value = load(ahead(inputs, at_pixel), c)
-                grad = add_product(splat(constants[c]), load(ahead(output_grads, at_pixel), c), splat(by_grad[c]))
-                grad = multiply(add_product(grad, value, splat(by_value[c])), alive)
+                value = load(ahead(inputs, pixel_offset), c)
+                grad = add_product(
+                    splat(constants[c]), load(ahead(output_grads, pixel_offset), c), splat(grad_factors[c])
+                )
+                grad = multiply(add_product(grad, value, splat(value_factors[c])), mask)
                 if start == ADD:
-                    grad = add(grad, load(ahead(input_grads, at_pixel), c))
+                    grad = add(grad, load(ahead(input_grads, pixel_offset), c))
                 if finish == MASKED:
                     grad = where_positive(value, grad)
-                store(ahead(input_grads, at_pixel), c, grad)
+                store(ahead(input_grads, pixel_offset), c, grad)
 
 
 # -- Group normalisation ---------------------------------------------------------------------------------
 
 
 @shared(LAYER, SIZE, *(POINTER,) * 6)
-def groupnorm_forward(row, finish, scales, biases, kept, inputs, other, outputs):
+def groupnorm_forward(row, finish, scales, biases, cache, inputs, shortcut, outputs):
     """Apply group normalisation to 16 samples. `layer.parts` is the number of channel groups.
 
     kept: float32[2][layer.parts][16], overwritten with the mean and 1 / deviation of every part and sample.
     """
     layer = fields(row)
-    members = layer.channels // layer.parts
+    part_channels = layer.channels // layer.parts
     pixels = layer.height * layer.width
-    share = splat(np.float32(1 / (members * pixels)))
+    mean_factor = splat(np.float32(1 / (part_channels * pixels)))
     for part in range(layer.parts):
         total = zeros()
         for pixel in range(pixels):
-            for c in range(part * members, (part + 1) * members):
+            for c in range(part * part_channels, (part + 1) * part_channels):
                 total = add(total, load(inputs, pixel * layer.channels + c))
-        mean = multiply(total, share)
+        mean = multiply(total, mean_factor)
         squares = zeros()
         for pixel in range(pixels):
-            for c in range(part * members, (part + 1) * members):
+            for c in range(part * part_channels, (part + 1) * part_channels):
                 deviation = subtract(load(inputs, pixel * layer.channels + c), mean)
                 squares = add_product(squares, deviation, deviation)
-        store(kept, part, mean)
-        inverses = ahead(kept, (layer.parts + part) * LANES)
-        store(inverses, 0, multiply(squares, share))
+        store(cache, part, mean)
+        inverse_stds = ahead(cache, (layer.parts + part) * LANES)
+        store(inverse_stds, 0, multiply(squares, mean_factor))
         for lane in range(LANES):
-            inverses[lane] = 1 / math.sqrt(inverses[lane] + EPSILON)
-        inverse = load(inverses, 0)
+            inverse_stds[lane] = 1 / math.sqrt(inverse_stds[lane] + EPSILON)
+        inverse_std = load(inverse_stds, 0)
         for pixel in range(pixels):
-            for c in range(part * members, (part + 1) * members):
+            for c in range(part * part_channels, (part + 1) * part_channels):
                 i = pixel * layer.channels + c
-                normalised = multiply(subtract(load(inputs, i), mean), inverse)
+                normalised = multiply(subtract(load(inputs, i), mean), inverse_std)
                 value = add_product(splat(biases[c]), normalised, splat(scales[c]))
                 if layer.adds:
-                    value = add(value, load(other, i))
+                    value = add(value, load(shortcut, i))
                 if finish == RELU:
                     value = maximum(value, zeros())
                 store(outputs, i, value)
@@ -231,37 +237,39 @@ def groupnorm_forward(row, finish, scales, biases, kept, inputs, other, outputs)
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 7)
 def groupnorm_backward(
-    row, start, finish, needs_grads, scales, kept, inputs, output_grads, input_grads, scale_gradient, bias_gradient
+    row, start, finish, needs_grads, scales, cache, inputs, output_grads, input_grads, scale_gradient, bias_gradient
 ):
     """Compute the input gradients for 16 samples, and add to the gradients of the scales and biases."""
     layer = fields(row)
-    members = layer.channels // layer.parts
+    part_channels = layer.channels // layer.parts
     pixels = layer.height * layer.width
-    share = splat(np.float32(-1 / (members * pixels)))
+    mean_factor = splat(np.float32(-1 / (part_channels * pixels)))
     for part in range(layer.parts):
-        mean, inverse = load(kept, part), load(kept, layer.parts + part)
+        mean, inverse_std = load(cache, part), load(cache, layer.parts + part)
         grads = products = zeros()
-        for c in range(part * members, (part + 1) * members):
-            total = by_value = zeros()
+        for c in range(part * part_channels, (part + 1) * part_channels):
+            total = weighted_total = zeros()
             for pixel in range(pixels):
                 i = pixel * layer.channels + c
                 grad = load(output_grads, i)
                 total = add(total, grad)
-                by_value = add_product(by_value, grad, multiply(subtract(load(inputs, i), mean), inverse))
-            scale_gradient[c] += sum_lanes(by_value)
+                weighted_total = add_product(
+                    weighted_total, grad, multiply(subtract(load(inputs, i), mean), inverse_std)
+                )
+            scale_gradient[c] += sum_lanes(weighted_total)
             bias_gradient[c] += sum_lanes(total)
             grads = add_product(grads, total, splat(scales[c]))
-            products = add_product(products, by_value, splat(scales[c]))
+            products = add_product(products, weighted_total, splat(scales[c]))
         if not needs_grads:
             continue
-        constant, by_normalised = multiply(grads, share), multiply(products, share)
+        constant, normalised_factor = multiply(grads, mean_factor), multiply(products, mean_factor)
         for pixel in range(pixels):
-            for c in range(part * members, (part + 1) * members):
+            for c in range(part * part_channels, (part + 1) * part_channels):
                 i = pixel * layer.channels + c
                 value = load(inputs, i)
                 grad = add_product(constant, load(output_grads, i), splat(scales[c]))
-                grad = add_product(grad, multiply(subtract(value, mean), inverse), by_normalised)
-                grad = multiply(grad, inverse)
+                grad = add_product(grad, multiply(subtract(value, mean), inverse_std), normalised_factor)
+                grad = multiply(grad, inverse_std)
                 if start == ADD:
                     grad = add(grad, load(input_grads, i))
                 if finish == MASKED:

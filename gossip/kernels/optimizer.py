@@ -58,26 +58,26 @@ def adamw(segments, x, gradient, mean, square, step, rate, beta1, beta2, epsilon
 
     mean, square: moving averages of the gradient and of its square. step: counts from 1, to correct their bias.
     """
-    shrink, rate_now = np.float32(1 - rate * decay), np.float32(rate / (1 - beta1**step))
-    root = np.float32(1 / math.sqrt(1 - beta2**step))
+    shrink, step_size = np.float32(1 - rate * decay), np.float32(rate / (1 - beta1**step))
+    bias_correction2 = np.float32(1 / math.sqrt(1 - beta2**step))
     for row in range(segments.size):
         part = slice(segments[row].start, segments[row].end)
         if segments[row].kind == STATISTIC:
             move_statistics(x[part], gradient[part])
         else:
             adam(
-                x[part], gradient[part], mean[part], square[part], shrink, rate_now, root,
+                x[part], gradient[part], mean[part], square[part], shrink, step_size, bias_correction2,
                 np.float32(beta1), np.float32(beta2), np.float32(epsilon),
             )  # fmt: skip
 
 
 @kernel
-def adam(x, gradient, mean, square, shrink, rate, root, beta1, beta2, epsilon):
-    rest1, rest2 = np.float32(1) - beta1, np.float32(1) - beta2
+def adam(x, gradient, mean, square, shrink, rate, bias_correction2, beta1, beta2, epsilon):
+    one_minus_beta1, one_minus_beta2 = np.float32(1) - beta1, np.float32(1) - beta2
     for i in range(x.size):
-        mean[i] = beta1 * mean[i] + rest1 * gradient[i]
-        square[i] = beta2 * square[i] + rest2 * gradient[i] * gradient[i]
-        x[i] = shrink * x[i] - rate * mean[i] / (np.sqrt(square[i]) * root + epsilon)
+        mean[i] = beta1 * mean[i] + one_minus_beta1 * gradient[i]
+        square[i] = beta2 * square[i] + one_minus_beta2 * gradient[i] * gradient[i]
+        x[i] = shrink * x[i] - rate * mean[i] / (np.sqrt(square[i]) * bias_correction2 + epsilon)
 
 
 @kernel
@@ -99,16 +99,16 @@ def norm_of(segments, gradient):
 
 
 @kernel
-def clip(segments, gradient, longest):
-    """Scale the gradient down to a norm of `longest` at most (Pascanu et al. 2013, arXiv 1211.5063).
+def clip(segments, gradient, max_norm):
+    """Scale the gradient down to a norm of `max_norm` at most (Pascanu et al. 2013, arXiv 1211.5063).
 
     Returns the norm before clipping.
     """
-    length = norm_of(segments, gradient)
-    if length > longest:
-        factor = np.float32(longest / length)
+    norm = norm_of(segments, gradient)
+    if norm > max_norm:
+        factor = np.float32(max_norm / norm)
         for row in range(segments.size):
             if segments[row].kind == TRAINED:
                 for i in range(segments[row].start, segments[row].end):
                     gradient[i] *= factor
-    return length
+    return norm

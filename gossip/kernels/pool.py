@@ -26,12 +26,12 @@ from gossip.kernels.tile import ADD, MASKED, SIZE
 
 
 @shared(LAYER, *(POINTER,) * 2)
-def maxpool_forward(row_of_table, inputs, outputs):
+def maxpool_forward(layer_row, inputs, outputs):
     """Compute max pooling.
 
     outputs[y, x, c] = the largest of inputs[y * kernel + row, x * kernel + column, c]; NaN if one is NaN.
     """
-    layer = fields(row_of_table)
+    layer = fields(layer_row)
     for y in range(layer.out_height):
         for x in range(layer.out_width):
             for c in range(layer.channels):
@@ -45,9 +45,9 @@ def maxpool_forward(row_of_table, inputs, outputs):
 
 
 @shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 4)
-def maxpool_backward(row_of_table, start, finish, inputs, outputs, output_grads, input_grads):
+def maxpool_backward(layer_row, start, finish, inputs, outputs, output_grads, input_grads):
     """The gradient of an output goes to the first input that equals it; the others get 0."""
-    layer = fields(row_of_table)
+    layer = fields(layer_row)
     for y in range(layer.out_height):
         for x in range(layer.out_width):
             for c in range(layer.channels):
@@ -69,10 +69,10 @@ def maxpool_backward(row_of_table, start, finish, inputs, outputs, output_grads,
 
 
 @shared(LAYER, *(POINTER,) * 2)
-def meanpool_forward(row_of_table, inputs, outputs):
+def meanpool_forward(layer_row, inputs, outputs):
     """outputs[y, x, c] = the mean of inputs[y * kernel + row, x * kernel + column, c]."""
-    layer = fields(row_of_table)
-    share = splat(np.float32(1.0 / (layer.kernel * layer.kernel)))
+    layer = fields(layer_row)
+    inverse_area = splat(np.float32(1.0 / (layer.kernel * layer.kernel)))
     for y in range(layer.out_height):
         for x in range(layer.out_width):
             for c in range(layer.channels):
@@ -81,23 +81,23 @@ def meanpool_forward(row_of_table, inputs, outputs):
                 for row in range(layer.kernel):
                     for column in range(layer.kernel):
                         total = add(total, load(inputs, corner + (row * layer.width + column) * layer.channels))
-                store(outputs, (y * layer.out_width + x) * layer.channels + c, multiply(total, share))
+                store(outputs, (y * layer.out_width + x) * layer.channels + c, multiply(total, inverse_area))
 
 
 @shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 3)
-def meanpool_backward(row_of_table, start, finish, inputs, output_grads, input_grads):
+def meanpool_backward(layer_row, start, finish, inputs, output_grads, input_grads):
     """Every input gets an equal share of its output's gradient."""
-    layer = fields(row_of_table)
-    share = splat(np.float32(1.0 / (layer.kernel * layer.kernel)))
+    layer = fields(layer_row)
+    inverse_area = splat(np.float32(1.0 / (layer.kernel * layer.kernel)))
     for y in range(layer.out_height):
         for x in range(layer.out_width):
             for c in range(layer.channels):
                 corner = (y * layer.kernel * layer.width + x * layer.kernel) * layer.channels + c
-                part = multiply(load(output_grads, (y * layer.out_width + x) * layer.channels + c), share)
+                window_grad = multiply(load(output_grads, (y * layer.out_width + x) * layer.channels + c), inverse_area)
                 for row in range(layer.kernel):
                     for column in range(layer.kernel):
                         i = corner + (row * layer.width + column) * layer.channels
-                        grad = where_positive(load(inputs, i), part) if finish == MASKED else part
+                        grad = where_positive(load(inputs, i), window_grad) if finish == MASKED else window_grad
                         if start == ADD:
                             grad = add(grad, load(input_grads, i))
                         store(input_grads, i, grad)

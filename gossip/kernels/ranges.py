@@ -40,7 +40,7 @@ def _ranges() -> np.ndarray:
 
 RANGES = _ranges()
 # The factor of `next_range` for g = 0, precomputed because three blocks in four need it.
-_QUIET = (0.002 / (LARGE_SHARE_WANTED + 0.002)) ** 0.3
+_SHRINK_FACTOR = (0.002 / (LARGE_SHARE_WANTED + 0.002)) ** 0.3
 
 
 @kernel
@@ -58,7 +58,7 @@ def range_codes(ranges, codes):
 
 
 @kernel
-def next_range(own, message, large_share, floor, ceiling):
+def next_range(local_range, peer_range, large_share, floor, ceiling):
     """Return a block's range after a successful mix. This feedback keeps failures rare and the lattice fine.
 
     1. Take the geometric mean of both ranges, or the larger one if they differ by more than a factor of 3. A range
@@ -80,24 +80,24 @@ def next_range(own, message, large_share, floor, ceiling):
         floor: See `range_floor`.
         ceiling: See `range_ceiling`.
     """
-    if message > 3.0 * own or own > 3.0 * message:
-        met = max(own, message)
+    if peer_range > 3.0 * local_range or local_range > 3.0 * peer_range:
+        new_range = max(local_range, peer_range)
     else:
-        met = math.sqrt(own * message)
-    factor = _QUIET if large_share == 0.0 else ((large_share + 0.002) / (LARGE_SHARE_WANTED + 0.002)) ** 0.3
-    met *= min(factor, 1.5)
-    met = min(met, GROWTH_MAX * own)
-    met = min(met, max(own, ceiling))
-    return bounded_range(max(met, floor))
+        new_range = math.sqrt(local_range * peer_range)
+    factor = _SHRINK_FACTOR if large_share == 0.0 else ((large_share + 0.002) / (LARGE_SHARE_WANTED + 0.002)) ** 0.3
+    new_range *= min(factor, 1.5)
+    new_range = min(new_range, GROWTH_MAX * local_range)
+    new_range = min(new_range, max(local_range, ceiling))
+    return bounded_range(max(new_range, floor))
 
 
 @kernel
-def range_after_failure(own, message, ceiling):
+def range_after_failure(local_range, offer_range, ceiling):
     """Return a block's range after a decoding failure: both sides raise it to 1.5 times the offer's range.
 
     Scaling our own range instead would compound when several exchanges are in flight. GROWTH_MAX does not apply.
     """
-    return bounded_range(max(own, min(FAILURE_GROWTH * message, ceiling)))
+    return bounded_range(max(local_range, min(FAILURE_GROWTH * offer_range, ceiling)))
 
 
 @kernel
@@ -113,17 +113,17 @@ def range_floor(drift):
 
 
 @kernel
-def range_ceiling(median, squared_size):
+def range_ceiling(median, squared_norm):
     """Return the range at which growth stops: 16 times the larger of our median range and the block's rms.
 
     It keeps a peer that fails on purpose from widening our ranges until nothing is mixed. The median alone would
     exclude layers with large weights for good: their nodes differ by more, so that every exchange fails.
     """
-    return CEILING_MULTIPLE * max(median, math.sqrt(squared_size / BLOCK))
+    return CEILING_MULTIPLE * max(median, math.sqrt(squared_norm / BLOCK))
 
 
 @kernel
-def range_in_use(known, floor):
+def range_in_use(stored_range, floor):
     """The range to use: at least the floor, and RANGE_FIRST for a block that never moved."""
-    size = max(known, floor)
+    size = max(stored_range, floor)
     return bounded_range(size if size > 0.0 else RANGE_FIRST)

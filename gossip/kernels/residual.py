@@ -3,7 +3,7 @@
 He et al., "Deep Residual Learning for Image Recognition" (CVPR 2016, arXiv 1512.03385). If the earlier tensor is
 larger, only every `stride`-th row and column of it is added. Channels that it lacks stay as they are (the paper's
 option A, which has no parameters). Images are float32[row][column][channel][16], one group of samples. `layer` is a row
-of table.py's table: its input is the earlier tensor, `other`.
+of table.py's table: its input is the earlier tensor, `shortcut`.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from gossip.kernels.tile import ADD, MASKED, RELU, SIZE
 
 
 @shared(LAYER, SIZE, *(POINTER,) * 3)
-def sum_forward(row, finish, inputs, other, outputs):
+def sum_forward(row, finish, inputs, shortcut, outputs):
     """Compute outputs = inputs + shortcut. `finish` is PLAIN or RELU."""
     layer = fields(row)
     for y in range(layer.out_height):
         for x in range(layer.out_width):
-            here = (y * layer.out_width + x) * layer.out_channels
-            there = (y * layer.width + x) * layer.stride * layer.channels
+            out_index = (y * layer.out_width + x) * layer.out_channels
+            shortcut_index = (y * layer.width + x) * layer.stride * layer.channels
             for c in range(layer.out_channels):
-                value = load(inputs, here + c)
-                from_c = c - layer.padding
-                if 0 <= from_c < layer.channels:
-                    value = add(value, load(other, there + from_c))
+                value = load(inputs, out_index + c)
+                shortcut_channel = c - layer.padding
+                if 0 <= shortcut_channel < layer.channels:
+                    value = add(value, load(shortcut, shortcut_index + shortcut_channel))
                 if finish == RELU:
                     value = maximum(value, zeros())
-                store(outputs, here + c, value)
+                store(outputs, out_index + c, value)
 
 
 @shared(*(SIZE,) * 3, *(POINTER,) * 3)
@@ -45,21 +45,21 @@ def pass_grads(count, start, finish, values, output_grads, input_grads):
 
 
 @shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 3)
-def shortcut_backward(row, start, finish, other, output_grads, other_grads):
+def shortcut_backward(row, start, finish, shortcut, output_grads, shortcut_grads):
     """Propagate the output gradients to the shortcut tensor, taking its stride and channel offset into account."""
     layer = fields(row)
     if start != ADD:
         for i in range(layer.height * layer.width * layer.channels):
-            store(other_grads, i, zeros())
+            store(shortcut_grads, i, zeros())
     for y in range(layer.out_height):
         for x in range(layer.out_width):
-            here = (y * layer.out_width + x) * layer.out_channels + layer.padding
-            there = (y * layer.width + x) * layer.stride * layer.channels
+            out_index = (y * layer.out_width + x) * layer.out_channels + layer.padding
+            shortcut_index = (y * layer.width + x) * layer.stride * layer.channels
             for c in range(min(layer.channels, layer.out_channels - layer.padding)):
-                grad = add(load(output_grads, here + c), load(other_grads, there + c))
+                grad = add(load(output_grads, out_index + c), load(shortcut_grads, shortcut_index + c))
                 if finish == MASKED:
-                    grad = where_positive(load(other, there + c), grad)
-                store(other_grads, there + c, grad)
+                    grad = where_positive(load(shortcut, shortcut_index + c), grad)
+                store(shortcut_grads, shortcut_index + c, grad)
 
 
 @shared(SIZE, *(POINTER,) * 2)

@@ -77,26 +77,26 @@ def loss_and_grad(table, x, gradient, samples, smoothing, work):
     size = work.values.shape[0] * LANES
     first, end = team.sample_range(batch, work)
     for start in range(first, end, size):
-        chunk = samples.picked[start : min(start + size, end)]
-        gather(samples, chunk, work)
-        forward(table, x, gradient, chunk.size, batch, work)
-        loss += softmax_loss(table[-1], samples.labels, chunk, smoothing, 1.0 / batch, work.values)
-        backward(table, x, gradient, start == first, chunk.size, batch, work)
+        micro_batch = samples.picked[start : min(start + size, end)]
+        gather(samples, micro_batch, work)
+        forward(table, x, gradient, micro_batch.size, batch, work)
+        loss += softmax_loss(table[-1], samples.labels, micro_batch, smoothing, 1.0 / batch, work.values)
+        backward(table, x, gradient, start == first, micro_batch.size, batch, work)
     return loss / batch
 
 
 @kernel
-def loss_and_grad_together(table, x, gradient, others, samples, smoothing, work):
+def loss_and_grad_together(table, x, gradient, helper_gradients, samples, smoothing, work):
     """Run `loss_and_grad` on several threads. Each calls this with its own workspace, and all get the same loss.
 
-    `others`, float32[size - 1, n], holds the partial gradients of the helper threads. Their sum is added to `gradient`.
+    `helper_gradients`, float32[size - 1, n], holds the partial gradients of the helper threads. Their sum is added to `gradient`.
     """
-    own = gradient if work.me == 0 else others[work.me - 1]
-    loss = loss_and_grad(table, x, own, samples, smoothing, work)
+    thread_gradient = gradient if work.me == 0 else helper_gradients[work.me - 1]
+    loss = loss_and_grad(table, x, thread_gradient, samples, smoothing, work)
     work.sums[0] = loss
     team.add_up(work.sums, 1, work)
     loss = work.sums[0]
-    team.gather_gradients(gradient, others, work)
+    team.gather_gradients(gradient, helper_gradients, work)
     return loss
 
 
@@ -105,16 +105,16 @@ def evaluate(table, x, samples, work, predictions):
     """Return the summed loss of the samples, and write their predicted classes to `predictions`, uint16[batch]."""
     prepare(table, x, work.prepared)
     loss = 0.0
-    last, values = table[-1], work.values
+    last_layer, values = table[-1], work.values
     size = values.shape[0] * LANES
     for start in range(0, samples.picked.size, size):
-        chunk = samples.picked[start : start + size]
-        gather(samples, chunk, work)
-        forward(table, x, x, chunk.size, 0, work)
-        loss += softmax_loss(last, samples.labels, chunk, 0.0, 1.0, values)
-        for sample in range(chunk.size):
-            logits = at(values, sample // LANES * values.shape[1] + last.output_at)
-            predictions[start + sample] = likeliest(logits, last.out_channels, sample % LANES)
+        micro_batch = samples.picked[start : start + size]
+        gather(samples, micro_batch, work)
+        forward(table, x, x, micro_batch.size, 0, work)
+        loss += softmax_loss(last_layer, samples.labels, micro_batch, 0.0, 1.0, values)
+        for sample in range(micro_batch.size):
+            logits = at(values, sample // LANES * values.shape[1] + last_layer.output_at)
+            predictions[start + sample] = likeliest(logits, last_layer.out_channels, sample % LANES)
     return loss
 
 
@@ -122,24 +122,24 @@ def evaluate(table, x, samples, work, predictions):
 
 
 @kernel
-def gather(samples, chunk, work):
+def gather(samples, micro_batch, work):
     """Normalise the samples of a micro-batch, and transpose them into the input tensor [group, feature, lane].
 
     Pixels and float32 features come in one type of array, so that a step is compiled once for both.
     """
     features, values, scratch = samples.scale.size, work.values, work.scratch
     width = -(-features // LANES) * LANES
-    for group in range(-(-chunk.size // LANES)):
+    for group in range(-(-micro_batch.size // LANES)):
         for lane in range(LANES):
             row = scratch[lane * width : lane * width + features]
             sample = group * LANES + lane
-            work.live[group, lane] = sample < chunk.size
-            if sample >= chunk.size:
+            work.live[group, lane] = sample < micro_batch.size
+            if sample >= micro_batch.size:
                 row[:] = 0
             elif samples.images.shape[1] == features:
-                normalise(samples.images[chunk[sample]], samples.scale, samples.shift, row)
+                normalise(samples.images[micro_batch[sample]], samples.scale, samples.shift, row)
             else:
-                normalise(samples.images[chunk[sample]].view(np.float32), samples.scale, samples.shift, row)
+                normalise(samples.images[micro_batch[sample]].view(np.float32), samples.scale, samples.shift, row)
         for first in range(0, features, LANES):
             transpose(at(scratch, first), width, at(values, group * values.shape[1] + first * LANES), LANES)
 
@@ -174,16 +174,16 @@ def prepare(table, x, prepared):
         row = row_of(table, index)
         layer = fields(row)
         if layer.kind == CONV:
-            weights, turned = at(x, layer.weights_at), at(prepared, layer.prepared_at)
+            weights, flipped = at(x, layer.weights_at), at(prepared, layer.prepared_at)
             if layer.needs_input_grads:
-                conv.turn_weights(row, weights, turned)
+                conv.turn_weights(row, weights, flipped)
             if layer.winograd:
                 m, count = layer.winograd, layer.out_channels * layer.channels
-                there = ahead(turned, layer.kernel**2 * count)
-                transform_weights(m, layer.kernel, layer.out_channels, layer.channels, weights, there)
+                forward_weights = ahead(flipped, layer.kernel**2 * count)
+                transform_weights(m, layer.kernel, layer.out_channels, layer.channels, weights, forward_weights)
                 if layer.needs_input_grads:
-                    back = ahead(there, (m + layer.kernel - 1) ** 2 * count)
-                    transform_weights(m, layer.kernel, layer.channels, layer.out_channels, turned, back)
+                    backward_weights = ahead(forward_weights, (m + layer.kernel - 1) ** 2 * count)
+                    transform_weights(m, layer.kernel, layer.channels, layer.out_channels, flipped, backward_weights)
 
 
 # -- Forward pass --------------------------------------------------------------------------------------------
@@ -208,38 +208,38 @@ def forward(table, x, gradient, count, batch, work):
 def forward_affine(row, x, groups, work):
     """Run the forward pass of a dense layer or a convolution."""
     layer = fields(row)
-    values, gap = work.values, work.values.shape[1]
+    values, group_stride = work.values, work.values.shape[1]
     inputs, outputs = at(values, layer.input_at), at(values, layer.output_at)
     weights, biases = at(x, layer.weights_at), at(x, layer.biases_at)
     finish = RELU if layer.has_relu else PLAIN
     if layer.kind == DENSE:
-        dense.dense_forward(row, finish, groups, gap, weights, biases, inputs, outputs)
+        dense.dense_forward(row, finish, groups, group_stride, weights, biases, inputs, outputs)
     elif layer.winograd:
         transformed = at(work.prepared, layer.prepared_at + layer.kernel**2 * layer.channels * layer.out_channels)
-        winograd_forward(row, finish, groups, gap, transformed, biases, inputs, outputs, at(work.scratch, 0))
+        winograd_forward(row, finish, groups, group_stride, transformed, biases, inputs, outputs, at(work.scratch, 0))
     else:
-        conv.conv_forward(row, finish, groups, gap, weights, biases, inputs, outputs)
+        conv.conv_forward(row, finish, groups, group_stride, weights, biases, inputs, outputs)
 
 
 @kernel
 def forward_batchnorm(row, x, gradient, count, batch, work):
     """Run the forward pass of a batch normalisation. In training, it needs all of this thread's samples at once."""
     layer = fields(row)
-    values, gap, sums = work.values, work.values.shape[1], at(work.sums, 0)
+    values, group_stride, sums = work.values, work.values.shape[1], at(work.sums, 0)
     groups = -(-count // LANES)
-    inputs, kept = at(values, layer.input_at), at(work.prepared, layer.prepared_at)
+    inputs, cache = at(values, layer.input_at), at(work.prepared, layer.prepared_at)
     statistics = at(x, layer.statistics_at)
     if batch and not layer.keeps_statistics:
-        norm.batch_statistics(row, groups, gap, at(work.live, 0), inputs, sums)
+        norm.batch_statistics(row, groups, group_stride, at(work.live, 0), inputs, sums)
         team.add_up(work.sums, 2 * layer.channels, work)
         statistics_gradient = at(gradient, layer.statistics_at)
-        norm.batchnorm_begin(row, batch, sums, statistics, statistics_gradient, kept)
+        norm.batchnorm_begin(row, batch, sums, statistics, statistics_gradient, cache)
         if work.me > 0:
             gradient[layer.statistics_at : layer.statistics_at + 2 * layer.channels] = 0
     else:
-        norm.batchnorm_recall(row, statistics, kept)
+        norm.batchnorm_recall(row, statistics, cache)
     norm.batchnorm_forward(
-        row, RELU if layer.has_relu else PLAIN, groups, gap, at(x, layer.weights_at), at(x, layer.biases_at), kept,
+        row, RELU if layer.has_relu else PLAIN, groups, group_stride, at(x, layer.weights_at), at(x, layer.biases_at), cache,
         inputs, at(values, layer.other_at), at(values, layer.output_at),
     )  # fmt: skip
 
@@ -249,17 +249,17 @@ def forward_group(row, x, begin, values):
     """Run the forward pass of a pooling, group normalisation, sum or ReLU layer on one group of 16 samples."""
     layer = fields(row)
     inputs, outputs = at(values, begin + layer.input_at), at(values, begin + layer.output_at)
-    other = at(values, begin + layer.other_at)
+    shortcut = at(values, begin + layer.other_at)
     finish = RELU if layer.has_relu else PLAIN
     if layer.kind == MAXPOOL:
         pool.maxpool_forward(row, inputs, outputs)
     elif layer.kind == MEANPOOL:
         pool.meanpool_forward(row, inputs, outputs)
     elif layer.kind == GROUPNORM:
-        scales, biases, kept = at(x, layer.weights_at), at(x, layer.biases_at), at(values, begin + layer.kept_at)
-        norm.groupnorm_forward(row, finish, scales, biases, kept, inputs, other, outputs)
+        scales, biases, cache = at(x, layer.weights_at), at(x, layer.biases_at), at(values, begin + layer.kept_at)
+        norm.groupnorm_forward(row, finish, scales, biases, cache, inputs, shortcut, outputs)
     elif layer.kind == SUM:
-        residual.sum_forward(row, finish, inputs, other, outputs)
+        residual.sum_forward(row, finish, inputs, shortcut, outputs)
     else:
         residual.relu_forward(layer.height * layer.width * layer.channels, inputs, outputs)
 
@@ -282,9 +282,12 @@ def backward(table, x, gradient, is_first, count, batch, work):
         for group in range(-(-count // LANES)):
             begin = group * work.values.shape[1]
             if layer.adds and layer.needs_other_grads:
-                other, grads = at(work.values, begin + layer.other_at), at(work.values, begin + layer.output_grads_at)
-                other_grads = at(work.values, begin + layer.other_grads_at)
-                residual.shortcut_backward(row, layer.other_start, layer.other_finish, other, grads, other_grads)
+                shortcut, grads = (
+                    at(work.values, begin + layer.other_at),
+                    at(work.values, begin + layer.output_grads_at),
+                )
+                shortcut_grads = at(work.values, begin + layer.other_grads_at)
+                residual.shortcut_backward(row, layer.other_start, layer.other_finish, shortcut, grads, shortcut_grads)
             if layer.kind > CONV and layer.kind != BATCHNORM:
                 backward_group(row, x, gradient, begin, work.values)
 
@@ -293,43 +296,64 @@ def backward(table, x, gradient, is_first, count, batch, work):
 def backward_dense(row, x, gradient, is_first, groups, work):
     """Backpropagate through a dense layer, computing only the gradients that trainable layers need."""
     layer = fields(row)
-    values, gap = work.values, work.values.shape[1]
+    values, group_stride = work.values, work.values.shape[1]
     inputs, input_grads = at(values, layer.input_at), at(values, layer.input_grads_at)
     output_grads = at(values, layer.output_grads_at)
     if layer.needs_gradient:
         weight_gradient, bias_gradient = at(gradient, layer.weights_at), at(gradient, layer.biases_at)
         dense.dense_gradient(
-            row, is_first, groups, gap, inputs, output_grads, weight_gradient, bias_gradient, at(work.scratch, 0)
+            row,
+            is_first,
+            groups,
+            group_stride,
+            inputs,
+            output_grads,
+            weight_gradient,
+            bias_gradient,
+            at(work.scratch, 0),
         )
     if layer.needs_input_grads:
         weights = at(x, layer.weights_at)
-        dense.dense_backward(row, layer.start, layer.finish, groups, gap, weights, output_grads, inputs, input_grads)
+        dense.dense_backward(
+            row, layer.start, layer.finish, groups, group_stride, weights, output_grads, inputs, input_grads
+        )
 
 
 @kernel
 def backward_conv(row, gradient, groups, work):
     """Backpropagate through a convolution, computing only the gradients that trainable layers need."""
     layer = fields(row)
-    values, gap, scratch = work.values, work.values.shape[1], at(work.scratch, 0)
+    values, group_stride, scratch = work.values, work.values.shape[1], at(work.scratch, 0)
     inputs, input_grads = at(values, layer.input_at), at(values, layer.input_grads_at)
     output_grads = at(values, layer.output_grads_at)
-    m, turned = layer.winograd, at(work.prepared, layer.prepared_at)
+    m, flipped = layer.winograd, at(work.prepared, layer.prepared_at)
     if layer.needs_gradient:
         weight_gradient, bias_gradient = at(gradient, layer.weights_at), at(gradient, layer.biases_at)
         if m:
-            winograd_gradient(row, groups, gap, inputs, output_grads, weight_gradient, bias_gradient, scratch)
+            winograd_gradient(row, groups, group_stride, inputs, output_grads, weight_gradient, bias_gradient, scratch)
         else:
-            conv.conv_gradient(row, groups, gap, inputs, output_grads, weight_gradient, bias_gradient, scratch)
+            conv.conv_gradient(row, groups, group_stride, inputs, output_grads, weight_gradient, bias_gradient, scratch)
     if not layer.needs_input_grads:
         return
     if m:
-        before = layer.kernel**2 + (m + layer.kernel - 1) ** 2  # skip the flipped and the forward weights
-        transformed = ahead(turned, before * layer.channels * layer.out_channels)
+        skipped_taps = layer.kernel**2 + (m + layer.kernel - 1) ** 2  # skip the flipped and the forward weights
+        transformed = ahead(flipped, skipped_taps * layer.channels * layer.out_channels)
         winograd_backward(
-            row, layer.start, layer.finish, groups, gap, transformed, output_grads, inputs, input_grads, scratch
+            row,
+            layer.start,
+            layer.finish,
+            groups,
+            group_stride,
+            transformed,
+            output_grads,
+            inputs,
+            input_grads,
+            scratch,
         )
     else:
-        conv.conv_backward(row, layer.start, layer.finish, groups, gap, turned, output_grads, inputs, input_grads)
+        conv.conv_backward(
+            row, layer.start, layer.finish, groups, group_stride, flipped, output_grads, inputs, input_grads
+        )
 
 
 @kernel
@@ -338,22 +362,22 @@ def backward_batchnorm(row, x, gradient, count, batch, work):
     layer = fields(row)
     if not layer.needs_gradient and not layer.needs_input_grads:
         return
-    values, gap, sums = work.values, work.values.shape[1], at(work.sums, 0)
+    values, group_stride, sums = work.values, work.values.shape[1], at(work.sums, 0)
     groups = -(-count // LANES)
-    inputs, kept = at(values, layer.input_at), at(work.prepared, layer.prepared_at)
+    inputs, cache = at(values, layer.input_at), at(work.prepared, layer.prepared_at)
     output_grads = at(values, layer.output_grads_at)
-    norm.batchnorm_grads(row, groups, gap, kept, inputs, output_grads, sums)
+    norm.batchnorm_grads(row, groups, group_stride, cache, inputs, output_grads, sums)
     team.add_up(work.sums, 2 * layer.channels, work)
     if layer.needs_gradient and work.me == 0:
         for c in range(layer.channels):
-            r, d = kept[norm.R * layer.channels + c], kept[norm.D * layer.channels + c]
+            r, d = cache[norm.R * layer.channels + c], cache[norm.D * layer.channels + c]
             gradient[layer.weights_at + c] += r * sums[layer.channels + c] + d * sums[c]
             gradient[layer.biases_at + c] += sums[c]
     if layer.keeps_statistics:  # these are constants, so they have no part in the gradients
         work.sums[: 2 * layer.channels] = 0
     if layer.needs_input_grads:
         norm.batchnorm_backward(
-            row, layer.start, layer.finish, groups, gap, batch, at(work.live, 0), at(x, layer.weights_at), kept,
+            row, layer.start, layer.finish, groups, group_stride, batch, at(work.live, 0), at(x, layer.weights_at), cache,
             sums, inputs, output_grads, at(values, layer.input_grads_at),
         )  # fmt: skip
 

@@ -17,10 +17,10 @@ from gossip.kernels.compiling import kernel
 from gossip.kernels.exchange import CHECK_WEIGHTS, in_steps, low_bits
 from gossip.kernels.ranges import RANGES
 
-SENT = 32  # parity bits that are sent
+SYNDROME_BITS = 32  # parity bits that are sent
 # The columns of the parity-check matrix, 48 bits each. Any random words would work.
-COLUMNS = CHECK_WEIGHTS | CHECK_WEIGHTS[::-1] >> 16 << SENT
-SENT_MASK = 2**SENT - 1
+COLUMNS = CHECK_WEIGHTS | CHECK_WEIGHTS[::-1] >> 16 << SYNDROME_BITS
+SYNDROME_MASK = 2**SYNDROME_BITS - 1
 SUSPECTS = 36  # values that may be corrected; a few more than 32, since some columns depend on the others
 MARGINS = 64  # buckets for a value's distance from the decoding limit; a power of two
 
@@ -40,8 +40,8 @@ def compute(symbols, bits, syndromes, checks):
         syndrome = 0
         for c in range(BLOCK):
             syndrome ^= COLUMNS[c] & -(np.int64(symbols[n, c]) >> (bits - 1))
-        syndromes[n] = syndrome & SENT_MASK
-        checks[n] ^= syndrome >> SENT
+        syndromes[n] = syndrome & SYNDROME_MASK
+        checks[n] ^= syndrome >> SYNDROME_BITS
 
 
 @kernel
@@ -52,59 +52,59 @@ def restore(y, rows, bits, codes, syndromes, checks, symbols):
     checks: uint16[n]; `compute`'s change is undone where all bits are right.
     symbols: uint8[n * BLOCK], below 2^(bits - 1) before the call, and below 2^bits after it.
     """
-    y, symbols, highest = in_blocks(y), in_blocks(symbols), 1 << (bits - 1)
-    margins, suspects, per_turn = np.empty(BLOCK, np.uint8), np.empty(BLOCK, np.int64), 1.0 / highest
+    y, symbols, top_bit = in_blocks(y), in_blocks(symbols), 1 << (bits - 1)
+    margins, suspects, inverse_modulus = np.empty(BLOCK, np.uint8), np.empty(BLOCK, np.int64), 1.0 / top_bit
     for n in range(rows.size):
-        per_step, wrong = highest / RANGES[codes[n]], np.int64(syndromes[n])
+        inverse_step, mismatch = top_bit / RANGES[codes[n]], np.int64(syndromes[n])
         for c in range(BLOCK):
-            turns = (in_steps(y[rows[n], c], per_step) - symbols[n, c]) * per_turn
-            turn = np.floor(turns + 0.5)
-            margins[c] = low_bits(np.floor((0.5 - abs(turns - turn)) * 2 * (MARGINS - 1))) & (MARGINS - 1)
-            bit = low_bits(turn) & 1
-            symbols[n, c] += bit * highest
-            wrong ^= COLUMNS[c] & -bit
-        if wrong & SENT_MASK:
-            sort_places(margins, suspects)
-            errors = solve(suspects, wrong & SENT_MASK)
+            position = (in_steps(y[rows[n], c], inverse_step) - symbols[n, c]) * inverse_modulus
+            wrap = np.floor(position + 0.5)
+            margins[c] = low_bits(np.floor((0.5 - abs(position - wrap)) * 2 * (MARGINS - 1))) & (MARGINS - 1)
+            bit = low_bits(wrap) & 1
+            symbols[n, c] += bit * top_bit
+            mismatch ^= COLUMNS[c] & -bit
+        if mismatch & SYNDROME_MASK:
+            argsort_margins(margins, suspects)
+            errors = solve(suspects, mismatch & SYNDROME_MASK)
             for rank in range(SUSPECTS):
                 if errors >> rank & 1:
-                    symbols[n, suspects[rank]] ^= highest
-                    wrong ^= COLUMNS[suspects[rank]]
-        checks[n] ^= wrong >> SENT
+                    symbols[n, suspects[rank]] ^= top_bit
+                    mismatch ^= COLUMNS[suspects[rank]]
+        checks[n] ^= mismatch >> SYNDROME_BITS
 
 
 @kernel
-def sort_places(margins, places):
-    """Write the indices that sort `margins`, uint8[BLOCK], to `places`, int64[BLOCK], by counting sort."""
+def argsort_margins(margins, order):
+    """Write the indices that sort `margins`, uint8[BLOCK], to `order`, int64[BLOCK], by counting sort."""
     starts = np.zeros(MARGINS + 1, np.int64)
     for c in range(BLOCK):
         starts[margins[c] + 1] += 1
     for margin in range(MARGINS):
         starts[margin + 1] += starts[margin]
     for c in range(BLOCK):
-        places[starts[margins[c]]] = c
+        order[starts[margins[c]]] = c
         starts[margins[c]] += 1
 
 
 @kernel
-def solve(suspects, wrong):
-    """Find the earliest suspects whose columns add up to `wrong`, by Gaussian elimination modulo 2.
+def solve(suspects, mismatch):
+    """Find the earliest suspects whose columns add up to `mismatch`, by Gaussian elimination modulo 2.
 
     Returns a bit for each of the first SUSPECTS; 0 if there is no solution among them.
     """
-    reduced, made_of, count, errors = np.empty(SUSPECTS, np.int64), np.empty(SUSPECTS, np.int64), 0, 0
+    reduced, combinations, count, errors = np.empty(SUSPECTS, np.int64), np.empty(SUSPECTS, np.int64), 0, 0
     for rank in range(SUSPECTS):
-        column, parts = COLUMNS[suspects[rank]] & SENT_MASK, 1 << rank
-        for earlier in range(count):
-            if column & reduced[earlier] & -reduced[earlier]:  # the pivot is a column's lowest bit
-                column ^= reduced[earlier]
-                parts ^= made_of[earlier]
+        column, combination = COLUMNS[suspects[rank]] & SYNDROME_MASK, 1 << rank
+        for pivot in range(count):
+            if column & reduced[pivot] & -reduced[pivot]:  # the pivot is a column's lowest bit
+                column ^= reduced[pivot]
+                combination ^= combinations[pivot]
         if column:
-            reduced[count], made_of[count] = column, parts
+            reduced[count], combinations[count] = column, combination
             count += 1
-            if wrong & column & -column:
-                wrong ^= column
-                errors ^= parts
-                if not wrong:
+            if mismatch & column & -column:
+                mismatch ^= column
+                errors ^= combination
+                if not mismatch:
                     return errors
     return 0

@@ -21,10 +21,10 @@ from gossip.platforms.limits import YIELD_FUNCTION
 
 ARRIVED, GENERATION, STARTED, PARKED = (8 * index for index in range(4))  # indices into `flags`, a cache line apart
 TEAM_MAX = 64  # maximum number of threads; each has a flag at PARKED + its rank
-SPINS = 20_000  # spins (about 100 us) in waiting for the next step before a thread sleeps
-SPINS_AT_ONCE = 500  # spins at a barrier before a thread yields its core
+SPINS_BEFORE_SLEEP = 20_000  # spins (about 100 us) in waiting for the next step before a thread sleeps
+SPINS_BEFORE_YIELD = 500  # spins at a barrier before a thread yields its core
 
-give_way = types.ExternalFunction(YIELD_FUNCTION, types.int32())
+yield_core = types.ExternalFunction(YIELD_FUNCTION, types.int32())
 
 
 @intrinsic
@@ -38,7 +38,7 @@ def fetch_add(typing_context, array, index, value):
 
 
 @intrinsic
-def fetch(typing_context, array, index):
+def atomic_load(typing_context, array, index):
     """Atomically read array[index]. array: int64."""
 
     def emit(context, builder, signature, args):
@@ -48,7 +48,7 @@ def fetch(typing_context, array, index):
 
 
 @intrinsic
-def exchange(typing_context, array, index, value):
+def atomic_exchange(typing_context, array, index, value):
     """Atomically array[index] = value; returns the value before. array: int64."""
 
     def emit(context, builder, signature, args):
@@ -58,7 +58,7 @@ def exchange(typing_context, array, index, value):
 
 
 @intrinsic
-def put(typing_context, array, index, value):
+def atomic_store(typing_context, array, index, value):
     """Atomically array[index] = value. array: int64."""
 
     def emit(context, builder, signature, args):
@@ -75,12 +75,14 @@ def pause(typing_context):
     def emit(context, builder, signature, args):
         machine, module, void = platform.machine(), builder.module, ir.VoidType()
         if machine in ("x86_64", "AMD64"):
-            kind = ir.FunctionType(void, [])
-            builder.call(cgutils.get_or_insert_function(module, kind, "llvm.x86.sse2.pause"), ())
+            function_type = ir.FunctionType(void, [])
+            builder.call(cgutils.get_or_insert_function(module, function_type, "llvm.x86.sse2.pause"), ())
         elif machine in ("aarch64", "arm64"):
-            number = ir.IntType(32)
-            kind = ir.FunctionType(void, [number])
-            builder.call(cgutils.get_or_insert_function(module, kind, "llvm.aarch64.hint"), (number(1),))  # yield
+            int32 = ir.IntType(32)
+            function_type = ir.FunctionType(void, [int32])
+            builder.call(
+                cgutils.get_or_insert_function(module, function_type, "llvm.aarch64.hint"), (int32(1),)
+            )  # yield
         return context.get_dummy_value()
 
     return types.void(), emit
@@ -91,21 +93,21 @@ def barrier(work):
     """Wait until all threads of the team are here."""
     if work.size == 1:
         return
-    turn = fetch(work.flags, GENERATION)
+    generation = atomic_load(work.flags, GENERATION)
     if fetch_add(work.flags, ARRIVED, 1) == work.size - 1:
-        put(work.flags, ARRIVED, 0)
+        atomic_store(work.flags, ARRIVED, 0)
         fetch_add(work.flags, GENERATION, 1)
         return
     spins = 0
-    while fetch(work.flags, GENERATION) == turn:
+    while atomic_load(work.flags, GENERATION) == generation:
         pause()
         spins += 1
-        if spins % SPINS_AT_ONCE == 0:
-            give_way()
+        if spins % SPINS_BEFORE_YIELD == 0:
+            yield_core()
 
 
 @kernel
-def share(count, work):
+def sample_range(count, work):
     """Return (first, end), this thread's part of `count` samples, aligned to groups of 16."""
     groups = -(-count // LANES)
     first, end = groups * work.me // work.size * LANES, groups * (work.me + 1) // work.size * LANES
@@ -129,31 +131,31 @@ def add_up(sums, count, work):
 
 
 @kernel
-def gather_gradients(total, others, work):
+def gather_gradients(total, helper_gradients, work):
     """Add the helpers' gradients, float32[size - 1, n], to `total`. Each thread sums one part of the vector."""
     barrier(work)
     first, end = total.size * work.me // work.size, total.size * (work.me + 1) // work.size
     for thread in range(work.size - 1):
-        part, sum_part = others[thread, first:end], total[first:end]
+        part, sum_part = helper_gradients[thread, first:end], total[first:end]
         for i in range(part.size):
             sum_part[i] += part[i]
     barrier(work)
 
 
 @kernel
-def started(flags, seen):
-    """Spin until a step after `seen` begins, and return True. Return False after SPINS_BEFORE_SLEEP spins."""
-    for _ in range(SPINS):
-        if fetch(flags, STARTED) != seen:
+def started(flags, last_step):
+    """Spin until a step after `last_step` begins, and return True. Return False after SPINS_BEFORE_SLEEP spins."""
+    for _ in range(SPINS_BEFORE_SLEEP):
+        if atomic_load(flags, STARTED) != last_step:
             return True
         pause()
     return False
 
 
 @kernel
-def has_started(flags, seen):
-    """Whether a step after number `seen` has begun."""
-    return fetch(flags, STARTED) != seen
+def has_started(flags, last_step):
+    """Whether a step after number `last_step` has begun."""
+    return atomic_load(flags, STARTED) != last_step
 
 
 @kernel
@@ -163,13 +165,13 @@ def start(flags):
 
 
 @kernel
-def park(flags, me, seen):
+def park(flags, me, last_step):
     """Mark this thread as about to sleep. Return False if a step has begun, so that nobody would wake it."""
-    exchange(flags, PARKED + me, 1)
-    return fetch(flags, STARTED) == seen or exchange(flags, PARKED + me, 0) == 0
+    atomic_exchange(flags, PARKED + me, 1)
+    return atomic_load(flags, STARTED) == last_step or atomic_exchange(flags, PARKED + me, 0) == 0
 
 
 @kernel
-def wake(flags, other):
+def wake(flags, rank):
     """Clear a thread's sleep flag, and return whether the caller has to wake it. This is True once per sleep."""
-    return exchange(flags, PARKED + other, 0) == 1
+    return atomic_exchange(flags, PARKED + rank, 0) == 1

@@ -28,8 +28,8 @@ from gossip.kernels.target import REGISTER_FLOATS, REGISTERS
 def tile_size(register_floats, registers):
     """Return (rows, vectors) of the largest tile whose sums fit into the registers beside the operands."""
     vectors = 2 if register_floats >= LANES else 1
-    held = vectors * -(-LANES // register_floats)  # registers for the sums of a row
-    return min(8, (registers - held - 1) // held), vectors
+    row_registers = vectors * -(-LANES // register_floats)  # registers for the sums of a row
+    return min(8, (registers - row_registers - 1) // row_registers), vectors
 
 
 ROWS, VECTORS = tile_size(REGISTER_FLOATS, REGISTERS)
@@ -59,22 +59,22 @@ def _multiply(
     """Emit the code of `multiply` inline, with one specialised version for each tile size."""
 
     def emit(context, builder, signature, args):
-        given = dict(zip(_PARAMETERS, args, strict=True))
-        done = builder.append_basic_block("tiles.done")
+        arguments = dict(zip(_PARAMETERS, args, strict=True))
+        end_block = builder.append_basic_block("tiles.done")
         default = builder.append_basic_block("tiles.none")
-        width = given["rows"].type
-        code = builder.add(builder.mul(given["vectors"], ir.Constant(width, 64)), given["rows"])
+        int_type = arguments["rows"].type
+        code = builder.add(builder.mul(arguments["vectors"], ir.Constant(int_type, 64)), arguments["rows"])
         switch = builder.switch(code, default)
         for count in range(1, VECTORS + 1):
             for height in range(1, ROWS + 1):
                 block = builder.append_basic_block(f"tile.{height}x{count}")
-                switch.add_case(ir.Constant(width, 64 * count + height), block)
+                switch.add_case(ir.Constant(int_type, 64 * count + height), block)
                 builder.position_at_end(block)
-                _Tile(builder, given, height, count).emit()
-                builder.branch(done)
+                _Tile(builder, arguments, height, count).emit()
+                builder.branch(end_block)
         builder.position_at_end(default)
         builder.unreachable()
-        builder.position_at_end(done)
+        builder.position_at_end(end_block)
         return context.get_dummy_value()
 
     return types.void(*_TYPES), emit
@@ -83,11 +83,11 @@ def _multiply(
 class _Tile:
     """Emits the LLVM code for tiles of one size."""
 
-    def __init__(self, builder, given, rows, vectors) -> None:
-        self.builder, self.given = builder, given
+    def __init__(self, builder, arguments, rows, vectors) -> None:
+        self.builder, self.arguments = builder, arguments
         self.cells = [(row, vector) for row in range(rows) for vector in range(vectors)]
         self.rows, self.vectors = range(rows), range(vectors)
-        self.size = given["steps"].type
+        self.size = arguments["steps"].type
 
     def emit(self) -> None:
         cells = self._begin()
@@ -111,27 +111,28 @@ class _Tile:
         """for _ in range(count): cells = body(pointers, cells), each pointer advanced by its stride after it."""
         builder = self.builder
         names = ("left", "right")
-        first = [self.given[pointer] if isinstance(pointer, str) else pointer for pointer in pointers]
-        before = builder.block
+        first = [self.arguments[pointer] if isinstance(pointer, str) else pointer for pointer in pointers]
+        entry_block = builder.block
         block = builder.append_basic_block(count)
         builder.branch(block)
         builder.position_at_end(block)
         index = builder.phi(self.size)
-        index.add_incoming(ir.Constant(self.size, 0), before)
-        moving = [builder.phi(pointer.type) for pointer in first]
-        held = [builder.phi(VECTOR) for _ in cells]
-        for phi, value in zip((*moving, *held), (*first, *cells), strict=True):
-            phi.add_incoming(value, before)
-        cells = body(moving, held)
-        advanced = [
-            builder.gep(pointer, [self.given[name + stride]]) for name, pointer in zip(names, moving, strict=True)
+        index.add_incoming(ir.Constant(self.size, 0), entry_block)
+        pointer_phis = [builder.phi(pointer.type) for pointer in first]
+        sum_phis = [builder.phi(VECTOR) for _ in cells]
+        for phi, value in zip((*pointer_phis, *sum_phis), (*first, *cells), strict=True):
+            phi.add_incoming(value, entry_block)
+        cells = body(pointer_phis, sum_phis)
+        next_pointers = [
+            builder.gep(pointer, [self.arguments[name + stride]])
+            for name, pointer in zip(names, pointer_phis, strict=True)
         ]
-        following = builder.add(index, ir.Constant(self.size, 1))
-        for phi, value in zip((index, *moving, *held), (following, *advanced, *cells), strict=True):
+        next_index = builder.add(index, ir.Constant(self.size, 1))
+        for phi, value in zip((index, *pointer_phis, *sum_phis), (next_index, *next_pointers, *cells), strict=True):
             phi.add_incoming(value, builder.block)
-        after = builder.append_basic_block(f"{count}.done")
-        builder.cbranch(builder.icmp_signed("<", following, self.given[count]), block, after)
-        builder.position_at_end(after)
+        exit_block = builder.append_basic_block(f"{count}.done")
+        builder.cbranch(builder.icmp_signed("<", next_index, self.arguments[count]), block, exit_block)
+        builder.position_at_end(exit_block)
         return cells
 
     def _begin(self):
@@ -139,13 +140,15 @@ class _Tile:
         zero = ir.Constant(VECTOR, None)
 
         def biases():
-            numbers = [self.builder.load(self.builder.gep(self.given["bias"], [self._constant(r)])) for r in self.rows]
+            numbers = [
+                self.builder.load(self.builder.gep(self.arguments["bias"], [self._constant(r)])) for r in self.rows
+            ]
             return [splat_number(self.builder, numbers[row]) for row, _ in self.cells]
 
-        def present():
+        def current_output():
             return [self._load(self._cell("out", *cell)) for cell in self.cells]
 
-        return self._choose("start", [zero] * len(self.cells), {BIASES: biases, ADD: present})
+        return self._choose("start", [zero] * len(self.cells), {BIASES: biases, ADD: current_output})
 
     def _finish(self, cells) -> None:
         builder, zero = self.builder, ir.Constant(VECTOR, None)
@@ -168,29 +171,29 @@ class _Tile:
     def _choose(self, name, otherwise, cases):
         """Emit a switch on the argument `name`, and return the selected case's values, or `otherwise` by default."""
         builder = self.builder
-        after = builder.append_basic_block(f"{name}.done")
-        switch = builder.switch(self.given[name], after)
-        arrivals = [(builder.block, otherwise)]
+        exit_block = builder.append_basic_block(f"{name}.done")
+        switch = builder.switch(self.arguments[name], exit_block)
+        incoming = [(builder.block, otherwise)]
         for value, case in cases.items():
             block = builder.append_basic_block(f"{name}.{value}")
             switch.add_case(self._constant(value), block)
             builder.position_at_end(block)
-            arrivals.append((block, case()))
-            builder.branch(after)
-        builder.position_at_end(after)
+            incoming.append((block, case()))
+            builder.branch(exit_block)
+        builder.position_at_end(exit_block)
         phis = [builder.phi(VECTOR) for _ in self.cells]
-        for block, values in arrivals:
+        for block, values in incoming:
             for phi, value in zip(phis, values, strict=True):
                 phi.add_incoming(value, block)
         return phis
 
     def _cell(self, base, row, vector):
-        return self._offset(self._offset(self.given[base], "out_row", row), "out_gap", vector)
+        return self._offset(self._offset(self.arguments[base], "out_row", row), "out_gap", vector)
 
     def _offset(self, pointer, stride, times):
         if times == 0:
             return pointer
-        return self.builder.gep(pointer, [self.builder.mul(self.given[stride], self._constant(times))])
+        return self.builder.gep(pointer, [self.builder.mul(self.arguments[stride], self._constant(times))])
 
     def _load(self, pointer):
         return self.builder.load(self.builder.bitcast(pointer, VECTOR.as_pointer()), align=4)

@@ -15,48 +15,50 @@ WATCHED_EVERY = 8  # a peer's mean update is tracked on every eighth coordinate 
 
 
 @kernel(fastmath={"reassoc"})
-def products(vector, blocks, levels, by):
+def products(vector, blocks, levels, scales):
     """Return (v . u, |v|^2 |u|^2) for an update u and the same blocks v of `vector`, float32[all blocks, BLOCK]."""
-    both = first = second = 0.0
+    dot = vector_squares = update_squares = 0.0
     for n in range(blocks.size):
         block = blocks[n]
-        with_levels = own = of_levels = np.float32(0.0)
+        block_dot = block_squares = level_squares = np.float32(0.0)
         for c in range(BLOCK):
             level = np.float32(levels[n, c])
-            with_levels += vector[block, c] * level
-            own += vector[block, c] * vector[block, c]
-            of_levels += level * level
-        size = np.float64(by[n])
-        both += size * with_levels
-        first += own
-        second += size * size * of_levels
-    return both, first * second
+            block_dot += vector[block, c] * level
+            block_squares += vector[block, c] * vector[block, c]
+            level_squares += level * level
+        scale = np.float64(scales[n])
+        dot += scale * block_dot
+        vector_squares += block_squares
+        update_squares += scale * scale * level_squares
+    return dot, vector_squares * update_squares
 
 
 @kernel(fastmath={"reassoc"})
-def follow_direction(direction, stride, weight, blocks, levels, by):
+def follow_direction(direction, stride, weight, blocks, levels, scales):
     """Return `products` of an update with the peer's mean update `direction`, and then update that moving average.
 
     `direction` is float32[ceil(all blocks / stride), BLOCK / WATCHED_EVERY], and covers every `stride`-th block. It
     moves towards the update by the fraction `weight`, in place.
     """
-    both = first = second = 0.0
+    dot = vector_squares = update_squares = 0.0
     for n in range(blocks.size):
         if blocks[n] % stride == 0:
             row = blocks[n] // stride
             for c in range(BLOCK // WATCHED_EVERY):
-                usual, now = np.float64(direction[row, c]), np.float64(by[n]) * levels[n, c * WATCHED_EVERY]
-                both += usual * now
-                first += usual * usual
-                second += now * now
-                direction[row, c] = usual + weight * (now - usual)
-    return both, first * second
+                mean, update = np.float64(direction[row, c]), np.float64(scales[n]) * levels[n, c * WATCHED_EVERY]
+                dot += mean * update
+                vector_squares += mean * mean
+                update_squares += update * update
+                direction[row, c] = mean + weight * (update - mean)
+    return dot, vector_squares * update_squares
 
 
 @kernel
-def judge(gradient, direction, stride, weight, blocks, levels, by):
+def judge(gradient, direction, stride, weight, blocks, levels, scales):
     """Return the results of `products` with `gradient` and of `follow_direction`, in one call to save overhead."""
-    return products(gradient, blocks, levels, by) + follow_direction(direction, stride, weight, blocks, levels, by)
+    return products(gradient, blocks, levels, scales) + follow_direction(
+        direction, stride, weight, blocks, levels, scales
+    )
 
 
 @kernel

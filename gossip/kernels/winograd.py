@@ -55,70 +55,70 @@ TILES = 2  # patches whose products are added to the weights' gradient at once: 
 
 @kernel
 def transform_patches(
-    side, channels, source, row, column, row_first, row_end, column_first, column_end, target, step, number
+    patch_side, channels, source, row, column, row_first, row_end, column_first, column_end, target, step, stride
 ):
-    """Write B^T patch B to `target` for every channel. Channels are `step` floats apart, and elements `number`."""
-    if side == 6:
+    """Write B^T patch B to `target` for every channel. Channels are `step` floats apart, and elements `stride`."""
+    if patch_side == 6:
         for c in range(channels):
             winograd_transforms.patch4(
                 ahead(source, c * LANES), row, column, row_first, row_end, column_first, column_end,
-                ahead(target, c * step), 6 * number, number,
+                ahead(target, c * step), 6 * stride, stride,
             )  # fmt: skip
     else:
         for c in range(channels):
             winograd_transforms.patch2(
                 ahead(source, c * LANES), row, column, row_first, row_end, column_first, column_end,
-                ahead(target, c * step), 4 * number, number,
+                ahead(target, c * step), 4 * stride, stride,
             )  # fmt: skip
 
 
 @kernel
-def transform_grads(m, taps, channels, source, row, column, row_end, column_end, target, step, number):
+def transform_grads(m, taps, channels, source, row, column, row_end, column_end, target, step, stride):
     """Write A gradients A^T to `target` for every channel, with the strides of `transform_patches`."""
     if m == 4:
         for c in range(channels):
             winograd_transforms.grads4(
                 ahead(source, c * LANES), row, column, 0, row_end, 0, column_end,
-                ahead(target, c * step), 6 * number, number,
+                ahead(target, c * step), 6 * stride, stride,
             )  # fmt: skip
     elif taps == 5:
         for c in range(channels):
             winograd_transforms.grads5(
                 ahead(source, c * LANES), row, column, 0, row_end, 0, column_end,
-                ahead(target, c * step), 6 * number, number,
+                ahead(target, c * step), 6 * stride, stride,
             )  # fmt: skip
     else:
         for c in range(channels):
             winograd_transforms.grads2(
                 ahead(source, c * LANES), row, column, 0, row_end, 0, column_end,
-                ahead(target, c * step), 4 * number, number,
+                ahead(target, c * step), 4 * stride, stride,
             )  # fmt: skip
 
 
 @shared(*(SIZE,) * 4, POINTER, POINTER)
 def transform_weights(m, taps, filters, channels, weights, transformed):
     """Transform the weights: transformed[:, o, c] = G weights[o, :, :, c] G^T."""
-    number = filters * channels
+    stride = filters * channels
     for o in range(filters):
         for c in range(0, channels, LANES):
             source, target = ahead(weights, o * taps * taps * channels + c), ahead(transformed, o * channels + c)
             if m == 4:
-                winograd_transforms.weights4(source, 3 * channels, channels, 0, 3, 0, 3, target, 6 * number, number)
+                winograd_transforms.weights4(source, 3 * channels, channels, 0, 3, 0, 3, target, 6 * stride, stride)
             elif taps == 5:
-                winograd_transforms.weights5(source, 5 * channels, channels, 0, 5, 0, 5, target, 6 * number, number)
+                winograd_transforms.weights5(source, 5 * channels, channels, 0, 5, 0, 5, target, 6 * stride, stride)
             else:
-                winograd_transforms.weights2(source, 3 * channels, channels, 0, 3, 0, 3, target, 4 * number, number)
+                winograd_transforms.weights2(source, 3 * channels, channels, 0, 3, 0, 3, target, 4 * stride, stride)
 
 
 @shared(*(SIZE,) * 4, POINTER)
-def fetch(number, m, width, channels, corner):
+def prefetch_pixel(element, m, width, channels, corner):
     """Prefetch pixel number `element` of the m by m pixels at `corner`. Do nothing if there is no such pixel.
 
     A tensor for 16 samples does not fit into a core's cache. So each element-wise product of a patch is overlapped with
     loading one pixel of the next patch. That patch's first rows and columns have already been read by earlier patches.
     """
-    if number < m * m:
-        pixel = (number // m * width + number % m) * channels
+    if element < m * m:
+        pixel = (element // m * width + element % m) * channels
         for c in range(channels):
             prefetch(corner, pixel + c)
 
@@ -135,27 +135,27 @@ def scratch_numbers(m: int, channels: int, filters: int, taps: int = 3) -> int:
 
 @kernel
 def store_pixels(
-    m, taps, rows, columns, filters, out_width, start, finish, products, step, number, biases, mask, outputs, corner
+    m, taps, rows, columns, filters, out_width, start, finish, products, step, stride, biases, mask, outputs, buffer
 ):
     """outputs = A^T products A of every filter; start, finish: see tile.py."""
     for o in range(filters):
         if m == 4:
             winograd_transforms.pixels4(
-                ahead(products, o * step), 6 * number, number, 0, 6, 0, 6, corner, 4 * LANES, LANES
+                ahead(products, o * step), 6 * stride, stride, 0, 6, 0, 6, buffer, 4 * LANES, LANES
             )
         elif taps == 5:
             winograd_transforms.pixels5(
-                ahead(products, o * step), 6 * number, number, 0, 6, 0, 6, corner, 2 * LANES, LANES
+                ahead(products, o * step), 6 * stride, stride, 0, 6, 0, 6, buffer, 2 * LANES, LANES
             )
         else:
             winograd_transforms.pixels2(
-                ahead(products, o * step), 4 * number, number, 0, 4, 0, 4, corner, 2 * LANES, LANES
+                ahead(products, o * step), 4 * stride, stride, 0, 4, 0, 4, buffer, 2 * LANES, LANES
             )
-        begin = splat(biases[o]) if start == BIASES else zeros()
+        bias = splat(biases[o]) if start == BIASES else zeros()
         for row in range(rows):
             for column in range(columns):
                 pixel = (row * out_width + column) * filters + o
-                value = add(load(corner, row * m + column), begin)
+                value = add(load(buffer, row * m + column), bias)
                 if start == ADD:
                     value = add(value, load(outputs, pixel))
                 if finish == RELU:
@@ -168,78 +168,80 @@ def store_pixels(
 @kernel
 def winograd(
     m, taps, height, width, channels, padding, out_height, out_width, filters,
-    start, finish, groups, gap, transformed, biases, inputs, mask, outputs, scratch,
+    start, finish, groups, group_stride, transformed, biases, inputs, mask, outputs, scratch,
 ):  # fmt: skip
     """Compute the same as `conv.convolve` with stride 1, using weights from `transform_weights`."""
-    side = m + taps - 1
-    numbers = side * side
+    patch_side = m + taps - 1
+    elements = patch_side * patch_side
     tile_height = even(filters)
     for group in range(groups):
         for y in range(0, out_height, m):
             for x in range(0, out_width, m * VECTORS):
                 count = min(VECTORS, -(-(out_width - x) // m))
-                patch_number = channels * count * LANES + LANES  # an odd number of cache lines
-                pixel_number = filters * count * LANES + LANES
-                patches, pixels = scratch, ahead(scratch, numbers * patch_number)
-                corner = ahead(pixels, numbers * pixel_number)
-                row_first, row_end = inside(y - padding, side, height)
+                patch_stride = channels * count * LANES + LANES  # an odd number of cache lines
+                pixel_stride = filters * count * LANES + LANES
+                patches, pixels = scratch, ahead(scratch, elements * patch_stride)
+                buffer = ahead(pixels, elements * pixel_stride)
+                row_first, row_end = inside(y - padding, patch_side, height)
                 for n in range(count):
                     left = x + n * m - padding
-                    column_first, column_end = inside(left, side, width)
-                    source = group * gap + ((y - padding) * width + left) * channels * LANES
+                    column_first, column_end = inside(left, patch_side, width)
+                    source = group * group_stride + ((y - padding) * width + left) * channels * LANES
                     transform_patches(
-                        side, channels, ahead(inputs, source), width * channels * LANES, channels * LANES,
+                        patch_side, channels, ahead(inputs, source), width * channels * LANES, channels * LANES,
                         row_first, row_end, column_first, column_end,
-                        ahead(patches, n * LANES), count * LANES, patch_number,
+                        ahead(patches, n * LANES), count * LANES, patch_stride,
                     )  # fmt: skip
-                for number in range(numbers):
+                for element in range(elements):
                     for n in range(count):
                         column = x + n * m
                         pixel = (y - padding + taps - 1) * width + column + m * VECTORS + taps - 3
-                        source = group * gap + pixel * channels * LANES
-                        target = group * gap + (y * out_width + column) * filters * LANES
-                        fetch(number, m, width, channels, ahead(inputs, source))
-                        fetch(number, m, out_width, filters, ahead(outputs, target))
+                        source = group * group_stride + pixel * channels * LANES
+                        target = group * group_stride + (y * out_width + column) * filters * LANES
+                        prefetch_pixel(element, m, width, channels, ahead(inputs, source))
+                        prefetch_pixel(element, m, out_width, filters, ahead(outputs, target))
                         if finish == MASKED:
-                            fetch(number, m, out_width, filters, ahead(mask, target))
+                            prefetch_pixel(element, m, out_width, filters, ahead(mask, target))
                     for first in range(0, filters, tile_height):
                         multiply(
                             min(tile_height, filters - first), count, ZEROS, PLAIN,
-                            ahead(pixels, number * pixel_number + first * count * LANES), count * LANES, LANES,
+                            ahead(pixels, element * pixel_stride + first * count * LANES), count * LANES, LANES,
                             biases, mask,
-                            ahead(transformed, (number * filters + first) * channels), channels, 1, 0,
-                            ahead(patches, number * patch_number), LANES, count * LANES, 0,
+                            ahead(transformed, (element * filters + first) * channels), channels, 1, 0,
+                            ahead(patches, element * patch_stride), LANES, count * LANES, 0,
                             1, channels,
                         )  # fmt: skip
                 for n in range(count):
                     column = x + n * m
-                    target = group * gap + (y * out_width + column) * filters * LANES
+                    target = group * group_stride + (y * out_width + column) * filters * LANES
                     store_pixels(
                         m, taps, min(m, out_height - y), min(m, out_width - column), filters, out_width, start, finish,
-                        ahead(pixels, n * LANES), count * LANES, pixel_number, biases, ahead(mask, target),
-                        ahead(outputs, target), corner,
+                        ahead(pixels, n * LANES), count * LANES, pixel_stride, biases, ahead(mask, target),
+                        ahead(outputs, target), buffer,
                     )  # fmt: skip
 
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 5)
-def winograd_forward(row, finish, groups, gap, transformed, biases, inputs, outputs, scratch):
+def winograd_forward(row, finish, groups, group_stride, transformed, biases, inputs, outputs, scratch):
     """Compute the forward pass of a Winograd convolution. `finish` is PLAIN or RELU."""
     layer = fields(row)
     winograd(
         layer.winograd, layer.kernel, layer.height, layer.width, layer.channels, layer.padding,
         layer.out_height, layer.out_width, layer.out_channels, BIASES if layer.biases_at >= 0 else ZEROS, finish,
-        groups, gap, transformed, biases, inputs, inputs, outputs, scratch,
+        groups, group_stride, transformed, biases, inputs, inputs, outputs, scratch,
     )  # fmt: skip
 
 
 @shared(LAYER, *(SIZE,) * 4, *(POINTER,) * 5)
-def winograd_backward(row, start, finish, groups, gap, transformed, output_grads, inputs, input_grads, scratch):
+def winograd_backward(
+    row, start, finish, groups, group_stride, transformed, output_grads, inputs, input_grads, scratch
+):
     """Compute the input gradients from the transformed flipped weights. `finish` is PLAIN, or MASKED by inputs."""
     layer = fields(row)
     winograd(
         layer.winograd, layer.kernel, layer.out_height, layer.out_width, layer.out_channels,
         layer.kernel - 1 - layer.padding, layer.height, layer.width, layer.channels, start, finish,
-        groups, gap, transformed, transformed, output_grads, inputs, input_grads, scratch,
+        groups, group_stride, transformed, transformed, output_grads, inputs, input_grads, scratch,
     )  # fmt: skip
 
 
@@ -247,84 +249,84 @@ def winograd_backward(row, start, finish, groups, gap, transformed, output_grads
 
 
 @shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 5)
-def winograd_gradient(row, groups, gap, inputs, output_grads, weight_gradient, bias_gradient, scratch):
+def winograd_gradient(row, groups, group_stride, inputs, output_grads, weight_gradient, bias_gradient, scratch):
     """Add to the weight and bias gradients, as `conv.conv_gradient` does, for stride 1.
 
     The sum is over samples, so the patches are transposed to [element][sample][channel].
     """
     layer = fields(row)
     m, taps = layer.winograd, layer.kernel
-    side = m + taps - 1
-    numbers = side * side
+    patch_side = m + taps - 1
+    elements = patch_side * patch_side
     channels, filters = layer.channels, layer.out_channels
     tile_height = even(filters)
     total = ahead(scratch, 0)
-    for i in range(numbers * channels * filters):
+    for i in range(elements * channels * filters):
         total[i] = 0
-    lying = ahead(scratch, numbers * channels * filters)  # one tile's patches of 16 channels, not transposed yet
-    patches = ahead(lying, numbers * LANES * LANES)
+    staging = ahead(scratch, elements * channels * filters)  # one tile's patches of 16 channels, not transposed yet
+    patches = ahead(staging, elements * LANES * LANES)
     for group in range(groups):
-        grads_here = ahead(output_grads, group * gap)
+        group_grads = ahead(output_grads, group * group_stride)
         for y in range(0, layer.out_height, m):
             for x in range(0, layer.out_width, m * TILES):
                 count = min(TILES, -(-(layer.out_width - x) // m))
-                patch_number = count * LANES * channels + LANES
-                grad_number = count * LANES * filters + LANES
-                grads = ahead(patches, numbers * patch_number)
-                corner = ahead(grads, numbers * grad_number)
-                row_first, row_end = inside(y - layer.padding, side, layer.height)
+                patch_stride = count * LANES * channels + LANES
+                grad_stride = count * LANES * filters + LANES
+                grads = ahead(patches, elements * patch_stride)
+                edge_buffer = ahead(grads, elements * grad_stride)
+                row_first, row_end = inside(y - layer.padding, patch_side, layer.height)
                 for n in range(count):
                     left = x + n * m - layer.padding
-                    column_first, column_end = inside(left, side, layer.width)
-                    source = group * gap + ((y - layer.padding) * layer.width + left) * channels * LANES
+                    column_first, column_end = inside(left, patch_side, layer.width)
+                    source = group * group_stride + ((y - layer.padding) * layer.width + left) * channels * LANES
                     for c in range(0, channels, LANES):
                         transform_patches(
-                            side, LANES, ahead(inputs, source + c * LANES), layer.width * channels * LANES,
+                            patch_side, LANES, ahead(inputs, source + c * LANES), layer.width * channels * LANES,
                             channels * LANES, row_first, row_end, column_first, column_end,
-                            lying, LANES, LANES * LANES,
+                            staging, LANES, LANES * LANES,
                         )  # fmt: skip
-                        for number in range(numbers):
+                        for element in range(elements):
                             transpose(
-                                ahead(lying, number * LANES * LANES), LANES,
-                                ahead(patches, number * patch_number + n * LANES * channels + c), channels,
+                                ahead(staging, element * LANES * LANES), LANES,
+                                ahead(patches, element * patch_stride + n * LANES * channels + c), channels,
                             )  # fmt: skip
                     column = x + n * m
                     transform_grads(
-                        m, taps, filters, ahead(grads_here, (y * layer.out_width + column) * filters * LANES),
+                        m, taps, filters, ahead(group_grads, (y * layer.out_width + column) * filters * LANES),
                         layer.out_width * filters * LANES, filters * LANES,
                         min(m, layer.out_height - y), min(m, layer.out_width - column),
-                        ahead(grads, n * LANES), count * LANES, grad_number,
+                        ahead(grads, n * LANES), count * LANES, grad_stride,
                     )  # fmt: skip
-                for number in range(numbers):
+                for element in range(elements):
                     for n in range(count):
                         column = x + (n + TILES) * m
                         pixel = (y - layer.padding + taps - 1) * layer.width + column + taps - 3
-                        source = group * gap + pixel * channels * LANES
-                        fetch(number, m, layer.width, channels, ahead(inputs, source))
+                        source = group * group_stride + pixel * channels * LANES
+                        prefetch_pixel(element, m, layer.width, channels, ahead(inputs, source))
                         source = (y * layer.out_width + column) * filters * LANES
-                        fetch(number, m, layer.out_width, filters, ahead(grads_here, source))
+                        prefetch_pixel(element, m, layer.out_width, filters, ahead(group_grads, source))
                     for first in range(0, filters, tile_height):
                         for c in range(0, channels, VECTORS * LANES):
                             add_gradient(
                                 min(tile_height, filters - first), min(VECTORS * LANES, channels - c), ADD,
-                                ahead(total, (number * filters + first) * channels + c), channels, corner,
-                                ahead(grads, number * grad_number + first * count * LANES), count * LANES, 1, 0,
-                                ahead(patches, number * patch_number + c), channels, 0,
+                                ahead(total, (element * filters + first) * channels + c), channels, edge_buffer,
+                                ahead(grads, element * grad_stride + first * count * LANES), count * LANES, 1, 0,
+                                ahead(patches, element * patch_stride + c), channels, 0,
                                 1, count * LANES,
                             )  # fmt: skip
         if layer.biases_at >= 0:
-            add_bias_gradient(layer, grads_here, bias_gradient)
+            add_bias_gradient(layer, group_grads, bias_gradient)
     stride = filters * channels
     for o in range(filters):
         for c in range(0, channels, LANES):
             source = ahead(total, o * channels + c)
             if m == 4:
-                winograd_transforms.gradient4(source, 6 * stride, stride, 0, 6, 0, 6, lying, 3 * LANES, LANES)
+                winograd_transforms.gradient4(source, 6 * stride, stride, 0, 6, 0, 6, staging, 3 * LANES, LANES)
             elif taps == 5:
-                winograd_transforms.gradient5(source, 6 * stride, stride, 0, 6, 0, 6, lying, 5 * LANES, LANES)
+                winograd_transforms.gradient5(source, 6 * stride, stride, 0, 6, 0, 6, staging, 5 * LANES, LANES)
             else:
-                winograd_transforms.gradient2(source, 4 * stride, stride, 0, 4, 0, 4, lying, 3 * LANES, LANES)
+                winograd_transforms.gradient2(source, 4 * stride, stride, 0, 4, 0, 4, staging, 3 * LANES, LANES)
             target = ahead(weight_gradient, o * taps * taps * channels + c)
             for tap in range(taps * taps):
-                there = ahead(target, tap * channels)
-                store(there, 0, add(load(there, 0), load(lying, tap)))
+                tap_gradient = ahead(target, tap * channels)
+                store(tap_gradient, 0, add(load(tap_gradient, 0), load(staging, tap)))

@@ -66,7 +66,7 @@ def _sandwich(matrix):
                 args
             )
             count = len(matrix[0])
-            nothing = cgutils.global_constant(builder, "zeros", ir.Constant(VECTOR, None))
+            zero_vector = cgutils.global_constant(builder, "zeros", ir.Constant(VECTOR, None))
 
             def constant(number):
                 return ir.Constant(row.type, number)
@@ -85,8 +85,8 @@ def _sandwich(matrix):
             for j in range(count):
                 vectors = []
                 for i in range(count):
-                    is_there = builder.and_(rows[i], columns[j])
-                    pointer = builder.select(is_there, address(source, i, j, row, column), nothing)
+                    is_inside = builder.and_(rows[i], columns[j])
+                    pointer = builder.select(is_inside, address(source, i, j, row, column), zero_vector)
                     vectors.append(builder.load(pointer, align=4))
                 by_column.append(_apply(builder, matrix, vectors))
             for i in range(len(matrix)):
@@ -106,7 +106,7 @@ def _apply(builder, matrix, vectors):
     for index, row in enumerate(matrix):
         if index in result:
             continue
-        twin = next(
+        paired_row = next(
             (
                 other
                 for other in range(index + 1, len(matrix))
@@ -114,14 +114,14 @@ def _apply(builder, matrix, vectors):
             ),
             None,
         )
-        if twin is None:
+        if paired_row is None:
             result[index] = _sum(builder, row, vectors)
             continue
-        pairs = list(zip(row, matrix[twin], strict=True))
+        pairs = list(zip(row, matrix[paired_row], strict=True))
         same = _sum(builder, [a if a == b else 0 for a, b in pairs], vectors)
         different = _sum(builder, [a if a != b else 0 for a, b in pairs], vectors)
         result[index] = builder.fadd(same, different)
-        result[twin] = builder.fsub(same, different)
+        result[paired_row] = builder.fsub(same, different)
     return [result[index] for index in range(len(matrix))]
 
 
@@ -153,4 +153,4 @@ weights2, weights4 = _sandwich(_G2), _sandwich(_G4)
 pixels2, pixels4 = _sandwich(_A2), _sandwich(_A4)
 grads2, grads4 = _sandwich(_turned(_A2)), _sandwich(_turned(_A4))
 gradient2, gradient4 = _sandwich(_turned(_G2)), _sandwich(_turned(_G4))
-weights5, pixels5, grads5, gradient5 = (_sandwich(each) for each in (_G5, _A5, _turned(_A5), _turned(_G5)))
+weights5, pixels5, grads5, gradient5 = (_sandwich(matrix) for matrix in (_G5, _A5, _turned(_A5), _turned(_G5)))
