@@ -1,7 +1,7 @@
-"""Finds the layer that made a loss not finite, in the tensors that a forward pass has left.
+"""Finds the layer that caused a non-finite loss, by inspecting the activations of a forward pass.
 
-Numbers that are not finite stay so in all later layers (a relu and a pool keep NaN). So the first tensor that holds one
-was made by the layer at fault: its inputs are finite, and either its weights are not, or its output overflowed.
+Non-finite values propagate through all later layers, including ReLU and pooling. The first non-finite activation
+therefore identifies the faulty layer: its inputs are finite, so either its weights are not, or its output overflowed.
 """
 
 from __future__ import annotations
@@ -15,10 +15,14 @@ from gossip.models.layers import Layer
 
 
 def first_broken(layers: Sequence[Layer], table: np.ndarray, x: np.ndarray, values: np.ndarray, samples: int) -> str:
-    """The layer at fault and the reason, as part of a sentence: 'layer 3 "conv 16 5x5": its output overflows'.
+    """Describe the first layer with a non-finite output, as in 'layer 3 "conv 16 5x5": its output overflows'.
 
-    table: TABLE_ROW rows. x: float32[>= dim]. values: a workspace's, float32[groups, ...], after a forward pass of
-    `samples` samples.
+    Args:
+        layers: The model's layers.
+        table: Their TABLE_ROW records.
+        x: The parameters, float32[>= dim].
+        values: A workspace's activations after a forward pass, float32[groups, ...].
+        samples: The number of samples in that pass.
     """
     values = values[: -(-samples // LANES)]
     for row in table:

@@ -33,12 +33,12 @@ KINDS = {
     "relu": table.RELU_ALONE,
     "add": table.SUM,
 }
-# Samples go through the layers in chunks of so many groups of 16. The limits do not depend on the CPU: sums over a
-# chunk are rounded, and every CPU has to get the same result. A CPU with AVX-512 computes layers for two groups at
-# once. Winograd's convolutions do not need that, and their networks are large: cifar is 7 % faster with one group.
+# Minimum and maximum number of 16-sample groups in a micro-batch. The limits must not depend on the CPU, because the
+# micro-batch size affects rounding, and every CPU has to get the same result. AVX-512 processes two groups at once.
+# Networks with Winograd convolutions do not need that and are large, so they may use one group: cifar is 7 % faster.
 GROUPS_MIN, GROUPS_MAX = 2, 8
-CACHED_NUMBERS = 2**18  # values in a chunk: 1 MiB, the size of a core's second-level cache
-BYTES_MAX = 2**33  # largest workspace: a joining node takes its spec from a swarm that it does not know
+CACHED_NUMBERS = 2**18  # target number of floats in a micro-batch: 1 MiB, the size of a core's L2 cache
+BYTES_MAX = 2**33  # largest workspace; a newcomer receives its experiment from an untrusted swarm
 Winograd = Callable[[int, int], int]  # (channels, filters) -> the m of F(m x m, 3 x 3), or 0 for direct convolution
 
 
@@ -46,37 +46,47 @@ Winograd = Callable[[int, int], int]  # (channels, filters) -> the m of F(m x m,
 class Sizes:
     """Size of one thread's workspace; values, prepared and scratch count float32 numbers."""
 
-    groups: int  # of 16 samples in a chunk
-    values: int  # of one group
+    groups: int  # groups of 16 samples in a micro-batch
+    values: int  # activations and their gradients, for one group
     prepared: int
     scratch: int
-    channels: int  # of the widest batch normalisation
+    channels: int  # channels of the widest batch normalisation
 
     @property
     def bytes(self) -> int:
-        """Memory of the workspace, nearly all of it."""
+        """The approximate size of the workspace in bytes."""
         return 4 * (self.groups * (self.values + LANES) + self.prepared + self.scratch) + 16 * self.channels
 
 
 def plan(
     layers: Sequence[Layer], layout: Mapping[str, Slot], batch: int, winograd: Winograd, frozen: Collection[str] = ()
 ) -> tuple[np.ndarray, Sizes]:
-    """(TABLE_ROW[rows], sizes of the workspace).
+    """Build the layer table for the kernels, and compute the size of their workspace.
 
-    batch: samples per step at most. frozen: names of parameters that are not learnt. Raises SpecError for a workspace
-    beyond BYTES_MAX.
+    Args:
+        layers: The model's layers.
+        layout: The position of each parameter in the flat vector.
+        batch: The maximum number of samples per step.
+        winograd: Chooses the algorithm for each convolution.
+        frozen: The names of parameters that are not trained.
+
+    Returns:
+        One TABLE_ROW record for each operation, and the sizes of the workspace.
+
+    Raises:
+        SpecError: If the workspace would exceed BYTES_MAX.
     """
     steps = operations(layers, layout, frozen)
     rows = np.zeros(len(steps), table.TABLE_ROW)
     for row, step in zip(rows, steps, strict=True):
-        row["place"] = step.place
+        row["place"] = step.layer_index
         _describe(row, step.layer)
         _find_parameters(row, step)
         row["has_relu"], row["adds"] = step.output.has_relu, step.other is not None
         row["winograd"] = _winograd_of(step.layer, winograd)
     prepared = _place_prepared(rows, steps)
     values = _place_grads(rows, steps, _place_values(rows, steps))
-    values += LANES * LANES  # kernels that transpose 16 features at once may read so far behind the last
+    values += LANES * LANES  # padding, since 16 x 16 transposes may read past the last feature
     groups = _groups(steps, values, batch, 1 if rows["winograd"].any() else GROUPS_MIN)
     scratch = max(LANES * _rounded(size(layers[0].input)), *(_scratch(row, groups) for row in rows))
     channels = max((step.layer.output[2] for step in steps if step.layer.kind == "batchnorm"), default=1)
@@ -89,7 +99,7 @@ def plan(
 
 
 def _describe(row: np.void, layer: Layer) -> None:
-    """Kind and shapes. The input of a dense layer counts as one pixel; that of a sum is the earlier tensor."""
+    """Fill in a row's kind and shapes. A dense layer's input counts as one pixel, and a sum's is its shortcut."""
     row["kind"] = KINDS[layer.kind]
     for name in ("kernel", "stride", "padding", "parts"):
         row[name] = getattr(layer, name)
@@ -99,7 +109,7 @@ def _describe(row: np.void, layer: Layer) -> None:
 
 
 def _find_parameters(row: np.void, step: Operation) -> None:
-    """Where the layer's parameters begin in x, and which of them are learnt."""
+    """Fill in the offsets of the layer's parameters in the flat vector, and whether they are trained."""
     learnt = [slot for slot in step.slots.values() if not slot.is_statistic]
     row["parameters_end"] = max((slot.end for slot in learnt), default=0)
     starts = {name: slot.start for name, slot in step.slots.items()}
@@ -110,7 +120,7 @@ def _find_parameters(row: np.void, step: Operation) -> None:
 
 
 def _winograd_of(layer: Layer, winograd: Winograd) -> int:
-    """The m of its Winograd convolution, or 0. That takes 3 by 3 or 5 by 5, stride 1, channels in multiples of 16."""
+    """Return the Winograd m for a layer, or 0. Winograd needs 3x3 or 5x5, stride 1 and multiples of 16 channels."""
     is_plain = layer.kind == "conv" and layer.kernel in (3, 5) and layer.stride == 1
     if not is_plain or layer.input[2] % LANES or layer.output[2] % LANES:
         return 0
@@ -124,7 +134,7 @@ def _winograd_of(layer: Layer, winograd: Winograd) -> int:
 
 
 def _place_prepared(rows: np.ndarray, steps: Sequence[Operation]) -> int:
-    """Weights in the form that a step needs: turned, and for Winograd transformed twice. Statistics of a batchnorm."""
+    """Assign offsets to flipped weights, Winograd transforms and batch statistics. Return the total size."""
     end = 0
     for row, step in zip(rows, steps, strict=True):
         row["prepared_at"] = end
@@ -137,7 +147,7 @@ def _place_prepared(rows: np.ndarray, steps: Sequence[Operation]) -> int:
 
 
 def _place_values(rows: np.ndarray, steps: Sequence[Operation]) -> int:
-    """The tensors of one group of samples, one behind the other, and the statistics of a groupnorm."""
+    """Assign consecutive offsets to one group's activations and groupnorm statistics. Return the total size."""
     places: dict[Tensor, int] = {steps[0].source: 0}
     end = LANES * steps[0].source.features
     for row, step in zip(rows, steps, strict=True):
@@ -151,11 +161,14 @@ def _place_values(rows: np.ndarray, steps: Sequence[Operation]) -> int:
 
 
 def _place_grads(rows: np.ndarray, steps: Sequence[Operation], begin: int) -> int:
-    """Gradients, behind the values: a place for each tensor's while they live, and how every operation writes them."""
-    lives = {steps[-1].output: Lifetime(LANES * steps[-1].output.features, birth=-1, death=0)}
+    """Assign offsets from `begin` to the activations' gradients, reusing memory, and return the end offset.
+
+    Also record whether each operation overwrites or accumulates these gradients, and whether it applies a ReLU mask.
+    """
+    lives = {steps[-1].output: Lifetime(LANES * steps[-1].output.features, first_use=-1, last_use=0)}
     for time, (row, step) in enumerate(zip(rows[::-1], reversed(steps), strict=True)):
         if step.output in lives:
-            lives[step.output].death = time
+            lives[step.output].last_use = time
         for prefix, tensor in _receivers(step):
             row[f"needs_{prefix or 'input_'}grads"] = 1
             row[f"{prefix}start"] = ADD if tensor in lives else ZEROS
@@ -164,14 +177,14 @@ def _place_grads(rows: np.ndarray, steps: Sequence[Operation], begin: int) -> in
     end = place(lives.values(), begin)
     for row, step in zip(rows, steps, strict=True):
         for name, used in (("input", step.source), ("output", step.output), ("other", step.other)):
-            row[f"{name}_grads_at"] = lives[used].at if used in lives else 0
+            row[f"{name}_grads_at"] = lives[used].offset if used in lives else 0
     return end
 
 
 def _receivers(step: Operation) -> list[tuple[str, Tensor]]:
-    """Tensors whose gradients the operation writes, in the order of kernels.step.backward.
+    """Return the tensors whose gradients the operation writes, in the order of kernels.step.backward.
 
-    For a batchnorm that is its input before the tensor that it adds, for all others the other way round.
+    A batchnorm writes its input's gradients before its shortcut's. All other operations do the reverse.
     """
     both = [("other_", step.other), ("", step.source)]
     if step.layer.kind == "batchnorm":
@@ -179,11 +192,11 @@ def _receivers(step: Operation) -> list[tuple[str, Tensor]]:
     return [(prefix, tensor) for prefix, tensor in both if tensor is not None and tensor.needs_grads]
 
 
-# -- Chunks and limits ---------------------------------------------------------------------------------------
+# -- Micro-batches and limits --------------------------------------------------------------------------------
 
 
 def _groups(steps: Sequence[Operation], values: int, batch: int, least: int) -> int:
-    """Groups of samples in a chunk: as many as a core's cache holds, but the whole batch if there is a batchnorm."""
+    """Return the groups per micro-batch: as many as fit into the cache, or the whole batch for a batchnorm."""
     whole = -(-batch // LANES)
     if any(step.layer.kind == "batchnorm" for step in steps):
         return whole
@@ -200,7 +213,7 @@ def _check_memory(sizes: Sizes, batch: int) -> None:
 
 
 def _scratch(row: np.void, groups: int) -> int:
-    """Numbers transposed or transformed at once: the inputs of a dense layer, a row of an image, or patches of it."""
+    """Return the floats of scratch memory that a layer needs to transpose or transform its inputs."""
     if row["kind"] == table.DENSE:
         return groups * LANES * _rounded(int(row["channels"]))
     if row["kind"] != table.CONV:

@@ -1,7 +1,7 @@
 """Selects frozen parameters by patterns: "conv*" for layers of a kind, "0.*" for parameters by name.
 
-Frozen parameters have no gradient, no optimizer step and no exchange, so retraining the last layers of a network costs
-no more than those. A frozen batch normalisation uses its initial running statistics and keeps them.
+Frozen parameters get no gradient, no optimizer step and no exchange, which makes fine-tuning the last layers cheap. A
+frozen batch normalisation uses its initial running statistics and never updates them.
 """
 
 from __future__ import annotations
@@ -17,10 +17,14 @@ NAMES_SHOWN = 12
 
 
 def frozen_parameters(layers: Sequence[Layer], patterns: Sequence[str]) -> tuple[str, ...]:
-    """Names of the frozen parameters, in the layout's order.
+    """Return the names of the parameters that match any of the patterns, in the layout's order.
 
-    A pattern is matched with a parameter's name and with its layer's kind. Raises SpecError if a pattern matches
-    nothing, or if nothing is left to learn.
+    Args:
+        layers: The model's layers.
+        patterns: Glob patterns, each matched against a parameter's name and its layer's kind.
+
+    Raises:
+        SpecError: If a pattern matches nothing, or if all trainable parameters would be frozen.
     """
     layout = layout_of(layers)
     for pattern in patterns:

@@ -24,13 +24,13 @@ class Evaluation:
     loss: float
     accuracy: float
     predictions: NDArray[np.uint16]
-    scores: tuple[tuple[int, int, int], ...] = ()  # class, right, samples, where only this node has these samples
+    scores: tuple[tuple[int, int, int], ...] = ()  # (class, correct, total), if the samples are private to this node
     common: tuple[float, float] | None = None  # accuracy and loss of the swarm's common model on the same samples
     balanced: float | None = None  # the balanced accuracy, where it was computed and the classes are skewed
 
     @staticmethod
     def of_all(parts: Sequence[Evaluation]) -> Evaluation:
-        """The evaluation of all samples, from those of parts of them."""
+        """Combine the evaluations of disjoint sets of samples, weighted by their sizes."""
         sizes = [len(part.predictions) for part in parts]
         loss = float(np.average([part.loss for part in parts], weights=sizes))
         accuracy = float(np.average([part.accuracy for part in parts], weights=sizes))
@@ -69,7 +69,7 @@ class Segmented(Protocol):
 
     @property
     def segments(self) -> NDArray[np.void]:
-        """SEGMENT rows, as gossip.kernels.optimizer has them."""
+        """The SEGMENT records (see gossip.kernels.optimizer) that divide the vector."""
 
 
 @runtime_checkable
@@ -78,7 +78,7 @@ class Normalising(Protocol):
 
     @property
     def running_variances(self) -> Sequence[tuple[slice, slice]]:
-        """Of each, where the vector has its running means, and their variances."""
+        """The slices of the running mean and the running variance of each batch normalisation."""
 
 
 @runtime_checkable
@@ -102,11 +102,11 @@ class Deep(Protocol):
 
     @property
     def layout(self) -> Mapping[str, Slot]:
-        """All its arrays by name, in the order of the vector."""
+        """The position and shape of each parameter, by name and in the order of the vector."""
 
     @property
     def hidden_weights(self) -> Sequence[Slot]:
-        """The weight matrices that learn, but for the output layer's, in the order of the vector."""
+        """The trainable weight matrices, except the output layer's, in the order of the vector."""
 
 
 @runtime_checkable
@@ -115,11 +115,11 @@ class Classifying(Protocol):
 
     @property
     def output_biases(self) -> Slot | None:
-        """Where these are in the vector; None if the last layer has none."""
+        """The position of the output biases in the vector, or None if the last layer has none."""
 
     @property
     def smoothing(self) -> float:
-        """Of the labels."""
+        """The amount of label smoothing."""
 
     def logits(self, x: NDArray[np.float32], images: NDArray[np.uint8]) -> NDArray[np.float32]:
         """The outputs before softmax: float32[n, classes]."""
@@ -130,7 +130,7 @@ class Diagnosing(Protocol):
     """A model that can tell why its loss is not finite."""
 
     def where_it_broke(self, x: NDArray[np.float32], images: NDArray[Any], labels: NDArray[np.uint16]) -> str:
-        """The first layer whose output is not finite on these samples, and why; part of a sentence."""
+        """Describe the first layer whose output on these samples is not finite, for an error message."""
 
 
 @runtime_checkable
@@ -142,10 +142,10 @@ class Layered(Protocol):
 
     @property
     def weights(self) -> Mapping[str, slice]:
-        """Where the weights of each layer that learns are in the vector, by the layer's name."""
+        """The slice of each trainable layer's weights, by layer name."""
 
     def dead_shares(self) -> Mapping[str, float]:
-        """By layer with ReLU, the share of its channels that were 0 for all of the last samples."""
+        """Return, for each ReLU layer, the fraction of channels that were 0 on all of the latest samples."""
 
 
 @runtime_checkable
@@ -158,25 +158,25 @@ class Starting(Protocol):
 
 
 def knows_start(model: FlatModel) -> bool:
-    """Whether the model's `init` returns the swarm's initial parameters; true for a model that does not say."""
+    """Return whether `model.init` gives the swarm's initial parameters. The default is True."""
     return model.knows_start if isinstance(model, Starting) else True
 
 
 def variances_of(model: FlatModel) -> Sequence[tuple[slice, slice]]:
-    """Of each batch normalisation, where the vector has its running means, and their variances."""
+    """Return the slices of the running mean and the running variance of each batch normalisation."""
     return model.running_variances if isinstance(model, Normalising) else ()
 
 
 def slots_of(model: FlatModel) -> Sequence[Slot]:
-    """The arrays in the vector; none for a model that does not say."""
+    """Return the position and shape of each parameter, or nothing if the model exposes no layout."""
     return list(model.layout.values()) if isinstance(model, Deep) else ()
 
 
 def hidden_weights_of(model: FlatModel) -> Sequence[Slot]:
-    """The weight matrices of hidden layers that learn; none for a model that does not say."""
+    """Return the trainable weight matrices of hidden layers, or nothing if the model exposes no layout."""
     return model.hidden_weights if isinstance(model, Deep) else ()
 
 
 def segments_of(model: FlatModel) -> NDArray[np.void]:
-    """SEGMENT rows of the model's vector; for a model that has none, one row: all of it is learnt."""
+    """Return the model's SEGMENT records. By default, the whole vector is one trainable segment."""
     return model.segments if isinstance(model, Segmented) else np.array([(0, model.dim, TRAINED)], SEGMENT)

@@ -1,14 +1,14 @@
 """Parses a model from a chain of short texts: "conv 6 5x5", "relu", "maxpool 2", "dense classes".
 
-Knows the grammar, and the shapes and number of parameters of every layer. Says what to change when a chain does not fit
-together. Does not know arrays: `gossip.models.model` gives the chain its numbers.
+This module infers each layer's shapes and parameter count, and explains what to change if layers do not fit together.
+It allocates no arrays; `gossip.models.model` does that.
 
     dense N | dense classes    every input to every output; an image is flattened on the way in
     conv N KxK [same] [stride S] [nobias]
                                N filters of K by K pixels; `same` keeps height and width (divided by the stride)
     maxpool K | avgpool K      the largest, or the mean, of every K by K pixels
     avgpool all                the mean of the whole image, channel by channel
-    batchnorm | groupnorm P    normalised over the batch, or per sample in P parts of the channels
+    batchnorm | groupnorm P    normalised over the batch, or per sample in P groups of channels
     relu                       negative values become 0
     mark NAME                  remember this layer's input under a name
     add NAME                   add what was remembered (a residual connection). Of a larger image every second (third,
@@ -30,9 +30,9 @@ Shape = tuple[int, int, int]  # height, width, channels
 Kind = Literal["dense", "conv", "maxpool", "avgpool", "batchnorm", "groupnorm", "relu", "mark", "add"]
 
 PARAMETERS_MAX = 2**31
-# Outputs of all layers for one sample. The kernels hold those of 32 samples at least, 2 GiB at this limit, and their
-# gradients; execution_plan.py refuses what takes more than 8 GiB. So no swarm's spec can use up a joining node's
-# memory.
+# Maximum number of activations per sample, over all layers. The kernels hold the activations of at least 32 samples (2
+# GiB at this limit) and their gradients, and execution_plan.py refuses more than 8 GiB. An untrusted swarm's experiment
+# therefore cannot exhaust a newcomer's memory.
 VALUES_MAX = 2**24
 
 NAME = "[a-z][a-z0-9_]{0,31}"
@@ -60,13 +60,13 @@ class Layer:
     kind: Kind
     input: Shape
     output: Shape
-    kernel: int = 1  # conv and pools: rows, and as many columns
-    padding: int = 0  # conv: zero pixels around the image; add: channels before the first one added to
-    stride: int = 1  # conv: pixels from one patch to the next; add: of the marked image
+    kernel: int = 1  # conv and pools: side of the square window
+    padding: int = 0  # conv: zero pixels around the image; add: channel offset of the shortcut
+    stride: int = 1  # conv: the stride; add: subsampling factor of the shortcut
     has_bias: bool = True
-    parts: int = 0  # groupnorm: into so many the channels are divided
-    name: str = ""  # mark and add
-    other: Shape = (0, 0, 0)  # add: what was marked
+    parts: int = 0  # groupnorm: number of channel groups
+    name: str = ""  # mark and add: name of the shortcut
+    other: Shape = (0, 0, 0)  # add: shape of the shortcut
 
     @property
     def is_norm(self) -> bool:
@@ -87,7 +87,7 @@ class Layer:
 
     @property
     def products(self) -> int:
-        """Multiplications in one sample's forward pass; 0 for layers with few."""
+        """The multiplications in one sample's forward pass. Only dense layers and convolutions are counted."""
         height, width, _ = self.output
         return height * width * self.weights if self.kind in ("dense", "conv") else 0
 
@@ -116,9 +116,15 @@ def preset_layers(name: str) -> tuple[str, ...]:
 
 
 def resolve_layers(texts: tuple[str, ...] | list[str], input_shape: Shape, classes: int) -> tuple[Layer, ...]:
-    """Parse the texts and carry the shape through them; the last must be dense with `classes` outputs.
+    """Parse layer descriptions and infer their shapes.
 
-    Raises SpecError: which layer, the shape it gets, and what would fit.
+    Args:
+        texts: One description for each layer. The last must be a dense layer with `classes` outputs.
+        input_shape: The height, width and channels of a sample.
+        classes: The number of classes.
+
+    Raises:
+        SpecError: If a layer is invalid. The message names the layer, its input shape and a fix.
     """
     if not texts:
         raise SpecError(f'no layers; the shortest model is ["dense {classes}"]')
@@ -152,7 +158,7 @@ def resolve_layers(texts: tuple[str, ...] | list[str], input_shape: Shape, class
 
 
 def _parse(text: str, shape: Shape, classes: int, marks: Mapping[str, Shape]) -> Layer:
-    """One layer fed with `shape`. The error does not name the layer: the caller knows its number."""
+    """Parse one layer whose input has `shape`. The caller adds the layer's number to any error."""
     words = text.split()
     kind = words[0] if words else ""
     if kind not in GRAMMAR:
@@ -186,7 +192,8 @@ def _parse(text: str, shape: Shape, classes: int, marks: Mapping[str, Shape]) ->
 
 def _conv(text: str, filters: int, kernel: int, same: bool, stride: int, has_bias: bool, shape: Shape) -> Layer:
     height, width, _ = shape
-    if kernel > (largest := min(height, width)):
+    largest = min(height, width)
+    if kernel > largest:
         raise SpecError(f"its kernel exceeds its input {_show(shape)}; use at most {largest}x{largest}")
     if same and kernel % 2 == 0:
         raise SpecError(f'"same" needs an odd kernel; use {kernel - 1}x{kernel - 1} or {kernel + 1}x{kernel + 1}')

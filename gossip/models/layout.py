@@ -1,7 +1,7 @@
 """Names the parameters in the flat vector, and knows where each begins and what shape it has.
 
-Names are "0.conv.weight", "0.conv.bias", "3.dense.weight", ...; the number is the layer's place in the chain. Weights
-come before biases, and there are no gaps. Pure arithmetic over `Layer`s; numpy only to cut views.
+Names are "0.conv.weight", "0.conv.bias", "3.dense.weight" and so on, where the number is the layer's index. Weights
+come before biases, and there are no gaps. This module allocates no arrays.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ STATISTICS = ("mean", "variance")  # of a batch normalisation
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """One named parameter: `shape` (C order), beginning at number `start` of the flat vector."""
+    """The position of one parameter in the flat vector: its offset `start` and its `shape`, in C order."""
 
     start: int
     shape: tuple[int, ...]
@@ -31,13 +31,13 @@ class Slot:
 
 
 def layout_of(layers: Sequence[Layer]) -> dict[str, Slot]:
-    """Every parameter of the chain, in order; the last slot's end is the model's dim.
+    """Return the position of every parameter, in order. The last one ends at the model's `dim`.
 
-    First the learnt parameters of all layers, then their running statistics. These vary from batch to batch, and an
-    exchange rounds all numbers of a block alike: only the last weights share a block with some of them.
+    The trainable parameters of all layers come first, and then all running statistics. Statistics vary from batch to
+    batch, and an exchange quantises a whole block with one step size, so at most one block should hold both kinds.
 
-    Weights are (outputs, inputs) for dense and (filters, rows, columns, channels) for conv. A dense layer
-    after an image counts its inputs row by row, column by column, channel by channel.
+    Weights are (outputs, inputs) for dense layers and (filters, rows, columns, channels) for convolutions. A dense
+    layer flattens an image in the order (row, column, channel).
     """
     shapes = [
         (f"{number}.{layer.kind}.{name}", shape, name in STATISTICS)

@@ -1,4 +1,4 @@
-"""Lets arrays that are needed at different times share memory: each gets the first place that is free all its life."""
+"""A first-fit memory planner: arrays whose lifetimes do not overlap share memory."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True, eq=False)
 class Lifetime:
-    """An array of so many numbers, needed from time `birth` to time `death`, both included. at: its place."""
+    """An array of `numbers` elements, needed from time `birth` to time `death` inclusive. `at` is its position."""
 
     numbers: int
     birth: int
@@ -17,7 +17,7 @@ class Lifetime:
 
 
 def place(lifetimes: Iterable[Lifetime], begin: int) -> int:
-    """Set `at` of every array, from `begin` on, the largest array first. Returns the end of the memory used."""
+    """Assign an offset of at least `begin` to every array, largest first. Return the end of the memory used."""
     placed: list[Lifetime] = []
     for new in sorted(lifetimes, key=lambda lifetime: -lifetime.numbers):
         living = [other for other in placed if other.birth <= new.death and new.birth <= other.death]

@@ -3,9 +3,9 @@
 Initialises, trains and evaluates such a vector. Keeps no parameters, only the layer table and a workspace for a few
 groups of samples. Because of the workspace only one thread at a time may call a Model: build one per thread.
 
-The vectors x and gradient are float32[n], n >= dim, C-contiguous. Numbers beyond dim are the caller's padding: they
-stay 0 if they were 0. Images are [n, height, width, channels]: uint8 pixels, or float32 features, of which 1.0 is
-as much as a pixel of 255. Labels are uint16[n].
+The vectors `x` and `gradient` are C-contiguous float32[n] with n >= dim. Values beyond dim are the caller's padding,
+and stay 0 if they were 0. Images are [n, height, width, channels], either uint8 pixels or float32 features. A feature
+of 1.0 corresponds to a pixel of 255. Labels are uint16[n].
 """
 
 from __future__ import annotations
@@ -30,21 +30,20 @@ from gossip.models.team import Team
 from gossip.models.winograd_accuracy import at_most
 from gossip.models.workspace import workspaces
 
-# Multiplications in the shortest step that several threads share; it takes about 0.3 ms. In a shorter one their
-# barriers, and a gradient for each thread, cost as much as they save (python analysis/bench/trainer.py --threads 1 2
-# compares).
+# A step uses several threads only above this many multiplications, which take about 0.3 ms. In a shorter step, barriers
+# and per-thread gradients cost as much as they save (python analysis/bench/trainer.py --threads 1 2).
 SHARED_PRODUCTS = 40_000_000
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Model:
-    """Built by `build_model`."""
+    """A network that computes losses, gradients and predictions for a parameter vector. See `build_model`."""
 
     layers: tuple[Layer, ...]
     layout: Mapping[str, Slot]
     dim: int
     segments: np.ndarray  # optimizer.SEGMENT rows: which parts of a vector are learnt, and which are running statistics
-    smoothing: float  # of the labels
+    smoothing: float  # label smoothing
     batch: float  # samples in the largest batch; inf for any number
     _indices: np.ndarray  # int64: 0, 1, 2 ...
     start: Mapping[str, np.ndarray] | None  # initial parameters that are not random; None if they are unknown here
@@ -55,13 +54,12 @@ class Model:
     _works: tuple[step.Workspace, ...]  # one per thread
     _single_workspace: step.Workspace  # the first one, for a thread that computes alone
     _team: Team
-    _products: int  # of one sample's forward pass
+    _products: int  # multiplications in one sample's forward pass
 
     def init(self, seed: int) -> np.ndarray:
-        """float32[dim]: weights normal with variance 2 / inputs (He et al. 2015), biases 0.
+        """Return initial parameters, float32[dim], with He initialisation (He et al. 2015) and zero biases.
 
-        Weights and running variances of a normalisation are 1, so that at first it changes nothing. Parameters in
-        `start` are taken from there.
+        A normalisation's weights and running variances are 1. Parameters that are in `start` are copied from there.
         """
         generator = np.random.default_rng(seed)
         x = np.zeros(self.dim, np.float32)
@@ -81,10 +79,16 @@ class Model:
         return self.start is not None
 
     def loss_and_grad(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray) -> float:
-        """The mean cross-entropy of these samples. Overwrites `gradient` with d loss / dx.
+        """Return the mean cross-entropy of a batch, and compute its gradient. Releases the GIL.
 
-        For running statistics `gradient` is their difference from the statistics of these samples. A model with batch
-        normalisation takes at most the batch that it was built for: raises InvariantError. Releases the GIL.
+        Args:
+            x: The parameters.
+            images: The batch's inputs.
+            labels: The batch's classes.
+            gradient: Overwritten with d loss / dx. Running statistics get their difference from the batch's.
+
+        Raises:
+            InvariantError: If the model has batch normalisation and was built for a smaller batch.
         """
         if len(images) > self.batch:
             raise InvariantError(f"a batch of {len(images)} for a model built for {self.batch}")
@@ -93,7 +97,7 @@ class Model:
     def loss_and_grad_renormalised(
         self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray, strength: float = 1.0
     ) -> float:
-        """`loss_and_grad` with batch renormalisation (kernels/norm.py). strength: from 0, none, to 1."""
+        """Run `loss_and_grad` with batch renormalisation (kernels/norm.py), at a `strength` from 0 (off) to 1."""
         self._table["renormalises"] = round(100 * strength)
         try:
             return self.loss_and_grad(x, images, labels, gradient)
@@ -109,7 +113,7 @@ class Model:
     def loss_and_grad_by_team(
         self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray
     ) -> float:
-        """`loss_and_grad` computed by the team of threads, even if there is only one, and however short the step is."""
+        """Run `loss_and_grad` through the multi-threaded code, even with one thread or a very short step."""
         samples = self._samples(images, labels)
         size = min(self._team.limit, -(-len(images) // LANES))
         return self._team.loss_and_grad(x, gradient, samples, self.smoothing, size)
@@ -119,7 +123,7 @@ class Model:
         self._team.limit = max(1, min(count, len(self._works)))
 
     def _threads_for(self, batch: int) -> int:
-        """Threads for a step: at most one per group of 16 samples, and one alone if the step is short."""
+        """Return the number of threads for a step: at most one per 16 samples, and only one if the step is short."""
         return min(self._team.limit, -(-batch // LANES)) if 3 * batch * self._products > SHARED_PRODUCTS else 1
 
     @property
@@ -128,7 +132,7 @@ class Model:
 
     @property
     def weights(self) -> Mapping[str, slice]:
-        """The weights of each layer that learns, by the layer's place and text."""
+        """The slice of each trainable layer's weights, by layer name."""
         learnt = [(row["start"], row["end"]) for row in self.segments if row["kind"] == optimizer.TRAINED]
         return {
             self._name(int(name.partition(".")[0])): slice(slot.start, slot.end)
@@ -138,7 +142,7 @@ class Model:
 
     @property
     def hidden_weights(self) -> Sequence[Slot]:
-        """The weights of convolutions and dense layers that learn, but for those of the last one."""
+        """The trainable weights of convolutions and dense layers, except those of the output layer."""
         learnt = {span.start for span in self.weights.values()}
         matrices = [slot for slot in self.layout.values() if len(slot.shape) > 1]
         return [slot for slot in matrices[:-1] if slot.start in learnt]
@@ -152,12 +156,12 @@ class Model:
 
     @property
     def running_variances(self) -> Sequence[tuple[slice, slice]]:
-        """Of each batch normalisation, where the vector has its running means, and their variances."""
+        """The slices of the running mean and the running variance of each batch normalisation."""
         spans = {name: slice(slot.start, slot.end) for name, slot in self.layout.items() if slot.is_statistic}
         return [(span, spans[f"{name[:-5]}.variance"]) for name, span in spans.items() if name.endswith(".mean")]
 
     def dead_shares(self) -> Mapping[str, float]:
-        """By layer with a ReLU, the share of its channels that were 0 for all of the last samples, 16 at most."""
+        """Return, for each ReLU layer, the fraction of channels that were 0 on up to 16 of the latest samples."""
         values, found = self._works[0].values[0], {}
         for row in self._table:
             if row["has_relu"]:
@@ -171,7 +175,7 @@ class Model:
         return f'layer {place + 1} "{self.layers[place].text}"'
 
     def where_it_broke(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray) -> str:
-        """The first layer that went wrong, and why, if the loss of these samples is not finite; "" if it is."""
+        """Describe the first layer that makes the loss of these samples non-finite, or return "" if it is finite."""
         gradient, work = np.zeros_like(x), self._single_workspace
         size = work.values.shape[0] * LANES
         for first in range(0, len(images), size):
@@ -182,7 +186,7 @@ class Model:
         return ""
 
     def evaluate(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray) -> Evaluation:
-        """Loss, accuracy and predictions of x on these samples, at least one. Allocates 10 bytes per sample."""
+        """Evaluate the parameters `x` on at least one sample. Allocates 10 bytes per sample."""
         predictions = np.empty(len(images), np.uint16)
         samples = self._samples(images, labels)
         loss = step.evaluate(self._table, x, samples, self._single_workspace, predictions)
@@ -225,15 +229,21 @@ def build_model(
     frozen: Collection[str] = (),
     start: Mapping[str, np.ndarray] | None = MappingProxyType({}),
 ) -> Model:
-    """A model of resolved layers. Its input is (pixel / 255 - mean) / std, or (feature - mean) / std.
+    """Build a model whose input is (pixel / 255 - mean) / std, or (feature - mean) / std.
 
-    mean, std: one number per channel.
-    batch: samples per step; a limit only for models with batch normalisation, which needs the whole batch at once.
-    winograd: largest m of F(m x m, 3 x 3) that may be used if winograd_accuracy.py finds it accurate enough; 0 for
-    direct convolution.
-    threads: how many may compute a gradient together, each a part of the batch; at most one per group of 16 samples.
-    frozen: names of parameters that are not learnt.
-    start: initial parameters that are not random, by name; None if other nodes know them and this machine does not.
+    Args:
+        layers: The result of `resolve_layers`.
+        mean: The input's mean for each channel.
+        std: The input's standard deviation for each channel.
+        batch: Samples per step. It is a limit only with batch normalisation, which needs the whole batch at once.
+        winograd: The largest m of F(m x m, 3 x 3) to use if it is accurate enough. 0 selects direct convolution.
+        smoothing: The amount of label smoothing.
+        threads: The most threads that may share a batch. At most one per 16 samples is used.
+        frozen: The names of parameters that are not trained.
+        start: Pretrained initial parameters by name, or None if other nodes have them and this machine does not.
+
+    Raises:
+        SpecError: If the model needs too much memory.
     """
     link()
     height, width, _ = layers[0].input
@@ -266,7 +276,7 @@ def build_model(
 
 
 def _segments(layout: Mapping[str, Slot], frozen: Collection[str]) -> np.ndarray:
-    """SEGMENT rows of all parameters that are not frozen; neighbours of one kind share a row."""
+    """Return SEGMENT records for all parameters that are not frozen, merging adjacent ones of the same kind."""
     found: list[list[int]] = []
     for name, slot in layout.items():
         if name in frozen:

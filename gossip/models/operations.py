@@ -1,8 +1,7 @@
 """Turns a chain of layers into operations, each of which reads one tensor or two and writes the next.
 
-A relu is merged into the operation before it if that can store max(0, output) at no cost, and a sum into a
-normalisation before it. A marked tensor must stay as it is, so nothing behind a mark is merged into the operation
-before it.
+A ReLU is fused into the preceding operation if that can store max(0, output) at no cost. A residual sum is fused into a
+preceding normalisation. A tensor that is marked as a shortcut must stay unchanged, so nothing is fused across a mark.
 """
 
 from __future__ import annotations
@@ -22,23 +21,23 @@ class Tensor:
     """An operation's output for one sample, or the image. Its gradients are d loss / d value."""
 
     features: int
-    needs_grads: bool  # the operation that made it learns, or an earlier one
-    has_relu: bool = False  # a relu made it: where its value is 0, so is its gradient
+    needs_grads: bool  # the operation that produces it, or an earlier one, is trainable
+    has_relu: bool = False  # it is the output of a ReLU, so its gradient is 0 where its value is 0
     is_marked: bool = False
 
 
 @dataclass(slots=True, eq=False)
 class Operation:
-    """What a row of the kernels' table will hold."""
+    """A layer with any fused ReLU or sum. It becomes one row of the kernels' table."""
 
-    place: int  # of its layer in the chain
+    place: int
     layer: Layer
     source: Tensor
     output: Tensor
     other: Tensor | None = None  # an earlier tensor that is added to the output
     slots: Mapping[str, Slot] = field(default_factory=dict)  # its parameters: weight, bias, mean, variance
     learns: bool = False
-    updates_statistics: bool = False  # the running ones of a batchnorm
+    updates_statistics: bool = False  # whether a batchnorm updates its running statistics
 
 
 def operations(

@@ -1,4 +1,4 @@
-"""Networks by name, most of them known from papers and tutorials, to compare with."""
+"""Named network architectures, mostly from papers and tutorials, so that results can be compared."""
 
 from __future__ import annotations
 

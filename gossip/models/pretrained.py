@@ -19,16 +19,22 @@ from gossip.models.portable import PortableModel
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Start:
-    """Initial parameters by name. fresh: names of those that start from random numbers."""
+    """Pretrained initial parameters by name. `fresh` lists the parameters that are initialised randomly instead."""
 
     parameters: dict[str, np.ndarray]
     fresh: tuple[str, ...]
 
 
 def start_of(found: PortableModel, layers: Sequence[Layer], classes: Sequence[str] = ()) -> Start:
-    """The initial parameters that `found` gives a network of these layers. Raises SpecError naming all differences.
+    """Take a network's initial parameters from a pretrained model.
 
-    classes: ours, by label; the last layer's rows are put into this order where `found` has the same ones.
+    Args:
+        pretrained: The trained model.
+        layers: The layers of the new network.
+        classes: Its class names. If the pretrained model has the same ones, its output rows are reordered to match.
+
+    Raises:
+        SpecError: If the layers or their shapes do not match. The message lists the differences.
     """
     theirs, ours = layout_of(found.layers), layout_of(layers)
     texts, wanted = ([layer.text for layer in chain[:-1]] for chain in (found.layers, layers))

@@ -16,12 +16,12 @@ from gossip.kernels.denormals import flush_denormals
 
 
 class _Shared:
-    """What the helper threads refer to. They do not refer to the Team, so that it can be deleted, which ends them."""
+    """The state shared with helper threads. They hold no reference to the Team, so deleting it can stop them."""
 
     def __init__(self, table: np.ndarray, works: Sequence[step.Workspace]) -> None:
         self.table, self.works, self.flags = table, works, works[0].flags
         self.wakers = [threading.Semaphore(0) for _ in works]
-        # The step's number, x, gradient, others, samples, smoothing, size; None: end.
+        # (step number, x, gradient, helper gradients, samples, smoothing, team size). None tells the helpers to exit.
         self.job: tuple | None = None
 
     def help(self, me: int) -> None:
@@ -35,16 +35,17 @@ class _Shared:
             job = self.job
             if job is None:
                 return
-            seen, *given, size = job  # perhaps a later job than the one it woke for, if that did not need this thread
+            # This may be a later job than the one that woke the thread, if that one did not need it.
+            seen, *given, size = job
             if me < size:
                 step.loss_and_grad_together(self.table, *given, self.works[me]._replace(size=size))
 
 
 class Team:
-    """Used by one thread at a time."""
+    """A pool of threads that split a batch between them. Only one thread at a time may call it."""
 
     def __init__(self, table: np.ndarray, works: Sequence[step.Workspace]) -> None:
-        """works: one workspace per thread; all share one board and one array of flags."""
+        """Create a team with one workspace per thread. The workspaces must share their flags and partial sums."""
         self._shared = _Shared(table, works)
         self._others = np.zeros((0, 0), np.float32)
         self._is_ready = False
@@ -53,7 +54,7 @@ class Team:
     def loss_and_grad(
         self, x: np.ndarray, gradient: np.ndarray, samples: step.Samples, smoothing: float, size: int
     ) -> float:
-        """step.loss_and_grad by `size` threads, at most one per group of 16 samples in the batch."""
+        """Run `step.loss_and_grad` on `size` threads, at most one per group of 16 samples in the batch."""
         shared = self._shared
         if not self._is_ready:
             self._begin(x, gradient, samples, smoothing)

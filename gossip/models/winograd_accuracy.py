@@ -1,9 +1,9 @@
 """Chooses between Winograd's and direct convolution by measuring how far their results differ.
 
-A larger m of F(m x m, 3 x 3) needs fewer products but loses more digits. How many depends on the number of channels
-that are summed over, so each size is measured before it is first used. The gradients of three layers are compared, of
-which the middle one is the convolution: they depend on all that it computes. For one group of
-samples and 64 channels that takes 3 ms, once per process.
+A larger m in F(m x m, 3 x 3) needs fewer multiplications but loses more precision. The error depends on the number of
+channels, so each size is measured before its first use. The measurement compares the gradients of a three-layer network
+with the convolution in the middle, which depend on its forward and backward passes. With 16 samples and 64 channels it
+takes 3 ms, once per process.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from gossip.models.workspace import workspaces
 # Largest relative error by m. It is far above rounding: F(4x4) is 1e-6 off for 16 channels, 2e-6 for 128, and F(2x2)
 # half of that.
 ERROR_MAX = {4: 1e-4, 2: 1e-5}
-CHANNELS_MAX = 128  # most channels to measure with, 10 ms; with more the error grows by their square root
+CHANNELS_MAX = 128  # wider layers are measured at this width (10 ms); the error grows with the root of the width
 
 
 def at_most(m: int) -> Winograd:
-    """Chooses for each layer the largest of m, 2 and 0 (direct convolution) that is accurate enough."""
+    """Return a function that picks for each layer the largest of `m`, 2 and 0 (direct) that is accurate enough."""
     return lambda channels, filters: trusted(channels, filters, m)
 
 
@@ -41,7 +41,7 @@ def trusted(channels: int, filters: int, largest: int) -> int:
 
 
 def error(m: int, channels: int, filters: int, taps: int = 3) -> float:
-    """Relative error against direct convolution where `m` is allowed: the largest of three gradients. taps: 3 or 5."""
+    """Return the largest relative error of the three weight gradients. `taps` is the kernel size, 3 or 5."""
     channels, filters = min(channels, CHANNELS_MAX), min(filters, CHANNELS_MAX)
     layers = resolve_layers(
         (f"conv {channels} 1x1", f"conv {filters} {taps}x{taps}", "dense 10"), (taps + 3, taps + 3, 3), 10
@@ -64,7 +64,7 @@ def _gradient(layers: Sequence[Layer], m: int) -> np.ndarray:
     table, sizes = plan(layers, layout, LANES, lambda channels, filters: m)
     views = images, labels, np.arange(LANES)
     for view in views:
-        view.flags.writeable = False  # as a Model has them: no second compile
+        view.flags.writeable = False  # read-only as in Model, so that Numba does not compile a second version
     scale, shift = np.full(features, 1 / 64, np.float32), np.full(features, -2, np.float32)
     samples = step.Samples(*views, scale, shift)
     step.loss_and_grad(table, x, gradient, samples, 0.0, workspaces([sizes])[0])
