@@ -28,17 +28,17 @@ def first_broken(layers: Sequence[Layer], table: np.ndarray, x: np.ndarray, valu
     for row in table:
         output = values[:, row["output_at"] :][:, : LANES * row["out_height"] * row["out_width"] * row["out_channels"]]
         if not np.isfinite(output).all():
-            return f"{_name(layers, row)}: {_why(row, x)}"
+            return f"{_layer_name(layers, row)}: {_failure_reason(row, x)}"
     last = table[-1]
     logits = values[:, last["output_at"] :][:, : LANES * last["out_channels"]]
-    return f"the loss itself, after {_name(layers, last)}: its outputs reach {np.abs(logits).max():.1g}"
+    return f"the loss itself, after {_layer_name(layers, last)}: its outputs reach {np.abs(logits).max():.1g}"
 
 
-def _name(layers: Sequence[Layer], row: np.void) -> str:
+def _layer_name(layers: Sequence[Layer], row: np.void) -> str:
     return f'layer {row["place"] + 1} "{layers[row["place"]].text}"'
 
 
-def _why(row: np.void, x: np.ndarray) -> str:
+def _failure_reason(row: np.void, x: np.ndarray) -> str:
     if row["parameters_end"]:
         parameters = x[row["weights_at"] : row["parameters_end"]]
         if not np.isfinite(parameters).all():

@@ -76,20 +76,20 @@ def plan(
     Raises:
         SpecError: If the workspace would exceed BYTES_MAX.
     """
-    steps = operations(layers, layout, frozen)
-    rows = np.zeros(len(steps), table.TABLE_ROW)
-    for row, step in zip(rows, steps, strict=True):
-        row["place"] = step.layer_index
-        _describe(row, step.layer)
-        _find_parameters(row, step)
-        row["has_relu"], row["adds"] = step.output.has_relu, step.other is not None
-        row["winograd"] = _winograd_of(step.layer, winograd)
-    prepared = _place_prepared(rows, steps)
-    values = _place_grads(rows, steps, _place_values(rows, steps))
+    ops = operations(layers, layout, frozen)
+    rows = np.zeros(len(ops), table.TABLE_ROW)
+    for row, op in zip(rows, ops, strict=True):
+        row["place"] = op.layer_index
+        _set_shapes(row, op.layer)
+        _find_parameters(row, op)
+        row["has_relu"], row["adds"] = op.output.has_relu, op.other is not None
+        row["winograd"] = _choose_winograd(op.layer, winograd)
+    prepared = _place_prepared(rows, ops)
+    values = _place_grads(rows, ops, _place_values(rows, ops))
     values += LANES * LANES  # padding, since 16 x 16 transposes may read past the last feature
-    groups = _groups(steps, values, batch, 1 if rows["winograd"].any() else GROUPS_MIN)
-    scratch = max(LANES * _rounded(size(layers[0].input)), *(_scratch(row, groups) for row in rows))
-    channels = max((step.layer.output[2] for step in steps if step.layer.kind == "batchnorm"), default=1)
+    groups = _groups(ops, values, batch, 1 if rows["winograd"].any() else GROUPS_MIN)
+    scratch = max(LANES * _round_up_to_lanes(size(layers[0].input)), *(_scratch(row, groups) for row in rows))
+    channels = max((op.layer.output[2] for op in ops if op.layer.kind == "batchnorm"), default=1)
     sizes = Sizes(groups, values, max(1, prepared), scratch + ROWS * VECTORS * LANES, channels)
     _check_memory(sizes, batch)
     return rows, sizes
@@ -98,7 +98,7 @@ def plan(
 # -- A layer's fields in its row -----------------------------------------------------------------------------
 
 
-def _describe(row: np.void, layer: Layer) -> None:
+def _set_shapes(row: np.void, layer: Layer) -> None:
     """Fill in a row's kind and shapes. A dense layer's input counts as one pixel, and a sum's is its shortcut."""
     row["kind"] = KINDS[layer.kind]
     for name in ("kernel", "stride", "padding", "parts"):
@@ -108,21 +108,21 @@ def _describe(row: np.void, layer: Layer) -> None:
     row["out_height"], row["out_width"], row["out_channels"] = layer.output
 
 
-def _find_parameters(row: np.void, step: Operation) -> None:
+def _find_parameters(row: np.void, op: Operation) -> None:
     """Fill in the offsets of the layer's parameters in the flat vector, and whether they are trained."""
-    learnt = [slot for slot in step.slots.values() if not slot.is_statistic]
-    row["parameters_end"] = max((slot.end for slot in learnt), default=0)
-    starts = {name: slot.start for name, slot in step.slots.items()}
+    trainable = [slot for slot in op.slots.values() if not slot.is_statistic]
+    row["parameters_end"] = max((slot.end for slot in trainable), default=0)
+    starts = {name: slot.start for name, slot in op.slots.items()}
     row["weights_at"], row["biases_at"] = starts.get("weight", 0), starts.get("bias", -1)
     row["statistics_at"] = starts.get("mean", 0)
-    row["needs_gradient"] = step.learns
-    row["keeps_statistics"] = "mean" in step.slots and not step.updates_statistics
+    row["needs_gradient"] = op.learns
+    row["keeps_statistics"] = "mean" in op.slots and not op.updates_statistics
 
 
-def _winograd_of(layer: Layer, winograd: Winograd) -> int:
+def _choose_winograd(layer: Layer, winograd: Winograd) -> int:
     """Return the Winograd m for a layer, or 0. Winograd needs 3x3 or 5x5, stride 1 and multiples of 16 channels."""
-    is_plain = layer.kind == "conv" and layer.kernel in (3, 5) and layer.stride == 1
-    if not is_plain or layer.input[2] % LANES or layer.output[2] % LANES:
+    is_eligible = layer.kind == "conv" and layer.kernel in (3, 5) and layer.stride == 1
+    if not is_eligible or layer.input[2] % LANES or layer.output[2] % LANES:
         return 0
     m = winograd(layer.input[2], layer.output[2])
     if layer.kernel == 5:  # F(2 x 2, 5 x 5) has the patches of F(4 x 4, 3 x 3), and loses as many digits
@@ -133,74 +133,74 @@ def _winograd_of(layer: Layer, winograd: Winograd) -> int:
 # -- Memory layout -------------------------------------------------------------------------------------------
 
 
-def _place_prepared(rows: np.ndarray, steps: Sequence[Operation]) -> int:
+def _place_prepared(rows: np.ndarray, ops: Sequence[Operation]) -> int:
     """Assign offsets to flipped weights, Winograd transforms and batch statistics. Return the total size."""
     end = 0
-    for row, step in zip(rows, steps, strict=True):
+    for row, op in zip(rows, ops, strict=True):
         row["prepared_at"] = end
-        if step.layer.kind == "conv":
-            m, taps, weights = int(row["winograd"]), step.layer.kernel, step.layer.weights
+        if op.layer.kind == "conv":
+            m, taps, weights = int(row["winograd"]), op.layer.kernel, op.layer.weights
             end += weights + (2 * (m + taps - 1) ** 2 * (weights // taps**2) if m else 0)
-        elif step.layer.kind == "batchnorm":
-            end += KEPT * step.layer.output[2]
+        elif op.layer.kind == "batchnorm":
+            end += KEPT * op.layer.output[2]
     return end
 
 
-def _place_values(rows: np.ndarray, steps: Sequence[Operation]) -> int:
+def _place_values(rows: np.ndarray, ops: Sequence[Operation]) -> int:
     """Assign consecutive offsets to one group's activations and groupnorm statistics. Return the total size."""
-    places: dict[Tensor, int] = {steps[0].source: 0}
-    end = LANES * steps[0].source.features
-    for row, step in zip(rows, steps, strict=True):
+    offsets: dict[Tensor, int] = {ops[0].source: 0}
+    end = LANES * ops[0].source.features
+    for row, op in zip(rows, ops, strict=True):
         row["kept_at"] = end
-        end += 2 * step.layer.parts * LANES
-        row["input_at"], row["output_at"] = places[step.source], end
-        row["other_at"] = places[step.other] if step.other else 0
-        places[step.output] = end
-        end += LANES * step.output.features
+        end += 2 * op.layer.parts * LANES
+        row["input_at"], row["output_at"] = offsets[op.source], end
+        row["other_at"] = offsets[op.other] if op.other else 0
+        offsets[op.output] = end
+        end += LANES * op.output.features
     return end
 
 
-def _place_grads(rows: np.ndarray, steps: Sequence[Operation], begin: int) -> int:
+def _place_grads(rows: np.ndarray, ops: Sequence[Operation], begin: int) -> int:
     """Assign offsets from `begin` to the activations' gradients, reusing memory, and return the end offset.
 
     Also record whether each operation overwrites or accumulates these gradients, and whether it applies a ReLU mask.
     """
-    lives = {steps[-1].output: Lifetime(LANES * steps[-1].output.features, first_use=-1, last_use=0)}
-    for time, (row, step) in enumerate(zip(rows[::-1], reversed(steps), strict=True)):
-        if step.output in lives:
-            lives[step.output].last_use = time
-        for prefix, tensor in _receivers(step):
+    lifetimes = {ops[-1].output: Lifetime(LANES * ops[-1].output.features, first_use=-1, last_use=0)}
+    for time, (row, op) in enumerate(zip(rows[::-1], reversed(ops), strict=True)):
+        if op.output in lifetimes:
+            lifetimes[op.output].last_use = time
+        for prefix, tensor in _gradient_targets(op):
             row[f"needs_{prefix or 'input_'}grads"] = 1
-            row[f"{prefix}start"] = ADD if tensor in lives else ZEROS
+            row[f"{prefix}start"] = ADD if tensor in lifetimes else ZEROS
             row[f"{prefix}finish"] = MASKED if tensor.has_relu else PLAIN
-            lives.setdefault(tensor, Lifetime(LANES * tensor.features, time, time))
-    end = place(lives.values(), begin)
-    for row, step in zip(rows, steps, strict=True):
-        for name, used in (("input", step.source), ("output", step.output), ("other", step.other)):
-            row[f"{name}_grads_at"] = lives[used].offset if used in lives else 0
+            lifetimes.setdefault(tensor, Lifetime(LANES * tensor.features, time, time))
+    end = place(lifetimes.values(), begin)
+    for row, op in zip(rows, ops, strict=True):
+        for name, operand in (("input", op.source), ("output", op.output), ("other", op.other)):
+            row[f"{name}_grads_at"] = lifetimes[operand].offset if operand in lifetimes else 0
     return end
 
 
-def _receivers(step: Operation) -> list[tuple[str, Tensor]]:
+def _gradient_targets(op: Operation) -> list[tuple[str, Tensor]]:
     """Return the tensors whose gradients the operation writes, in the order of kernels.step.backward.
 
     A batchnorm writes its input's gradients before its shortcut's. All other operations do the reverse.
     """
-    both = [("other_", step.other), ("", step.source)]
-    if step.layer.kind == "batchnorm":
-        both.reverse()
-    return [(prefix, tensor) for prefix, tensor in both if tensor is not None and tensor.needs_grads]
+    targets = [("other_", op.other), ("", op.source)]
+    if op.layer.kind == "batchnorm":
+        targets.reverse()
+    return [(prefix, tensor) for prefix, tensor in targets if tensor is not None and tensor.needs_grads]
 
 
 # -- Micro-batches and limits --------------------------------------------------------------------------------
 
 
-def _groups(steps: Sequence[Operation], values: int, batch: int, least: int) -> int:
+def _groups(ops: Sequence[Operation], values: int, batch: int, min_groups: int) -> int:
     """Return the groups per micro-batch: as many as fit into the cache, or the whole batch for a batchnorm."""
-    whole = -(-batch // LANES)
-    if any(step.layer.kind == "batchnorm" for step in steps):
-        return whole
-    return max(least, min(GROUPS_MAX, CACHED_NUMBERS // values, whole))
+    batch_groups = -(-batch // LANES)
+    if any(op.layer.kind == "batchnorm" for op in ops):
+        return batch_groups
+    return max(min_groups, min(GROUPS_MAX, CACHED_NUMBERS // values, batch_groups))
 
 
 def _check_memory(sizes: Sizes, batch: int) -> None:
@@ -215,14 +215,14 @@ def _check_memory(sizes: Sizes, batch: int) -> None:
 def _scratch(row: np.void, groups: int) -> int:
     """Return the floats of scratch memory that a layer needs to transpose or transform its inputs."""
     if row["kind"] == table.DENSE:
-        return groups * LANES * _rounded(int(row["channels"]))
+        return groups * LANES * _round_up_to_lanes(int(row["channels"]))
     if row["kind"] != table.CONV:
         return 0
     m, channels, filters = int(row["winograd"]), int(row["channels"]), int(row["out_channels"])
     if m:
         return scratch_numbers(m, channels, filters, int(row["kernel"]))
-    return LANES * (2 * int(row["padding"]) * channels + _rounded(int(row["width"]) * channels))
+    return LANES * (2 * int(row["padding"]) * channels + _round_up_to_lanes(int(row["width"]) * channels))
 
 
-def _rounded(count: int) -> int:
+def _round_up_to_lanes(count: int) -> int:
     return -(-count // LANES) * LANES

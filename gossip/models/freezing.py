@@ -29,7 +29,7 @@ def frozen_parameters(layers: Sequence[Layer], patterns: Sequence[str]) -> tuple
     layout = layout_of(layers)
     for pattern in patterns:
         if not any(_matches(name, pattern) for name in layout):
-            raise SpecError(f"{pattern!r} matches no parameter; there are {_shown(list(layout))}")
+            raise SpecError(f"{pattern!r} matches no parameter; there are {_format_names(list(layout))}")
     frozen = tuple(name for name in layout if any(_matches(name, pattern) for pattern in patterns))
     if all(name in frozen for name, slot in layout.items() if not slot.is_statistic):
         raise SpecError("freezes all parameters and leaves nothing to learn; leave out the last layer's")
@@ -40,6 +40,6 @@ def _matches(name: str, pattern: str) -> bool:
     return fnmatchcase(name, pattern) or fnmatchcase(name.split(".")[1], pattern)
 
 
-def _shown(names: list[str]) -> str:
+def _format_names(names: list[str]) -> str:
     rest = len(names) - NAMES_SHOWN
     return ", ".join(names[:NAMES_SHOWN]) + (f" and {rest} more" if rest > 0 else "")

@@ -73,7 +73,7 @@ class Segmented(Protocol):
 
 
 @runtime_checkable
-class Normalising(Protocol):
+class HasRunningStatistics(Protocol):
     """A model that may have batch normalisations."""
 
     @property
@@ -97,7 +97,7 @@ class Renormalising(Protocol):
 
 
 @runtime_checkable
-class Deep(Protocol):
+class HasHiddenLayers(Protocol):
     """A model that may have hidden layers."""
 
     @property
@@ -149,7 +149,7 @@ class Layered(Protocol):
 
 
 @runtime_checkable
-class Starting(Protocol):
+class MayLackInitialWeights(Protocol):
     """A model that may not know the swarm's initial parameters: they may be in a file that this machine lacks."""
 
     @property
@@ -159,22 +159,22 @@ class Starting(Protocol):
 
 def knows_start(model: FlatModel) -> bool:
     """Return whether `model.init` gives the swarm's initial parameters. The default is True."""
-    return model.knows_start if isinstance(model, Starting) else True
+    return model.knows_start if isinstance(model, MayLackInitialWeights) else True
 
 
 def variances_of(model: FlatModel) -> Sequence[tuple[slice, slice]]:
     """Return the slices of the running mean and the running variance of each batch normalisation."""
-    return model.running_variances if isinstance(model, Normalising) else ()
+    return model.running_variances if isinstance(model, HasRunningStatistics) else ()
 
 
 def slots_of(model: FlatModel) -> Sequence[Slot]:
     """Return the position and shape of each parameter, or nothing if the model exposes no layout."""
-    return list(model.layout.values()) if isinstance(model, Deep) else ()
+    return list(model.layout.values()) if isinstance(model, HasHiddenLayers) else ()
 
 
 def hidden_weights_of(model: FlatModel) -> Sequence[Slot]:
     """Return the trainable weight matrices of hidden layers, or nothing if the model exposes no layout."""
-    return model.hidden_weights if isinstance(model, Deep) else ()
+    return model.hidden_weights if isinstance(model, HasHiddenLayers) else ()
 
 
 def segments_of(model: FlatModel) -> NDArray[np.void]:

@@ -112,7 +112,7 @@ def preset_layers(name: str) -> tuple[str, ...]:
     try:
         return PRESETS[name]
     except KeyError:
-        raise SpecError(f"no preset {name!r}; {_nearest(name, PRESETS)}") from None
+        raise SpecError(f"no preset {name!r}; {_suggest_name(name, PRESETS)}") from None
 
 
 def resolve_layers(texts: tuple[str, ...] | list[str], input_shape: Shape, classes: int) -> tuple[Layer, ...]:
@@ -140,7 +140,7 @@ def resolve_layers(texts: tuple[str, ...] | list[str], input_shape: Shape, class
                 raise SpecError(f"brings the model to {parameters} parameters, more than 2^31; use fewer outputs")
             if values > VALUES_MAX:
                 raise SpecError(
-                    f"gives {_show(layer.output)} and brings the activations of a sample to {values} values, "
+                    f"gives {_format_shape(layer.output)} and brings the activations of a sample to {values} values, "
                     "more than 2^24"
                 )
         except SpecError as error:
@@ -151,7 +151,7 @@ def resolve_layers(texts: tuple[str, ...] | list[str], input_shape: Shape, class
             marks[layer.name] = shape
     if layers[-1].kind != "dense" or shape[2] != classes:
         raise SpecError(
-            f'layer {len(layers)} "{texts[-1]}" is the last and gives {_show(shape)}; '
+            f'layer {len(layers)} "{texts[-1]}" is the last and gives {_format_shape(shape)}; '
             f'expected "dense {classes}" at the end, one output per class'
         )
     return tuple(layers)
@@ -162,7 +162,7 @@ def _parse(text: str, shape: Shape, classes: int, marks: Mapping[str, Shape]) ->
     words = text.split()
     kind = words[0] if words else ""
     if kind not in GRAMMAR:
-        raise SpecError(f"unknown layer; {_nearest(kind, GRAMMAR)}")
+        raise SpecError(f"unknown layer; {_suggest_name(kind, GRAMMAR)}")
     pattern, example = GRAMMAR[kind]
     match = pattern.fullmatch(" ".join(words))
     if match is None:
@@ -194,33 +194,33 @@ def _conv(text: str, filters: int, kernel: int, same: bool, stride: int, has_bia
     height, width, _ = shape
     largest = min(height, width)
     if kernel > largest:
-        raise SpecError(f"its kernel exceeds its input {_show(shape)}; use at most {largest}x{largest}")
+        raise SpecError(f"its kernel exceeds its input {_format_shape(shape)}; use at most {largest}x{largest}")
     if same and kernel % 2 == 0:
         raise SpecError(f'"same" needs an odd kernel; use {kernel - 1}x{kernel - 1} or {kernel + 1}x{kernel + 1}')
     padding = kernel // 2 if same else 0
-    shrunk = kernel - 2 * padding
-    output = ((height - shrunk) // stride + 1, (width - shrunk) // stride + 1, filters)
+    effective_kernel = kernel - 2 * padding
+    output = ((height - effective_kernel) // stride + 1, (width - effective_kernel) // stride + 1, filters)
     return Layer(text, "conv", shape, output, kernel, padding, stride, has_bias)
 
 
 def _groupnorm(text: str, parts: int, shape: Shape) -> Layer:
     channels = shape[2]
     if channels % parts:
-        fitting = [count for count in range(1, channels + 1) if channels % count == 0]
-        raise SpecError(f"does not divide {channels} channels; these do: {', '.join(map(str, fitting))}")
+        divisors = [count for count in range(1, channels + 1) if channels % count == 0]
+        raise SpecError(f"does not divide {channels} channels; these do: {', '.join(map(str, divisors))}")
     return Layer(text, "groupnorm", shape, shape, parts=parts)
 
 
 def _add(text: str, name: str, shape: Shape, marks: Mapping[str, Shape]) -> Layer:
     if name not in marks:
-        known = f"marked before it: {', '.join(marks)}" if marks else f'put "mark {name}" before it'
-        raise SpecError(f"adds what no layer before it has marked; {known}")
+        hint = f"marked before it: {', '.join(marks)}" if marks else f'put "mark {name}" before it'
+        raise SpecError(f"adds what no layer before it has marked; {hint}")
     (height, width, channels), other = shape, marks[name]
     stride = -(-other[0] // height)
     fits = (-(-other[0] // stride), -(-other[1] // stride)) == (height, width)
     if not fits or other[2] > channels or (channels - other[2]) % 2:
         raise SpecError(
-            f"cannot add {_show(other)} to {_show(shape)}; the marked output may be 1, 2, 3 ... times "
+            f"cannot add {_format_shape(other)} to {_format_shape(shape)}; the marked output may be 1, 2, 3 ... times "
             "as high and wide, with the same number of channels or an even number fewer"
         )
     return Layer(text, "add", shape, shape, padding=(channels - other[2]) // 2, stride=stride, name=name, other=other)
@@ -229,33 +229,33 @@ def _add(text: str, name: str, shape: Shape, marks: Mapping[str, Shape]) -> Laye
 def _pool(text: str, kind: Kind, kernel: int, shape: Shape) -> Layer:
     height, width, channels = shape
     if height % kernel or width % kernel:
-        fitting = [k for k in range(1, min(height, width) + 1) if height % k == width % k == 0]
-        raise SpecError(f"does not divide its input {_show(shape)}; these do: {', '.join(map(str, fitting))}")
+        divisors = [k for k in range(1, min(height, width) + 1) if height % k == width % k == 0]
+        raise SpecError(f"does not divide its input {_format_shape(shape)}; these do: {', '.join(map(str, divisors))}")
     return Layer(text, kind, shape, (height // kernel, width // kernel, channels), kernel)
 
 
 def _global_pool(text: str, shape: Shape) -> Layer:
     height, width, channels = shape
     if height != width:
-        raise SpecError(f'needs a square image, but gets {_show(shape)}; use "avgpool K" and "dense N"')
+        raise SpecError(f'needs a square image, but gets {_format_shape(shape)}; use "avgpool K" and "dense N"')
     return Layer(text, "avgpool", shape, (1, 1, channels), height)
 
 
-def _refuse_image_layer_after_dense(text: str, before: list[Layer]) -> None:
+def _refuse_image_layer_after_dense(text: str, previous_layers: list[Layer]) -> None:
     if not text.lstrip().startswith(("conv", "maxpool", "avgpool")):
         return
-    for number, earlier in enumerate(before, start=1):
-        if earlier.kind == "dense":
+    for number, layer in enumerate(previous_layers, start=1):
+        if layer.kind == "dense":
             raise SpecError(
-                f'needs an image, but layer {number} "{earlier.text}" has flattened it '
-                f"to {_show(earlier.output)}; move it before layer {number}"
+                f'needs an image, but layer {number} "{layer.text}" has flattened it '
+                f"to {_format_shape(layer.output)}; move it before layer {number}"
             )
 
 
-def _show(shape: Shape) -> str:
+def _format_shape(shape: Shape) -> str:
     return "x".join(map(str, shape))
 
 
-def _nearest(name: str, known: Iterable[str]) -> str:
-    near = difflib.get_close_matches(name, known, n=1, cutoff=0.5)
-    return f"did you mean {near[0]}?" if near else f"known: {', '.join(known)}"
+def _suggest_name(name: str, valid_names: Iterable[str]) -> str:
+    matches = difflib.get_close_matches(name, valid_names, n=1, cutoff=0.5)
+    return f"did you mean {matches[0]}?" if matches else f"known: {', '.join(valid_names)}"

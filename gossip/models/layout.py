@@ -55,12 +55,12 @@ def layout_of(layers: Sequence[Layer]) -> dict[str, Slot]:
 def _shapes(layer: Layer) -> dict[str, tuple[int, ...]]:
     """Shapes of one layer's parameters, by name."""
     channels = (layer.output[2],)
-    found = {"weight": _weights(layer)} if layer.weights else {}
-    found |= {"bias": channels} if layer.biases else {}
-    return found | (dict.fromkeys(STATISTICS, channels) if layer.statistics else {})
+    shapes = {"weight": _weight_shape(layer)} if layer.weights else {}
+    shapes |= {"bias": channels} if layer.biases else {}
+    return shapes | (dict.fromkeys(STATISTICS, channels) if layer.statistics else {})
 
 
-def _weights(layer: Layer) -> tuple[int, ...]:
+def _weight_shape(layer: Layer) -> tuple[int, ...]:
     if layer.is_norm:
         return (layer.output[2],)
     outputs, kernel = layer.output[2], layer.kernel

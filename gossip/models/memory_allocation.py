@@ -8,23 +8,25 @@ from dataclasses import dataclass
 
 @dataclass(slots=True, eq=False)
 class Lifetime:
-    """An array of `numbers` elements, needed from time `birth` to time `death` inclusive. `at` is its position."""
+    """An array of `size` elements, needed from time `first_use` to time `last_use` inclusive. `offset` is its position."""
 
-    numbers: int
-    birth: int
-    death: int
-    at: int = -1
+    size: int
+    first_use: int
+    last_use: int
+    offset: int = -1
 
 
 def place(lifetimes: Iterable[Lifetime], begin: int) -> int:
     """Assign an offset of at least `begin` to every array, largest first. Return the end of the memory used."""
     placed: list[Lifetime] = []
-    for new in sorted(lifetimes, key=lambda lifetime: -lifetime.numbers):
-        living = [other for other in placed if other.birth <= new.death and new.birth <= other.death]
-        new.at = begin
-        for other in sorted(living, key=lambda other: other.at):
-            if new.at + new.numbers <= other.at:
+    for array in sorted(lifetimes, key=lambda lifetime: -lifetime.size):
+        overlapping = [
+            other for other in placed if other.first_use <= array.last_use and array.first_use <= other.last_use
+        ]
+        array.offset = begin
+        for other in sorted(overlapping, key=lambda other: other.offset):
+            if array.offset + array.size <= other.offset:
                 break
-            new.at = max(new.at, other.at + other.numbers)
-        placed.append(new)
-    return max((lifetime.at + lifetime.numbers for lifetime in placed), default=begin)
+            array.offset = max(array.offset, other.offset + other.size)
+        placed.append(array)
+    return max((lifetime.offset + lifetime.size for lifetime in placed), default=begin)

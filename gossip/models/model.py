@@ -133,25 +133,25 @@ class Model:
     @property
     def weights(self) -> Mapping[str, slice]:
         """The slice of each trainable layer's weights, by layer name."""
-        learnt = [(row["start"], row["end"]) for row in self.segments if row["kind"] == optimizer.TRAINED]
+        trainable = [(row["start"], row["end"]) for row in self.segments if row["kind"] == optimizer.TRAINED]
         return {
             self._name(int(name.partition(".")[0])): slice(slot.start, slot.end)
             for name, slot in self.layout.items()
-            if name.endswith(".weight") and any(start <= slot.start < end for start, end in learnt)
+            if name.endswith(".weight") and any(start <= slot.start < end for start, end in trainable)
         }
 
     @property
     def hidden_weights(self) -> Sequence[Slot]:
         """The trainable weights of convolutions and dense layers, except those of the output layer."""
-        learnt = {span.start for span in self.weights.values()}
+        trainable = {span.start for span in self.weights.values()}
         matrices = [slot for slot in self.layout.values() if len(slot.shape) > 1]
-        return [slot for slot in matrices[:-1] if slot.start in learnt]
+        return [slot for slot in matrices[:-1] if slot.start in trainable]
 
     @property
     def output_biases(self) -> Slot | None:
         """The biases that are added to the logits, one for each class; None if the last layer with weights has none."""
-        place, layer = [(place, layer) for place, layer in enumerate(self.layers) if layer.weights][-1]
-        slot = self.layout.get(f"{place}.{layer.kind}.bias")
+        index, layer = [(index, layer) for index, layer in enumerate(self.layers) if layer.weights][-1]
+        slot = self.layout.get(f"{index}.{layer.kind}.bias")
         return slot if slot is not None and slot.shape == (self.classes,) else None
 
     @property
@@ -162,27 +162,27 @@ class Model:
 
     def dead_shares(self) -> Mapping[str, float]:
         """Return, for each ReLU layer, the fraction of channels that were 0 on up to 16 of the latest samples."""
-        values, found = self._works[0].values[0], {}
+        values, dead_fractions = self._works[0].values[0], {}
         for row in self._table:
             if row["has_relu"]:
                 pixels, channels = row["out_height"] * row["out_width"], row["out_channels"]
                 output = values[row["output_at"] :][: LANES * pixels * channels]
                 is_alive = output.reshape(pixels, channels, LANES).any(axis=(0, 2))
-                found[self._name(row["place"])] = 1.0 - float(is_alive.mean())
-        return found
+                dead_fractions[self._name(row["place"])] = 1.0 - float(is_alive.mean())
+        return dead_fractions
 
-    def _name(self, place: int) -> str:
-        return f'layer {place + 1} "{self.layers[place].text}"'
+    def _name(self, index: int) -> str:
+        return f'layer {index + 1} "{self.layers[index].text}"'
 
     def where_it_broke(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray) -> str:
         """Describe the first layer that makes the loss of these samples non-finite, or return "" if it is finite."""
-        gradient, work = np.zeros_like(x), self._single_workspace
-        size = work.values.shape[0] * LANES
+        gradient, workspace = np.zeros_like(x), self._single_workspace
+        size = workspace.values.shape[0] * LANES
         for first in range(0, len(images), size):
             samples = self._samples(images[first : first + size], labels[first : first + size])
-            loss = step.loss_and_grad(self._table, x, gradient, samples, self.smoothing, work)
+            loss = step.loss_and_grad(self._table, x, gradient, samples, self.smoothing, workspace)
             if not math.isfinite(loss):
-                return first_broken(self.layers, self._table, x, work.values, len(samples.picked))
+                return first_broken(self.layers, self._table, x, workspace.values, len(samples.picked))
         return ""
 
     def evaluate(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray) -> Evaluation:
@@ -196,22 +196,22 @@ class Model:
         """The outputs for n images, before softmax: float32[n, classes]."""
         last, values = self._table[-1], self._single_workspace.values
         size, classes = values.shape[0] * LANES, int(last["out_channels"])
-        found = np.empty((len(images), classes), np.float32)
+        logits = np.empty((len(images), classes), np.float32)
         for first in range(0, len(images), size):
             part = images[first : first + size]
             self.evaluate(x, part, np.zeros(len(part), np.uint16))
             tensor = values[:, last["output_at"] :][:, : LANES * classes].reshape(-1, classes, LANES)
-            found[first : first + size] = tensor.transpose(0, 2, 1).reshape(-1, classes)[: len(part)]
-        return found
+            logits[first : first + size] = tensor.transpose(0, 2, 1).reshape(-1, classes)[: len(part)]
+        return logits
 
     def _samples(self, images: np.ndarray, labels: np.ndarray) -> step.Samples:
         """Read-only views of the samples: Numba compiles separate code for writable and for read-only arrays."""
-        picked = self._indices[: len(images)] if len(images) <= len(self._indices) else np.arange(len(images))
-        numbers = labels.astype(np.uint16, copy=False).view()  # other types would be compiled anew
+        indices = self._indices[: len(images)] if len(images) <= len(self._indices) else np.arange(len(images))
+        label_view = labels.astype(np.uint16, copy=False).view()  # other types would be compiled anew
         rows, scale = images.reshape(len(images), len(self._scale)), self._scale
         if rows.dtype.kind == "f":
             rows, scale = np.ascontiguousarray(rows, np.float32).view(np.uint8), self._feature_scale
-        views = rows, numbers, picked
+        views = rows, label_view, indices
         for view in views:
             view.setflags(write=False)
         return step.Samples(*views, scale, self._shift)
@@ -250,10 +250,10 @@ def build_model(
     mean_by_channel, std_by_channel = np.asarray(mean, np.float64), np.asarray(std, np.float64)
     layout = layout_of(layers)
     threads = max(1, min(threads, -(-batch // LANES), team.TEAM_MAX))
-    table, whole = plan(layers, layout, batch, at_most(winograd), frozen)
+    table, full_sizes = plan(layers, layout, batch, at_most(winograd), frozen)
     # Only the first thread may have to compute a whole batch, alone. The others get half of it at most.
-    half = plan(layers, layout, -(-batch // 2), at_most(winograd), frozen)[1]
-    works = workspaces([whole] + [half] * (threads - 1))
+    half_sizes = plan(layers, layout, -(-batch // 2), at_most(winograd), frozen)[1]
+    thread_workspaces = workspaces([full_sizes] + [half_sizes] * (threads - 1))
     needs_whole_batch = any(layer.kind == "batchnorm" for layer in layers)
     return Model(
         layers=tuple(layers),
@@ -268,22 +268,22 @@ def build_model(
         _scale=np.tile(1 / (255 * std_by_channel), height * width).astype(np.float32),
         _feature_scale=np.tile(1 / std_by_channel, height * width).astype(np.float32),
         _shift=np.tile(-mean_by_channel / std_by_channel, height * width).astype(np.float32),
-        _works=works,
-        _single_workspace=works[0]._replace(size=1),
-        _team=Team(table, works),
+        _works=thread_workspaces,
+        _single_workspace=thread_workspaces[0]._replace(size=1),
+        _team=Team(table, thread_workspaces),
         _products=sum(layer.products for layer in layers),
     )
 
 
 def _segments(layout: Mapping[str, Slot], frozen: Collection[str]) -> np.ndarray:
     """Return SEGMENT records for all parameters that are not frozen, merging adjacent ones of the same kind."""
-    found: list[list[int]] = []
+    segments: list[list[int]] = []
     for name, slot in layout.items():
         if name in frozen:
             continue
         kind = optimizer.STATISTIC if slot.is_statistic else optimizer.TRAINED
-        if found and found[-1][1:] == [slot.start, kind]:
-            found[-1][1] = slot.end
+        if segments and segments[-1][1:] == [slot.start, kind]:
+            segments[-1][1] = slot.end
         else:
-            found.append([slot.start, slot.end, kind])
-    return np.array([tuple(row) for row in found], optimizer.SEGMENT)
+            segments.append([slot.start, slot.end, kind])
+    return np.array([tuple(row) for row in segments], optimizer.SEGMENT)

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from gossip.models.layers import Layer, size
 from gossip.models.layout import Slot
 
-WITH_RELU = ("dense", "conv", "batchnorm", "groupnorm", "add")
-WITH_SUM = ("batchnorm", "groupnorm")
+FUSES_RELU = ("dense", "conv", "batchnorm", "groupnorm", "add")
+FUSES_SUM = ("batchnorm", "groupnorm")
 
 
 @dataclass(slots=True, eq=False)
@@ -30,7 +30,7 @@ class Tensor:
 class Operation:
     """A layer with any fused ReLU or sum. It becomes one row of the kernels' table."""
 
-    place: int
+    layer_index: int
     layer: Layer
     source: Tensor
     output: Tensor
@@ -44,32 +44,32 @@ def operations(
     layers: Sequence[Layer], layout: Mapping[str, Slot], frozen: Collection[str] = ()
 ) -> tuple[Operation, ...]:
     """The operations of the chain, in order. frozen: names of parameters that are not learnt."""
-    newest = Tensor(size(layers[0].input), needs_grads=False)
-    marked: dict[str, Tensor] = {}
-    done: list[Operation] = []
-    for place, layer in enumerate(layers):
+    current = Tensor(size(layers[0].input), needs_grads=False)
+    shortcuts: dict[str, Tensor] = {}
+    ops: list[Operation] = []
+    for layer_index, layer in enumerate(layers):
         if layer.kind == "mark":
-            newest.is_marked = True
-            marked[layer.name] = newest
-        elif done and layer.kind == "relu" and _can_end_with_relu(done[-1]):
-            newest.has_relu = True
-        elif done and layer.kind == "add" and _can_end_with_sum(done[-1], layer):
-            _add(done[-1], marked[layer.name])
+            current.is_marked = True
+            shortcuts[layer.name] = current
+        elif ops and layer.kind == "relu" and _can_fuse_relu(ops[-1]):
+            current.has_relu = True
+        elif ops and layer.kind == "add" and _can_fuse_sum(ops[-1], layer):
+            _add(ops[-1], shortcuts[layer.name])
         else:
-            done.append(_operation(place, layer, newest, layout, frozen))
-            newest = done[-1].output
+            ops.append(_operation(layer_index, layer, current, layout, frozen))
+            current = ops[-1].output
             if layer.kind == "add":
-                _add(done[-1], marked[layer.name])
-    return tuple(done)
+                _add(ops[-1], shortcuts[layer.name])
+    return tuple(ops)
 
 
-def _can_end_with_relu(last: Operation) -> bool:
-    return last.layer.kind in WITH_RELU and not (last.output.is_marked or last.output.has_relu)
+def _can_fuse_relu(last: Operation) -> bool:
+    return last.layer.kind in FUSES_RELU and not (last.output.is_marked or last.output.has_relu)
 
 
-def _can_end_with_sum(last: Operation, layer: Layer) -> bool:
-    is_free = last.other is None and not (last.output.is_marked or last.output.has_relu)
-    return last.layer.kind in WITH_SUM and layer.other == layer.input and is_free
+def _can_fuse_sum(last: Operation, layer: Layer) -> bool:
+    is_unfused = last.other is None and not (last.output.is_marked or last.output.has_relu)
+    return last.layer.kind in FUSES_SUM and layer.other == layer.input and is_unfused
 
 
 def _add(operation: Operation, other: Tensor) -> None:
@@ -78,11 +78,11 @@ def _add(operation: Operation, other: Tensor) -> None:
 
 
 def _operation(
-    place: int, layer: Layer, source: Tensor, layout: Mapping[str, Slot], frozen: Collection[str]
+    layer_index: int, layer: Layer, source: Tensor, layout: Mapping[str, Slot], frozen: Collection[str]
 ) -> Operation:
-    prefix = f"{place}.{layer.kind}."
+    prefix = f"{layer_index}.{layer.kind}."
     slots = {name.removeprefix(prefix): slot for name, slot in layout.items() if name.startswith(prefix)}
-    moving = {name for name in slots if prefix + name not in frozen}
-    learns, updates_statistics = bool(moving & {"weight", "bias"}), bool(moving & {"mean", "variance"})
+    unfrozen = {name for name in slots if prefix + name not in frozen}
+    learns, updates_statistics = bool(unfrozen & {"weight", "bias"}), bool(unfrozen & {"mean", "variance"})
     output = Tensor(size(layer.output), source.needs_grads or learns)
-    return Operation(place, layer, source, output, None, slots, learns, updates_statistics)
+    return Operation(layer_index, layer, source, output, None, slots, learns, updates_statistics)

@@ -25,7 +25,7 @@ class Start:
     fresh: tuple[str, ...]
 
 
-def start_of(found: PortableModel, layers: Sequence[Layer], classes: Sequence[str] = ()) -> Start:
+def start_of(pretrained: PortableModel, layers: Sequence[Layer], classes: Sequence[str] = ()) -> Start:
     """Take a network's initial parameters from a pretrained model.
 
     Args:
@@ -36,31 +36,33 @@ def start_of(found: PortableModel, layers: Sequence[Layer], classes: Sequence[st
     Raises:
         SpecError: If the layers or their shapes do not match. The message lists the differences.
     """
-    theirs, ours = layout_of(found.layers), layout_of(layers)
-    texts, wanted = ([layer.text for layer in chain[:-1]] for chain in (found.layers, layers))
-    if texts != wanted:
-        raise SpecError(f"has different layers: {_first_difference(texts, wanted)}")
-    last = f"{len(layers) - 1}."
-    others = [
-        f"{name} is {list(theirs[name].shape)}, expected {list(slot.shape)}"
-        for name, slot in ours.items()
-        if theirs[name].shape != slot.shape and not name.startswith(last)
+    source_layout, target_layout = layout_of(pretrained.layers), layout_of(layers)
+    texts, expected_texts = ([layer.text for layer in chain[:-1]] for chain in (pretrained.layers, layers))
+    if texts != expected_texts:
+        raise SpecError(f"has different layers: {_first_difference(texts, expected_texts)}")
+    head_prefix = f"{len(layers) - 1}."
+    mismatches = [
+        f"{name} is {list(source_layout[name].shape)}, expected {list(slot.shape)}"
+        for name, slot in target_layout.items()
+        if source_layout[name].shape != slot.shape and not name.startswith(head_prefix)
     ]
-    weights = f"{last}dense.weight"
-    if theirs[weights].shape[1] != ours[weights].shape[1]:
-        others.append(f"{weights} takes {theirs[weights].shape[1]} values, expected {ours[weights].shape[1]}")
-    if others:
-        raise SpecError(f"does not fit: {'; '.join(others)}")
-    fresh = tuple(name for name in ours if theirs[name].shape != ours[name].shape)
-    parameters = {name: value for name, value in found.parameters.items() if name not in fresh}
-    if tuple(classes) != found.classes and sorted(classes) == sorted(found.classes):
-        rows = [found.classes.index(each) for each in classes]
-        parameters |= {name: value[rows] for name, value in parameters.items() if name.startswith(last)}
+    weights = f"{head_prefix}dense.weight"
+    if source_layout[weights].shape[1] != target_layout[weights].shape[1]:
+        mismatches.append(
+            f"{weights} takes {source_layout[weights].shape[1]} values, expected {target_layout[weights].shape[1]}"
+        )
+    if mismatches:
+        raise SpecError(f"does not fit: {'; '.join(mismatches)}")
+    fresh = tuple(name for name in target_layout if source_layout[name].shape != target_layout[name].shape)
+    parameters = {name: value for name, value in pretrained.parameters.items() if name not in fresh}
+    if tuple(classes) != pretrained.classes and sorted(classes) == sorted(pretrained.classes):
+        rows = [pretrained.classes.index(class_name) for class_name in classes]
+        parameters |= {name: value[rows] for name, value in parameters.items() if name.startswith(head_prefix)}
     return Start(parameters, fresh)
 
 
-def _first_difference(theirs: Sequence[str], ours: Sequence[str]) -> str:
-    for number, (text, wanted) in enumerate(zip(theirs, ours, strict=False), start=1):
-        if text != wanted:
-            return f'layer {number} is "{text}", expected "{wanted}"'
-    return f"{len(theirs) + 1} of them, expected {len(ours) + 1}"
+def _first_difference(texts: Sequence[str], expected_texts: Sequence[str]) -> str:
+    for number, (text, expected) in enumerate(zip(texts, expected_texts, strict=False), start=1):
+        if text != expected:
+            return f'layer {number} is "{text}", expected "{expected}"'
+    return f"{len(texts) + 1} of them, expected {len(expected_texts) + 1}"

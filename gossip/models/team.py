@@ -18,38 +18,38 @@ from gossip.kernels.denormals import flush_denormals
 class _Shared:
     """The state shared with helper threads. They hold no reference to the Team, so deleting it can stop them."""
 
-    def __init__(self, table: np.ndarray, works: Sequence[step.Workspace]) -> None:
-        self.table, self.works, self.flags = table, works, works[0].flags
-        self.wakers = [threading.Semaphore(0) for _ in works]
+    def __init__(self, table: np.ndarray, workspaces: Sequence[step.Workspace]) -> None:
+        self.table, self.workspaces, self.flags = table, workspaces, workspaces[0].flags
+        self.wakers = [threading.Semaphore(0) for _ in workspaces]
         # (step number, x, gradient, helper gradients, samples, smoothing, team size). None tells the helpers to exit.
         self.job: tuple | None = None
 
-    def help(self, me: int) -> None:
+    def run_helper(self, me: int) -> None:
         flush_denormals()
-        seen = 0
+        last_step = 0
         while True:
-            if not team.started(self.flags, seen) and team.park(self.flags, me, seen):
+            if not team.started(self.flags, last_step) and team.park(self.flags, me, last_step):
                 self.wakers[me].acquire()
-            if not team.has_started(self.flags, seen):
+            if not team.has_started(self.flags, last_step):
                 continue
             job = self.job
             if job is None:
                 return
             # This may be a later job than the one that woke the thread, if that one did not need it.
-            seen, *given, size = job
+            last_step, *args, size = job
             if me < size:
-                step.loss_and_grad_together(self.table, *given, self.works[me]._replace(size=size))
+                step.loss_and_grad_together(self.table, *args, self.workspaces[me]._replace(size=size))
 
 
 class Team:
     """A pool of threads that split a batch between them. Only one thread at a time may call it."""
 
-    def __init__(self, table: np.ndarray, works: Sequence[step.Workspace]) -> None:
+    def __init__(self, table: np.ndarray, workspaces: Sequence[step.Workspace]) -> None:
         """Create a team with one workspace per thread. The workspaces must share their flags and partial sums."""
-        self._shared = _Shared(table, works)
-        self._others = np.zeros((0, 0), np.float32)
+        self._shared = _Shared(table, workspaces)
+        self._helper_gradients = np.zeros((0, 0), np.float32)
         self._is_ready = False
-        self.limit = len(works)  # most threads to use; may change between steps
+        self.limit = len(workspaces)  # most threads to use; may change between steps
 
     def loss_and_grad(
         self, x: np.ndarray, gradient: np.ndarray, samples: step.Samples, smoothing: float, size: int
@@ -57,29 +57,31 @@ class Team:
         """Run `step.loss_and_grad` on `size` threads, at most one per group of 16 samples in the batch."""
         shared = self._shared
         if not self._is_ready:
-            self._begin(x, gradient, samples, smoothing)
-        job = (x, gradient, self._others, samples, smoothing)
+            self._start_helpers(x, gradient, samples, smoothing)
+        job = (x, gradient, self._helper_gradients, samples, smoothing)
         shared.job = (int(shared.flags[team.STARTED]) + 1, *job, size)
-        self._start()
-        return step.loss_and_grad_together(shared.table, *job, shared.works[0]._replace(size=size))
+        self._start_step()
+        return step.loss_and_grad_together(shared.table, *job, shared.workspaces[0]._replace(size=size))
 
-    def _begin(self, x: np.ndarray, gradient: np.ndarray, samples: step.Samples, smoothing: float) -> None:
-        shared, size = self._shared, len(self._shared.works)
-        self._others = np.zeros((size - 1, x.size), np.float32)
-        alone = shared.works[0]._replace(size=1)
-        step.loss_and_grad_together(shared.table, x, gradient, self._others, samples, smoothing, alone)  # compiles
+    def _start_helpers(self, x: np.ndarray, gradient: np.ndarray, samples: step.Samples, smoothing: float) -> None:
+        shared, size = self._shared, len(self._shared.workspaces)
+        self._helper_gradients = np.zeros((size - 1, x.size), np.float32)
+        single_workspace = shared.workspaces[0]._replace(size=1)
+        step.loss_and_grad_together(
+            shared.table, x, gradient, self._helper_gradients, samples, smoothing, single_workspace
+        )  # compiles
         for me in range(1, size):
-            threading.Thread(target=shared.help, args=(me,), name=f"trainer-{me}", daemon=True).start()
+            threading.Thread(target=shared.run_helper, args=(me,), name=f"trainer-{me}", daemon=True).start()
         self._is_ready = True
 
-    def _start(self) -> None:
+    def _start_step(self) -> None:
         shared = self._shared
         team.start(shared.flags)
-        for me in range(1, len(shared.works)):
+        for me in range(1, len(shared.workspaces)):
             if team.wake(shared.flags, me):
                 shared.wakers[me].release()
 
     def __del__(self) -> None:
         if self._is_ready:
             self._shared.job = None
-            self._start()
+            self._start_step()

@@ -46,9 +46,11 @@ def error(m: int, channels: int, filters: int, taps: int = 3) -> float:
     layers = resolve_layers(
         (f"conv {channels} 1x1", f"conv {filters} {taps}x{taps}", "dense 10"), (taps + 3, taps + 3, 3), 10
     )
-    ours, direct = (named_parameters(_gradient(layers, by), layout_of(layers)) for by in (m, 0))
+    winograd, direct = (named_parameters(_gradient(layers, variant), layout_of(layers)) for variant in (m, 0))
     weights = [name for name in direct if name.endswith("weight")]
-    return float(np.max([np.linalg.norm(ours[name] - direct[name]) / np.linalg.norm(direct[name]) for name in weights]))
+    return float(
+        np.max([np.linalg.norm(winograd[name] - direct[name]) / np.linalg.norm(direct[name]) for name in weights])
+    )
 
 
 def _gradient(layers: Sequence[Layer], m: int) -> np.ndarray:

@@ -13,15 +13,15 @@ from gossip.models.execution_plan import Sizes
 
 def workspaces(sizes: Sequence[Sizes]) -> tuple[step.Workspace, ...]:
     """One workspace per thread of a team. Unused parts take no memory: the system provides pages on first use."""
-    threads, numbers = len(sizes), 2 * sizes[0].channels
-    flags, board = np.zeros(team.PARKED + team.TEAM_MAX, np.int64), np.zeros((threads, numbers))
+    threads, sum_count = len(sizes), 2 * sizes[0].channels
+    flags, board = np.zeros(team.PARKED + team.TEAM_MAX, np.int64), np.zeros((threads, sum_count))
     return tuple(
         step.Workspace(
             values=_aligned_zeros(size.groups, size.values),
             live=_aligned_zeros(size.groups, LANES),
             prepared=_aligned_zeros(1, size.prepared)[0],
             scratch=_aligned_zeros(1, size.scratch)[0],
-            sums=np.zeros(numbers),
+            sums=np.zeros(sum_count),
             me=me,
             size=threads,
             flags=flags,
