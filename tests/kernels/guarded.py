@@ -1,6 +1,7 @@
-"""Arrays between two pages that nobody may touch, and a script that trains on them: one number too far ends it.
+"""A script that trains on arrays next to guard pages, so that any out-of-bounds access crashes it.
 
-python guarded.py end|begin     random chains of test_step.py; every array ends (begins) at such a page
+Usage: python guarded.py end|begin. The argument says which end of each array touches a guard page. The models are the
+random ones of test_step.py.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ from typing import Any
 import numpy as np
 
 PAGE, PROT_NONE = mmap.PAGESIZE, 0
-POISONED = ("values", "live", "prepared", "scratch", "sums")  # of the workspace: nothing in them counts before a step
+POISONED = ("values", "live", "prepared", "scratch", "sums")  # workspace arrays whose initial contents must not matter
 _mappings: list[mmap.mmap] = []  # alive as long as the process
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mprotect.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 
 
 def guarded(array: np.ndarray, at_end: bool) -> np.ndarray:
-    """A copy that ends where a forbidden page begins, or begins where one ends; floats around it are NaN."""
+    """Return a copy of `array` that ends or begins at an inaccessible page. The remaining space holds NaN."""
     inner = math.ceil(array.nbytes / PAGE) * PAGE
     mapping = mmap.mmap(-1, inner + 2 * PAGE)
     _mappings.append(mapping)
@@ -39,7 +40,7 @@ def guarded(array: np.ndarray, at_end: bool) -> np.ndarray:
 
 
 def train(seed: int, at_end: bool) -> None:
-    """Two steps and an evaluation where all memory is guarded and holds NaN, against one with memory to spare."""
+    """Check that two steps and an evaluation give the same results in guarded memory as in ordinary memory."""
     from test_step import a_random_chain, a_vector, some_samples
 
     from gossip.kernels import optimizer
@@ -70,7 +71,7 @@ def train(seed: int, at_end: bool) -> None:
             losses.append(trained.loss_and_grad(x, *data, gradient))
             optimizer.sgd(trained.segments, x, gradient, momentum, 0.01, 0.9, 0.0, False)
         found.append((losses, trained.evaluate(x, *data).loss, x.tobytes(), gradient.tobytes()))
-    assert found[0] == found[1], "what lay around the arrays, or in them before, shows in the result"
+    assert found[0] == found[1], "the result depends on uninitialised or out-of-bounds memory"
 
 
 if __name__ == "__main__":

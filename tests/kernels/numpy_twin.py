@@ -1,4 +1,4 @@
-"""The model in float64 NumPy, one formula per layer: slow, plain, and the proof of the kernels.
+"""A slow, plain reference implementation of the model in float64 NumPy, against which the kernels are tested.
 
 Activations are float64[n, height, width, channels]; a dense layer gives height = width = 1.
 """
@@ -17,10 +17,9 @@ Named = Mapping[str, np.ndarray]
 
 
 def loss_and_grad(layers: Sequence[Layer], x: np.ndarray, seen: np.ndarray, labels: np.ndarray, smoothing: float = 0.0):
-    """(mean cross-entropy, its gradient float64[dim], logits). seen: the images after normalisation.
+    """Return (mean cross-entropy, gradient, logits) for normalised images, with optional label smoothing.
 
-    smoothing: share of every label that is spread over all classes. The "gradient" of running statistics is how far
-    they are from the batch's.
+    The gradient is float64[dim]. For running statistics it holds their difference from the batch's statistics.
     """
     values = forward(layers, x, seen)
     logits = values[-1].reshape(len(seen), -1)
@@ -29,7 +28,7 @@ def loss_and_grad(layers: Sequence[Layer], x: np.ndarray, seen: np.ndarray, labe
 
 
 def cross_entropy(logits: np.ndarray, labels: np.ndarray, smoothing: float = 0.0) -> tuple[float, np.ndarray]:
-    """(mean loss, its derivative by the logits)."""
+    """Return the mean loss and its gradient with respect to the logits."""
     count, classes = logits.shape
     shifted = logits - logits.max(axis=1, keepdims=True)
     logs = shifted - np.log(np.exp(shifted).sum(axis=1, keepdims=True))
@@ -38,7 +37,7 @@ def cross_entropy(logits: np.ndarray, labels: np.ndarray, smoothing: float = 0.0
 
 
 def forward(layers: Sequence[Layer], x: np.ndarray, seen: np.ndarray, is_training: bool = True) -> list[np.ndarray]:
-    """The input and then every layer's output."""
+    """Return the input, followed by the output of every layer."""
     values = [seen]
     for layer, own, other in zip(layers, parameters_by_layer(layers, x), marked_values(layers), strict=True):
         inputs = values[-1].reshape(len(seen), *layer.input)
@@ -63,7 +62,7 @@ def forward(layers: Sequence[Layer], x: np.ndarray, seen: np.ndarray, is_trainin
 
 
 def backward(layers: Sequence[Layer], x: np.ndarray, values: list[np.ndarray], grads: np.ndarray) -> np.ndarray:
-    """The gradient, from the gradients of the logits."""
+    """Backpropagate the gradients of the logits, and return the gradient of the parameters."""
     gradient, marked = np.zeros(x.size), marked_values(layers)
     parameters, gradients = parameters_by_layer(layers, x), parameters_by_layer(layers, gradient)
     arriving = [np.zeros_like(value) for value in values]
@@ -90,7 +89,7 @@ def backward(layers: Sequence[Layer], x: np.ndarray, values: list[np.ndarray], g
 
 
 def parameters_by_layer(layers: Sequence[Layer], x: np.ndarray) -> list[Named]:
-    """Views into x: weight, bias, mean, variance, whatever the layer has."""
+    """Return each layer's parameters by name, as views into `x`."""
     named = [(name.split("."), view) for name, view in named_parameters(x, layout_of(layers)).items()]
     return [{name: view for (layer, _, name), view in named if layer == str(number)} for number, _ in enumerate(layers)]
 
@@ -127,7 +126,7 @@ def pad(layer: Layer, inputs: np.ndarray) -> np.ndarray:
 
 
 def patches(layer: Layer):
-    """(row, column, the pixels of a padded image that this number of the kernel meets), for every one."""
+    """Yield (row, column, index) for each kernel tap. The index selects the padded pixels that the tap covers."""
     height, width, stride = *layer.output[:2], layer.stride
     for row in range(layer.kernel):
         for column in range(layer.kernel):
@@ -147,7 +146,7 @@ def windows(inputs: np.ndarray, kernel: int) -> np.ndarray:
 
 
 def unpool(inputs: np.ndarray, grads: np.ndarray, kernel: int) -> np.ndarray:
-    """Each gradient at the first largest input of its window, 0 elsewhere."""
+    """Route each gradient to the first maximum of its pooling window."""
     cut = windows(inputs, kernel)
     hits = np.arange(kernel * kernel) == cut.argmax(axis=-1)[..., None]
     count, height, width, channels = grads.shape
@@ -159,7 +158,7 @@ def unpool(inputs: np.ndarray, grads: np.ndarray, kernel: int) -> np.ndarray:
 
 
 def normalise(layer: Layer, inputs: np.ndarray, running: Named | None = None) -> tuple[np.ndarray, np.ndarray]:
-    """((inputs - mean) / deviation, deviation); running: whose statistics to use instead of the inputs' own."""
+    """Return the normalised inputs and the standard deviation. A batchnorm uses `running` statistics if given."""
     if running is not None and layer.kind == "batchnorm":
         deviation = np.sqrt(running["variance"] + EPSILON)
         return (inputs - running["mean"]) / deviation, deviation
@@ -184,7 +183,7 @@ def norm_grads(layer: Layer, inputs: np.ndarray, own: Named, grads: np.ndarray, 
 
 
 def in_parts(layer: Layer, values: np.ndarray) -> np.ndarray:
-    """[n, height, width, part, channel]: what is normalised together; a batchnorm's parts are single channels."""
+    """Reshape to [n, height, width, group, channel]. For a batchnorm, each channel is its own group."""
     *rest, channels = values.shape
     parts = layer.parts if layer.kind == "groupnorm" else channels
     return values.reshape(*rest, parts, channels // parts)
@@ -198,7 +197,7 @@ def norm_axes(layer: Layer) -> tuple[int, ...]:
 
 
 def marked_values(layers: Sequence[Layer]) -> list[int]:
-    """For every layer that adds: which of the values; a name may be marked again, and the newest counts."""
+    """Return, for each "add" layer, the index of its shortcut's activation. The latest mark of a name counts."""
     newest: dict[str, int] = {}
     found = []
     for number, layer in enumerate(layers):

@@ -1,6 +1,6 @@
-"""A script for the CPU that NUMBA_CPU_NAME names: python other_cpu.py RESULT.npz
+"""A script that runs the kernels for the CPU in NUMBA_CPU_NAME. Usage: python other_cpu.py RESULT.npz
 
-Passes the gradient gate for some chains, takes a few steps of each, and saves the vectors they lead to.
+It checks the gradients of several models against NumPy, trains each for a few steps, and saves the parameters.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Augmentation against a NumPy twin, its distribution, and that a draw depends on key, step and place alone."""
+"""Tests augmentation against a NumPy reference, and that its random draws are uniform and reproducible."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ def play(images: np.ndarray, picked: np.ndarray, is_flipped: bool, margin: int, 
     into = np.zeros((len(picked) + 1, *images.shape[1:]), np.uint8)
     border = BORDER[: images.shape[3]]
     augment(images, picked, is_flipped, margin, border, KEY, np.uint64(step), into)
-    assert not into[-1].any(), "behind the batch"
+    assert not into[-1].any(), "the kernel wrote past the end of the batch"
     return into[:-1]
 
 
 def twin(images: np.ndarray, picked: np.ndarray, is_flipped: bool, margin: int, step: int = 3) -> np.ndarray:
-    """Pad, cut, mirror."""
+    """Pad, crop and flip the images in NumPy."""
     height, width, channels = images.shape[1:]
     found = []
     for place, index in enumerate(picked):
@@ -49,7 +49,7 @@ def test_it_pads_cuts_and_mirrors(shape: tuple[int, int, int], margin: int, is_f
 
 
 def test_all_shifts_are_as_likely_and_so_are_both_sides() -> None:
-    """81 places and 2 sides, 16,200 samples: chi-squared of 161 degrees stays within 5 deviations of its mean."""
+    """A chi-squared test over 81 shifts and 2 flips (161 degrees of freedom), with a limit of 5 sigma."""
     margin, count, shape = 4, 16_200, (9, 9, 1)
     counts = np.zeros((2 * margin + 1, 2 * margin + 1, 2))
     for place in range(count):
@@ -59,14 +59,14 @@ def test_all_shifts_are_as_likely_and_so_are_both_sides() -> None:
     chi_squared = ((counts - expected) ** 2 / expected).sum()
     assert abs(chi_squared - 161) < 5 * np.sqrt(2 * 161)
     image = np.zeros((1, *shape), np.uint8)
-    image[0, 4, 4] = 255  # a dot in the middle goes everywhere
+    image[0, 4, 4] = 255  # a central dot must be shifted to every pixel
     image.flags.writeable = False
     seen = [play(image, np.zeros(32, np.int64), True, margin, step)[..., 0] == 255 for step in range(60)]
     assert np.concatenate(seen).any(0).all()
 
 
 def test_the_same_key_and_step_draw_the_same_and_others_do_not() -> None:
-    """And a larger batch begins like a smaller one."""
+    """A sample's draw must not depend on the batch size either."""
     images, picked = some_images(5, (8, 8, 3)), np.arange(40) % 5
     first = play(images, picked, True, 3)
     assert (play(images, picked, True, 3) == first).all()

@@ -1,4 +1,4 @@
-"""Displacement planes and 8-bit snapshots against NumPy. A failing case is replayed by its id, which holds the seed."""
+"""Tests bit packing and 8-bit absmax quantisation against NumPy. Each test's id holds its seed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_planes_are_the_magnitudes_bits_and_signs_those_of_what_moved(seed: int,
 @pytest.mark.parametrize("count", [0, 8, 400, 4096])
 @pytest.mark.parametrize("value", [-3, -1, 0, 2])
 def test_planes_of_one_value_only(count: int, value: int) -> None:
-    """Signs are gathered in a word: none at all, or eight of every eight, are its edges."""
+    """The sign buffer's edge cases are no sign bits at all, and one for every level."""
     values = np.full(count, value, np.int8)
     planes, signs = np.empty((2, count // 8), np.uint8), np.empty(count // 8, np.uint8)
     moved = bit_packing.pack(values, planes, signs)

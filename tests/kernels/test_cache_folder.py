@@ -1,4 +1,4 @@
-"""Containers with a read-only image, cron jobs, users without a home: kernels are compiled there all the same."""
+"""Tests that kernels compile without a usual cache folder, as in read-only containers or without a home."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.slow
 def test_without_any_other_folder_a_temporary_one_serves(tmp_path: Path, temporary: Path) -> None:
-    """Every command ended in Numba's "no locator available". Files stand where folders could be made, even by root."""
+    """Numba alone would fail with "no locator available". Plain files block the usual folders, even for root."""
     shutil.copytree(Path(gossip.__file__).parent, tmp_path / "gossip", ignore=shutil.ignore_patterns("__pycache__"))
     (tmp_path / "gossip" / "kernels" / "__pycache__").touch()
     environment = {
@@ -54,7 +54,7 @@ def test_without_any_other_folder_a_temporary_one_serves(tmp_path: Path, tempora
 
 @pytest.mark.posix("a temporary folder that users share")
 def test_a_folder_that_others_can_write_to_is_passed_over(temporary: Path) -> None:
-    """What lies there is executed, and everybody may make a folder, or a link, of that name in /tmp."""
+    """Cached code is executed, and any user can create a folder or a symlink with that name in /tmp."""
     name = f"{cache_folder.TEMPORARY_NAME}-{os.geteuid()}"
     (temporary / f"{name}-0").mkdir()
     (temporary / f"{name}-0").chmod(0o777)

@@ -1,4 +1,4 @@
-"""Machine code on disk must not outlive the sources it was made from."""
+"""Tests the disk cache of compiled kernels: invalidation, sharing, and concurrent writers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_the_cache_is_stamped_with_every_kernel_source() -> None:
 def test_installations_of_the_same_sources_share_a_given_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Machines with one home, or an environment for each experiment: compiled once. Other sources have their own."""
+    """Machines with a shared home, or several virtual environments, then compile only once."""
     monkeypatch.delenv("NUMBA_CACHE_DIR", raising=False)
     assert shared_folder("0123456789abcdef0123") is None
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "kernels"))
@@ -38,7 +38,7 @@ def test_installations_of_the_same_sources_share_a_given_folder(
 
 
 def test_who_compiles_at_the_same_time_never_loads_what_is_not_there_yet(tmp_path: Path) -> None:
-    """After an upgrade two nodes compile: one once loaded the other's entry with the old file under it, and died."""
+    """If two nodes compile after an upgrade, a new index entry must never point to the old machine code."""
     reader = compiling.CacheFile(tmp_path, "f", "new sources")
     loaded = []
 
@@ -72,7 +72,7 @@ def test_who_compiles_for_other_numbers_takes_no_file_away(tmp_path: Path) -> No
 def test_what_was_compiled_for_an_image_serves_whoever_cannot_write_there(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`gossip warmup` as root while the image is built, a node as another user later."""
+    """`gossip warmup` may run as root while an image is built, and the node as another user later."""
     monkeypatch.setattr(compiling, "BESIDE_THE_SOURCE", tmp_path / "image")
     (tmp_path / "image").mkdir()
     IndexDataCacheFile(tmp_path / "image", "f", "sources").save("float32", "code")
@@ -81,7 +81,7 @@ def test_what_was_compiled_for_an_image_serves_whoever_cannot_write_there(
 
 
 def test_a_damaged_index_is_written_anew(tmp_path: Path) -> None:
-    """As a power failure leaves it: every command ended in an EOFError until the file was deleted."""
+    """A power failure can leave an empty index, which must not make every command fail with EOFError."""
     file = compiling.CacheFile(tmp_path, "f", "sources")
     Path(file._index_path).write_bytes(b"")
     assert file.load("float32") is None
@@ -98,7 +98,7 @@ numbers = np.array([3, 4], np.float32)
 segments = np.array([(0, 2, optimizer.TRAINED)], optimizer.SEGMENT)
 assert optimizer.norm_of(segments, numbers) == 5
 assert sum(optimizer.norm_of._cache_hits.values()) == 1
-assert "numba.np.linalg" not in sys.modules, "all that can be compiled was loaded"
+assert "numba.np.linalg" not in sys.modules, "loading a kernel imported Numba's implementations"
 twice = njit(lambda segments, numbers: 2 * optimizer.norm_of(segments, numbers))
 assert twice(segments, numbers) == 10
 """
@@ -106,6 +106,6 @@ assert twice(segments, numbers) == 10
 
 @pytest.mark.slow
 def test_a_loaded_kernel_can_still_be_built_into_another() -> None:
-    """A node only loads kernels: what Numba needs to compile came with them, and took 26 MB in each node."""
+    """Loading skips Numba's compiler state to save 26 MB per node. Compiling afterwards must still work."""
     warm_up()
     subprocess.run([sys.executable, "-c", LOADED], check=True)

@@ -1,4 +1,4 @@
-"""A thread that asked for it takes numbers below 1.2e-38 as 0; the others do not."""
+"""Tests that `flush_denormals` affects the calling thread and no other."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SEGMENTS = np.array([(0, 32, optimizer.TRAINED)], optimizer.SEGMENT)
 
 
 def momentum_after(momentum: float) -> float:
-    """Of a parameter whose gradient is 0, after one step."""
+    """Return the momentum after one SGD step with a zero gradient."""
     x, gradient = np.ones(32, np.float32), np.zeros(32, np.float32)
     vector = np.full(32, momentum, np.float32)
     optimizer.sgd(SEGMENTS, x, gradient, vector, 0.1, 0.9, 0.0, False)

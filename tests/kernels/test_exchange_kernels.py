@@ -1,4 +1,4 @@
-"""The exchange's kernels against NumPy twins and against what they promise, at each number of bits.
+"""Tests the exchange kernels against NumPy references and their documented guarantees, at several bit widths.
 
 A failing case is replayed by its id, which holds the seed: pytest "tests/kernels/...::test_name[4-seed]".
 """
@@ -20,7 +20,7 @@ at_any_bits = pytest.mark.parametrize("bits", [3, 4, 8])
 
 
 def pair(seed: int, n_blocks: int = 6) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Two nodes' values, and ranges that are right for most blocks and too narrow for some."""
+    """Return two nodes' parameters, and ranges that fit most blocks but are too narrow for some."""
     rng = np.random.default_rng(seed)
     scale = np.repeat(np.exp2(rng.uniform(-12, 4, n_blocks)), BLOCK)
     x = (scale * rng.normal(size=scale.size)).astype(np.float32)
@@ -51,7 +51,7 @@ def steps_of(codes: np.ndarray, bits: int) -> np.ndarray:
 
 
 def twin_check(turns: np.ndarray) -> np.ndarray:
-    """int64[n, BLOCK] -> uint16[n], with Python's unbounded integers."""
+    """Compute the checksums of int64[n, BLOCK] with Python's unbounded integers."""
     weights = [int(w) for w in CHECK_WEIGHTS]
     return np.array([sum(w * int(t) for w, t in zip(weights, row, strict=True)) >> 16 & 0xFFFF for row in turns])
 
@@ -62,7 +62,7 @@ def twin_request(x: np.ndarray, codes: np.ndarray, bits: int) -> tuple[np.ndarra
 
 
 def twin_reading(y: np.ndarray, codes: np.ndarray, symbols: np.ndarray, bits: int) -> tuple[np.ndarray, np.ndarray]:
-    """(the integers j reads, float64 levels of its displacement)."""
+    """Return the lattice integers that the responder decodes, and the levels of its displacement."""
     places, turn, most = y.reshape(-1, BLOCK) * (1 / steps_of(codes, bits)), 2**bits, 2 ** (bits - 1) - 1
     q = symbols.reshape(-1, BLOCK).astype(np.int64)
     k = q + turn * np.floor((places - q) / turn + 0.5).astype(np.int64)
@@ -70,7 +70,7 @@ def twin_reading(y: np.ndarray, codes: np.ndarray, symbols: np.ndarray, bits: in
 
 
 def updates_of(levels: np.ndarray, codes: np.ndarray, bits: int) -> np.ndarray:
-    """float32[n, BLOCK]: half steps, in the arithmetic both sides share."""
+    """Convert levels to updates, float32[n, BLOCK], with the same arithmetic as both sides of an exchange."""
     return levels.reshape(-1, BLOCK).astype(np.float32) * (steps_of(codes, bits) / 2).astype(np.float32)
 
 
@@ -87,7 +87,7 @@ def test_encode_gives_the_low_bits_and_their_checksum(seed: int, bits: int) -> N
 
 
 def test_answer_does_not_read_a_lost_block() -> None:
-    """Its code is 0: whatever its symbols and its check say, nobody moves, and no range is changed."""
+    """A range code of 0 marks a lost block. Neither values nor ranges may change, whatever the symbols are."""
     y, ranges, block = np.zeros(BLOCK, np.float32), np.ones(1, np.float32), np.zeros(1, np.int32)
     _, checks, symbols = encode(y, ranges, block)
     levels, _, failed, sums = answer(y, y.copy(), ranges, 1.0, block, np.zeros(1, np.uint8), checks, symbols)
@@ -134,7 +134,7 @@ def test_answer_moves_the_responder_by_exactly_its_levels(seed: int, bits: int) 
 @pytest.mark.parametrize("seed", SEEDS)
 @at_any_bits
 def test_apply_subtracts_what_the_responder_added(seed: int, bits: int) -> None:
-    """The sum over the pair is the thing that must survive: selection, rounding, clip and failures included."""
+    """The sum of both models must be preserved despite block selection, rounding, clipping and failures."""
     x, y, own = pair(seed)
     total = x.astype(np.float64) + y
     blocks = np.array([1, 2, 3, 4], np.int32)
@@ -154,7 +154,7 @@ def test_apply_subtracts_what_the_responder_added(seed: int, bits: int) -> None:
 @pytest.mark.parametrize("seed", SEEDS)
 @at_any_bits
 def test_within_the_range_every_integer_is_read_right(seed: int, bits: int) -> None:
-    """|x - y| <= R - s/2 is the promise, at any magnitude; beyond it, what is read is never further than R."""
+    """Decoding is exact if |x - y| <= R - s/2, at any magnitude. Otherwise the result is still within R of y."""
     rng = np.random.default_rng(seed)
     codes = np.array([int(rng.integers(60, RANGE_CODE_MAX))])
     step, half = float(steps_of(codes, bits)[0, 0]), 2 ** (bits - 1)
@@ -205,7 +205,7 @@ def test_kernels_give_the_same_result_on_gathered_rows(bits: int) -> None:
 
 
 def test_the_check_sees_every_small_slip() -> None:
-    """One coordinate up to 128 turns off, or two that are one turn off, change the sum's high half, always."""
+    """It must detect up to 128 wraps in one coordinate, and one wrap in each of two coordinates."""
 
     def least_change(changes: np.ndarray) -> int:
         return int(np.minimum(changes % 2**32, -changes % 2**32).min())
@@ -252,7 +252,7 @@ def test_measure_lifts_ranges_to_eight_times_the_own_movement() -> None:
 
 
 def test_refused_range_moves_nothing_and_shrinks_to_the_widest_accepted() -> None:
-    """Else a node that strayed while it was alone is refused for good, by everybody."""
+    """Otherwise all peers would permanently refuse a node that drifted while it was alone."""
     y = np.zeros(BLOCK, np.float32)
     x, block = np.full(BLOCK, 3, np.float32), np.zeros(1, np.int32)
     codes, checks, symbols = encode(x, np.array([8.1 * 1.2], np.float32), block)

@@ -1,4 +1,4 @@
-"""Softmax cross-entropy of one sample among sixteen, against float64."""
+"""Tests the softmax cross-entropy kernel against a float64 reference."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from gossip.kernels.loss import likeliest, sample_loss
 
 
 def loss_of(logits: np.ndarray, label: int, smoothing: float = 0.0, share: float = 1.0) -> tuple[float, np.ndarray]:
-    """(loss, gradients) of a sample in lane 5 whose neighbours are poison."""
+    """Return the loss and gradients of one sample in lane 5. All other lanes hold NaN."""
     lanes, grads = np.full((len(logits), LANES), np.nan, np.float32), np.full((len(logits), LANES), 7, np.float32)
     lanes[:, 5] = logits
     loss = sample_loss(lanes.reshape(-1), len(logits), 5, label, smoothing, share, grads.reshape(-1))
-    assert (np.delete(grads, 5, axis=1) == 7).all(), "another sample's gradients"
+    assert (np.delete(grads, 5, axis=1) == 7).all(), "another sample's gradients were overwritten"
     return loss, grads[:, 5]
 
 
 @pytest.mark.parametrize("smoothing", [0.0, 0.1, 1.0])
 @pytest.mark.parametrize("classes", [1, 2, 10, 256])
 def test_loss_and_grads_are_the_formula(classes: int, smoothing: float) -> None:
-    """For any number of classes; gradients come multiplied by their share of the batch."""
+    """The kernel multiplies the gradients by `grad_scale`."""
     rng = np.random.default_rng(classes)
     for scale in (0.01, 1, 30):
         logits = (scale * rng.standard_normal(classes)).astype(np.float32)
@@ -36,15 +36,15 @@ def test_loss_and_grads_are_the_formula(classes: int, smoothing: float) -> None:
 
 
 def test_large_logits_overflow_nothing() -> None:
-    """exp(1000) is infinite; the sure and wrong answer costs their distance."""
+    """exp(1000) would be infinite. The loss of a confident wrong answer is the difference of the logits."""
     loss, grads = loss_of(np.array([1000, -1000, 0], np.float32), 1)
     assert loss == pytest.approx(2000) and grads.tolist() == [1, -1, 0]
 
 
-@pytest.mark.parametrize("poison", [math.nan, math.inf, -math.inf])
-@pytest.mark.parametrize("place", [0, 1, 2])
+@pytest.mark.parametrize("bad_value", [math.nan, math.inf, -math.inf])
+@pytest.mark.parametrize("index", [0, 1, 2])
 def test_a_logit_that_is_not_finite_shows(poison: float, place: int) -> None:
-    """The trainer looks at the loss only. -inf elsewhere than at the label is a plain, hopeless class."""
+    """The trainer checks only the loss. -inf for another class than the label is a valid probability of 0."""
     logits = np.array([1, 2, 3], np.float32)
     logits[place] = poison
     loss, _ = loss_of(logits, 1)
@@ -56,7 +56,7 @@ def test_a_label_that_is_no_class_is_nan() -> None:
 
 
 def test_of_equals_the_first_is_the_likeliest() -> None:
-    """So that every machine predicts the same."""
+    """Every machine must make the same prediction."""
     logits = np.zeros((4, LANES), np.float32)
     logits[:, 2] = [1, 5, 5, 2]
     assert (likeliest(logits.reshape(-1), 4, 2), likeliest(logits.reshape(-1), 4, 3)) == (1, 0)

@@ -1,4 +1,4 @@
-"""Kernels check nothing, so this does: no number is read or written beside the arrays they are given."""
+"""Tests that kernels, which have no bounds checks, never access memory outside their arrays."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ HERE = Path(__file__).parent
 @pytest.mark.slow
 @pytest.mark.parametrize("side", ["end", "begin"])
 def test_nothing_beside_an_array_is_touched(side: str) -> None:
-    """Every array of a step ends (begins) at a page that nobody may touch, and all that is not data is NaN."""
+    """Each array ends or begins at a guard page, and the unused memory around it holds NaN."""
     path = os.pathsep.join([str(HERE), str(HERE.parents[1])])
     done = subprocess.run(
         [sys.executable, HERE / "guarded.py", side],

@@ -1,4 +1,4 @@
-"""Momentum in 2 bits, against NumPy twins and against what it promises: right on average, and never larger.
+"""Tests 2-bit momentum against NumPy references, and that it is unbiased and never grows through mixing.
 
 A failing case is replayed by its id, which holds the seed: pytest "tests/kernels/...::test_name[seed]".
 """
@@ -47,7 +47,7 @@ def twin_mixed(words: np.ndarray) -> np.ndarray:
 
 
 def twin_dither(key: int, n_blocks: int) -> np.ndarray:
-    """u for every coordinate, float64[n, BLOCK]."""
+    """Return the dither of every coordinate, float64[n, BLOCK]."""
     words = twin_mixed(np.uint64(key) + np.arange(n_blocks * BLOCK // 4, dtype=np.uint64) * GOLDEN)
     sixteen = words[:, None] >> np.arange(0, 64, 16, dtype=np.uint64) & np.uint64(0xFFFF)
     return (sixteen.reshape(-1, BLOCK) + 0.5) / 65536 - 0.5
@@ -65,7 +65,7 @@ def twin_quantise(momentum: np.ndarray, key: int) -> Quantised:
 
 
 def twin_read(given: Quantised) -> np.ndarray:
-    """What the codes and planes of all blocks say, float64[n, BLOCK]."""
+    """Dequantise all blocks to float64[n, BLOCK]."""
     key, codes, *planes = given
     is_positive, is_outer = (np.unpackbits(plane, bitorder="little").reshape(-1, BLOCK) for plane in planes)
     levels = np.where(is_positive, 1, -1) * np.where(is_outer, 1.5, 0.5)
@@ -100,7 +100,7 @@ def test_only_the_chosen_blocks_are_read_and_touched() -> None:
     momentum, blocks = some_momentum(1), np.array([1, 4], np.int32)
     given = quantise(momentum, blocks)
     for part, of_all in zip(given[1:], quantise(momentum)[1:], strict=True):
-        assert np.array_equal(part.reshape(2, -1), of_all.reshape(6, -1)[blocks]), "random numbers go by block"
+        assert np.array_equal(part.reshape(2, -1), of_all.reshape(6, -1)[blocks]), "dither depends on the block"
     before = momentum.copy().reshape(-1, BLOCK)
     assert mix(momentum, given, blocks) == 2
     is_changed = (momentum.reshape(-1, BLOCK) != before).any(1)
@@ -108,7 +108,7 @@ def test_only_the_chosen_blocks_are_read_and_touched() -> None:
 
 
 def test_what_is_read_is_right_on_average() -> None:
-    """4,000 keys: every coordinate's mean is the coordinate, to 5 standard errors, and its error is uniform."""
+    """Over 4,000 keys, each coordinate's error is uniform and its mean is within 5 standard errors of 0."""
     momentum, draws = some_momentum(3, n_blocks=1), 4_000
     keys = [kernels.key_of(np.uint64(3), np.uint64(draw)) for draw in range(draws)]
     errors = np.array([twin_read(quantise(momentum, key=key))[0] for key in keys]) - momentum
@@ -129,7 +129,7 @@ def test_a_key_rounds_the_same_way_again_and_no_two_are_alike() -> None:
 
 
 def test_a_scale_is_never_below_the_largest_coordinate() -> None:
-    """A clipped coordinate would be wrong on average, and always the same way."""
+    """Clipping the largest coordinate would bias it."""
     rng = np.random.default_rng(5)
     peaks = np.exp2(rng.uniform(-29.7, 20, 5_000)).astype(np.float32)
     peaks = np.concatenate([peaks, RANGES[1 : RANGE_CODE_MAX + 1].astype(np.float32)])
@@ -177,7 +177,7 @@ def test_what_has_no_momentum_neither_gives_nor_takes() -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_peer_can_make_momentum_explode(seed: int) -> None:
-    """Every scale that is accepted, all coordinates pushing one way: 1,000 exchanges later nothing has grown."""
+    """A peer pushes all coordinates one way with the largest accepted scales, for 1,000 exchanges."""
     rng = np.random.default_rng(seed)
     momentum = some_momentum(seed)
     peaks = np.abs(momentum).reshape(-1, BLOCK).max(1)
@@ -193,7 +193,7 @@ def test_no_peer_can_make_momentum_explode(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_between_steps_momentum_stays_within_what_own_gradients_can_build(seed: int) -> None:
-    """|m| <= max |g| / (1 - coefficient), as if nobody had ever exchanged, whoever asks between two steps how often."""
+    """The bound |m| <= max |g| / (1 - coefficient) of plain SGD holds for any number of exchanges."""
     rng = np.random.default_rng(seed)
     momentum = np.zeros(2 * BLOCK, np.float32)
     coefficient, largest_gradient = np.float32(0.9), 0.0

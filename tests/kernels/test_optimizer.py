@@ -1,5 +1,4 @@
-"""What a step does to every number of the vector, against float64 formulas; clipping. (Through a trainer:
-tests/training/test_optimizer.py.)"""
+"""Tests the optimizer and clipping kernels against float64 formulas. See also tests/training/test_optimizer.py."""
 
 from __future__ import annotations
 
@@ -45,7 +44,7 @@ def ours(name: str, x, gradient, state, step: int) -> None:
         optimizer.sgd(SEGMENTS, x, gradient, state[0], RATE, 0.9, DECAY, name == "nesterov")
 
 
-@pytest.mark.parametrize("twin", [heavy_ball, nesterov, adamw])
+@pytest.mark.parametrize("reference_step", [heavy_ball, nesterov, adamw])
 def test_each_part_of_the_vector_goes_its_own_way(twin) -> None:
     """Weights follow the optimizer, statistics a tenth of their "gradient"; frozen layers and padding stay put."""
     x, state = vectors(1, 1)[0], np.zeros((2, 128), np.float32)
@@ -60,12 +59,12 @@ def test_each_part_of_the_vector_goes_its_own_way(twin) -> None:
     np.testing.assert_allclose(x, expected, rtol=1e-5, atol=1e-5)
     rest = np.setdiff1d(np.arange(128), np.r_[LEARNT, SEEN])
     assert np.array_equal(x[rest], start[rest])
-    assert not state[:, np.setdiff1d(np.arange(128), LEARNT)].any(), "momentum of what does not learn"
+    assert not state[:, np.setdiff1d(np.arange(128), LEARNT)].any(), "only trainable values have momentum"
 
 
-@pytest.mark.parametrize("longest", [0.5, 5.0, 1e9])
+@pytest.mark.parametrize("max_norm", [0.5, 5.0, 1e9])
 def test_clipping_shortens_and_turns_nothing(longest: float) -> None:
-    """The length is that of what is learnt: statistics neither count nor are shortened."""
+    """Running statistics neither count towards the norm nor are scaled."""
     gradient = vectors(2, 1)[0]
     before = gradient.copy()
     length = optimizer.clip(SEGMENTS, gradient, longest)
@@ -75,7 +74,7 @@ def test_clipping_shortens_and_turns_nothing(longest: float) -> None:
 
 
 def test_a_gradient_that_is_not_finite_is_not_hidden_by_clipping() -> None:
-    """inf / inf would be NaN and longest / inf 0: the length says that something went wrong, before x moves."""
+    """Scaling by max_norm / inf could hide the fault, so the returned norm must reveal it before the update."""
     for bad in (np.nan, np.inf):
         gradient = vectors(3, 1)[0]
         gradient[7] = bad

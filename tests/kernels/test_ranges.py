@@ -1,4 +1,4 @@
-"""How a block's range follows what its exchanges see."""
+"""Tests the encoding of block ranges, and how they adapt after an exchange."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ def test_ranges_are_quarter_octaves_and_codes_find_them_again() -> None:
 
 
 @pytest.mark.parametrize(
-    ("own", "message", "share", "floor", "ceiling", "expected"),
+    ("local_range", "peer_range", "large_share", "floor", "ceiling", "expected"),
     [
-        (1.0, 1.0, 0.001, 0.0, 9.0, 1.0),  # g = tau: stay
-        (1.0, 0.5, 0.001, 0.0, 9.0, 0.5**0.5),  # meet in the middle
-        (1.0, 0.3, 0.001, 0.0, 9.0, 1.0),  # more than 3x apart: the larger
-        (1.0, 8.0, 0.5, 0.0, 9.0, 1.1),  # the cap comes last
-        (1.0, 1.0, 0.0, 0.0, 9.0, (2 / 3) ** 0.3),  # quiet: finer
-        (1.0, 1.0, 0.0, 2.0, 9.0, 2.0),  # own movement beats the cap
+        (1.0, 1.0, 0.001, 0.0, 9.0, 1.0),  # large_share is on target, so nothing changes
+        (1.0, 0.5, 0.001, 0.0, 9.0, 0.5**0.5),  # geometric mean
+        (1.0, 0.3, 0.001, 0.0, 9.0, 1.0),  # the larger range wins if they differ more than threefold
+        (1.0, 8.0, 0.5, 0.0, 9.0, 1.1),  # growth is capped at 1.1
+        (1.0, 1.0, 0.0, 0.0, 9.0, (2 / 3) ** 0.3),  # the range shrinks without large differences
+        (1.0, 1.0, 0.0, 2.0, 9.0, 2.0),  # the floor overrides the growth cap
         (1.0, 2.0, 0.5, 0.0, 1.05, 1.05),  # the ceiling stops growth
-        (2.0, 2.0, 0.5, 0.0, 1.05, 2.0),  # and shrinks nothing
-        (1.0, 1.0, 0.5, 3.0, 1.05, 3.0),  # unless the movement is our own
+        (2.0, 2.0, 0.5, 0.0, 1.05, 2.0),  # the ceiling does not shrink a range
+        (1.0, 1.0, 0.5, 3.0, 1.05, 3.0),  # the floor overrides the ceiling
     ],
 )
 def test_range_control(own, message, share, floor, ceiling, expected) -> None:

@@ -1,4 +1,4 @@
-"""The kernels against their NumPy twin, and the twin against finite differences."""
+"""Tests the training kernels against a NumPy reference, and that reference against finite differences."""
 
 from __future__ import annotations
 
@@ -57,20 +57,20 @@ def model_of(chain: str, **options: Any) -> tuple[Model, Shape, int]:
 
 
 def seen_by(shape: Shape, images: np.ndarray) -> np.ndarray:
-    """What `model_of(...)` makes of images, in float64."""
+    """Normalise images in float64, as the models of `model_of` do."""
     channels = np.arange(shape[2])
     return (images / 255 - (0.1 + 0.2 * channels)) / (0.3 + 0.1 * channels)
 
 
 def a_vector(model: Model, seed: int) -> np.ndarray:
-    """float32[dim] like init, but with biases that are not 0."""
+    """Return initial parameters with added noise, so that the biases are not 0."""
     return model.init(seed) + 0.1 * np.random.default_rng(seed + 1).standard_normal(model.dim, np.float32)
 
 
 def assert_same_gradient(
     model: Model, gradient: np.ndarray, expected: np.ndarray, story: str, tolerance: float = 1e-4
 ) -> None:
-    """Every parameter by itself; what should be 0, as of a bias before a batchnorm, by the size of the whole."""
+    """Compare each parameter's gradient. Near-zero gradients are compared relative to the norm of the whole one."""
     floor = 1e-2 * np.linalg.norm(expected)
     for name, slot in model.layout.items():
         ours, theirs = gradient[slot.start : slot.end], expected[slot.start : slot.end]
@@ -80,7 +80,7 @@ def assert_same_gradient(
 
 @pytest.mark.parametrize("chain", CHAINS)
 def test_the_twin_agrees_with_finite_differences(chain: str) -> None:
-    """In float64 a central difference is right to about 1e-8, so the twin needs no other proof."""
+    """In float64, a central difference is accurate to about 1e-8."""
     model, shape, classes = model_of(chain)
     images, labels = some_samples(5, shape, classes, 3)
     seen = seen_by(shape, images)
@@ -103,7 +103,7 @@ def test_the_twin_agrees_with_finite_differences(chain: str) -> None:
 @pytest.mark.parametrize("count", [1, 15, 16, 33, 70])
 @pytest.mark.parametrize("chain", CHAINS)
 def test_the_kernels_agree_with_the_twin(chain: str, count: int) -> None:
-    """Every layer's gradient, the loss, and what is predicted: full and idle lanes, one chunk and several."""
+    """The sample counts cover full and partly filled vectors, and one or several micro-batches."""
     batch = max(count, 4) if "batchnorm" in CHAINS[chain][0] else 16
     model, shape, classes = model_of(chain, batch=batch, smoothing=0.1)
     images, labels = some_samples(count, shape, classes, batch if batch < 16 else count)
@@ -168,9 +168,9 @@ KINKED = {
     ],
 )
 def test_one_layer_is_right_to_five_digits(name: str, winograd: int) -> None:
-    """The gate that counts: a small error of one layer drowns in a deep chain's.
+    """This is the strictest check, because a deep network would hide a small error in one layer.
 
-    A layer between two that pass gradients on, 37 samples, inputs that no rounding carries over a kink.
+    The layer sits between two linear ones. The 37 samples are chosen so that rounding cannot flip a ReLU or a maximum.
     """
     texts = {**LINEAR, **KINKED}[name]
     shape, classes = (10, 10, 3), 5
@@ -188,7 +188,7 @@ def test_one_layer_is_right_to_five_digits(name: str, winograd: int) -> None:
 
 
 def distance_to_kinks(layers: Sequence[Layer], values: Sequence[np.ndarray]) -> float:
-    """How much a relu's input or a pool's two largest may change before the gradients jump."""
+    """Return the smallest change of an activation that would flip a ReLU or the winner of a max pool."""
     closest = math.inf
     for layer, inputs in zip(layers, values, strict=False):
         if layer.kind == "relu":
@@ -201,18 +201,18 @@ def distance_to_kinks(layers: Sequence[Layer], values: Sequence[np.ndarray]) -> 
 
 @pytest.mark.parametrize("winograd", [0, 4])
 def test_resnet20_without_its_kinks_agrees_with_the_twin(winograd: int) -> None:
-    """Nineteen convolutions and nine shortcuts deep; among its relus some input would always round over 0."""
+    """With ReLUs in nineteen convolutions, rounding would always flip the sign of some input."""
     texts = tuple(text for text in preset_layers("resnet20") if text != "relu")
     model = build_model(resolve_layers(texts, (12, 12, 3), 10), [0.5] * 3, [0.3] * 3, batch=17, winograd=winograd)
     images, labels = some_samples(1, (12, 12, 3), 10, 17)
     assert_agrees_with_twin(model, images, labels, (images / 255 - 0.5) / 0.3, "resnet20")
 
 
-# -- Chains nobody thought of ------------------------------------------------------------------------------
+# -- Random architectures --- ------------------------------------------------------------------------------
 
 
 def a_random_chain(rng: np.random.Generator) -> tuple[tuple[Layer, ...], Shape, int]:
-    """Whatever the grammar accepts of nine proposals: odd sizes, 1x1 images, kernels as large as the image."""
+    """Draw up to nine layers and keep the valid ones. This covers odd sizes, 1x1 images and image-sized kernels."""
     shape = (int(rng.integers(1, 11)), int(rng.integers(1, 11)), int(rng.integers(1, 6)))
     classes = int(rng.integers(2, 8))
     texts: list[str] = []
@@ -244,7 +244,7 @@ def a_random_layer(rng: np.random.Generator) -> str:
 
 @pytest.mark.parametrize("seed", range(120))
 def test_random_chains_agree_with_the_twin(seed: int) -> None:
-    """Layers side by side that no preset has, with whatever batch; the seed says which."""
+    """Covers combinations of layers and batch sizes that no preset has."""
     rng = np.random.default_rng(seed)
     layers, shape, classes = a_random_chain(rng)
     has_batchnorm = any(layer.kind == "batchnorm" for layer in layers)
@@ -292,7 +292,7 @@ def test_a_step_is_the_heavy_ball_formula_on_the_picked_samples() -> None:
 
 
 def test_padding_behind_the_parameters_stays_zero() -> None:
-    """Exchanges cut the vectors into blocks of 256; what fills the last block must never move."""
+    """Vectors are padded to a multiple of 256 for exchanges, and training must not change the padding."""
     model, shape, classes = model_of("one dense")
     images, labels = some_samples(2, shape, classes, 20)
     picked = np.arange(20)
@@ -307,7 +307,7 @@ def test_padding_behind_the_parameters_stays_zero() -> None:
 
 
 def allocations_of_a_step(chain: str, batch: int) -> tuple[int, int]:
-    """(made, given back) while one step is taken."""
+    """Return the numbers of allocations and frees during one step."""
     from numba.core.runtime import _nrt_python, rtsys
 
     model, shape, classes = model_of(chain)
@@ -345,7 +345,7 @@ def test_read_only_data_costs_no_second_compile() -> None:
 
 
 def test_large_logits_overflow_nothing() -> None:
-    """exp(1000) is infinite in float32 and float64; the softmax must not meet it."""
+    """exp(1000) is infinite in both float32 and float64."""
     model, shape, classes = model_of("one dense")
     images, labels = some_samples(7, shape, classes, 30)
     x, gradient = 3000 * a_vector(model, 7), np.empty(model.dim, np.float32)
@@ -369,7 +369,7 @@ def test_a_poisoned_vector_shows_in_the_loss(chain: str, poison: float) -> None:
 
 
 def test_a_label_that_is_no_class_shows_in_the_loss() -> None:
-    """And writes nowhere: the label is compared with classes, never used as an index."""
+    """Such a label must never be used as an index."""
     model, shape, classes = model_of("one dense")
     images, labels = some_samples(9, shape, classes, 4)
     labels[2] = classes
@@ -377,7 +377,7 @@ def test_a_label_that_is_no_class_shows_in_the_loss() -> None:
 
 
 def test_no_samples_are_an_error_not_a_nan() -> None:
-    """The mean of nothing would be NaN, and x with it after the step."""
+    """The mean over no samples would be NaN, and would spread to the parameters."""
     model, shape, classes = model_of("one dense")
     images, labels = some_samples(9, shape, classes, 4)
     x, gradient, momentum = model.init(1), *np.zeros((2, model.dim), np.float32)

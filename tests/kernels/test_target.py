@@ -1,4 +1,4 @@
-"""The same source for every CPU: what a tile becomes on each, and that the results are the same."""
+"""Tests the micro-kernel's assembly for several CPUs, and that different CPUs compute the same results."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gossip.kernels import lanes, target, tile
 
 HERE = Path(__file__).parent
 X86, ARM = "x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu"
-CPUS = {  # float32 in a register, registers, fused multiply-add; rows and vectors of a tile; its instruction
+CPUS = {  # (floats per register, registers, has FMA), (tile rows, tile vectors), accumulating instruction
     (X86, "znver4"): ((16, 32, True), (8, 2), r"vfmadd\d+ps .*zmm"),
     (X86, "skylake-avx512"): ((16, 32, True), (8, 2), r"vfmadd\d+ps .*zmm"),
     (X86, "haswell"): ((8, 16, True), (6, 1), r"vfmadd\d+ps .*ymm"),
@@ -39,7 +39,7 @@ def machine_of(triple: str, cpu: str) -> llvm.TargetMachine:
 
 
 def code_of_a_tile(rows: int, vectors: int) -> str:
-    """LLVM's code of one tile as a function of its own: the emitter's, the same for every CPU."""
+    """Return the LLVM IR of a function that computes one tile."""
     module, number, pointer = ir.Module(), ir.IntType(64), ir.FloatType().as_pointer()
     kinds = [number if kind == tile.SIZE else pointer for kind in tile._TYPES]
     function = ir.Function(module, ir.FunctionType(ir.VoidType(), kinds), "tile")
@@ -50,7 +50,7 @@ def code_of_a_tile(rows: int, vectors: int) -> str:
 
 
 def innermost_loop(assembly: str, instruction: str) -> list[str]:
-    """From the last label before the products to the jump behind them."""
+    """Return the assembly lines between the last label before `instruction` and the first jump after it."""
     lines = [" ".join(line.split()) for line in assembly.splitlines()]
     hits = [index for index, line in enumerate(lines) if re.match(instruction, line)]
     labels = [index for index, line in enumerate(lines) if line.endswith(":") and index < hits[0]]
@@ -60,7 +60,7 @@ def innermost_loop(assembly: str, instruction: str) -> list[str]:
 
 @pytest.mark.parametrize(("triple", "cpu"), CPUS)
 def test_a_tile_fills_the_registers_and_stays_in_them(triple: str, cpu: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A product per instruction, and nothing else touches memory: a sum that was spilt would halve the speed."""
+    """Each product must take one instruction, with no stack access. A spilled sum would halve the speed."""
     (floats, registers, has_fma), size, instruction = CPUS[triple, cpu]
     monkeypatch.setattr(lanes, "HAS_FMA", has_fma)
     machine = machine_of(triple, cpu)
@@ -73,13 +73,13 @@ def test_a_tile_fills_the_registers_and_stays_in_them(triple: str, cpu: str, mon
 
 
 def test_apples_assembly_is_read_too() -> None:
-    """It writes fmla.4s. Taken for a CPU without fused multiply-add, a Mac is slower and rounds unlike its peers."""
+    """Apple's syntax is fmla.4s. If FMA went undetected, a Mac would be slower and round differently from its peers."""
     machine = machine_of("arm64-apple-darwin", "apple-m1")
     assert target.registers(target.assembly(target._PROBE, machine)) == (4, 32, True)
 
 
 def run_on(cpu: str, folder: Path) -> dict[str, np.ndarray]:
-    """What other_cpu.py found there; "" for this CPU, whose machine code is on the disk already.
+    """Run other_cpu.py compiled for `cpu` and return its results. "" selects this CPU and its cached code.
 
     An empty NUMBA_CPU_FEATURES means those of the CPU named, not of this one.
     """
@@ -96,17 +96,14 @@ def run_on(cpu: str, folder: Path) -> dict[str, np.ndarray]:
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    ("cpu", "its_tile"),
+    ("cpu", "expected_tile"),
     [
         pytest.param("haswell", [6, 1, True], marks=pytest.mark.slow, id="haswell"),
         pytest.param("x86-64", [2, 1, False], marks=pytest.mark.soak, id="x86-64"),
     ],
 )
 def test_other_cpus_find_the_same(cpu: str, its_tile: list[int], tmp_path: Path) -> None:
-    """Two nodes of a swarm need not have the same CPU, but what they train should not depend on it.
-
-    To the last bit where both multiply and add at once; without that within rounding.
-    """
+    """Results are bit-identical if both CPUs have fused multiply-add, and otherwise equal up to rounding."""
     if "avx2" not in target.assembly(target._PROBE) and not target.HAS_FMA:
         pytest.skip("needs an x86-64 with AVX2")
     there, here = run_on(cpu, tmp_path), run_on("", tmp_path)

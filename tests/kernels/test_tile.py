@@ -1,4 +1,4 @@
-"""The micro-kernel alone: every size of tile, every beginning and end, strides that leave gaps, against float64."""
+"""Tests the micro-kernel against float64, for every tile size, start and finish mode, and padded strides."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def tile(
     rows, vectors, start, finish, out, out_row, out_gap, bias, mask,
     left, left_row, left_step, left_run, right, right_gap, right_step, right_run, runs, steps,
 ):  # fmt: skip
-    """`multiply` of arrays."""
+    """Call `multiply` with arrays in place of pointers."""
     multiply(
         rows, vectors, start, finish, at(out, 0), out_row, out_gap, at(bias, 0), at(mask, 0),
         at(left, 0), left_row, left_step, left_run, at(right, 0), right_gap, right_step, right_run, runs, steps,
@@ -28,18 +28,18 @@ def tile(
 
 
 def cells(rows: int, row: int, vectors: int, gap: int) -> np.ndarray:
-    """int64[rows, vectors, 16]: where the numbers of a tile lie."""
+    """Return the flat indices of a tile's elements, int64[rows, vectors, 16]."""
     return np.add.outer(np.add.outer(np.arange(rows) * row, np.arange(vectors) * gap), np.arange(LANES))
 
 
 def products(left: np.ndarray, at_left: np.ndarray, right: np.ndarray, at_right: np.ndarray) -> np.ndarray:
-    """float64[rows, vectors, 16] from indices [rows, runs, steps] and [vectors, runs, steps, 16]."""
+    """Return the expected tile, given indices of the shapes [rows, runs, steps] and [vectors, runs, steps, 16]."""
     return np.einsum("rns,vnsl->rvl", left[at_left].astype(np.float64), right[at_right].astype(np.float64))
 
 
 @pytest.mark.parametrize(("rows", "vectors"), SIZES)
 def test_a_tile_is_a_sum_of_products(rows: int, vectors: int) -> None:
-    """All that layers ask of it: runs and steps of 1 and more, numbers side by side and far apart, 9 ways to end."""
+    """Covers single and repeated loops, dense and padded strides, and all nine start and finish combinations."""
     for start, finish, (runs, steps, spread) in itertools.product(
         (ZEROS, BIASES, ADD), (PLAIN, RELU, MASKED), ((1, 1, 0), (1, 17, 3), (3, 5, 1), (4, 1, 2))
     ):
@@ -82,7 +82,7 @@ def test_a_tile_is_a_sum_of_products(rows: int, vectors: int) -> None:
 
 @pytest.mark.parametrize("finish", [PLAIN, RELU])
 def test_what_is_not_finite_stays_so(finish: int) -> None:
-    """A relu must not turn a NaN into 0: the trainer finds a spoilt vector by its loss."""
+    """A ReLU must not turn NaN into 0, because the trainer detects divergence from the loss."""
     right, out = np.full(LANES, np.nan, np.float32), np.zeros(LANES, np.float32)
     one = np.ones(1, np.float32)
     tile(1, 1, ZEROS, finish, out, LANES, LANES, one, out, one, 1, 1, 0, right, 0, LANES, 0, 1, 1)
@@ -90,7 +90,7 @@ def test_what_is_not_finite_stays_so(finish: int) -> None:
 
 
 def test_products_are_added_in_the_same_order_in_every_tile() -> None:
-    """So how a layer is cut into tiles, which depends on the CPU, does not change a bit of what it gives."""
+    """The tile size depends on the CPU, and must not change any bit of the result."""
     rng = np.random.default_rng(1)
     steps = 501
     left = rng.standard_normal(ROWS * steps, np.float32)

@@ -1,4 +1,4 @@
-"""The sums by which moves are judged, against NumPy in float64."""
+"""Tests the kernels that assess a peer's update against NumPy in float64."""
 
 import numpy as np
 import pytest
@@ -9,7 +9,7 @@ from gossip.kernels.updates import WATCHED_EVERY, approach, judge
 
 @pytest.mark.parametrize("stride", [1, 3])
 def test_they_agree_with_numpy(stride: int) -> None:
-    """Of a large model only some blocks are watched; the last one of them too."""
+    """A stride above 1 tracks only some blocks, as for a large model. The last tracked block is included."""
     draw, blocks = np.random.default_rng(1), np.array([0, 2, 3, 9], np.int32)
     vector, by = draw.normal(size=(10, BLOCK)).astype(np.float32), draw.normal(size=4).astype(np.float32)
     levels = draw.integers(-7, 8, (4, BLOCK), np.int8)

@@ -1,6 +1,7 @@
-"""F(2x2, 3x3), F(4x4, 3x3) and F(2x2, 5x5) against float64, for images that no patch divides.
+"""Tests F(2x2, 3x3), F(4x4, 3x3) and F(2x2, 5x5) against float64, on images that patches do not tile evenly.
 
-How far off each is: python -c "from gossip.models import winograd_accuracy as w; import gossip.kernels.compiling as k;
+To print the error of each variant:
+python -c "from gossip.models import winograd_accuracy as w; import gossip.kernels.compiling as k;
 k.link(); print([w.error(m, c, c, taps) for m, taps in ((2, 3), (4, 3), (4, 5)) for c in (16, 64, 128)])"
 """
 
@@ -35,7 +36,7 @@ def test_any_size_of_image(size: tuple[int, int], padding: str, m: int) -> None:
     [((5, 5), ""), ((6, 11), ""), ((13, 8), ""), ((5, 6), " same"), ((7, 11), " same"), ((8, 5), " same")],
 )
 def test_kernels_of_five_by_five(size: tuple[int, int], padding: str) -> None:
-    """Their patches overlap by four pixels, and are those of m = 4: where that is not allowed, they are not either."""
+    """5x5 kernels use the 6x6 patches of m = 4, so they use Winograd only if m = 4 is allowed."""
     channels, filters = (16, 48) if sum(size) % 2 else (64, 16)
     layers = resolve_layers((f"conv {channels} 1x1", f"conv {filters} 5x5{padding}", "dense 5"), (*size, 2), 5)
     assert not build_model(layers, [0.5] * 2, [0.3] * 2, winograd=2)._table["winograd"].any()
@@ -46,7 +47,7 @@ def test_kernels_of_five_by_five(size: tuple[int, int], padding: str) -> None:
 
 
 def test_the_larger_m_costs_digits_as_the_module_says() -> None:
-    """Otherwise nothing was transformed: m = 4 is further off than m = 2, and both further than direct convolution."""
+    """A difference of 0 from direct convolution would mean that Winograd was not used."""
     layers = resolve_layers(("conv 64 1x1", "conv 64 3x3", "dense 5"), (12, 12, 2), 5)
     images, labels = some_samples(1, (12, 12, 2), 5, 32)
     gradients = {}

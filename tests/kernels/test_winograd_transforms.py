@@ -1,4 +1,4 @@
-"""The constant matrices of Winograd's convolution, exactly, and the code that multiplies by them."""
+"""Tests Winograd's constant matrices in exact arithmetic, and the generated code that applies them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from gossip.kernels.lanes import LANES, at
 
 
 def exact(matrix: tuple[tuple[float, ...], ...]) -> np.ndarray:
-    """Numbers such as 1 / 24 are the nearest float64s: small fractions are meant."""
+    """Convert a matrix of floats to the small fractions that they stand for, such as 1 / 24."""
     return np.array([[Fraction(number).limit_denominator(100) for number in row] for row in matrix])
 
 
@@ -48,7 +48,7 @@ TRANSFORMS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TRANSFORMS)
 def test_a_transform_is_its_matrix_on_both_sides(name: str) -> None:
-    """What lies outside of the rows and columns given counts as 0, and is not read: here it is NaN."""
+    """Elements outside the given rows and columns must count as 0. They hold NaN, so reading one would show."""
     transform, matrix = getattr(winograd_transforms, name), np.array(TRANSFORMS[name])
     rows_out, size = matrix.shape
 
