@@ -25,16 +25,16 @@ _libc.mprotect.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 
 def guarded(array: np.ndarray, at_end: bool) -> np.ndarray:
     """Return a copy of `array` that ends or begins at an inaccessible page. The remaining space holds NaN."""
-    inner = math.ceil(array.nbytes / PAGE) * PAGE
-    mapping = mmap.mmap(-1, inner + 2 * PAGE)
+    usable_bytes = math.ceil(array.nbytes / PAGE) * PAGE
+    mapping = mmap.mmap(-1, usable_bytes + 2 * PAGE)
     _mappings.append(mapping)
-    numbers = np.frombuffer(mapping, np.uint8)
-    for page in (0, PAGE + inner):
-        if _libc.mprotect(numbers.ctypes.data + page, PAGE, PROT_NONE):
+    memory = np.frombuffer(mapping, np.uint8)
+    for page in (0, PAGE + usable_bytes):
+        if _libc.mprotect(memory.ctypes.data + page, PAGE, PROT_NONE):
             raise OSError(ctypes.get_errno(), "mprotect")
-    numbers[PAGE : PAGE + inner] = 0xFF
-    begin = PAGE + inner - array.nbytes if at_end else PAGE
-    copy = numbers[begin : begin + array.nbytes].view(array.dtype).reshape(array.shape)
+    memory[PAGE : PAGE + usable_bytes] = 0xFF
+    begin = PAGE + usable_bytes - array.nbytes if at_end else PAGE
+    copy = memory[begin : begin + array.nbytes].view(array.dtype).reshape(array.shape)
     copy[...] = array
     return copy
 
@@ -52,26 +52,26 @@ def train(seed: int, at_end: bool) -> None:
     options: dict[str, Any] = {"batch": count, "winograd": int(rng.choice([0, 2, 4]))}
     print(seed, [layer.text for layer in layers], shape, count, options, flush=True)
     model = build_model(layers, [0.0] * shape[2], [1.0] * shape[2], **options)
-    work = model._works[0]
-    poisoned = {name: np.full_like(getattr(work, name), np.nan) for name in POISONED}
-    walled = replace(
+    workspace = model._works[0]
+    poisoned = {name: np.full_like(getattr(workspace, name), np.nan) for name in POISONED}
+    guarded_model = replace(
         model,
-        _works=(work._replace(**{name: guarded(array, at_end) for name, array in poisoned.items()}),),
+        _works=(workspace._replace(**{name: guarded(array, at_end) for name, array in poisoned.items()}),),
         _table=guarded(model._table, at_end),
         _scale=guarded(model._scale, at_end),
         _shift=guarded(model._shift, at_end),
     )
     images, labels = some_samples(seed, shape, classes, count)
-    found = []
-    for trained, place in ((model, np.copy), (walled, lambda array: guarded(array, at_end))):
-        x, gradient, momentum = (place(v) for v in (a_vector(model, seed), *np.zeros((2, model.dim), np.float32)))
-        data = (place(images), place(labels))
+    results = []
+    for variant, allocate in ((model, np.copy), (guarded_model, lambda array: guarded(array, at_end))):
+        x, gradient, momentum = (allocate(v) for v in (a_vector(model, seed), *np.zeros((2, model.dim), np.float32)))
+        data = (allocate(images), allocate(labels))
         losses = []
         for _ in range(2):
-            losses.append(trained.loss_and_grad(x, *data, gradient))
-            optimizer.sgd(trained.segments, x, gradient, momentum, 0.01, 0.9, 0.0, False)
-        found.append((losses, trained.evaluate(x, *data).loss, x.tobytes(), gradient.tobytes()))
-    assert found[0] == found[1], "the result depends on uninitialised or out-of-bounds memory"
+            losses.append(variant.loss_and_grad(x, *data, gradient))
+            optimizer.sgd(variant.segments, x, gradient, momentum, 0.01, 0.9, 0.0, False)
+        results.append((losses, variant.evaluate(x, *data).loss, x.tobytes(), gradient.tobytes()))
+    assert results[0] == results[1], "the result depends on uninitialised or out-of-bounds memory"
 
 
 if __name__ == "__main__":

@@ -13,16 +13,18 @@ from gossip.models.layers import Layer
 from gossip.models.layout import layout_of, named_parameters
 
 EPSILON = 1e-5  # of normalisations, as everywhere
-Named = Mapping[str, np.ndarray]
+NamedArrays = Mapping[str, np.ndarray]
 
 
-def loss_and_grad(layers: Sequence[Layer], x: np.ndarray, seen: np.ndarray, labels: np.ndarray, smoothing: float = 0.0):
+def loss_and_grad(
+    layers: Sequence[Layer], x: np.ndarray, images: np.ndarray, labels: np.ndarray, smoothing: float = 0.0
+):
     """Return (mean cross-entropy, gradient, logits) for normalised images, with optional label smoothing.
 
     The gradient is float64[dim]. For running statistics it holds their difference from the batch's statistics.
     """
-    values = forward(layers, x, seen)
-    logits = values[-1].reshape(len(seen), -1)
+    values = forward(layers, x, images)
+    logits = values[-1].reshape(len(images), -1)
     loss, grads = cross_entropy(logits, labels, smoothing)
     return loss, backward(layers, x, values, grads), logits
 
@@ -36,11 +38,11 @@ def cross_entropy(logits: np.ndarray, labels: np.ndarray, smoothing: float = 0.0
     return float(-(targets * logs).sum() / count), (np.exp(logs) - targets) / count
 
 
-def forward(layers: Sequence[Layer], x: np.ndarray, seen: np.ndarray, is_training: bool = True) -> list[np.ndarray]:
+def forward(layers: Sequence[Layer], x: np.ndarray, images: np.ndarray, is_training: bool = True) -> list[np.ndarray]:
     """Return the input, followed by the output of every layer."""
-    values = [seen]
-    for layer, own, other in zip(layers, parameters_by_layer(layers, x), marked_values(layers), strict=True):
-        inputs = values[-1].reshape(len(seen), *layer.input)
+    values = [images]
+    for layer, params, shortcut in zip(layers, parameters_by_layer(layers, x), shortcut_indices(layers), strict=True):
+        inputs = values[-1].reshape(len(images), *layer.input)
         if layer.kind == "relu":
             outputs = np.maximum(inputs, 0)
         elif layer.kind == "maxpool":
@@ -48,28 +50,28 @@ def forward(layers: Sequence[Layer], x: np.ndarray, seen: np.ndarray, is_trainin
         elif layer.kind == "avgpool":
             outputs = windows(inputs, layer.kernel).mean(axis=-1)
         elif layer.is_norm:
-            normalised, _ = normalise(layer, inputs, None if is_training else own)
-            outputs = own["weight"] * normalised + own["bias"]
+            normalised, _ = normalise(layer, inputs, None if is_training else params)
+            outputs = params["weight"] * normalised + params["bias"]
         elif layer.kind == "add":
             outputs = inputs.copy()
-            outputs[..., channels_added(layer)] += every(layer.stride, values[other])
+            outputs[..., channels_added(layer)] += subsample(layer.stride, values[shortcut])
         elif layer.kind == "mark":
             outputs = inputs
         else:
-            outputs = affine(layer, inputs, own["weight"]) + own.get("bias", 0)
-        values.append(outputs.reshape(len(seen), *layer.output))
+            outputs = affine(layer, inputs, params["weight"]) + params.get("bias", 0)
+        values.append(outputs.reshape(len(images), *layer.output))
     return values
 
 
 def backward(layers: Sequence[Layer], x: np.ndarray, values: list[np.ndarray], grads: np.ndarray) -> np.ndarray:
     """Backpropagate the gradients of the logits, and return the gradient of the parameters."""
-    gradient, marked = np.zeros(x.size), marked_values(layers)
+    gradient, shortcuts = np.zeros(x.size), shortcut_indices(layers)
     parameters, gradients = parameters_by_layer(layers, x), parameters_by_layer(layers, gradient)
-    arriving = [np.zeros_like(value) for value in values]
-    arriving[-1] += grads.reshape(values[-1].shape)
+    value_grads = [np.zeros_like(value) for value in values]
+    value_grads[-1] += grads.reshape(values[-1].shape)
     for number, layer in reversed(list(enumerate(layers))):
-        inputs, own, own_gradient = values[number].reshape(-1, *layer.input), parameters[number], gradients[number]
-        grads = arriving[number + 1]
+        inputs, params, param_grads = values[number].reshape(-1, *layer.input), parameters[number], gradients[number]
+        grads = value_grads[number + 1]
         if layer.kind == "relu":
             grads = grads * (inputs > 0)
         elif layer.kind == "maxpool":
@@ -77,18 +79,18 @@ def backward(layers: Sequence[Layer], x: np.ndarray, values: list[np.ndarray], g
         elif layer.kind == "avgpool":
             grads = grads.repeat(layer.kernel, axis=1).repeat(layer.kernel, axis=2) / layer.kernel**2
         elif layer.is_norm:
-            grads = norm_grads(layer, inputs, own, grads, own_gradient)
+            grads = norm_grads(layer, inputs, params, grads, param_grads)
         elif layer.kind == "add":
-            every(layer.stride, arriving[marked[number]])[:] += grads[..., channels_added(layer)]
+            subsample(layer.stride, value_grads[shortcuts[number]])[:] += grads[..., channels_added(layer)]
         elif layer.kind != "mark":
             if layer.has_bias:
-                own_gradient["bias"][:] = grads.sum(axis=(0, 1, 2))
-            grads = affine_grads(layer, inputs, own["weight"], grads, own_gradient["weight"])
-        arriving[number] += grads.reshape(arriving[number].shape)
+                param_grads["bias"][:] = grads.sum(axis=(0, 1, 2))
+            grads = affine_grads(layer, inputs, params["weight"], grads, param_grads["weight"])
+        value_grads[number] += grads.reshape(value_grads[number].shape)
     return gradient
 
 
-def parameters_by_layer(layers: Sequence[Layer], x: np.ndarray) -> list[Named]:
+def parameters_by_layer(layers: Sequence[Layer], x: np.ndarray) -> list[NamedArrays]:
     """Return each layer's parameters by name, as views into `x`."""
     named = [(name.split("."), view) for name, view in named_parameters(x, layout_of(layers)).items()]
     return [{name: view for (layer, _, name), view in named if layer == str(number)} for number, _ in enumerate(layers)]
@@ -141,14 +143,14 @@ def patches(layer: Layer):
 def windows(inputs: np.ndarray, kernel: int) -> np.ndarray:
     """[n, height, width, channels] -> [n, height / kernel, width / kernel, channels, kernel * kernel]."""
     count, height, width, channels = inputs.shape
-    cut = inputs.reshape(count, height // kernel, kernel, width // kernel, kernel, channels)
-    return cut.transpose(0, 1, 3, 5, 2, 4).reshape(count, height // kernel, width // kernel, channels, -1)
+    tiles = inputs.reshape(count, height // kernel, kernel, width // kernel, kernel, channels)
+    return tiles.transpose(0, 1, 3, 5, 2, 4).reshape(count, height // kernel, width // kernel, channels, -1)
 
 
 def unpool(inputs: np.ndarray, grads: np.ndarray, kernel: int) -> np.ndarray:
     """Route each gradient to the first maximum of its pooling window."""
-    cut = windows(inputs, kernel)
-    hits = np.arange(kernel * kernel) == cut.argmax(axis=-1)[..., None]
+    tiles = windows(inputs, kernel)
+    hits = np.arange(kernel * kernel) == tiles.argmax(axis=-1)[..., None]
     count, height, width, channels = grads.shape
     spread = (hits * grads[..., None]).reshape(count, height, width, channels, kernel, kernel)
     return spread.transpose(0, 1, 4, 2, 5, 3).reshape(inputs.shape)
@@ -157,32 +159,38 @@ def unpool(inputs: np.ndarray, grads: np.ndarray, kernel: int) -> np.ndarray:
 # -- Normalisations ----------------------------------------------------------------------------------------
 
 
-def normalise(layer: Layer, inputs: np.ndarray, running: Named | None = None) -> tuple[np.ndarray, np.ndarray]:
+def normalise(layer: Layer, inputs: np.ndarray, running: NamedArrays | None = None) -> tuple[np.ndarray, np.ndarray]:
     """Return the normalised inputs and the standard deviation. A batchnorm uses `running` statistics if given."""
     if running is not None and layer.kind == "batchnorm":
         deviation = np.sqrt(running["variance"] + EPSILON)
         return (inputs - running["mean"]) / deviation, deviation
-    parts = in_parts(layer, inputs)
+    parts = split_groups(layer, inputs)
     axes = norm_axes(layer)
     deviation = np.sqrt(parts.var(axis=axes, keepdims=True) + EPSILON)
     return ((parts - parts.mean(axis=axes, keepdims=True)) / deviation).reshape(inputs.shape), deviation
 
 
-def norm_grads(layer: Layer, inputs: np.ndarray, own: Named, grads: np.ndarray, own_gradient: Named) -> np.ndarray:
+def norm_grads(
+    layer: Layer, inputs: np.ndarray, params: NamedArrays, grads: np.ndarray, param_grads: NamedArrays
+) -> np.ndarray:
     """The input's gradients; fills the gradient of weight and bias, and how far the running statistics are off."""
     normalised, deviation = normalise(layer, inputs)
-    own_gradient["bias"][:] = grads.sum(axis=(0, 1, 2))
-    own_gradient["weight"][:] = (grads * normalised).sum(axis=(0, 1, 2))
+    param_grads["bias"][:] = grads.sum(axis=(0, 1, 2))
+    param_grads["weight"][:] = (grads * normalised).sum(axis=(0, 1, 2))
     if layer.kind == "batchnorm":
         count = inputs.size / inputs.shape[-1]
-        own_gradient["mean"][:] = own["mean"] - inputs.mean(axis=(0, 1, 2))
-        own_gradient["variance"][:] = own["variance"] - inputs.var(axis=(0, 1, 2)) * count / max(1, count - 1)
-    axes, parts, normalised = norm_axes(layer), in_parts(layer, grads * own["weight"]), in_parts(layer, normalised)
+        param_grads["mean"][:] = params["mean"] - inputs.mean(axis=(0, 1, 2))
+        param_grads["variance"][:] = params["variance"] - inputs.var(axis=(0, 1, 2)) * count / max(1, count - 1)
+    axes, parts, normalised = (
+        norm_axes(layer),
+        split_groups(layer, grads * params["weight"]),
+        split_groups(layer, normalised),
+    )
     parts = parts - parts.mean(axis=axes, keepdims=True) - normalised * (parts * normalised).mean(axes, keepdims=True)
     return (parts / deviation).reshape(inputs.shape)
 
 
-def in_parts(layer: Layer, values: np.ndarray) -> np.ndarray:
+def split_groups(layer: Layer, values: np.ndarray) -> np.ndarray:
     """Reshape to [n, height, width, group, channel]. For a batchnorm, each channel is its own group."""
     *rest, channels = values.shape
     parts = layer.parts if layer.kind == "groupnorm" else channels
@@ -196,18 +204,18 @@ def norm_axes(layer: Layer) -> tuple[int, ...]:
 # -- Sums --------------------------------------------------------------------------------------------------
 
 
-def marked_values(layers: Sequence[Layer]) -> list[int]:
+def shortcut_indices(layers: Sequence[Layer]) -> list[int]:
     """Return, for each "add" layer, the index of its shortcut's activation. The latest mark of a name counts."""
-    newest: dict[str, int] = {}
-    found = []
+    latest_marks: dict[str, int] = {}
+    indices = []
     for number, layer in enumerate(layers):
         if layer.kind == "mark":
-            newest[layer.name] = number
-        found.append(newest.get(layer.name, -1))
-    return found
+            latest_marks[layer.name] = number
+        indices.append(latest_marks.get(layer.name, -1))
+    return indices
 
 
-def every(stride: int, image: np.ndarray) -> np.ndarray:
+def subsample(stride: int, image: np.ndarray) -> np.ndarray:
     """A view of every stride-th row and column."""
     return image[:, ::stride, ::stride]
 

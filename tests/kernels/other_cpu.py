@@ -12,12 +12,12 @@ from test_step import CHAINS, a_vector, assert_agrees_with_twin, model_of, seen_
 
 from gossip.kernels import optimizer, target, tile
 
-TRIED = ("lenet", "same", "strides", "winograd", "batchnorm", "groupnorm", "shortcuts")
+CHAIN_NAMES = ("lenet", "same", "strides", "winograd", "batchnorm", "groupnorm", "shortcuts")
 
 
 def main(path: str) -> None:
-    found = {"tile": np.array([tile.ROWS, tile.VECTORS, target.HAS_FMA])}
-    for chain in TRIED:
+    results = {"tile": np.array([tile.ROWS, tile.VECTORS, target.HAS_FMA])}
+    for chain in CHAIN_NAMES:
         model, shape, classes = model_of(chain, batch=40, smoothing=0.1)
         images, labels = some_samples(40, shape, classes, 40)
         assert_agrees_with_twin(model, images, labels, seen_by(shape, images), f"{CHAINS[chain]}")
@@ -25,8 +25,8 @@ def main(path: str) -> None:
         for _ in range(5):
             model.loss_and_grad(x, images, labels, gradient)
             optimizer.sgd(model.segments, x, gradient, momentum, 0.01, 0.9, 1e-3, False)
-        found[chain] = x
-    np.savez(path, **found)
+        results[chain] = x
+    np.savez(path, **results)
 
 
 if __name__ == "__main__":

@@ -11,49 +11,49 @@ BORDER = np.array([7, 120, 250], np.uint16)  # the types are the trainer's, or t
 KEY = np.uint64(0xC0FFEE)
 
 
-def some_images(count: int, shape: tuple[int, int, int], seed: int = 0) -> np.ndarray:
+def random_images(count: int, shape: tuple[int, int, int], seed: int = 0) -> np.ndarray:
     images = np.random.default_rng(seed).integers(0, 256, (count, *shape), np.uint8)
     images.flags.writeable = False
     return images
 
 
-def play(images: np.ndarray, picked: np.ndarray, is_flipped: bool, margin: int, step: int = 3) -> np.ndarray:
-    into = np.zeros((len(picked) + 1, *images.shape[1:]), np.uint8)
+def run_kernel(images: np.ndarray, indices: np.ndarray, is_flipped: bool, margin: int, step: int = 3) -> np.ndarray:
+    out = np.zeros((len(indices) + 1, *images.shape[1:]), np.uint8)
     border = BORDER[: images.shape[3]]
-    augment(images, picked, is_flipped, margin, border, KEY, np.uint64(step), into)
-    assert not into[-1].any(), "the kernel wrote past the end of the batch"
-    return into[:-1]
+    augment(images, indices, is_flipped, margin, border, KEY, np.uint64(step), out)
+    assert not out[-1].any(), "the kernel wrote past the end of the batch"
+    return out[:-1]
 
 
-def twin(images: np.ndarray, picked: np.ndarray, is_flipped: bool, margin: int, step: int = 3) -> np.ndarray:
+def reference(images: np.ndarray, indices: np.ndarray, is_flipped: bool, margin: int, step: int = 3) -> np.ndarray:
     """Pad, crop and flip the images in NumPy."""
     height, width, channels = images.shape[1:]
-    found = []
-    for place, index in enumerate(picked):
-        draw = int(draw_of(KEY, np.uint64(step), place))
+    outputs = []
+    for position, index in enumerate(indices):
+        draw = int(draw_of(KEY, np.uint64(step), position))
         down, right = (draw >> 32) % (2 * margin + 1), (draw & 0xFFFFFFFF) % (2 * margin + 1)
         padded = np.broadcast_to(BORDER[:channels], (height + 2 * margin, width + 2 * margin, channels)).copy()
         padded[margin : margin + height, margin : margin + width] = images[index]
-        cut = padded[down : down + height, right : right + width]
-        found.append(cut[:, ::-1] if is_flipped and draw >> 63 else cut)
-    return np.array(found)
+        crop = padded[down : down + height, right : right + width]
+        outputs.append(crop[:, ::-1] if is_flipped and draw >> 63 else crop)
+    return np.array(outputs)
 
 
 @pytest.mark.parametrize("shape", [(1, 1, 1), (5, 4, 1), (28, 28, 1), (6, 9, 3), (32, 32, 3)])
 @pytest.mark.parametrize("margin", [0, 1, 4])
 @pytest.mark.parametrize("is_flipped", [False, True])
-def test_it_pads_cuts_and_mirrors(shape: tuple[int, int, int], margin: int, is_flipped: bool) -> None:
+def test_augment_matches_numpy_reference(shape: tuple[int, int, int], margin: int, is_flipped: bool) -> None:
     margin = min(margin, min(shape[:2]) // 2)
-    images, picked = some_images(11, shape), np.random.default_rng(1).integers(0, 11, 60)
-    assert (play(images, picked, is_flipped, margin) == twin(images, picked, is_flipped, margin)).all()
+    images, indices = random_images(11, shape), np.random.default_rng(1).integers(0, 11, 60)
+    assert (run_kernel(images, indices, is_flipped, margin) == reference(images, indices, is_flipped, margin)).all()
 
 
-def test_all_shifts_are_as_likely_and_so_are_both_sides() -> None:
+def test_shifts_and_flips_are_uniform() -> None:
     """A chi-squared test over 81 shifts and 2 flips (161 degrees of freedom), with a limit of 5 sigma."""
     margin, count, shape = 4, 16_200, (9, 9, 1)
     counts = np.zeros((2 * margin + 1, 2 * margin + 1, 2))
-    for place in range(count):
-        draw = int(draw_of(KEY, np.uint64(place // 32), place % 32))
+    for position in range(count):
+        draw = int(draw_of(KEY, np.uint64(position // 32), position % 32))
         counts[(draw >> 32) % 9, (draw & 0xFFFFFFFF) % 9, draw >> 63] += 1
     expected = count / counts.size
     chi_squared = ((counts - expected) ** 2 / expected).sum()
@@ -61,14 +61,14 @@ def test_all_shifts_are_as_likely_and_so_are_both_sides() -> None:
     image = np.zeros((1, *shape), np.uint8)
     image[0, 4, 4] = 255  # a central dot must be shifted to every pixel
     image.flags.writeable = False
-    seen = [play(image, np.zeros(32, np.int64), True, margin, step)[..., 0] == 255 for step in range(60)]
-    assert np.concatenate(seen).any(0).all()
+    dot_positions = [run_kernel(image, np.zeros(32, np.int64), True, margin, step)[..., 0] == 255 for step in range(60)]
+    assert np.concatenate(dot_positions).any(0).all()
 
 
-def test_the_same_key_and_step_draw_the_same_and_others_do_not() -> None:
+def test_augment_is_deterministic_for_key_and_step() -> None:
     """A sample's draw must not depend on the batch size either."""
-    images, picked = some_images(5, (8, 8, 3)), np.arange(40) % 5
-    first = play(images, picked, True, 3)
-    assert (play(images, picked, True, 3) == first).all()
-    assert (play(images, picked[:16], True, 3) == first[:16]).all()
-    assert not (play(images, picked, True, 3, step=4) == first).all()
+    images, indices = random_images(5, (8, 8, 3)), np.arange(40) % 5
+    first = run_kernel(images, indices, True, 3)
+    assert (run_kernel(images, indices, True, 3) == first).all()
+    assert (run_kernel(images, indices[:16], True, 3) == first[:16]).all()
+    assert not (run_kernel(images, indices, True, 3, step=4) == first).all()

@@ -19,7 +19,7 @@ COMPILE = "import numpy; from gossip.kernels.team import started; started(numpy.
 
 
 @pytest.fixture
-def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def temp_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     folder = tmp_path / "tmp"
     folder.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(folder))
@@ -27,15 +27,15 @@ def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.slow
-def test_without_any_other_folder_a_temporary_one_serves(tmp_path: Path, temporary: Path) -> None:
+def test_cache_falls_back_to_temporary_folder(tmp_path: Path, temp_folder: Path) -> None:
     """Numba alone would fail with "no locator available". Plain files block the usual folders, even for root."""
     shutil.copytree(Path(gossip.__file__).parent, tmp_path / "gossip", ignore=shutil.ignore_patterns("__pycache__"))
     (tmp_path / "gossip" / "kernels" / "__pycache__").touch()
     environment = {
         name: value for name, value in os.environ.items() if name not in ("NUMBA_CACHE_DIR", "XDG_CACHE_HOME")
     }
-    environment |= {"HOME": os.devnull, "TMPDIR": str(temporary)}
-    said = [
+    environment |= {"HOME": os.devnull, "TMPDIR": str(temp_folder)}
+    stderr_outputs = [
         subprocess.run(
             [sys.executable, "-c", COMPILE],
             cwd=tmp_path,  # where this copy is found first
@@ -46,24 +46,24 @@ def test_without_any_other_folder_a_temporary_one_serves(tmp_path: Path, tempora
         ).stderr
         for _ in range(2)
     ]
-    assert said[0].count("\n") == 1 and "NUMBA_CACHE_DIR" in said[0]
-    assert said[1] == "", "the second finds what the first has compiled"
-    (folder,) = temporary.iterdir()
+    assert stderr_outputs[0].count("\n") == 1 and "NUMBA_CACHE_DIR" in stderr_outputs[0]
+    assert stderr_outputs[1] == "", "the second finds what the first has compiled"
+    (folder,) = temp_folder.iterdir()
     assert folder.stat().st_mode & 0o777 == 0o700
 
 
 @pytest.mark.posix("a temporary folder that users share")
-def test_a_folder_that_others_can_write_to_is_passed_over(temporary: Path) -> None:
+def test_temporary_cache_skips_folders_that_others_can_write(temp_folder: Path) -> None:
     """Cached code is executed, and any user can create a folder or a symlink with that name in /tmp."""
     name = f"{cache_folder.TEMPORARY_NAME}-{os.geteuid()}"
-    (temporary / f"{name}-0").mkdir()
-    (temporary / f"{name}-0").chmod(0o777)
-    (temporary / "elsewhere").mkdir(mode=0o700)
-    (temporary / f"{name}-1").symlink_to(temporary / "elsewhere")
-    assert cache_folder._temporary_folder() == temporary / f"{name}-2"
+    (temp_folder / f"{name}-0").mkdir()
+    (temp_folder / f"{name}-0").chmod(0o777)
+    (temp_folder / "elsewhere").mkdir(mode=0o700)
+    (temp_folder / f"{name}-1").symlink_to(temp_folder / "elsewhere")
+    assert cache_folder._temporary_folder() == temp_folder / f"{name}-2"
 
 
-def test_no_folder_at_all_is_one_clear_error(temporary: Path) -> None:
-    temporary.rmdir()
+def test_missing_temporary_folder_raises_clear_error(temp_folder: Path) -> None:
+    temp_folder.rmdir()
     with pytest.raises(GossipError, match="set NUMBA_CACHE_DIR"):
         cache_folder._temporary_folder()

@@ -37,7 +37,7 @@ def test_installations_of_the_same_sources_share_a_given_folder(
     assert shared_folder("f" * 64) == tmp_path / "kernels" / f"gossip-{'f' * 16}"
 
 
-def test_who_compiles_at_the_same_time_never_loads_what_is_not_there_yet(tmp_path: Path) -> None:
+def test_concurrent_reader_never_loads_stale_code(tmp_path: Path) -> None:
     """If two nodes compile after an upgrade, a new index entry must never point to the old machine code."""
     reader = compiling.CacheFile(tmp_path, "f", "new sources")
     loaded = []
@@ -56,22 +56,20 @@ def test_who_compiles_at_the_same_time_never_loads_what_is_not_there_yet(tmp_pat
     assert loaded == [None, "new code"]
 
 
-def test_who_compiles_for_other_numbers_takes_no_file_away(tmp_path: Path) -> None:
+def test_concurrent_writers_do_not_overwrite_each_others_code(tmp_path: Path) -> None:
     """Both have read the index before either has written: one entry is lost, but none leads to the other's code."""
 
-    class Slow(compiling.CacheFile):
+    class SlowWriter(compiling.CacheFile):
         def _save_index(self, overloads: dict[str, str]) -> None:
             compiling.CacheFile(tmp_path, "f", "sources").save("float64", "wide code")
             super()._save_index(overloads)
 
-    Slow(tmp_path, "f", "sources").save("float32", "narrow code")
+    SlowWriter(tmp_path, "f", "sources").save("float32", "narrow code")
     reader = compiling.CacheFile(tmp_path, "f", "sources")
     assert (reader.load("float32"), reader.load("float64")) == ("narrow code", None)
 
 
-def test_what_was_compiled_for_an_image_serves_whoever_cannot_write_there(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cache_loads_code_prebuilt_beside_the_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """`gossip warmup` may run as root while an image is built, and the node as another user later."""
     monkeypatch.setattr(compiling, "BESIDE_THE_SOURCE", tmp_path / "image")
     (tmp_path / "image").mkdir()
@@ -80,7 +78,7 @@ def test_what_was_compiled_for_an_image_serves_whoever_cannot_write_there(
     assert compiling.CacheFile(tmp_path / "own", "f", "new sources").load("float32") is None
 
 
-def test_a_damaged_index_is_written_anew(tmp_path: Path) -> None:
+def test_damaged_cache_index_is_rewritten(tmp_path: Path) -> None:
     """A power failure can leave an empty index, which must not make every command fail with EOFError."""
     file = compiling.CacheFile(tmp_path, "f", "sources")
     Path(file._index_path).write_bytes(b"")
@@ -89,7 +87,7 @@ def test_a_damaged_index_is_written_anew(tmp_path: Path) -> None:
     assert file.load("float32") == "code"
 
 
-LOADED = """
+LOAD_THEN_COMPILE_SCRIPT = """
 import sys
 import numpy as np
 from numba import njit
@@ -105,7 +103,7 @@ assert twice(segments, numbers) == 10
 
 
 @pytest.mark.slow
-def test_a_loaded_kernel_can_still_be_built_into_another() -> None:
+def test_cached_kernel_can_be_called_from_newly_compiled_code() -> None:
     """Loading skips Numba's compiler state to save 26 MB per node. Compiling afterwards must still work."""
     warm_up()
-    subprocess.run([sys.executable, "-c", LOADED], check=True)
+    subprocess.run([sys.executable, "-c", LOAD_THEN_COMPILE_SCRIPT], check=True)

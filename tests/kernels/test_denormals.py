@@ -22,17 +22,17 @@ def momentum_after(momentum: float) -> float:
 
 
 @pytest.mark.skipif(not IS_X86, reason="x86 alone is slow with denormals, and has the register")
-def test_momentum_that_fades_becomes_zero_in_the_thread_that_asked() -> None:
+def test_flush_denormals_zeroes_tiny_momentum_in_calling_thread_only() -> None:
     """Otherwise it would stay a denormal for ever, and slow every step down."""
-    seen: list[float] = []
+    results: list[float] = []
 
-    def life() -> None:
-        seen.append(momentum_after(1e-40))
+    def run_in_thread() -> None:
+        results.append(momentum_after(1e-40))
         flush_denormals()
-        seen.extend((momentum_after(1e-40), momentum_after(1.2e-38), momentum_after(1e-30)))
+        results.extend((momentum_after(1e-40), momentum_after(1.2e-38), momentum_after(1e-30)))
 
-    thread = threading.Thread(target=life)
+    thread = threading.Thread(target=run_in_thread)
     thread.start()
     thread.join()
-    assert seen == [pytest.approx(0.9e-40, rel=1e-4), 0.0, 0.0, pytest.approx(0.9e-30)]
+    assert results == [pytest.approx(0.9e-40, rel=1e-4), 0.0, 0.0, pytest.approx(0.9e-30)]
     assert momentum_after(1e-40) > 0, "another thread keeps its arithmetic"

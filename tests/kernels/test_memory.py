@@ -14,14 +14,14 @@ HERE = Path(__file__).parent
 
 @pytest.mark.slow
 @pytest.mark.parametrize("side", ["end", "begin"])
-def test_nothing_beside_an_array_is_touched(side: str) -> None:
+def test_kernels_stay_within_array_bounds(side: str) -> None:
     """Each array ends or begins at a guard page, and the unused memory around it holds NaN."""
     path = os.pathsep.join([str(HERE), str(HERE.parents[1])])
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, HERE / "guarded.py", side],
         capture_output=True,
         text=True,
         env=os.environ | {"PYTHONPATH": path},
         timeout=100,
     )
-    assert done.returncode == 0, done.stdout[-1000:] + done.stderr[-3000:]
+    assert process.returncode == 0, process.stdout[-1000:] + process.stderr[-3000:]

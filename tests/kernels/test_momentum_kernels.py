@@ -18,7 +18,7 @@ GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 Quantised = tuple[np.uint64, np.ndarray, np.ndarray, np.ndarray]  # key, codes, signs, outer
 
 
-def some_momentum(seed: int, n_blocks: int = 6) -> np.ndarray:
+def random_momentum(seed: int, n_blocks: int = 6) -> np.ndarray:
     rng = np.random.default_rng(seed)
     scale = np.repeat(np.exp2(rng.uniform(-20, 6, n_blocks)), BLOCK)
     return (scale * rng.standard_t(4, scale.size)).astype(np.float32)
@@ -35,96 +35,96 @@ def quantise(momentum: np.ndarray, blocks: np.ndarray | None = None, key: int = 
     return np.uint64(key), codes, signs, outer
 
 
-def mix(momentum: np.ndarray, given: Quantised, blocks: np.ndarray | None = None) -> int:
-    return kernels.mix(momentum, all_blocks(momentum) if blocks is None else blocks, *given)
+def mix(momentum: np.ndarray, quantised: Quantised, blocks: np.ndarray | None = None) -> int:
+    return kernels.mix(momentum, all_blocks(momentum) if blocks is None else blocks, *quantised)
 
 
-def twin_mixed(words: np.ndarray) -> np.ndarray:
+def reference_splitmix64(words: np.ndarray) -> np.ndarray:
     """splitmix64's finaliser on uint64[...]."""
     words = (words ^ (words >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     words = (words ^ (words >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     return words ^ (words >> np.uint64(31))
 
 
-def twin_dither(key: int, n_blocks: int) -> np.ndarray:
+def reference_dither(key: int, n_blocks: int) -> np.ndarray:
     """Return the dither of every coordinate, float64[n, BLOCK]."""
-    words = twin_mixed(np.uint64(key) + np.arange(n_blocks * BLOCK // 4, dtype=np.uint64) * GOLDEN)
-    sixteen = words[:, None] >> np.arange(0, 64, 16, dtype=np.uint64) & np.uint64(0xFFFF)
-    return (sixteen.reshape(-1, BLOCK) + 0.5) / 65536 - 0.5
+    words = reference_splitmix64(np.uint64(key) + np.arange(n_blocks * BLOCK // 4, dtype=np.uint64) * GOLDEN)
+    draws = words[:, None] >> np.arange(0, 64, 16, dtype=np.uint64) & np.uint64(0xFFFF)
+    return (draws.reshape(-1, BLOCK) + 0.5) / 65536 - 0.5
 
 
-def twin_quantise(momentum: np.ndarray, key: int) -> Quantised:
-    own = momentum.reshape(-1, BLOCK).astype(np.float64)
-    peaks = np.abs(own).max(1)
+def reference_quantise(momentum: np.ndarray, key: int) -> Quantised:
+    rows = momentum.reshape(-1, BLOCK).astype(np.float64)
+    peaks = np.abs(rows).max(1)
     codes = np.array([next((c for c in range(1, 201) if RANGES[c] >= peak), 0) for peak in peaks], np.uint8)
     codes[peaks < 2.0**-30] = 0
-    k = np.floor(own * (1.5 / RANGES[codes])[:, None] + twin_dither(key, len(own)))
+    k = np.floor(rows * (1.5 / RANGES[codes])[:, None] + reference_dither(key, len(rows)))
     planes = ((plane & (codes > 0)[:, None]).ravel() for plane in (k >= 0, (k < -1) | (k > 0)))
     signs, outer = (np.packbits(plane, bitorder="little") for plane in planes)
     return np.uint64(key), codes, signs, outer
 
 
-def twin_read(given: Quantised) -> np.ndarray:
+def reference_dequantise(quantised: Quantised) -> np.ndarray:
     """Dequantise all blocks to float64[n, BLOCK]."""
-    key, codes, *planes = given
+    key, codes, *planes = quantised
     is_positive, is_outer = (np.unpackbits(plane, bitorder="little").reshape(-1, BLOCK) for plane in planes)
     levels = np.where(is_positive, 1, -1) * np.where(is_outer, 1.5, 0.5)
-    return (RANGES[codes] / 1.5)[:, None] * (levels - twin_dither(int(key), codes.size))
+    return (RANGES[codes] / 1.5)[:, None] * (levels - reference_dither(int(key), codes.size))
 
 
-def twin_mix(momentum: np.ndarray, given: Quantised) -> np.ndarray:
-    own = momentum.reshape(-1, BLOCK).copy()
-    for block, (code, values) in enumerate(zip(given[1], twin_read(given), strict=True)):
-        peak = np.abs(own[block]).max()
+def reference_mix(momentum: np.ndarray, quantised: Quantised) -> np.ndarray:
+    rows = momentum.reshape(-1, BLOCK).copy()
+    for block, (code, values) in enumerate(zip(quantised[1], reference_dequantise(quantised), strict=True)):
+        peak = np.abs(rows[block]).max()
         if code and RANGES[code] <= 8 * peak:
-            middle = (0.5 * (own[block] + values)).astype(np.float32)
-            own[block] = np.where(own[block] == 0, 0, np.clip(middle, -peak, peak))
-    return own.ravel()
+            average = (0.5 * (rows[block] + values)).astype(np.float32)
+            rows[block] = np.where(rows[block] == 0, 0, np.clip(average, -peak, peak))
+    return rows.ravel()
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_kernels_do_what_their_twins_do(seed: int) -> None:
-    momentum, other = some_momentum(seed), some_momentum(seed + 100)
+def test_quantise_and_mix_match_reference(seed: int) -> None:
+    momentum, other = random_momentum(seed), random_momentum(seed + 100)
     momentum[BLOCK : 2 * BLOCK] = 0
-    given = quantise(momentum, key=2**63 + seed)
-    for ours, twins in zip(given, twin_quantise(momentum, 2**63 + seed), strict=True):
-        assert np.array_equal(ours, twins)
-    expected = twin_mix(other, given)
-    blocks_mixed = mix(other, given)
+    quantised = quantise(momentum, key=2**63 + seed)
+    for actual, reference in zip(quantised, reference_quantise(momentum, 2**63 + seed), strict=True):
+        assert np.array_equal(actual, reference)
+    expected = reference_mix(other, quantised)
+    blocks_mixed = mix(other, quantised)
     assert np.array_equal(other, expected)
-    peaks = np.abs(some_momentum(seed + 100)).reshape(-1, BLOCK).max(1)
-    assert blocks_mixed == np.count_nonzero((given[1] > 0) & (RANGES[given[1]] <= 8 * peaks))
+    peaks = np.abs(random_momentum(seed + 100)).reshape(-1, BLOCK).max(1)
+    assert blocks_mixed == np.count_nonzero((quantised[1] > 0) & (RANGES[quantised[1]] <= 8 * peaks))
 
 
 def test_only_the_chosen_blocks_are_read_and_touched() -> None:
-    momentum, blocks = some_momentum(1), np.array([1, 4], np.int32)
-    given = quantise(momentum, blocks)
-    for part, of_all in zip(given[1:], quantise(momentum)[1:], strict=True):
-        assert np.array_equal(part.reshape(2, -1), of_all.reshape(6, -1)[blocks]), "dither depends on the block"
+    momentum, blocks = random_momentum(1), np.array([1, 4], np.int32)
+    quantised = quantise(momentum, blocks)
+    for part, full_result in zip(quantised[1:], quantise(momentum)[1:], strict=True):
+        assert np.array_equal(part.reshape(2, -1), full_result.reshape(6, -1)[blocks]), "dither depends on the block"
     before = momentum.copy().reshape(-1, BLOCK)
-    assert mix(momentum, given, blocks) == 2
+    assert mix(momentum, quantised, blocks) == 2
     is_changed = (momentum.reshape(-1, BLOCK) != before).any(1)
     assert np.flatnonzero(is_changed).tolist() == [1, 4]
 
 
-def test_what_is_read_is_right_on_average() -> None:
+def test_quantisation_is_unbiased() -> None:
     """Over 4,000 keys, each coordinate's error is uniform and its mean is within 5 standard errors of 0."""
-    momentum, draws = some_momentum(3, n_blocks=1), 4_000
+    momentum, draws = random_momentum(3, n_blocks=1), 4_000
     keys = [kernels.key_of(np.uint64(3), np.uint64(draw)) for draw in range(draws)]
-    errors = np.array([twin_read(quantise(momentum, key=key))[0] for key in keys]) - momentum
+    errors = np.array([reference_dequantise(quantise(momentum, key=key))[0] for key in keys]) - momentum
     step = 2 / 3 * RANGES[quantise(momentum)[1][0]]
     assert np.all(np.abs(errors) <= step / 2 * (1 + 1e-6))
     assert np.all(np.abs(errors.mean(0)) <= 5 * step / np.sqrt(12 * draws))
     assert errors.var(0) == pytest.approx(np.full(BLOCK, step**2 / 12), rel=0.1)
 
 
-def test_a_key_rounds_the_same_way_again_and_no_two_are_alike() -> None:
-    momentum = some_momentum(4)
+def test_dither_is_determined_by_key() -> None:
+    momentum = random_momentum(4)
     keys = [kernels.key_of(np.uint64(seed), np.uint64(draw)) for seed, draw in ((5, 9), (5, 9), (5, 10), (6, 9))]
-    once, again, *others = (quantise(momentum, key=key) for key in keys)
-    assert all(np.array_equal(a, b) for a, b in zip(once, again, strict=True))
+    first, repeat, *others = (quantise(momentum, key=key) for key in keys)
+    assert all(np.array_equal(a, b) for a, b in zip(first, repeat, strict=True))
     for other in others:
-        differing = np.unpackbits(once[2] ^ other[2]).mean()
+        differing = np.unpackbits(first[2] ^ other[2]).mean()
         assert 0.1 < differing < 0.5, "the small coordinates' signs are drawn anew"
 
 
@@ -141,14 +141,14 @@ def test_a_scale_is_never_below_the_largest_coordinate() -> None:
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf, 2 * MAGNITUDE_MAX])
-def test_what_is_not_a_sane_number_is_neither_sent_nor_mixed(bad: float) -> None:
-    momentum, given = some_momentum(6), quantise(some_momentum(6))
+def test_non_finite_or_huge_block_is_neither_sent_nor_mixed(bad: float) -> None:
+    momentum, quantised = random_momentum(6), quantise(random_momentum(6))
     momentum[2 * BLOCK + 3] = bad
     _, codes, signs, outer = quantise(momentum)
     assert np.flatnonzero(codes == 0).tolist() == [2]
     assert not signs.reshape(-1, BLOCK_BYTES)[2].any() and not outer.reshape(-1, BLOCK_BYTES)[2].any()
     before = momentum.copy()
-    assert mix(momentum, given) == 5
+    assert mix(momentum, quantised) == 5
     third = slice(2 * BLOCK, 3 * BLOCK)
     assert np.array_equal(momentum[third], before[third], equal_nan=True)
 
@@ -161,17 +161,17 @@ def test_a_scale_beyond_eight_times_our_own_is_refused() -> None:
     assert np.all(momentum[BLOCK:] == 0.25)
 
 
-def test_what_has_no_momentum_neither_gives_nor_takes() -> None:
+def test_zero_momentum_is_neither_sent_nor_changed() -> None:
     """Padding must stay 0, and a unit no gradient ever reached shall not be moved by rounding noise."""
-    momentum, given = some_momentum(7), quantise(some_momentum(8))
+    momentum, quantised = random_momentum(7), quantise(random_momentum(8))
     momentum[:BLOCK] = 0
     momentum[BLOCK : BLOCK + 40] = 0
     assert quantise(momentum)[1][0] == 0
-    mix(momentum, given)
+    mix(momentum, quantised)
     assert not momentum[: BLOCK + 40].any()
     before = momentum.copy()
-    given[1][:] = 0
-    assert mix(momentum, given) == 0
+    quantised[1][:] = 0
+    assert mix(momentum, quantised) == 0
     assert np.array_equal(momentum, before)
 
 
@@ -179,20 +179,20 @@ def test_what_has_no_momentum_neither_gives_nor_takes() -> None:
 def test_no_peer_can_make_momentum_explode(seed: int) -> None:
     """A peer pushes all coordinates one way with the largest accepted scales, for 1,000 exchanges."""
     rng = np.random.default_rng(seed)
-    momentum = some_momentum(seed)
+    momentum = random_momentum(seed)
     peaks = np.abs(momentum).reshape(-1, BLOCK).max(1)
     ones = np.full(momentum.size // 8, 255, np.uint8)
     for _ in range(1_000):
         largest = np.abs(momentum).reshape(-1, BLOCK).max(1)
-        reach = np.array([kernels.scale_code(np.float32(8 * size)) for size in largest])
-        codes = (reach - rng.integers(0, 3, reach.size)).clip(1).astype(np.uint8)
+        max_codes = np.array([kernels.scale_code(np.float32(8 * size)) for size in largest])
+        codes = (max_codes - rng.integers(0, 3, max_codes.size)).clip(1).astype(np.uint8)
         key = np.uint64(rng.integers(2**63))
         mix(momentum, (key, codes, ones if rng.random() < 0.9 else ~ones, ones))
         assert np.all(np.abs(momentum).reshape(-1, BLOCK).max(1) <= peaks)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_between_steps_momentum_stays_within_what_own_gradients_can_build(seed: int) -> None:
+def test_momentum_stays_bounded_by_own_gradients(seed: int) -> None:
     """The bound |m| <= max |g| / (1 - coefficient) of plain SGD holds for any number of exchanges."""
     rng = np.random.default_rng(seed)
     momentum = np.zeros(2 * BLOCK, np.float32)

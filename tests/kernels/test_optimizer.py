@@ -11,11 +11,11 @@ from gossip.kernels import optimizer
 SEGMENTS = np.array(
     [(0, 40, optimizer.TRAINED), (50, 90, optimizer.TRAINED), (90, 100, optimizer.STATISTIC)], optimizer.SEGMENT
 )
-LEARNT, SEEN = np.r_[0:40, 50:90], np.r_[90:100]
+TRAINABLE, STATISTICS = np.r_[0:40, 50:90], np.r_[90:100]
 RATE, DECAY = 0.05, 0.01
 
 
-def vectors(seed: int, count: int) -> np.ndarray:
+def random_vectors(seed: int, count: int) -> np.ndarray:
     return np.random.default_rng(seed).standard_normal((count, 128), np.float32)
 
 
@@ -37,7 +37,7 @@ def adamw(x, grad, state, step):
     return (1 - RATE * DECAY) * x - RATE * mean / (np.sqrt(square) + 1e-8)
 
 
-def ours(name: str, x, gradient, state, step: int) -> None:
+def kernel_step(name: str, x, gradient, state, step: int) -> None:
     if name == "adamw":
         optimizer.adamw(SEGMENTS, x, gradient, *state, step, RATE, 0.9, 0.999, 1e-8, DECAY)
     else:
@@ -45,37 +45,37 @@ def ours(name: str, x, gradient, state, step: int) -> None:
 
 
 @pytest.mark.parametrize("reference_step", [heavy_ball, nesterov, adamw])
-def test_each_part_of_the_vector_goes_its_own_way(twin) -> None:
+def test_step_updates_each_segment_by_its_kind(reference_step) -> None:
     """Weights follow the optimizer, statistics a tenth of their "gradient"; frozen layers and padding stay put."""
-    x, state = vectors(1, 1)[0], np.zeros((2, 128), np.float32)
-    expected, memory = x.astype(np.float64), np.zeros((2, 128))
+    x, state = random_vectors(1, 1)[0], np.zeros((2, 128), np.float32)
+    expected, reference_state = x.astype(np.float64), np.zeros((2, 128))
     start = x.copy()
     for step in range(1, 6):
-        gradient = vectors(10 + step, 1)[0]
-        moved = twin(expected, gradient.astype(np.float64), memory, step)
-        expected[LEARNT] = moved[LEARNT]
-        expected[SEEN] -= 0.1 * gradient[SEEN]
-        ours(twin.__name__, x, gradient, state, step)
+        gradient = random_vectors(10 + step, 1)[0]
+        updated = reference_step(expected, gradient.astype(np.float64), reference_state, step)
+        expected[TRAINABLE] = updated[TRAINABLE]
+        expected[STATISTICS] -= 0.1 * gradient[STATISTICS]
+        kernel_step(reference_step.__name__, x, gradient, state, step)
     np.testing.assert_allclose(x, expected, rtol=1e-5, atol=1e-5)
-    rest = np.setdiff1d(np.arange(128), np.r_[LEARNT, SEEN])
-    assert np.array_equal(x[rest], start[rest])
-    assert not state[:, np.setdiff1d(np.arange(128), LEARNT)].any(), "only trainable values have momentum"
+    untouched = np.setdiff1d(np.arange(128), np.r_[TRAINABLE, STATISTICS])
+    assert np.array_equal(x[untouched], start[untouched])
+    assert not state[:, np.setdiff1d(np.arange(128), TRAINABLE)].any(), "only trainable values have momentum"
 
 
 @pytest.mark.parametrize("max_norm", [0.5, 5.0, 1e9])
-def test_clipping_shortens_and_turns_nothing(longest: float) -> None:
+def test_clip_scales_gradient_and_keeps_its_direction(max_norm: float) -> None:
     """Running statistics neither count towards the norm nor are scaled."""
-    gradient = vectors(2, 1)[0]
+    gradient = random_vectors(2, 1)[0]
     before = gradient.copy()
-    length = optimizer.clip(SEGMENTS, gradient, longest)
-    assert length == pytest.approx(np.linalg.norm(before[LEARNT].astype(np.float64)))
-    np.testing.assert_allclose(gradient[LEARNT], before[LEARNT] * min(1, longest / length), rtol=1e-6)
-    assert np.array_equal(gradient[SEEN], before[SEEN])
+    norm = optimizer.clip(SEGMENTS, gradient, max_norm)
+    assert norm == pytest.approx(np.linalg.norm(before[TRAINABLE].astype(np.float64)))
+    np.testing.assert_allclose(gradient[TRAINABLE], before[TRAINABLE] * min(1, max_norm / norm), rtol=1e-6)
+    assert np.array_equal(gradient[STATISTICS], before[STATISTICS])
 
 
 def test_a_gradient_that_is_not_finite_is_not_hidden_by_clipping() -> None:
     """Scaling by max_norm / inf could hide the fault, so the returned norm must reveal it before the update."""
     for bad in (np.nan, np.inf):
-        gradient = vectors(3, 1)[0]
+        gradient = random_vectors(3, 1)[0]
         gradient[7] = bad
         assert not np.isfinite(optimizer.clip(SEGMENTS, gradient, 1.0))

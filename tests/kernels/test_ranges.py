@@ -9,7 +9,7 @@ from gossip.kernels import ranges
 from gossip.kernels.ranges import RANGE_CODE_MAX, RANGE_MAX, RANGE_MIN, RANGES
 
 
-def test_ranges_are_quarter_octaves_and_codes_find_them_again() -> None:
+def test_range_codes_round_trip_in_quarter_octaves() -> None:
     codes = range(1, RANGE_CODE_MAX + 1)
     assert [ranges.range_code(RANGES[code]) for code in codes] == list(codes)
     assert np.allclose(RANGES, np.exp2(np.arange(256) / 4 - 30), rtol=1e-15)
@@ -30,11 +30,11 @@ def test_ranges_are_quarter_octaves_and_codes_find_them_again() -> None:
         (1.0, 1.0, 0.5, 3.0, 1.05, 3.0),  # the floor overrides the ceiling
     ],
 )
-def test_range_control(own, message, share, floor, ceiling, expected) -> None:
-    assert ranges.next_range(own, message, share, floor, ceiling) == pytest.approx(expected)
+def test_next_range_follows_control_rules(local_range, peer_range, large_share, floor, ceiling, expected) -> None:
+    assert ranges.next_range(local_range, peer_range, large_share, floor, ceiling) == pytest.approx(expected)
 
 
-def test_ranges_stay_within_what_a_code_can_say() -> None:
+def test_ranges_stay_within_encodable_limits() -> None:
     assert ranges.next_range(RANGE_MIN, RANGE_MIN, 0.0, 0.0, 1.0) == RANGE_MIN
     assert ranges.range_after_failure(RANGE_MAX, RANGE_MAX, 1e30) == RANGE_MAX
     codes = np.empty(3, np.uint8)

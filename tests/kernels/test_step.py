@@ -68,24 +68,24 @@ def a_vector(model: Model, seed: int) -> np.ndarray:
 
 
 def assert_same_gradient(
-    model: Model, gradient: np.ndarray, expected: np.ndarray, story: str, tolerance: float = 1e-4
+    model: Model, gradient: np.ndarray, expected: np.ndarray, context: str, tolerance: float = 1e-4
 ) -> None:
     """Compare each parameter's gradient. Near-zero gradients are compared relative to the norm of the whole one."""
     floor = 1e-2 * np.linalg.norm(expected)
     for name, slot in model.layout.items():
-        ours, theirs = gradient[slot.start : slot.end], expected[slot.start : slot.end]
-        error = np.linalg.norm(ours - theirs) / max(np.linalg.norm(theirs), floor, 1e-12)
-        assert error <= tolerance, f"{name}: relative error {error:.1e}; {story}"
+        actual, reference = gradient[slot.start : slot.end], expected[slot.start : slot.end]
+        error = np.linalg.norm(actual - reference) / max(np.linalg.norm(reference), floor, 1e-12)
+        assert error <= tolerance, f"{name}: relative error {error:.1e}; {context}"
 
 
 @pytest.mark.parametrize("chain", CHAINS)
-def test_the_twin_agrees_with_finite_differences(chain: str) -> None:
+def test_reference_matches_finite_differences(chain: str) -> None:
     """In float64, a central difference is accurate to about 1e-8."""
     model, shape, classes = model_of(chain)
     images, labels = some_samples(5, shape, classes, 3)
-    seen = seen_by(shape, images)
+    normalised = seen_by(shape, images)
     x = a_vector(model, 5).astype(np.float64)
-    _, gradient, _ = numpy_twin.loss_and_grad(model.layers, x, seen, labels, 0.1)
+    _, gradient, _ = numpy_twin.loss_and_grad(model.layers, x, normalised, labels, 0.1)
     rng = np.random.default_rng(6)
     for name, slot in model.layout.items():
         if slot.is_statistic:
@@ -94,15 +94,18 @@ def test_the_twin_agrees_with_finite_differences(chain: str) -> None:
             above, below = x.copy(), x.copy()
             above[i] += 1e-6
             below[i] -= 1e-6
-            rise, fall = (
-                numpy_twin.loss_and_grad(model.layers, moved, seen, labels, 0.1)[0] for moved in (above, below)
+            loss_above, loss_below = (
+                numpy_twin.loss_and_grad(model.layers, perturbed, normalised, labels, 0.1)[0]
+                for perturbed in (above, below)
             )
-            assert (rise - fall) / 2e-6 == pytest.approx(gradient[i], rel=1e-5, abs=1e-8), f"{name}, number {i}"
+            assert (loss_above - loss_below) / 2e-6 == pytest.approx(gradient[i], rel=1e-5, abs=1e-8), (
+                f"{name}, number {i}"
+            )
 
 
 @pytest.mark.parametrize("count", [1, 15, 16, 33, 70])
 @pytest.mark.parametrize("chain", CHAINS)
-def test_the_kernels_agree_with_the_twin(chain: str, count: int) -> None:
+def test_kernels_match_reference(chain: str, count: int) -> None:
     """The sample counts cover full and partly filled vectors, and one or several micro-batches."""
     batch = max(count, 4) if "batchnorm" in CHAINS[chain][0] else 16
     model, shape, classes = model_of(chain, batch=batch, smoothing=0.1)
@@ -111,25 +114,25 @@ def test_the_kernels_agree_with_the_twin(chain: str, count: int) -> None:
 
 
 def assert_agrees_with_twin(
-    model: Model, images: np.ndarray, labels: np.ndarray, seen: np.ndarray, story: str, tolerance: float = 1e-4
+    model: Model, images: np.ndarray, labels: np.ndarray, normalised: np.ndarray, context: str, tolerance: float = 1e-4
 ) -> None:
     x, gradient = a_vector(model, len(images)), np.full(model.dim, np.nan, np.float32)
     loss = model.loss_and_grad(x, images, labels, gradient)
-    exact = x.astype(np.float64)
-    expected_loss, expected, _ = numpy_twin.loss_and_grad(model.layers, exact, seen, labels, model.smoothing)
-    assert loss == pytest.approx(expected_loss, rel=1e-5), story
-    assert_same_gradient(model, gradient, expected, story, tolerance)
-    logits = numpy_twin.forward(model.layers, exact, seen, is_training=False)[-1].reshape(len(images), -1)
-    judged = model.evaluate(x, images, labels)
-    assert judged.loss == pytest.approx(numpy_twin.cross_entropy(logits, labels)[0], rel=1e-5), story
-    clear = np.diff(np.sort(logits)[:, -2:]).ravel() > 1e-4
-    assert np.array_equal(judged.predictions[clear], logits.argmax(axis=1)[clear]), story
-    assert judged.accuracy == np.mean(judged.predictions == labels)
+    x64 = x.astype(np.float64)
+    expected_loss, expected, _ = numpy_twin.loss_and_grad(model.layers, x64, normalised, labels, model.smoothing)
+    assert loss == pytest.approx(expected_loss, rel=1e-5), context
+    assert_same_gradient(model, gradient, expected, context, tolerance)
+    logits = numpy_twin.forward(model.layers, x64, normalised, is_training=False)[-1].reshape(len(images), -1)
+    evaluation = model.evaluate(x, images, labels)
+    assert evaluation.loss == pytest.approx(numpy_twin.cross_entropy(logits, labels)[0], rel=1e-5), context
+    has_clear_winner = np.diff(np.sort(logits)[:, -2:]).ravel() > 1e-4
+    assert np.array_equal(evaluation.predictions[has_clear_winner], logits.argmax(axis=1)[has_clear_winner]), context
+    assert evaluation.accuracy == np.mean(evaluation.predictions == labels)
 
 
 # -- One layer at a time -----------------------------------------------------------------------------------
 
-LINEAR = {
+SMOOTH_LAYERS = {
     "dense": ("dense 7",),
     "dense, many tiles": ("dense 43",),
     "conv": ("conv 7 3x3",),
@@ -147,7 +150,7 @@ LINEAR = {
     "add": ("mark a", "conv 8 3x3 same stride 2 nobias", "add a"),
     "add behind a norm": ("mark a", "batchnorm", "add a", "mark b", "groupnorm 3", "add b"),
 }
-KINKED = {
+NON_SMOOTH_LAYERS = {
     "relu": ("relu",),
     "relu behind a norm": ("batchnorm", "relu"),
     "relu behind a sum": ("mark a", "groupnorm 2", "add a", "relu"),
@@ -162,29 +165,29 @@ KINKED = {
     ("name", "winograd"),
     [
         (name, size)
-        for name, texts in (LINEAR | KINKED).items()
+        for name, texts in (SMOOTH_LAYERS | NON_SMOOTH_LAYERS).items()
         for size in (0, 2, 4)
         if not size or "3x3" in str(texts)
     ],
 )
-def test_one_layer_is_right_to_five_digits(name: str, winograd: int) -> None:
+def test_single_layer_matches_reference_to_five_digits(name: str, winograd: int) -> None:
     """This is the strictest check, because a deep network would hide a small error in one layer.
 
     The layer sits between two linear ones. The 37 samples are chosen so that rounding cannot flip a ReLU or a maximum.
     """
-    texts = {**LINEAR, **KINKED}[name]
+    texts = {**SMOOTH_LAYERS, **NON_SMOOTH_LAYERS}[name]
     shape, classes = (10, 10, 3), 5
     layers = resolve_layers(("conv 6 1x1", *texts, "dense classes"), shape, classes)
     model = build_model(layers, [0.5] * 3, [0.3] * 3, batch=37, winograd=winograd)
     x = a_vector(model, 37).astype(np.float64)
     for seed in range(100):
         images, labels = some_samples(seed, shape, classes, 37)
-        seen = (images / 255 - 0.5) / 0.3
-        if distance_to_kinks(layers, numpy_twin.forward(layers, x, seen)) > 3e-6:
+        normalised = (images / 255 - 0.5) / 0.3
+        if distance_to_kinks(layers, numpy_twin.forward(layers, x, normalised)) > 3e-6:
             break
     else:
         pytest.fail("no samples far enough from the kinks")
-    assert_agrees_with_twin(model, images, labels, seen, name, 1e-4 if winograd == 4 else 1e-5)
+    assert_agrees_with_twin(model, images, labels, normalised, name, 1e-4 if winograd == 4 else 1e-5)
 
 
 def distance_to_kinks(layers: Sequence[Layer], values: Sequence[np.ndarray]) -> float:
@@ -200,7 +203,7 @@ def distance_to_kinks(layers: Sequence[Layer], values: Sequence[np.ndarray]) -> 
 
 
 @pytest.mark.parametrize("winograd", [0, 4])
-def test_resnet20_without_its_kinks_agrees_with_the_twin(winograd: int) -> None:
+def test_resnet20_without_relus_matches_reference(winograd: int) -> None:
     """With ReLUs in nineteen convolutions, rounding would always flip the sign of some input."""
     texts = tuple(text for text in preset_layers("resnet20") if text != "relu")
     model = build_model(resolve_layers(texts, (12, 12, 3), 10), [0.5] * 3, [0.3] * 3, batch=17, winograd=winograd)
@@ -218,13 +221,13 @@ def a_random_chain(rng: np.random.Generator) -> tuple[tuple[Layer, ...], Shape, 
     texts: list[str] = []
     for _ in range(rng.integers(0, 10)):
         with contextlib.suppress(SpecError):
-            proposal = a_random_layer(rng)
+            proposal = random_layer(rng)
             resolve_layers((*texts, proposal, "dense classes"), shape, classes)
             texts.append(proposal)
     return resolve_layers((*texts, "dense classes"), shape, classes), shape, classes
 
 
-def a_random_layer(rng: np.random.Generator) -> str:
+def random_layer(rng: np.random.Generator) -> str:
     kernel, filters = rng.integers(1, 6), rng.choice([1, 2, 3, 5, 8, 16, 17, 32])
     words = [rng.choice(["", " same"]), rng.choice(["", " stride 2", " stride 3"]), rng.choice(["", " nobias"])]
     return str(
@@ -243,7 +246,7 @@ def a_random_layer(rng: np.random.Generator) -> str:
 
 
 @pytest.mark.parametrize("seed", range(120))
-def test_random_chains_agree_with_the_twin(seed: int) -> None:
+def test_random_architectures_match_reference(seed: int) -> None:
     """Covers combinations of layers and batch sizes that no preset has."""
     rng = np.random.default_rng(seed)
     layers, shape, classes = a_random_chain(rng)
@@ -258,31 +261,31 @@ def test_random_chains_agree_with_the_twin(seed: int) -> None:
         smoothing=float(rng.choice([0, 0.1])),
     )
     images, labels = some_samples(seed, shape, classes, count)
-    story = f"{[layer.text for layer in layers]} on {shape}, {count} samples"
-    assert_agrees_with_twin(model, images, labels, images / 255, story)
+    context = f"{[layer.text for layer in layers]} on {shape}, {count} samples"
+    assert_agrees_with_twin(model, images, labels, images / 255, context)
 
 
 def sgd_step(
     model: Model, x: np.ndarray, gradient: np.ndarray, momentum: np.ndarray, images: np.ndarray, labels: np.ndarray,
-    picked: np.ndarray, *settings: float,
+    indices: np.ndarray, *settings: float,
 ) -> float:  # fmt: skip
     """One step on the picked samples. settings: rate, coefficient, decay."""
-    loss = model.loss_and_grad(x, images[picked], labels[picked], gradient)
+    loss = model.loss_and_grad(x, images[indices], labels[indices], gradient)
     optimizer.sgd(model.segments, x, gradient, momentum, *settings, False)
     return loss
 
 
-def test_a_step_is_the_heavy_ball_formula_on_the_picked_samples() -> None:
+def test_sgd_step_matches_heavy_ball_formula() -> None:
     """m = 0.9 m + g + wd x, x -= lr m, twice, so that the second step sees the first one's momentum."""
     model, shape, classes = model_of("same")
     images, labels = some_samples(1, shape, classes, 50)
-    picked = np.array([49, 3, 3, 17, 0], np.int64)
+    indices = np.array([49, 3, 3, 17, 0], np.int64)
     x, gradient, momentum = a_vector(model, 1), np.zeros(model.dim, np.float32), np.zeros(model.dim, np.float32)
     expected_x, expected_momentum = x.astype(np.float64), np.zeros(model.dim)
     for _ in range(2):
-        loss = sgd_step(model, x, gradient, momentum, images, labels, picked, 0.05, 0.9, 0.01)
+        loss = sgd_step(model, x, gradient, momentum, images, labels, indices, 0.05, 0.9, 0.01)
         expected_loss, grad, _ = numpy_twin.loss_and_grad(
-            model.layers, expected_x, seen_by(shape, images[picked]), labels[picked]
+            model.layers, expected_x, seen_by(shape, images[indices]), labels[indices]
         )
         expected_momentum = 0.9 * expected_momentum + grad + 0.01 * expected_x
         expected_x = expected_x - 0.05 * expected_momentum
@@ -295,18 +298,18 @@ def test_padding_behind_the_parameters_stays_zero() -> None:
     """Vectors are padded to a multiple of 256 for exchanges, and training must not change the padding."""
     model, shape, classes = model_of("one dense")
     images, labels = some_samples(2, shape, classes, 20)
-    picked = np.arange(20)
-    bare = [a_vector(model, 2), *np.zeros((2, model.dim), np.float32)]
-    padded = [np.concatenate([vector, np.zeros(256 - model.dim, np.float32)]) for vector in bare]
+    indices = np.arange(20)
+    unpadded = [a_vector(model, 2), *np.zeros((2, model.dim), np.float32)]
+    padded = [np.concatenate([vector, np.zeros(256 - model.dim, np.float32)]) for vector in unpadded]
     for _ in range(3):
-        losses = [sgd_step(model, *v, images, labels, picked, 0.1, 0.9, 0.01) for v in (bare, padded)]
+        losses = [sgd_step(model, *v, images, labels, indices, 0.1, 0.9, 0.01) for v in (unpadded, padded)]
         assert losses[0] == losses[1]
-    for short, long in zip(bare, padded, strict=True):
+    for short, long in zip(unpadded, padded, strict=True):
         assert np.array_equal(short, long[: model.dim])
         assert not long[model.dim :].any()
 
 
-def allocations_of_a_step(chain: str, batch: int) -> tuple[int, int]:
+def count_step_allocations(chain: str, batch: int) -> tuple[int, int]:
     """Return the numbers of allocations and frees during one step."""
     from numba.core.runtime import _nrt_python, rtsys
 
@@ -327,10 +330,10 @@ def allocations_of_a_step(chain: str, batch: int) -> tuple[int, int]:
 
 def test_a_step_allocates_nothing() -> None:
     """Numba wraps each array argument of the two calls in a small handle; the step itself takes no memory."""
-    found = {allocations_of_a_step(chain, batch) for chain in CHAINS for batch in (8, 40)}
-    assert len(found) == 1, "depends on the model or the batch"
-    made, given_back = found.pop()
-    assert made == given_back <= 20
+    counts = {count_step_allocations(chain, batch) for chain in CHAINS for batch in (8, 40)}
+    assert len(counts) == 1, "depends on the model or the batch"
+    allocated, freed = counts.pop()
+    assert allocated == freed <= 20
 
 
 def test_read_only_data_costs_no_second_compile() -> None:
@@ -344,7 +347,7 @@ def test_read_only_data_costs_no_second_compile() -> None:
     assert images.flags.writeable is False and len(step.loss_and_grad.signatures) == 1
 
 
-def test_large_logits_overflow_nothing() -> None:
+def test_large_logits_do_not_overflow() -> None:
     """exp(1000) is infinite in both float32 and float64."""
     model, shape, classes = model_of("one dense")
     images, labels = some_samples(7, shape, classes, 30)
@@ -359,7 +362,7 @@ def test_large_logits_overflow_nothing() -> None:
 
 @pytest.mark.parametrize("poison", [np.nan, np.inf, -np.inf])
 @pytest.mark.parametrize("chain", ["mlp", "lenet", "pool before relu"])
-def test_a_poisoned_vector_shows_in_the_loss(chain: str, poison: float) -> None:
+def test_non_finite_parameter_gives_non_finite_loss(chain: str, poison: float) -> None:
     """The trainer looks at the loss only: neither relu nor pooling may swallow a NaN on its way there."""
     model, shape, classes = model_of(chain)
     images, labels = some_samples(8, shape, classes, 17)
@@ -368,7 +371,7 @@ def test_a_poisoned_vector_shows_in_the_loss(chain: str, poison: float) -> None:
     assert not math.isfinite(model.loss_and_grad(x, images, labels, np.empty(model.dim, np.float32)))
 
 
-def test_a_label_that_is_no_class_shows_in_the_loss() -> None:
+def test_out_of_range_label_gives_nan_loss() -> None:
     """Such a label must never be used as an index."""
     model, shape, classes = model_of("one dense")
     images, labels = some_samples(9, shape, classes, 4)
@@ -376,7 +379,7 @@ def test_a_label_that_is_no_class_shows_in_the_loss() -> None:
     assert math.isnan(model.loss_and_grad(model.init(1), images, labels, np.empty(model.dim, np.float32)))
 
 
-def test_no_samples_are_an_error_not_a_nan() -> None:
+def test_empty_batch_raises_and_leaves_parameters_unchanged() -> None:
     """The mean over no samples would be NaN, and would spread to the parameters."""
     model, shape, classes = model_of("one dense")
     images, labels = some_samples(9, shape, classes, 4)

@@ -29,7 +29,7 @@ CPUS = {  # (floats per register, registers, has FMA), (tile rows, tile vectors)
 }
 
 
-def machine_of(triple: str, cpu: str) -> llvm.TargetMachine:
+def target_machine(triple: str, cpu: str) -> llvm.TargetMachine:
     llvm.initialize_all_targets()
     llvm.initialize_all_asmprinters()
     try:
@@ -38,11 +38,11 @@ def machine_of(triple: str, cpu: str) -> llvm.TargetMachine:
         pytest.skip(f"this LLVM knows no {triple}")
 
 
-def code_of_a_tile(rows: int, vectors: int) -> str:
+def tile_ir(rows: int, vectors: int) -> str:
     """Return the LLVM IR of a function that computes one tile."""
     module, number, pointer = ir.Module(), ir.IntType(64), ir.FloatType().as_pointer()
-    kinds = [number if kind == tile.SIZE else pointer for kind in tile._TYPES]
-    function = ir.Function(module, ir.FunctionType(ir.VoidType(), kinds), "tile")
+    argument_types = [number if kind == tile.SIZE else pointer for kind in tile._TYPES]
+    function = ir.Function(module, ir.FunctionType(ir.VoidType(), argument_types), "tile")
     builder = ir.IRBuilder(function.append_basic_block())
     tile._Tile(builder, dict(zip(tile._PARAMETERS, function.args, strict=True)), rows, vectors).emit()
     builder.ret_void()
@@ -59,22 +59,22 @@ def innermost_loop(assembly: str, instruction: str) -> list[str]:
 
 
 @pytest.mark.parametrize(("triple", "cpu"), CPUS)
-def test_a_tile_fills_the_registers_and_stays_in_them(triple: str, cpu: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tile_does_not_spill_registers(triple: str, cpu: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each product must take one instruction, with no stack access. A spilled sum would halve the speed."""
     (floats, registers, has_fma), size, instruction = CPUS[triple, cpu]
     monkeypatch.setattr(lanes, "HAS_FMA", has_fma)
-    machine = machine_of(triple, cpu)
+    machine = target_machine(triple, cpu)
     assert target.registers(target.assembly(target._PROBE, machine)) == (floats, registers, has_fma)
     assert tile.tile_size(floats, registers) == size
-    loop = innermost_loop(target.assembly(code_of_a_tile(*size), machine), instruction)
+    loop = innermost_loop(target.assembly(tile_ir(*size), machine), instruction)
     products = [line for line in loop if re.match(instruction, line)]
     assert len(products) == size[0] * size[1] * 16 // floats
     assert not [line for line in loop if re.search(r"%rsp|\bsp\b|call|\bbl\b", line)], "\n".join(loop)
 
 
-def test_apples_assembly_is_read_too() -> None:
+def test_register_probe_parses_apple_assembly() -> None:
     """Apple's syntax is fmla.4s. If FMA went undetected, a Mac would be slower and round differently from its peers."""
-    machine = machine_of("arm64-apple-darwin", "apple-m1")
+    machine = target_machine("arm64-apple-darwin", "apple-m1")
     assert target.registers(target.assembly(target._PROBE, machine)) == (4, 32, True)
 
 
@@ -87,10 +87,10 @@ def run_on(cpu: str, folder: Path) -> dict[str, np.ndarray]:
     if cpu:
         environment |= {"NUMBA_CPU_NAME": cpu, "NUMBA_CPU_FEATURES": "", "NUMBA_CACHE_DIR": str(folder / cpu)}
     result = folder / f"{cpu or 'here'}.npz"
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, HERE / "other_cpu.py", result], env=environment, capture_output=True, text=True
     )
-    assert done.returncode == 0, done.stderr[-3000:]
+    assert process.returncode == 0, process.stderr[-3000:]
     return dict(np.load(result))
 
 
@@ -102,14 +102,14 @@ def run_on(cpu: str, folder: Path) -> dict[str, np.ndarray]:
         pytest.param("x86-64", [2, 1, False], marks=pytest.mark.soak, id="x86-64"),
     ],
 )
-def test_other_cpus_find_the_same(cpu: str, its_tile: list[int], tmp_path: Path) -> None:
+def test_training_result_is_independent_of_cpu(cpu: str, expected_tile: list[int], tmp_path: Path) -> None:
     """Results are bit-identical if both CPUs have fused multiply-add, and otherwise equal up to rounding."""
     if "avx2" not in target.assembly(target._PROBE) and not target.HAS_FMA:
         pytest.skip("needs an x86-64 with AVX2")
-    there, here = run_on(cpu, tmp_path), run_on("", tmp_path)
-    assert there.pop("tile").tolist() == its_tile
-    for chain, x in there.items():
+    other_results, native_results = run_on(cpu, tmp_path), run_on("", tmp_path)
+    assert other_results.pop("tile").tolist() == expected_tile
+    for chain, x in other_results.items():
         if cpu == "haswell":
-            assert np.array_equal(here[chain], x), chain
+            assert np.array_equal(native_results[chain], x), chain
         else:
-            np.testing.assert_allclose(here[chain], x, rtol=1e-3, atol=1e-4, err_msg=chain)
+            np.testing.assert_allclose(native_results[chain], x, rtol=1e-3, atol=1e-4, err_msg=chain)

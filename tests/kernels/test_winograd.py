@@ -20,7 +20,7 @@ TOLERANCE = {2: 1e-5, 4: 1e-4}
 @pytest.mark.parametrize("m", [2, 4])
 @pytest.mark.parametrize("padding", ["", " same"], ids=["valid", "same"])
 @pytest.mark.parametrize("size", [(3, 3), (4, 5), (6, 6), (7, 10), (11, 3), (9, 13)])
-def test_any_size_of_image(size: tuple[int, int], padding: str, m: int) -> None:
+def test_winograd_3x3_matches_reference_for_any_image_size(size: tuple[int, int], padding: str, m: int) -> None:
     """Patches that stick out at the right and below, images smaller than a patch; 16 to 64 channels and filters."""
     channels, filters = (16, 48) if sum(size) % 2 else (64, 16)
     texts = (f"conv {channels} 1x1", f"conv {filters} 3x3{padding} nobias", "dense 5")
@@ -35,7 +35,7 @@ def test_any_size_of_image(size: tuple[int, int], padding: str, m: int) -> None:
     ("size", "padding"),
     [((5, 5), ""), ((6, 11), ""), ((13, 8), ""), ((5, 6), " same"), ((7, 11), " same"), ((8, 5), " same")],
 )
-def test_kernels_of_five_by_five(size: tuple[int, int], padding: str) -> None:
+def test_winograd_5x5_matches_reference(size: tuple[int, int], padding: str) -> None:
     """5x5 kernels use the 6x6 patches of m = 4, so they use Winograd only if m = 4 is allowed."""
     channels, filters = (16, 48) if sum(size) % 2 else (64, 16)
     layers = resolve_layers((f"conv {channels} 1x1", f"conv {filters} 5x5{padding}", "dense 5"), (*size, 2), 5)
@@ -46,7 +46,7 @@ def test_kernels_of_five_by_five(size: tuple[int, int], padding: str) -> None:
     assert_agrees_with_twin(model, images, labels, (images / 255 - 0.5) / 0.3, f"{size}{padding}", 2e-5)
 
 
-def test_the_larger_m_costs_digits_as_the_module_says() -> None:
+def test_winograd_error_grows_with_m() -> None:
     """A difference of 0 from direct convolution would mean that Winograd was not used."""
     layers = resolve_layers(("conv 64 1x1", "conv 64 3x3", "dense 5"), (12, 12, 2), 5)
     images, labels = some_samples(1, (12, 12, 2), 5, 32)
@@ -55,5 +55,5 @@ def test_the_larger_m_costs_digits_as_the_module_says() -> None:
         model = build_model(layers, [0.5] * 2, [0.3] * 2, winograd=m)
         gradients[m] = np.zeros(model.dim, np.float32)
         model.loss_and_grad(model.init(1), images, labels, gradients[m])
-    off = {m: np.linalg.norm(gradients[m] - gradients[0]) / np.linalg.norm(gradients[0]) for m in (2, 4)}
-    assert 0 < off[2] < off[4] < 1e-5
+    errors = {m: np.linalg.norm(gradients[m] - gradients[0]) / np.linalg.norm(gradients[0]) for m in (2, 4)}
+    assert 0 < errors[2] < errors[4] < 1e-5

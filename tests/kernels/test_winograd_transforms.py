@@ -18,7 +18,7 @@ def exact(matrix: tuple[tuple[float, ...], ...]) -> np.ndarray:
 
 
 @pytest.mark.parametrize("m", [2, 4])
-def test_the_matrices_make_a_convolution(m: int) -> None:
+def test_winograd_matrices_reproduce_convolution_exactly(m: int) -> None:
     """outputs = A^T [(G weights G^T) * (B^T patch B)] A, and both gradients likewise, without any rounding."""
     b, g, a = (exact(getattr(winograd_transforms, f"_{name}{m}")) for name in "BGA")
     rng = np.random.default_rng(m)
@@ -47,7 +47,7 @@ TRANSFORMS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TRANSFORMS)
-def test_a_transform_is_its_matrix_on_both_sides(name: str) -> None:
+def test_transform_computes_m_x_m_transposed(name: str) -> None:
     """Elements outside the given rows and columns must count as 0. They hold NaN, so reading one would show."""
     transform, matrix = getattr(winograd_transforms, name), np.array(TRANSFORMS[name])
     rows_out, size = matrix.shape
