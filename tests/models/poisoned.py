@@ -1,4 +1,4 @@
-"""A script with one wrong number in the transform of F(4x4)'s patches; prints which m is used instead."""
+"""A script that corrupts one entry of the F(4x4) Winograd transform, and prints the chosen m and the error."""
 
 from gossip.kernels import winograd_transforms
 

@@ -1,4 +1,4 @@
-"""A loss that is not finite: the layer that went first is named, whatever it takes along behind it."""
+"""Tests that a non-finite loss is attributed to the first faulty layer."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def a_model() -> tuple[Model, np.ndarray, np.ndarray, np.ndarray]:
 )
 @pytest.mark.parametrize("value", [math.nan, math.inf])
 def test_one_bad_number_is_traced_to_its_layer(broken: str, value: float) -> None:
-    """One coordinate of one layer: everything behind it is ruined as well, and must not be blamed."""
+    """All later layers also produce non-finite values, but must not be blamed."""
     model, x, images, labels = a_model()
     named_parameters(x, model.layout)[broken].flat[0] = value
     gradient = np.zeros_like(x)
@@ -48,7 +48,7 @@ def test_weights_that_grew_too_large_are_told_from_weights_that_are_none() -> No
 
 
 def test_outputs_that_are_finite_and_too_far_apart() -> None:
-    """The largest is subtracted from the others, and that overflows."""
+    """The logits are finite, but subtracting the largest one overflows."""
     model, x, images, labels = a_model()
     parameters = named_parameters(x, model.layout)
     parameters["13.dense.weight"][:] = 0

@@ -27,7 +27,7 @@ def test_features_beyond_the_range_of_pixels_reach_the_first_layer() -> None:
 
 
 def test_a_feature_of_one_is_a_white_pixel() -> None:
-    """So a model that was trained on a table's pixels can be trained further on its features."""
+    """A model trained on a table quantised to uint8 can therefore be trained further on its float features."""
     rng = np.random.default_rng(2)
     model = build_model(resolve_layers(("dense 8", "relu", "dense classes"), (2, 5, 3), 4), (0.2, 0.4, 0.6), (0.3,) * 3)
     pixels, labels = rng.integers(0, 256, (21, 2, 5, 3), np.uint8), rng.integers(0, 4, 21, np.uint16)
@@ -38,7 +38,7 @@ def test_a_feature_of_one_is_a_white_pixel() -> None:
 
 
 def test_features_without_columns_go_through_chunks_and_batches_unchanged(tmp_path: Path) -> None:
-    """As an encoder's output does. Mirrored, they are moved as whole numbers, not as bytes."""
+    """This is the path of an encoder's output. Flipping must move whole floats, not their bytes."""
     features = np.random.default_rng(3).normal(0, 3, (40, 1, 384, 1)).astype(np.float32)
     source = Source([Item(str(n), "ab"[n % 2]) for n in range(40)], Pixels(features), dtype="float32")
     recipe = prepare(plan(source, DEFAULTS), tmp_path, "encoded")

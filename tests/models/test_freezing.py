@@ -1,4 +1,4 @@
-"""Layers that are not learnt: named by patterns, left alone by every step, and what is learnt beside them is right."""
+"""Tests that frozen parameters are selected by patterns, never change, and leave other gradients correct."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ IMAGES, LABELS = (np.random.default_rng(1).integers(0, n, s, np.uint8) for n, s 
 
 @pytest.fixture(autouse=True)
 def _however_short(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A step as short as these is shared by threads, too."""
+    """Use several threads even for the short steps of these tests."""
     monkeypatch.setattr("gossip.models.model.SHARED_PRODUCTS", 0)
 
 
@@ -39,7 +39,7 @@ def model_with(*patterns: str, threads: int = 1) -> Model:
 
 
 def start_of(model: Model) -> np.ndarray:
-    """Running statistics are not what a batch shows."""
+    """Return perturbed initial parameters, whose running statistics differ from those of any batch."""
     return model.init(2) + np.abs(0.1 * np.random.default_rng(3).standard_normal(model.dim, np.float32))
 
 
@@ -74,7 +74,7 @@ def test_a_pattern_for_nothing_names_what_there_is() -> None:
     ids=str,
 )
 def test_what_is_learnt_gets_the_gradient_it_gets_without(patterns: list[str], threads: int) -> None:
-    """Whatever is frozen before it, behind or between; and what is frozen gets none."""
+    """This holds wherever the frozen layers are. Fully frozen layers get a zero gradient."""
     frozen, expected = frozen_parameters(LAYERS, patterns), gradient_of(model_with())
     found = gradient_of(model_with(*patterns, threads=threads))
     for name, gradient in found.items():
@@ -90,7 +90,7 @@ def is_whole(layer: str, frozen: tuple[str, ...]) -> bool:
 
 @pytest.mark.parametrize("patterns", [["batchnorm"], ["*.mean", "*.variance"], ["batchnorm", "4.*"]], ids=str)
 def test_a_frozen_normalisation_is_a_constant_factor(patterns: list[str]) -> None:
-    """It uses what it came with, in training too; the loss and its gradients are those of an evaluation, in float64."""
+    """The loss and the gradients must match a float64 reference in evaluation mode."""
     model = model_with(*patterns, threads=1)
     x, gradient = start_of(model), np.zeros(model.dim, np.float32)
     seen = (IMAGES / 255 - [0.4, 0.5]) / [0.5, 1]
@@ -118,7 +118,7 @@ def exact_loss(x: np.ndarray, seen: np.ndarray) -> float:
 
 @pytest.mark.parametrize("patterns", [["conv"], ["batchnorm", "*.bias"], ["?.*"]], ids=str)
 def test_steps_leave_what_is_frozen_alone(patterns: list[str]) -> None:
-    """To the bit, decay, momentum and running statistics included; and the rest moves."""
+    """Weight decay, momentum and running statistics must not change a single bit. All other parameters move."""
     model, frozen = model_with(*patterns), frozen_parameters(LAYERS, patterns)
     x, gradient, momentum = start_of(model), *np.zeros((2, model.dim), np.float32)
     for _ in range(5):
@@ -132,7 +132,7 @@ def test_steps_leave_what_is_frozen_alone(patterns: list[str]) -> None:
 
 
 def test_no_grads_are_computed_below_the_first_layer_that_is_learnt() -> None:
-    """What makes retraining the last layers cheap: their table, read off."""
+    """This makes fine-tuning the last layers cheap."""
     table, sizes = plan(LAYERS, layout_of(LAYERS), 32, at_most(4), frozen_parameters(LAYERS, ["?.*"]))
     whole, whole_sizes = plan(LAYERS, layout_of(LAYERS), 32, at_most(4))
     below = table[: next(i for i, row in enumerate(table) if row["needs_gradient"])]

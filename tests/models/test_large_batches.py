@@ -1,4 +1,4 @@
-"""A large batch goes through the layers in chunks that fit the cache, and has the gradient of the whole batch."""
+"""Tests that a large batch is split into cache-sized micro-batches without changing its gradient."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def model_of(texts: tuple[str, ...], shape: Shape, batch: int, threads: int = 1)
 
 
 def chunk_samples(model: Model) -> int:
-    """Samples that the workspace of the model's first thread holds."""
+    """Return the number of samples that fit into the first thread's workspace."""
     return model._works[0].live.size
 
 
@@ -35,7 +35,7 @@ def chunk_samples(model: Model) -> int:
 def test_chunks_give_the_gradient_of_the_whole_batch(
     chain: str, batch: int, threads: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With 203 samples every thread has several chunks, and the last chunk is short: it must weigh less."""
+    """With 203 samples every thread has several micro-batches, and the short last one must weigh less."""
     monkeypatch.setattr(models, "SHARED_PRODUCTS", 0)
     monkeypatch.setattr(execution_plan, "CACHED_NUMBERS", 0)
     chunked = model_of(CHAINS[chain], SMALL, batch, threads)
@@ -67,5 +67,5 @@ def test_chunks_give_the_gradient_of_the_whole_batch(
 def test_only_batch_normalisation_needs_memory_for_the_whole_batch(
     preset: str, shape: Shape, expected: list[int]
 ) -> None:
-    """The sizes hold on every machine: sums are rounded chunk by chunk, so another size changes a seed's run."""
+    """These sizes must be the same on every machine, because they affect rounding and thus reproducibility."""
     assert [chunk_samples(model_of(preset_layers(preset), shape, batch)) for batch in (32, 128, 256)] == expected

@@ -1,4 +1,4 @@
-"""A chain of layer texts becomes shapes and parameter counts, or one sentence that says what to change."""
+"""Tests the parsing of layer descriptions: shapes, parameter counts and error messages."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_the_mlp_is_the_one_of_the_measurements() -> None:
 
 @pytest.mark.parametrize("name", PRESETS)
 def test_a_preset_ends_with_as_many_outputs_as_there_are_classes(name: str) -> None:
-    """The same preset serves ten digits and two glyphs."""
+    """A preset adapts to the number of classes in the data set."""
     shape = (32, 32, 3) if "cifar" in name else MNIST
     assert resolve_layers(preset_layers(name), shape, 26)[-1].text == "dense 26"
 
@@ -105,7 +105,7 @@ WRONG: dict[tuple[str, ...], str] = {
 
 @pytest.mark.parametrize("texts", WRONG, ids=lambda texts: ", ".join(texts)[:40])
 def test_a_wrong_chain_says_what_to_change(texts: tuple[str, ...]) -> None:
-    """The reader has the experiment file open: the sentence names the layer, what it gets, what would fit."""
+    """The message names the layer, its input shape, and what would fit."""
     with pytest.raises(SpecError) as caught:
         resolve_layers(texts, MNIST, 10)
     assert WRONG[texts] in str(caught.value)
@@ -135,7 +135,7 @@ def test_normalisations_say_what_they_learn_and_what_they_see() -> None:
 
 
 def test_many_small_layers_cannot_add_up_to_a_machine_s_memory() -> None:
-    """A joiner takes its spec from a swarm it does not know; 256 layers below a per-layer limit would do."""
+    """An untrusted swarm could otherwise exhaust a newcomer's memory with many small layers."""
     chain = ("conv 8 1x1",) * 255 + ("dense 10",)
     assert 255 * size((224, 224, 8)) > VALUES_MAX
     with pytest.raises(SpecError, match="2\\^24"):

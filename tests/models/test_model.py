@@ -1,4 +1,4 @@
-"""A model starts sensibly, learns, and names its parameters. (Its gradients: tests/kernels/test_step.py.)"""
+"""Tests a model's initialisation, training and layout. Its gradients are tested in tests/kernels/test_step.py."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def bars(seed: int, count: int) -> tuple[np.ndarray, np.ndarray]:
 
 @pytest.mark.parametrize("texts", [preset_layers("mlp"), CONVNET], ids=["mlp", "convnet"])
 def test_a_model_learns_to_tell_bars_apart(texts: tuple[str, ...]) -> None:
-    """The whole path: normalise, forward, backward, momentum. Samples it never saw, batches that do not fill 16."""
+    """Trains end to end with a batch size that is no multiple of 16, and evaluates on unseen samples."""
     images, labels = bars(1, 3000)
     unseen_images, unseen_labels = bars(2, 500)
     model = model_of(texts, (8, 8, 1), 3)
@@ -91,7 +91,7 @@ def test_named_parameters_are_views() -> None:
 
 
 def test_evaluation_in_slices_is_the_evaluation_of_all() -> None:
-    """The caller cuts a large test set so that the mailbox is served in between."""
+    """The trainer splits a large test set, so that it can answer peers in between."""
     model = model_of(CONVNET, (8, 8, 1), 3)
     images, labels = bars(5, 100)
     x = model.init(5)
@@ -108,7 +108,7 @@ def test_resolving_a_chain_imports_neither_numba_nor_numpy() -> None:
 
 
 def test_statistics_lie_behind_everything_that_is_learnt() -> None:
-    """They move otherwise than weights do, and an exchange rounds whole blocks."""
+    """Statistics change at another scale than weights, and an exchange quantises each block with one step size."""
     model = model_of(preset_layers("resnet20"), (32, 32, 3), 10)
     kinds = [slot.is_statistic for slot in model.layout.values()]
     assert kinds == sorted(kinds) and any(kinds)

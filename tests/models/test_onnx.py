@@ -1,4 +1,4 @@
-"""What gossip export writes is the same network to somebody else's runtime. Without onnxruntime this is skipped."""
+"""Tests that exported ONNX models give the same outputs in onnxruntime. Skipped if that is not installed."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ CHAINS: dict[str, tuple[str, ...]] = {
 
 
 def random_model(texts: tuple[str, ...], shape: Shape, classes: int = 10) -> PortableModel:
-    """Every parameter drawn; weights small enough to keep signals alive, variances above 0 but one."""
+    """Return a model with random He-scaled weights. One running variance in each batchnorm is slightly negative."""
     rng = np.random.default_rng(len(texts))
     layers = resolve_layers(texts, shape, classes)
     layout = layout_of(layers)
@@ -48,14 +48,14 @@ def random_model(texts: tuple[str, ...], shape: Shape, classes: int = 10) -> Por
             parameter *= np.sqrt(2 / parameter[0].size)
         elif name.endswith("variance"):
             parameter[:] = 0.5 + np.abs(parameter)
-            parameter[0] = -1e-4  # averaging may leave that
+            parameter[0] = -1e-4  # quantised averaging can produce this
     channels = shape[2]
     names = tuple(f"class {number}" for number in range(classes))
     return PortableModel(layers, names, (0.4, 0.5, 0.3)[:channels], (0.9, 0.5, 1.0)[:channels], x, b"")
 
 
 def log_probabilities(found: PortableModel, images: np.ndarray) -> np.ndarray:
-    """float64[images, classes], from the loss of every label: what our own kernels make of the images."""
+    """Return our kernels' log-probabilities, float64[images, classes], computed from the loss of each label."""
     model = found.build()
     labels = range(len(found.classes))
     return np.array(
@@ -65,7 +65,7 @@ def log_probabilities(found: PortableModel, images: np.ndarray) -> np.ndarray:
 
 @pytest.mark.parametrize("name", CHAINS)
 def test_onnxruntime_sees_what_we_see(name: str, tmp_path: Path) -> None:
-    """From bytes to logits, within 1e-4, for a batch of any size; oblong images keep rows and columns apart."""
+    """Outputs agree within 1e-4 for any batch size. Non-square images would reveal swapped rows and columns."""
     runtime = pytest.importorskip("onnxruntime", reason="onnxruntime is not installed: the export is not checked")
     pytest.importorskip("onnx", reason="onnx is not installed: nothing can be exported")
     from gossip.models.onnx import save_onnx
@@ -88,7 +88,7 @@ def test_onnxruntime_sees_what_we_see(name: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("columns", "dtype"), [(5, "uint8"), (2047, "uint8"), (5, "float32"), (2047, "float32")])
 def test_a_table_is_scaled_inside_the_graph(columns: int, dtype: Dtype, tmp_path: Path) -> None:
-    """Rows go in as they are in the table, with gaps and numbers beyond the range; 2,047 are folded into two lines."""
+    """The input is raw rows, with missing and out-of-range values. 2,047 columns are folded into two image rows."""
     runtime = pytest.importorskip("onnxruntime", reason="onnxruntime is not installed: the export is not checked")
     pytest.importorskip("onnx", reason="onnx is not installed: nothing can be exported")
     from gossip.models.onnx import save_onnx
@@ -100,7 +100,7 @@ def test_a_table_is_scaled_inside_the_graph(columns: int, dtype: Dtype, tmp_path
     save_onnx(replace(found, columns=scales, label="sort", dtype=dtype), tmp_path / "model.onnx")
     session = runtime.InferenceSession(tmp_path / "model.onnx", providers=["CPUExecutionProvider"])
     highs = np.array([high for _, _, high in scales])
-    levels = rng.integers(-20, 280, (IMAGES, columns)) + 0.2  # of 255; away from where rounding turns
+    levels = rng.integers(-20, 280, (IMAGES, columns)) + 0.2  # in units of 1/255, away from rounding boundaries
     rows = (lows + levels / 255 * (highs - lows)).astype(np.float32)
     rows[0, :3], rows[1, :2] = np.nan, (1e30, -1e6)
     (logits,) = session.run(["logits"], {"rows": rows})
@@ -136,7 +136,7 @@ def test_the_command(tmp_path: Path) -> None:
 
 
 def test_a_model_is_not_written_over(tmp_path: Path) -> None:
-    """Its own name, given twice, cost the model."""
+    """Passing the model's path as the output must not destroy the model."""
     model = tmp_path / "model.safetensors"
     model.write_bytes(b"the only copy")
     ran = CliRunner().invoke(cli, ["export", "--onnx", str(model), str(model)])

@@ -1,4 +1,4 @@
-"""A model file that says of itself what it is, and a sentence for every way in which it can be wrong."""
+"""Tests the self-describing model file: round trips, compatibility, and errors for damaged files."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def reads(path: Path, data: bytes) -> PortableModel:
 
 
 def changed(change: Callable[[dict[str, Any]], object], data: bytes = FILE) -> bytes:
-    """The file with another header."""
+    """Return the file's bytes after applying `change` to its JSON header."""
     (length,) = struct.unpack_from("<Q", data)
     header = json.loads(data[8 : 8 + length])
     change(header)
@@ -45,7 +45,7 @@ def changed(change: Callable[[dict[str, Any]], object], data: bytes = FILE) -> b
 
 @pytest.mark.parametrize("preset", PRESETS)
 def test_every_preset_comes_back_as_it_was(tmp_path: Path, preset: str) -> None:
-    """Without its run folder: layers, shapes, classes, normalisation, and every number."""
+    """The file alone restores the layers, classes, normalisation and parameters."""
     layers = resolve_layers(preset_layers(preset), (32, 32, 3), 10)
     x = build_model(layers, (0.4,) * 3, (1,) * 3).init(3)
     classes = [f"class {number}" for number in range(10)]
@@ -75,7 +75,7 @@ def test_what_it_says_is_enough_to_use_it(tmp_path: Path) -> None:
 
 
 def test_it_is_a_safetensors_file_like_any_other(tmp_path: Path) -> None:
-    """Other tools read the tensors by name; what they write with our metadata, in an order of their own, we read."""
+    """Other tools can read the tensors by name, and rewrite them in any order if they keep our metadata."""
     tensors = safetensors.numpy.load(FILE)
     assert {name: tensor.shape for name, tensor in tensors.items()} == {
         name: slot.shape for name, slot in layout_of(LAYERS).items()
@@ -86,7 +86,7 @@ def test_it_is_a_safetensors_file_like_any_other(tmp_path: Path) -> None:
 
 
 def test_the_columns_of_a_table(tmp_path: Path) -> None:
-    """They come back exactly. Too many for the header are left out, since a file with a longer one is refused."""
+    """Columns that would exceed the header's size limit are left out, so that the file stays readable."""
     columns = (("log(price)", -1.5, 0.1 + 0.2), ('größe = "L"', 0.0, 1.0))
     written = pack(LAYERS, CLASSES, (0.4, 0.5), (0.2, 1.0), X, columns=columns, label="sort")
     found = reads(tmp_path / "model", written)
@@ -100,7 +100,7 @@ def test_the_columns_of_a_table(tmp_path: Path) -> None:
 
 
 def test_the_first_format_is_read(tmp_path: Path) -> None:
-    """It had the experiment's canonical form for all description, and no digest."""
+    """Format 1 describes the model only through the experiment's canonical form, and has no digest."""
     recipe = {"shape": [5, 5, 2], "classes": CLASSES, "mean": [0.4, 0.5], "std": [0.2, 1.0], "name": "bars"}
     spec = json.dumps({"layers": [layer.text for layer in LAYERS], "recipe": recipe, "seed": 1})
     data = safetensors.numpy.save(safetensors.numpy.load(FILE), {"format": "gossip-1", "spec": spec})
@@ -164,7 +164,7 @@ BAD = {
 
 @pytest.mark.parametrize("name", BAD)
 def test_a_bad_file_gets_one_sentence(tmp_path: Path, name: str) -> None:
-    """Which names the file and says what is wrong, before memory is asked for by a file's word."""
+    """The error names the file and the problem, before any memory is allocated for sizes that the file claims."""
     data, expected = BAD[name]
     with pytest.raises(SpecError, match=expected) as caught:
         reads(tmp_path / "model", data)
@@ -189,7 +189,7 @@ def test_a_header_as_long_as_allowed_is_all_that_is_read(tmp_path: Path) -> None
 
 
 def is_harmless(path: Path, data: bytes) -> bool:
-    """An error of ours, or the very same model."""
+    """Return whether reading `data` either raises SpecError or gives the original model."""
     try:
         found = reads(path, data)
     except SpecError:
@@ -199,7 +199,7 @@ def is_harmless(path: Path, data: bytes) -> bool:
 
 @pytest.mark.slow
 def test_no_single_byte_makes_it_another_model(tmp_path: Path) -> None:
-    """Each byte of the file with its lowest, its highest, or all bits turned; and cut behind every byte."""
+    """Flips bits in each byte in turn, and truncates the file at every position."""
     path = tmp_path / "model"
     for at, bits in zip(range(len(FILE)), itertools.cycle((1, 128, 1, 255)), strict=False):
         assert is_harmless(path, FILE[:at] + bytes([FILE[at] ^ bits]) + FILE[at + 1 :]), (at, bits)
@@ -211,7 +211,7 @@ def test_no_single_byte_makes_it_another_model(tmp_path: Path) -> None:
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.data())
 def test_no_damage_makes_it_another_model(tmp_path: Path, data: st.DataObject) -> None:
-    """Pieces cut out, doubled, moved, written over."""
+    """Random ranges of the file are removed, duplicated, moved or overwritten."""
     damaged = FILE
     for _ in range(data.draw(st.integers(1, 3))):
         start, end, at = sorted(data.draw(st.tuples(*[st.integers(0, len(damaged))] * 3)))

@@ -1,4 +1,4 @@
-"""Beginning with a trained model: what fits is taken, a last layer for other classes is not, the rest is refused."""
+"""Tests initialisation from a pretrained model, including a new output layer and mismatched architectures."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CHAIN = ("conv 4 3x3", "relu", "avgpool all", "dense 6", "relu", "dense classes"
 
 
 def trained(texts: tuple[str, ...] = CHAIN, shape: Shape = (8, 8, 1), classes: int = 3) -> PortableModel:
-    """As if it had been trained: all numbers drawn."""
+    """Return a stand-in for a trained model, with random parameters."""
     layers = resolve_layers(texts, shape, classes)
     x = np.random.default_rng(1).standard_normal(list(layout_of(layers).values())[-1].end, np.float32)
     return PortableModel(layers, tuple("abcdefgh"[:classes]), (0.5,) * shape[2], (1.0,) * shape[2], x, b"")
@@ -31,7 +31,7 @@ def test_the_same_network_begins_as_it_ended() -> None:
 
 
 def test_other_classes_get_a_last_layer_of_their_own() -> None:
-    """The very one that the seed draws for everybody."""
+    """The new layer comes from the seed, so it is the same on every node."""
     found, layers = trained(), resolve_layers(CHAIN, (8, 8, 1), 7)
     start = start_of(found, layers)
     assert start.fresh == ("5.dense.weight", "5.dense.bias")
@@ -42,7 +42,7 @@ def test_other_classes_get_a_last_layer_of_their_own() -> None:
 
 
 def test_the_same_classes_in_another_order_keep_what_was_learnt_of_them() -> None:
-    """A recipe lists them by the alphabet, another one by the labels of its files."""
+    """One recipe may list its classes alphabetically, and another by their numeric labels."""
     found = trained()
     start = start_of(found, found.layers, found.classes[::-1])
     assert start.fresh == ()
@@ -77,7 +77,7 @@ def test_a_last_layer_of_the_same_classes_that_sees_other_values_is_refused() ->
 
 
 def test_who_lacks_the_file_knows_that() -> None:
-    """It begins as the seed draws, until others give it their state."""
+    """It uses random parameters until it has downloaded the swarm's model."""
     layers = resolve_layers(CHAIN, (8, 8, 1), 3)
     model, drawn = build_model(layers, (0.5,), (1.0,), start=None), build_model(layers, (0.5,), (1.0,))
     assert not model.knows_start and drawn.knows_start

@@ -1,4 +1,4 @@
-"""A batch shared by threads gives the gradient of one, the same bits every time, and nobody waits for ever."""
+"""Tests that multi-threaded gradients match single-threaded ones, are reproducible, and never deadlock."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SHAPE, CLASSES = (8, 8, 3), 5
 
 @pytest.fixture(autouse=True)
 def _always_shared(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also steps that are too short to be worth it."""
+    """Use several threads even for the short steps of these tests."""
     monkeypatch.setattr(models, "SHARED_PRODUCTS", 0)
 
 
@@ -57,7 +57,7 @@ def test_a_team_computes_what_one_thread_does(chain: str, threads: int, batch: i
 
 @pytest.mark.parametrize("chain", CHAINS)
 def test_a_team_gives_the_same_bits_every_time(chain: str) -> None:
-    """Whoever comes first: what threads add up is added in their order."""
+    """Partial sums are added in the order of the threads, whichever finishes first."""
     model = model_of(chain, 3)
     loss, gradient = gradient_of(model, 70)
     for _ in range(50):
@@ -66,24 +66,24 @@ def test_a_team_gives_the_same_bits_every_time(chain: str) -> None:
 
 
 def test_a_team_that_slept_wakes_up() -> None:
-    """Helpers park soon after a step; the next one may come at any moment of that. Thousands of them do here."""
+    """Helpers go to sleep soon after a step. Thousands of randomly timed steps try to hit that transition."""
     model, rng = model_of("dense", 4), np.random.default_rng(2)
     images, labels = rng.integers(0, 256, (64, *SHAPE), np.uint8), rng.integers(0, CLASSES, 64, np.uint8)
     x, gradient = model.init(1), np.empty(model.dim, np.float32)
     pauses = rng.integers(0, 3000, 2000)
     for pause in pauses:
         model.loss_and_grad(x, images, labels, gradient)
-        sum(range(pause))  # a while, in which helpers spin, lie down or sleep
+        sum(range(pause))  # a short delay, during which helpers spin or go to sleep
 
 
 def wait_while(holds: Callable[[], bool]) -> None:
-    """What another thread does to shared numbers comes with no event."""
+    """Poll until `holds` is false. Changes to the shared flags raise no event to wait for."""
     while holds():
         time.sleep(0.0005)
 
 
 class Drowsy(threading.Semaphore):
-    """Who sleeps on it comes back late for this step, as on a busy machine: in the next one."""
+    """A semaphore whose waiter wakes only after step number `step` is over, as on a busy machine."""
 
     def __init__(self, flags: np.ndarray, step: int) -> None:
         super().__init__(0)
@@ -96,7 +96,7 @@ class Drowsy(threading.Semaphore):
 
 
 def test_who_wakes_late_for_a_step_without_it_takes_part_in_the_next() -> None:
-    """Once: it used to do that one's work twice."""
+    """The helper oversleeps a step that does not need it. It must not run the next step twice."""
     expected, model = gradient_of(model_of("dense", 1), 48)[1], model_of("dense", 3)
     assert model._team is not None
     shared = model._team._shared
@@ -109,7 +109,7 @@ def test_who_wakes_late_for_a_step_without_it_takes_part_in_the_next() -> None:
 
 
 def test_helpers_go_home_with_their_model() -> None:
-    """Whoever builds many models must not be left with as many threads."""
+    """Building many models must not leak threads."""
     before = set(threading.enumerate())
     model = model_of("dense", 3)
     gradient_of(model, 64)
@@ -124,7 +124,7 @@ def test_helpers_go_home_with_their_model() -> None:
 
 @pytest.mark.parametrize("threads", [1, 2, 3])
 def test_a_smaller_team_normalises_over_the_whole_batch_too(threads: int) -> None:
-    """Other nodes come to the machine while this one trains: each thread gets a larger part."""
+    """A node gives up threads when others start on its machine, so each thread gets more of the batch."""
     model = model_of("normalised", 4)
     model.use_threads(threads)
     alone, together = gradient_of(model_of("normalised", 1), 80), gradient_of(model, 80)

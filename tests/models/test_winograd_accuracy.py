@@ -1,4 +1,4 @@
-"""F(4x4) where it is near enough to direct convolution, measured, and never on trust."""
+"""Tests that Winograd convolution is used only where its measured error is small enough."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from gossip.models.layout import layout_of
 
 @pytest.mark.parametrize(("channels", "filters"), [(16, 16), (64, 32), (32, 256)])
 def test_what_is_measured_is_rounding(channels: int, filters: int) -> None:
-    """Well below the limits, or they would be hit by chance on another CPU; and not 0, or nothing was measured."""
+    """The error must be well below the limit, to be safe on other CPUs, and above 0, or nothing was measured."""
     link()
     for m, error_max in winograd_accuracy.ERROR_MAX.items():
         assert 1e-8 < winograd_accuracy.error(m, channels, filters) < error_max / 3
@@ -48,7 +48,7 @@ def test_measuring_costs_little() -> None:
 def test_the_largest_that_is_near_enough_is_used(
     errors: dict[int, float], chosen: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And the table says so, convolution by convolution; nobody gets more than asked for."""
+    """The choice is recorded for each convolution, and never exceeds the requested maximum."""
     monkeypatch.setattr(winograd_accuracy, "error", lambda m, channels, filters: errors[m])
     winograd_accuracy.trusted.cache_clear()
     try:
@@ -62,7 +62,7 @@ def test_the_largest_that_is_near_enough_is_used(
 
 @pytest.mark.slow
 def test_a_poisoned_transform_is_caught(tmp_path: Path) -> None:
-    """One of 36 numbers off by a thousandth: training would go on, a little worse. Compiled anew, so slow."""
+    """An error of 0.001 in one of 36 entries would silently degrade training. The test recompiles the kernels."""
     here = Path(__file__).parent
     shutil.copytree(here.parents[1] / "gossip", tmp_path / "gossip", ignore=shutil.ignore_patterns("__pycache__"))
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
