@@ -17,7 +17,7 @@ TEXTS = (
 )
 
 
-def a_model() -> tuple[Model, np.ndarray, np.ndarray, np.ndarray]:
+def model_and_batch() -> tuple[Model, np.ndarray, np.ndarray, np.ndarray]:
     rng = np.random.default_rng(1)
     model = build_model(resolve_layers(TEXTS, (8, 8, 1), 10), (0.5,), (0.25,), batch=40)
     images, labels = rng.integers(0, 256, (40, 8, 8, 1), np.uint8), rng.integers(0, 10, 40).astype(np.uint8)
@@ -28,36 +28,36 @@ def a_model() -> tuple[Model, np.ndarray, np.ndarray, np.ndarray]:
     "broken", ["0.conv.bias", "1.batchnorm.weight", "4.conv.weight", "9.conv.weight", "13.dense.bias"]
 )
 @pytest.mark.parametrize("value", [math.nan, math.inf])
-def test_one_bad_number_is_traced_to_its_layer(broken: str, value: float) -> None:
+def test_non_finite_weight_is_traced_to_its_layer(broken: str, value: float) -> None:
     """All later layers also produce non-finite values, but must not be blamed."""
-    model, x, images, labels = a_model()
+    model, x, images, labels = model_and_batch()
     named_parameters(x, model.layout)[broken].flat[0] = value
     gradient = np.zeros_like(x)
     assert not math.isfinite(model.loss_and_grad(x, images, labels, gradient))
-    place = int(broken.split(".")[0])
-    expected = f'layer {place + 1} "{model.layers[place].text}": its weights are not finite any more'
+    index = int(broken.split(".")[0])
+    expected = f'layer {index + 1} "{model.layers[index].text}": its weights are not finite any more'
     assert model.where_it_broke(x, images, labels) == expected
 
 
-def test_weights_that_grew_too_large_are_told_from_weights_that_are_none() -> None:
-    model, x, images, labels = a_model()
+def test_huge_finite_weights_are_reported_as_overflow() -> None:
+    model, x, images, labels = model_and_batch()
     named_parameters(x, model.layout)["11.dense.weight"][:] = 1e38
     assert not math.isfinite(model.loss_and_grad(x, images, labels, np.zeros_like(x)))
-    said = model.where_it_broke(x, images, labels)
-    assert said == 'layer 12 "dense 20": its output overflows, with weights of up to 1e+38'
+    diagnosis = model.where_it_broke(x, images, labels)
+    assert diagnosis == 'layer 12 "dense 20": its output overflows, with weights of up to 1e+38'
 
 
-def test_outputs_that_are_finite_and_too_far_apart() -> None:
+def test_overflow_in_softmax_is_attributed_to_the_loss() -> None:
     """The logits are finite, but subtracting the largest one overflows."""
-    model, x, images, labels = a_model()
+    model, x, images, labels = model_and_batch()
     parameters = named_parameters(x, model.layout)
     parameters["13.dense.weight"][:] = 0
     parameters["13.dense.bias"][:] = 3e38 * (-1) ** np.arange(10)
     assert not math.isfinite(model.loss_and_grad(x, images, labels, np.zeros_like(x)))
-    said = model.where_it_broke(x, images, labels)
-    assert said == 'the loss itself, after layer 14 "dense 10": its outputs reach 3e+38'
+    diagnosis = model.where_it_broke(x, images, labels)
+    assert diagnosis == 'the loss itself, after layer 14 "dense 10": its outputs reach 3e+38'
 
 
-def test_nothing_is_blamed_where_nothing_is_wrong() -> None:
-    model, x, images, labels = a_model()
+def test_finite_loss_gives_empty_diagnosis() -> None:
+    model, x, images, labels = model_and_batch()
     assert model.where_it_broke(x, images, labels) == ""

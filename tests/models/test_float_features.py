@@ -26,15 +26,15 @@ def test_features_beyond_the_range_of_pixels_reach_the_first_layer() -> None:
     assert model.logits(x, features) == pytest.approx(expected, abs=1e-3)
 
 
-def test_a_feature_of_one_is_a_white_pixel() -> None:
+def test_feature_of_one_equals_pixel_of_255() -> None:
     """A model trained on a table quantised to uint8 can therefore be trained further on its float features."""
     rng = np.random.default_rng(2)
     model = build_model(resolve_layers(("dense 8", "relu", "dense classes"), (2, 5, 3), 4), (0.2, 0.4, 0.6), (0.3,) * 3)
     pixels, labels = rng.integers(0, 256, (21, 2, 5, 3), np.uint8), rng.integers(0, 4, 21, np.uint16)
-    x, (of_pixels, of_features) = model.init(1), np.zeros((2, model.dim), np.float32)
-    loss = model.loss_and_grad(x, pixels, labels, of_pixels)
-    assert model.loss_and_grad(x, pixels / np.float32(255), labels, of_features) == pytest.approx(loss, rel=1e-5)
-    assert of_features == pytest.approx(of_pixels, abs=1e-5)
+    x, (pixel_gradient, feature_gradient) = model.init(1), np.zeros((2, model.dim), np.float32)
+    loss = model.loss_and_grad(x, pixels, labels, pixel_gradient)
+    assert model.loss_and_grad(x, pixels / np.float32(255), labels, feature_gradient) == pytest.approx(loss, rel=1e-5)
+    assert feature_gradient == pytest.approx(pixel_gradient, abs=1e-5)
 
 
 def test_features_without_columns_go_through_chunks_and_batches_unchanged(tmp_path: Path) -> None:
@@ -44,8 +44,12 @@ def test_features_without_columns_go_through_chunks_and_batches_unchanged(tmp_pa
     recipe = prepare(plan(source, DEFAULTS), tmp_path, "encoded")
     dataset = load_dataset(recipe, str(tmp_path))
     batches = Batches(dataset, np.arange(32), 32, 1, Augmentation(True, 0))
-    seen, known = {row.tobytes() for row in batches.next(32, 0)[0]}, {row.tobytes() for row in features}
-    assert seen & known and seen - known and seen - known <= {row[:, ::-1].tobytes() for row in features}
-    arriving = ArrivingData(parse_manifest((tmp_path / MANIFEST).read_bytes(), ""), recipe.mean, 1e9)
-    arriving.put(0, 0, (tmp_path / chunk_name(0)).read_bytes())
-    assert (arriving.train_images[0] == dataset.train_images[0]).all()
+    batch_rows, source_rows = {row.tobytes() for row in batches.next(32, 0)[0]}, {row.tobytes() for row in features}
+    assert (
+        batch_rows & source_rows
+        and batch_rows - source_rows
+        and batch_rows - source_rows <= {row[:, ::-1].tobytes() for row in features}
+    )
+    downloaded_data = ArrivingData(parse_manifest((tmp_path / MANIFEST).read_bytes(), ""), recipe.mean, 1e9)
+    downloaded_data.put(0, 0, (tmp_path / chunk_name(0)).read_bytes())
+    assert (downloaded_data.train_images[0] == dataset.train_images[0]).all()

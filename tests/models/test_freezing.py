@@ -28,24 +28,24 @@ IMAGES, LABELS = (np.random.default_rng(1).integers(0, n, s, np.uint8) for n, s 
 
 
 @pytest.fixture(autouse=True)
-def _however_short(monkeypatch: pytest.MonkeyPatch) -> None:
+def _always_use_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use several threads even for the short steps of these tests."""
     monkeypatch.setattr("gossip.models.model.SHARED_PRODUCTS", 0)
 
 
-def model_with(*patterns: str, threads: int = 1) -> Model:
+def model_with_frozen(*patterns: str, threads: int = 1) -> Model:
     frozen = frozen_parameters(LAYERS, patterns)
     return build_model(LAYERS, (0.4, 0.5), (0.5, 1), batch=40, frozen=frozen, threads=threads)
 
 
-def start_of(model: Model) -> np.ndarray:
+def initial_parameters(model: Model) -> np.ndarray:
     """Return perturbed initial parameters, whose running statistics differ from those of any batch."""
     return model.init(2) + np.abs(0.1 * np.random.default_rng(3).standard_normal(model.dim, np.float32))
 
 
-def gradient_of(model: Model) -> dict[str, np.ndarray]:
+def named_gradients(model: Model) -> dict[str, np.ndarray]:
     gradient = np.full(model.dim, np.nan, np.float32)
-    model.loss_and_grad(start_of(model), IMAGES, LABELS, gradient)
+    model.loss_and_grad(initial_parameters(model), IMAGES, LABELS, gradient)
     return named_parameters(gradient, model.layout)
 
 
@@ -59,7 +59,7 @@ def test_patterns_are_names_of_parameters_or_kinds_of_layers() -> None:
     assert frozen_parameters(LAYERS, []) == ()
 
 
-def test_a_pattern_for_nothing_names_what_there_is() -> None:
+def test_patterns_matching_nothing_or_everything_are_refused() -> None:
     with pytest.raises(SpecError, match=r"'conf\*' matches no parameter; there are 0\.conv\.weight, .* and 7 more"):
         frozen_parameters(LAYERS, ["0.*", "conf*"])
     for everything in (["*"], ["*.weight", "*.bias"]):
@@ -73,70 +73,76 @@ def test_a_pattern_for_nothing_names_what_there_is() -> None:
     [["conv"], ["0.*"], ["8.*"], ["dense"], ["groupnorm"], ["0.conv.bias", "12.dense.weight"], ["1.*.weight", "5.*s"]],
     ids=str,
 )
-def test_what_is_learnt_gets_the_gradient_it_gets_without(patterns: list[str], threads: int) -> None:
+def test_freezing_does_not_change_gradients_of_other_parameters(patterns: list[str], threads: int) -> None:
     """This holds wherever the frozen layers are. Fully frozen layers get a zero gradient."""
-    frozen, expected = frozen_parameters(LAYERS, patterns), gradient_of(model_with())
-    found = gradient_of(model_with(*patterns, threads=threads))
-    for name, gradient in found.items():
+    frozen, expected = frozen_parameters(LAYERS, patterns), named_gradients(model_with_frozen())
+    gradients = named_gradients(model_with_frozen(*patterns, threads=threads))
+    for name, gradient in gradients.items():
         if name not in frozen:
             assert gradient == pytest.approx(expected[name], rel=1e-4, abs=1e-6), name
-    wholly = [f"{number}." for number in range(len(LAYERS)) if is_whole(f"{number}.", frozen)]
-    assert not any(gradient.any() for name, gradient in found.items() if name.startswith(tuple(wholly)))
+    frozen_layers = [f"{number}." for number in range(len(LAYERS)) if is_fully_frozen(f"{number}.", frozen)]
+    assert not any(gradient.any() for name, gradient in gradients.items() if name.startswith(tuple(frozen_layers)))
 
 
-def is_whole(layer: str, frozen: tuple[str, ...]) -> bool:
-    return all(name in frozen for name in model_with().layout if name.startswith(layer))
+def is_fully_frozen(layer: str, frozen: tuple[str, ...]) -> bool:
+    return all(name in frozen for name in model_with_frozen().layout if name.startswith(layer))
 
 
 @pytest.mark.parametrize("patterns", [["batchnorm"], ["*.mean", "*.variance"], ["batchnorm", "4.*"]], ids=str)
-def test_a_frozen_normalisation_is_a_constant_factor(patterns: list[str]) -> None:
+def test_frozen_batchnorm_trains_with_running_statistics(patterns: list[str]) -> None:
     """The loss and the gradients must match a float64 reference in evaluation mode."""
-    model = model_with(*patterns, threads=1)
-    x, gradient = start_of(model), np.zeros(model.dim, np.float32)
-    seen = (IMAGES / 255 - [0.4, 0.5]) / [0.5, 1]
+    model = model_with_frozen(*patterns, threads=1)
+    x, gradient = initial_parameters(model), np.zeros(model.dim, np.float32)
+    normalised = (IMAGES / 255 - [0.4, 0.5]) / [0.5, 1]
     loss = model.loss_and_grad(x, IMAGES, LABELS, gradient)
-    assert loss == pytest.approx(exact_loss(x.astype(np.float64), seen), rel=1e-5)
-    of_two = np.zeros_like(gradient)
-    assert model_with(*patterns, threads=2).loss_and_grad(x, IMAGES, LABELS, of_two) == pytest.approx(loss, rel=1e-5)
-    assert np.linalg.norm(of_two - gradient) <= 1e-5 * np.linalg.norm(gradient), "two threads find the same"
+    assert loss == pytest.approx(exact_loss(x.astype(np.float64), normalised), rel=1e-5)
+    threaded_gradient = np.zeros_like(gradient)
+    assert model_with_frozen(*patterns, threads=2).loss_and_grad(x, IMAGES, LABELS, threaded_gradient) == pytest.approx(
+        loss, rel=1e-5
+    )
+    assert np.linalg.norm(threaded_gradient - gradient) <= 1e-5 * np.linalg.norm(gradient), "two threads find the same"
     rng = np.random.default_rng(4)
-    learnt = [slot for name, slot in model.layout.items() if name not in frozen_parameters(LAYERS, patterns)]
-    for slot in learnt:
+    trainable = [slot for name, slot in model.layout.items() if name not in frozen_parameters(LAYERS, patterns)]
+    for slot in trainable:
         for i in rng.integers(slot.start, slot.end, 3):
             losses = []
-            for moved in (-1e-6, 1e-6):
+            for delta in (-1e-6, 1e-6):
                 vector = x.astype(np.float64)
-                vector[i] += moved
-                losses.append(exact_loss(vector, seen))
+                vector[i] += delta
+                losses.append(exact_loss(vector, normalised))
             assert gradient[i] == pytest.approx((losses[1] - losses[0]) / 2e-6, rel=1e-3, abs=1e-5)
 
 
-def exact_loss(x: np.ndarray, seen: np.ndarray) -> float:
-    logits = numpy_twin.forward(LAYERS, x, seen, is_training=False)[-1].reshape(len(seen), -1)
+def exact_loss(x: np.ndarray, normalised: np.ndarray) -> float:
+    logits = numpy_twin.forward(LAYERS, x, normalised, is_training=False)[-1].reshape(len(normalised), -1)
     return numpy_twin.cross_entropy(logits, LABELS)[0]
 
 
 @pytest.mark.parametrize("patterns", [["conv"], ["batchnorm", "*.bias"], ["?.*"]], ids=str)
-def test_steps_leave_what_is_frozen_alone(patterns: list[str]) -> None:
+def test_sgd_leaves_frozen_parameters_unchanged(patterns: list[str]) -> None:
     """Weight decay, momentum and running statistics must not change a single bit. All other parameters move."""
-    model, frozen = model_with(*patterns), frozen_parameters(LAYERS, patterns)
-    x, gradient, momentum = start_of(model), *np.zeros((2, model.dim), np.float32)
+    model, frozen = model_with_frozen(*patterns), frozen_parameters(LAYERS, patterns)
+    x, gradient, momentum = initial_parameters(model), *np.zeros((2, model.dim), np.float32)
     for _ in range(5):
         model.loss_and_grad(x, IMAGES, LABELS, gradient)
         optimizer.sgd(model.segments, x, gradient, momentum, 0.01, 0.9, 0.1, False)
-    before, after = (named_parameters(vector, model.layout) for vector in (start_of(model), x))
-    remembered = named_parameters(momentum, model.layout)
+    before, after = (named_parameters(vector, model.layout) for vector in (initial_parameters(model), x))
+    momenta = named_parameters(momentum, model.layout)
     for name, slot in model.layout.items():
         assert np.array_equal(after[name], before[name]) == (name in frozen), name
-        assert remembered[name].any() == (name not in frozen and not slot.is_statistic), name
+        assert momenta[name].any() == (name not in frozen and not slot.is_statistic), name
 
 
-def test_no_grads_are_computed_below_the_first_layer_that_is_learnt() -> None:
+def test_no_gradients_are_computed_below_first_trainable_layer() -> None:
     """This makes fine-tuning the last layers cheap."""
     table, sizes = plan(LAYERS, layout_of(LAYERS), 32, at_most(4), frozen_parameters(LAYERS, ["?.*"]))
-    whole, whole_sizes = plan(LAYERS, layout_of(LAYERS), 32, at_most(4))
-    below = table[: next(i for i, row in enumerate(table) if row["needs_gradient"])]
-    assert len(below) == 7 and not below["needs_input_grads"].any() and not below["needs_other_grads"].any()
-    assert not table[len(below)]["needs_input_grads"] and table[len(below) + 1 :]["needs_input_grads"].all()
-    assert whole[1:]["needs_input_grads"].all()
-    assert sizes.values < whole_sizes.values
+    full_table, full_sizes = plan(LAYERS, layout_of(LAYERS), 32, at_most(4))
+    frozen_rows = table[: next(i for i, row in enumerate(table) if row["needs_gradient"])]
+    assert (
+        len(frozen_rows) == 7
+        and not frozen_rows["needs_input_grads"].any()
+        and not frozen_rows["needs_other_grads"].any()
+    )
+    assert not table[len(frozen_rows)]["needs_input_grads"] and table[len(frozen_rows) + 1 :]["needs_input_grads"].all()
+    assert full_table[1:]["needs_input_grads"].all()
+    assert sizes.values < full_sizes.values

@@ -19,12 +19,12 @@ CHAINS = {
 }
 
 
-def model_of(texts: tuple[str, ...], shape: Shape, batch: int, threads: int = 1) -> Model:
+def make_model(texts: tuple[str, ...], shape: Shape, batch: int, threads: int = 1) -> Model:
     layers = resolve_layers(texts, shape, CLASSES)
     return build_model(layers, [0.5] * shape[2], [0.3] * shape[2], batch=batch, smoothing=0.1, threads=threads)
 
 
-def chunk_samples(model: Model) -> int:
+def micro_batch_size(model: Model) -> int:
     """Return the number of samples that fit into the first thread's workspace."""
     return model._works[0].live.size
 
@@ -32,26 +32,26 @@ def chunk_samples(model: Model) -> int:
 @pytest.mark.parametrize("threads", [1, 3])
 @pytest.mark.parametrize("batch", [128, 203])
 @pytest.mark.parametrize("chain", CHAINS)
-def test_chunks_give_the_gradient_of_the_whole_batch(
+def test_micro_batches_give_gradient_of_whole_batch(
     chain: str, batch: int, threads: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With 203 samples every thread has several micro-batches, and the short last one must weigh less."""
     monkeypatch.setattr(models, "SHARED_PRODUCTS", 0)
     monkeypatch.setattr(execution_plan, "CACHED_NUMBERS", 0)
-    chunked = model_of(CHAINS[chain], SMALL, batch, threads)
+    split_model = make_model(CHAINS[chain], SMALL, batch, threads)
     monkeypatch.setattr(execution_plan, "CACHED_NUMBERS", 2**40)
     monkeypatch.setattr(execution_plan, "GROUPS_MAX", batch)
-    whole = model_of(CHAINS[chain], SMALL, batch)
-    assert chunk_samples(chunked) <= 32 and chunk_samples(whole) >= batch
+    unsplit_model = make_model(CHAINS[chain], SMALL, batch)
+    assert micro_batch_size(split_model) <= 32 and micro_batch_size(unsplit_model) >= batch
 
     rng = np.random.default_rng(batch)
     images, labels = rng.integers(0, 256, (batch, *SMALL), np.uint8), rng.integers(0, CLASSES, batch, np.uint16)
-    x, (found, expected) = whole.init(1), np.full((2, whole.dim), np.nan, np.float32)
-    loss = chunked.loss_and_grad(x, images, labels, found)
-    assert loss == pytest.approx(whole.loss_and_grad(x, images, labels, expected), rel=1e-6)
-    for name, slot in whole.layout.items():
+    x, (actual, expected) = unsplit_model.init(1), np.full((2, unsplit_model.dim), np.nan, np.float32)
+    loss = split_model.loss_and_grad(x, images, labels, actual)
+    assert loss == pytest.approx(unsplit_model.loss_and_grad(x, images, labels, expected), rel=1e-6)
+    for name, slot in unsplit_model.layout.items():
         part = slice(slot.start, slot.end)
-        assert np.linalg.norm(found[part] - expected[part]) <= 1e-5 * np.linalg.norm(expected[part]), name
+        assert np.linalg.norm(actual[part] - expected[part]) <= 1e-5 * np.linalg.norm(expected[part]), name
 
 
 @pytest.mark.parametrize(
@@ -68,4 +68,4 @@ def test_only_batch_normalisation_needs_memory_for_the_whole_batch(
     preset: str, shape: Shape, expected: list[int]
 ) -> None:
     """These sizes must be the same on every machine, because they affect rounding and thus reproducibility."""
-    assert [chunk_samples(model_of(preset_layers(preset), shape, batch)) for batch in (32, 128, 256)] == expected
+    assert [micro_batch_size(make_model(preset_layers(preset), shape, batch)) for batch in (32, 128, 256)] == expected

@@ -23,7 +23,7 @@ def test_lenet_has_the_shapes_and_parameters_of_its_paper() -> None:
     assert [layer.parameters for layer in layers if layer.parameters] == [156, 2416, 30840, 10164, 850]
 
 
-def test_the_mlp_is_the_one_of_the_measurements() -> None:
+def test_mlp_preset_has_documented_parameter_count() -> None:
     """784-128-10: every published figure is about these 101,770 parameters."""
     assert sum(layer.parameters for layer in resolve_layers(preset_layers("mlp"), MNIST, 10)) == 101_770
 
@@ -43,13 +43,13 @@ def test_the_text_is_canonical() -> None:
     assert resolve_layers(texts, MNIST, 10) == layers
 
 
-def test_same_keeps_height_and_width() -> None:
+def test_same_padding_keeps_height_and_width() -> None:
     """The kernel hangs over the edge by half its size on every side."""
     layer = resolve_layers(("conv 4 5x5 same", "dense 2"), (9, 7, 3), 2)[0]
     assert (layer.output, layer.padding, layer.weights, layer.biases) == ((9, 7, 4), 2, 4 * 5 * 5 * 3, 4)
 
 
-WRONG: dict[tuple[str, ...], str] = {
+EXPECTED_ERRORS: dict[tuple[str, ...], str] = {
     (): 'no layers; the shortest model is ["dense 10"]',
     ("dens 5",): 'layer 1 "dens 5": unknown layer; did you mean dense?',
     (
@@ -103,12 +103,12 @@ WRONG: dict[tuple[str, ...], str] = {
 }
 
 
-@pytest.mark.parametrize("texts", WRONG, ids=lambda texts: ", ".join(texts)[:40])
-def test_a_wrong_chain_says_what_to_change(texts: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("texts", EXPECTED_ERRORS, ids=lambda texts: ", ".join(texts)[:40])
+def test_invalid_layers_raise_one_line_error(texts: tuple[str, ...]) -> None:
     """The message names the layer, its input shape, and what would fit."""
     with pytest.raises(SpecError) as caught:
         resolve_layers(texts, MNIST, 10)
-    assert WRONG[texts] in str(caught.value)
+    assert EXPECTED_ERRORS[texts] in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
@@ -118,13 +118,13 @@ def test_a_shortcut_may_skip_pixels_and_gain_channels() -> None:
     assert (layer.output, layer.other, layer.stride, layer.padding) == ((4, 5, 8), (7, 9, 4), 2, 2)
 
 
-def test_a_wide_image_s_mean_is_refused_with_what_fits() -> None:
+def test_global_pooling_refuses_non_square_image() -> None:
     """The pool's kernel is square."""
     with pytest.raises(SpecError, match=r'"avgpool all": needs a square image, but gets 6x8x2; use "avgpool K"'):
         resolve_layers(("avgpool all", "dense 3"), (6, 8, 2), 3)
 
 
-def test_normalisations_say_what_they_learn_and_what_they_see() -> None:
+def test_normalisation_layers_count_weights_and_statistics() -> None:
     """Running statistics count as parameters: they are exchanged like the others."""
     layers = resolve_layers(("conv 6 3x3 nobias", "batchnorm", "groupnorm 2", "dense 3"), (5, 5, 1), 3)
     assert [(layer.weights, layer.biases, layer.statistics) for layer in layers[:3]] == [
@@ -134,7 +134,7 @@ def test_normalisations_say_what_they_learn_and_what_they_see() -> None:
     ]
 
 
-def test_many_small_layers_cannot_add_up_to_a_machine_s_memory() -> None:
+def test_activation_limit_applies_to_sum_over_layers() -> None:
     """An untrusted swarm could otherwise exhaust a newcomer's memory with many small layers."""
     chain = ("conv 8 1x1",) * 255 + ("dense 10",)
     assert 255 * size((224, 224, 8)) > VALUES_MAX
@@ -142,7 +142,7 @@ def test_many_small_layers_cannot_add_up_to_a_machine_s_memory() -> None:
         resolve_layers(chain, (224, 224, 3), 10)
 
 
-def test_an_unknown_preset_names_the_nearest() -> None:
+def test_unknown_preset_suggests_closest_name() -> None:
     """One letter wrong is the usual mistake."""
     with pytest.raises(SpecError, match=r"no preset 'lennet'; did you mean lenet\?"):
         preset_layers("lennet")

@@ -54,36 +54,36 @@ def random_model(texts: tuple[str, ...], shape: Shape, classes: int = 10) -> Por
     return PortableModel(layers, names, (0.4, 0.5, 0.3)[:channels], (0.9, 0.5, 1.0)[:channels], x, b"")
 
 
-def log_probabilities(found: PortableModel, images: np.ndarray) -> np.ndarray:
+def log_probabilities(portable: PortableModel, images: np.ndarray) -> np.ndarray:
     """Return our kernels' log-probabilities, float64[images, classes], computed from the loss of each label."""
-    model = found.build()
-    labels = range(len(found.classes))
+    model = portable.build()
+    labels = range(len(portable.classes))
     return np.array(
-        [[-model.evaluate(found.x, image[None], np.array([k], np.uint8)).loss for k in labels] for image in images]
+        [[-model.evaluate(portable.x, image[None], np.array([k], np.uint8)).loss for k in labels] for image in images]
     )
 
 
 @pytest.mark.parametrize("name", CHAINS)
-def test_onnxruntime_sees_what_we_see(name: str, tmp_path: Path) -> None:
+def test_onnxruntime_output_matches_our_kernels(name: str, tmp_path: Path) -> None:
     """Outputs agree within 1e-4 for any batch size. Non-square images would reveal swapped rows and columns."""
     runtime = pytest.importorskip("onnxruntime", reason="onnxruntime is not installed: the export is not checked")
     pytest.importorskip("onnx", reason="onnx is not installed: nothing can be exported")
     from gossip.models.onnx import save_onnx
 
     shapes = {"lenet": (28, 28, 1), "mlp": (9, 28, 1), "autograd-convnet": (28, 28, 1), "cifar": (16, 24, 3)}
-    found = random_model(CHAINS[name], shapes.get(name, (32, 32, 3)))
-    save_onnx(found, tmp_path / "model.onnx")
+    portable = random_model(CHAINS[name], shapes.get(name, (32, 32, 3)))
+    save_onnx(portable, tmp_path / "model.onnx")
     session = runtime.InferenceSession(tmp_path / "model.onnx", providers=["CPUExecutionProvider"])
-    images = np.random.default_rng(1).integers(0, 256, (IMAGES, *found.shape), np.uint8)
+    images = np.random.default_rng(1).integers(0, 256, (IMAGES, *portable.shape), np.uint8)
     (logits,) = session.run(["logits"], {"images": images})
-    (alone,) = session.run(["logits"], {"images": images[:1]})
-    theirs = logits.astype(np.float64) - logits.max(1, keepdims=True)
-    theirs -= np.log(np.exp(theirs).sum(1, keepdims=True))
-    ours = log_probabilities(found, images)
-    assert theirs == pytest.approx(ours, rel=1e-4, abs=1e-4)
-    assert alone == pytest.approx(logits[:1], rel=1e-4, abs=1e-4)
-    assert np.ptp(ours) > 0.1, "all classes alike: nothing was compared"
-    assert json.loads(session.get_modelmeta().custom_metadata_map["classes"]) == list(found.classes)
+    (single_logits,) = session.run(["logits"], {"images": images[:1]})
+    actual = logits.astype(np.float64) - logits.max(1, keepdims=True)
+    actual -= np.log(np.exp(actual).sum(1, keepdims=True))
+    expected = log_probabilities(portable, images)
+    assert actual == pytest.approx(expected, rel=1e-4, abs=1e-4)
+    assert single_logits == pytest.approx(logits[:1], rel=1e-4, abs=1e-4)
+    assert np.ptp(expected) > 0.1, "all classes alike: nothing was compared"
+    assert json.loads(session.get_modelmeta().custom_metadata_map["classes"]) == list(portable.classes)
 
 
 @pytest.mark.parametrize(("columns", "dtype"), [(5, "uint8"), (2047, "uint8"), (5, "float32"), (2047, "float32")])
@@ -96,20 +96,20 @@ def test_a_table_is_scaled_inside_the_graph(columns: int, dtype: Dtype, tmp_path
     rng = np.random.default_rng(columns)
     lows = rng.normal(size=columns) * 1000
     scales = tuple((f"column {n}", low, low + 10.0 ** (n % 5)) for n, low in enumerate(lows.tolist()))
-    found = random_model(("dense 8", "relu", "dense classes"), (*sides_of(columns), 1), 3)
-    save_onnx(replace(found, columns=scales, label="sort", dtype=dtype), tmp_path / "model.onnx")
+    portable = random_model(("dense 8", "relu", "dense classes"), (*sides_of(columns), 1), 3)
+    save_onnx(replace(portable, columns=scales, label="sort", dtype=dtype), tmp_path / "model.onnx")
     session = runtime.InferenceSession(tmp_path / "model.onnx", providers=["CPUExecutionProvider"])
     highs = np.array([high for _, _, high in scales])
     levels = rng.integers(-20, 280, (IMAGES, columns)) + 0.2  # in units of 1/255, away from rounding boundaries
     rows = (lows + levels / 255 * (highs - lows)).astype(np.float32)
     rows[0, :3], rows[1, :2] = np.nan, (1e30, -1e6)
     (logits,) = session.run(["logits"], {"rows": rows})
-    theirs = logits.astype(np.float64) - logits.max(1, keepdims=True)
-    theirs -= np.log(np.exp(theirs).sum(1, keepdims=True))
-    ours = log_probabilities(found, scaled(rows.astype(np.float64), scales, dtype))
-    assert theirs == pytest.approx(ours, rel=1e-4, abs=1e-4) and np.ptp(ours) > 0.1
-    told = session.get_modelmeta().custom_metadata_map
-    assert [tuple(column) for column in json.loads(told["columns"])] == [*scales] and told["label"] == "sort"
+    actual = logits.astype(np.float64) - logits.max(1, keepdims=True)
+    actual -= np.log(np.exp(actual).sum(1, keepdims=True))
+    expected = log_probabilities(portable, scaled(rows.astype(np.float64), scales, dtype))
+    assert actual == pytest.approx(expected, rel=1e-4, abs=1e-4) and np.ptp(expected) > 0.1
+    metadata = session.get_modelmeta().custom_metadata_map
+    assert [tuple(column) for column in json.loads(metadata["columns"])] == [*scales] and metadata["label"] == "sort"
 
 
 def test_the_bounds_of_clip_are_scalars() -> None:
@@ -119,32 +119,32 @@ def test_the_bounds_of_clip_are_scalars() -> None:
 
     graph = to_onnx(replace(random_model(("dense classes",), (1, 1, 1), 2), columns=(("age", 18.0, 40.0),))).graph
     bounds = {name for node in graph.node if node.op_type == "Clip" for name in node.input[1:]}
-    assert bounds and {tuple(each.dims) for each in graph.initializer if each.name in bounds} == {()}
+    assert bounds and {tuple(tensor.dims) for tensor in graph.initializer if tensor.name in bounds} == {()}
 
 
-def test_the_command(tmp_path: Path) -> None:
+def test_export_command_writes_file_and_reports_errors(tmp_path: Path) -> None:
     pytest.importorskip("onnx", reason="onnx is not installed: nothing can be exported")
-    found = random_model(("conv 2 3x3", "relu", "dense classes"), (8, 9, 1), 3)
+    portable = random_model(("conv 2 3x3", "relu", "dense classes"), (8, 9, 1), 3)
     model, out = tmp_path / "model.safetensors", tmp_path / "out.onnx"
-    model.write_bytes(pack(found.layers, found.classes, found.mean, found.std, found.x))
-    ran = CliRunner().invoke(cli, ["export", "--onnx", str(model), str(out), "--json"])
-    assert ran.exit_code == 0, ran
-    told = json.loads(ran.output.splitlines()[-1])
-    assert (told["onnx"], told["bytes"], told["input"]) == (str(out), out.stat().st_size, ["n", 8, 9, 1])
-    ran = CliRunner().invoke(cli, ["export", "--onnx", str(model), str(tmp_path / "out.onnx" / "x.onnx")])
-    assert isinstance(ran.exception, SpecError) and "cannot be written" in str(ran.exception)
+    model.write_bytes(pack(portable.layers, portable.classes, portable.mean, portable.std, portable.x))
+    result = CliRunner().invoke(cli, ["export", "--onnx", str(model), str(out), "--json"])
+    assert result.exit_code == 0, result
+    summary = json.loads(result.output.splitlines()[-1])
+    assert (summary["onnx"], summary["bytes"], summary["input"]) == (str(out), out.stat().st_size, ["n", 8, 9, 1])
+    result = CliRunner().invoke(cli, ["export", "--onnx", str(model), str(tmp_path / "out.onnx" / "x.onnx")])
+    assert isinstance(result.exception, SpecError) and "cannot be written" in str(result.exception)
 
 
-def test_a_model_is_not_written_over(tmp_path: Path) -> None:
+def test_export_refuses_to_overwrite_the_model(tmp_path: Path) -> None:
     """Passing the model's path as the output must not destroy the model."""
     model = tmp_path / "model.safetensors"
     model.write_bytes(b"the only copy")
-    ran = CliRunner().invoke(cli, ["export", "--onnx", str(model), str(model)])
-    assert isinstance(ran.exception, SpecError) and "is not an .onnx file" in str(ran.exception)
+    result = CliRunner().invoke(cli, ["export", "--onnx", str(model), str(model)])
+    assert isinstance(result.exception, SpecError) and "is not an .onnx file" in str(result.exception)
     assert model.read_bytes() == b"the only copy"
 
 
-def test_without_onnx_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_onnx_error_names_the_extra(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     from gossip.models.onnx import to_onnx
 
     monkeypatch.setitem(sys.modules, "onnx", None)
@@ -153,7 +153,7 @@ def test_without_onnx_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch, t
 
 
 @pytest.mark.slow
-def test_nobody_else_needs_onnx() -> None:
+def test_importing_gossip_does_not_import_onnx() -> None:
     """The command line, and every way to use a model, load without it."""
     code = "import sys, gossip.cli, gossip.commands.evaluate, gossip.models.onnx; sys.exit('onnx' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code]).returncode == 0

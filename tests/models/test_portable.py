@@ -29,12 +29,12 @@ X = np.abs(np.random.default_rng(1).standard_normal(DIM, np.float32))  # varianc
 FILE = pack(LAYERS, CLASSES, (0.4, 0.5), (0.2, 1.0), X, b'{"name":"bars"}')
 
 
-def reads(path: Path, data: bytes) -> PortableModel:
+def write_and_read(path: Path, data: bytes) -> PortableModel:
     path.write_bytes(data)
     return read(path)
 
 
-def changed(change: Callable[[dict[str, Any]], object], data: bytes = FILE) -> bytes:
+def with_changed_header(change: Callable[[dict[str, Any]], object], data: bytes = FILE) -> bytes:
     """Return the file's bytes after applying `change` to its JSON header."""
     (length,) = struct.unpack_from("<Q", data)
     header = json.loads(data[8 : 8 + length])
@@ -44,87 +44,96 @@ def changed(change: Callable[[dict[str, Any]], object], data: bytes = FILE) -> b
 
 
 @pytest.mark.parametrize("preset", PRESETS)
-def test_every_preset_comes_back_as_it_was(tmp_path: Path, preset: str) -> None:
+def test_every_preset_round_trips(tmp_path: Path, preset: str) -> None:
     """The file alone restores the layers, classes, normalisation and parameters."""
     layers = resolve_layers(preset_layers(preset), (32, 32, 3), 10)
     x = build_model(layers, (0.4,) * 3, (1,) * 3).init(3)
     classes = [f"class {number}" for number in range(10)]
-    found = reads(tmp_path / "model", pack(layers, classes, (0.4, 0.1, 0.3), (1, 0.5, 0.7), x))
-    assert found.layers == layers and found.classes == tuple(classes)
-    assert (found.mean, found.std, found.spec) == ((0.4, 0.1, 0.3), (1, 0.5, 0.7), b"")
-    assert found.x.tobytes() == x.tobytes()
+    loaded_model = write_and_read(tmp_path / "model", pack(layers, classes, (0.4, 0.1, 0.3), (1, 0.5, 0.7), x))
+    assert loaded_model.layers == layers and loaded_model.classes == tuple(classes)
+    assert (loaded_model.mean, loaded_model.std, loaded_model.spec) == ((0.4, 0.1, 0.3), (1, 0.5, 0.7), b"")
+    assert loaded_model.x.tobytes() == x.tobytes()
 
 
-def test_only_a_file_with_a_backbone_has_the_format_that_earlier_versions_refuse(tmp_path: Path) -> None:
+def test_format_version_rises_only_for_newer_features(tmp_path: Path) -> None:
     layers = resolve_layers(("dense classes",), (1, 1280, 1), 3)
     head = layers, CLASSES, (0,), (0.05,), np.ones(1281 * 3, np.float32)
-    named = pack(*head, dtype="float32", backbone="tiny", backbone_sha256="ab" * 32)
-    found = reads(tmp_path / "model", named)
-    assert (found.backbone, found.backbone_sha256, found.shape) == ("tiny", "ab" * 32, (1, 1280, 1))
-    assert b'"gossip-4"' in named and b'"gossip-3"' in pack(*head, dtype="float32") and b'"gossip-2"' in FILE
+    backbone_file = pack(*head, dtype="float32", backbone="tiny", backbone_sha256="ab" * 32)
+    loaded_model = write_and_read(tmp_path / "model", backbone_file)
+    assert (loaded_model.backbone, loaded_model.backbone_sha256, loaded_model.shape) == (
+        "tiny",
+        "ab" * 32,
+        (1, 1280, 1),
+    )
+    assert b'"gossip-4"' in backbone_file and b'"gossip-3"' in pack(*head, dtype="float32") and b'"gossip-2"' in FILE
     assert b"backbone" not in FILE + pack(*head, dtype="float32")
 
 
-def test_what_it_says_is_enough_to_use_it(tmp_path: Path) -> None:
+def test_loaded_model_gives_same_predictions(tmp_path: Path) -> None:
     images = np.random.default_rng(2).integers(0, 256, (40, 5, 5, 2), np.uint8)
     labels = np.zeros(40, np.uint8)
     before = build_model(LAYERS, (0.4, 0.5), (0.2, 1.0)).evaluate(X, images, labels)
-    found = reads(tmp_path / "model", FILE)
-    after = found.build().evaluate(found.x, images, labels)
+    loaded_model = write_and_read(tmp_path / "model", FILE)
+    after = loaded_model.build().evaluate(loaded_model.x, images, labels)
     assert after.loss == before.loss and np.array_equal(after.predictions, before.predictions)
 
 
-def test_it_is_a_safetensors_file_like_any_other(tmp_path: Path) -> None:
+def test_file_is_compatible_with_safetensors_library(tmp_path: Path) -> None:
     """Other tools can read the tensors by name, and rewrite them in any order if they keep our metadata."""
     tensors = safetensors.numpy.load(FILE)
     assert {name: tensor.shape for name, tensor in tensors.items()} == {
         name: slot.shape for name, slot in layout_of(LAYERS).items()
     }
     metadata = json.loads(FILE[8 : 8 + struct.unpack_from("<Q", FILE)[0]])["__metadata__"]
-    theirs = safetensors.numpy.save(dict(sorted(tensors.items(), reverse=True)), metadata)
-    assert reads(tmp_path / "model", theirs).x.tobytes() == X.tobytes()
+    resaved_file = safetensors.numpy.save(dict(sorted(tensors.items(), reverse=True)), metadata)
+    assert write_and_read(tmp_path / "model", resaved_file).x.tobytes() == X.tobytes()
 
 
-def test_the_columns_of_a_table(tmp_path: Path) -> None:
+def test_table_columns_round_trip_unless_too_many(tmp_path: Path) -> None:
     """Columns that would exceed the header's size limit are left out, so that the file stays readable."""
     columns = (("log(price)", -1.5, 0.1 + 0.2), ('größe = "L"', 0.0, 1.0))
-    written = pack(LAYERS, CLASSES, (0.4, 0.5), (0.2, 1.0), X, columns=columns, label="sort")
-    found = reads(tmp_path / "model", written)
-    assert (found.columns, found.label) == (columns, "sort")
+    file_bytes = pack(LAYERS, CLASSES, (0.4, 0.5), (0.2, 1.0), X, columns=columns, label="sort")
+    loaded_model = write_and_read(tmp_path / "model", file_bytes)
+    assert (loaded_model.columns, loaded_model.label) == (columns, "sort")
     layers = resolve_layers(("dense classes",), (40, 1000, 1), 2)
     x = np.zeros(2 * 40_000 + 2, np.float32)
-    many = [(f"gene {number}", 0.1 + 0.2, 1 / 0.3) for number in range(40_000)]
-    assert reads(tmp_path / "model", pack(layers, "ab", (0.5,), (1,), x, columns=many)).columns == ()
-    some = tuple(many[:9000])
-    assert reads(tmp_path / "model", pack(layers, "ab", (0.5,), (1,), x, columns=some)).columns == some
+    too_many_columns = [(f"gene {number}", 0.1 + 0.2, 1 / 0.3) for number in range(40_000)]
+    assert (
+        write_and_read(tmp_path / "model", pack(layers, "ab", (0.5,), (1,), x, columns=too_many_columns)).columns == ()
+    )
+    fitting_columns = tuple(too_many_columns[:9000])
+    assert (
+        write_and_read(tmp_path / "model", pack(layers, "ab", (0.5,), (1,), x, columns=fitting_columns)).columns
+        == fitting_columns
+    )
 
 
-def test_the_first_format_is_read(tmp_path: Path) -> None:
+def test_format_1_is_still_readable(tmp_path: Path) -> None:
     """Format 1 describes the model only through the experiment's canonical form, and has no digest."""
     recipe = {"shape": [5, 5, 2], "classes": CLASSES, "mean": [0.4, 0.5], "std": [0.2, 1.0], "name": "bars"}
     spec = json.dumps({"layers": [layer.text for layer in LAYERS], "recipe": recipe, "seed": 1})
     data = safetensors.numpy.save(safetensors.numpy.load(FILE), {"format": "gossip-1", "spec": spec})
-    found = reads(tmp_path / "model", data)
-    assert found.layers == LAYERS and found.x.tobytes() == X.tobytes() and found.std == (0.2, 1.0)
+    loaded_model = write_and_read(tmp_path / "model", data)
+    assert loaded_model.layers == LAYERS and loaded_model.x.tobytes() == X.tobytes() and loaded_model.std == (0.2, 1.0)
 
 
 def _set(path: str, value: Any) -> Callable[[dict[str, Any]], None]:
     def change(header: dict[str, Any]) -> None:
-        *way, last = path.split("/")
-        for step in way:
-            header = header[step]
+        *parents, last = path.split("/")
+        for key in parents:
+            header = header[key]
         header[last] = value
 
     return change
 
 
-def _describe(**facts: Any) -> bytes:
-    described = json.loads(json.loads(FILE[8 : 8 + struct.unpack_from("<Q", FILE)[0]])["__metadata__"]["model"])
-    return changed(_set("__metadata__/model", json.dumps(described | facts)))
+def _with_description(**overrides: Any) -> bytes:
+    description = json.loads(json.loads(FILE[8 : 8 + struct.unpack_from("<Q", FILE)[0]])["__metadata__"]["model"])
+    return with_changed_header(_set("__metadata__/model", json.dumps(description | overrides)))
 
 
-LENGTH = 8 + struct.unpack_from("<Q", FILE)[0]
-BAD = {
+DATA_OFFSET = 8 + struct.unpack_from("<Q", FILE)[0]
+BAD_FILES = {
     "empty": (b"", "not a safetensors file"),
     "a picture": (b"\x89PNG\r\n\x1a\n" + bytes(100), "not a safetensors file"),
     "a list": (struct.pack("<Q", 2) + b"[]", "not a safetensors file"),
@@ -134,51 +143,69 @@ BAD = {
     "huge header": (struct.pack("<Q", 2**60) + FILE[8:], "its header claims 1,152,921,504,606,846,976 bytes"),
     "deep header": (struct.pack("<Q", 2 * 10**5) + b'{"a":' + b"[" * 2 * 10**5, "its header is no JSON"),
     "no metadata": (safetensors.numpy.save({"a": X}), "not a model of gossip"),
-    "newer": (changed(_set("__metadata__/format", "gossip-5")), "written by a newer gossip in format 5.*update gossip"),
-    "strange format": (changed(_set("__metadata__/format", "gossip-²")), "not a model of gossip"),
+    "newer": (
+        with_changed_header(_set("__metadata__/format", "gossip-5")),
+        "written by a newer gossip in format 5.*update gossip",
+    ),
+    "strange format": (with_changed_header(_set("__metadata__/format", "gossip-²")), "not a model of gossip"),
     "lying shape": (
-        changed(_set("0.conv.weight/shape", [2, 3, 3, 3])),
+        with_changed_header(_set("0.conv.weight/shape", [2, 3, 3, 3])),
         r"0.conv.weight is said to be F32\[2, 3, 3, 3\], its layer needs F32\[2, 3, 3, 2\]",
     ),
-    "other numbers": (changed(_set("0.conv.bias/dtype", "F64")), r"0.conv.bias is said to be F64\[2\]"),
-    "no entry": (changed(lambda header: header.pop("0.conv.bias")), "its layers need 0.conv.bias"),
-    "one too many": (changed(_set("9.conv.bias", {})), "'9.conv.bias', which none of its layers has"),
-    "wrong entry": (changed(_set("0.conv.bias", [])), "0.conv.bias is said to be"),
-    "lying offsets": (changed(_set("0.conv.bias/data_offsets", [0, 2**62])), "0.conv.bias does not lie where"),
-    "overlap": (changed(_set("0.conv.bias/data_offsets", [0, 8])), "overlap or leave gaps"),
-    "larger layers": (_describe(layers=["dense 16000000", "dense classes"], input=[1, 1, 2]), "need 0.dense.weight"),
-    "no such layers": (_describe(layers=["convolve"]), 'do not fit together: layer 1 "convolve": unknown layer'),
-    "no parameters": (_describe(layers=["relu", "maxpool 5"]), "do not fit together"),
-    "no classes": (_describe(classes=["one"]), "cannot be read"),
-    "no deviation": (_describe(std=[0, 1]), "a std above 0"),
-    "no range": (_describe(columns=[["a", 1, 1]]), "columns that each have a finite range"),
-    "more columns than pixels": (_describe(columns=[["a", 0, 1]] * 51), "51 columns, expected at most one for each"),
-    "a backbone without its checksum": (_describe(backbone="tiny"), "backbone and backbone_sha256 together"),
-    "mean of grey": (_describe(mean=[0.5]), "one number per channel"),
-    "another text": (_describe(mean=[0.5, 0.5]), "do not match its digest"),
+    "other numbers": (with_changed_header(_set("0.conv.bias/dtype", "F64")), r"0.conv.bias is said to be F64\[2\]"),
+    "no entry": (with_changed_header(lambda header: header.pop("0.conv.bias")), "its layers need 0.conv.bias"),
+    "one too many": (with_changed_header(_set("9.conv.bias", {})), "'9.conv.bias', which none of its layers has"),
+    "wrong entry": (with_changed_header(_set("0.conv.bias", [])), "0.conv.bias is said to be"),
+    "lying offsets": (
+        with_changed_header(_set("0.conv.bias/data_offsets", [0, 2**62])),
+        "0.conv.bias does not lie where",
+    ),
+    "overlap": (with_changed_header(_set("0.conv.bias/data_offsets", [0, 8])), "overlap or leave gaps"),
+    "larger layers": (
+        _with_description(layers=["dense 16000000", "dense classes"], input=[1, 1, 2]),
+        "need 0.dense.weight",
+    ),
+    "no such layers": (
+        _with_description(layers=["convolve"]),
+        'do not fit together: layer 1 "convolve": unknown layer',
+    ),
+    "no parameters": (_with_description(layers=["relu", "maxpool 5"]), "do not fit together"),
+    "no classes": (_with_description(classes=["one"]), "cannot be read"),
+    "no deviation": (_with_description(std=[0, 1]), "a std above 0"),
+    "no range": (_with_description(columns=[["a", 1, 1]]), "columns that each have a finite range"),
+    "more columns than pixels": (
+        _with_description(columns=[["a", 0, 1]] * 51),
+        "51 columns, expected at most one for each",
+    ),
+    "a backbone without its checksum": (_with_description(backbone="tiny"), "backbone and backbone_sha256 together"),
+    "mean of grey": (_with_description(mean=[0.5]), "one number per channel"),
+    "another text": (_with_description(mean=[0.5, 0.5]), "do not match its digest"),
     "another number": (FILE[:-4] + struct.pack("<f", 3.25), "do not match its digest"),
     "not a number": (FILE[:-4] + struct.pack("<f", np.nan), "2.batchnorm.variance is not finite"),
-    "infinite": (FILE[:LENGTH] + struct.pack("<f", np.inf) + FILE[LENGTH + 4 :], "0.conv.weight is not finite"),
+    "infinite": (
+        FILE[:DATA_OFFSET] + struct.pack("<f", np.inf) + FILE[DATA_OFFSET + 4 :],
+        "0.conv.weight is not finite",
+    ),
 }
 
 
-@pytest.mark.parametrize("name", BAD)
-def test_a_bad_file_gets_one_sentence(tmp_path: Path, name: str) -> None:
+@pytest.mark.parametrize("name", BAD_FILES)
+def test_bad_file_raises_one_line_error(tmp_path: Path, name: str) -> None:
     """The error names the file and the problem, before any memory is allocated for sizes that the file claims."""
-    data, expected = BAD[name]
+    data, expected = BAD_FILES[name]
     with pytest.raises(SpecError, match=expected) as caught:
-        reads(tmp_path / "model", data)
+        write_and_read(tmp_path / "model", data)
     assert str(caught.value).startswith(f"{tmp_path / 'model'}: ") and "\n" not in str(caught.value)
 
 
-def test_what_is_no_file(tmp_path: Path) -> None:
+def test_read_refuses_paths_that_are_not_regular_files(tmp_path: Path) -> None:
     for path in (tmp_path, tmp_path / "none", Path("/dev/zero")):
         with pytest.raises(SpecError, match="no such file"):
             read(path)
 
 
 @pytest.mark.posix("sparse files")
-def test_a_header_as_long_as_allowed_is_all_that_is_read(tmp_path: Path) -> None:
+def test_oversized_header_is_refused_without_reading_the_file(tmp_path: Path) -> None:
     """A sparse file of a terabyte is refused at once."""
     path = tmp_path / "model"
     with path.open("wb") as file:
@@ -191,30 +218,33 @@ def test_a_header_as_long_as_allowed_is_all_that_is_read(tmp_path: Path) -> None
 def is_harmless(path: Path, data: bytes) -> bool:
     """Return whether reading `data` either raises SpecError or gives the original model."""
     try:
-        found = reads(path, data)
+        loaded_model = write_and_read(path, data)
     except SpecError:
         return True
-    return found.x.tobytes() == X.tobytes() and (found.layers, found.classes) == (LAYERS, CLASSES)
+    return loaded_model.x.tobytes() == X.tobytes() and (loaded_model.layers, loaded_model.classes) == (LAYERS, CLASSES)
 
 
 @pytest.mark.slow
-def test_no_single_byte_makes_it_another_model(tmp_path: Path) -> None:
+def test_single_byte_corruption_never_loads_a_different_model(tmp_path: Path) -> None:
     """Flips bits in each byte in turn, and truncates the file at every position."""
     path = tmp_path / "model"
-    for at, bits in zip(range(len(FILE)), itertools.cycle((1, 128, 1, 255)), strict=False):
-        assert is_harmless(path, FILE[:at] + bytes([FILE[at] ^ bits]) + FILE[at + 1 :]), (at, bits)
+    for position, bits in zip(range(len(FILE)), itertools.cycle((1, 128, 1, 255)), strict=False):
+        assert is_harmless(path, FILE[:position] + bytes([FILE[position] ^ bits]) + FILE[position + 1 :]), (
+            position,
+            bits,
+        )
     for end in range(len(FILE)):
         with pytest.raises(SpecError):
-            reads(path, FILE[:end])
+            write_and_read(path, FILE[:end])
 
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.data())
-def test_no_damage_makes_it_another_model(tmp_path: Path, data: st.DataObject) -> None:
+def test_random_corruption_never_loads_a_different_model(tmp_path: Path, data: st.DataObject) -> None:
     """Random ranges of the file are removed, duplicated, moved or overwritten."""
     damaged = FILE
     for _ in range(data.draw(st.integers(1, 3))):
-        start, end, at = sorted(data.draw(st.tuples(*[st.integers(0, len(damaged))] * 3)))
+        start, end, position = sorted(data.draw(st.tuples(*[st.integers(0, len(damaged))] * 3)))
         piece = data.draw(st.binary(max_size=20) | st.sampled_from([damaged[start:end], b"0", b"}", b'"', b"]"]))
-        damaged = damaged[:start] + piece + damaged[data.draw(st.sampled_from([start, end, at])) :]
+        damaged = damaged[:start] + piece + damaged[data.draw(st.sampled_from([start, end, position])) :]
     assert is_harmless(tmp_path / "model", damaged)

@@ -27,17 +27,17 @@ SHAPE, CLASSES = (8, 8, 3), 5
 
 
 @pytest.fixture(autouse=True)
-def _always_shared(monkeypatch: pytest.MonkeyPatch) -> None:
+def _always_use_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use several threads even for the short steps of these tests."""
     monkeypatch.setattr(models, "SHARED_PRODUCTS", 0)
 
 
-def model_of(chain: str, threads: int) -> Model:
+def make_model(chain: str, threads: int) -> Model:
     layers = resolve_layers(CHAINS[chain], SHAPE, CLASSES)
     return build_model(layers, (0.5,) * 3, (0.3,) * 3, batch=80, threads=threads)
 
 
-def gradient_of(model: Model, batch: int) -> tuple[float, np.ndarray]:
+def loss_and_gradient(model: Model, batch: int) -> tuple[float, np.ndarray]:
     rng = np.random.default_rng(batch)
     images, labels = rng.integers(0, 256, (batch, *SHAPE), np.uint8), rng.integers(0, CLASSES, batch, np.uint8)
     gradient = np.full(model.dim, np.nan, np.float32)
@@ -48,26 +48,29 @@ def gradient_of(model: Model, batch: int) -> tuple[float, np.ndarray]:
 @pytest.mark.parametrize("batch", [1, 16, 17, 40, 80])
 @pytest.mark.parametrize("threads", [2, 3, 5])
 @pytest.mark.parametrize("chain", CHAINS)
-def test_a_team_computes_what_one_thread_does(chain: str, threads: int, batch: int) -> None:
+def test_multi_threaded_gradient_matches_single_threaded(chain: str, threads: int, batch: int) -> None:
     """Batch normalisation too: its statistics are those of the whole batch, not of a thread's part."""
-    alone, together = gradient_of(model_of(chain, 1), batch), gradient_of(model_of(chain, threads), batch)
-    assert together[0] == pytest.approx(alone[0], rel=1e-6)
-    assert np.linalg.norm(together[1] - alone[1]) <= 2e-6 * np.linalg.norm(alone[1])
+    single_threaded, multi_threaded = (
+        loss_and_gradient(make_model(chain, 1), batch),
+        loss_and_gradient(make_model(chain, threads), batch),
+    )
+    assert multi_threaded[0] == pytest.approx(single_threaded[0], rel=1e-6)
+    assert np.linalg.norm(multi_threaded[1] - single_threaded[1]) <= 2e-6 * np.linalg.norm(single_threaded[1])
 
 
 @pytest.mark.parametrize("chain", CHAINS)
-def test_a_team_gives_the_same_bits_every_time(chain: str) -> None:
+def test_multi_threaded_gradient_is_bitwise_reproducible(chain: str) -> None:
     """Partial sums are added in the order of the threads, whichever finishes first."""
-    model = model_of(chain, 3)
-    loss, gradient = gradient_of(model, 70)
+    model = make_model(chain, 3)
+    loss, gradient = loss_and_gradient(model, 70)
     for _ in range(50):
-        again = gradient_of(model, 70)
-        assert again[0] == loss and np.array_equal(again[1], gradient)
+        repeat = loss_and_gradient(model, 70)
+        assert repeat[0] == loss and np.array_equal(repeat[1], gradient)
 
 
-def test_a_team_that_slept_wakes_up() -> None:
+def test_sleeping_helpers_never_miss_a_step() -> None:
     """Helpers go to sleep soon after a step. Thousands of randomly timed steps try to hit that transition."""
-    model, rng = model_of("dense", 4), np.random.default_rng(2)
+    model, rng = make_model("dense", 4), np.random.default_rng(2)
     images, labels = rng.integers(0, 256, (64, *SHAPE), np.uint8), rng.integers(0, CLASSES, 64, np.uint8)
     x, gradient = model.init(1), np.empty(model.dim, np.float32)
     pauses = rng.integers(0, 3000, 2000)
@@ -76,13 +79,13 @@ def test_a_team_that_slept_wakes_up() -> None:
         sum(range(pause))  # a short delay, during which helpers spin or go to sleep
 
 
-def wait_while(holds: Callable[[], bool]) -> None:
-    """Poll until `holds` is false. Changes to the shared flags raise no event to wait for."""
-    while holds():
+def wait_while(condition: Callable[[], bool]) -> None:
+    """Poll until `condition` is false. Changes to the shared flags raise no event to wait for."""
+    while condition():
         time.sleep(0.0005)
 
 
-class Drowsy(threading.Semaphore):
+class LateSemaphore(threading.Semaphore):
     """A semaphore whose waiter wakes only after step number `step` is over, as on a busy machine."""
 
     def __init__(self, flags: np.ndarray, step: int) -> None:
@@ -95,24 +98,24 @@ class Drowsy(threading.Semaphore):
         return True
 
 
-def test_who_wakes_late_for_a_step_without_it_takes_part_in_the_next() -> None:
+def test_helper_that_wakes_late_joins_next_step_once() -> None:
     """The helper oversleeps a step that does not need it. It must not run the next step twice."""
-    expected, model = gradient_of(model_of("dense", 1), 48)[1], model_of("dense", 3)
+    expected, model = loss_and_gradient(make_model("dense", 1), 48)[1], make_model("dense", 3)
     assert model._team is not None
     shared = model._team._shared
-    shared.wakers[2] = Drowsy(shared.flags, step=2)
-    gradient_of(model, 48)
+    shared.wakers[2] = LateSemaphore(shared.flags, step=2)
+    loss_and_gradient(model, 48)
     wait_while(lambda: not shared.flags[team.PARKED + 2])
     for threads in (2, *[3] * 20):
         model.use_threads(threads)
-        assert np.linalg.norm(gradient_of(model, 48)[1] - expected) <= 2e-6 * np.linalg.norm(expected)
+        assert np.linalg.norm(loss_and_gradient(model, 48)[1] - expected) <= 2e-6 * np.linalg.norm(expected)
 
 
-def test_helpers_go_home_with_their_model() -> None:
+def test_helper_threads_exit_when_model_is_deleted() -> None:
     """Building many models must not leak threads."""
     before = set(threading.enumerate())
-    model = model_of("dense", 3)
-    gradient_of(model, 64)
+    model = make_model("dense", 3)
+    loss_and_gradient(model, 64)
     helpers = set(threading.enumerate()) - before
     assert len(helpers) == 2
     del model
@@ -125,7 +128,7 @@ def test_helpers_go_home_with_their_model() -> None:
 @pytest.mark.parametrize("threads", [1, 2, 3])
 def test_a_smaller_team_normalises_over_the_whole_batch_too(threads: int) -> None:
     """A node gives up threads when others start on its machine, so each thread gets more of the batch."""
-    model = model_of("normalised", 4)
+    model = make_model("normalised", 4)
     model.use_threads(threads)
-    alone, together = gradient_of(model_of("normalised", 1), 80), gradient_of(model, 80)
-    assert np.linalg.norm(together[1] - alone[1]) <= 2e-6 * np.linalg.norm(alone[1])
+    single_threaded, multi_threaded = loss_and_gradient(make_model("normalised", 1), 80), loss_and_gradient(model, 80)
+    assert np.linalg.norm(multi_threaded[1] - single_threaded[1]) <= 2e-6 * np.linalg.norm(single_threaded[1])

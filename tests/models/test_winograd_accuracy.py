@@ -20,14 +20,14 @@ from gossip.models.layout import layout_of
 
 
 @pytest.mark.parametrize(("channels", "filters"), [(16, 16), (64, 32), (32, 256)])
-def test_what_is_measured_is_rounding(channels: int, filters: int) -> None:
+def test_measured_error_is_at_rounding_level(channels: int, filters: int) -> None:
     """The error must be well below the limit, to be safe on other CPUs, and above 0, or nothing was measured."""
     link()
     for m, error_max in winograd_accuracy.ERROR_MAX.items():
         assert 1e-8 < winograd_accuracy.error(m, channels, filters) < error_max / 3
 
 
-def test_measuring_costs_little() -> None:
+def test_error_measurement_is_fast() -> None:
     """It happens at the start of every process, for each pair of channels and filters: 20 ms at most."""
     link()
     winograd_accuracy.error(4, 16, 16)
@@ -45,9 +45,7 @@ def test_measuring_costs_little() -> None:
         ({4: float("nan"), 2: float("inf")}, 0),
     ],
 )
-def test_the_largest_that_is_near_enough_is_used(
-    errors: dict[int, float], chosen: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_largest_accurate_m_is_chosen(errors: dict[int, float], chosen: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The choice is recorded for each convolution, and never exceeds the requested maximum."""
     monkeypatch.setattr(winograd_accuracy, "error", lambda m, channels, filters: errors[m])
     winograd_accuracy.trusted.cache_clear()
@@ -61,11 +59,11 @@ def test_the_largest_that_is_near_enough_is_used(
 
 
 @pytest.mark.slow
-def test_a_poisoned_transform_is_caught(tmp_path: Path) -> None:
+def test_corrupted_transform_falls_back_to_smaller_m(tmp_path: Path) -> None:
     """An error of 0.001 in one of 36 entries would silently degrade training. The test recompiles the kernels."""
     here = Path(__file__).parent
     shutil.copytree(here.parents[1] / "gossip", tmp_path / "gossip", ignore=shutil.ignore_patterns("__pycache__"))
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
-    done = subprocess.run([sys.executable, here / "poisoned.py"], env=environment, capture_output=True, text=True)
-    chosen, error = done.stdout.split()
-    assert chosen == "2" and 1e-4 < float(error) < np.inf, done.stderr[-2000:]
+    process = subprocess.run([sys.executable, here / "poisoned.py"], env=environment, capture_output=True, text=True)
+    chosen, error = process.stdout.split()
+    assert chosen == "2" and 1e-4 < float(error) < np.inf, process.stderr[-2000:]
