@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from gossip.kernels.compiling import kernel
-from gossip.kernels.momentum import key_of, mixed
+from gossip.kernels.momentum import key_of, splitmix64
 
 GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
@@ -32,7 +32,7 @@ def augment(images, indices, is_flipped, margin, border, key, step, out):
     pixels, out_pixels = images.reshape(-1), out.reshape(-1)
     shift_count = np.uint64(2 * margin + 1)
     for i in range(indices.size):
-        draw = draw_of(key, step, i)
+        draw = sample_random_bits(key, step, i)
         shift_y = np.int64((draw >> np.uint64(32)) % shift_count) - margin
         shift_x = np.int64((draw & np.uint64(0xFFFFFFFF)) % shift_count) - margin
         is_mirrored = is_flipped and (draw >> np.uint64(63)) == np.uint64(1)
@@ -74,6 +74,6 @@ def mirror(row, start, width, channels):
 
 
 @kernel
-def draw_of(key, step, i):
+def sample_random_bits(key, step, i):
     """Return 64 random bits for sample `i` of a step."""
-    return mixed(key_of(key, step) + GOLDEN * np.uint64(i + 1))
+    return splitmix64(key_of(key, step) + GOLDEN * np.uint64(i + 1))

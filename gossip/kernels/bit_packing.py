@@ -49,14 +49,14 @@ def gather(word):
 
 
 @kernel
-def plane_of(word, bit):
+def to_plane(word, bit):
     """Collect bit number `bit` from each of the eight bytes of a uint64."""
     return gather((word >> np.uint64(bit)) & _ONES)
 
 
 @kernel
 def from_plane(byte, bit):
-    """The inverse of `plane_of`; the other bits of the eight bytes are 0."""
+    """The inverse of `to_plane`; the other bits of the eight bytes are 0."""
     return _SPREAD[byte] << np.uint64(bit)
 
 
@@ -79,7 +79,7 @@ def pack(levels, planes, signs):
         magnitudes = (words[byte] ^ (is_negative * _BYTE)) + is_negative  # two's complement, in each byte
         nonzero, negative = np.uint64(0), gather(is_negative)
         for bit in range(planes.shape[0]):
-            plane = plane_of(magnitudes, bit)
+            plane = to_plane(magnitudes, bit)
             planes[bit, byte] = plane
             nonzero |= plane
         low_mask, high_mask = nonzero & _NIBBLE, nonzero >> _FOUR
@@ -145,7 +145,7 @@ def split(symbols, planes):
     words = symbols.view(np.uint64)
     for byte in range(words.size):
         for bit in range(planes.shape[0]):
-            planes[bit, byte] = plane_of(words[byte], bit)
+            planes[bit, byte] = to_plane(words[byte], bit)
 
 
 @kernel

@@ -32,7 +32,7 @@ from numba.core.runtime import rtsys
 from gossip.kernels.cache_folder import find_folder, say_what_it_costs, shared_folder
 
 SOURCES = hashlib.sha256(b"".join(path.read_bytes() for path in sorted(Path(__file__).parent.glob("*.py")))).hexdigest()
-BESIDE_THE_SOURCE = Path(__file__).parent / "__pycache__"
+PREBUILT_CACHE = Path(__file__).parent / "__pycache__"
 # Cache files may belong to another user, fail on a full disk, or be truncated by a power failure.
 CACHE_ERRORS = (OSError, EOFError, pickle.UnpicklingError)
 
@@ -129,7 +129,7 @@ class CacheFile(IndexDataCacheFile):
 
     def __init__(self, cache_path, filename_base, source_stamp) -> None:
         super().__init__(cache_path, filename_base, source_stamp)
-        self._prebuilt = IndexDataCacheFile(BESIDE_THE_SOURCE, filename_base, source_stamp)
+        self._prebuilt = IndexDataCacheFile(PREBUILT_CACHE, filename_base, source_stamp)
 
     def load(self, key):
         """The machine code from the cache, or from beside the source.

@@ -11,20 +11,20 @@ loop. At the image's border only the part of the kernel inside the image is comp
 from __future__ import annotations
 
 from gossip.kernels.compiling import kernel, shared
-from gossip.kernels.dense import add_gradient, even
+from gossip.kernels.dense import add_gradient, balanced_tile_rows
 from gossip.kernels.lanes import LANES, POINTER, add, ahead, load, store, sum_lanes, transpose, where_positive, zeros
 from gossip.kernels.table import LAYER, fields
 from gossip.kernels.tile import ADD, BIASES, PLAIN, SIZE, VECTORS, ZEROS, multiply
 
 
 @kernel
-def inside(start, count, size):
+def clip_to_image(start, count, size):
     """Return (first, end), the indices i in range(count) for which start + i lies in range(size)."""
     return max(0, -start), min(count, size - start)
 
 
 @shared(LAYER, POINTER, POINTER)
-def turn_weights(row, weights, flipped):
+def flip_weights(row, weights, flipped):
     """Flip and transpose the weights: flipped[c, row, column, o] = weights[o, -1 - row, -1 - column, c].
 
     With stride 1, the backward pass is a convolution of the output gradients with the flipped weights.
@@ -46,15 +46,15 @@ def convolve(
 ):  # fmt: skip
     """outputs[y, x, o] = sum over k of weights[o, k] * inputs[patch of (y, x), k]; start, finish: see tile.py."""
     filter_size = kernel_size * kernel_size * channels
-    tile_height = even(out_channels)
+    tile_height = balanced_tile_rows(out_channels)
     for group in range(0, groups, VECTORS):
         vectors = min(VECTORS, groups - group)
         for y in range(out_height):
             top = y * stride - padding
-            row_first, row_end = inside(top, kernel_size, height)
+            row_first, row_end = clip_to_image(top, kernel_size, height)
             for x in range(out_width):
                 left = x * stride - padding
-                column_first, column_end = inside(left, kernel_size, width)
+                column_first, column_end = clip_to_image(left, kernel_size, width)
                 corner = ((top + row_first) * width + left + column_first) * channels
                 patch = ahead(inputs, group * group_stride + corner * LANES)
                 tap = (row_first * kernel_size + column_first) * channels
@@ -96,7 +96,7 @@ def _finish_pixel(rows, vectors, group_stride, init_mode, finish, target, mask):
 def _strided_backward(layer, start, finish, groups, group_stride, flipped, output_grads, inputs, input_grads):
     """Compute the input gradients for any stride, by summing over the kernel taps that cover each pixel."""
     taps = layer.kernel * layer.kernel
-    tile_height = even(layer.channels)
+    tile_height = balanced_tile_rows(layer.channels)
     for group in range(0, groups, VECTORS):
         vectors = min(VECTORS, groups - group)
         for y in range(layer.height):
@@ -131,7 +131,7 @@ def _strided_backward(layer, start, finish, groups, group_stride, flipped, outpu
 
 @shared(LAYER, *(SIZE,) * 4, *(POINTER,) * 4)
 def conv_backward(row, start, finish, groups, group_stride, flipped, output_grads, inputs, input_grads):
-    """Compute the input gradients, with weights from `turn_weights`. `finish` is PLAIN, or MASKED by the inputs."""
+    """Compute the input gradients, with weights from `flip_weights`. `finish` is PLAIN, or MASKED by the inputs."""
     layer = fields(row)
     if layer.stride == 1:
         convolve(
@@ -179,7 +179,7 @@ def conv_gradient(layer_row, groups, group_stride, inputs, output_grads, weight_
     row_size = layer.width * layer.channels
     length = 2 * overhang + -(-row_size // LANES) * LANES
     edge_buffer = ahead(scratch, length * LANES)
-    tile_height = even(layer.out_channels)
+    tile_height = balanced_tile_rows(layer.out_channels)
     out_row = layer.out_width * layer.out_channels * LANES
     for group in range(groups):
         for y in range(layer.height):

@@ -14,7 +14,7 @@ from gossip.kernels.tile import ADD, BIASES, PLAIN, ROWS, SIZE, VECTORS, ZEROS, 
 
 
 @kernel
-def even(count):
+def balanced_tile_rows(count):
     """Return a tile height that splits `count` rows evenly: 10 rows become 5 and 5, not 8 and 2."""
     tiles = -(-count // ROWS)
     return -(-count // tiles)
@@ -61,7 +61,7 @@ def dense_forward(row, finish, groups, group_stride, weights, biases, inputs, ou
     outputs[o] = biases[o] + sum over k of weights[o, k] * inputs[k]; finish: PLAIN or RELU.
     """
     layer = fields(row)
-    height = even(layer.out_channels)
+    height = balanced_tile_rows(layer.out_channels)
     for first in range(0, layer.out_channels, height):
         rows = min(height, layer.out_channels - first)
         for group in range(0, groups, VECTORS):
@@ -81,7 +81,7 @@ def dense_backward(row, start, finish, groups, group_stride, weights, output_gra
     input_grads[k] = sum over o of weights[o, k] * output_grads[o]; finish: PLAIN, or MASKED by the inputs.
     """
     layer = fields(row)
-    height = even(layer.channels)
+    height = balanced_tile_rows(layer.channels)
     for first in range(0, layer.channels, height):
         rows = min(height, layer.channels - first)
         for group in range(0, groups, VECTORS):
@@ -110,7 +110,7 @@ def dense_gradient(row, is_first, groups, group_stride, inputs, output_grads, we
             transpose(source, LANES, ahead(scratch, group * LANES * width + first), width)
     edge_buffer = ahead(scratch, groups * LANES * width)
     start = ZEROS if is_first else ADD
-    height = even(layer.out_channels)
+    height = balanced_tile_rows(layer.out_channels)
     for first in range(0, layer.out_channels, height):
         rows = min(height, layer.out_channels - first)
         grads = ahead(output_grads, first * LANES)

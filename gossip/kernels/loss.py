@@ -36,7 +36,7 @@ def sample_loss(logits, classes, lane, label, smoothing, grad_scale, grads):
 
     The largest logit is subtracted first, so that exp cannot overflow.
     """
-    largest = logits[likeliest(logits, classes, lane) * LANES + lane]
+    largest = logits[argmax_class(logits, classes, lane) * LANES + lane]
     total, logit_sum = 0.0, 0.0
     for c in range(classes):
         exponential = math.exp(logits[c * LANES + lane] - largest)
@@ -53,7 +53,7 @@ def sample_loss(logits, classes, lane, label, smoothing, grad_scale, grads):
 
 
 @kernel
-def likeliest(logits, classes, lane):
+def argmax_class(logits, classes, lane):
     """Return the class with the largest logit for the sample in `lane`. Ties go to the first class."""
     best = 0
     for c in range(1, classes):

@@ -16,7 +16,7 @@ import math
 
 import numpy as np
 
-from gossip.kernels.bit_packing import from_plane, plane_of
+from gossip.kernels.bit_packing import from_plane, to_plane
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX, in_blocks
 from gossip.kernels.compiling import kernel
 from gossip.kernels.ranges import CODE_OF_ONE, CODES_PER_OCTAVE, RANGE_CODE_MAX, RANGES
@@ -63,8 +63,8 @@ def quantise(momentum, blocks, key, codes, signs, outer):
             position = momentum[block, c] * inverse_step + dither(draws[c])  # k is its floor
             flags[c] = _POSITIVE * (position >= 0.0) + _OUTER * ((position < -1.0) | (position >= 1.0))
         for byte in range(BLOCK_BYTES):
-            signs[planes_at + byte] = plane_of(flag_words[byte], 0)
-            outer[planes_at + byte] = plane_of(flag_words[byte], 1)
+            signs[planes_at + byte] = to_plane(flag_words[byte], 0)
+            outer[planes_at + byte] = to_plane(flag_words[byte], 1)
 
 
 @kernel
@@ -105,7 +105,7 @@ def mix(momentum, blocks, key, codes, signs, outer):
 @kernel
 def key_of(seed, draw):
     """Derive a distinct uint64 key from a seed and a counter `draw`, both uint64."""
-    return mixed(mixed(seed) + draw * _GOLDEN)
+    return splitmix64(splitmix64(seed) + draw * _GOLDEN)
 
 
 @kernel
@@ -118,7 +118,7 @@ def draw_block(key, block, words):
 @kernel
 def random_word(key, block, word_index):
     """Return 64 random bits for four consecutive coordinates of a block: 16 bits each, starting with the lowest."""
-    return mixed(key + np.uint64(block * (BLOCK // 4) + word_index) * _GOLDEN)
+    return splitmix64(key + np.uint64(block * (BLOCK // 4) + word_index) * _GOLDEN)
 
 
 @kernel
@@ -154,7 +154,7 @@ def largest_magnitude(x):
 
 
 @kernel
-def mixed(word):
+def splitmix64(word):
     """splitmix64's finaliser (Steele, Lea & Flood 2014): uint64 -> uint64 in which every bit depends on every bit."""
     word = (word ^ (word >> _SHIFT_1)) * _MIX_1
     word = (word ^ (word >> _SHIFT_2)) * _MIX_2

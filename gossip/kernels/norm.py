@@ -44,7 +44,7 @@ from gossip.kernels.table import LAYER, fields
 from gossip.kernels.tile import ADD, MASKED, RELU, SIZE
 
 EPSILON = 1e-5
-KEPT, R, D = 7, 5, 6  # the number of rows in `cache`, and the row indices of r and d
+CACHE_ROWS, R, D = 7, 5, 6  # the number of rows in `cache`, and the row indices of r and d
 R_MAX, D_MAX = 3.0, 5.0  # as in the paper: beyond them, running statistics are taken to be out of date
 SUMS = types.CPointer(types.float64)
 
@@ -101,7 +101,7 @@ def batchnorm_begin(row, samples, sums, statistics, statistics_gradient, cache):
 
 
 @shared(LAYER, POINTER, POINTER)
-def batchnorm_recall(row, statistics, cache):
+def batchnorm_use_running(row, statistics, cache):
     """Copy the running statistics to `cache` for evaluation. Variances that exchanges rounded below 0 become 0."""
     layer = fields(row)
     for c in range(layer.channels):

@@ -88,7 +88,7 @@ def move_statistics(x, gradient):
 
 
 @kernel
-def norm_of(segments, gradient):
+def gradient_norm(segments, gradient):
     """The Euclidean norm of the learnt parameters' gradient, summed in float64."""
     total = 0.0
     for row in range(segments.size):
@@ -104,7 +104,7 @@ def clip(segments, gradient, max_norm):
 
     Returns the norm before clipping.
     """
-    norm = norm_of(segments, gradient)
+    norm = gradient_norm(segments, gradient)
     if norm > max_norm:
         factor = np.float32(max_norm / norm)
         for row in range(segments.size):

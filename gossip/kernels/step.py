@@ -18,7 +18,7 @@ import numpy as np
 from gossip.kernels import conv, dense, norm, pool, residual, team
 from gossip.kernels.compiling import kernel
 from gossip.kernels.lanes import LANES, ahead, at, transpose
-from gossip.kernels.loss import likeliest, softmax_loss
+from gossip.kernels.loss import argmax_class, softmax_loss
 from gossip.kernels.table import (
     BATCHNORM,
     CONV,
@@ -28,7 +28,7 @@ from gossip.kernels.table import (
     MEANPOOL,
     SUM,
     fields,
-    row_of,
+    row_address,
 )
 from gossip.kernels.tile import PLAIN, RELU
 from gossip.kernels.winograd import transform_weights, winograd_backward, winograd_forward, winograd_gradient
@@ -39,7 +39,7 @@ class Samples(NamedTuple):
 
     images: np.ndarray  # uint8[n, features], or the bytes of float32[n, features]; C-contiguous
     labels: np.ndarray  # uint16[n]
-    picked: np.ndarray  # int64[batch], rows of `images` and `labels`; not bounds-checked
+    indices: np.ndarray  # int64[batch], rows of `images` and `labels`; not bounds-checked
     scale: np.ndarray  # float32[features]: the model sees images * scale + shift
     shift: np.ndarray
 
@@ -48,14 +48,14 @@ class Workspace(NamedTuple):
     """One thread's working memory, sized by gossip.models.execution_plan. Every step overwrites it."""
 
     values: np.ndarray  # float32[groups, ...], all tensors and their gradients, 16 numbers a feature
-    live: np.ndarray  # float32[groups, 16]: 1 for a sample, 0 for an idle lane
+    lane_mask: np.ndarray  # float32[groups, 16]: 1 for a sample, 0 for an idle lane
     prepared: np.ndarray  # float32: flipped and Winograd-transformed weights, and batch statistics
     scratch: np.ndarray  # float32
     sums: np.ndarray  # float64[2 * channels]
-    me: int  # number of this thread in its team (team.py)
+    rank: int  # number of this thread in its team (team.py)
     size: int  # threads in the team
     flags: np.ndarray  # int64, the team's synchronisation counters
-    board: np.ndarray  # float64[size, 2 * channels], through which the team's threads add up their `sums`
+    partial_sums: np.ndarray  # float64[size, 2 * channels], through which the team's threads add up their `sums`
 
 
 @kernel
@@ -73,11 +73,11 @@ def loss_and_grad(table, x, gradient, samples, smoothing, work):
     prepare(table, x, work.prepared)
     clear(table, gradient)
     loss = 0.0
-    batch = samples.picked.size
+    batch = samples.indices.size
     size = work.values.shape[0] * LANES
     first, end = team.sample_range(batch, work)
     for start in range(first, end, size):
-        micro_batch = samples.picked[start : min(start + size, end)]
+        micro_batch = samples.indices[start : min(start + size, end)]
         gather(samples, micro_batch, work)
         forward(table, x, gradient, micro_batch.size, batch, work)
         loss += softmax_loss(table[-1], samples.labels, micro_batch, smoothing, 1.0 / batch, work.values)
@@ -91,10 +91,10 @@ def loss_and_grad_together(table, x, gradient, helper_gradients, samples, smooth
 
     `helper_gradients`, float32[size - 1, n], holds the partial gradients of the helper threads. Their sum is added to `gradient`.
     """
-    thread_gradient = gradient if work.me == 0 else helper_gradients[work.me - 1]
+    thread_gradient = gradient if work.rank == 0 else helper_gradients[work.rank - 1]
     loss = loss_and_grad(table, x, thread_gradient, samples, smoothing, work)
     work.sums[0] = loss
-    team.add_up(work.sums, 1, work)
+    team.all_reduce(work.sums, 1, work)
     loss = work.sums[0]
     team.gather_gradients(gradient, helper_gradients, work)
     return loss
@@ -107,14 +107,14 @@ def evaluate(table, x, samples, work, predictions):
     loss = 0.0
     last_layer, values = table[-1], work.values
     size = values.shape[0] * LANES
-    for start in range(0, samples.picked.size, size):
-        micro_batch = samples.picked[start : start + size]
+    for start in range(0, samples.indices.size, size):
+        micro_batch = samples.indices[start : start + size]
         gather(samples, micro_batch, work)
         forward(table, x, x, micro_batch.size, 0, work)
         loss += softmax_loss(last_layer, samples.labels, micro_batch, 0.0, 1.0, values)
         for sample in range(micro_batch.size):
             logits = at(values, sample // LANES * values.shape[1] + last_layer.output_at)
-            predictions[start + sample] = likeliest(logits, last_layer.out_channels, sample % LANES)
+            predictions[start + sample] = argmax_class(logits, last_layer.out_channels, sample % LANES)
     return loss
 
 
@@ -133,7 +133,7 @@ def gather(samples, micro_batch, work):
         for lane in range(LANES):
             row = scratch[lane * width : lane * width + features]
             sample = group * LANES + lane
-            work.live[group, lane] = sample < micro_batch.size
+            work.lane_mask[group, lane] = sample < micro_batch.size
             if sample >= micro_batch.size:
                 row[:] = 0
             elif samples.images.shape[1] == features:
@@ -171,12 +171,12 @@ def clear(table, gradient):
 def prepare(table, x, prepared):
     """Flip the weights of convolutions for the backward pass, and transform them for Winograd's convolution."""
     for index in range(table.size):
-        row = row_of(table, index)
+        row = row_address(table, index)
         layer = fields(row)
         if layer.kind == CONV:
             weights, flipped = at(x, layer.weights_at), at(prepared, layer.prepared_at)
             if layer.needs_input_grads:
-                conv.turn_weights(row, weights, flipped)
+                conv.flip_weights(row, weights, flipped)
             if layer.winograd:
                 m, count = layer.winograd, layer.out_channels * layer.channels
                 forward_weights = ahead(flipped, layer.kernel**2 * count)
@@ -193,7 +193,7 @@ def prepare(table, x, prepared):
 def forward(table, x, gradient, count, batch, work):
     """Run the forward pass on `count` samples. `batch` is the size of the whole batch, or 0 for evaluation."""
     for index in range(table.size):
-        row = row_of(table, index)
+        row = row_address(table, index)
         layer = fields(row)
         if layer.kind == BATCHNORM:
             forward_batchnorm(row, x, gradient, count, batch, work)
@@ -230,14 +230,14 @@ def forward_batchnorm(row, x, gradient, count, batch, work):
     inputs, cache = at(values, layer.input_at), at(work.prepared, layer.prepared_at)
     statistics = at(x, layer.statistics_at)
     if batch and not layer.keeps_statistics:
-        norm.batch_statistics(row, groups, group_stride, at(work.live, 0), inputs, sums)
-        team.add_up(work.sums, 2 * layer.channels, work)
+        norm.batch_statistics(row, groups, group_stride, at(work.lane_mask, 0), inputs, sums)
+        team.all_reduce(work.sums, 2 * layer.channels, work)
         statistics_gradient = at(gradient, layer.statistics_at)
         norm.batchnorm_begin(row, batch, sums, statistics, statistics_gradient, cache)
-        if work.me > 0:
+        if work.rank > 0:
             gradient[layer.statistics_at : layer.statistics_at + 2 * layer.channels] = 0
     else:
-        norm.batchnorm_recall(row, statistics, cache)
+        norm.batchnorm_use_running(row, statistics, cache)
     norm.batchnorm_forward(
         row, RELU if layer.has_relu else PLAIN, groups, group_stride, at(x, layer.weights_at), at(x, layer.biases_at), cache,
         inputs, at(values, layer.other_at), at(values, layer.output_at),
@@ -256,7 +256,7 @@ def forward_group(row, x, begin, values):
     elif layer.kind == MEANPOOL:
         pool.meanpool_forward(row, inputs, outputs)
     elif layer.kind == GROUPNORM:
-        scales, biases, cache = at(x, layer.weights_at), at(x, layer.biases_at), at(values, begin + layer.kept_at)
+        scales, biases, cache = at(x, layer.weights_at), at(x, layer.biases_at), at(values, begin + layer.cache_at)
         norm.groupnorm_forward(row, finish, scales, biases, cache, inputs, shortcut, outputs)
     elif layer.kind == SUM:
         residual.sum_forward(row, finish, inputs, shortcut, outputs)
@@ -271,7 +271,7 @@ def forward_group(row, x, begin, values):
 def backward(table, x, gradient, is_first, count, batch, work):
     """Backpropagate from the gradients of the logits, and add this micro-batch's contribution to `gradient`."""
     for index in range(table.size - 1, -1, -1):
-        row = row_of(table, index)
+        row = row_address(table, index)
         layer = fields(row)
         if layer.kind == BATCHNORM:
             backward_batchnorm(row, x, gradient, count, batch, work)
@@ -367,8 +367,8 @@ def backward_batchnorm(row, x, gradient, count, batch, work):
     inputs, cache = at(values, layer.input_at), at(work.prepared, layer.prepared_at)
     output_grads = at(values, layer.output_grads_at)
     norm.batchnorm_grads(row, groups, group_stride, cache, inputs, output_grads, sums)
-    team.add_up(work.sums, 2 * layer.channels, work)
-    if layer.needs_gradient and work.me == 0:
+    team.all_reduce(work.sums, 2 * layer.channels, work)
+    if layer.needs_gradient and work.rank == 0:
         for c in range(layer.channels):
             r, d = cache[norm.R * layer.channels + c], cache[norm.D * layer.channels + c]
             gradient[layer.weights_at + c] += r * sums[layer.channels + c] + d * sums[c]
@@ -377,7 +377,7 @@ def backward_batchnorm(row, x, gradient, count, batch, work):
         work.sums[: 2 * layer.channels] = 0
     if layer.needs_input_grads:
         norm.batchnorm_backward(
-            row, layer.start, layer.finish, groups, group_stride, batch, at(work.live, 0), at(x, layer.weights_at), cache,
+            row, layer.start, layer.finish, groups, group_stride, batch, at(work.lane_mask, 0), at(x, layer.weights_at), cache,
             sums, inputs, output_grads, at(values, layer.input_grads_at),
         )  # fmt: skip
 
@@ -392,7 +392,7 @@ def backward_group(row, x, gradient, begin, values):
         if layer.needs_gradient or layer.needs_input_grads:
             norm.groupnorm_backward(
                 row, layer.start, layer.finish, layer.needs_input_grads, at(x, layer.weights_at),
-                at(values, begin + layer.kept_at), inputs, grads, input_grads,
+                at(values, begin + layer.cache_at), inputs, grads, input_grads,
                 at(gradient, layer.weights_at), at(gradient, layer.biases_at),
             )  # fmt: skip
             if not layer.needs_gradient:

@@ -1,6 +1,6 @@
 """The table that describes a model to the kernels: one row per operation, all int64.
 
-Kernels pass a row by its address, which `row_of` returns, and dereference it with `fields`. For example,
+Kernels pass a row by its address, which `row_address` returns, and dereference it with `fields`. For example,
 `fields(row).height` is the height of the layer's input. Fields that end in `_at` are offsets, and `other` is the
 shortcut tensor of a residual connection.
 """
@@ -16,10 +16,10 @@ TABLE_ROW = np.dtype(
     [
         (name, np.int64)
         for name in (
-            *("kind", "place"),  # the operation, and the zero-based index of its layer
+            *("kind", "layer_index"),  # the operation, and the zero-based index of its layer
             *("has_relu", "adds"),  # whether a relu, or a sum with `other`, is applied when the outputs are stored
             *("weights_at", "biases_at", "parameters_end", "statistics_at"),  # in x; biases_at: -1 for none
-            *("input_at", "output_at", "other_at", "kept_at"),  # in `values`, from the start of a group
+            *("input_at", "output_at", "other_at", "cache_at"),  # in `values`, from the start of a group
             *("input_grads_at", "output_grads_at", "other_grads_at"),  # likewise
             *("needs_gradient", "needs_input_grads", "needs_other_grads"),
             "keeps_statistics",  # a frozen batch normalisation: uses its running statistics in training, too
@@ -36,7 +36,7 @@ LAYER = types.CPointer(_RECORD)
 
 
 @intrinsic
-def row_of(typing_context, table, index):
+def row_address(typing_context, table, index):
     """The address of table[index]; not checked."""
 
     def emit(context, builder, signature, args):

@@ -1,6 +1,6 @@
 """Synchronises the threads that compute the gradient of one batch together.
 
-These threads are called a team. Each runs the same kernels on its own workspace, whose `me` and `size` determine its
+These threads are called a team. Each runs the same kernels on its own workspace, whose `rank` and `size` determine its
 part of the batch. When a thread needs the others' results, all wait at a barrier. They spin, because the wait is
 shorter than waking a thread would take, but yield the core periodically in case the machine is busy. Sums over threads
 are taken in a fixed order, so results are bit-identical for a given team size.
@@ -110,22 +110,22 @@ def barrier(work):
 def sample_range(count, work):
     """Return (first, end), this thread's part of `count` samples, aligned to groups of 16."""
     groups = -(-count // LANES)
-    first, end = groups * work.me // work.size * LANES, groups * (work.me + 1) // work.size * LANES
+    first, end = groups * work.rank // work.size * LANES, groups * (work.rank + 1) // work.size * LANES
     return min(first, count), min(end, count)
 
 
 @kernel
-def add_up(sums, count, work):
+def all_reduce(sums, count, work):
     """Replace sums[:count] by their sum over all threads, in every thread. sums: float64."""
     if work.size == 1:
         return
     for i in range(count):
-        work.board[work.me, i] = sums[i]
+        work.partial_sums[work.rank, i] = sums[i]
     barrier(work)
     for i in range(count):
         total = 0.0
         for thread in range(work.size):
-            total += work.board[thread, i]
+            total += work.partial_sums[thread, i]
         sums[i] = total
     barrier(work)
 
@@ -134,7 +134,7 @@ def add_up(sums, count, work):
 def gather_gradients(total, helper_gradients, work):
     """Add the helpers' gradients, float32[size - 1, n], to `total`. Each thread sums one part of the vector."""
     barrier(work)
-    first, end = total.size * work.me // work.size, total.size * (work.me + 1) // work.size
+    first, end = total.size * work.rank // work.size, total.size * (work.rank + 1) // work.size
     for thread in range(work.size - 1):
         part, sum_part = helper_gradients[thread, first:end], total[first:end]
         for i in range(part.size):
@@ -165,10 +165,10 @@ def start(flags):
 
 
 @kernel
-def park(flags, me, last_step):
+def park(flags, rank, last_step):
     """Mark this thread as about to sleep. Return False if a step has begun, so that nobody would wake it."""
-    atomic_exchange(flags, PARKED + me, 1)
-    return atomic_load(flags, STARTED) == last_step or atomic_exchange(flags, PARKED + me, 0) == 0
+    atomic_exchange(flags, PARKED + rank, 1)
+    return atomic_load(flags, STARTED) == last_step or atomic_exchange(flags, PARKED + rank, 0) == 0
 
 
 @kernel

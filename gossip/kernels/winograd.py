@@ -31,8 +31,8 @@ from __future__ import annotations
 
 from gossip.kernels import winograd_transforms
 from gossip.kernels.compiling import kernel, shared
-from gossip.kernels.conv import add_bias_gradient, inside
-from gossip.kernels.dense import add_gradient, even
+from gossip.kernels.conv import add_bias_gradient, clip_to_image
+from gossip.kernels.dense import add_gradient, balanced_tile_rows
 from gossip.kernels.lanes import (
     LANES,
     POINTER,
@@ -111,7 +111,7 @@ def transform_weights(m, taps, filters, channels, weights, transformed):
 
 
 @shared(*(SIZE,) * 4, POINTER)
-def prefetch_pixel(element, m, width, channels, corner):
+def fetch(element, m, width, channels, corner):
     """Prefetch pixel number `element` of the m by m pixels at `corner`. Do nothing if there is no such pixel.
 
     A tensor for 16 samples does not fit into a core's cache. So each element-wise product of a patch is overlapped with
@@ -126,7 +126,7 @@ def prefetch_pixel(element, m, width, channels, corner):
 # -- Forward pass, and backward pass to the inputs ---------------------------------------------------
 
 
-def scratch_numbers(m: int, channels: int, filters: int, taps: int = 3) -> int:
+def scratch_size(m: int, channels: int, filters: int, taps: int = 3) -> int:
     """Return the floats of scratch memory that `winograd` and `winograd_gradient` need, for Python to allocate."""
     patches_and_pixels = LANES * max(VECTORS, TILES) * (channels + filters) + 2 * LANES
     sums_and_a_tile = channels * filters + LANES * LANES
@@ -173,7 +173,7 @@ def winograd(
     """Compute the same as `conv.convolve` with stride 1, using weights from `transform_weights`."""
     patch_side = m + taps - 1
     elements = patch_side * patch_side
-    tile_height = even(filters)
+    tile_height = balanced_tile_rows(filters)
     for group in range(groups):
         for y in range(0, out_height, m):
             for x in range(0, out_width, m * VECTORS):
@@ -182,10 +182,10 @@ def winograd(
                 pixel_stride = filters * count * LANES + LANES
                 patches, pixels = scratch, ahead(scratch, elements * patch_stride)
                 buffer = ahead(pixels, elements * pixel_stride)
-                row_first, row_end = inside(y - padding, patch_side, height)
+                row_first, row_end = clip_to_image(y - padding, patch_side, height)
                 for n in range(count):
                     left = x + n * m - padding
-                    column_first, column_end = inside(left, patch_side, width)
+                    column_first, column_end = clip_to_image(left, patch_side, width)
                     source = group * group_stride + ((y - padding) * width + left) * channels * LANES
                     transform_patches(
                         patch_side, channels, ahead(inputs, source), width * channels * LANES, channels * LANES,
@@ -198,10 +198,10 @@ def winograd(
                         pixel = (y - padding + taps - 1) * width + column + m * VECTORS + taps - 3
                         source = group * group_stride + pixel * channels * LANES
                         target = group * group_stride + (y * out_width + column) * filters * LANES
-                        prefetch_pixel(element, m, width, channels, ahead(inputs, source))
-                        prefetch_pixel(element, m, out_width, filters, ahead(outputs, target))
+                        fetch(element, m, width, channels, ahead(inputs, source))
+                        fetch(element, m, out_width, filters, ahead(outputs, target))
                         if finish == MASKED:
-                            prefetch_pixel(element, m, out_width, filters, ahead(mask, target))
+                            fetch(element, m, out_width, filters, ahead(mask, target))
                     for first in range(0, filters, tile_height):
                         multiply(
                             min(tile_height, filters - first), count, ZEROS, PLAIN,
@@ -259,7 +259,7 @@ def winograd_gradient(row, groups, group_stride, inputs, output_grads, weight_gr
     patch_side = m + taps - 1
     elements = patch_side * patch_side
     channels, filters = layer.channels, layer.out_channels
-    tile_height = even(filters)
+    tile_height = balanced_tile_rows(filters)
     total = ahead(scratch, 0)
     for i in range(elements * channels * filters):
         total[i] = 0
@@ -274,10 +274,10 @@ def winograd_gradient(row, groups, group_stride, inputs, output_grads, weight_gr
                 grad_stride = count * LANES * filters + LANES
                 grads = ahead(patches, elements * patch_stride)
                 edge_buffer = ahead(grads, elements * grad_stride)
-                row_first, row_end = inside(y - layer.padding, patch_side, layer.height)
+                row_first, row_end = clip_to_image(y - layer.padding, patch_side, layer.height)
                 for n in range(count):
                     left = x + n * m - layer.padding
-                    column_first, column_end = inside(left, patch_side, layer.width)
+                    column_first, column_end = clip_to_image(left, patch_side, layer.width)
                     source = group * group_stride + ((y - layer.padding) * layer.width + left) * channels * LANES
                     for c in range(0, channels, LANES):
                         transform_patches(
@@ -302,9 +302,9 @@ def winograd_gradient(row, groups, group_stride, inputs, output_grads, weight_gr
                         column = x + (n + TILES) * m
                         pixel = (y - layer.padding + taps - 1) * layer.width + column + taps - 3
                         source = group * group_stride + pixel * channels * LANES
-                        prefetch_pixel(element, m, layer.width, channels, ahead(inputs, source))
+                        fetch(element, m, layer.width, channels, ahead(inputs, source))
                         source = (y * layer.out_width + column) * filters * LANES
-                        prefetch_pixel(element, m, layer.out_width, filters, ahead(group_grads, source))
+                        fetch(element, m, layer.out_width, filters, ahead(group_grads, source))
                     for first in range(0, filters, tile_height):
                         for c in range(0, channels, VECTORS * LANES):
                             add_gradient(

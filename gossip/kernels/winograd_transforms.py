@@ -47,7 +47,7 @@ _G5 = (
 _A5 = ((1, 1, 1, 1, 1, 0), (0, 1, -1, 2, -2, 1))
 
 
-def _sandwich(matrix):
+def _make_transform(matrix):
     """Return an intrinsic that computes target = matrix source matrix^T on vectors.
 
     f(source, row, column, row_first, row_end, column_first, column_end, target, target_row, target_column)
@@ -144,13 +144,15 @@ def _constant(builder, factor):
     return splat_number(builder, ir.Constant(ir.FloatType(), float(np.float32(factor))))
 
 
-def _turned(matrix):
+def _transposed(matrix):
     return tuple(zip(*matrix, strict=True))
 
 
-patch2, patch4 = _sandwich(_B2), _sandwich(_B4)
-weights2, weights4 = _sandwich(_G2), _sandwich(_G4)
-pixels2, pixels4 = _sandwich(_A2), _sandwich(_A4)
-grads2, grads4 = _sandwich(_turned(_A2)), _sandwich(_turned(_A4))
-gradient2, gradient4 = _sandwich(_turned(_G2)), _sandwich(_turned(_G4))
-weights5, pixels5, grads5, gradient5 = (_sandwich(matrix) for matrix in (_G5, _A5, _turned(_A5), _turned(_G5)))
+patch2, patch4 = _make_transform(_B2), _make_transform(_B4)
+weights2, weights4 = _make_transform(_G2), _make_transform(_G4)
+pixels2, pixels4 = _make_transform(_A2), _make_transform(_A4)
+grads2, grads4 = _make_transform(_transposed(_A2)), _make_transform(_transposed(_A4))
+gradient2, gradient4 = _make_transform(_transposed(_G2)), _make_transform(_transposed(_G4))
+weights5, pixels5, grads5, gradient5 = (
+    _make_transform(matrix) for matrix in (_G5, _A5, _transposed(_A5), _transposed(_G5))
+)

@@ -14,7 +14,9 @@ from gossip.kernels.lanes import LANES
 from gossip.models.layers import Layer
 
 
-def first_broken(layers: Sequence[Layer], table: np.ndarray, x: np.ndarray, values: np.ndarray, samples: int) -> str:
+def describe_faulty_layer(
+    layers: Sequence[Layer], table: np.ndarray, x: np.ndarray, values: np.ndarray, samples: int
+) -> str:
     """Describe the first layer with a non-finite output, as in 'layer 3 "conv 16 5x5": its output overflows'.
 
     Args:
@@ -35,7 +37,7 @@ def first_broken(layers: Sequence[Layer], table: np.ndarray, x: np.ndarray, valu
 
 
 def _layer_name(layers: Sequence[Layer], row: np.void) -> str:
-    return f'layer {row["place"] + 1} "{layers[row["place"]].text}"'
+    return f'layer {row["layer_index"] + 1} "{layers[row["layer_index"]].text}"'
 
 
 def _failure_reason(row: np.void, x: np.ndarray) -> str:

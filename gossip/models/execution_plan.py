@@ -15,9 +15,9 @@ import numpy as np
 from gossip.errors import SpecError
 from gossip.kernels import table
 from gossip.kernels.lanes import LANES
-from gossip.kernels.norm import KEPT
+from gossip.kernels.norm import CACHE_ROWS
 from gossip.kernels.tile import ADD, MASKED, PLAIN, ROWS, VECTORS, ZEROS
-from gossip.kernels.winograd import scratch_numbers
+from gossip.kernels.winograd import scratch_size
 from gossip.models.layers import Layer, size
 from gossip.models.layout import Slot
 from gossip.models.memory_allocation import Lifetime, place
@@ -37,7 +37,7 @@ KINDS = {
 # micro-batch size affects rounding, and every CPU has to get the same result. AVX-512 processes two groups at once.
 # Networks with Winograd convolutions do not need that and are large, so they may use one group: cifar is 7 % faster.
 GROUPS_MIN, GROUPS_MAX = 2, 8
-CACHED_NUMBERS = 2**18  # target number of floats in a micro-batch: 1 MiB, the size of a core's L2 cache
+L2_CACHE_FLOATS = 2**18  # target number of floats in a micro-batch: 1 MiB, the size of a core's L2 cache
 BYTES_MAX = 2**33  # largest workspace; a newcomer receives its experiment from an untrusted swarm
 Winograd = Callable[[int, int], int]  # (channels, filters) -> the m of F(m x m, 3 x 3), or 0 for direct convolution
 
@@ -79,7 +79,7 @@ def plan(
     ops = operations(layers, layout, frozen)
     rows = np.zeros(len(ops), table.TABLE_ROW)
     for row, op in zip(rows, ops, strict=True):
-        row["place"] = op.layer_index
+        row["layer_index"] = op.layer_index
         _set_shapes(row, op.layer)
         _find_parameters(row, op)
         row["has_relu"], row["adds"] = op.output.has_relu, op.other is not None
@@ -142,7 +142,7 @@ def _place_prepared(rows: np.ndarray, ops: Sequence[Operation]) -> int:
             m, taps, weights = int(row["winograd"]), op.layer.kernel, op.layer.weights
             end += weights + (2 * (m + taps - 1) ** 2 * (weights // taps**2) if m else 0)
         elif op.layer.kind == "batchnorm":
-            end += KEPT * op.layer.output[2]
+            end += CACHE_ROWS * op.layer.output[2]
     return end
 
 
@@ -151,7 +151,7 @@ def _place_values(rows: np.ndarray, ops: Sequence[Operation]) -> int:
     offsets: dict[Tensor, int] = {ops[0].source: 0}
     end = LANES * ops[0].source.features
     for row, op in zip(rows, ops, strict=True):
-        row["kept_at"] = end
+        row["cache_at"] = end
         end += 2 * op.layer.parts * LANES
         row["input_at"], row["output_at"] = offsets[op.source], end
         row["other_at"] = offsets[op.other] if op.other else 0
@@ -200,7 +200,7 @@ def _groups(ops: Sequence[Operation], values: int, batch: int, min_groups: int) 
     batch_groups = -(-batch // LANES)
     if any(op.layer.kind == "batchnorm" for op in ops):
         return batch_groups
-    return max(min_groups, min(GROUPS_MAX, CACHED_NUMBERS // values, batch_groups))
+    return max(min_groups, min(GROUPS_MAX, L2_CACHE_FLOATS // values, batch_groups))
 
 
 def _check_memory(sizes: Sizes, batch: int) -> None:
@@ -220,7 +220,7 @@ def _scratch(row: np.void, groups: int) -> int:
         return 0
     m, channels, filters = int(row["winograd"]), int(row["channels"]), int(row["out_channels"])
     if m:
-        return scratch_numbers(m, channels, filters, int(row["kernel"]))
+        return scratch_size(m, channels, filters, int(row["kernel"]))
     return LANES * (2 * int(row["padding"]) * channels + _round_up_to_lanes(int(row["width"]) * channels))
 
 

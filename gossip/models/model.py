@@ -21,18 +21,18 @@ from gossip.errors import InvariantError
 from gossip.kernels import optimizer, step, team
 from gossip.kernels.compiling import link
 from gossip.kernels.lanes import LANES
-from gossip.models.diagnosis import first_broken
+from gossip.models.diagnosis import describe_faulty_layer
 from gossip.models.execution_plan import plan
 from gossip.models.interface import Evaluation
 from gossip.models.layers import Layer
 from gossip.models.layout import Slot, layout_of, named_parameters
 from gossip.models.team import Team
-from gossip.models.winograd_accuracy import at_most
+from gossip.models.winograd_accuracy import winograd_up_to
 from gossip.models.workspace import workspaces
 
 # A step uses several threads only above this many multiplications, which take about 0.3 ms. In a shorter step, barriers
 # and per-thread gradients cost as much as they save (python analysis/bench/trainer.py --threads 1 2).
-SHARED_PRODUCTS = 40_000_000
+MULTITHREAD_PRODUCTS_MIN = 40_000_000
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -51,7 +51,7 @@ class Model:
     _scale: np.ndarray  # for pixels
     _feature_scale: np.ndarray
     _shift: np.ndarray
-    _works: tuple[step.Workspace, ...]  # one per thread
+    _workspaces: tuple[step.Workspace, ...]  # one per thread
     _single_workspace: step.Workspace  # the first one, for a thread that computes alone
     _team: Team
     _products: int  # multiplications in one sample's forward pass
@@ -105,7 +105,7 @@ class Model:
             self._table["renormalises"] = 0
 
     def _loss_and_grad(self, x: np.ndarray, gradient: np.ndarray, samples: step.Samples) -> float:
-        threads = self._threads_for(len(samples.picked))
+        threads = self._threads_for(len(samples.indices))
         if threads > 1:
             return self._team.loss_and_grad(x, gradient, samples, self.smoothing, threads)
         return step.loss_and_grad(self._table, x, gradient, samples, self.smoothing, self._single_workspace)
@@ -120,11 +120,11 @@ class Model:
 
     def use_threads(self, count: int) -> None:
         """Compute with up to `count` threads from the next step on, at most as many as the model was built for."""
-        self._team.limit = max(1, min(count, len(self._works)))
+        self._team.limit = max(1, min(count, len(self._workspaces)))
 
     def _threads_for(self, batch: int) -> int:
         """Return the number of threads for a step: at most one per 16 samples, and only one if the step is short."""
-        return min(self._team.limit, -(-batch // LANES)) if 3 * batch * self._products > SHARED_PRODUCTS else 1
+        return min(self._team.limit, -(-batch // LANES)) if 3 * batch * self._products > MULTITHREAD_PRODUCTS_MIN else 1
 
     @property
     def classes(self) -> int:
@@ -162,13 +162,13 @@ class Model:
 
     def dead_shares(self) -> Mapping[str, float]:
         """Return, for each ReLU layer, the fraction of channels that were 0 on up to 16 of the latest samples."""
-        values, dead_fractions = self._works[0].values[0], {}
+        values, dead_fractions = self._workspaces[0].values[0], {}
         for row in self._table:
             if row["has_relu"]:
                 pixels, channels = row["out_height"] * row["out_width"], row["out_channels"]
                 output = values[row["output_at"] :][: LANES * pixels * channels]
                 is_alive = output.reshape(pixels, channels, LANES).any(axis=(0, 2))
-                dead_fractions[self._name(row["place"])] = 1.0 - float(is_alive.mean())
+                dead_fractions[self._name(row["layer_index"])] = 1.0 - float(is_alive.mean())
         return dead_fractions
 
     def _name(self, index: int) -> str:
@@ -182,7 +182,7 @@ class Model:
             samples = self._samples(images[first : first + size], labels[first : first + size])
             loss = step.loss_and_grad(self._table, x, gradient, samples, self.smoothing, workspace)
             if not math.isfinite(loss):
-                return first_broken(self.layers, self._table, x, workspace.values, len(samples.picked))
+                return describe_faulty_layer(self.layers, self._table, x, workspace.values, len(samples.indices))
         return ""
 
     def evaluate(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray) -> Evaluation:
@@ -250,9 +250,9 @@ def build_model(
     mean_by_channel, std_by_channel = np.asarray(mean, np.float64), np.asarray(std, np.float64)
     layout = layout_of(layers)
     threads = max(1, min(threads, -(-batch // LANES), team.TEAM_MAX))
-    table, full_sizes = plan(layers, layout, batch, at_most(winograd), frozen)
+    table, full_sizes = plan(layers, layout, batch, winograd_up_to(winograd), frozen)
     # Only the first thread may have to compute a whole batch, alone. The others get half of it at most.
-    half_sizes = plan(layers, layout, -(-batch // 2), at_most(winograd), frozen)[1]
+    half_sizes = plan(layers, layout, -(-batch // 2), winograd_up_to(winograd), frozen)[1]
     thread_workspaces = workspaces([full_sizes] + [half_sizes] * (threads - 1))
     needs_whole_batch = any(layer.kind == "batchnorm" for layer in layers)
     return Model(
@@ -268,7 +268,7 @@ def build_model(
         _scale=np.tile(1 / (255 * std_by_channel), height * width).astype(np.float32),
         _feature_scale=np.tile(1 / std_by_channel, height * width).astype(np.float32),
         _shift=np.tile(-mean_by_channel / std_by_channel, height * width).astype(np.float32),
-        _works=thread_workspaces,
+        _workspaces=thread_workspaces,
         _single_workspace=thread_workspaces[0]._replace(size=1),
         _team=Team(table, thread_workspaces),
         _products=sum(layer.products for layer in layers),

@@ -24,12 +24,12 @@ class _Shared:
         # (step number, x, gradient, helper gradients, samples, smoothing, team size). None tells the helpers to exit.
         self.job: tuple | None = None
 
-    def run_helper(self, me: int) -> None:
+    def run_helper(self, rank: int) -> None:
         flush_denormals()
         last_step = 0
         while True:
-            if not team.started(self.flags, last_step) and team.park(self.flags, me, last_step):
-                self.wakers[me].acquire()
+            if not team.started(self.flags, last_step) and team.park(self.flags, rank, last_step):
+                self.wakers[rank].acquire()
             if not team.has_started(self.flags, last_step):
                 continue
             job = self.job
@@ -37,8 +37,8 @@ class _Shared:
                 return
             # This may be a later job than the one that woke the thread, if that one did not need it.
             last_step, *args, size = job
-            if me < size:
-                step.loss_and_grad_together(self.table, *args, self.workspaces[me]._replace(size=size))
+            if rank < size:
+                step.loss_and_grad_together(self.table, *args, self.workspaces[rank]._replace(size=size))
 
 
 class Team:
@@ -70,16 +70,16 @@ class Team:
         step.loss_and_grad_together(
             shared.table, x, gradient, self._helper_gradients, samples, smoothing, single_workspace
         )  # compiles
-        for me in range(1, size):
-            threading.Thread(target=shared.run_helper, args=(me,), name=f"trainer-{me}", daemon=True).start()
+        for rank in range(1, size):
+            threading.Thread(target=shared.run_helper, args=(rank,), name=f"trainer-{rank}", daemon=True).start()
         self._is_ready = True
 
     def _start_step(self) -> None:
         shared = self._shared
         team.start(shared.flags)
-        for me in range(1, len(shared.workspaces)):
-            if team.wake(shared.flags, me):
-                shared.wakers[me].release()
+        for rank in range(1, len(shared.workspaces)):
+            if team.wake(shared.flags, rank):
+                shared.wakers[rank].release()
 
     def __del__(self) -> None:
         if self._is_ready:

@@ -26,13 +26,13 @@ ERROR_MAX = {4: 1e-4, 2: 1e-5}
 CHANNELS_MAX = 128  # wider layers are measured at this width (10 ms); the error grows with the root of the width
 
 
-def at_most(m: int) -> Winograd:
+def winograd_up_to(m: int) -> Winograd:
     """Return a function that picks for each layer the largest of `m`, 2 and 0 (direct) that is accurate enough."""
-    return lambda channels, filters: trusted(channels, filters, m)
+    return lambda channels, filters: largest_accurate_m(channels, filters, m)
 
 
 @cache
-def trusted(channels: int, filters: int, largest: int) -> int:
+def largest_accurate_m(channels: int, filters: int, largest: int) -> int:
     """The m to use for a 3 by 3 convolution, at most `largest`; 0 for direct convolution."""
     for m, error_max in ERROR_MAX.items():
         if m <= largest and error(m, channels, filters) <= error_max:

@@ -14,20 +14,20 @@ from gossip.models.execution_plan import Sizes
 def workspaces(sizes: Sequence[Sizes]) -> tuple[step.Workspace, ...]:
     """One workspace per thread of a team. Unused parts take no memory: the system provides pages on first use."""
     threads, sum_count = len(sizes), 2 * sizes[0].channels
-    flags, board = np.zeros(team.PARKED + team.TEAM_MAX, np.int64), np.zeros((threads, sum_count))
+    flags, partial_sums = np.zeros(team.PARKED + team.TEAM_MAX, np.int64), np.zeros((threads, sum_count))
     return tuple(
         step.Workspace(
             values=_aligned_zeros(size.groups, size.values),
-            live=_aligned_zeros(size.groups, LANES),
+            lane_mask=_aligned_zeros(size.groups, LANES),
             prepared=_aligned_zeros(1, size.prepared)[0],
             scratch=_aligned_zeros(1, size.scratch)[0],
             sums=np.zeros(sum_count),
-            me=me,
+            rank=rank,
             size=threads,
             flags=flags,
-            board=board,
+            partial_sums=partial_sums,
         )
-        for me, size in enumerate(sizes)
+        for rank, size in enumerate(sizes)
     )
 
 

@@ -17,7 +17,13 @@ from typing import Any
 import numpy as np
 
 PAGE, PROT_NONE = mmap.PAGESIZE, 0
-POISONED = ("values", "live", "prepared", "scratch", "sums")  # workspace arrays whose initial contents must not matter
+POISONED = (
+    "values",
+    "lane_mask",
+    "prepared",
+    "scratch",
+    "sums",
+)  # workspace arrays whose initial contents must not matter
 _mappings: list[mmap.mmap] = []  # alive as long as the process
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mprotect.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
@@ -41,30 +47,32 @@ def guarded(array: np.ndarray, at_end: bool) -> np.ndarray:
 
 def train(seed: int, at_end: bool) -> None:
     """Check that two steps and an evaluation give the same results in guarded memory as in ordinary memory."""
-    from test_step import a_random_chain, a_vector, some_samples
+    from test_step import random_chain, random_parameters, random_samples
 
     from gossip.kernels import optimizer
     from gossip.models.model import build_model
 
     rng = np.random.default_rng(seed)
-    layers, shape, classes = a_random_chain(rng)
+    layers, shape, classes = random_chain(rng)
     count = int(rng.integers(1, 71))
     options: dict[str, Any] = {"batch": count, "winograd": int(rng.choice([0, 2, 4]))}
     print(seed, [layer.text for layer in layers], shape, count, options, flush=True)
     model = build_model(layers, [0.0] * shape[2], [1.0] * shape[2], **options)
-    workspace = model._works[0]
+    workspace = model._workspaces[0]
     poisoned = {name: np.full_like(getattr(workspace, name), np.nan) for name in POISONED}
     guarded_model = replace(
         model,
-        _works=(workspace._replace(**{name: guarded(array, at_end) for name, array in poisoned.items()}),),
+        _workspaces=(workspace._replace(**{name: guarded(array, at_end) for name, array in poisoned.items()}),),
         _table=guarded(model._table, at_end),
         _scale=guarded(model._scale, at_end),
         _shift=guarded(model._shift, at_end),
     )
-    images, labels = some_samples(seed, shape, classes, count)
+    images, labels = random_samples(seed, shape, classes, count)
     results = []
     for variant, allocate in ((model, np.copy), (guarded_model, lambda array: guarded(array, at_end))):
-        x, gradient, momentum = (allocate(v) for v in (a_vector(model, seed), *np.zeros((2, model.dim), np.float32)))
+        x, gradient, momentum = (
+            allocate(v) for v in (random_parameters(model, seed), *np.zeros((2, model.dim), np.float32))
+        )
         data = (allocate(images), allocate(labels))
         losses = []
         for _ in range(2):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 
 import numpy as np
-from test_step import CHAINS, a_vector, assert_agrees_with_twin, model_of, seen_by, some_samples
+from test_step import CHAINS, assert_matches_reference, build_chain, normalise_images, random_parameters, random_samples
 
 from gossip.kernels import optimizer, target, tile
 
@@ -18,10 +18,10 @@ CHAIN_NAMES = ("lenet", "same", "strides", "winograd", "batchnorm", "groupnorm",
 def main(path: str) -> None:
     results = {"tile": np.array([tile.ROWS, tile.VECTORS, target.HAS_FMA])}
     for chain in CHAIN_NAMES:
-        model, shape, classes = model_of(chain, batch=40, smoothing=0.1)
-        images, labels = some_samples(40, shape, classes, 40)
-        assert_agrees_with_twin(model, images, labels, seen_by(shape, images), f"{CHAINS[chain]}")
-        x, gradient, momentum = a_vector(model, 1), *np.zeros((2, model.dim), np.float32)
+        model, shape, classes = build_chain(chain, batch=40, smoothing=0.1)
+        images, labels = random_samples(40, shape, classes, 40)
+        assert_matches_reference(model, images, labels, normalise_images(shape, images), f"{CHAINS[chain]}")
+        x, gradient, momentum = random_parameters(model, 1), *np.zeros((2, model.dim), np.float32)
         for _ in range(5):
             model.loss_and_grad(x, images, labels, gradient)
             optimizer.sgd(model.segments, x, gradient, momentum, 0.01, 0.9, 1e-3, False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from gossip.kernels.augment import augment, draw_of
+from gossip.kernels.augment import augment, sample_random_bits
 
 BORDER = np.array([7, 120, 250], np.uint16)  # the types are the trainer's, or the kernel would be compiled again
 KEY = np.uint64(0xC0FFEE)
@@ -30,7 +30,7 @@ def reference(images: np.ndarray, indices: np.ndarray, is_flipped: bool, margin:
     height, width, channels = images.shape[1:]
     outputs = []
     for position, index in enumerate(indices):
-        draw = int(draw_of(KEY, np.uint64(step), position))
+        draw = int(sample_random_bits(KEY, np.uint64(step), position))
         down, right = (draw >> 32) % (2 * margin + 1), (draw & 0xFFFFFFFF) % (2 * margin + 1)
         padded = np.broadcast_to(BORDER[:channels], (height + 2 * margin, width + 2 * margin, channels)).copy()
         padded[margin : margin + height, margin : margin + width] = images[index]
@@ -53,7 +53,7 @@ def test_shifts_and_flips_are_uniform() -> None:
     margin, count, shape = 4, 16_200, (9, 9, 1)
     counts = np.zeros((2 * margin + 1, 2 * margin + 1, 2))
     for position in range(count):
-        draw = int(draw_of(KEY, np.uint64(position // 32), position % 32))
+        draw = int(sample_random_bits(KEY, np.uint64(position // 32), position % 32))
         counts[(draw >> 32) % 9, (draw & 0xFFFFFFFF) % 9, draw >> 63] += 1
     expected = count / counts.size
     chi_squared = ((counts - expected) ** 2 / expected).sum()

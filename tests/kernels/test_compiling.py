@@ -71,7 +71,7 @@ def test_concurrent_writers_do_not_overwrite_each_others_code(tmp_path: Path) ->
 
 def test_cache_loads_code_prebuilt_beside_the_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """`gossip warmup` may run as root while an image is built, and the node as another user later."""
-    monkeypatch.setattr(compiling, "BESIDE_THE_SOURCE", tmp_path / "image")
+    monkeypatch.setattr(compiling, "PREBUILT_CACHE", tmp_path / "image")
     (tmp_path / "image").mkdir()
     IndexDataCacheFile(tmp_path / "image", "f", "sources").save("float32", "code")
     assert compiling.CacheFile(tmp_path / "own", "f", "sources").load("float32") == "code"
@@ -94,10 +94,10 @@ from numba import njit
 from gossip.kernels import optimizer
 numbers = np.array([3, 4], np.float32)
 segments = np.array([(0, 2, optimizer.TRAINED)], optimizer.SEGMENT)
-assert optimizer.norm_of(segments, numbers) == 5
-assert sum(optimizer.norm_of._cache_hits.values()) == 1
+assert optimizer.gradient_norm(segments, numbers) == 5
+assert sum(optimizer.gradient_norm._cache_hits.values()) == 1
 assert "numba.np.linalg" not in sys.modules, "loading a kernel imported Numba's implementations"
-twice = njit(lambda segments, numbers: 2 * optimizer.norm_of(segments, numbers))
+twice = njit(lambda segments, numbers: 2 * optimizer.gradient_norm(segments, numbers))
 assert twice(segments, numbers) == 10
 """
 

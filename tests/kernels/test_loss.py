@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 
 import numpy as np
-import numpy_twin
+import numpy_reference
 import pytest
 
 from gossip.kernels.lanes import LANES
-from gossip.kernels.loss import likeliest, sample_loss
+from gossip.kernels.loss import argmax_class, sample_loss
 
 
 def run_loss(
@@ -31,7 +31,7 @@ def test_loss_and_gradients_match_reference(classes: int, smoothing: float) -> N
     for scale in (0.01, 1, 30):
         logits = (scale * rng.standard_normal(classes)).astype(np.float32)
         label = int(rng.integers(classes))
-        expected, grads = numpy_twin.cross_entropy(logits[None].astype(np.float64), np.array([label]), smoothing)
+        expected, grads = numpy_reference.cross_entropy(logits[None].astype(np.float64), np.array([label]), smoothing)
         loss, actual_grads = run_loss(logits, label, smoothing, 0.25)
         assert loss == pytest.approx(expected, rel=1e-5, abs=1e-6)
         np.testing.assert_allclose(actual_grads, 0.25 * grads[0], rtol=1e-4, atol=1e-7)
@@ -61,4 +61,4 @@ def test_argmax_breaks_ties_towards_first_class() -> None:
     """Every machine must make the same prediction."""
     logits = np.zeros((4, LANES), np.float32)
     logits[:, 2] = [1, 5, 5, 2]
-    assert (likeliest(logits.reshape(-1), 4, 2), likeliest(logits.reshape(-1), 4, 3)) == (1, 0)
+    assert (argmax_class(logits.reshape(-1), 4, 2), argmax_class(logits.reshape(-1), 4, 3)) == (1, 0)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-import numpy_twin
+import numpy_reference
 import pytest
 
 from gossip.errors import SpecError
@@ -44,25 +44,25 @@ CHAINS: dict[str, tuple[tuple[str, ...], Shape, int]] = {
 }
 
 
-def some_samples(seed: int, shape: Shape, classes: int, count: int) -> tuple[np.ndarray, np.ndarray]:
+def random_samples(seed: int, shape: Shape, classes: int, count: int) -> tuple[np.ndarray, np.ndarray]:
     rng = np.random.default_rng(seed)
     return rng.integers(0, 256, (count, *shape), np.uint8), rng.integers(0, classes, count, np.uint8)
 
 
-def model_of(chain: str, **options: Any) -> tuple[Model, Shape, int]:
+def build_chain(chain: str, **options: Any) -> tuple[Model, Shape, int]:
     texts, shape, classes = CHAINS[chain]
     channels = range(shape[2])
     mean, std = [0.1 + 0.2 * c for c in channels], [0.3 + 0.1 * c for c in channels]
     return build_model(resolve_layers(texts, shape, classes), mean, std, **options), shape, classes
 
 
-def seen_by(shape: Shape, images: np.ndarray) -> np.ndarray:
-    """Normalise images in float64, as the models of `model_of` do."""
+def normalise_images(shape: Shape, images: np.ndarray) -> np.ndarray:
+    """Normalise images in float64, as the models of `build_chain` do."""
     channels = np.arange(shape[2])
     return (images / 255 - (0.1 + 0.2 * channels)) / (0.3 + 0.1 * channels)
 
 
-def a_vector(model: Model, seed: int) -> np.ndarray:
+def random_parameters(model: Model, seed: int) -> np.ndarray:
     """Return initial parameters with added noise, so that the biases are not 0."""
     return model.init(seed) + 0.1 * np.random.default_rng(seed + 1).standard_normal(model.dim, np.float32)
 
@@ -81,11 +81,11 @@ def assert_same_gradient(
 @pytest.mark.parametrize("chain", CHAINS)
 def test_reference_matches_finite_differences(chain: str) -> None:
     """In float64, a central difference is accurate to about 1e-8."""
-    model, shape, classes = model_of(chain)
-    images, labels = some_samples(5, shape, classes, 3)
-    normalised = seen_by(shape, images)
-    x = a_vector(model, 5).astype(np.float64)
-    _, gradient, _ = numpy_twin.loss_and_grad(model.layers, x, normalised, labels, 0.1)
+    model, shape, classes = build_chain(chain)
+    images, labels = random_samples(5, shape, classes, 3)
+    normalised = normalise_images(shape, images)
+    x = random_parameters(model, 5).astype(np.float64)
+    _, gradient, _ = numpy_reference.loss_and_grad(model.layers, x, normalised, labels, 0.1)
     rng = np.random.default_rng(6)
     for name, slot in model.layout.items():
         if slot.is_statistic:
@@ -95,7 +95,7 @@ def test_reference_matches_finite_differences(chain: str) -> None:
             above[i] += 1e-6
             below[i] -= 1e-6
             loss_above, loss_below = (
-                numpy_twin.loss_and_grad(model.layers, perturbed, normalised, labels, 0.1)[0]
+                numpy_reference.loss_and_grad(model.layers, perturbed, normalised, labels, 0.1)[0]
                 for perturbed in (above, below)
             )
             assert (loss_above - loss_below) / 2e-6 == pytest.approx(gradient[i], rel=1e-5, abs=1e-8), (
@@ -108,23 +108,25 @@ def test_reference_matches_finite_differences(chain: str) -> None:
 def test_kernels_match_reference(chain: str, count: int) -> None:
     """The sample counts cover full and partly filled vectors, and one or several micro-batches."""
     batch = max(count, 4) if "batchnorm" in CHAINS[chain][0] else 16
-    model, shape, classes = model_of(chain, batch=batch, smoothing=0.1)
-    images, labels = some_samples(count, shape, classes, batch if batch < 16 else count)
-    assert_agrees_with_twin(model, images, labels, seen_by(shape, images), f"chain {chain!r}, {count} samples")
+    model, shape, classes = build_chain(chain, batch=batch, smoothing=0.1)
+    images, labels = random_samples(count, shape, classes, batch if batch < 16 else count)
+    assert_matches_reference(
+        model, images, labels, normalise_images(shape, images), f"chain {chain!r}, {count} samples"
+    )
 
 
-def assert_agrees_with_twin(
+def assert_matches_reference(
     model: Model, images: np.ndarray, labels: np.ndarray, normalised: np.ndarray, context: str, tolerance: float = 1e-4
 ) -> None:
-    x, gradient = a_vector(model, len(images)), np.full(model.dim, np.nan, np.float32)
+    x, gradient = random_parameters(model, len(images)), np.full(model.dim, np.nan, np.float32)
     loss = model.loss_and_grad(x, images, labels, gradient)
     x64 = x.astype(np.float64)
-    expected_loss, expected, _ = numpy_twin.loss_and_grad(model.layers, x64, normalised, labels, model.smoothing)
+    expected_loss, expected, _ = numpy_reference.loss_and_grad(model.layers, x64, normalised, labels, model.smoothing)
     assert loss == pytest.approx(expected_loss, rel=1e-5), context
     assert_same_gradient(model, gradient, expected, context, tolerance)
-    logits = numpy_twin.forward(model.layers, x64, normalised, is_training=False)[-1].reshape(len(images), -1)
+    logits = numpy_reference.forward(model.layers, x64, normalised, is_training=False)[-1].reshape(len(images), -1)
     evaluation = model.evaluate(x, images, labels)
-    assert evaluation.loss == pytest.approx(numpy_twin.cross_entropy(logits, labels)[0], rel=1e-5), context
+    assert evaluation.loss == pytest.approx(numpy_reference.cross_entropy(logits, labels)[0], rel=1e-5), context
     has_clear_winner = np.diff(np.sort(logits)[:, -2:]).ravel() > 1e-4
     assert np.array_equal(evaluation.predictions[has_clear_winner], logits.argmax(axis=1)[has_clear_winner]), context
     assert evaluation.accuracy == np.mean(evaluation.predictions == labels)
@@ -179,15 +181,15 @@ def test_single_layer_matches_reference_to_five_digits(name: str, winograd: int)
     shape, classes = (10, 10, 3), 5
     layers = resolve_layers(("conv 6 1x1", *texts, "dense classes"), shape, classes)
     model = build_model(layers, [0.5] * 3, [0.3] * 3, batch=37, winograd=winograd)
-    x = a_vector(model, 37).astype(np.float64)
+    x = random_parameters(model, 37).astype(np.float64)
     for seed in range(100):
-        images, labels = some_samples(seed, shape, classes, 37)
+        images, labels = random_samples(seed, shape, classes, 37)
         normalised = (images / 255 - 0.5) / 0.3
-        if distance_to_kinks(layers, numpy_twin.forward(layers, x, normalised)) > 3e-6:
+        if distance_to_kinks(layers, numpy_reference.forward(layers, x, normalised)) > 3e-6:
             break
     else:
         pytest.fail("no samples far enough from the kinks")
-    assert_agrees_with_twin(model, images, labels, normalised, name, 1e-4 if winograd == 4 else 1e-5)
+    assert_matches_reference(model, images, labels, normalised, name, 1e-4 if winograd == 4 else 1e-5)
 
 
 def distance_to_kinks(layers: Sequence[Layer], values: Sequence[np.ndarray]) -> float:
@@ -197,7 +199,7 @@ def distance_to_kinks(layers: Sequence[Layer], values: Sequence[np.ndarray]) -> 
         if layer.kind == "relu":
             closest = min(closest, np.abs(inputs[inputs != 0]).min())
         elif layer.kind == "maxpool":
-            largest = np.sort(numpy_twin.windows(inputs, layer.kernel))[..., -2:]
+            largest = np.sort(numpy_reference.windows(inputs, layer.kernel))[..., -2:]
             closest = min(closest, np.diff(largest).min())
     return closest
 
@@ -207,14 +209,14 @@ def test_resnet20_without_relus_matches_reference(winograd: int) -> None:
     """With ReLUs in nineteen convolutions, rounding would always flip the sign of some input."""
     texts = tuple(text for text in preset_layers("resnet20") if text != "relu")
     model = build_model(resolve_layers(texts, (12, 12, 3), 10), [0.5] * 3, [0.3] * 3, batch=17, winograd=winograd)
-    images, labels = some_samples(1, (12, 12, 3), 10, 17)
-    assert_agrees_with_twin(model, images, labels, (images / 255 - 0.5) / 0.3, "resnet20")
+    images, labels = random_samples(1, (12, 12, 3), 10, 17)
+    assert_matches_reference(model, images, labels, (images / 255 - 0.5) / 0.3, "resnet20")
 
 
 # -- Random architectures --- ------------------------------------------------------------------------------
 
 
-def a_random_chain(rng: np.random.Generator) -> tuple[tuple[Layer, ...], Shape, int]:
+def random_chain(rng: np.random.Generator) -> tuple[tuple[Layer, ...], Shape, int]:
     """Draw up to nine layers and keep the valid ones. This covers odd sizes, 1x1 images and image-sized kernels."""
     shape = (int(rng.integers(1, 11)), int(rng.integers(1, 11)), int(rng.integers(1, 6)))
     classes = int(rng.integers(2, 8))
@@ -249,7 +251,7 @@ def random_layer(rng: np.random.Generator) -> str:
 def test_random_architectures_match_reference(seed: int) -> None:
     """Covers combinations of layers and batch sizes that no preset has."""
     rng = np.random.default_rng(seed)
-    layers, shape, classes = a_random_chain(rng)
+    layers, shape, classes = random_chain(rng)
     has_batchnorm = any(layer.kind == "batchnorm" for layer in layers)
     count = int(rng.integers(20 if has_batchnorm else 1, 71))
     model = build_model(
@@ -260,9 +262,9 @@ def test_random_architectures_match_reference(seed: int) -> None:
         winograd=int(rng.choice([0, 2, 4])),
         smoothing=float(rng.choice([0, 0.1])),
     )
-    images, labels = some_samples(seed, shape, classes, count)
+    images, labels = random_samples(seed, shape, classes, count)
     context = f"{[layer.text for layer in layers]} on {shape}, {count} samples"
-    assert_agrees_with_twin(model, images, labels, images / 255, context)
+    assert_matches_reference(model, images, labels, images / 255, context)
 
 
 def sgd_step(
@@ -277,15 +279,19 @@ def sgd_step(
 
 def test_sgd_step_matches_heavy_ball_formula() -> None:
     """m = 0.9 m + g + wd x, x -= lr m, twice, so that the second step sees the first one's momentum."""
-    model, shape, classes = model_of("same")
-    images, labels = some_samples(1, shape, classes, 50)
+    model, shape, classes = build_chain("same")
+    images, labels = random_samples(1, shape, classes, 50)
     indices = np.array([49, 3, 3, 17, 0], np.int64)
-    x, gradient, momentum = a_vector(model, 1), np.zeros(model.dim, np.float32), np.zeros(model.dim, np.float32)
+    x, gradient, momentum = (
+        random_parameters(model, 1),
+        np.zeros(model.dim, np.float32),
+        np.zeros(model.dim, np.float32),
+    )
     expected_x, expected_momentum = x.astype(np.float64), np.zeros(model.dim)
     for _ in range(2):
         loss = sgd_step(model, x, gradient, momentum, images, labels, indices, 0.05, 0.9, 0.01)
-        expected_loss, grad, _ = numpy_twin.loss_and_grad(
-            model.layers, expected_x, seen_by(shape, images[indices]), labels[indices]
+        expected_loss, grad, _ = numpy_reference.loss_and_grad(
+            model.layers, expected_x, normalise_images(shape, images[indices]), labels[indices]
         )
         expected_momentum = 0.9 * expected_momentum + grad + 0.01 * expected_x
         expected_x = expected_x - 0.05 * expected_momentum
@@ -296,10 +302,10 @@ def test_sgd_step_matches_heavy_ball_formula() -> None:
 
 def test_padding_behind_the_parameters_stays_zero() -> None:
     """Vectors are padded to a multiple of 256 for exchanges, and training must not change the padding."""
-    model, shape, classes = model_of("one dense")
-    images, labels = some_samples(2, shape, classes, 20)
+    model, shape, classes = build_chain("one dense")
+    images, labels = random_samples(2, shape, classes, 20)
     indices = np.arange(20)
-    unpadded = [a_vector(model, 2), *np.zeros((2, model.dim), np.float32)]
+    unpadded = [random_parameters(model, 2), *np.zeros((2, model.dim), np.float32)]
     padded = [np.concatenate([vector, np.zeros(256 - model.dim, np.float32)]) for vector in unpadded]
     for _ in range(3):
         losses = [sgd_step(model, *v, images, labels, indices, 0.1, 0.9, 0.01) for v in (unpadded, padded)]
@@ -313,9 +319,9 @@ def count_step_allocations(chain: str, batch: int) -> tuple[int, int]:
     """Return the numbers of allocations and frees during one step."""
     from numba.core.runtime import _nrt_python, rtsys
 
-    model, shape, classes = model_of(chain)
-    images, labels = some_samples(3, shape, classes, batch)
-    x, gradient, momentum = a_vector(model, 3), *np.zeros((2, model.dim), np.float32)
+    model, shape, classes = build_chain(chain)
+    images, labels = random_samples(3, shape, classes, batch)
+    x, gradient, momentum = random_parameters(model, 3), *np.zeros((2, model.dim), np.float32)
     settings = (images, labels, np.arange(batch), 0.1, 0.9, 0.0)
     sgd_step(model, x, gradient, momentum, *settings)
     _nrt_python.memsys_enable_stats()
@@ -338,9 +344,9 @@ def test_a_step_allocates_nothing() -> None:
 
 def test_read_only_data_costs_no_second_compile() -> None:
     """Numba has another type for arrays that cannot be written, such as a memory-mapped file."""
-    model, shape, classes = model_of("one dense")
-    images, labels = some_samples(4, shape, classes, 8)
-    x, gradient = a_vector(model, 4), np.zeros(model.dim, np.float32)
+    model, shape, classes = build_chain("one dense")
+    images, labels = random_samples(4, shape, classes, 8)
+    x, gradient = random_parameters(model, 4), np.zeros(model.dim, np.float32)
     for writeable in (True, False):
         images.flags.writeable = labels.flags.writeable = writeable
         model.loss_and_grad(x, images, labels, gradient)
@@ -349,12 +355,12 @@ def test_read_only_data_costs_no_second_compile() -> None:
 
 def test_large_logits_do_not_overflow() -> None:
     """exp(1000) is infinite in both float32 and float64."""
-    model, shape, classes = model_of("one dense")
-    images, labels = some_samples(7, shape, classes, 30)
-    x, gradient = 3000 * a_vector(model, 7), np.empty(model.dim, np.float32)
+    model, shape, classes = build_chain("one dense")
+    images, labels = random_samples(7, shape, classes, 30)
+    x, gradient = 3000 * random_parameters(model, 7), np.empty(model.dim, np.float32)
     loss = model.loss_and_grad(x, images, labels, gradient)
-    expected_loss, expected, _ = numpy_twin.loss_and_grad(
-        model.layers, x.astype(np.float64), seen_by(shape, images), labels
+    expected_loss, expected, _ = numpy_reference.loss_and_grad(
+        model.layers, x.astype(np.float64), normalise_images(shape, images), labels
     )
     assert loss > 1000 and loss == pytest.approx(expected_loss, rel=1e-4)
     assert_same_gradient(model, gradient, expected, "logits in the thousands")
@@ -364,25 +370,25 @@ def test_large_logits_do_not_overflow() -> None:
 @pytest.mark.parametrize("chain", ["mlp", "lenet", "pool before relu"])
 def test_non_finite_parameter_gives_non_finite_loss(chain: str, poison: float) -> None:
     """The trainer looks at the loss only: neither relu nor pooling may swallow a NaN on its way there."""
-    model, shape, classes = model_of(chain)
-    images, labels = some_samples(8, shape, classes, 17)
-    x = a_vector(model, 8)
+    model, shape, classes = build_chain(chain)
+    images, labels = random_samples(8, shape, classes, 17)
+    x = random_parameters(model, 8)
     x[model.layout[next(iter(model.layout))].start] = poison
     assert not math.isfinite(model.loss_and_grad(x, images, labels, np.empty(model.dim, np.float32)))
 
 
 def test_out_of_range_label_gives_nan_loss() -> None:
     """Such a label must never be used as an index."""
-    model, shape, classes = model_of("one dense")
-    images, labels = some_samples(9, shape, classes, 4)
+    model, shape, classes = build_chain("one dense")
+    images, labels = random_samples(9, shape, classes, 4)
     labels[2] = classes
     assert math.isnan(model.loss_and_grad(model.init(1), images, labels, np.empty(model.dim, np.float32)))
 
 
 def test_empty_batch_raises_and_leaves_parameters_unchanged() -> None:
     """The mean over no samples would be NaN, and would spread to the parameters."""
-    model, shape, classes = model_of("one dense")
-    images, labels = some_samples(9, shape, classes, 4)
+    model, shape, classes = build_chain("one dense")
+    images, labels = random_samples(9, shape, classes, 4)
     x, gradient, momentum = model.init(1), *np.zeros((2, model.dim), np.float32)
     with pytest.raises(ZeroDivisionError):
         sgd_step(model, x, gradient, momentum, images, labels, np.zeros(0, np.int64), 0.1, 0.9, 0.0)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from test_step import assert_agrees_with_twin, some_samples
+from test_step import assert_matches_reference, random_samples
 
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
@@ -27,8 +27,8 @@ def test_winograd_3x3_matches_reference_for_any_image_size(size: tuple[int, int]
     layers = resolve_layers(texts, (*size, 2), 5)
     model = build_model(layers, [0.5] * 2, [0.3] * 2, winograd=m)
     assert model._table["winograd"].tolist() == [0, m, 0]
-    images, labels = some_samples(sum(size), (*size, 2), 5, 19)
-    assert_agrees_with_twin(model, images, labels, (images / 255 - 0.5) / 0.3, f"{texts} on {size}", TOLERANCE[m])
+    images, labels = random_samples(sum(size), (*size, 2), 5, 19)
+    assert_matches_reference(model, images, labels, (images / 255 - 0.5) / 0.3, f"{texts} on {size}", TOLERANCE[m])
 
 
 @pytest.mark.parametrize(
@@ -42,14 +42,14 @@ def test_winograd_5x5_matches_reference(size: tuple[int, int], padding: str) -> 
     assert not build_model(layers, [0.5] * 2, [0.3] * 2, winograd=2)._table["winograd"].any()
     model = build_model(layers, [0.5] * 2, [0.3] * 2)
     assert model._table["winograd"].tolist() == [0, 2, 0]
-    images, labels = some_samples(sum(size), (*size, 2), 5, 19)
-    assert_agrees_with_twin(model, images, labels, (images / 255 - 0.5) / 0.3, f"{size}{padding}", 2e-5)
+    images, labels = random_samples(sum(size), (*size, 2), 5, 19)
+    assert_matches_reference(model, images, labels, (images / 255 - 0.5) / 0.3, f"{size}{padding}", 2e-5)
 
 
 def test_winograd_error_grows_with_m() -> None:
     """A difference of 0 from direct convolution would mean that Winograd was not used."""
     layers = resolve_layers(("conv 64 1x1", "conv 64 3x3", "dense 5"), (12, 12, 2), 5)
-    images, labels = some_samples(1, (12, 12, 2), 5, 32)
+    images, labels = random_samples(1, (12, 12, 2), 5, 32)
     gradients = {}
     for m in (0, 2, 4):
         model = build_model(layers, [0.5] * 2, [0.3] * 2, winograd=m)

@@ -38,10 +38,10 @@ TRANSFORMS = {
     "weights4": winograd_transforms._G4,
     "pixels2": winograd_transforms._A2,
     "pixels4": winograd_transforms._A4,
-    "grads2": winograd_transforms._turned(winograd_transforms._A2),
-    "grads4": winograd_transforms._turned(winograd_transforms._A4),
-    "gradient2": winograd_transforms._turned(winograd_transforms._G2),
-    "gradient4": winograd_transforms._turned(winograd_transforms._G4),
+    "grads2": winograd_transforms._transposed(winograd_transforms._A2),
+    "grads4": winograd_transforms._transposed(winograd_transforms._A4),
+    "gradient2": winograd_transforms._transposed(winograd_transforms._G2),
+    "gradient4": winograd_transforms._transposed(winograd_transforms._G4),
 }
 
 

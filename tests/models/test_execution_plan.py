@@ -103,9 +103,9 @@ def test_plain_chain_needs_gradient_memory_for_only_two_layers() -> None:
 @pytest.mark.parametrize("seed", range(60))
 def test_live_tensors_are_never_overwritten_in_random_models(seed: int) -> None:
     """Replays the kernels' reads and writes, and tracks which tensor owns each memory location."""
-    from test_step import a_random_chain
+    from test_step import random_chain
 
-    layers, *_ = a_random_chain(np.random.default_rng(seed))
+    layers, *_ = random_chain(np.random.default_rng(seed))
     table, sizes = plan(layers, layout_of(layers), 32, lambda channels, filters: 4)
     steps = operations(layers, layout_of(layers))
     owner = np.full(sizes.values, -1)
@@ -124,7 +124,7 @@ def test_live_tensors_are_never_overwritten_in_random_models(seed: int) -> None:
     for row, step in zip(table, steps, strict=True):
         assert holds(step.source, row["input_at"])
         assert step.other is None or holds(step.other, row["other_at"])
-        assert row["kept_at"] + 2 * row["parts"] * LANES <= row["output_at"] or not row["parts"]
+        assert row["cache_at"] + 2 * row["parts"] * LANES <= row["output_at"] or not row["parts"]
         write(step.output, row["output_at"])
     values = owner.copy()
     write(steps[-1].output, table[-1]["output_grads_at"])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
-import numpy_twin
+import numpy_reference
 import pytest
 
 from gossip.errors import SpecError
@@ -13,7 +13,7 @@ from gossip.models.freezing import frozen_parameters
 from gossip.models.layers import resolve_layers
 from gossip.models.layout import layout_of, named_parameters
 from gossip.models.model import Model, build_model
-from gossip.models.winograd_accuracy import at_most
+from gossip.models.winograd_accuracy import winograd_up_to
 
 SHAPE = (9, 10, 2)
 LAYERS = resolve_layers(
@@ -30,7 +30,7 @@ IMAGES, LABELS = (np.random.default_rng(1).integers(0, n, s, np.uint8) for n, s 
 @pytest.fixture(autouse=True)
 def _always_use_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use several threads even for the short steps of these tests."""
-    monkeypatch.setattr("gossip.models.model.SHARED_PRODUCTS", 0)
+    monkeypatch.setattr("gossip.models.model.MULTITHREAD_PRODUCTS_MIN", 0)
 
 
 def model_with_frozen(*patterns: str, threads: int = 1) -> Model:
@@ -114,8 +114,8 @@ def test_frozen_batchnorm_trains_with_running_statistics(patterns: list[str]) ->
 
 
 def exact_loss(x: np.ndarray, normalised: np.ndarray) -> float:
-    logits = numpy_twin.forward(LAYERS, x, normalised, is_training=False)[-1].reshape(len(normalised), -1)
-    return numpy_twin.cross_entropy(logits, LABELS)[0]
+    logits = numpy_reference.forward(LAYERS, x, normalised, is_training=False)[-1].reshape(len(normalised), -1)
+    return numpy_reference.cross_entropy(logits, LABELS)[0]
 
 
 @pytest.mark.parametrize("patterns", [["conv"], ["batchnorm", "*.bias"], ["?.*"]], ids=str)
@@ -135,8 +135,8 @@ def test_sgd_leaves_frozen_parameters_unchanged(patterns: list[str]) -> None:
 
 def test_no_gradients_are_computed_below_first_trainable_layer() -> None:
     """This makes fine-tuning the last layers cheap."""
-    table, sizes = plan(LAYERS, layout_of(LAYERS), 32, at_most(4), frozen_parameters(LAYERS, ["?.*"]))
-    full_table, full_sizes = plan(LAYERS, layout_of(LAYERS), 32, at_most(4))
+    table, sizes = plan(LAYERS, layout_of(LAYERS), 32, winograd_up_to(4), frozen_parameters(LAYERS, ["?.*"]))
+    full_table, full_sizes = plan(LAYERS, layout_of(LAYERS), 32, winograd_up_to(4))
     frozen_rows = table[: next(i for i, row in enumerate(table) if row["needs_gradient"])]
     assert (
         len(frozen_rows) == 7

@@ -26,7 +26,7 @@ def make_model(texts: tuple[str, ...], shape: Shape, batch: int, threads: int = 
 
 def micro_batch_size(model: Model) -> int:
     """Return the number of samples that fit into the first thread's workspace."""
-    return model._works[0].live.size
+    return model._workspaces[0].lane_mask.size
 
 
 @pytest.mark.parametrize("threads", [1, 3])
@@ -36,10 +36,10 @@ def test_micro_batches_give_gradient_of_whole_batch(
     chain: str, batch: int, threads: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With 203 samples every thread has several micro-batches, and the short last one must weigh less."""
-    monkeypatch.setattr(models, "SHARED_PRODUCTS", 0)
-    monkeypatch.setattr(execution_plan, "CACHED_NUMBERS", 0)
+    monkeypatch.setattr(models, "MULTITHREAD_PRODUCTS_MIN", 0)
+    monkeypatch.setattr(execution_plan, "L2_CACHE_FLOATS", 0)
     split_model = make_model(CHAINS[chain], SMALL, batch, threads)
-    monkeypatch.setattr(execution_plan, "CACHED_NUMBERS", 2**40)
+    monkeypatch.setattr(execution_plan, "L2_CACHE_FLOATS", 2**40)
     monkeypatch.setattr(execution_plan, "GROUPS_MAX", batch)
     unsplit_model = make_model(CHAINS[chain], SMALL, batch)
     assert micro_batch_size(split_model) <= 32 and micro_batch_size(unsplit_model) >= batch

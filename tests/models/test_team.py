@@ -29,7 +29,7 @@ SHAPE, CLASSES = (8, 8, 3), 5
 @pytest.fixture(autouse=True)
 def _always_use_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use several threads even for the short steps of these tests."""
-    monkeypatch.setattr(models, "SHARED_PRODUCTS", 0)
+    monkeypatch.setattr(models, "MULTITHREAD_PRODUCTS_MIN", 0)
 
 
 def make_model(chain: str, threads: int) -> Model:

@@ -48,14 +48,17 @@ def test_error_measurement_is_fast() -> None:
 def test_largest_accurate_m_is_chosen(errors: dict[int, float], chosen: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The choice is recorded for each convolution, and never exceeds the requested maximum."""
     monkeypatch.setattr(winograd_accuracy, "error", lambda m, channels, filters: errors[m])
-    winograd_accuracy.trusted.cache_clear()
+    winograd_accuracy.largest_accurate_m.cache_clear()
     try:
         layers = resolve_layers(("conv 16 1x1", "conv 16 3x3", "conv 7 3x3", "dense 3"), (8, 8, 3), 3)
-        table, _ = plan(layers, layout_of(layers), 32, winograd_accuracy.at_most(4))
+        table, _ = plan(layers, layout_of(layers), 32, winograd_accuracy.winograd_up_to(4))
         assert table["winograd"].tolist() == [0, chosen, 0, 0]
-        assert winograd_accuracy.at_most(2)(16, 16) == min(chosen, 2) and winograd_accuracy.at_most(0)(16, 16) == 0
+        assert (
+            winograd_accuracy.winograd_up_to(2)(16, 16) == min(chosen, 2)
+            and winograd_accuracy.winograd_up_to(0)(16, 16) == 0
+        )
     finally:
-        winograd_accuracy.trusted.cache_clear()
+        winograd_accuracy.largest_accurate_m.cache_clear()
 
 
 @pytest.mark.slow
