@@ -34,7 +34,8 @@ def step(levels, scales, max_level, blocks, values, momentum, change):
     values loses its anchor.
     """
     for n in range(blocks.size):
-        block, peak = blocks[n], largest_magnitude(values[n])
+        block = blocks[n]
+        peak = largest_magnitude(values[n])
         old_scale = scales[block]
         if not peak <= MAGNITUDE_MAX:
             scales[block] = 0.0
@@ -43,14 +44,15 @@ def step(levels, scales, max_level, blocks, values, momentum, change):
         for c in range(BLOCK):
             change[n, c] = np.float32(levels[block, c]) * old_scale
         put(levels, scales, max_level, block, values[n], peak)
-        new_scale, factor = scales[block], np.float32(momentum if old_scale > 0 else 0.0)
+        new_scale = scales[block]
+        factor = np.float32(momentum if old_scale > 0 else 0.0)
         for c in range(BLOCK):
             change[n, c] = factor * (np.float32(levels[block, c]) * new_scale - change[n, c])
 
 
 @kernel
 def add(levels, scales, max_level, blocks, update, update_scales):
-    """Add update[n, BLOCK] times `update_scales`, float32[n], to the anchors of `blocks`. Blocks without one are skipped."""
+    """Add update[n, BLOCK] times `update_scales`, float32[n], to the anchors of those `blocks` that have one."""
     values = np.empty(BLOCK, np.float32)
     for n in range(blocks.size):
         block, scale = blocks[n], scales[blocks[n]]

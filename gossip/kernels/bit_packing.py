@@ -14,7 +14,8 @@ from gossip.kernels.compiling import kernel
 _ONES = np.uint64(0x0101010101010101)  # the lowest bit of each byte
 _GATHER = np.uint64(0x0102040810204080)  # multiplying by this moves the lowest bit of byte i to bit i of the top byte
 _FOUR, _SEVEN, _EIGHT, _TOP = (np.uint64(bits) for bits in (4, 7, 8, 56))
-_BYTE, _NIBBLE = np.uint64(255), np.uint64(15)
+_BYTE = np.uint64(255)
+_NIBBLE = np.uint64(15)
 _BUFFER_BITS_MAX = np.uint64(48)  # flush the sign buffer above this many bits, so that another eight always fit
 
 
@@ -73,11 +74,14 @@ def pack(levels, planes, signs):
         The count of non-zero levels, which is the number of sign bits written.
     """
     words = levels.view(np.uint64)
-    sign_buffer, buffered_bits, bytes_written = np.uint64(0), np.uint64(0), 0
+    sign_buffer = np.uint64(0)
+    buffered_bits = np.uint64(0)
+    bytes_written = 0
     for byte in range(words.size):
         is_negative = (words[byte] >> _SEVEN) & _ONES
         magnitudes = (words[byte] ^ (is_negative * _BYTE)) + is_negative  # two's complement, in each byte
-        nonzero, negative = np.uint64(0), gather(is_negative)
+        nonzero = np.uint64(0)
+        negative = gather(is_negative)
         for bit in range(planes.shape[0]):
             plane = to_plane(magnitudes, bit)
             planes[bit, byte] = plane
@@ -117,7 +121,9 @@ def count_nonzero(planes):
 def unpack(planes, signs, levels):
     """The inverse of `pack`. signs: uint8[ceil(count_nonzero / 8) or more]. levels: overwritten."""
     words = levels.view(np.uint64)
-    sign_buffer, buffered_bits, bytes_read = np.uint64(0), np.uint64(0), 0
+    sign_buffer = np.uint64(0)
+    buffered_bits = np.uint64(0)
+    bytes_read = 0
     for byte in range(words.size):
         if buffered_bits < _EIGHT:
             while buffered_bits <= _BUFFER_BITS_MAX and bytes_read < signs.size:

@@ -72,7 +72,8 @@ def say_what_it_costs() -> None:
     """Warn once per process if the cache folder is temporary. Call this after compiling a kernel."""
     if is_temporary():
         print(
-            f"compiled kernels are kept in {_configured_folder()}; whenever that is gone, a start takes half a minute longer: "
+            f"compiled kernels are kept in {_configured_folder()}; "
+            "whenever that is gone, a start takes half a minute longer: "
             f"to avoid it, {REMEDY}",
             file=sys.stderr,
         )

@@ -10,12 +10,15 @@ import numpy as np
 from gossip.kernels.compiling import kernel
 
 # Bit flags that describe the contents of a column.
-HAS_NUMBERS, HAS_TEXT = 1, 2
+HAS_NUMBERS = 1
+HAS_TEXT = 2
 HAS_COMMA, HAS_UNCLEAR_COMMA = 4, 8  # 1,5 has a decimal comma, but 1,234 may also mean 1234
 
 _QUOTE, _NEWLINE, _RETURN, _SPACE, _TAB = (np.uint8(ord(char)) for char in '"\n\r \t')
 _POINT, _COMMA, _PLUS, _MINUS, _E = (np.uint8(ord(char)) for char in ".,+-e")
-_ZERO, _NINE, _CASE_BIT = np.uint8(ord("0")), np.uint8(ord("9")), np.uint8(32)
+_ZERO = np.uint8(ord("0"))
+_NINE = np.uint8(ord("9"))
+_CASE_BIT = np.uint8(32)
 _POWERS = 10.0 ** np.arange(23)  # the powers of ten that float64 represents exactly
 _MANTISSA_MAX = 10**17  # appending a digit to a larger mantissa could overflow int64
 
@@ -62,14 +65,18 @@ def _parse_number(text, pos, end, decimal_mark):
     is_negative = pos < end and text[pos] == _MINUS
     if is_negative or (pos < end and text[pos] == _PLUS):
         pos += 1
-    begin, mantissa, exponent, digits = pos, 0, 0, 0
+    begin = pos
+    mantissa = 0
+    exponent = 0
+    digits = 0
     while pos < end and _ZERO <= text[pos] <= _NINE:
         if mantissa < _MANTISSA_MAX:
             mantissa = mantissa * 10 + np.int64(text[pos] - _ZERO)
         else:
             exponent += 1
         pos += 1
-    digits, flags = pos - begin, HAS_NUMBERS
+    digits = pos - begin
+    flags = HAS_NUMBERS
     if pos < end and text[pos] == decimal_mark:
         pos += 1
         first = pos
@@ -87,7 +94,8 @@ def _parse_number(text, pos, end, decimal_mark):
         is_negative_power = pos < end and text[pos] == _MINUS
         if pos < end and (is_negative_power or text[pos] == _PLUS):
             pos += 1
-        power, first = 0, pos
+        power = 0
+        first = pos
         while pos < end and _ZERO <= text[pos] <= _NINE:
             power = min(power * 10 + np.int64(text[pos] - _ZERO), 9999)
             pos += 1
@@ -123,7 +131,9 @@ def read_numbers(text, separator, decimal_mark, missing_codes, numbers, columns)
     Returns:
         The number of non-blank rows, or -1 if a row has the wrong number of cells or invalid quoting.
     """
-    pos, row, size = 0, 0, text.size
+    pos = 0
+    row = 0
+    size = text.size
     while pos < size:
         is_blank = True
         for column in range(columns.size):
@@ -131,7 +141,8 @@ def read_numbers(text, separator, decimal_mark, missing_codes, numbers, columns)
             if flags and end < size and text[end] == (separator if column + 1 < columns.size else _NEWLINE):
                 numbers[column, row] = value  # fast path for a plain number
                 columns[column] |= flags
-                pos, is_blank = end + 1, False
+                pos = end + 1
+                is_blank = False
                 continue
             end = _cell_end(text, pos, separator)
             if end < 0 or (column + 1 < columns.size) != (end < size and text[end] == separator):
@@ -141,7 +152,8 @@ def read_numbers(text, separator, decimal_mark, missing_codes, numbers, columns)
                 pos = end + 1
                 break
             begin, last = _trim(text, pos, end)
-            value, flags = np.nan, 0
+            value = np.nan
+            flags = 0
             if begin < last:
                 is_blank = False
                 value, flags, stop = _parse_number(text, begin, last, decimal_mark)
@@ -183,7 +195,9 @@ def find_cells(text, separator, is_wanted, spans):
         is_wanted: bool[columns], the columns to locate.
         spans: Output, int64[rows, wanted columns, 2]: the start and end of each cell, quotes included.
     """
-    pos, row, size = 0, 0, text.size
+    pos = 0
+    row = 0
+    size = text.size
     while pos < size and row < spans.shape[0]:
         is_blank, out_column = True, 0
         for column in range(is_wanted.size):

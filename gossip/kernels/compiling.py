@@ -192,7 +192,8 @@ def _compact_to_bitcode(library) -> None:
 
     The module is needed again only to compile a function that calls this kernel.
     """
-    module, library._shared_module = library._shared_module, None
+    module = library._shared_module
+    library._shared_module = None
     bitcode = module.as_bitcode()
     module.close()
 

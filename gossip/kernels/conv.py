@@ -1,9 +1,10 @@
 """Convolution with any kernel size and stride, and its two gradients, as tiles over pixels of the image.
 
-An image is float32[row][column][channel][16] for each group of 16 samples, and groups are `group_stride` floats apart. Weights
-are float32[filter][row][column][channel]. The weights of one kernel row are contiguous, and so are the inputs under it.
-The micro-kernel (tile.py) therefore covers kernel columns and channels in its inner loop, and kernel rows in its outer
-loop. At the image's border only the part of the kernel inside the image is computed, so no padded copy is made.
+An image is float32[row][column][channel][16] for each group of 16 samples, and groups are `group_stride` floats apart.
+Weights are float32[filter][row][column][channel]. The weights of one kernel row are contiguous, and so are the inputs
+under it. The micro-kernel (tile.py) therefore covers kernel columns and channels in its inner loop, and kernel rows in
+its outer loop. At the image's border only the part of the kernel inside the image is computed, so no padded copy is
+made.
 
 `layer` is a row of table.py's table. `grads` are d loss / d value.
 """
@@ -76,7 +77,8 @@ def conv_forward(row, finish, groups, group_stride, weights, biases, inputs, out
     convolve(
         layer.height, layer.width, layer.channels, layer.kernel, layer.stride, layer.padding,
         layer.out_height, layer.out_width, layer.out_channels,
-        BIASES if layer.biases_at >= 0 else ZEROS, finish, groups, group_stride, weights, biases, inputs, inputs, outputs,
+        BIASES if layer.biases_at >= 0 else ZEROS, finish, groups, group_stride,
+        weights, biases, inputs, inputs, outputs,
     )  # fmt: skip
 
 
@@ -107,10 +109,8 @@ def _strided_backward(layer, start, finish, groups, group_stride, flipped, outpu
                     rows = min(tile_height, layer.channels - first)
                     init_mode = start
                     for tap in range(taps):
-                        offset_y, offset_x = (
-                            y + layer.padding - tap // layer.kernel,
-                            x + layer.padding - tap % layer.kernel,
-                        )
+                        offset_y = y + layer.padding - tap // layer.kernel
+                        offset_x = x + layer.padding - tap % layer.kernel
                         if offset_y % layer.stride or offset_x % layer.stride or offset_y < 0 or offset_x < 0:
                             continue
                         out_y, out_x = offset_y // layer.stride, offset_x // layer.stride
@@ -195,7 +195,8 @@ def conv_gradient(layer_row, groups, group_stride, inputs, output_grads, weight_
                     grads = ahead(output_grads, group * group_stride + out_y * out_row + first * LANES)
                     for column in range(0, kernel_row_size, VECTORS * LANES):
                         add_gradient(
-                            min(tile_height, layer.out_channels - first), min(VECTORS * LANES, kernel_row_size - column), ADD,
+                            min(tile_height, layer.out_channels - first),
+                            min(VECTORS * LANES, kernel_row_size - column), ADD,
                             ahead(weight_gradient, (first * layer.kernel + row) * kernel_row_size + column),
                             layer.kernel * kernel_row_size, edge_buffer,
                             grads, LANES, 1, layer.out_channels * LANES,

@@ -1,8 +1,8 @@
 """Dense layers: forward pass, backward pass and weight gradient, each a product of matrices computed in tiles.
 
-inputs, outputs and their gradients (d loss / d value) are float32[feature][16] per group of samples; groups are `group_stride`
-numbers apart. Weights are float32[outputs][inputs], read in place from the parameter vector. `layer` is a row of
-table.py's table, in which `channels` is the number of inputs, and `out_channels` that of outputs.
+inputs, outputs and their gradients (d loss / d value) are float32[feature][16] per group of samples; groups are
+`group_stride` numbers apart. Weights are float32[outputs][inputs], read in place from the parameter vector. `layer` is
+a row of table.py's table, in which `channels` is the number of inputs, and `out_channels` that of outputs.
 """
 
 from __future__ import annotations

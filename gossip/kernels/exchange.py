@@ -74,7 +74,8 @@ def measure(x, ref, rows, ranges, drift, blocks):
         ranges: float32[all blocks], updated in place. A block that never moved keeps 0.
         drift: Output, float32[all blocks]: |x - ref|^2, or -1 for an unreadable block.
     """
-    x, ref, words = in_blocks(x), in_blocks(ref), in_blocks(x).view(np.int32)
+    x, ref = in_blocks(x), in_blocks(ref)
+    words = x.view(np.int32)
     for n in range(blocks.size):
         block, row = blocks[n], rows[n]
         if is_readable(words, row):
@@ -122,7 +123,9 @@ def encode(x, rows, ranges, bits, blocks, codes, checks, symbols):
         checks: Output, uint16[n]: the checksum of k >> bits.
         symbols: Output, uint8[n * BLOCK]: k mod 2^bits.
     """
-    x, symbols, wraps = in_blocks(x), in_blocks(symbols), np.empty(BLOCK, np.int32)
+    x = in_blocks(x)
+    symbols = in_blocks(symbols)
+    wraps = np.empty(BLOCK, np.int32)
     modulus = 2.0**bits
     inverse_modulus = 1.0 / modulus
     for n in range(blocks.size):
@@ -172,7 +175,8 @@ def halve(gaps, modulus, towards_zero, levels, n):
 
     towards_zero: by how many steps each gap is shortened first, below 0.5. Returns the sum of gap^2.
     """
-    squares, level_max = 0.0, np.int32(0.5 * modulus - 1)
+    squares = 0.0
+    level_max = np.int32(0.5 * modulus - 1)
     for c in range(BLOCK):
         gap = gaps[c]
         level = np.int32(np.floor(gap - math.copysign(towards_zero, gap) + 0.5))
@@ -234,9 +238,19 @@ def answer(
         The numbers of failed and of refused blocks, and the sums of (s k' - y)^2, y^2 and displacement^2 over the mixed
         blocks.
     """
-    y, ref, symbols, levels = in_blocks(y), in_blocks(ref), in_blocks(symbols), in_blocks(levels)
-    failures, refusals, gap_squares, squares, update_squares = 0, 0, 0.0, 0.0, 0.0
-    words, wraps, gaps, modulus = y.view(np.int32), np.empty(BLOCK, np.int32), np.empty(BLOCK), 2.0**bits
+    y = in_blocks(y)
+    ref = in_blocks(ref)
+    symbols = in_blocks(symbols)
+    levels = in_blocks(levels)
+    failures = 0
+    refusals = 0
+    gap_squares = 0.0
+    squares = 0.0
+    update_squares = 0.0
+    words = y.view(np.int32)
+    wraps = np.empty(BLOCK, np.int32)
+    gaps = np.empty(BLOCK)
+    modulus = 2.0**bits
     for n in range(blocks.size):
         block, row = blocks[n], rows[n]
         offer_range = RANGES[codes[n]]
@@ -275,7 +289,8 @@ def answer(
 @kernel
 def move(x, ref, row, levels, n, scale):
     """Add levels[n] * scale to one block of `x`, and copy the block to `ref`. Return the update's squared norm."""
-    squares, scale_32 = np.int32(0), np.float32(scale)
+    squares = np.int32(0)
+    scale_32 = np.float32(scale)
     for c in range(BLOCK):
         level = levels[n, c]
         new_value = np.float32(x[row, c] + np.float32(level) * scale_32)
@@ -305,8 +320,15 @@ def apply(x, ref, rows, ranges, median, bits, blocks, codes, levels, answer_code
     Returns:
         The numbers of failed and of refused blocks, and the sums of (2 displacement)^2, x^2 and displacement^2.
     """
-    x, ref, levels, modulus = in_blocks(x), in_blocks(ref), in_blocks(levels), 2.0**bits
-    words, failures, refusals, squares, update_squares = x.view(np.int32), 0, 0, 0.0, 0.0
+    x = in_blocks(x)
+    ref = in_blocks(ref)
+    levels = in_blocks(levels)
+    modulus = 2.0**bits
+    words = x.view(np.int32)
+    failures = 0
+    refusals = 0
+    squares = 0.0
+    update_squares = 0.0
     for n in range(blocks.size):
         block, row = blocks[n], rows[n]
         block_squares = squared_norm(x, row)

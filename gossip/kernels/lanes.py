@@ -94,10 +94,13 @@ def prefetch(typing_context, pointer, feature):
     """Prefetch the vector at index `feature` from `pointer` into the L2 cache. Any address is allowed."""
 
     def emit(context, builder, signature, args):
-        byte_pointer, int32 = ir.IntType(8).as_pointer(), ir.IntType(32)
+        byte_pointer = ir.IntType(8).as_pointer()
+        int32 = ir.IntType(32)
         function_type = ir.FunctionType(ir.VoidType(), [byte_pointer, int32, int32, int32])
         function = cgutils.get_or_insert_function(builder.module, function_type, "llvm.prefetch.p0")
-        to_read, second_level, data = int32(0), int32(2), int32(1)
+        to_read = int32(0)
+        second_level = int32(2)
+        data = int32(1)
         address = builder.bitcast(_vector_at(builder, *args), byte_pointer)
         builder.call(function, [address, to_read, second_level, data])
         return context.get_dummy_value()

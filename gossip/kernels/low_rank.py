@@ -64,7 +64,8 @@ def add_product(shapes, x, directions, projections):
 @kernel
 def power_step(shapes, x, directions):
     """Returns Q X^T X, which is nearer to the leading right singular vectors of X than Q is."""
-    q, result = 0, np.zeros_like(directions)
+    q = 0
+    result = np.zeros_like(directions)
     for t in range(len(shapes)):
         start, rows, columns, rank = shapes[t]
         for i in range(rows):

@@ -25,10 +25,14 @@ BLOCK_BYTES = BLOCK // 8  # bytes in one bit plane of a block
 REFUSE_MULTIPLE = 8.0  # a peer's scale above this multiple of our largest magnitude is refused, see `mix`
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
-_MIX_1, _MIX_2 = np.uint64(0xBF58476D1CE4E5B9), np.uint64(0x94D049BB133111EB)
-_SHIFT_1, _SHIFT_2, _SHIFT_3 = np.uint64(30), np.uint64(27), np.uint64(31)
+_MIX_1 = np.uint64(0xBF58476D1CE4E5B9)
+_MIX_2 = np.uint64(0x94D049BB133111EB)
+_SHIFT_1 = np.uint64(30)
+_SHIFT_2 = np.uint64(27)
+_SHIFT_3 = np.uint64(31)
 # A coordinate's two bits, in a byte of its own while a block is computed: loops over single bits do not vectorise.
-_POSITIVE, _OUTER = 1, 2
+_POSITIVE = 1
+_OUTER = 2
 
 
 @kernel
@@ -46,11 +50,14 @@ def quantise(momentum, blocks, key, codes, signs, outer):
         signs: Output, uint8[n * BLOCK_BYTES], a little-endian bit plane: whether each level is positive.
         outer: Output, a second such plane: whether each level is -S or S.
     """
-    momentum, words = in_blocks(momentum), np.empty(BLOCK // 4, np.uint64)
-    flags, draws = np.empty(BLOCK, np.uint8), words.view(np.uint16)
+    momentum = in_blocks(momentum)
+    words = np.empty(BLOCK // 4, np.uint64)
+    flags = np.empty(BLOCK, np.uint8)
+    draws = words.view(np.uint16)
     flag_words = flags.view(np.uint64)
     for n in range(blocks.size):
-        block, planes_at = blocks[n], n * BLOCK_BYTES
+        block = blocks[n]
+        planes_at = n * BLOCK_BYTES
         peak = largest_magnitude(momentum[block])
         codes[n] = scale_code(peak) if peak <= MAGNITUDE_MAX else 0
         if codes[n] == 0:
@@ -69,22 +76,29 @@ def quantise(momentum, blocks, key, codes, signs, outer):
 
 @kernel
 def mix(momentum, blocks, key, codes, signs, outer):
-    """Average our momentum with a peer's quantised momentum, in place. Return the number of blocks mixed.
+    """Average our momentum with a peer's quantised momentum, in place, and return the number of blocks mixed.
 
-    momentum: float32[dim]. blocks: int32[n]. key, codes, signs, outer: input and output of the peer's `quantise`.
-    Not mixed: blocks with code 0, blocks whose own momentum is 0, NaN or above MAGNITUDE_MAX, and blocks whose scale is
-    more than 8 times our largest magnitude.
+    A block is skipped if its code is 0, if our momentum there is 0, NaN or above MAGNITUDE_MAX, or if its scale is more
+    than 8 times our largest magnitude.
 
-    The result is clipped to the largest |m| that the block had before. Otherwise a peer that always announces 8 times
-    our scale would multiply our momentum by 4.5 or more with every exchange. So exchanges can turn momentum and shorten
-    it, but only our own gradients increase its largest coordinate. Clipping costs nothing: exact momentum did as well
-    with it as without.
+    The result is clipped to the block's previous largest magnitude. Otherwise a peer that always announces 8 times our
+    scale would multiply our momentum by 4.5 or more with every exchange. Exchanges can thus rotate and shrink momentum,
+    but only our own gradients increase its largest coordinate. With unquantised momentum, clipping cost no accuracy.
+
+    Args:
+        momentum: float32[dim].
+        blocks: int32[n], the blocks to mix.
+        key, codes, signs, outer: The seed and the outputs of the peer's `quantise`.
     """
-    momentum, words, count = in_blocks(momentum), np.empty(BLOCK // 4, np.uint64), 0
-    flags, draws = np.empty(BLOCK, np.uint8), words.view(np.uint16)
+    momentum = in_blocks(momentum)
+    words = np.empty(BLOCK // 4, np.uint64)
+    count = 0
+    flags = np.empty(BLOCK, np.uint8)
+    draws = words.view(np.uint16)
     flag_words = flags.view(np.uint64)
     for n in range(blocks.size):
-        block, planes_at = blocks[n], n * BLOCK_BYTES
+        block = blocks[n]
+        planes_at = n * BLOCK_BYTES
         peak = largest_magnitude(momentum[block])
         scale = RANGES[codes[n]]
         if codes[n] == 0 or not peak <= MAGNITUDE_MAX or scale > REFUSE_MULTIPLE * peak:
@@ -94,7 +108,8 @@ def mix(momentum, blocks, key, codes, signs, outer):
         for byte in range(BLOCK_BYTES):
             flag_words[byte] = from_plane(signs[planes_at + byte], 0) | from_plane(outer[planes_at + byte], 1)
         for c in range(BLOCK):
-            local_value, level = momentum[block, c], 1.5 if flags[c] & _OUTER else 0.5
+            local_value = momentum[block, c]
+            level = 1.5 if flags[c] & _OUTER else 0.5
             peer_value = step * ((level if flags[c] & _POSITIVE else -level) - dither(draws[c]))
             average = np.float32(0.5 * (local_value + peer_value))
             momentum[block, c] = min(max(average, -peak), peak) if local_value != 0.0 else local_value

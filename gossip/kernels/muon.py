@@ -18,7 +18,10 @@ from gossip.kernels.compiling import kernel
 
 MATRIX = np.dtype([("start", np.int64), ("rows", np.int64), ("columns", np.int64)])  # in x, row by row
 # Jordan's Newton-Schulz iteration. It maps singular values above 1/500 of the norm to between 0.68 and 1.21.
-ITERATIONS, LINEAR, CUBIC, QUINTIC = 5, 3.4445, -4.775, 2.0315
+ITERATIONS = 5
+LINEAR = 3.4445
+CUBIC = -4.775
+QUINTIC = 2.0315
 SUMS_IN_ANY_ORDER = {"reassoc", "contract"}
 
 
@@ -38,9 +41,13 @@ def step(matrices, x, gradient, momentum, rate, coefficient, decay):
     shrink = np.float32(max(0.0, 1 - rate * decay / (1 - coefficient)))
     rate, coefficient = np.float32(rate), np.float32(coefficient)
     for row in range(matrices.size):
-        start, rows, columns = matrices[row].start, matrices[row].rows, matrices[row].columns
+        start = matrices[row].start
+        rows = matrices[row].rows
+        columns = matrices[row].columns
         part = slice(start, start + rows * columns)
-        weights, update, velocity = x[part], gradient[part], momentum[part]
+        weights = x[part]
+        update = gradient[part]
+        velocity = momentum[part]
         for i in range(update.size):
             velocity[i] = coefficient * velocity[i] + update[i]
             update[i] += coefficient * velocity[i]
@@ -58,7 +65,8 @@ def orthogonalise(values, rows, columns):
     norm = l2_norm(values)
     if not 1e-30 < norm < math.inf:
         return
-    short, long = min(rows, columns), max(rows, columns)
+    short = min(rows, columns)
+    long = max(rows, columns)
     short_stride, long_stride = (columns, 1) if rows <= columns else (1, columns)
     wide, tall = np.empty((short, long), np.float32), np.empty((long, short), np.float32)
     scale = np.float32(1 / norm)
@@ -92,7 +100,8 @@ def polynomial(gram):
 @kernel(fastmath=SUMS_IN_ANY_ORDER)
 def product(left, right):
     """left @ right.T, as float32[m, n]. left: float32[m, k]. right: float32[n, k]."""
-    (m, inner), n = left.shape, len(right)
+    m, inner = left.shape
+    n = len(right)
     result = np.empty((m, n), np.float32)
     for i in range(0, m, 2):
         next_i = min(i + 1, m - 1)

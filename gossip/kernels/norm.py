@@ -1,8 +1,8 @@
 """Batch and group normalisation, optionally with a sum with an earlier tensor and a relu in the same pass.
 
 See Ioffe & Szegedy (arXiv 1502.03167) and Wu & He (arXiv 1803.08494). Images are float32[pixel][channel][16] for each
-group of 16 samples, and groups are `group_stride` floats apart. `lane_mask`, float32[groups][16], is 1 for a sample and 0 for an idle
-lane, which must neither count nor get gradients. `grads` are d loss / d value.
+group of 16 samples, and groups are `group_stride` floats apart. `lane_mask`, float32[groups][16], is 1 for a sample and
+0 for an idle lane, which must neither count nor get gradients. `grads` are d loss / d value.
 
 Batch normalisation needs the whole batch. `cache`, float32[CACHE_ROWS][channels], holds the batch's mean, 1 /
 sqrt(variance + epsilon), three temporary factors, and r and d (see below). The running statistics are in the parameter
@@ -165,11 +165,9 @@ def batchnorm_backward(
     layer = fields(row)
     channels = layer.channels
     count = samples * layer.height * layer.width
-    grad_factors, value_factors, constants = (
-        ahead(cache, 2 * channels),
-        ahead(cache, 3 * channels),
-        ahead(cache, 4 * channels),
-    )
+    grad_factors = ahead(cache, 2 * channels)
+    value_factors = ahead(cache, 3 * channels)
+    constants = ahead(cache, 4 * channels)
     for c in range(channels):
         inverse_std = np.float64(cache[channels + c])
         factor = scales[c] * cache[R * channels + c] * inverse_std

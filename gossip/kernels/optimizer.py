@@ -26,7 +26,9 @@ def sgd(segments, x, gradient, momentum, rate, coefficient, decay, is_nesterov):
     momentum = coefficient * momentum + gradient + decay * x, and then x -= rate * momentum (heavy ball, Polyak 1964).
     With `is_nesterov`, x -= rate * (gradient + decay * x + coefficient * momentum) instead (Sutskever et al. 2013).
     """
-    rate, coefficient, decay = np.float32(rate), np.float32(coefficient), np.float32(decay)
+    rate = np.float32(rate)
+    coefficient = np.float32(coefficient)
+    decay = np.float32(decay)
     for row in range(segments.size):
         part = slice(segments[row].start, segments[row].end)
         if segments[row].kind == STATISTIC:

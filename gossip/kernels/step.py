@@ -1,9 +1,9 @@
 """Computes the loss and the gradient in one compiled call, by interpreting the model's layer table.
 
-The table has one row of TABLE_ROW per layer, so code that is compiled once serves every model, and the disk cache
-works. A batch is processed in chunks of a few groups of 16 samples (lanes.py), layer by layer. A relu is applied when
-the layer before it stores its outputs, and in the backward pass when the layer behind it stores its gradients; so is a
-sum with an earlier tensor. Nothing is allocated.
+The table has one TABLE_ROW per layer, so the same compiled and cached code serves every model. A batch is processed
+layer by layer, in micro-batches of a few groups of 16 samples (lanes.py). A ReLU or a residual sum is fused into the
+preceding layer's store in the forward pass, and into the following layer's store in the backward pass. Nothing is
+allocated.
 
 `grads` are d loss / d value, for the values of every tensor. The last group may have lanes without a sample: they hold
 zeros, and their gradients are 0.
@@ -89,7 +89,8 @@ def loss_and_grad(table, x, gradient, samples, smoothing, work):
 def loss_and_grad_together(table, x, gradient, helper_gradients, samples, smoothing, work):
     """Run `loss_and_grad` on several threads. Each calls this with its own workspace, and all get the same loss.
 
-    `helper_gradients`, float32[size - 1, n], holds the partial gradients of the helper threads. Their sum is added to `gradient`.
+    `helper_gradients`, float32[size - 1, n], holds the partial gradients of the helper threads. Their sum is added to
+    `gradient`.
     """
     thread_gradient = gradient if work.rank == 0 else helper_gradients[work.rank - 1]
     loss = loss_and_grad(table, x, thread_gradient, samples, smoothing, work)
@@ -105,7 +106,8 @@ def evaluate(table, x, samples, work, predictions):
     """Return the summed loss of the samples, and write their predicted classes to `predictions`, uint16[batch]."""
     prepare(table, x, work.prepared)
     loss = 0.0
-    last_layer, values = table[-1], work.values
+    last_layer = table[-1]
+    values = work.values
     size = values.shape[0] * LANES
     for start in range(0, samples.indices.size, size):
         micro_batch = samples.indices[start : start + size]
@@ -127,7 +129,9 @@ def gather(samples, micro_batch, work):
 
     Pixels and float32 features come in one type of array, so that a step is compiled once for both.
     """
-    features, values, scratch = samples.scale.size, work.values, work.scratch
+    features = samples.scale.size
+    values = work.values
+    scratch = work.scratch
     width = -(-features // LANES) * LANES
     for group in range(-(-micro_batch.size // LANES)):
         for lane in range(LANES):
@@ -178,7 +182,8 @@ def prepare(table, x, prepared):
             if layer.needs_input_grads:
                 conv.flip_weights(row, weights, flipped)
             if layer.winograd:
-                m, count = layer.winograd, layer.out_channels * layer.channels
+                m = layer.winograd
+                count = layer.out_channels * layer.channels
                 forward_weights = ahead(flipped, layer.kernel**2 * count)
                 transform_weights(m, layer.kernel, layer.out_channels, layer.channels, weights, forward_weights)
                 if layer.needs_input_grads:
@@ -208,7 +213,8 @@ def forward(table, x, gradient, count, batch, work):
 def forward_affine(row, x, groups, work):
     """Run the forward pass of a dense layer or a convolution."""
     layer = fields(row)
-    values, group_stride = work.values, work.values.shape[1]
+    values = work.values
+    group_stride = work.values.shape[1]
     inputs, outputs = at(values, layer.input_at), at(values, layer.output_at)
     weights, biases = at(x, layer.weights_at), at(x, layer.biases_at)
     finish = RELU if layer.has_relu else PLAIN
@@ -225,7 +231,9 @@ def forward_affine(row, x, groups, work):
 def forward_batchnorm(row, x, gradient, count, batch, work):
     """Run the forward pass of a batch normalisation. In training, it needs all of this thread's samples at once."""
     layer = fields(row)
-    values, group_stride, sums = work.values, work.values.shape[1], at(work.sums, 0)
+    values = work.values
+    group_stride = work.values.shape[1]
+    sums = at(work.sums, 0)
     groups = -(-count // LANES)
     inputs, cache = at(values, layer.input_at), at(work.prepared, layer.prepared_at)
     statistics = at(x, layer.statistics_at)
@@ -239,7 +247,8 @@ def forward_batchnorm(row, x, gradient, count, batch, work):
     else:
         norm.batchnorm_use_running(row, statistics, cache)
     norm.batchnorm_forward(
-        row, RELU if layer.has_relu else PLAIN, groups, group_stride, at(x, layer.weights_at), at(x, layer.biases_at), cache,
+        row, RELU if layer.has_relu else PLAIN, groups, group_stride,
+        at(x, layer.weights_at), at(x, layer.biases_at), cache,
         inputs, at(values, layer.other_at), at(values, layer.output_at),
     )  # fmt: skip
 
@@ -256,7 +265,9 @@ def forward_group(row, x, begin, values):
     elif layer.kind == MEANPOOL:
         pool.meanpool_forward(row, inputs, outputs)
     elif layer.kind == GROUPNORM:
-        scales, biases, cache = at(x, layer.weights_at), at(x, layer.biases_at), at(values, begin + layer.cache_at)
+        scales = at(x, layer.weights_at)
+        biases = at(x, layer.biases_at)
+        cache = at(values, begin + layer.cache_at)
         norm.groupnorm_forward(row, finish, scales, biases, cache, inputs, shortcut, outputs)
     elif layer.kind == SUM:
         residual.sum_forward(row, finish, inputs, shortcut, outputs)
@@ -282,10 +293,8 @@ def backward(table, x, gradient, is_first, count, batch, work):
         for group in range(-(-count // LANES)):
             begin = group * work.values.shape[1]
             if layer.adds and layer.needs_other_grads:
-                shortcut, grads = (
-                    at(work.values, begin + layer.other_at),
-                    at(work.values, begin + layer.output_grads_at),
-                )
+                shortcut = at(work.values, begin + layer.other_at)
+                grads = at(work.values, begin + layer.output_grads_at)
                 shortcut_grads = at(work.values, begin + layer.other_grads_at)
                 residual.shortcut_backward(row, layer.other_start, layer.other_finish, shortcut, grads, shortcut_grads)
             if layer.kind > CONV and layer.kind != BATCHNORM:
@@ -296,7 +305,8 @@ def backward(table, x, gradient, is_first, count, batch, work):
 def backward_dense(row, x, gradient, is_first, groups, work):
     """Backpropagate through a dense layer, computing only the gradients that trainable layers need."""
     layer = fields(row)
-    values, group_stride = work.values, work.values.shape[1]
+    values = work.values
+    group_stride = work.values.shape[1]
     inputs, input_grads = at(values, layer.input_at), at(values, layer.input_grads_at)
     output_grads = at(values, layer.output_grads_at)
     if layer.needs_gradient:
@@ -323,10 +333,13 @@ def backward_dense(row, x, gradient, is_first, groups, work):
 def backward_conv(row, gradient, groups, work):
     """Backpropagate through a convolution, computing only the gradients that trainable layers need."""
     layer = fields(row)
-    values, group_stride, scratch = work.values, work.values.shape[1], at(work.scratch, 0)
+    values = work.values
+    group_stride = work.values.shape[1]
+    scratch = at(work.scratch, 0)
     inputs, input_grads = at(values, layer.input_at), at(values, layer.input_grads_at)
     output_grads = at(values, layer.output_grads_at)
-    m, flipped = layer.winograd, at(work.prepared, layer.prepared_at)
+    m = layer.winograd
+    flipped = at(work.prepared, layer.prepared_at)
     if layer.needs_gradient:
         weight_gradient, bias_gradient = at(gradient, layer.weights_at), at(gradient, layer.biases_at)
         if m:
@@ -362,7 +375,9 @@ def backward_batchnorm(row, x, gradient, count, batch, work):
     layer = fields(row)
     if not layer.needs_gradient and not layer.needs_input_grads:
         return
-    values, group_stride, sums = work.values, work.values.shape[1], at(work.sums, 0)
+    values = work.values
+    group_stride = work.values.shape[1]
+    sums = at(work.sums, 0)
     groups = -(-count // LANES)
     inputs, cache = at(values, layer.input_at), at(work.prepared, layer.prepared_at)
     output_grads = at(values, layer.output_grads_at)
@@ -377,7 +392,8 @@ def backward_batchnorm(row, x, gradient, count, batch, work):
         work.sums[: 2 * layer.channels] = 0
     if layer.needs_input_grads:
         norm.batchnorm_backward(
-            row, layer.start, layer.finish, groups, group_stride, batch, at(work.lane_mask, 0), at(x, layer.weights_at), cache,
+            row, layer.start, layer.finish, groups, group_stride, batch,
+            at(work.lane_mask, 0), at(x, layer.weights_at), cache,
             sums, inputs, output_grads, at(values, layer.input_grads_at),
         )  # fmt: skip
 

@@ -52,10 +52,15 @@ def restore(y, rows, bits, codes, syndromes, checks, symbols):
     checks: uint16[n]; `compute`'s change is undone where all bits are right.
     symbols: uint8[n * BLOCK], below 2^(bits - 1) before the call, and below 2^bits after it.
     """
-    y, symbols, top_bit = in_blocks(y), in_blocks(symbols), 1 << (bits - 1)
-    margins, suspects, inverse_modulus = np.empty(BLOCK, np.uint8), np.empty(BLOCK, np.int64), 1.0 / top_bit
+    y = in_blocks(y)
+    symbols = in_blocks(symbols)
+    top_bit = 1 << (bits - 1)
+    margins = np.empty(BLOCK, np.uint8)
+    suspects = np.empty(BLOCK, np.int64)
+    inverse_modulus = 1.0 / top_bit
     for n in range(rows.size):
-        inverse_step, mismatch = top_bit / RANGES[codes[n]], np.int64(syndromes[n])
+        inverse_step = top_bit / RANGES[codes[n]]
+        mismatch = np.int64(syndromes[n])
         for c in range(BLOCK):
             position = (in_steps(y[rows[n], c], inverse_step) - symbols[n, c]) * inverse_modulus
             wrap = np.floor(position + 0.5)
@@ -92,7 +97,10 @@ def solve(suspects, mismatch):
 
     Returns a bit for each of the first SUSPECTS; 0 if there is no solution among them.
     """
-    reduced, combinations, count, errors = np.empty(SUSPECTS, np.int64), np.empty(SUSPECTS, np.int64), 0, 0
+    reduced = np.empty(SUSPECTS, np.int64)
+    combinations = np.empty(SUSPECTS, np.int64)
+    count = 0
+    errors = 0
     for rank in range(SUSPECTS):
         column, combination = COLUMNS[suspects[rank]] & SYNDROME_MASK, 1 << rank
         for pivot in range(count):

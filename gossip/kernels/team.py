@@ -73,7 +73,9 @@ def pause(typing_context):
     """Tell the CPU that this thread spins."""
 
     def emit(context, builder, signature, args):
-        machine, module, void = platform.machine(), builder.module, ir.VoidType()
+        machine = platform.machine()
+        module = builder.module
+        void = ir.VoidType()
         if machine in ("x86_64", "AMD64"):
             function_type = ir.FunctionType(void, [])
             builder.call(cgutils.get_or_insert_function(module, function_type, "llvm.x86.sse2.pause"), ())

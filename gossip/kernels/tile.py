@@ -84,9 +84,11 @@ class _Tile:
     """Emits the LLVM code for tiles of one size."""
 
     def __init__(self, builder, arguments, rows, vectors) -> None:
-        self.builder, self.arguments = builder, arguments
+        self.builder = builder
+        self.arguments = arguments
         self.cells = [(row, vector) for row in range(rows) for vector in range(vectors)]
-        self.rows, self.vectors = range(rows), range(vectors)
+        self.rows = range(rows)
+        self.vectors = range(vectors)
         self.size = arguments["steps"].type
 
     def emit(self) -> None:
@@ -99,7 +101,8 @@ class _Tile:
 
     def _step(self, pointers, cells):
         """Add the product of every row's number with every vector."""
-        builder, (left, right) = self.builder, pointers
+        builder = self.builder
+        left, right = pointers
         vectors = [self._load(self._offset(right, "right_gap", vector)) for vector in self.vectors]
         result = []
         for row in self.rows:
@@ -151,7 +154,8 @@ class _Tile:
         return self._choose("start", [zero] * len(self.cells), {BIASES: biases, ADD: current_output})
 
     def _finish(self, cells) -> None:
-        builder, zero = self.builder, ir.Constant(VECTOR, None)
+        builder = self.builder
+        zero = ir.Constant(VECTOR, None)
 
         def relu():
             return [call_llvm(builder, "llvm.maximum", (cell, zero)) for cell in cells]

@@ -45,7 +45,8 @@ def follow_direction(direction, stride, weight, blocks, levels, scales):
         if blocks[n] % stride == 0:
             row = blocks[n] // stride
             for c in range(BLOCK // WATCHED_EVERY):
-                mean, update = np.float64(direction[row, c]), np.float64(scales[n]) * levels[n, c * WATCHED_EVERY]
+                mean = np.float64(direction[row, c])
+                update = np.float64(scales[n]) * levels[n, c * WATCHED_EVERY]
                 dot += mean * update
                 vector_squares += mean * mean
                 update_squares += update * update

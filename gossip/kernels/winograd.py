@@ -180,7 +180,8 @@ def winograd(
                 count = min(VECTORS, -(-(out_width - x) // m))
                 patch_stride = channels * count * LANES + LANES  # an odd number of cache lines
                 pixel_stride = filters * count * LANES + LANES
-                patches, pixels = scratch, ahead(scratch, elements * patch_stride)
+                patches = scratch
+                pixels = ahead(scratch, elements * patch_stride)
                 buffer = ahead(pixels, elements * pixel_stride)
                 row_first, row_end = clip_to_image(y - padding, patch_side, height)
                 for n in range(count):

@@ -148,11 +148,16 @@ def _transposed(matrix):
     return tuple(zip(*matrix, strict=True))
 
 
-patch2, patch4 = _make_transform(_B2), _make_transform(_B4)
-weights2, weights4 = _make_transform(_G2), _make_transform(_G4)
-pixels2, pixels4 = _make_transform(_A2), _make_transform(_A4)
-grads2, grads4 = _make_transform(_transposed(_A2)), _make_transform(_transposed(_A4))
-gradient2, gradient4 = _make_transform(_transposed(_G2)), _make_transform(_transposed(_G4))
+patch2 = _make_transform(_B2)
+patch4 = _make_transform(_B4)
+weights2 = _make_transform(_G2)
+weights4 = _make_transform(_G4)
+pixels2 = _make_transform(_A2)
+pixels4 = _make_transform(_A4)
+grads2 = _make_transform(_transposed(_A2))
+grads4 = _make_transform(_transposed(_A4))
+gradient2 = _make_transform(_transposed(_G2))
+gradient4 = _make_transform(_transposed(_G4))
 weights5, pixels5, grads5, gradient5 = (
     _make_transform(matrix) for matrix in (_G5, _A5, _transposed(_A5), _transposed(_G5))
 )

@@ -36,7 +36,8 @@ KINDS = {
 # Minimum and maximum number of 16-sample groups in a micro-batch. The limits must not depend on the CPU, because the
 # micro-batch size affects rounding, and every CPU has to get the same result. AVX-512 processes two groups at once.
 # Networks with Winograd convolutions do not need that and are large, so they may use one group: cifar is 7 % faster.
-GROUPS_MIN, GROUPS_MAX = 2, 8
+GROUPS_MIN = 2
+GROUPS_MAX = 8
 L2_CACHE_FLOATS = 2**18  # target number of floats in a micro-batch: 1 MiB, the size of a core's L2 cache
 BYTES_MAX = 2**33  # largest workspace; a newcomer receives its experiment from an untrusted swarm
 Winograd = Callable[[int, int], int]  # (channels, filters) -> the m of F(m x m, 3 x 3), or 0 for direct convolution
@@ -139,7 +140,9 @@ def _place_prepared(rows: np.ndarray, ops: Sequence[Operation]) -> int:
     for row, op in zip(rows, ops, strict=True):
         row["prepared_at"] = end
         if op.layer.kind == "conv":
-            m, taps, weights = int(row["winograd"]), op.layer.kernel, op.layer.weights
+            m = int(row["winograd"])
+            taps = op.layer.kernel
+            weights = op.layer.weights
             end += weights + (2 * (m + taps - 1) ** 2 * (weights // taps**2) if m else 0)
         elif op.layer.kind == "batchnorm":
             end += CACHE_ROWS * op.layer.output[2]
@@ -218,7 +221,9 @@ def _scratch(row: np.void, groups: int) -> int:
         return groups * LANES * _round_up_to_lanes(int(row["channels"]))
     if row["kind"] != table.CONV:
         return 0
-    m, channels, filters = int(row["winograd"]), int(row["channels"]), int(row["out_channels"])
+    m = int(row["winograd"])
+    channels = int(row["channels"])
+    filters = int(row["out_channels"])
     if m:
         return scratch_size(m, channels, filters, int(row["kernel"]))
     return LANES * (2 * int(row["padding"]) * channels + _round_up_to_lanes(int(row["width"]) * channels))

@@ -1,7 +1,7 @@
 """The interface that a node needs of a model: initial parameters, loss with gradient, and evaluation.
 
 `gossip.models.model` builds such models from layers. Any other class with these methods can be trained by the same
-node: tests/sim/test_seam.py has one in thirty lines of NumPy.
+node: tests/sim/test_custom_model.py has one in thirty lines of NumPy.
 """
 
 from __future__ import annotations

@@ -129,7 +129,9 @@ def resolve_layers(texts: tuple[str, ...] | list[str], input_shape: Shape, class
     if not texts:
         raise SpecError(f'no layers; the shortest model is ["dense {classes}"]')
     layers: list[Layer] = []
-    parameters, values, shape = 0, size(input_shape), input_shape
+    parameters = 0
+    values = size(input_shape)
+    shape = input_shape
     marks: dict[str, Shape] = {}
     for number, text in enumerate(texts, start=1):
         try:

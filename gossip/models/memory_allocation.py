@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True, eq=False)
 class Lifetime:
-    """An array of `size` elements, needed from time `first_use` to time `last_use` inclusive. `offset` is its position."""
+    """An array of `size` elements at `offset`, needed from time `first_use` to time `last_use` inclusive."""
 
     size: int
     first_use: int

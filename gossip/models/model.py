@@ -162,10 +162,12 @@ class Model:
 
     def dead_shares(self) -> Mapping[str, float]:
         """Return, for each ReLU layer, the fraction of channels that were 0 on up to 16 of the latest samples."""
-        values, dead_fractions = self._workspaces[0].values[0], {}
+        values = self._workspaces[0].values[0]
+        dead_fractions = {}
         for row in self._table:
             if row["has_relu"]:
-                pixels, channels = row["out_height"] * row["out_width"], row["out_channels"]
+                pixels = row["out_height"] * row["out_width"]
+                channels = row["out_channels"]
                 output = values[row["output_at"] :][: LANES * pixels * channels]
                 is_alive = output.reshape(pixels, channels, LANES).any(axis=(0, 2))
                 dead_fractions[self._name(row["layer_index"])] = 1.0 - float(is_alive.mean())
@@ -176,7 +178,8 @@ class Model:
 
     def where_it_broke(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray) -> str:
         """Describe the first layer that makes the loss of these samples non-finite, or return "" if it is finite."""
-        gradient, workspace = np.zeros_like(x), self._single_workspace
+        gradient = np.zeros_like(x)
+        workspace = self._single_workspace
         size = workspace.values.shape[0] * LANES
         for first in range(0, len(images), size):
             samples = self._samples(images[first : first + size], labels[first : first + size])
@@ -194,8 +197,10 @@ class Model:
 
     def logits(self, x: np.ndarray, images: np.ndarray) -> np.ndarray:
         """The outputs for n images, before softmax: float32[n, classes]."""
-        last, values = self._table[-1], self._single_workspace.values
-        size, classes = values.shape[0] * LANES, int(last["out_channels"])
+        last = self._table[-1]
+        values = self._single_workspace.values
+        size = values.shape[0] * LANES
+        classes = int(last["out_channels"])
         logits = np.empty((len(images), classes), np.float32)
         for first in range(0, len(images), size):
             part = images[first : first + size]
@@ -208,9 +213,11 @@ class Model:
         """Read-only views of the samples: Numba compiles separate code for writable and for read-only arrays."""
         indices = self._indices[: len(images)] if len(images) <= len(self._indices) else np.arange(len(images))
         label_view = labels.astype(np.uint16, copy=False).view()  # other types would be compiled anew
-        rows, scale = images.reshape(len(images), len(self._scale)), self._scale
+        rows = images.reshape(len(images), len(self._scale))
+        scale = self._scale
         if rows.dtype.kind == "f":
-            rows, scale = np.ascontiguousarray(rows, np.float32).view(np.uint8), self._feature_scale
+            rows = np.ascontiguousarray(rows, np.float32).view(np.uint8)
+            scale = self._feature_scale
         views = rows, label_view, indices
         for view in views:
             view.setflags(write=False)

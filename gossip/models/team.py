@@ -19,7 +19,9 @@ class _Shared:
     """The state shared with helper threads. They hold no reference to the Team, so deleting it can stop them."""
 
     def __init__(self, table: np.ndarray, workspaces: Sequence[step.Workspace]) -> None:
-        self.table, self.workspaces, self.flags = table, workspaces, workspaces[0].flags
+        self.table = table
+        self.workspaces = workspaces
+        self.flags = workspaces[0].flags
         self.wakers = [threading.Semaphore(0) for _ in workspaces]
         # (step number, x, gradient, helper gradients, samples, smoothing, team size). None tells the helpers to exit.
         self.job: tuple | None = None
@@ -64,7 +66,8 @@ class Team:
         return step.loss_and_grad_together(shared.table, *job, shared.workspaces[0]._replace(size=size))
 
     def _start_helpers(self, x: np.ndarray, gradient: np.ndarray, samples: step.Samples, smoothing: float) -> None:
-        shared, size = self._shared, len(self._shared.workspaces)
+        shared = self._shared
+        size = len(self._shared.workspaces)
         self._helper_gradients = np.zeros((size - 1, x.size), np.float32)
         single_workspace = shared.workspaces[0]._replace(size=1)
         step.loss_and_grad_together(

@@ -13,7 +13,8 @@ from gossip.models.execution_plan import Sizes
 
 def workspaces(sizes: Sequence[Sizes]) -> tuple[step.Workspace, ...]:
     """One workspace per thread of a team. Unused parts take no memory: the system provides pages on first use."""
-    threads, sum_count = len(sizes), 2 * sizes[0].channels
+    threads = len(sizes)
+    sum_count = 2 * sizes[0].channels
     flags, partial_sums = np.zeros(team.PARKED + team.TEAM_MAX, np.int64), np.zeros((threads, sum_count))
     return tuple(
         step.Workspace(

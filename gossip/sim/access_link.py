@@ -18,7 +18,8 @@ from gossip.sim.world import World
 # A message is split into eight segments, each of which is forwarded at once. If only whole messages were forwarded, two
 # equal access links in a row would take twice as long as one.
 SEGMENTS_PER_MESSAGE = 8
-SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX = 1_500, 16_384
+SEGMENT_BYTES_MIN = 1_500
+SEGMENT_BYTES_MAX = 16_384
 
 
 OnSegment = Callable[..., None]  # takes the segment's size, whether it is the last, and the sender's arguments

@@ -58,7 +58,9 @@ class ArrayTensors:
     """A `FlatTensors` backed by a single NumPy vector."""
 
     def __init__(self, x: Vector) -> None:
-        self._x, self.size, self.pieces = x, x.size, [slice(0, x.size)]
+        self._x = x
+        self.size = x.size
+        self.pieces = [slice(0, x.size)]
 
     def check(self) -> None:
         """Do nothing: the vector cannot be replaced, so there is nothing to check."""

@@ -144,7 +144,8 @@ class _FloodingWorkers(InlineWorkers):
         self, world: World, machine: Machine, trainer: Trainer, every_steps: int, node: Callable[[], SimNode]
     ) -> None:
         super().__init__(world, machine, trainer, every_steps)
-        self._node, self._next_id = node, FLOOD_FIRST_ID
+        self._node = node
+        self._next_id = FLOOD_FIRST_ID
 
     def _end_of_step(self) -> None:
         super()._end_of_step()
@@ -152,12 +153,15 @@ class _FloodingWorkers(InlineWorkers):
             self._flood()
 
     def _flood(self) -> None:
-        replica, node, now = self._trainer.replica, self._node(), self._world.now()
+        replica = self._trainer.replica
+        node = self._node()
+        now = self._world.now()
         offer = replica.offer(self._next_id, 1.0, skip_in_flight=False, with_projections=False)
         if offer is None:
             return
         replica.forget(self._next_id)  # the answers are dropped
-        body, incarnation = replica.encode_offer(offer).body, node.node.settings.incarnation
+        body = replica.encode_offer(offer).body
+        incarnation = node.node.settings.incarnation
         for peer in list(node.node.links.up):
             header = Header(PayloadKind.OFFER, incarnation, self._next_id, self._trainer.steps, stamp(now))
             node.engine._do([SendPayload(peer, header, body)])

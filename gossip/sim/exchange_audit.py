@@ -76,7 +76,8 @@ class ExchangeAudit:
         self, exchange: Exchange, responder: str, before: NDArray[np.float32], after: NDArray[np.float32]
     ) -> None:
         require((exchange, responder) not in self._responder_updates, f"{responder} answers exchange {exchange} once")
-        offered_model, update = self._offered_models[exchange], after - before
+        offered_model = self._offered_models[exchange]
+        update = after - before
         movement_towards_offer = (update * np.sign(offered_model - before)).reshape(-1, BLOCK)
         self._blocks += len(movement_towards_offer)
         self._misread_blocks.update(np.flatnonzero((movement_towards_offer < -_tolerance(before)).any(1)).tolist())
@@ -119,10 +120,8 @@ class ExchangeAudit:
             residual = np.minimum(residual, np.abs(after - before))
         if exchange in self.one_sided:
             residual = np.minimum(residual, np.abs(peer_update))
-        residual, coarse_blocks = (
-            residual.reshape(-1, BLOCK),
-            self.coarse_blocks_by_exchange.pop(exchange, unreadable_blocks[:0]),
-        )
+        residual = residual.reshape(-1, BLOCK)
+        coarse_blocks = self.coarse_blocks_by_exchange.pop(exchange, unreadable_blocks[:0])
         residual[coarse_blocks] = np.minimum(
             residual[coarse_blocks], np.abs(after - before).reshape(-1, BLOCK)[coarse_blocks]
         )
@@ -140,7 +139,9 @@ class AuditedStages(EffectStages):
     def __init__(self, trainer: NodeTrainer, machine: Machine, audit: ExchangeAudit, x: NDArray[np.float32]) -> None:
         """Audit `trainer`, whose exchanges modify the parameter vector `x`."""
         super().__init__(trainer, machine.ledger.record_gain)
-        self._audit, self._name, self._x = audit, machine.name, x
+        self._audit = audit
+        self._name = machine.name
+        self._x = x
         self._outer_steps: list[tuple[Blocks, Vector]] = []  # in the current stage
         self._replica.on_outer_step = lambda *step: self._outer_steps.append(step)
 
@@ -154,19 +155,20 @@ class AuditedStages(EffectStages):
         ]
 
     def _run_audited(self, effect: ev.PickBlocks | ev.Respond | ev.Apply, stage: Stage, value: Any) -> Any:
-        audit, replica, before = self._audit, self._replica, self._x.copy()
-        counts, partial_before, unreadable_blocks = (
-            replace(replica.counts),
-            replica.applied_in_part,
-            replica.coder.lost_blocks(),
-        )
+        audit = self._audit
+        replica = self._replica
+        before = self._x.copy()
+        counts = replace(replica.counts)
+        partial_before = replica.applied_in_part
+        unreadable_blocks = replica.coder.lost_blocks()
         if isinstance(effect, ev.PickBlocks):
             value = stage.work(value)
             offered_model = self._after_outer_step(before)
             if value is not None:
                 audit.on_offer((self._name, effect.exchange_id), offered_model)
             return value
-        peer, exchange_id = audit.names[effect.peer], effect.header.number
+        peer = audit.names[effect.peer]
+        exchange_id = effect.header.number
         if isinstance(effect, ev.Apply):
             value = stage.work(value)
             audit.on_apply(

@@ -21,7 +21,9 @@ class SimPeers:
 
     def __init__(self, swarm: SimSwarm, name: str) -> None:
         """Remember the node's name. The node is looked up later, because it is created after its workers."""
-        self.key, self._swarm, self._name = swarm.key_of(name), swarm, name
+        self.key = swarm.key_of(name)
+        self._swarm = swarm
+        self._name = name
         self._cached_node: SimNode | None = None
         self._links: MemberLinks | None = None
         self._inbox: list[Reply | WireEvent] = []
@@ -73,7 +75,8 @@ class SimPeers:
         should_continue: Callable[[], bool],
     ) -> Waits[None]:
         node = self._node
-        self._links, node.intercept = MemberLinks(node.transport, SPEC_HASH), self._intercept
+        self._links = MemberLinks(node.transport, SPEC_HASH)
+        node.intercept = self._intercept
         endpoints = [(member.address, member.key) for member in node.node.membership.alive() if member.key in members]
         for _ in Download(self, requests, on_fragment, self._swarm.world.now).run(
             endpoints, lambda: node.alive and should_continue()

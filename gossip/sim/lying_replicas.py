@@ -190,7 +190,8 @@ class Fail(Pull):
         self._exchanges_answered += 1
         if self._exchanges_answered % 3 == 0:
             return answer, statistics
-        zero_levels, failed = np.zeros_like(answer.levels), np.ones_like(answer.failed)
+        zero_levels = np.zeros_like(answer.levels)
+        failed = np.ones_like(answer.failed)
         return replace(answer, levels=zero_levels, failed=failed, momentum=None), statistics
 
 

@@ -61,7 +61,10 @@ class Disk:
 
     def save(self, steps: int, samples: int, notes: dict[str, Any], now: float) -> None:
         """Write a checkpoint."""
-        self.steps, self.samples, self.notes, self.saved_at = steps, samples, notes, now
+        self.steps = steps
+        self.samples = samples
+        self.notes = notes
+        self.saved_at = now
         if self.checkpoints is not None:
             self.checkpoints.append(replace(self, checkpoints=None))
 
@@ -73,8 +76,10 @@ class Disk:
             if not is_undone(checkpoint.saved_at, checkpoint.notes["commands"], commands)
         ]
         newest = valid_checkpoints[-1] if valid_checkpoints else Disk()
-        self.steps, self.samples = newest.steps, newest.samples
-        self.notes, self.saved_at = newest.notes, newest.saved_at
+        self.steps = newest.steps
+        self.samples = newest.samples
+        self.notes = newest.notes
+        self.saved_at = newest.saved_at
         self.belongs_to_founder = self.belongs_to_founder and bool(valid_checkpoints)
         self.checkpoints = valid_checkpoints
 
@@ -96,7 +101,9 @@ class IdleWorkers:
     As in a live node, the trainer answers between two steps: a request during a step waits for its end.
     """
 
-    OFFER, ANSWER, FRAGMENT = b"o" * 4_000, b"a" * 2_000, b"f" * 8_000
+    OFFER = b"o" * 4_000
+    ANSWER = b"a" * 2_000
+    FRAGMENT = b"f" * 8_000
 
     def __init__(self, world: World, machine: Machine, every_steps: int, batch: int) -> None:
         self._disk = machine.disk
@@ -106,7 +113,8 @@ class IdleWorkers:
         self._timing = machine.pace
         self._deliver = machine.deliver
         self._generation = 0  # incremented on each start and stop, to cancel periods that are already scheduled
-        self._steps, self._samples = self._disk.steps, self._disk.samples
+        self._steps = self._disk.steps
+        self._samples = self._disk.samples
         self._exchange_s = 0.0
         self._is_stepping = False
         self._period_began_at = 0.0

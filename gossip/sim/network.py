@@ -175,7 +175,8 @@ class Network:
 
     def settle(self, key: bytes) -> None:
         """Record a host's heartbeats up to now in its ledger."""
-        host, now = self._hosts.get(key), self._world.now()
+        host = self._hosts.get(key)
+        now = self._world.now()
         if host is not None and now >= host.next_heartbeat_at:
             host.next_heartbeat_at = now + HEARTBEAT_INTERVAL_S
             for meter in chain.from_iterable(host.meters.values()):
@@ -211,7 +212,8 @@ class Network:
 
     def punch(self, key: bytes, peer: bytes, address: str, dials: bool) -> None:
         """Start hole punching. A link opens if both ends target each other's source address within PUNCH_S."""
-        host, punch = self._hosts[key], Punch(peer, address, dials)
+        host = self._hosts[key]
+        punch = Punch(peer, address, dials)
         host.punches[peer] = punch
 
         def arrive() -> None:
@@ -406,7 +408,8 @@ class Network:
         size: int = 0,
     ) -> None:
         """Send `size` bytes over a link, in order, then call `arrive`; `on_peer_gone` where the other end is gone."""
-        transit, host = _Transit(link, sender, receiver, arrive, on_peer_gone), self._hosts.get(sender)
+        transit = _Transit(link, sender, receiver, arrive, on_peer_gone)
+        host = self._hosts.get(sender)
         if host is None:
             self._on_uploaded(size, True, transit)
         else:
@@ -422,7 +425,8 @@ class Network:
     def _propagate(self, segment_bytes: float, is_segment_complete: bool, transit: _Transit, is_last: bool) -> None:
         """Schedule a segment's arrival after the link's delay."""
         # Arrive strictly after the previous message, because ties are broken at random.
-        link, now = transit.link, self._world.now()
+        link = transit.link
+        now = self._world.now()
         arrives_at = max(now + self._jittered(link.delay_s), link.last_arrival_at[transit.receiver] + 1e-9)
         link.last_arrival_at[transit.receiver] = arrives_at
         self._world.after(

@@ -8,7 +8,8 @@ from collections.abc import Hashable
 
 _PUBLIC = ipaddress.ip_address("198.20.0.1")  # never dialed; the ranges for documentation are too small
 _PRIVATE = ipaddress.ip_address("10.0.0.1")
-LISTENING_PORT, SOURCE_PORT = 7700, 7800
+LISTENING_PORT = 7700
+SOURCE_PORT = 7800
 _RANDOM_PORTS = range(20_000, 60_000)
 
 

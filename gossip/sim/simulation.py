@@ -54,7 +54,8 @@ MULTIPLY_ADDS_PER_S = 5.5e10  # forward and backward pass; predicts the presets'
 STEP_OVERHEAD_S = 3e-5  # fixed cost of every step
 PARAMETERS_PER_S = 1.25e9  # in the optimizer
 # Fixed and per-parameter cost of each of an exchange's three tasks in a live node (analysis/bench/exchange_cost.py).
-EXCHANGE_OVERHEAD_S, EXCHANGE_S_PER_PARAMETER = 4e-4, 5e-9
+EXCHANGE_OVERHEAD_S = 4e-4
+EXCHANGE_S_PER_PARAMETER = 5e-9
 # Total CPU time of an exchange divided by that of its tasks. The rest is spent in the network loop and in ZeroMQ.
 EXCHANGE_CPU_FACTOR = 2.3
 
@@ -143,7 +144,9 @@ class Simulation:
         Raises:
             SpecError: If the nodes do not fit into memory, or the attack does not work with the codec.
         """
-        self.experiment, self.plan, self.console = experiment, plan, console
+        self.experiment = experiment
+        self.plan = plan
+        self.console = console
         codec = plan.tuning.policy.rule.codec
         if plan.bad is not None:
             check_attack(plan.bad.attack, codec)
@@ -172,7 +175,8 @@ class Simulation:
             settings = replace(settings, **loops.settings)
         self.swarm = SimSwarm(plan.seed, settings.for_codec(codec.bits), plan.conditions.network())
         self.swarm.events_kept = 0  # events.jsonl holds them all
-        self.swarm.on_event, self.swarm.on_end = self._record, self._on_end
+        self.swarm.on_event = self._record
+        self.swarm.on_end = self._on_end
         console.view.now = self.swarm.world.now
         self.histories: dict[str, NodeHistory] = {}
         self.survivors: list[tuple[NodeHistory, NDArray[np.float32] | None]] = []  # survivors and their parameters
@@ -204,7 +208,9 @@ class Simulation:
             return self._run(guard)
 
     def _run(self, guard: Callable[[], contextlib.AbstractContextManager[None]]) -> dict[str, Any]:
-        started_at, plan, world = time.perf_counter(), self.plan, self.swarm.world
+        started_at = time.perf_counter()
+        plan = self.plan
+        world = self.swarm.world
         self.console.view.begin()
         self._add(())
         for number in range(1, plan.nodes):
@@ -270,7 +276,9 @@ class Simulation:
 
     def _deviations(self, result: dict[str, Any]) -> Iterator[str]:
         """Yield a sentence for each way in which the run deviated from the plan, as very short runs often do."""
-        ended_at, requested_samples, samples = self.swarm.world.now(), self.experiment.train.samples, result["samples"]
+        ended_at = self.swarm.world.now()
+        requested_samples = self.experiment.train.samples
+        samples = result["samples"]
         unit = "steps" if self.experiment.model.torch else "samples"
         isolated_count = sum(not node["exchanges"] for node in result["nodes"])
         if isolated_count and self.plan.nodes > 1 and self.plan.workload != "none":
@@ -333,8 +341,11 @@ class Simulation:
             self.swarm.world.after(ARRIVE_WITHIN_S, self._join, is_bad)  # no living node can be dialed yet
 
     def _add(self, seeds: tuple[str, ...]) -> None:
-        number, conditions, rng = len(self.histories), self.plan.conditions, self._rng
-        name, shard = f"n{number}", number % self.experiment.data.shards
+        number = len(self.histories)
+        conditions = self.plan.conditions
+        rng = self._rng
+        name = f"n{number}"
+        shard = number % self.experiment.data.shards
         self.histories[name] = NodeHistory(name, shard, self.swarm.world.now())
         self._logs[name] = EventLog(self._log, name, self.swarm.world.now, _EventConsole(self))
         key = self.swarm.key_of(name)
@@ -348,8 +359,11 @@ class Simulation:
 
     def _workers(self, machine: Machine) -> Workers:
         self._alive_count += 1
-        shard, key = self.histories[machine.name].shard, self.swarm.key_of(machine.name)
-        world, order_seed, workload = self.swarm.world, int.from_bytes(key[:4], "big"), self.workload
+        shard = self.histories[machine.name].shard
+        key = self.swarm.key_of(machine.name)
+        world = self.swarm.world
+        order_seed = int.from_bytes(key[:4], "big")
+        workload = self.workload
         if self.plan.bad is None or not self._is_bad(machine.name) or not isinstance(workload, Training):
             return workload.workers(world, machine, shard, order_seed)
         return bad_workers(
@@ -435,7 +449,8 @@ class Simulation:
     def _on_end(self, node: SimNode) -> None:
         """Evaluate a node that has ended, record its result, and keep nothing of it but its parameters."""
         self._alive_count -= 1
-        lifecycle, on_all_samples = node.node.life, self.plan.evaluates_nodes and self.plan.nodes <= FULLY_EVALUATED_MAX
+        lifecycle = node.node.life
+        on_all_samples = self.plan.evaluates_nodes and self.plan.nodes <= FULLY_EVALUATED_MAX
         training_result = self.workload.end(
             node.machine, has_swarm_model=lifecycle.holds_the_swarms, on_all_samples=on_all_samples
         )
@@ -452,10 +467,8 @@ class Simulation:
         else:
             outcome = "left"
         self.swarm.network.settle(node.key)
-        steps, samples = (
-            max(training_result.steps, lifecycle.done.steps),
-            max(training_result.samples, lifecycle.done.samples),
-        )
+        steps = max(training_result.steps, lifecycle.done.steps)
+        samples = max(training_result.samples, lifecycle.done.samples)
         result = node_result(
             node.name,
             node.node,
@@ -504,7 +517,8 @@ class _EventConsole(Silent):
         self._simulation.console.say(line)
 
     def on_event(self, event: Event) -> None:
-        simulation, view = self._simulation, self._simulation.console.view
+        simulation = self._simulation
+        view = self._simulation.console.view
         simulation.histories[event["node"]].on_event(event)
         simulation.console.on_event(event)
         view.progress = max(view.progress, event["t"] / simulation.plan.time_s)

@@ -39,8 +39,10 @@ class StandInWorkers(InlineWorkers):
     def __init__(self, world: World, machine: Machine, trainer: Trainer, every_steps: int, blocks: int) -> None:
         """Make the small model of `trainer` stand in for a model of `blocks` blocks."""
         super().__init__(world, machine, trainer, every_steps)
-        trainer_blocks, trainer_fragments = trainer.store.blocks, trainer.replica.fragments
-        self._blocks, self._trainer_fragments = blocks, trainer_fragments
+        trainer_blocks = trainer.store.blocks
+        trainer_fragments = trainer.replica.fragments
+        self._blocks = blocks
+        self._trainer_fragments = trainer_fragments
         self._size_factor = blocks / trainer_blocks
         self._fragment_size_factor = self._size_factor * trainer_fragments / fragment_count(blocks)
         self._fragment = 0  # index, in the large model, of the fragment being read or loaded

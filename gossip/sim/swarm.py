@@ -151,7 +151,8 @@ class SimSwarm:
         """Fill every node's member table with all other nodes and their progress, as minutes of gossip would."""
         updates = [node.node.membership.own_update() for node in self.alive()]
         for node in self.alive():
-            members, now = node.node.membership.members, self.world.now() + node.offset_s
+            members = node.node.membership.members
+            now = self.world.now() + node.offset_s
             for update in updates:
                 if update.key in members:
                     members.hear(members[update.key], update, now, first_hand=False)
@@ -183,7 +184,8 @@ class SimSwarm:
         member_addresses = {member.key: member.address for member in old_node.node.membership.members.values()}
         endpoints = tuple((dict(old_node.node.settings.seeds) | member_addresses).items())
         incarnation = old_node.node.membership.incarnation + 1  # the last one it used is on its disk
-        disk, keys = old_node.disk if has_disk else Disk(), old_node.node.keys.kept()
+        disk = old_node.disk if has_disk else Disk()
+        keys = old_node.node.keys.kept()
         return self._start(
             name, endpoints, pace or Timing(), make_workers, disk, old_node.offset_s, keys, incarnation, spent
         )
@@ -343,7 +345,8 @@ class SimSwarm:
         """Return why `listener` refuses `dialer` under the rules of net/security.py, or "" if it accepts."""
         if dialer not in self._by_key or listener not in self._by_key:
             return ""
-        listener_keys, keys = self._by_key[listener].node.keys, self._by_key[dialer].node.keys.keys_for(listener)
+        listener_keys = self._by_key[listener].node.keys
+        keys = self._by_key[dialer].node.keys.keys_for(listener)
         accepted_keys = [
             listener_keys.key,
             *(old_key.key for old_key in listener_keys.earlier if listener_keys.may_use(dialer, old_key)),
@@ -373,7 +376,8 @@ class SimSwarm:
 
     def _resume(self, node: SimNode) -> None:
         node.paused = False
-        backlog, node.backlog = node.backlog, []
+        backlog = node.backlog
+        node.backlog = []
         for callback in backlog:
             self._dispatch(node, callback)
 

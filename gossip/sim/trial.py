@@ -44,7 +44,8 @@ RECOVERY_S = 90.0  # time allowed for the swarm to recover after the last fault
 STOP_TIMEOUT_S = 300.0  # time allowed for all nodes to leave after a stop; an upload cap slows the final averaging
 RELATIVE_DISTANCE_MAX = 0.3  # largest distance from the mean model, relative to that model's norm
 # Memory bounds; each parameter needs its value, its momentum and its value when last mixed.
-STATE_BYTES, STATE_BYTES_PER_BLOCK = 12, 16
+STATE_BYTES = 12
+STATE_BYTES_PER_BLOCK = 16
 ROUTERS = Conditions(unreachable=0.3, random_ports=0.3)
 REPORTED_EVENTS = 8  # events of each node that a failure report shows
 EVENTS_LEFT_OUT = ("status", "checkpoint_saved", "exchange_skipped", "evaluated")
@@ -97,7 +98,8 @@ def play(seed: int, kind: Kind | None = None) -> Report:
 
 class _Trial:
     def __init__(self, seed: int, kind: Kind) -> None:
-        self._seed, self._kind = seed, kind
+        self._seed = seed
+        self._kind = kind
         self._rng = rng = random.Random(f"trial {seed}")
         self._audit = ExchangeAudit()
         self._names = self._audit.names
@@ -188,7 +190,9 @@ class _Trial:
         node.node.exchanges._next_id = node.node.settings.incarnation << 20
 
     def _workers(self, machine: Machine) -> InlineWorkers | LoopWorkers:
-        name, number, world = machine.name, int(machine.name[1:]), self._swarm.world
+        name = machine.name
+        number = int(machine.name[1:])
+        world = self._swarm.world
         workers: InlineWorkers | LoopWorkers
         if self._loops is None:
             built_in = built_in_trainer(number, self._momentum)
@@ -304,7 +308,8 @@ class _Trial:
 
     def _check_shutdown(self, loops: UserLoops) -> None:
         """Stop the run and check that all nodes leave. A downloaded mean must be identical for all, or warn."""
-        swarm, members = self._swarm, self._swarm.alive()
+        swarm = self._swarm
+        members = self._swarm.alive()
         are_linked = all(len(node.node.links.up) == len(members) - 1 for node in members)
 
         def leave(node: SimNode) -> None:

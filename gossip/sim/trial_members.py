@@ -17,7 +17,9 @@ from gossip.sim.user_loops import Score, UserLoop
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
-CLASSES, BATCH, LEARNING_RATE = 4, 8, 0.002
+CLASSES = 4
+BATCH = 8
+LEARNING_RATE = 0.002
 
 
 class Kind(enum.Enum):
@@ -46,7 +48,8 @@ class ArrayLoop:
     """A user's training loop in NumPy: gradient descent on `x`, with second moments for exchanges to average."""
 
     def __init__(self, kind: Kind, number: int) -> None:
-        self._model, self._labels = Quadratic(kind.dim, CLASSES), np.array([number % CLASSES], np.uint16)
+        self._model = Quadratic(kind.dim, CLASSES)
+        self._labels = np.array([number % CLASSES], np.uint16)
         self.x: Vector = self._model.init(1)
         self._second_moments, self._gradient = np.zeros((2, kind.dim), np.float32)
         self._on_step: Callable[[], None] = lambda: None

@@ -65,10 +65,13 @@ class UserLoops(Workload):
     def __init__(
         self, make_loop: Callable[[int], UserLoop], policy: PolicyConfig = DEFAULT_POLICY, draws_curves: bool = False
     ) -> None:
-        self._make_loop, self._policy, self._draws_curves = make_loop, policy, draws_curves
+        self._make_loop = make_loop
+        self._policy = policy
+        self._draws_curves = draws_curves
         self._prebuilt_loops = {0: make_loop(0)}
         self.model = model = self._prebuilt_loops[0].model
-        self.parameters, self.fragments = model.form.blocks * BLOCK, fragment_count(model.form.blocks)
+        self.parameters = model.form.blocks * BLOCK
+        self.fragments = fragment_count(model.form.blocks)
         # With Adam, the user holds four model-sized vectors. The node adds six, or one if the model is streamed.
         self.node_bytes = 4 * self.parameters * (5 if model.is_streamed else 10)
         self.running: dict[str, LoopWorkers] = {}  # by node
@@ -90,7 +93,8 @@ class UserLoops(Workload):
                 to the system's temporary folder.
         """
         with TemporaryDirectory(dir=parent_folder) as folder:
-            self._swarm, self._folder = swarm, Path(folder)
+            self._swarm = swarm
+            self._folder = Path(folder)
             try:
                 yield
             finally:
@@ -126,7 +130,10 @@ class LoopWorkers(StagedWorkers):
         self, world: World, machine: Machine, trainer: LoopTrainer, loop: UserLoop, peers: SimPeers, draws_curves: bool
     ) -> None:
         super().__init__(world, machine, trainer, ExchangeSpec().every_steps_first)
-        self.trainer, self._loop, self._peers, self._draws_curves = trainer, loop, peers, draws_curves
+        self.trainer = trainer
+        self._loop = loop
+        self._peers = peers
+        self._draws_curves = draws_curves
         self._hooks = loop.hook(trainer.step_controls, trainer.sync.on_step)
         self._finish_task: Waits[None] | None = None  # once the loop has left its `with` block
         self._idle_calls = 0
@@ -135,7 +142,8 @@ class LoopWorkers(StagedWorkers):
             world.after(POLL_S, self._finish_if_over)
 
     def submit(self, effect: ev.Effect) -> None:
-        trainer, sync = self.trainer, self.trainer.sync
+        trainer = self.trainer
+        sync = self.trainer.sync
         if isinstance(effect, ev.StartTraining):
             self._generation += 1
             trainer.begin(effect.ramp_steps)
@@ -167,7 +175,8 @@ class LoopWorkers(StagedWorkers):
     def _step(self, generation: int) -> None:
         if generation != self._generation or not self._peers.is_alive:
             return
-        trainer, steps_before = self.trainer, self.trainer.steps
+        trainer = self.trainer
+        steps_before = self.trainer.steps
         self._loop.step(self._peers.progress_with(steps_before))
         self._idle_calls = 0 if trainer.steps > steps_before else self._idle_calls + 1
         if self._idle_calls > IDLE_CALLS_MAX:
@@ -180,7 +189,8 @@ class LoopWorkers(StagedWorkers):
                 self._world.after(self._ready_at - self._world.now() + 1e-9, self._report, report)
             else:
                 self._deliver(report)
-        duration_s, self._exchange_delay_s = self._timing.step_s + self._exchange_delay_s, 0.0
+        duration_s = self._timing.step_s + self._exchange_delay_s
+        self._exchange_delay_s = 0.0
         self._world.after(duration_s, self._step, generation)
 
     def _report(self, report: ev.StepsDone) -> None:
@@ -203,7 +213,8 @@ class LoopWorkers(StagedWorkers):
     def end(self) -> WorkloadResult:
         """Finish the loop after its node has ended, as leaving the `with` block does, and evaluate the model."""
         self._generation += 1
-        trainer, steps = self.trainer, self.trainer.steps
+        trainer = self.trainer
+        steps = self.trainer.steps
         is_finite = trainer.replica.store.is_finite()
         if is_finite:
             for _ in self._finish_task or ():  # the node has ended, so these waits can be skipped

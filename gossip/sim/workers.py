@@ -23,8 +23,11 @@ class StagedWorkers:
     """Does all work at once, and delivers each answer at the virtual time when it would be ready."""
 
     def __init__(self, world: World, machine: Machine, trainer: NodeTrainer, every_steps: int) -> None:
-        self._world, self._timing, self._deliver = world, machine.pace, machine.deliver
-        self.stages, self._cpu = EffectStages(trainer, machine.ledger.record_gain), trainer.exchange_cpu
+        self._world = world
+        self._timing = machine.pace
+        self._deliver = machine.deliver
+        self.stages = EffectStages(trainer, machine.ledger.record_gain)
+        self._cpu = trainer.exchange_cpu
         trainer.period = first_period(every_steps)
         self._generation = 0  # incremented on each start and stop, to cancel steps that are already scheduled
         self._exchange_delay_s = 0.0  # CPU time that exchanges have taken since the last step began
@@ -63,7 +66,8 @@ class InlineWorkers(StagedWorkers):
         if machine.disk.state is not None:
             trainer.restore(machine.disk.state)
         super().__init__(world, machine, trainer, every_steps)
-        self._trainer, self._disk = trainer, machine.disk
+        self._trainer = trainer
+        self._disk = machine.disk
         self._pending_effects: list[ev.Effect] = []  # to be done at the end of the current step
         self._is_stepping = False
         self._loss_sum = 0.0
@@ -89,7 +93,8 @@ class InlineWorkers(StagedWorkers):
             self._execute(effect)
 
     def _end_of_step(self) -> None:
-        effects, self._pending_effects = self._pending_effects, []
+        effects = self._pending_effects
+        self._pending_effects = []
         for effect in effects:
             self._execute(effect)
 
@@ -105,7 +110,10 @@ class InlineWorkers(StagedWorkers):
         if not trainer.store.is_finite():
             self._answer(ev.CheckpointFailed("NOT_FINITE", "the model holds a number that is not finite"), duration_s)
             return
-        disk.steps, disk.samples, disk.notes, disk.state = trainer.steps, trainer.samples, notes, trainer.state()
+        disk.steps = trainer.steps
+        disk.samples = trainer.samples
+        disk.notes = notes
+        disk.state = trainer.state()
         size = sum(array.nbytes for array in disk.state.arrays.values())
         self._answer(ev.CheckpointSaved(trainer.steps, size, 0.0, duration_s), duration_s)
 
@@ -115,7 +123,8 @@ class InlineWorkers(StagedWorkers):
         return self._timing.step_s * self._trainer.batch / self._initial_batch
 
     def _schedule_step(self, generation: int) -> None:
-        busy_s, self._exchange_delay_s = self._step_s + self._exchange_delay_s, 0.0
+        busy_s = self._step_s + self._exchange_delay_s
+        self._exchange_delay_s = 0.0
         duration_s = max(busy_s, self._trainer.step_s_min)
         self._idle_until = self._world.now() + (duration_s - busy_s)
         self._world.after(duration_s, self._step, generation, duration_s)
@@ -134,9 +143,12 @@ class InlineWorkers(StagedWorkers):
         self._steps += 1
         self._end_of_step()
         if self._trainer.report_is_due(self._step_time_sum_s):
-            mean_loss, self._trainer.longest_gap_s = self._loss_sum / self._steps, self._step_s
+            mean_loss = self._loss_sum / self._steps
+            self._trainer.longest_gap_s = self._step_s
             modelled_s = max(self._step_s, self._trainer.step_s_min)
             step_s = self._step_time_sum_s / self._steps if self._timing.step_delay_factor else modelled_s
-            self._loss_sum, self._step_time_sum_s, self._steps = 0.0, 0.0, 0
+            self._loss_sum = 0.0
+            self._step_time_sum_s = 0.0
+            self._steps = 0
             self._deliver(self._trainer.report(mean_loss, step_s, self._step_s))
         self._schedule_step(generation)

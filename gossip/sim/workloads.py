@@ -32,7 +32,8 @@ from gossip.training.trainer import PROBE_SAMPLES, NewReplica, Trainer
 
 # Body sizes in an exchange of the whole model, in bytes per parameter. Measured with mnist-mlp: 52,060 and 21,144 bytes
 # for 101,770 parameters.
-OFFER_BYTES, ANSWER_BYTES = 0.5115, 0.2078
+OFFER_BYTES = 0.5115
+ANSWER_BYTES = 0.2078
 # Maximum number of parameters of the quadratic model. With a quarter as many, ranges are estimated from so few blocks
 # that peers cannot decode an eighth of the blocks, and traffic rises by a quarter.
 STAND_IN_PARAMETERS_MAX = 256 * BLOCK
@@ -86,15 +87,18 @@ class Training(Workload):
     def __init__(
         self, experiment: Experiment, model: FlatModel, dataset: Dataset, policy: PolicyConfig = DEFAULT_POLICY
     ) -> None:
-        self.model, self.dataset = model, dataset
-        self._experiment, self._policy = experiment, policy
+        self.model = model
+        self.dataset = dataset
+        self._experiment = experiment
+        self._policy = policy
         self._trainers: dict[str, Trainer] = {}
         self.evaluated_max = PROBE_SAMPLES  # held-out samples in a node's evaluations during the run
         # Totals over the nodes that have ended. `exchanges` counts those completed as the offerer. `one_sided` counts
         # updates that the defence dropped or reverted but the peer kept, which changes the sum of the two models.
         self.exchanges = self.one_sided = 0
         probe = self._trainer(0, 0, dataset)
-        self.parameters, self.fragments = probe.store.exchanged, probe.replica.fragments
+        self.parameters = probe.store.exchanged
+        self.fragments = probe.replica.fragments
         state = sum(array.nbytes for array in probe.state_in_place().arrays.values())
         self.node_bytes = 2 * state + probe.gradient.nbytes
 
@@ -112,7 +116,8 @@ class Training(Workload):
 
     def end(self, machine: Machine, *, has_swarm_model: bool, on_all_samples: bool) -> WorkloadResult:
         trainer = self._trainers.pop(machine.name)
-        replica, failed_share = trainer.replica, trainer.replica.counts.failed_share
+        replica = trainer.replica
+        failed_share = trainer.replica.counts.failed_share
         self.exchanges += replica.counts.applied
         self.one_sided += replica.applied_in_part + trainer.policy.trust.reverted_late
         if not (trainer.steps or has_swarm_model) or not trainer.store.is_finite():
@@ -129,9 +134,7 @@ class Training(Workload):
             while not trainer.health.findings.empty():
                 yield trainer.health.findings.get()
 
-    def _trainer(
-        self, shard: int, order_seed: int, dataset: Dataset, new_replica: NewReplica = Replica
-    ) -> Trainer:
+    def _trainer(self, shard: int, order_seed: int, dataset: Dataset, new_replica: NewReplica = Replica) -> Trainer:
         experiment = self._experiment
         indices = experiment.indices_of(shard, self.dataset.train_labels)
         return Trainer(
@@ -163,7 +166,8 @@ class StandIn(Training):
         self._blocks = -(-parameters // BLOCK)
         self._is_full_size = self.model.dim == parameters
         if not self._is_full_size:
-            self.parameters, self.fragments = parameters, fragment_count(self._blocks)
+            self.parameters = parameters
+            self.fragments = fragment_count(self._blocks)
 
     def workers(self, world: World, machine: Machine, shard: int, order_seed: int) -> Workers:
         if self._is_full_size:
@@ -177,7 +181,8 @@ class ProtocolOnly(Workload):
 
     def __init__(self, experiment: Experiment) -> None:
         self.parameters = sum(layer.parameters for layer in experiment.layers)
-        self.fragments, self.node_bytes = fragment_count(-(-self.parameters // BLOCK)), 0
+        self.fragments = fragment_count(-(-self.parameters // BLOCK))
+        self.node_bytes = 0
         self._experiment = experiment
 
     def workers(self, world: World, machine: Machine, shard: int, order_seed: int) -> Workers:

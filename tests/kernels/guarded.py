@@ -16,7 +16,8 @@ from typing import Any
 
 import numpy as np
 
-PAGE, PROT_NONE = mmap.PAGESIZE, 0
+PAGE = mmap.PAGESIZE
+PROT_NONE = 0
 POISONED = (
     "values",
     "lane_mask",

@@ -65,12 +65,15 @@ def forward(layers: Sequence[Layer], x: np.ndarray, images: np.ndarray, is_train
 
 def backward(layers: Sequence[Layer], x: np.ndarray, values: list[np.ndarray], grads: np.ndarray) -> np.ndarray:
     """Backpropagate the gradients of the logits, and return the gradient of the parameters."""
-    gradient, shortcuts = np.zeros(x.size), shortcut_indices(layers)
+    gradient = np.zeros(x.size)
+    shortcuts = shortcut_indices(layers)
     parameters, gradients = parameters_by_layer(layers, x), parameters_by_layer(layers, gradient)
     value_grads = [np.zeros_like(value) for value in values]
     value_grads[-1] += grads.reshape(values[-1].shape)
     for number, layer in reversed(list(enumerate(layers))):
-        inputs, params, param_grads = values[number].reshape(-1, *layer.input), parameters[number], gradients[number]
+        inputs = values[number].reshape(-1, *layer.input)
+        params = parameters[number]
+        param_grads = gradients[number]
         grads = value_grads[number + 1]
         if layer.kind == "relu":
             grads = grads * (inputs > 0)
@@ -181,11 +184,9 @@ def norm_grads(
         count = inputs.size / inputs.shape[-1]
         param_grads["mean"][:] = params["mean"] - inputs.mean(axis=(0, 1, 2))
         param_grads["variance"][:] = params["variance"] - inputs.var(axis=(0, 1, 2)) * count / max(1, count - 1)
-    axes, parts, normalised = (
-        norm_axes(layer),
-        split_groups(layer, grads * params["weight"]),
-        split_groups(layer, normalised),
-    )
+    axes = norm_axes(layer)
+    parts = split_groups(layer, grads * params["weight"])
+    normalised = split_groups(layer, normalised)
     parts = parts - parts.mean(axis=axes, keepdims=True) - normalised * (parts * normalised).mean(axes, keepdims=True)
     return (parts / deviation).reshape(inputs.shape)
 

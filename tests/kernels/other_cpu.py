@@ -21,7 +21,8 @@ def main(path: str) -> None:
         model, shape, classes = build_chain(chain, batch=40, smoothing=0.1)
         images, labels = random_samples(40, shape, classes, 40)
         assert_matches_reference(model, images, labels, normalise_images(shape, images), f"{CHAINS[chain]}")
-        x, gradient, momentum = random_parameters(model, 1), *np.zeros((2, model.dim), np.float32)
+        x = random_parameters(model, 1)
+        gradient, momentum = np.zeros((2, model.dim), np.float32)
         for _ in range(5):
             model.loss_and_grad(x, images, labels, gradient)
             optimizer.sgd(model.segments, x, gradient, momentum, 0.01, 0.9, 1e-3, False)

@@ -44,13 +44,16 @@ def reference(images: np.ndarray, indices: np.ndarray, is_flipped: bool, margin:
 @pytest.mark.parametrize("is_flipped", [False, True])
 def test_augment_matches_numpy_reference(shape: tuple[int, int, int], margin: int, is_flipped: bool) -> None:
     margin = min(margin, min(shape[:2]) // 2)
-    images, indices = random_images(11, shape), np.random.default_rng(1).integers(0, 11, 60)
+    images = random_images(11, shape)
+    indices = np.random.default_rng(1).integers(0, 11, 60)
     assert (run_kernel(images, indices, is_flipped, margin) == reference(images, indices, is_flipped, margin)).all()
 
 
 def test_shifts_and_flips_are_uniform() -> None:
     """A chi-squared test over 81 shifts and 2 flips (161 degrees of freedom), with a limit of 5 sigma."""
-    margin, count, shape = 4, 16_200, (9, 9, 1)
+    margin = 4
+    count = 16_200
+    shape = (9, 9, 1)
     counts = np.zeros((2 * margin + 1, 2 * margin + 1, 2))
     for position in range(count):
         draw = int(sample_random_bits(KEY, np.uint64(position // 32), position % 32))
@@ -67,7 +70,8 @@ def test_shifts_and_flips_are_uniform() -> None:
 
 def test_augment_is_deterministic_for_key_and_step() -> None:
     """A sample's draw must not depend on the batch size either."""
-    images, indices = random_images(5, (8, 8, 3)), np.arange(40) % 5
+    images = random_images(5, (8, 8, 3))
+    indices = np.arange(40) % 5
     first = run_kernel(images, indices, True, 3)
     assert (run_kernel(images, indices, True, 3) == first).all()
     assert (run_kernel(images, indices[:16], True, 3) == first[:16]).all()

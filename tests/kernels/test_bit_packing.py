@@ -64,7 +64,9 @@ def test_absmax_error_is_at_most_half_a_level(seed: int) -> None:
     rng = np.random.default_rng(seed)
     x = (np.exp2(rng.uniform(-40, 15, (7, 1))) * rng.normal(size=(7, 256))).astype(np.float32)
     x[2] = 0
-    peaks, values, restored = np.empty(7, np.float32), np.empty(7 * 256, np.int8), np.empty(7 * 256, np.float32)
+    peaks = np.empty(7, np.float32)
+    values = np.empty(7 * 256, np.int8)
+    restored = np.empty(7 * 256, np.float32)
     absmax.quantise(x.ravel(), peaks, values)
     absmax.dequantise(peaks, values, restored)
     assert np.array_equal(peaks, np.abs(x).max(1))

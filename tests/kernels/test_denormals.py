@@ -15,7 +15,8 @@ SEGMENTS = np.array([(0, 32, optimizer.TRAINED)], optimizer.SEGMENT)
 
 def momentum_after(momentum: float) -> float:
     """Return the momentum after one SGD step with a zero gradient."""
-    x, gradient = np.ones(32, np.float32), np.zeros(32, np.float32)
+    x = np.ones(32, np.float32)
+    gradient = np.zeros(32, np.float32)
     vector = np.full(32, momentum, np.float32)
     optimizer.sgd(SEGMENTS, x, gradient, vector, 0.1, 0.9, 0.0, False)
     return float(vector[0])

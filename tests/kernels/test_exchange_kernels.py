@@ -63,7 +63,9 @@ def reference_encode(x: np.ndarray, codes: np.ndarray, bits: int) -> tuple[np.nd
 
 def reference_decode(y: np.ndarray, codes: np.ndarray, symbols: np.ndarray, bits: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the lattice integers that the responder decodes, and the levels of its displacement."""
-    positions, modulus, max_level = y.reshape(-1, BLOCK) * (1 / step_sizes(codes, bits)), 2**bits, 2 ** (bits - 1) - 1
+    positions = y.reshape(-1, BLOCK) * (1 / step_sizes(codes, bits))
+    modulus = 2**bits
+    max_level = 2 ** (bits - 1) - 1
     q = symbols.reshape(-1, BLOCK).astype(np.int64)
     k = q + modulus * np.floor((positions - q) / modulus + 0.5).astype(np.int64)
     return k, np.clip(np.floor(k - positions + 0.5), -max_level, max_level)
@@ -88,15 +90,20 @@ def test_encode_gives_the_low_bits_and_their_checksum(seed: int, bits: int) -> N
 
 def test_answer_does_not_read_a_lost_block() -> None:
     """A range code of 0 marks a lost block. Neither values nor ranges may change, whatever the symbols are."""
-    y, ranges, block = np.zeros(BLOCK, np.float32), np.ones(1, np.float32), np.zeros(1, np.int32)
+    y = np.zeros(BLOCK, np.float32)
+    ranges = np.ones(1, np.float32)
+    block = np.zeros(1, np.int32)
     _, checks, symbols = encode(y, ranges, block)
     levels, _, failed, sums = answer(y, y.copy(), ranges, 1.0, block, np.zeros(1, np.uint8), checks, symbols)
     assert failed[0] and not levels.any() and not y.any() and ranges[0] == 1 and sums[:2] == (1, 0)
 
 
 def test_answer_decodes_pinned_block_without_moving_it() -> None:
-    x, y, block_ranges = np.full(4 * BLOCK, 0.3, np.float32), np.zeros(4 * BLOCK, np.float32), np.ones(4, np.float32)
-    blocks, is_pinned = np.arange(4, dtype=np.int32), np.array([True, False, True, False])
+    x = np.full(4 * BLOCK, 0.3, np.float32)
+    y = np.zeros(4 * BLOCK, np.float32)
+    block_ranges = np.ones(4, np.float32)
+    blocks = np.arange(4, dtype=np.int32)
+    is_pinned = np.array([True, False, True, False])
     codes, checks, symbols = encode(x, block_ranges, blocks)
     levels, _, failed, _ = answer(y, y.copy(), block_ranges, 1.0, blocks, codes, checks, symbols, is_pinned=is_pinned)
     assert not failed.any()
@@ -108,9 +115,12 @@ def test_answer_decodes_pinned_block_without_moving_it() -> None:
 @for_each_bit_width
 def test_answer_moves_the_responder_by_exactly_its_levels(seed: int, bits: int) -> None:
     x, y, block_ranges = random_pair(seed)
-    blocks, median = np.arange(6, dtype=np.int32), float(np.median(block_ranges))
+    blocks = np.arange(6, dtype=np.int32)
+    median = float(np.median(block_ranges))
     codes, checks, symbols = encode(x, block_ranges, blocks, bits)
-    before, ref, old_ranges = y.copy(), y.copy(), block_ranges.copy()
+    before = y.copy()
+    ref = y.copy()
+    old_ranges = block_ranges.copy()
     levels, answer_codes, failed, sums = answer(y, ref, block_ranges, median, blocks, codes, checks, symbols, bits)
 
     k, expected = reference_decode(before, codes, symbols, bits)
@@ -159,7 +169,8 @@ def test_decoding_is_exact_within_the_range(seed: int, bits: int) -> None:
     """Decoding is exact if |x - y| <= R - s/2, at any magnitude. Otherwise the result is still within R of y."""
     rng = np.random.default_rng(seed)
     codes = np.array([int(rng.integers(60, RANGE_CODE_MAX))])
-    step, half = float(step_sizes(codes, bits)[0, 0]), 2 ** (bits - 1)
+    step = float(step_sizes(codes, bits)[0, 0])
+    half = 2 ** (bits - 1)
     x = (half * step * rng.uniform(-1e3, 1e3, BLOCK)).astype(np.float32)
     gap = rng.choice([-1, 1], BLOCK) * (half - 0.501) * step * rng.uniform(0.9, 0.999, BLOCK)
     y = (x + gap).astype(np.float32)
@@ -174,7 +185,8 @@ def test_decoding_is_exact_within_the_range(seed: int, bits: int) -> None:
 def test_answer_moves_at_most_half_the_range(seed: int, bits: int) -> None:
     rng = np.random.default_rng(seed)
     _, y, block_ranges = random_pair(seed)
-    before, blocks = y.copy(), np.arange(6, dtype=np.int32)
+    before = y.copy()
+    blocks = np.arange(6, dtype=np.int32)
     codes = np.array([ranges.range_code(size) for size in block_ranges], np.uint8)
     symbols = rng.integers(0, 2**bits, y.size).astype(np.uint8)
     k, _ = reference_decode(y, codes, symbols, bits)
@@ -189,16 +201,24 @@ def test_answer_moves_at_most_half_the_range(seed: int, bits: int) -> None:
 @for_each_bit_width
 def test_kernels_give_the_same_result_on_gathered_rows(bits: int) -> None:
     """A device store holds only the blocks of one message, while ranges and drift belong to the whole model."""
-    blocks, results = np.array([1, 4, 5], np.int32), []
+    blocks = np.array([1, 4, 5], np.int32)
+    results = []
     for stored_blocks, rows in ((slice(None), blocks), (blocks, np.arange(3, dtype=np.int32))):
         *models, block_ranges = random_pair(1)
         x, y = (vector.reshape(-1, BLOCK)[stored_blocks].flatten() for vector in models)
-        ref, peer_ranges, drift = (x + y) / 2, block_ranges.copy(), np.zeros(6, np.float32)
-        codes, checks, symbols = np.empty(3, np.uint8), np.empty(3, np.uint16), np.empty(3 * BLOCK, np.uint8)
-        levels, answer_codes, failed = np.empty(3 * BLOCK, np.int8), np.empty(3, np.uint8), np.empty(3, np.bool_)
+        ref = (x + y) / 2
+        peer_ranges = block_ranges.copy()
+        drift = np.zeros(6, np.float32)
+        codes = np.empty(3, np.uint8)
+        checks = np.empty(3, np.uint16)
+        symbols = np.empty(3 * BLOCK, np.uint8)
+        levels = np.empty(3 * BLOCK, np.int8)
+        answer_codes = np.empty(3, np.uint8)
+        failed = np.empty(3, np.bool_)
         exchange.measure(x, ref, rows, block_ranges, drift, blocks)
         exchange.encode(x, rows, block_ranges, bits, blocks, codes, checks, symbols)
-        offer, is_pinned = (blocks, codes, checks, symbols), np.zeros(3, np.bool_)
+        offer = (blocks, codes, checks, symbols)
+        is_pinned = np.zeros(3, np.bool_)
         exchange.answer(y, ref.copy(), rows, peer_ranges, 1.0, bits, *offer, is_pinned, levels, answer_codes, failed)
         exchange.apply(x, ref, rows, block_ranges, 1.0, bits, blocks, codes, levels, answer_codes, failed)
         assert levels.any()
@@ -222,13 +242,15 @@ def test_checksum_detects_all_small_errors() -> None:
 def test_kernels_skip_a_block_that_is_not_finite(bad: float) -> None:
     x, y, block_ranges = random_pair(1)
     x[BLOCK] = bad
-    drift, blocks = np.empty(6, np.float32), np.arange(6, dtype=np.int32)
+    drift = np.empty(6, np.float32)
+    blocks = np.arange(6, dtype=np.int32)
     exchange.measure(x, np.zeros_like(x), blocks, block_ranges.copy(), drift, blocks)
     assert drift[1] == -1
     assert np.all(np.delete(drift, 1) >= 0)
 
     codes, checks, symbols = encode(y, block_ranges, blocks)
-    before, old_ranges = x.copy(), block_ranges[1]
+    before = x.copy()
+    old_ranges = block_ranges[1]
     levels, answer_codes, failed, _ = answer(x, x.copy(), block_ranges, 1.0, blocks, codes, checks, symbols)
     assert failed[1]
     assert not levels[BLOCK : 2 * BLOCK].any()
@@ -256,7 +278,8 @@ def test_measure_lifts_ranges_to_eight_times_the_own_movement() -> None:
     x = ref.copy()
     x[:BLOCK] += 0.5
     x[BLOCK : 2 * BLOCK] += 0.25
-    block_ranges, drift = np.array([0, 7, 0], np.float32), np.empty(3, np.float32)
+    block_ranges = np.array([0, 7, 0], np.float32)
+    drift = np.empty(3, np.float32)
     blocks = np.arange(3, dtype=np.int32)
     exchange.measure(x, ref, blocks, block_ranges, drift, blocks)
     assert drift == pytest.approx(BLOCK * np.array([0.25, 0.0625, 0]), rel=1e-5)
@@ -266,7 +289,8 @@ def test_measure_lifts_ranges_to_eight_times_the_own_movement() -> None:
 def test_refused_range_moves_nothing_and_shrinks_to_the_widest_accepted() -> None:
     """Otherwise all peers would permanently refuse a node that drifted while it was alone."""
     y = np.zeros(BLOCK, np.float32)
-    x, block = np.full(BLOCK, 3, np.float32), np.zeros(1, np.int32)
+    x = np.full(BLOCK, 3, np.float32)
+    block = np.zeros(1, np.int32)
     codes, checks, symbols = encode(x, np.array([8.1 * 1.2], np.float32), block)
     responder_ranges = np.ones(1, np.float32)
     _, answer_codes, failed, sums = answer(y, y.copy(), responder_ranges, 1.0, block, codes, checks, symbols)
@@ -287,10 +311,14 @@ def test_refused_range_moves_nothing_and_shrinks_to_the_widest_accepted() -> Non
 
 
 def test_misread_block_widens_both_ranges_by_half() -> None:
-    y, x = np.zeros(BLOCK, np.float32), np.full(BLOCK, 30, np.float32)
-    block, codes, levels = np.zeros(1, np.int32), np.zeros(1, np.uint8), np.zeros(BLOCK, np.int8)
+    y = np.zeros(BLOCK, np.float32)
+    x = np.full(BLOCK, 30, np.float32)
+    block = np.zeros(1, np.int32)
+    codes = np.zeros(1, np.uint8)
+    levels = np.zeros(BLOCK, np.int8)
     codes, checks, symbols = encode(x, np.array([2], np.float32), block)
-    responder_ranges, offerer_ranges = np.ones(1, np.float32), np.full(1, 1.5, np.float32)
+    responder_ranges = np.ones(1, np.float32)
+    offerer_ranges = np.full(1, 1.5, np.float32)
     _, answer_codes, failed, sums = answer(y, y.copy(), responder_ranges, 1.0, block, codes, checks, symbols)
     exchange.apply(x, x.copy(), block, offerer_ranges, 1.0, 4, block, codes, levels, answer_codes, failed)
     assert sums[:2] == (1, 0)

@@ -97,7 +97,8 @@ def test_quantise_and_mix_match_reference(seed: int) -> None:
 
 
 def test_only_the_chosen_blocks_are_read_and_touched() -> None:
-    momentum, blocks = random_momentum(1), np.array([1, 4], np.int32)
+    momentum = random_momentum(1)
+    blocks = np.array([1, 4], np.int32)
     quantised = quantise(momentum, blocks)
     for part, full_result in zip(quantised[1:], quantise(momentum)[1:], strict=True):
         assert np.array_equal(part.reshape(2, -1), full_result.reshape(6, -1)[blocks]), "dither depends on the block"
@@ -109,7 +110,8 @@ def test_only_the_chosen_blocks_are_read_and_touched() -> None:
 
 def test_quantisation_is_unbiased() -> None:
     """Over 4,000 keys, each coordinate's error is uniform and its mean is within 5 standard errors of 0."""
-    momentum, draws = random_momentum(3, n_blocks=1), 4_000
+    momentum = random_momentum(3, n_blocks=1)
+    draws = 4_000
     keys = [kernels.key_of(np.uint64(3), np.uint64(draw)) for draw in range(draws)]
     errors = np.array([reference_dequantise(quantise(momentum, key=key))[0] for key in keys]) - momentum
     step = 2 / 3 * RANGES[quantise(momentum)[1][0]]
@@ -142,7 +144,8 @@ def test_a_scale_is_never_below_the_largest_coordinate() -> None:
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf, 2 * MAGNITUDE_MAX])
 def test_non_finite_or_huge_block_is_neither_sent_nor_mixed(bad: float) -> None:
-    momentum, quantised = random_momentum(6), quantise(random_momentum(6))
+    momentum = random_momentum(6)
+    quantised = quantise(random_momentum(6))
     momentum[2 * BLOCK + 3] = bad
     _, codes, signs, outer = quantise(momentum)
     assert np.flatnonzero(codes == 0).tolist() == [2]
@@ -163,7 +166,8 @@ def test_a_scale_beyond_eight_times_our_own_is_refused() -> None:
 
 def test_zero_momentum_is_neither_sent_nor_changed() -> None:
     """Padding must stay 0, and a unit no gradient ever reached shall not be moved by rounding noise."""
-    momentum, quantised = random_momentum(7), quantise(random_momentum(8))
+    momentum = random_momentum(7)
+    quantised = quantise(random_momentum(8))
     momentum[:BLOCK] = 0
     momentum[BLOCK : BLOCK + 40] = 0
     assert quantise(momentum)[1][0] == 0
@@ -196,7 +200,8 @@ def test_momentum_stays_bounded_by_own_gradients(seed: int) -> None:
     """The bound |m| <= max |g| / (1 - coefficient) of plain SGD holds for any number of exchanges."""
     rng = np.random.default_rng(seed)
     momentum = np.zeros(2 * BLOCK, np.float32)
-    coefficient, largest_gradient = np.float32(0.9), 0.0
+    coefficient = np.float32(0.9)
+    largest_gradient = 0.0
     for _ in range(200):
         gradient = (np.exp2(rng.uniform(-3, 3)) * rng.normal(size=momentum.size)).astype(np.float32)
         largest_gradient = max(largest_gradient, float(np.abs(gradient).max()))

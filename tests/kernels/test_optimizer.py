@@ -11,8 +11,10 @@ from gossip.kernels import optimizer
 SEGMENTS = np.array(
     [(0, 40, optimizer.TRAINED), (50, 90, optimizer.TRAINED), (90, 100, optimizer.STATISTIC)], optimizer.SEGMENT
 )
-TRAINABLE, STATISTICS = np.r_[0:40, 50:90], np.r_[90:100]
-RATE, DECAY = 0.05, 0.01
+TRAINABLE = np.r_[0:40, 50:90]
+STATISTICS = np.r_[90:100]
+RATE = 0.05
+DECAY = 0.01
 
 
 def random_vectors(seed: int, count: int) -> np.ndarray:
@@ -47,8 +49,10 @@ def kernel_step(name: str, x, gradient, state, step: int) -> None:
 @pytest.mark.parametrize("reference_step", [heavy_ball, nesterov, adamw])
 def test_step_updates_each_segment_by_its_kind(reference_step) -> None:
     """Weights follow the optimizer, statistics a tenth of their "gradient"; frozen layers and padding stay put."""
-    x, state = random_vectors(1, 1)[0], np.zeros((2, 128), np.float32)
-    expected, reference_state = x.astype(np.float64), np.zeros((2, 128))
+    x = random_vectors(1, 1)[0]
+    state = np.zeros((2, 128), np.float32)
+    expected = x.astype(np.float64)
+    reference_state = np.zeros((2, 128))
     start = x.copy()
     for step in range(1, 6):
         gradient = random_vectors(10 + step, 1)[0]

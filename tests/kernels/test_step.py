@@ -118,7 +118,8 @@ def test_kernels_match_reference(chain: str, count: int) -> None:
 def assert_matches_reference(
     model: Model, images: np.ndarray, labels: np.ndarray, normalised: np.ndarray, context: str, tolerance: float = 1e-4
 ) -> None:
-    x, gradient = random_parameters(model, len(images)), np.full(model.dim, np.nan, np.float32)
+    x = random_parameters(model, len(images))
+    gradient = np.full(model.dim, np.nan, np.float32)
     loss = model.loss_and_grad(x, images, labels, gradient)
     x64 = x.astype(np.float64)
     expected_loss, expected, _ = numpy_reference.loss_and_grad(model.layers, x64, normalised, labels, model.smoothing)
@@ -178,7 +179,8 @@ def test_single_layer_matches_reference_to_five_digits(name: str, winograd: int)
     The layer sits between two linear ones. The 37 samples are chosen so that rounding cannot flip a ReLU or a maximum.
     """
     texts = {**SMOOTH_LAYERS, **NON_SMOOTH_LAYERS}[name]
-    shape, classes = (10, 10, 3), 5
+    shape = (10, 10, 3)
+    classes = 5
     layers = resolve_layers(("conv 6 1x1", *texts, "dense classes"), shape, classes)
     model = build_model(layers, [0.5] * 3, [0.3] * 3, batch=37, winograd=winograd)
     x = random_parameters(model, 37).astype(np.float64)
@@ -230,7 +232,8 @@ def random_chain(rng: np.random.Generator) -> tuple[tuple[Layer, ...], Shape, in
 
 
 def random_layer(rng: np.random.Generator) -> str:
-    kernel, filters = rng.integers(1, 6), rng.choice([1, 2, 3, 5, 8, 16, 17, 32])
+    kernel = rng.integers(1, 6)
+    filters = rng.choice([1, 2, 3, 5, 8, 16, 17, 32])
     words = [rng.choice(["", " same"]), rng.choice(["", " stride 2", " stride 3"]), rng.choice(["", " nobias"])]
     return str(
         rng.choice(
@@ -282,12 +285,11 @@ def test_sgd_step_matches_heavy_ball_formula() -> None:
     model, shape, classes = build_chain("same")
     images, labels = random_samples(1, shape, classes, 50)
     indices = np.array([49, 3, 3, 17, 0], np.int64)
-    x, gradient, momentum = (
-        random_parameters(model, 1),
-        np.zeros(model.dim, np.float32),
-        np.zeros(model.dim, np.float32),
-    )
-    expected_x, expected_momentum = x.astype(np.float64), np.zeros(model.dim)
+    x = random_parameters(model, 1)
+    gradient = np.zeros(model.dim, np.float32)
+    momentum = np.zeros(model.dim, np.float32)
+    expected_x = x.astype(np.float64)
+    expected_momentum = np.zeros(model.dim)
     for _ in range(2):
         loss = sgd_step(model, x, gradient, momentum, images, labels, indices, 0.05, 0.9, 0.01)
         expected_loss, grad, _ = numpy_reference.loss_and_grad(
@@ -321,7 +323,8 @@ def count_step_allocations(chain: str, batch: int) -> tuple[int, int]:
 
     model, shape, classes = build_chain(chain)
     images, labels = random_samples(3, shape, classes, batch)
-    x, gradient, momentum = random_parameters(model, 3), *np.zeros((2, model.dim), np.float32)
+    x = random_parameters(model, 3)
+    gradient, momentum = np.zeros((2, model.dim), np.float32)
     settings = (images, labels, np.arange(batch), 0.1, 0.9, 0.0)
     sgd_step(model, x, gradient, momentum, *settings)
     _nrt_python.memsys_enable_stats()
@@ -346,7 +349,8 @@ def test_read_only_data_costs_no_second_compile() -> None:
     """Numba has another type for arrays that cannot be written, such as a memory-mapped file."""
     model, shape, classes = build_chain("one dense")
     images, labels = random_samples(4, shape, classes, 8)
-    x, gradient = random_parameters(model, 4), np.zeros(model.dim, np.float32)
+    x = random_parameters(model, 4)
+    gradient = np.zeros(model.dim, np.float32)
     for writeable in (True, False):
         images.flags.writeable = labels.flags.writeable = writeable
         model.loss_and_grad(x, images, labels, gradient)
@@ -357,7 +361,8 @@ def test_large_logits_do_not_overflow() -> None:
     """exp(1000) is infinite in both float32 and float64."""
     model, shape, classes = build_chain("one dense")
     images, labels = random_samples(7, shape, classes, 30)
-    x, gradient = 3000 * random_parameters(model, 7), np.empty(model.dim, np.float32)
+    x = 3000 * random_parameters(model, 7)
+    gradient = np.empty(model.dim, np.float32)
     loss = model.loss_and_grad(x, images, labels, gradient)
     expected_loss, expected, _ = numpy_reference.loss_and_grad(
         model.layers, x.astype(np.float64), normalise_images(shape, images), labels
@@ -389,7 +394,8 @@ def test_empty_batch_raises_and_leaves_parameters_unchanged() -> None:
     """The mean over no samples would be NaN, and would spread to the parameters."""
     model, shape, classes = build_chain("one dense")
     images, labels = random_samples(9, shape, classes, 4)
-    x, gradient, momentum = model.init(1), *np.zeros((2, model.dim), np.float32)
+    x = model.init(1)
+    gradient, momentum = np.zeros((2, model.dim), np.float32)
     with pytest.raises(ZeroDivisionError):
         sgd_step(model, x, gradient, momentum, images, labels, np.zeros(0, np.int64), 0.1, 0.9, 0.0)
     assert np.array_equal(x, model.init(1))

@@ -16,7 +16,8 @@ from llvmlite import ir
 from gossip.kernels import lanes, target, tile
 
 HERE = Path(__file__).parent
-X86, ARM = "x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu"
+X86 = "x86_64-unknown-linux-gnu"
+ARM = "aarch64-unknown-linux-gnu"
 CPUS = {  # (floats per register, registers, has FMA), (tile rows, tile vectors), accumulating instruction
     (X86, "znver4"): ((16, 32, True), (8, 2), r"vfmadd\d+ps .*zmm"),
     (X86, "skylake-avx512"): ((16, 32, True), (8, 2), r"vfmadd\d+ps .*zmm"),
@@ -40,7 +41,9 @@ def target_machine(triple: str, cpu: str) -> llvm.TargetMachine:
 
 def tile_ir(rows: int, vectors: int) -> str:
     """Return the LLVM IR of a function that computes one tile."""
-    module, number, pointer = ir.Module(), ir.IntType(64), ir.FloatType().as_pointer()
+    module = ir.Module()
+    number = ir.IntType(64)
+    pointer = ir.FloatType().as_pointer()
     argument_types = [number if kind == tile.SIZE else pointer for kind in tile._TYPES]
     function = ir.Function(module, ir.FunctionType(ir.VoidType(), argument_types), "tile")
     builder = ir.IRBuilder(function.append_basic_block())

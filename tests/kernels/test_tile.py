@@ -83,7 +83,8 @@ def test_a_tile_is_a_sum_of_products(rows: int, vectors: int) -> None:
 @pytest.mark.parametrize("finish", [PLAIN, RELU])
 def test_tile_propagates_nan(finish: int) -> None:
     """A ReLU must not turn NaN into 0, because the trainer detects divergence from the loss."""
-    right, out = np.full(LANES, np.nan, np.float32), np.zeros(LANES, np.float32)
+    right = np.full(LANES, np.nan, np.float32)
+    out = np.zeros(LANES, np.float32)
     one = np.ones(1, np.float32)
     tile(1, 1, ZEROS, finish, out, LANES, LANES, one, out, one, 1, 1, 0, right, 0, LANES, 0, 1, 1)
     assert np.isnan(out).all()

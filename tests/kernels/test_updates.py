@@ -10,7 +10,8 @@ from gossip.kernels.updates import WATCHED_EVERY, approach, judge
 @pytest.mark.parametrize("stride", [1, 3])
 def test_update_products_match_numpy(stride: int) -> None:
     """A stride above 1 tracks only some blocks, as for a large model. The last tracked block is included."""
-    rng, blocks = np.random.default_rng(1), np.array([0, 2, 3, 9], np.int32)
+    rng = np.random.default_rng(1)
+    blocks = np.array([0, 2, 3, 9], np.int32)
     vector, scales = rng.normal(size=(10, BLOCK)).astype(np.float32), rng.normal(size=4).astype(np.float32)
     levels = rng.integers(-7, 8, (4, BLOCK), np.int8)
     change = levels * scales[:, None]
@@ -19,8 +20,11 @@ def test_update_products_match_numpy(stride: int) -> None:
         a, b = a.astype(np.float64), b.astype(np.float64)
         return np.vdot(a, b), np.vdot(a, a) * np.vdot(b, b)
 
-    direction, is_tracked = vector[::stride, ::WATCHED_EVERY].copy(), blocks % stride == 0
-    rows, tracked_update, expected = blocks[is_tracked] // stride, change[is_tracked, ::WATCHED_EVERY], direction.copy()
+    direction = vector[::stride, ::WATCHED_EVERY].copy()
+    is_tracked = blocks % stride == 0
+    rows = blocks[is_tracked] // stride
+    tracked_update = change[is_tracked, ::WATCHED_EVERY]
+    expected = direction.copy()
     result = judge(vector, direction, stride, 0.25, blocks, levels, scales)
     assert result == pytest.approx(
         (*reference(vector[blocks], change), *reference(expected[rows], tracked_update)), rel=1e-4

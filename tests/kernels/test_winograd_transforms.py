@@ -49,7 +49,8 @@ TRANSFORMS = {
 @pytest.mark.parametrize("name", TRANSFORMS)
 def test_transform_computes_m_x_m_transposed(name: str) -> None:
     """Elements outside the given rows and columns must count as 0. They hold NaN, so reading one would show."""
-    transform, matrix = getattr(winograd_transforms, name), np.array(TRANSFORMS[name])
+    transform = getattr(winograd_transforms, name)
+    matrix = np.array(TRANSFORMS[name])
     rows_out, size = matrix.shape
 
     @njit

@@ -20,7 +20,8 @@ TEXTS = (
 def model_and_batch() -> tuple[Model, np.ndarray, np.ndarray, np.ndarray]:
     rng = np.random.default_rng(1)
     model = build_model(resolve_layers(TEXTS, (8, 8, 1), 10), (0.5,), (0.25,), batch=40)
-    images, labels = rng.integers(0, 256, (40, 8, 8, 1), np.uint8), rng.integers(0, 10, 40).astype(np.uint8)
+    images = rng.integers(0, 256, (40, 8, 8, 1), np.uint8)
+    labels = rng.integers(0, 10, 40).astype(np.uint8)
     return model, model.init(3), images, labels
 
 

@@ -21,7 +21,8 @@ from gossip.training.batches import Batches
 def test_features_beyond_the_range_of_pixels_reach_the_first_layer() -> None:
     rng = np.random.default_rng(1)
     model = build_model(resolve_layers(("dense classes",), (1, 384, 1), 3), (0.25,), (0.5,))
-    x, features = model.init(1), rng.normal(0, 3, (37, 1, 384, 1)).astype(np.float32)
+    x = model.init(1)
+    features = rng.normal(0, 3, (37, 1, 384, 1)).astype(np.float32)
     expected = (features.reshape(37, -1) - 0.25) / 0.5 @ x[: 3 * 384].reshape(3, 384).T
     assert model.logits(x, features) == pytest.approx(expected, abs=1e-3)
 
@@ -31,7 +32,8 @@ def test_feature_of_one_equals_pixel_of_255() -> None:
     rng = np.random.default_rng(2)
     model = build_model(resolve_layers(("dense 8", "relu", "dense classes"), (2, 5, 3), 4), (0.2, 0.4, 0.6), (0.3,) * 3)
     pixels, labels = rng.integers(0, 256, (21, 2, 5, 3), np.uint8), rng.integers(0, 4, 21, np.uint16)
-    x, (pixel_gradient, feature_gradient) = model.init(1), np.zeros((2, model.dim), np.float32)
+    x = model.init(1)
+    pixel_gradient, feature_gradient = np.zeros((2, model.dim), np.float32)
     loss = model.loss_and_grad(x, pixels, labels, pixel_gradient)
     assert model.loss_and_grad(x, pixels / np.float32(255), labels, feature_gradient) == pytest.approx(loss, rel=1e-5)
     assert feature_gradient == pytest.approx(pixel_gradient, abs=1e-5)

@@ -75,7 +75,8 @@ def test_patterns_matching_nothing_or_everything_are_refused() -> None:
 )
 def test_freezing_does_not_change_gradients_of_other_parameters(patterns: list[str], threads: int) -> None:
     """This holds wherever the frozen layers are. Fully frozen layers get a zero gradient."""
-    frozen, expected = frozen_parameters(LAYERS, patterns), named_gradients(model_with_frozen())
+    frozen = frozen_parameters(LAYERS, patterns)
+    expected = named_gradients(model_with_frozen())
     gradients = named_gradients(model_with_frozen(*patterns, threads=threads))
     for name, gradient in gradients.items():
         if name not in frozen:
@@ -92,7 +93,8 @@ def is_fully_frozen(layer: str, frozen: tuple[str, ...]) -> bool:
 def test_frozen_batchnorm_trains_with_running_statistics(patterns: list[str]) -> None:
     """The loss and the gradients must match a float64 reference in evaluation mode."""
     model = model_with_frozen(*patterns, threads=1)
-    x, gradient = initial_parameters(model), np.zeros(model.dim, np.float32)
+    x = initial_parameters(model)
+    gradient = np.zeros(model.dim, np.float32)
     normalised = (IMAGES / 255 - [0.4, 0.5]) / [0.5, 1]
     loss = model.loss_and_grad(x, IMAGES, LABELS, gradient)
     assert loss == pytest.approx(exact_loss(x.astype(np.float64), normalised), rel=1e-5)
@@ -121,8 +123,10 @@ def exact_loss(x: np.ndarray, normalised: np.ndarray) -> float:
 @pytest.mark.parametrize("patterns", [["conv"], ["batchnorm", "*.bias"], ["?.*"]], ids=str)
 def test_sgd_leaves_frozen_parameters_unchanged(patterns: list[str]) -> None:
     """Weight decay, momentum and running statistics must not change a single bit. All other parameters move."""
-    model, frozen = model_with_frozen(*patterns), frozen_parameters(LAYERS, patterns)
-    x, gradient, momentum = initial_parameters(model), *np.zeros((2, model.dim), np.float32)
+    model = model_with_frozen(*patterns)
+    frozen = frozen_parameters(LAYERS, patterns)
+    x = initial_parameters(model)
+    gradient, momentum = np.zeros((2, model.dim), np.float32)
     for _ in range(5):
         model.loss_and_grad(x, IMAGES, LABELS, gradient)
         optimizer.sgd(model.segments, x, gradient, momentum, 0.01, 0.9, 0.1, False)

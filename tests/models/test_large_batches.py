@@ -10,7 +10,10 @@ from gossip.models import model as models
 from gossip.models.layers import Shape, preset_layers, resolve_layers
 from gossip.models.model import Model, build_model
 
-GREY, COLOUR, SMALL, CLASSES = (28, 28, 1), (32, 32, 3), (8, 8, 3), 10
+GREY = (28, 28, 1)
+COLOUR = (32, 32, 3)
+SMALL = (8, 8, 3)
+CLASSES = 10
 CHAINS = {
     "dense": ("dense 40", "relu", "dense classes"),
     "direct": ("conv 6 3x3", "relu", "maxpool 2", "dense classes"),
@@ -46,7 +49,8 @@ def test_micro_batches_give_gradient_of_whole_batch(
 
     rng = np.random.default_rng(batch)
     images, labels = rng.integers(0, 256, (batch, *SMALL), np.uint8), rng.integers(0, CLASSES, batch, np.uint16)
-    x, (actual, expected) = unsplit_model.init(1), np.full((2, unsplit_model.dim), np.nan, np.float32)
+    x = unsplit_model.init(1)
+    actual, expected = np.full((2, unsplit_model.dim), np.nan, np.float32)
     loss = split_model.loss_and_grad(x, images, labels, actual)
     assert loss == pytest.approx(unsplit_model.loss_and_grad(x, images, labels, expected), rel=1e-6)
     for name, slot in unsplit_model.layout.items():

@@ -39,7 +39,8 @@ def test_a_model_learns_to_tell_bars_apart(texts: tuple[str, ...]) -> None:
     images, labels = bar_images(1, 3000)
     unseen_images, unseen_labels = bar_images(2, 500)
     model = make_model(texts, (8, 8, 1), 3)
-    x, gradient, momentum = model.init(3), *np.zeros((2, model.dim), np.float32)
+    x = model.init(3)
+    gradient, momentum = np.zeros((2, model.dim), np.float32)
     untrained = model.evaluate(x, unseen_images, unseen_labels)
     rng = np.random.default_rng(4)
     for _ in range(600):
@@ -64,7 +65,8 @@ def test_init_uses_he_variance_and_zero_biases() -> None:
     parameters = named_parameters(model.init(1), model.layout)
     assert parameters["0.dense.weight"].std() == pytest.approx(np.sqrt(2 / 784), rel=0.02)
     assert not parameters["0.dense.bias"].any()
-    images, labels = np.random.default_rng(1).integers(0, 256, (200, 28, 28, 1), np.uint8), np.zeros(200, np.uint8)
+    images = np.random.default_rng(1).integers(0, 256, (200, 28, 28, 1), np.uint8)
+    labels = np.zeros(200, np.uint8)
     assert 1 < model.evaluate(model.init(1), images, labels).loss < 5
 
 

@@ -32,13 +32,12 @@ def test_same_architecture_loads_all_parameters() -> None:
 
 def test_different_class_count_reinitialises_output_layer() -> None:
     """The new layer comes from the seed, so it is the same on every node."""
-    pretrained, layers = make_pretrained(), resolve_layers(CHAIN, (8, 8, 1), 7)
+    pretrained = make_pretrained()
+    layers = resolve_layers(CHAIN, (8, 8, 1), 7)
     start = start_of(pretrained, layers)
     assert start.fresh == ("5.dense.weight", "5.dense.bias")
-    model, random_model = (
-        build_model(layers, (0.5,), (1.0,), start=start.parameters),
-        build_model(layers, (0.5,), (1.0,)),
-    )
+    model = build_model(layers, (0.5,), (1.0,), start=start.parameters)
+    random_model = build_model(layers, (0.5,), (1.0,))
     initial_parameters, random_parameters = (named_parameters(m.init(3), m.layout) for m in (model, random_model))
     for name, parameter in initial_parameters.items():
         assert np.array_equal(

@@ -23,7 +23,8 @@ CHAINS = {
         *("conv 16 3x3 same nobias", "batchnorm", "add a", "relu", "avgpool all", "dense classes"),
     ),
 }
-SHAPE, CLASSES = (8, 8, 3), 5
+SHAPE = (8, 8, 3)
+CLASSES = 5
 
 
 @pytest.fixture(autouse=True)
@@ -50,10 +51,8 @@ def loss_and_gradient(model: Model, batch: int) -> tuple[float, np.ndarray]:
 @pytest.mark.parametrize("chain", CHAINS)
 def test_multi_threaded_gradient_matches_single_threaded(chain: str, threads: int, batch: int) -> None:
     """Batch normalisation too: its statistics are those of the whole batch, not of a thread's part."""
-    single_threaded, multi_threaded = (
-        loss_and_gradient(make_model(chain, 1), batch),
-        loss_and_gradient(make_model(chain, threads), batch),
-    )
+    single_threaded = loss_and_gradient(make_model(chain, 1), batch)
+    multi_threaded = loss_and_gradient(make_model(chain, threads), batch)
     assert multi_threaded[0] == pytest.approx(single_threaded[0], rel=1e-6)
     assert np.linalg.norm(multi_threaded[1] - single_threaded[1]) <= 2e-6 * np.linalg.norm(single_threaded[1])
 
@@ -70,9 +69,11 @@ def test_multi_threaded_gradient_is_bitwise_reproducible(chain: str) -> None:
 
 def test_sleeping_helpers_never_miss_a_step() -> None:
     """Helpers go to sleep soon after a step. Thousands of randomly timed steps try to hit that transition."""
-    model, rng = make_model("dense", 4), np.random.default_rng(2)
+    model = make_model("dense", 4)
+    rng = np.random.default_rng(2)
     images, labels = rng.integers(0, 256, (64, *SHAPE), np.uint8), rng.integers(0, CLASSES, 64, np.uint8)
-    x, gradient = model.init(1), np.empty(model.dim, np.float32)
+    x = model.init(1)
+    gradient = np.empty(model.dim, np.float32)
     pauses = rng.integers(0, 3000, 2000)
     for pause in pauses:
         model.loss_and_grad(x, images, labels, gradient)
@@ -90,7 +91,8 @@ class LateSemaphore(threading.Semaphore):
 
     def __init__(self, flags: np.ndarray, step: int) -> None:
         super().__init__(0)
-        self._flags, self._step = flags, step
+        self._flags = flags
+        self._step = step
 
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
         super().acquire()
@@ -100,7 +102,8 @@ class LateSemaphore(threading.Semaphore):
 
 def test_helper_that_wakes_late_joins_next_step_once() -> None:
     """The helper oversleeps a step that does not need it. It must not run the next step twice."""
-    expected, model = loss_and_gradient(make_model("dense", 1), 48)[1], make_model("dense", 3)
+    expected = loss_and_gradient(make_model("dense", 1), 48)[1]
+    model = make_model("dense", 3)
     assert model._team is not None
     shared = model._team._shared
     shared.wakers[2] = LateSemaphore(shared.flags, step=2)

@@ -69,7 +69,8 @@ def test_pull_attack_raises_weights_as_offerer_and_responder() -> None:
 
 def test_flip_attack_pushes_peer_away() -> None:
     x, bad, y, honest = attacker_and_peer("flip")
-    distance, attacker_before = np.linalg.norm(x - y), x.copy()
+    distance = np.linalg.norm(x - y)
+    attacker_before = x.copy()
     exchange(honest, bad, 1.0)
     assert np.linalg.norm(attacker_before - y) > 2 * distance
 
@@ -121,7 +122,8 @@ def rms(values: np.ndarray) -> float:
 def test_alie_shifts_every_weight_by_about_as_much_as_honest_members_vary() -> None:
     """The shift slightly exceeds ALIE_Z, because the attacker's own steps inflate its estimate of the variance."""
     group = AttackedGroup("alie")
-    mean, deviation = np.mean(group.peers, axis=0), rms(np.std(group.peers, axis=0, ddof=1))
+    mean = np.mean(group.peers, axis=0)
+    deviation = rms(np.std(group.peers, axis=0, ddof=1))
     shifts = (group.offered_values() - mean) / deviation
     print(shifts.mean(), rms(shifts))
     assert 1.0 < shifts.mean() < 2.5 and rms(shifts) < 3.5
@@ -149,7 +151,8 @@ def test_dissensus_drives_each_peer_away_from_the_others() -> None:
         before = rms(group.peers[index] - others)
         exchange(group.replicas[index], group.bad, 1.0)
         assert rms(group.peers[index] - others) > 1.5 * before
-    others, before = np.mean(group.peers[1:], axis=0), group.peers[0].copy()
+    others = np.mean(group.peers[1:], axis=0)
+    before = group.peers[0].copy()
     group.offered_values()
     assert rms(group.peers[0] - others) > 1.5 * rms(before - others)
 
@@ -168,7 +171,8 @@ def test_donor_attack_falsifies_fragments_but_not_offers() -> None:
 def test_backdoor_poisons_half_of_training_samples() -> None:
     """The images are white, to check that the trigger also shows on a white background."""
     rng = np.random.default_rng(1)
-    images, labels = np.full((1_000, 8, 8, 1), 255, np.uint8), rng.integers(1, 4, 1_000)
+    images = np.full((1_000, 8, 8, 1), 255, np.uint8)
+    labels = rng.integers(1, 4, 1_000)
     dataset = Dataset(images, labels, images, labels)
     poisoned = with_backdoor(dataset)
     is_marked = (poisoned.train_images != images).any((1, 2, 3))

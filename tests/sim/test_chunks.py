@@ -36,7 +36,10 @@ class ChunkWorkers(IdleWorkers):
     def __init__(self, swarm: SimSwarm, machine: Machine, origin: Origin, *, serves_damaged: bool) -> None:
         super().__init__(swarm.world, machine, 8, 32)
         self.assigned: tuple[int, ...] = ()
-        self._world, self._machine, self._origin, self._serves_damaged = swarm.world, machine, origin, serves_damaged
+        self._world = swarm.world
+        self._machine = machine
+        self._origin = origin
+        self._serves_damaged = serves_damaged
         self._is_damaged: dict[int, bool] = {}
 
     def submit(self, effect: ev.Effect) -> None:
@@ -71,7 +74,8 @@ class ChunkSwarm:
         self.swarm = SimSwarm(seed, SwarmSettings(every_steps=100), network)
         self.origin = Origin()
         self.workers: dict[str, ChunkWorkers] = {}
-        self._are_divided, self._has_urls = are_divided, has_urls
+        self._are_divided = are_divided
+        self._has_urls = has_urls
 
     def add(
         self, name: str, *, held: range = range(0), serves_damaged: bool = False, disk_bytes: float = math.inf

@@ -34,7 +34,9 @@ class Members:
 
     def __init__(self, data: Dataset, step_s: float, is_own: bool = True, seed: int = 1, **settings: Any) -> None:
         self.data = data
-        self.timing, self.is_own, self.seed = Timing(step_s=step_s), is_own, seed
+        self.timing = Timing(step_s=step_s)
+        self.is_own = is_own
+        self.seed = seed
         self.spec = TrainSpec(learning_rate=0.02, weight_decay=0.003)
         if after_s := settings.get("early_stop_after_s"):
             self.spec = msgspec.structs.replace(self.spec, early_stop_after=f"{after_s} s")

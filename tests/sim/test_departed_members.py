@@ -103,7 +103,9 @@ def test_class_with_shared_samples_is_not_retained() -> None:
     """Retention removes a class from the softmax, which would give its shared samples a huge loss."""
     swarm = OwnDataSwarm()
     swarm.add_member("a", "cat")
-    trainer, fox, owl = swarm.trainers["a"], CLASSES.index("fox"), CLASSES.index("owl")
+    trainer = swarm.trainers["a"]
+    fox = CLASSES.index("fox")
+    owl = CLASSES.index("owl")
     trainer.retain((fox, owl))
     trainer.take_shared(parcel(swarm.samples(["fox"], 1), 0.1)[0])
     assert trainer.retention.labels.tolist() == [owl]

@@ -86,7 +86,8 @@ def test_newcomer_resets_plateau_detection() -> None:
 
 @pytest.mark.parametrize("address", ["10.0.0.9:7700", ""], ids=["a newcomer", "a status request"])
 def test_early_stopping_waits_for_newcomer_but_not_for_status_client(address: str) -> None:
-    swarm, key = make_swarm(flat_loss, flat_loss), bytes(range(32))
+    swarm = make_swarm(flat_loss, flat_loss)
+    key = bytes(range(32))
     swarm.run(EARLY_STOP_AFTER_S - 2)
     swarm.nodes["n0"].engine.on_transport(LinkUp(key, False, address))
     swarm.run(8)

@@ -27,7 +27,8 @@ class FaultyRun:
         self, folder: Path, kind: Kind, faulty: tuple[float, float], members: int = 3, steps: int = 150
     ) -> None:
         self.loops = [ArrayLoop(kind, number) for number in range(members)]
-        self.initial_loss, rng = self.loss(), np.random.default_rng(1)
+        self.initial_loss = self.loss()
+        rng = np.random.default_rng(1)
 
         def make_loop(number: int) -> UserLoop:
             member = self.loops[number]
@@ -41,10 +42,8 @@ class FaultyRun:
 
         loops = UserLoops(make_loop)
         plan = Plan(nodes=members, seed=1, conditions=Conditions(), step_s=0.02, together=True)
-        experiment, console = (
-            loop_experiment(loops.model, steps * members, "faulty"),
-            SimulationListener("faulty", None),
-        )
+        experiment = loop_experiment(loops.model, steps * members, "faulty")
+        console = SimulationListener("faulty", None)
         simulation = Simulation(experiment, plan, run_dir=folder, console=console, loops=loops)
         simulation.run()
         self._events = list(read_events(simulation.run_folder.events))

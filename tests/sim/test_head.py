@@ -18,13 +18,17 @@ from gossip.spec.head import DECAY_MAX, NORMALISATION, RATE_MIN, suggested_head
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
-CLASSES, FEATURES, MEMBERS, TRAIN_SAMPLES = 40, 384, 4, 960
+CLASSES = 40
+FEATURES = 384
+MEMBERS = 4
+TRAIN_SAMPLES = 960
 
 
 @pytest.mark.slow
 def test_members_with_disjoint_classes_reach_the_best_classifier_within_the_budget() -> None:
     """The classes are Gaussians of equal variance, so the nearest-mean classifier is close to optimal."""
-    rng, labels = np.random.default_rng(1), np.arange(3_000) % CLASSES
+    rng = np.random.default_rng(1)
+    labels = np.arange(3_000) % CLASSES
     rows = rng.normal(size=(CLASSES, FEATURES))[labels] + 3.3 * rng.normal(size=(len(labels), FEATURES))
     rows /= np.linalg.norm(rows, axis=1, keepdims=True)
     means = rows[:TRAIN_SAMPLES].reshape(-1, CLASSES, FEATURES).mean(0)
@@ -32,12 +36,14 @@ def test_members_with_disjoint_classes_reach_the_best_classifier_within_the_budg
     samples = rows.astype(np.float32).reshape(-1, 1, FEATURES, 1)
     data = Dataset(samples[:TRAIN_SAMPLES], labels[:TRAIN_SAMPLES], samples[TRAIN_SAMPLES:], labels[TRAIN_SAMPLES:])
     mean, std = NORMALISATION
-    names, shape = tuple(map(str, range(CLASSES))), (1, FEATURES, 1)
+    names = tuple(map(str, range(CLASSES)))
+    shape = (1, FEATURES, 1)
     recipe = Recipe(
         name="f", format="float-own", shape=shape, classes=names, mean=mean, std=std, train_samples=960, test_samples=1
     )
     table = suggested_head(recipe, MEMBERS)
-    spec, every_steps = TrainSpec(**table["train"]), table["exchange"]["every_steps"]
+    spec = TrainSpec(**table["train"])
+    every_steps = table["exchange"]["every_steps"]
     model = build_model(resolve_layers(table["model"]["layers"], shape, CLASSES), mean, std)
     settings = SwarmSettings(
         samples_total=spec.samples, every_steps=every_steps, blocks=table["exchange"]["blocks"], batch=spec.batch_first
@@ -61,13 +67,16 @@ def test_members_with_disjoint_classes_reach_the_best_classifier_within_the_budg
 @pytest.mark.slow
 def test_a_head_keeps_a_departed_class_that_resembles_a_remaining_one() -> None:
     """A head's weight decay is strong, and no gradient makes up for it in the weights of an absent class."""
-    rng, labels, shape = np.random.default_rng(1), np.arange(400, dtype=np.uint16) % 4, (1, 256, 1)
+    rng = np.random.default_rng(1)
+    labels = np.arange(400, dtype=np.uint16) % 4
+    shape = (1, 256, 1)
     means = rng.normal(size=(4, 256))
     means[3] = 0.9 * means[0] + 0.45 * means[3]
     rows = means[labels] + rng.normal(size=(len(labels), 256))
     rows = (rows / np.linalg.norm(rows, axis=1, keepdims=True)).astype(np.float32).reshape(-1, *shape)
     model = build_model(resolve_layers(["dense classes"], shape, 4), *NORMALISATION)
-    spec, trainers = TrainSpec(learning_rate=RATE_MIN, weight_decay=DECAY_MAX), []
+    spec = TrainSpec(learning_rate=RATE_MIN, weight_decay=DECAY_MAX)
+    trainers = []
     for number, classes in enumerate([(0, 1), (2,), (3,)]):
         indices = np.flatnonzero(np.isin(labels[:80], classes))
         data = Dataset(rows[indices], labels[indices], rows[indices], labels[indices], is_own=True)

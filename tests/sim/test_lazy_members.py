@@ -49,7 +49,8 @@ class AuditedSwarm:
 
     def add(self, name: str, kind: str = "", step_s: float = 0.01, new_replica: NewReplica = Replica) -> None:
         """Start a node. kind: one of LAZY; "" for an honest one."""
-        seeds, shard = tuple(self.trainers)[:1], len(self.trainers) % self.experiment.data.shards
+        seeds = tuple(self.trainers)[:1]
+        shard = len(self.trainers) % self.experiment.data.shards
 
         def workers(machine: Machine) -> InlineWorkers:
             trainer = self._trainer(name, kind, shard, new_replica)
@@ -59,7 +60,8 @@ class AuditedSwarm:
         self.swarm.add(name, seeds, Timing(step_s=step_s), workers)
 
     def _trainer(self, name: str, kind: str, shard: int, new_replica: NewReplica) -> Trainer:
-        experiment, dataset = self.experiment, self.training.dataset
+        experiment = self.experiment
+        dataset = self.training.dataset
         indices = experiment.indices_of(shard, dataset.train_labels)
         order_seed = int.from_bytes(self.swarm.key_of(name)[:4], "big")
         trainer = (LAZY[kind] if kind else Trainer)(

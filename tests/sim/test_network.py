@@ -9,7 +9,9 @@ from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, Link
 from gossip.sim.network import Network, NetworkModel, SimTransport
 from gossip.sim.world import World
 
-A, B, C = b"a" * 32, b"b" * 32, b"c" * 32
+A = b"a" * 32
+B = b"b" * 32
+C = b"c" * 32
 
 
 class ThreeHosts:

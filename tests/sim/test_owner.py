@@ -91,7 +91,8 @@ def test_stop_command_ends_all_nodes_after_final_averaging(was_paused: bool) -> 
 
 def test_paused_node_with_upload_cap_does_not_busy_loop() -> None:
     """An exchange delayed by the cap must wait until training resumes. The simulator raises on a stuck deadline."""
-    swarm, pace = SimSwarm(SEED), Timing(upload_bytes_per_s=20e3, offer_bytes=52_060, answer_bytes=21_144)
+    swarm = SimSwarm(SEED)
+    pace = Timing(upload_bytes_per_s=20e3, offer_bytes=52_060, answer_bytes=21_144)
     swarm.add("n0", (), pace)
     swarm.add("n1", ("n0",), pace)
     swarm.run(10)
@@ -253,7 +254,8 @@ def test_node_that_ignores_its_ban_is_isolated() -> None:
 def test_members_of_an_older_version_ignore_a_ban_and_stay() -> None:
     """To them it is an unknown command. They keep their links with everybody, the banned one included."""
     swarm = start_swarm(6)
-    banned, old_version_nodes = swarm.nodes["n1"], [swarm.nodes["n4"], swarm.nodes["n5"]]
+    banned = swarm.nodes["n1"]
+    old_version_nodes = [swarm.nodes["n4"], swarm.nodes["n5"]]
     for node in (banned, *old_version_nodes):
         node.engine._verify = lambda command: False
     send_command(swarm, 1, "ban", banned.key.hex(), via="n0")

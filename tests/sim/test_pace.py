@@ -77,7 +77,8 @@ def measure_links(rates: list[float], delay_s: float, step_s: float, seconds: in
     assert swarm.run(20, lambda: all(node.node.phase == Phase.TRAINING for node in swarm.alive()))
     swarm.run(20)
     before = sum(len(node.said("member_suspect")) for node in swarm.alive())  # ignore suspicions during start-up
-    transmitted, queues = [transmitted_bytes(swarm)], {node.name: [] for node in swarm.alive()}
+    transmitted = [transmitted_bytes(swarm)]
+    queues = {node.name: [] for node in swarm.alive()}
     for _ in range(seconds):
         for _ in range(10):
             swarm.run(0.1)

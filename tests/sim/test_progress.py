@@ -134,7 +134,8 @@ def test_single_liar_does_not_shift_learning_rates(count: int, seed: int, lie: C
     Only two thirds of the run are checked. Later the clock's dead band of 0.5 s is a larger part of the decaying rate.
     A liar that reports no progress makes the slowest honest clock the median, so that case allows 3 %.
     """
-    total, time_s = int(count * 240 * SAMPLES_PER_S), 240.0
+    total = int(count * 240 * SAMPLES_PER_S)
+    time_s = 240.0
     swarm = start_swarm(count, seed, SwarmSettings(samples_total=total, time_s=time_s))
     swarm.falsify_status("n1", lie)
     for _ in range(10):

@@ -16,7 +16,9 @@ from gossip.sim.conditions import Conditions
 from gossip.sim.network import Network, NetworkModel, Place, SimTransport
 from gossip.sim.world import World
 
-HERE, NEAR, FAR = b"h" * 32, b"n" * 32, b"f" * 32
+HERE = b"h" * 32
+NEAR = b"n" * 32
+FAR = b"f" * 32
 
 
 class TwoRegions:
@@ -71,7 +73,8 @@ def test_cross_region_bytes_are_counted_exactly() -> None:
     net.world.run(10.0)
     for key in net.hosts:
         net.network.settle(key)
-    far_ledger, cross_region_bytes = net.ledgers[FAR], net.network.bytes_between_regions()
+    far_ledger = net.ledgers[FAR]
+    cross_region_bytes = net.network.bytes_between_regions()
     assert sum(cross_region_bytes.values()) == far_ledger.total_bytes("sent") + far_ledger.total_bytes("received")
     assert list(cross_region_bytes) == ["exchange", "handshake", "heartbeat", "membership"]
 

@@ -213,7 +213,8 @@ def test_sole_restarted_node_finishes_the_run() -> None:
 
 def test_a_capped_node_exchanges_after_a_restart_too() -> None:
     """The restored ledger holds a day of traffic, which the token bucket must not treat as debt."""
-    swarm, capped_timing = start_swarm(3), Timing(upload_bytes_per_s=100_000.0)
+    swarm = start_swarm(3)
+    capped_timing = Timing(upload_bytes_per_s=100_000.0)
     swarm.run(5)
     swarm.kill("n2")
     swarm.nodes["n2"].disk.notes["ledger"]["sent"]["exchange"] = [100_000 * 86_400, 10]

@@ -51,7 +51,8 @@ def test_rollback_rewinds_progress_on_all_members() -> None:
     """Each member restores its own checkpoint. Progress, which otherwise never decreases, must follow."""
     swarm = start_swarm(6)
     swarm.run(20)
-    target_s, target_samples = swarm.world.now(), [progress_samples(node) for node in swarm.alive()]
+    target_s = swarm.world.now()
+    target_samples = [progress_samples(node) for node in swarm.alive()]
     swarm.run(70)
     peak_samples = max(progress_samples(node) for node in swarm.alive())
     command = roll_back(swarm, target_s)

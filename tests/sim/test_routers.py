@@ -10,7 +10,8 @@ from gossip.sim.network import NetworkModel
 from gossip.sim.routers import Router
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 
-KEEPS_PORTS, RANDOM_PORTS = Router.KEEPS_PORTS, Router.RANDOM_PORTS
+KEEPS_PORTS = Router.KEEPS_PORTS
+RANDOM_PORTS = Router.RANDOM_PORTS
 
 
 def swarm_behind_routers(*routers: Router, every_steps: int = 2_000, network: NetworkModel | None = None) -> SimSwarm:

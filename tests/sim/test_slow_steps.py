@@ -165,7 +165,8 @@ def test_liar_shifts_step_count_by_at_most_its_own_steps(lie: Callable[[Status],
     """The lies start before any step is done. The liar's real steps may or may not be counted."""
     run = StepCountRun([step_s] * 5)
     run.swarm.falsify_status("n1", lie)
-    liar, honest = run.swarm.nodes["n1"], [node for name, node in run.swarm.nodes.items() if name != "n1"]
+    liar = run.swarm.nodes["n1"]
+    honest = [node for name, node in run.swarm.nodes.items() if name != "n1"]
     while run.finished < 0.8 * run.steps:
         run.swarm.run(1.3 * step_s)
         assert all(node.node.phase == Phase.TRAINING for node in honest), [node.engine.finished for node in honest]

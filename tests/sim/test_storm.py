@@ -25,7 +25,9 @@ CORRUPT_BYTE = b"l"
 class DownloadWorkers(IdleWorkers):
     """Workers with realistic fragment sizes. They detect corrupt fragments only when donors are compared."""
 
-    OFFER, ANSWER, FRAGMENT = b"o" * 40_000, b"a" * 20_000, b"f" * 133_000
+    OFFER = b"o" * 40_000
+    ANSWER = b"a" * 20_000
+    FRAGMENT = b"f" * 133_000
 
     def __init__(self, *arguments: Any, is_liar: bool) -> None:
         super().__init__(*arguments)
@@ -116,7 +118,7 @@ class JoinStorm:
 
 
 def print_summary(title: str, storm: JoinStorm, waits: list[float]) -> None:
-    fragments_served = {node.name: len(node.event_name("fragment_given")) for node in storm.swarm.nodes.values()}
+    fragments_served = {node.name: len(node.said("fragment_given")) for node in storm.swarm.nodes.values()}
     by_newcomers = sum(count for name, count in fragments_served.items() if name.startswith("j"))
     print(
         f"\n{title}: training after {statistics.median(waits):.1f} s at the median, {waits[-1]:.1f} s at the latest; "
@@ -157,7 +159,7 @@ def test_join_storm_survives_crash_of_seed_node() -> None:
     print_summary("30 at once, their one address killed after 2 s", storm, waits)
     assert waits[-1] < 20
     victim = storm.swarm.nodes["n0"].key.hex()[:8]
-    declared_dead = [fields["peer"] for node in storm.swarm.nodes.values() for fields in node.event_name("member_dead")]
+    declared_dead = [fields["peer"] for node in storm.swarm.nodes.values() for fields in node.said("member_dead")]
     assert all(peer == victim for peer in declared_dead)
 
 
@@ -167,11 +169,11 @@ def test_corrupt_fragments_do_not_spread_in_join_storm() -> None:
     storm = JoinStorm(3, 30, liar="n2")
     waits = storm.run(90)
     print_summary("30 at once, one of four members lies", storm, waits)
-    distrusted = [fields["peer"] for node in storm.joiners() for fields in node.event_name("donor_distrusted")]
+    distrusted = [fields["peer"] for node in storm.joiners() for fields in node.said("donor_distrusted")]
     liar = storm.swarm.nodes["n2"].key.hex()[:8]
     print(f"{len(distrusted)} newcomers met the liar and distrusted it")
     assert distrusted and set(distrusted) == {liar}
     for node in storm.joiners():
-        assert liar not in node.event_name("state_received")[-1]["donors"]
+        assert liar not in node.said("state_received")[-1]["donors"]
     assert waits[-1] < 20
     assert storm.events("member_dead") == 0

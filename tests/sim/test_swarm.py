@@ -63,7 +63,8 @@ def test_bytes_by_peer_add_up_to_total_bytes() -> None:
     swarm.run(10)
     links = {"handshake", "heartbeat"}
     for node in swarm.alive():
-        sent, sent_by_peer = node.ledger.totals()["sent"], node.ledger.sent_to()
+        sent = node.ledger.totals()["sent"]
+        sent_by_peer = node.ledger.sent_to()
         assert sent_by_peer.keys() <= {other.key for other in swarm.alive()} - {node.key}
         assert all(kinds["offer"] > kinds["membership"] > 0 for kinds in sent_by_peer.values())
         total = sum(sum(kinds.values()) for kinds in sent_by_peer.values())
@@ -94,7 +95,8 @@ def test_probes_detect_silent_peer() -> None:
     """A pulled cable resets no connection. Direct and indirect probes detect it before heartbeats do."""
     for seed, every_steps in enumerate((8, 8, 400, 400)):  # both busy and nearly idle links
         swarm = start_swarm(6, seed, SwarmSettings(every_steps=every_steps))
-        lost_node, others = swarm.nodes["n3"], [node for node in swarm.alive() if node.name != "n3"]
+        lost_node = swarm.nodes["n3"]
+        others = [node for node in swarm.alive() if node.name != "n3"]
         swarm.cut(("n3",), tuple(node.name for node in others))
         assert swarm.run(5, lambda: all(member_state(node, lost_node) == State.DEAD for node in others)), (  # noqa: B023
             describe_swarm(swarm)

@@ -22,7 +22,10 @@ from gossip.sim.workers import InlineWorkers
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
-SAMPLES, BATCH, EVERY_STEPS, BLOCKS = 100_000, 32, 8, 0.5
+SAMPLES = 100_000
+BATCH = 32
+EVERY_STEPS = 8
+BLOCKS = 0.5
 
 
 class TrainingSwarm:
@@ -44,12 +47,17 @@ class TrainingSwarm:
     ) -> None:
         self.dataset: Dataset = load_dataset(find_recipe("glyphs"))
         recipe = find_recipe("glyphs")
-        self.recipe, self.partition, self.shards, self.seed = recipe, parse_partition(partition), shards, seed
+        self.recipe = recipe
+        self.partition = parse_partition(partition)
+        self.shards = shards
+        self.seed = seed
         self.layers = resolve_layers(preset_layers("mlp"), recipe.shape, len(recipe.classes))
         self.frozen = frozen_parameters(self.layers, freeze)
         self.trainers: dict[str, Trainer] = {}
         self.train = {"learning_rate": 0.05} | train
-        self.samples, self.every_steps, self.batch = samples, every_steps, batch
+        self.samples = samples
+        self.every_steps = every_steps
+        self.batch = batch
         fragments = self._trainer("probe", 0).replica.fragments
         self.swarm = SimSwarm(
             seed,
@@ -81,7 +89,8 @@ class TrainingSwarm:
 
     def relative_distance(self, a: str, b: str) -> float:
         """How far two nodes' models are apart, relative to their size."""
-        x, y = self.trainers[a].x, self.trainers[b].x
+        x = self.trainers[a].x
+        y = self.trainers[b].x
         return float(np.linalg.norm(x - y) / np.linalg.norm(x))
 
     def _trainer(self, name: str, shard: int) -> Trainer:
@@ -203,7 +212,8 @@ def test_frozen_layers_never_change_and_are_never_offered() -> None:
     run.swarm.network.model = network
     assert run.swarm.run(600, lambda: not run.swarm.alive())
     model = run.trainers["a"].model
-    end, start = model.layout["0.dense.bias"].end, model.init(run.seed)
+    end = model.layout["0.dense.bias"].end
+    start = model.init(run.seed)
     for name, trainer in run.trainers.items():
         assert trainer.replica.counts.applied > 5, name
         assert np.array_equal(trainer.x[:end], start[:end]), name

@@ -14,7 +14,8 @@ from gossip.sim.network import NetworkModel
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("unequal speeds")]  # shares the cached baseline runs
 SEEDS = (1, 2)
 # Step times with about the same total throughput: four equal nodes, or two fast and two slow ones.
-EQUAL, UNEQUAL = (0.022, 0.022, 0.022, 0.022), (0.012, 0.012, 0.12, 0.12)
+EQUAL = (0.022, 0.022, 0.022, 0.022)
+UNEQUAL = (0.012, 0.012, 0.12, 0.12)
 
 
 def train(
@@ -36,7 +37,9 @@ def baseline_accuracy(seed: int) -> float:
 @pytest.mark.parametrize("batch", [32, "auto"])
 def test_tenfold_speed_difference_costs_under_one_point_of_accuracy(batch: int | Literal["auto"]) -> None:
     """Each node trains on samples in proportion to its speed, and every sample counts equally."""
-    equal, unequal, sample_ratios = [], [], []
+    equal = []
+    unequal = []
+    sample_ratios = []
     for seed in SEEDS:
         equal.append(baseline_accuracy(seed))
         accuracy, run = train(seed, UNEQUAL, batch)

@@ -7,7 +7,8 @@ from gossip.sim.world import World
 
 def test_events_happen_in_the_order_of_their_times() -> None:
     """While an event runs, the clock shows that event's time."""
-    world, times = World(1), []
+    world = World(1)
+    times = []
     for delay_s in (3.0, 1.0, 2.0):
         world.after(delay_s, lambda: times.append(world.now()))
     assert not world.run(2.5)
@@ -17,7 +18,8 @@ def test_events_happen_in_the_order_of_their_times() -> None:
 
 
 def _order(seed: int) -> list[int]:
-    world, order = World(seed), []
+    world = World(seed)
+    order = []
     for number in range(8):
         world.after(1.0, lambda number=number: order.append(number))  # type: ignore[misc]
     world.run(2.0)
@@ -32,7 +34,8 @@ def test_the_seed_orders_simultaneous_events() -> None:
 
 def test_run_returns_as_soon_as_stop_condition_holds() -> None:
     """The clock stays at the event that satisfied the condition."""
-    world, times = World(1), []
+    world = World(1)
+    times = []
     for delay_s in (1.0, 2.0):
         world.after(delay_s, lambda: times.append(world.now()))
     assert world.run(9.0, lambda: bool(times))

@@ -20,7 +20,8 @@ class SoftmaxRegression:
     """A linear classifier in NumPy. `x` holds each class's weights, followed by that class's bias."""
 
     def __init__(self, pixels: int, classes: int) -> None:
-        self.pixels, self.classes = pixels, classes
+        self.pixels = pixels
+        self.classes = classes
         self.dim = classes * (pixels + 1)
 
     def init(self, seed: int) -> np.ndarray:
@@ -51,7 +52,8 @@ class SoftmaxRegression:
 @pytest.mark.slow
 def test_custom_numpy_model_trains_in_a_swarm() -> None:
     """Each of two nodes has five of the ten digits, so accuracy above 50 % requires working exchanges."""
-    dataset, spec = load_dataset(find_recipe("glyphs")), TrainSpec(samples=60_000, learning_rate=0.02, warmup=0.03)
+    dataset = load_dataset(find_recipe("glyphs"))
+    spec = TrainSpec(samples=60_000, learning_rate=0.02, warmup=0.03)
     trainers: dict[str, Trainer] = {}
 
     def make_trainer(shard: int) -> Trainer:
