@@ -119,7 +119,7 @@ def count_nonzero(planes):
 
 @kernel
 def unpack(planes, signs, levels):
-    """The inverse of `pack`. signs: uint8[ceil(count_nonzero / 8) or more]. levels: overwritten."""
+    """Invert `pack` and write the result to `levels`. `signs` is uint8[>= ceil(count_nonzero / 8)]."""
     words = levels.view(np.uint64)
     sign_buffer = np.uint64(0)
     buffered_bits = np.uint64(0)
@@ -156,7 +156,7 @@ def split(symbols, planes):
 
 @kernel
 def unite(planes, symbols):
-    """The inverse of `split`; symbols is overwritten."""
+    """Invert `split` and write the result to `symbols`."""
     words = symbols.view(np.uint64)
     for byte in range(words.size):
         word = np.uint64(0)
@@ -167,7 +167,7 @@ def unite(planes, symbols):
 
 @kernel
 def pack_nibbles(symbols, packed):
-    """packed[i] = symbols[2 i] + 16 symbols[2 i + 1]. symbols: uint8[n], 0..15, n even. packed: uint8[n / 2]."""
+    """Pack 4-bit `symbols`, uint8[n] with n even, in pairs: packed[i] = symbols[2 i] + 16 symbols[2 i + 1]."""
     pairs = symbols.view(np.uint16)
     for i in range(packed.size):
         packed[i] = pairs[i] | (pairs[i] >> 4)
@@ -175,7 +175,7 @@ def pack_nibbles(symbols, packed):
 
 @kernel
 def unpack_nibbles(packed, symbols):
-    """The inverse of `pack_nibbles`; symbols is overwritten."""
+    """Invert `pack_nibbles` and write the result to `symbols`."""
     pairs = symbols.view(np.uint16)
     for i in range(packed.size):
         pairs[i] = (packed[i] | (packed[i] << 4)) & 0x0F0F

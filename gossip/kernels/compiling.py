@@ -88,7 +88,7 @@ def steps_to_link() -> dict[str, Callable[[], None]]:
 
 
 def is_kept() -> bool:
-    """Whether the disk cache has all `shared` functions for this processor; if not, much has to be compiled."""
+    """Return whether all `shared` functions are cached for this processor. If not, compiling will take long."""
     return not steps_missing()
 
 
@@ -98,7 +98,7 @@ def steps_missing() -> list[str]:
 
 
 def has_machine_code(compiled) -> bool:
-    """Whether the disk cache has a kernel for this processor, with whatever arguments."""
+    """Return whether a kernel is cached for this processor, with any argument types."""
     return compiled._cache._cache_file.has_any(compiled._cache._index_key((), compiled.targetctx.codegen()))
 
 

@@ -45,7 +45,10 @@ def convolve(
     height, width, channels, kernel_size, stride, padding, out_height, out_width, out_channels,
     start, finish, groups, group_stride, weights, biases, inputs, mask, outputs,
 ):  # fmt: skip
-    """outputs[y, x, o] = sum over k of weights[o, k] * inputs[patch of (y, x), k]; start, finish: see tile.py."""
+    """Compute a direct convolution: outputs[y, x, o] = sum over k of weights[o, k] * inputs[patch of (y, x), k].
+
+    `start` and `finish` select how the outputs are initialised and stored (see tile.py).
+    """
     filter_size = kernel_size * kernel_size * channels
     tile_height = balanced_tile_rows(out_channels)
     for group in range(0, groups, VECTORS):
@@ -157,7 +160,7 @@ def transpose_row(row_size, overhang, length, inputs, transposed):
 
 @kernel
 def add_bias_gradient(layer, output_grads, bias_gradient):
-    """bias_gradient[o] += sum over pixels and samples of output_grads; by rows, which fit into the cache."""
+    """Add the sum of `output_grads` over pixels and samples to `bias_gradient`, one cache-sized row at a time."""
     for y in range(layer.out_height):
         for o in range(layer.out_channels):
             total = zeros()
@@ -168,7 +171,9 @@ def add_bias_gradient(layer, output_grads, bias_gradient):
 
 @shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 5)
 def conv_gradient(layer_row, groups, group_stride, inputs, output_grads, weight_gradient, bias_gradient, scratch):
-    """weight_gradient[o, k] += sum over pixels and samples of output_grads[o] * inputs[k]; biases likewise.
+    """Accumulate the gradients of a convolution's weights and biases.
+
+    weight_gradient[o, k] += sum over pixels and samples of output_grads[o] * inputs[k]; biases likewise.
 
     The sum is over samples and pixels. So each row of an image is transposed once, to scratch[sample][column, channel],
     with zeros at both ends for the kernel's overhang, and multiplied with every row of the output that it touched.

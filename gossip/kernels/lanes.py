@@ -120,7 +120,7 @@ def splat(typing_context, number):
 
 @intrinsic
 def zeros(typing_context):
-    """0.0 in all lanes."""
+    """Return a vector of zeros."""
 
     def emit(context, builder, signature, args):
         return ir.Constant(VECTOR, None)
@@ -133,7 +133,7 @@ def zeros(typing_context):
 
 @intrinsic
 def add_product(typing_context, total, a, b):
-    """total + a * b, rounded once."""
+    """Return total + a * b, as a fused multiply-add if the CPU has one."""
 
     def emit(context, builder, signature, args):
         total, a, b = args
@@ -144,7 +144,7 @@ def add_product(typing_context, total, a, b):
 
 @intrinsic
 def add(typing_context, a, b):
-    """a + b."""
+    """Return a + b."""
 
     def emit(context, builder, signature, args):
         return builder.fadd(*args)
@@ -154,7 +154,7 @@ def add(typing_context, a, b):
 
 @intrinsic
 def subtract(typing_context, a, b):
-    """a - b."""
+    """Return a - b."""
 
     def emit(context, builder, signature, args):
         return builder.fsub(*args)
@@ -164,7 +164,7 @@ def subtract(typing_context, a, b):
 
 @intrinsic
 def multiply(typing_context, a, b):
-    """a * b."""
+    """Return a * b."""
 
     def emit(context, builder, signature, args):
         return builder.fmul(*args)
@@ -184,7 +184,7 @@ def maximum(typing_context, a, b):
 
 @intrinsic
 def where_positive(typing_context, test, value):
-    """value where test > 0, else 0."""
+    """Return `value` in the lanes where test > 0, and 0 in the others."""
 
     def emit(context, builder, signature, args):
         test, value = args
@@ -196,7 +196,7 @@ def where_positive(typing_context, test, value):
 
 @intrinsic
 def where_equal(typing_context, a, b, value, otherwise):
-    """value where a == b, else otherwise."""
+    """Return `value` in the lanes where a == b, and `otherwise` in the others."""
 
     def emit(context, builder, signature, args):
         a, b, value, otherwise = args
@@ -224,7 +224,7 @@ def sum_lanes(typing_context, value):
 
 @intrinsic
 def transpose(typing_context, source, source_row, target, target_row):
-    """target[j][i] = source[i][j] for 16 by 16 numbers; rows lie source_row and target_row numbers apart."""
+    """Transpose a 16 by 16 matrix from `source` to `target`. `source_row` and `target_row` are the row strides."""
 
     def emit(context, builder, signature, args):
         source, source_row, target, target_row = args

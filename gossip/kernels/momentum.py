@@ -170,7 +170,7 @@ def largest_magnitude(x):
 
 @kernel
 def splitmix64(word):
-    """splitmix64's finaliser (Steele, Lea & Flood 2014): uint64 -> uint64 in which every bit depends on every bit."""
+    """Hash a uint64 with splitmix64's finaliser (Steele, Lea & Flood 2014)."""
     word = (word ^ (word >> _SHIFT_1)) * _MIX_1
     word = (word ^ (word >> _SHIFT_2)) * _MIX_2
     return word ^ (word >> _SHIFT_3)

@@ -99,7 +99,7 @@ def polynomial(gram):
 
 @kernel(fastmath=SUMS_IN_ANY_ORDER)
 def product(left, right):
-    """left @ right.T, as float32[m, n]. left: float32[m, k]. right: float32[n, k]."""
+    """Return left @ right.T, for `left` float32[m, k] and `right` float32[n, k]."""
     m, inner = left.shape
     n = len(right)
     result = np.empty((m, n), np.float32)

@@ -113,7 +113,10 @@ def batchnorm_use_running(row, statistics, cache):
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 6)
 def batchnorm_forward(row, finish, groups, group_stride, scales, biases, cache, inputs, shortcut, outputs):
-    """outputs = scales * (r * normalised inputs + d) + biases (+ other if layer.adds); finish: PLAIN or RELU."""
+    """Compute the forward pass of a batch normalisation. `finish` is PLAIN or RELU.
+
+    outputs = scales * (r * normalised inputs + d) + biases, plus `shortcut` if layer.adds.
+    """
     layer = fields(row)
     channels = layer.channels
     factors, constants = ahead(cache, 2 * channels), ahead(cache, 3 * channels)

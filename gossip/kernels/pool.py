@@ -46,7 +46,7 @@ def maxpool_forward(layer_row, inputs, outputs):
 
 @shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 4)
 def maxpool_backward(layer_row, start, finish, inputs, outputs, output_grads, input_grads):
-    """The gradient of an output goes to the first input that equals it; the others get 0."""
+    """Route each output's gradient to the first maximum of its window. The other inputs get 0."""
     layer = fields(layer_row)
     for y in range(layer.out_height):
         for x in range(layer.out_width):
@@ -70,7 +70,10 @@ def maxpool_backward(layer_row, start, finish, inputs, outputs, output_grads, in
 
 @shared(LAYER, *(POINTER,) * 2)
 def meanpool_forward(layer_row, inputs, outputs):
-    """outputs[y, x, c] = the mean of inputs[y * kernel + row, x * kernel + column, c]."""
+    """Compute average pooling.
+
+    outputs[y, x, c] = the mean of inputs[y * kernel + row, x * kernel + column, c].
+    """
     layer = fields(layer_row)
     inverse_area = splat(np.float32(1.0 / (layer.kernel * layer.kernel)))
     for y in range(layer.out_height):
@@ -86,7 +89,7 @@ def meanpool_forward(layer_row, inputs, outputs):
 
 @shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 3)
 def meanpool_backward(layer_row, start, finish, inputs, output_grads, input_grads):
-    """Every input gets an equal share of its output's gradient."""
+    """Distribute each output's gradient equally over its window."""
     layer = fields(layer_row)
     inverse_area = splat(np.float32(1.0 / (layer.kernel * layer.kernel)))
     for y in range(layer.out_height):

@@ -64,14 +64,14 @@ def shortcut_backward(row, start, finish, shortcut, output_grads, shortcut_grads
 
 @shared(SIZE, *(POINTER,) * 2)
 def relu_forward(count, inputs, outputs):
-    """outputs = max(inputs, 0); NaN stays NaN."""
+    """Compute outputs = max(inputs, 0), propagating NaN."""
     for i in range(count):
         store(outputs, i, maximum(load(inputs, i), zeros()))
 
 
 @shared(*(SIZE,) * 2, *(POINTER,) * 3)
 def relu_backward(count, start, outputs, output_grads, input_grads):
-    """input_grads (+)= output_grads, but 0 where the relu's output is 0."""
+    """Copy or add `output_grads` to `input_grads`, with 0 where the ReLU's output is 0."""
     for i in range(count):
         grad = where_positive(load(outputs, i), load(output_grads, i))
         if start == ADD:

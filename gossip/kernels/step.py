@@ -150,7 +150,7 @@ def gather(samples, micro_batch, work):
 
 @kernel
 def normalise(image, scale, shift, row):
-    """row = image * scale + shift."""
+    """Write image * scale + shift to `row`."""
     for feature in range(image.size):
         row[feature] = np.float32(image[feature]) * scale[feature] + shift[feature]
 

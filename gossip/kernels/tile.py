@@ -111,7 +111,7 @@ class _Tile:
         return result
 
     def _loop(self, count, pointers, stride, cells, body):
-        """for _ in range(count): cells = body(pointers, cells), each pointer advanced by its stride after it."""
+        """Emit a loop that repeats cells = body(pointers, cells), and advances each pointer by its stride."""
         builder = self.builder
         names = ("left", "right")
         first = [self.arguments[pointer] if isinstance(pointer, str) else pointer for pointer in pointers]

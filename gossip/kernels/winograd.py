@@ -137,7 +137,7 @@ def scratch_size(m: int, channels: int, filters: int, taps: int = 3) -> int:
 def store_pixels(
     m, taps, rows, columns, filters, out_width, start, finish, products, step, stride, biases, mask, outputs, buffer
 ):
-    """outputs = A^T products A of every filter; start, finish: see tile.py."""
+    """Apply the output transform A^T products A for every filter. See tile.py for `start` and `finish`."""
     for o in range(filters):
         if m == 4:
             winograd_transforms.pixels4(

@@ -102,13 +102,13 @@ class Layer:
 
 
 def size(shape: Shape) -> int:
-    """Number of values in a tensor of this shape."""
+    """Return the number of values in a tensor of this shape."""
     height, width, channels = shape
     return height * width * channels
 
 
 def preset_layers(name: str) -> tuple[str, ...]:
-    """The layer texts of a named model. Raises SpecError."""
+    """Return the layer descriptions of a preset. Raises SpecError if the name is unknown."""
     try:
         return PRESETS[name]
     except KeyError:

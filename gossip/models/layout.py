@@ -53,7 +53,7 @@ def layout_of(layers: Sequence[Layer]) -> dict[str, Slot]:
 
 
 def _shapes(layer: Layer) -> dict[str, tuple[int, ...]]:
-    """Shapes of one layer's parameters, by name."""
+    """Return the shapes of one layer's parameters, by name."""
     channels = (layer.output[2],)
     shapes = {"weight": _weight_shape(layer)} if layer.weights else {}
     shapes |= {"bias": channels} if layer.biases else {}
@@ -68,5 +68,5 @@ def _weight_shape(layer: Layer) -> tuple[int, ...]:
 
 
 def named_parameters(x: np.ndarray, layout: Mapping[str, Slot]) -> dict[str, np.ndarray]:
-    """Views into x by name: writing to them writes to x. x: float32[>= dim]."""
+    """Return a writable view into `x`, float32[>= dim], for each parameter name."""
     return {name: x[slot.start : slot.end].reshape(slot.shape) for name, slot in layout.items()}

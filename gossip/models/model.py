@@ -210,7 +210,7 @@ class Model:
         return logits
 
     def _samples(self, images: np.ndarray, labels: np.ndarray) -> step.Samples:
-        """Read-only views of the samples: Numba compiles separate code for writable and for read-only arrays."""
+        """Wrap samples in read-only views, so that Numba does not compile a second version for writable arrays."""
         indices = self._indices[: len(images)] if len(images) <= len(self._indices) else np.arange(len(images))
         label_view = labels.astype(np.uint16, copy=False).view()  # other types would be compiled anew
         rows = images.reshape(len(images), len(self._scale))

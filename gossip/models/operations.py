@@ -43,7 +43,7 @@ class Operation:
 def operations(
     layers: Sequence[Layer], layout: Mapping[str, Slot], frozen: Collection[str] = ()
 ) -> tuple[Operation, ...]:
-    """The operations of the chain, in order. frozen: names of parameters that are not learnt."""
+    """Fuse the layers into operations, in order. `frozen` names the parameters that are not trained."""
     current = Tensor(size(layers[0].input), needs_grads=False)
     shortcuts: dict[str, Tensor] = {}
     ops: list[Operation] = []

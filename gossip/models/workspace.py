@@ -12,7 +12,7 @@ from gossip.models.execution_plan import Sizes
 
 
 def workspaces(sizes: Sequence[Sizes]) -> tuple[step.Workspace, ...]:
-    """One workspace per thread of a team. Unused parts take no memory: the system provides pages on first use."""
+    """Allocate one workspace per thread. Unused parts take no memory, since pages are mapped on first use."""
     threads = len(sizes)
     sum_count = 2 * sizes[0].channels
     flags, partial_sums = np.zeros(team.PARKED + team.TEAM_MAX, np.int64), np.zeros((threads, sum_count))
@@ -33,7 +33,7 @@ def workspaces(sizes: Sequence[Sizes]) -> tuple[step.Workspace, ...]:
 
 
 def _aligned_zeros(rows: int, columns: int) -> np.ndarray:
-    """float32[rows, columns] that begins on a cache line, so that no 16-sample vector crosses one."""
+    """Return zeros, float32[rows, columns], aligned so that no 16-sample vector crosses a cache line."""
     raw = np.zeros(4 * rows * columns + 64, np.uint8)
     start = -raw.ctypes.data % 64
     return raw[start : start + 4 * rows * columns].view(np.float32).reshape(rows, columns)

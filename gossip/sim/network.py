@@ -188,11 +188,11 @@ class Network:
         return _recorded_bytes(host.ledger) - host.recorded_before, host.uplink.total_bytes
 
     def bytes_between_regions(self) -> dict[str, int]:
-        """Bytes sent from one region to another so far, by kind."""
+        """Return the bytes sent between regions so far, by kind of message."""
         return {kind: traffic.bytes for kind, traffic in self._cross_region_ledger.totals()["sent"].items()}
 
     def queued_bytes(self, key: bytes) -> float:
-        """Bytes that a host has sent, but that have not left it yet."""
+        """Return the bytes that are waiting in a host's uplink."""
         return self._hosts[key].uplink.backlog_bytes()
 
     # -- For SimTransport ----------------------------------------------------------------------------

@@ -106,7 +106,7 @@ def modelled_step_s(experiment: Experiment, parameters: int) -> float:
 
 
 def check_memory(node_bytes: int, nodes: int) -> None:
-    """Raises SpecError where the nodes do not fit into memory, before any is made. The message says how many fit."""
+    """Raise SpecError if the nodes would not fit into memory. The message says how many would."""
     bytes_per_node = node_bytes + NODE_BYTES
     free_bytes = available_memory() * 0.9
     needed_bytes = nodes * (bytes_per_node + MEMBER_BYTES * nodes)

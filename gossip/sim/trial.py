@@ -329,7 +329,7 @@ class _Trial:
             require(not (warned and are_linked), "members that are all linked complete the final mean")
 
     def _bytes_transmitted(self, node: SimNode) -> float:
-        """Bytes that have left a node so far."""
+        """Return the bytes that have left a node's uplink so far."""
         return node.ledger.total_bytes("sent") - self._swarm.network.queued_bytes(node.key)
 
     def _on_event(self, name: str, event: str, fields: dict[str, object]) -> None:

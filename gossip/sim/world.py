@@ -21,7 +21,7 @@ class World:
         self._heap: list[tuple[float, float, int, Callable[..., None], tuple[Any, ...]]] = []
 
     def now(self) -> float:
-        """Virtual seconds since the start."""
+        """Return the virtual seconds since the start."""
         return self._now
 
     def after(self, delay_s: float, event: Callable[..., None], *args: Any) -> None:

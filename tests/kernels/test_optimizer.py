@@ -48,7 +48,7 @@ def kernel_step(name: str, x, gradient, state, step: int) -> None:
 
 @pytest.mark.parametrize("reference_step", [heavy_ball, nesterov, adamw])
 def test_step_updates_each_segment_by_its_kind(reference_step) -> None:
-    """Weights follow the optimizer, statistics a tenth of their "gradient"; frozen layers and padding stay put."""
+    """Weights follow the optimizer, and statistics move by a tenth of their "gradient". Other values stay fixed."""
     x = random_vectors(1, 1)[0]
     state = np.zeros((2, 128), np.float32)
     expected = x.astype(np.float64)

@@ -274,7 +274,7 @@ def sgd_step(
     model: Model, x: np.ndarray, gradient: np.ndarray, momentum: np.ndarray, images: np.ndarray, labels: np.ndarray,
     indices: np.ndarray, *settings: float,
 ) -> float:  # fmt: skip
-    """One step on the picked samples. settings: rate, coefficient, decay."""
+    """Make one SGD step on the samples at `indices`. `settings` are the rate, momentum and weight decay."""
     loss = model.loss_and_grad(x, images[indices], labels[indices], gradient)
     optimizer.sgd(model.segments, x, gradient, momentum, *settings, False)
     return loss

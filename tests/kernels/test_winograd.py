@@ -21,7 +21,7 @@ TOLERANCE = {2: 1e-5, 4: 1e-4}
 @pytest.mark.parametrize("padding", ["", " same"], ids=["valid", "same"])
 @pytest.mark.parametrize("size", [(3, 3), (4, 5), (6, 6), (7, 10), (11, 3), (9, 13)])
 def test_winograd_3x3_matches_reference_for_any_image_size(size: tuple[int, int], padding: str, m: int) -> None:
-    """Patches that stick out at the right and below, images smaller than a patch; 16 to 64 channels and filters."""
+    """Covers patches that overhang the image, images smaller than a patch, and 16 to 64 channels and filters."""
     channels, filters = (16, 48) if sum(size) % 2 else (64, 16)
     texts = (f"conv {channels} 1x1", f"conv {filters} 3x3{padding} nobias", "dense 5")
     layers = resolve_layers(texts, (*size, 2), 5)

@@ -50,7 +50,7 @@ def loss_and_gradient(model: Model, batch: int) -> tuple[float, np.ndarray]:
 @pytest.mark.parametrize("threads", [2, 3, 5])
 @pytest.mark.parametrize("chain", CHAINS)
 def test_multi_threaded_gradient_matches_single_threaded(chain: str, threads: int, batch: int) -> None:
-    """Batch normalisation too: its statistics are those of the whole batch, not of a thread's part."""
+    """Batch normalisation must use the statistics of the whole batch, not those of one thread's part."""
     single_threaded = loss_and_gradient(make_model(chain, 1), batch)
     multi_threaded = loss_and_gradient(make_model(chain, threads), batch)
     assert multi_threaded[0] == pytest.approx(single_threaded[0], rel=1e-6)

@@ -28,7 +28,7 @@ def test_measured_error_is_at_rounding_level(channels: int, filters: int) -> Non
 
 
 def test_error_measurement_is_fast() -> None:
-    """It happens at the start of every process, for each pair of channels and filters: 20 ms at most."""
+    """Every process measures each pair of channel and filter counts at start-up, in at most 20 ms each."""
     link()
     winograd_accuracy.error(4, 16, 16)
     begin = time.thread_time()

@@ -15,7 +15,7 @@ RANDOM_PORTS = Router.RANDOM_PORTS
 
 
 def swarm_behind_routers(*routers: Router, every_steps: int = 2_000, network: NetworkModel | None = None) -> SimSwarm:
-    """n0 can be dialed; the others are behind these routers, and join through it."""
+    """Start a reachable node n0, and one node behind each of `routers` that joins through it."""
     swarm = SimSwarm(1, SwarmSettings(every_steps=every_steps), network)
     swarm.add("n0")
     for router in routers:

@@ -117,7 +117,7 @@ def test_clean_departure_is_known_at_once() -> None:
 
 @pytest.mark.slow
 def test_node_paused_for_two_seconds_is_not_declared_dead() -> None:
-    """Laptops swap, schedulers stall: a suspicion must leave time to be refuted."""
+    """Processes can stall under swapping or load, so a suspected node needs time to refute the suspicion."""
     refutations = 0
     for seed in range(4):
         swarm = start_swarm(5, seed, SwarmSettings(every_steps=50))

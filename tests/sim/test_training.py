@@ -88,7 +88,7 @@ class TrainingSwarm:
         return trainer.model.evaluate(trainer.x, data.test_images, data.test_labels).accuracy
 
     def relative_distance(self, a: str, b: str) -> float:
-        """How far two nodes' models are apart, relative to their size."""
+        """Return the distance between two nodes' models, relative to the norm of the first."""
         x = self.trainers[a].x
         y = self.trainers[b].x
         return float(np.linalg.norm(x - y) / np.linalg.norm(x))

@@ -51,7 +51,7 @@ def test_trial_is_deterministic() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [130, 158])
 def test_a_member_whose_model_was_damaged_returns_to_the_others(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Misdirected answers take it far away, and the others stop following it. Seed 158 needs about 90 s."""
+    """Misdirected answers corrupt its model, so the others' defence ignores it. Seed 158 needs about 90 s."""
     monkeypatch.setattr("gossip.sim.trial.RECOVERY_S", 130.0)
     assert not play(seed, Kind.BUILT_IN).kept_apart
 
