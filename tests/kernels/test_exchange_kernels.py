@@ -78,7 +78,7 @@ def levels_to_updates(levels: np.ndarray, codes: np.ndarray, bits: int) -> np.nd
 
 @pytest.mark.parametrize("seed", SEEDS)
 @for_each_bit_width
-def test_encode_gives_the_low_bits_and_their_checksum(seed: int, bits: int) -> None:
+def test_encode_writes_low_bits_and_checksum(seed: int, bits: int) -> None:
     x, _, block_ranges = random_pair(seed)
     blocks = np.array([0, 2, 5], np.int32)
     codes, checks, symbols = encode(x, block_ranges, blocks, bits)
@@ -272,7 +272,7 @@ def test_kernels_skip_a_block_that_is_not_finite(bad: float) -> None:
     assert np.array_equal(x[BLOCK : 2 * BLOCK], before[BLOCK : 2 * BLOCK], equal_nan=True)
 
 
-def test_measure_lifts_ranges_to_eight_times_the_own_movement() -> None:
+def test_measure_raises_ranges_to_eight_times_local_drift() -> None:
     rng = np.random.default_rng(3)
     ref = rng.normal(size=3 * BLOCK).astype(np.float32)
     x = ref.copy()

@@ -96,7 +96,7 @@ def test_quantise_and_mix_match_reference(seed: int) -> None:
     assert blocks_mixed == np.count_nonzero((quantised[1] > 0) & (RANGES[quantised[1]] <= 8 * peaks))
 
 
-def test_only_the_chosen_blocks_are_read_and_touched() -> None:
+def test_quantise_and_mix_touch_only_selected_blocks() -> None:
     momentum = random_momentum(1)
     blocks = np.array([1, 4], np.int32)
     quantised = quantise(momentum, blocks)
@@ -156,7 +156,7 @@ def test_non_finite_or_huge_block_is_neither_sent_nor_mixed(bad: float) -> None:
     assert np.array_equal(momentum[third], before[third], equal_nan=True)
 
 
-def test_a_scale_beyond_eight_times_our_own_is_refused() -> None:
+def test_mix_refuses_scale_above_eight_times_local_peak() -> None:
     momentum = np.full(2 * BLOCK, 0.25, np.float32)
     key, codes, signs, outer = quantise(momentum)
     codes[:] = kernels.scale_code(np.float32(2.0)), kernels.scale_code(np.float32(2.0)) + 1

@@ -302,7 +302,7 @@ def test_sgd_step_matches_heavy_ball_formula() -> None:
     np.testing.assert_allclose(momentum, expected_momentum, atol=1e-4)
 
 
-def test_padding_behind_the_parameters_stays_zero() -> None:
+def test_trailing_padding_stays_zero() -> None:
     """Vectors are padded to a multiple of 256 for exchanges, and training must not change the padding."""
     model, shape, classes = build_chain("one dense")
     images, labels = random_samples(2, shape, classes, 20)
@@ -345,7 +345,7 @@ def test_a_step_allocates_nothing() -> None:
     assert allocated == freed <= 20
 
 
-def test_read_only_data_costs_no_second_compile() -> None:
+def test_read_only_data_does_not_trigger_recompilation() -> None:
     """Numba has another type for arrays that cannot be written, such as a memory-mapped file."""
     model, shape, classes = build_chain("one dense")
     images, labels = random_samples(4, shape, classes, 8)

@@ -38,7 +38,7 @@ def products(left: np.ndarray, left_indices: np.ndarray, right: np.ndarray, righ
 
 
 @pytest.mark.parametrize(("rows", "vectors"), SIZES)
-def test_a_tile_is_a_sum_of_products(rows: int, vectors: int) -> None:
+def test_multiply_matches_reference(rows: int, vectors: int) -> None:
     """Covers single and repeated loops, dense and padded strides, and all nine start and finish combinations."""
     for start, finish, (runs, steps, padding) in itertools.product(
         (ZEROS, BIASES, ADD), (PLAIN, RELU, MASKED), ((1, 1, 0), (1, 17, 3), (3, 5, 1), (4, 1, 2))

@@ -18,7 +18,7 @@ from gossip.models.model import build_model
 from gossip.training.batches import Batches
 
 
-def test_features_beyond_the_range_of_pixels_reach_the_first_layer() -> None:
+def test_float_features_are_not_clipped_to_pixel_range() -> None:
     rng = np.random.default_rng(1)
     model = build_model(resolve_layers(("dense classes",), (1, 384, 1), 3), (0.25,), (0.5,))
     x = model.init(1)

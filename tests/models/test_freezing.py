@@ -49,7 +49,7 @@ def named_gradients(model: Model) -> dict[str, np.ndarray]:
     return named_parameters(gradient, model.layout)
 
 
-def test_patterns_are_names_of_parameters_or_kinds_of_layers() -> None:
+def test_freeze_patterns_match_parameter_names_and_layer_kinds() -> None:
     convolutions = ["0.conv.weight", "0.conv.bias", "4.conv.weight", "8.conv.weight", "8.conv.bias"]
     assert list(frozen_parameters(LAYERS, ["conv*"])) == convolutions
     assert list(frozen_parameters(LAYERS, ["conv"])) == convolutions

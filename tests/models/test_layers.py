@@ -35,7 +35,7 @@ def test_a_preset_ends_with_as_many_outputs_as_there_are_classes(name: str) -> N
     assert resolve_layers(preset_layers(name), shape, 26)[-1].text == "dense 26"
 
 
-def test_the_text_is_canonical() -> None:
+def test_layer_text_is_canonicalised() -> None:
     """Nodes compare hashes of the texts, so spaces must not tell them apart, and resolving is idempotent."""
     layers = resolve_layers((" conv  8 3x3   same ", "maxpool 2", "dense  classes"), MNIST, 10)
     texts = tuple(layer.text for layer in layers)
@@ -112,7 +112,7 @@ def test_invalid_layers_raise_one_line_error(texts: tuple[str, ...]) -> None:
     assert "\n" not in str(caught.value)
 
 
-def test_a_shortcut_may_skip_pixels_and_gain_channels() -> None:
+def test_shortcut_subsamples_pixels_and_pads_channels() -> None:
     """Option A of He et al.: every second pixel, and zeros for half of the new channels on either side."""
     layer = resolve_layers(("conv 4 1x1", "mark a", "conv 8 3x3 same stride 2", "add a", "dense 3"), (7, 9, 1), 3)[3]
     assert (layer.output, layer.other, layer.stride, layer.padding) == ((4, 5, 8), (7, 9, 4), 2, 2)

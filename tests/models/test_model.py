@@ -34,7 +34,7 @@ def bar_images(seed: int, count: int) -> tuple[np.ndarray, np.ndarray]:
 
 
 @pytest.mark.parametrize("texts", [preset_layers("mlp"), CONVNET], ids=["mlp", "convnet"])
-def test_a_model_learns_to_tell_bars_apart(texts: tuple[str, ...]) -> None:
+def test_model_learns_to_classify_bar_images(texts: tuple[str, ...]) -> None:
     """Trains end to end with a batch size that is no multiple of 16, and evaluates on unseen samples."""
     images, labels = bar_images(1, 3000)
     unseen_images, unseen_labels = bar_images(2, 500)

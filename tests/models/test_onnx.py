@@ -87,7 +87,7 @@ def test_onnxruntime_output_matches_our_kernels(name: str, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(("columns", "dtype"), [(5, "uint8"), (2047, "uint8"), (5, "float32"), (2047, "float32")])
-def test_a_table_is_scaled_inside_the_graph(columns: int, dtype: Dtype, tmp_path: Path) -> None:
+def test_exported_graph_scales_table_columns(columns: int, dtype: Dtype, tmp_path: Path) -> None:
     """The input is raw rows, with missing and out-of-range values. 2,047 columns are folded into two image rows."""
     runtime = pytest.importorskip("onnxruntime", reason="onnxruntime is not installed: the export is not checked")
     pytest.importorskip("onnx", reason="onnx is not installed: nothing can be exported")

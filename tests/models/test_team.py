@@ -129,7 +129,7 @@ def test_helper_threads_exit_when_model_is_deleted() -> None:
 
 
 @pytest.mark.parametrize("threads", [1, 2, 3])
-def test_a_smaller_team_normalises_over_the_whole_batch_too(threads: int) -> None:
+def test_batchnorm_stays_correct_after_reducing_threads(threads: int) -> None:
     """A node gives up threads when others start on its machine, so each thread gets more of the batch."""
     model = make_model("normalised", 4)
     model.use_threads(threads)

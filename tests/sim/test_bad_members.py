@@ -119,7 +119,7 @@ def rms(values: np.ndarray) -> float:
     return float(np.sqrt(np.mean(np.square(values))))
 
 
-def test_alie_shifts_every_weight_by_about_as_much_as_honest_members_vary() -> None:
+def test_alie_attack_shifts_weights_by_honest_standard_deviation() -> None:
     """The shift slightly exceeds ALIE_Z, because the attacker's own steps inflate its estimate of the variance."""
     group = AttackedGroup("alie")
     mean = np.mean(group.peers, axis=0)
@@ -132,7 +132,7 @@ def test_alie_shifts_every_weight_by_about_as_much_as_honest_members_vary() -> N
     assert 0.3 < np.mean(group.peers[1] - before) / deviation < 1.2, "its answers move a peer half as far"
 
 
-def test_ipm_claims_a_tenth_of_the_mean_step_backwards() -> None:
+def test_ipm_attack_claims_minus_a_tenth_of_mean_step() -> None:
     group = AttackedGroup("ipm")
     shared_step = (0.05 * group.rng.normal(size=group.x.size)).astype(np.float32)
     for values in (group.x, *group.peers):

@@ -60,7 +60,7 @@ class FaultyRun:
 
 
 @for_each_model_size
-def test_faulty_member_is_named_and_ends_with_the_healthy_model(tmp_path: Path, kind: Kind) -> None:
+def test_faulty_member_is_reported_and_ends_with_healthy_model(tmp_path: Path, kind: Kind) -> None:
     run = FaultyRun(tmp_path, kind, (0.0, 2.0))
     assert run.findings() == [("n0", "ignored member"), ("n1", "ignored member"), ("n2", "ignored by the others")]
     assert all(run.faulty_id in event["saw"] for event in run.events("finding"))
@@ -74,13 +74,13 @@ def test_member_is_accepted_again_once_its_fault_is_gone(tmp_path: Path) -> None
     assert sorted(event["node"] for event in run.events("accepted_again")) == ["n0", "n1", "n2"]
 
 
-def test_final_mean_leaves_out_a_model_that_was_spoiled_in_the_last_steps(tmp_path: Path) -> None:
+def test_final_mean_excludes_model_corrupted_in_last_steps(tmp_path: Path) -> None:
     run = FaultyRun(tmp_path, Kind.STREAMED, (0.95, 2.0))
     assert not run.findings() and run.loss() < run.initial_loss
     assert np.array_equal(run.loops[2].x, run.loops[0].x)
 
 
-def test_two_members_are_both_warned(tmp_path: Path) -> None:
+def test_both_members_of_a_diverging_pair_are_warned(tmp_path: Path) -> None:
     run = FaultyRun(tmp_path, Kind.SMALL, (0.0, 2.0), members=2)
     assert run.findings() == [("n0", "members far apart"), ("n1", "members far apart")]
 

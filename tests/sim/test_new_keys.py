@@ -42,7 +42,7 @@ def are_linked(a: SimNode, b: SimNode) -> bool:
     return b.key in a.node.links.up and a.key in b.node.links.up
 
 
-def test_all_but_the_banned_get_the_new_key_and_keep_their_links() -> None:
+def test_unbanned_members_get_new_key_and_keep_links() -> None:
     """The key spreads automatically, within the timeout of `gossip ban`."""
     swarm = start_swarm(8)
     banned = swarm.nodes["n3"]

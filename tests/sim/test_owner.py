@@ -192,7 +192,7 @@ def test_set_samples_below_progress_ends_the_run() -> None:
     }
 
 
-def test_the_learning_rate_reaches_the_trainer() -> None:
+def test_set_lr_command_reaches_the_trainer() -> None:
     """It reaches members that are already training, and a newcomer before its first step."""
     swarm = start_swarm(2)
     workers_by_name: dict[str, RecordingWorkers] = {}

@@ -211,7 +211,7 @@ def test_sole_restarted_node_finishes_the_run() -> None:
     assert restarted_node.engine.finished == "the run is over: all 200,000 samples have been trained on"
 
 
-def test_a_capped_node_exchanges_after_a_restart_too() -> None:
+def test_node_with_upload_cap_exchanges_after_restart() -> None:
     """The restored ledger holds a day of traffic, which the token bucket must not treat as debt."""
     swarm = start_swarm(3)
     capped_timing = Timing(upload_bytes_per_s=100_000.0)

@@ -44,7 +44,7 @@ def test_nodes_behind_nat_link_directly_and_survive_loss_of_reachable_node() -> 
     assert all(node.node.exchanges.completed > count + 10 for node, count in zip(swarm.alive(), before, strict=True))
 
 
-def test_random_ports_cost_few_punches_and_no_long_wait() -> None:
+def test_failed_hole_punching_backs_off_and_does_not_delay_joining() -> None:
     """The pair backs off, and the newcomer does not wait ten seconds for a second donor that it cannot reach."""
     swarm = swarm_behind_routers(KEEPS_PORTS)
     swarm.run(2)

@@ -69,7 +69,7 @@ def test_batchnorm_model_keeps_rate_scale_at_larger_model_distance(spec: Path) -
     assert len(scales_when_distant) > 6 and statistics.median(scales_when_distant) > 2.5
 
 
-def test_exchanges_take_time_from_steps(spec: Path) -> None:
+def test_exchanges_slow_down_steps(spec: Path) -> None:
     def step_s(every_steps: int) -> float:
         changes = {"exchange.every_steps": every_steps, "train.samples": 10_000}
         run = simulate(spec, f"every-{every_steps}", changes, nodes=2, workload="quadratic", speed_spread=1.0)

@@ -87,7 +87,7 @@ def test_member_with_own_data_ends_when_its_only_peer_ends() -> None:
     assert trained_s(swarm, "a") < 12
 
 
-def test_a_member_that_missed_the_end_says_which_model_it_has() -> None:
+def test_member_that_missed_final_averaging_reports_its_last_common_model() -> None:
     swarm = start_swarm("abc", time_s=20.0, holds_out_own=True)
     swarm.pause("c", 60.0)
     assert swarm.run(100 + ALONE_S, lambda: not swarm.alive())

@@ -252,7 +252,7 @@ def test_repeated_pauses_cause_no_false_deaths(seed: int) -> None:
     assert swarm.views_agree(), describe_swarm(swarm)
 
 
-def test_a_silent_split_is_noticed_and_repaired() -> None:
+def test_inconsistent_membership_views_are_detected_and_repaired() -> None:
     """One node and three peers forget each other. It notices because its neighbours count more members."""
     swarm = start_swarm(7, settings=RARE_EXCHANGES)
     split_node = swarm.nodes["n6"]
@@ -272,7 +272,7 @@ def test_a_silent_split_is_noticed_and_repaired() -> None:
 # -- Joining ---------------------------------------------------------------------------------------
 
 
-def test_a_joiner_survives_the_death_of_a_donor() -> None:
+def test_newcomer_survives_crash_of_a_donor() -> None:
     """The model comes from two donors. The survivor supplies the crashed donor's remaining fragments."""
     swarm = start_swarm(3, settings=SwarmSettings(fragments=300))
     joiner = swarm.add("joiner", ("n0",))

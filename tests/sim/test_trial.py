@@ -39,7 +39,7 @@ def test_invariants_hold_and_swarm_recovers_after_random_faults(drawn_seed: int)
     play(drawn_seed)
 
 
-def test_the_seeds_of_make_check_draw_every_kind_of_member() -> None:
+def test_ci_seeds_cover_every_member_kind() -> None:
     assert {kind_of(seed) for seed in range(SLOW_SEEDS)} == set(Kind)
 
 
