@@ -57,7 +57,7 @@ def to_plane(word, bit):
 
 @kernel
 def from_plane(byte, bit):
-    """The inverse of `to_plane`; the other bits of the eight bytes are 0."""
+    """Return the inverse of `to_plane`; the other bits of the eight bytes are 0."""
     return _SPREAD[byte] << np.uint64(bit)
 
 

@@ -63,7 +63,7 @@ def shared_folder(sources: str) -> Path | None:
 
 
 def is_temporary() -> bool:
-    """Whether compiled kernels are kept in a temporary folder."""
+    """Return whether compiled kernels are kept in a temporary folder."""
     return _configured_folder().name.startswith(f"{TEMPORARY_NAME}-")
 
 

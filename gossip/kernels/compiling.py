@@ -93,7 +93,7 @@ def is_kept() -> bool:
 
 
 def steps_missing() -> list[str]:
-    """The names of the `shared` functions that the disk cache lacks for this processor."""
+    """Return the names of the `shared` functions that the disk cache lacks for this processor."""
     return [compiled._pyfunc.__name__ for compiled in _declared.values() if not _is_cached(compiled)]
 
 
@@ -103,7 +103,7 @@ def has_machine_code(compiled) -> bool:
 
 
 def kept_in(compiled) -> Path:
-    """The folder in which a kernel's machine code is kept."""
+    """Return the folder in which a kernel's machine code is kept."""
     return Path(compiled._cache._cache_file._cache_path)
 
 
@@ -132,7 +132,7 @@ class CacheFile(IndexDataCacheFile):
         self._prebuilt = IndexDataCacheFile(PREBUILT_CACHE, filename_base, source_stamp)
 
     def load(self, key):
-        """The machine code from the cache, or from beside the source.
+        """Return the machine code from the cache, or from beside the source.
 
         `gossip warmup` leaves it there when an image is built that is read-only later.
         """

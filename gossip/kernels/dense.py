@@ -1,7 +1,7 @@
 """Dense layers: forward pass, backward pass and weight gradient, each a product of matrices computed in tiles.
 
 inputs, outputs and their gradients (d loss / d value) are float32[feature][16] per group of samples; groups are
-`group_stride` numbers apart. Weights are float32[outputs][inputs], read in place from the parameter vector. `layer` is
+`group_stride` floats apart. Weights are float32[outputs][inputs], read in place from the parameter vector. `layer` is
 a row of table.py's table, in which `channels` is the number of inputs, and `out_channels` that of outputs.
 """
 

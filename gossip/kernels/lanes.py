@@ -54,7 +54,7 @@ def address(context, builder, signature, args):
 
 @intrinsic
 def at(typing_context, array, number):
-    """The address of array[number] of a C-contiguous array."""
+    """Return the address of array[number] of a C-contiguous array."""
     return types.CPointer(array.dtype)(array, types.intp), address
 
 
@@ -210,7 +210,7 @@ def where_equal(typing_context, a, b, value, otherwise):
 
 @intrinsic
 def sum_lanes(typing_context, value):
-    """The sum of the 16 lanes: a float32, added as a tree."""
+    """Return the sum of the 16 lanes: a float32, added as a tree."""
 
     def emit(context, builder, signature, args):
         vector = args[0]

@@ -138,7 +138,7 @@ def random_word(key, block, word_index):
 
 @kernel
 def dither(word):
-    """The lowest 16 bits as a number between -1/2 and 1/2, with mean 0."""
+    """Return the lowest 16 bits as a number between -1/2 and 1/2, with mean 0."""
     return (np.float64(np.uint16(word)) + 0.5) / 65536.0 - 0.5
 
 

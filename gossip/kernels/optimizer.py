@@ -91,7 +91,7 @@ def move_statistics(x, gradient):
 
 @kernel
 def gradient_norm(segments, gradient):
-    """The Euclidean norm of the learnt parameters' gradient, summed in float64."""
+    """Return the Euclidean norm of the learnt parameters' gradient, summed in float64."""
     total = 0.0
     for row in range(segments.size):
         if segments[row].kind == TRAINED:

@@ -124,6 +124,6 @@ def range_ceiling(median, squared_norm):
 
 @kernel
 def range_in_use(stored_range, floor):
-    """The range to use: at least the floor, and RANGE_FIRST for a block that never moved."""
+    """Return the range to use: at least the floor, and RANGE_FIRST for a block that never moved."""
     size = max(stored_range, floor)
     return bounded_range(size if size > 0.0 else RANGE_FIRST)

@@ -59,7 +59,7 @@ class Workspace(NamedTuple):
 
 
 @kernel
-def loss_and_grad(table, x, gradient, samples, smoothing, work):
+def loss_and_grad(table, x, gradient, samples, smoothing, workspace):
     """Return the mean cross-entropy of the samples, and write its gradient to `gradient`.
 
     Args:
@@ -68,51 +68,51 @@ def loss_and_grad(table, x, gradient, samples, smoothing, work):
         gradient: Output, float32[>= dim]. It is 0 for frozen layers.
         samples: The batch.
         smoothing: The amount of label smoothing (Szegedy et al. 2016, arXiv 1512.00567).
-        work: This thread's workspace.
+        workspace: This thread's workspace.
     """
-    prepare(table, x, work.prepared)
+    prepare(table, x, workspace.prepared)
     clear(table, gradient)
     loss = 0.0
     batch = samples.indices.size
-    size = work.values.shape[0] * LANES
-    first, end = team.sample_range(batch, work)
+    size = workspace.values.shape[0] * LANES
+    first, end = team.sample_range(batch, workspace)
     for start in range(first, end, size):
         micro_batch = samples.indices[start : min(start + size, end)]
-        gather(samples, micro_batch, work)
-        forward(table, x, gradient, micro_batch.size, batch, work)
-        loss += softmax_loss(table[-1], samples.labels, micro_batch, smoothing, 1.0 / batch, work.values)
-        backward(table, x, gradient, start == first, micro_batch.size, batch, work)
+        gather(samples, micro_batch, workspace)
+        forward(table, x, gradient, micro_batch.size, batch, workspace)
+        loss += softmax_loss(table[-1], samples.labels, micro_batch, smoothing, 1.0 / batch, workspace.values)
+        backward(table, x, gradient, start == first, micro_batch.size, batch, workspace)
     return loss / batch
 
 
 @kernel
-def loss_and_grad_together(table, x, gradient, helper_gradients, samples, smoothing, work):
+def loss_and_grad_together(table, x, gradient, helper_gradients, samples, smoothing, workspace):
     """Run `loss_and_grad` on several threads. Each calls this with its own workspace, and all get the same loss.
 
     `helper_gradients`, float32[size - 1, n], holds the partial gradients of the helper threads. Their sum is added to
     `gradient`.
     """
-    thread_gradient = gradient if work.rank == 0 else helper_gradients[work.rank - 1]
-    loss = loss_and_grad(table, x, thread_gradient, samples, smoothing, work)
-    work.sums[0] = loss
-    team.all_reduce(work.sums, 1, work)
-    loss = work.sums[0]
-    team.gather_gradients(gradient, helper_gradients, work)
+    thread_gradient = gradient if workspace.rank == 0 else helper_gradients[workspace.rank - 1]
+    loss = loss_and_grad(table, x, thread_gradient, samples, smoothing, workspace)
+    workspace.sums[0] = loss
+    team.all_reduce(workspace.sums, 1, workspace)
+    loss = workspace.sums[0]
+    team.gather_gradients(gradient, helper_gradients, workspace)
     return loss
 
 
 @kernel
-def evaluate(table, x, samples, work, predictions):
+def evaluate(table, x, samples, workspace, predictions):
     """Return the summed loss of the samples, and write their predicted classes to `predictions`, uint16[batch]."""
-    prepare(table, x, work.prepared)
+    prepare(table, x, workspace.prepared)
     loss = 0.0
     last_layer = table[-1]
-    values = work.values
+    values = workspace.values
     size = values.shape[0] * LANES
     for start in range(0, samples.indices.size, size):
         micro_batch = samples.indices[start : start + size]
-        gather(samples, micro_batch, work)
-        forward(table, x, x, micro_batch.size, 0, work)
+        gather(samples, micro_batch, workspace)
+        forward(table, x, x, micro_batch.size, 0, workspace)
         loss += softmax_loss(last_layer, samples.labels, micro_batch, 0.0, 1.0, values)
         for sample in range(micro_batch.size):
             logits = at(values, sample // LANES * values.shape[1] + last_layer.output_at)
@@ -124,20 +124,20 @@ def evaluate(table, x, samples, work, predictions):
 
 
 @kernel
-def gather(samples, micro_batch, work):
+def gather(samples, micro_batch, workspace):
     """Normalise the samples of a micro-batch, and transpose them into the input tensor [group, feature, lane].
 
     Pixels and float32 features come in one type of array, so that a step is compiled once for both.
     """
     features = samples.scale.size
-    values = work.values
-    scratch = work.scratch
+    values = workspace.values
+    scratch = workspace.scratch
     width = -(-features // LANES) * LANES
     for group in range(-(-micro_batch.size // LANES)):
         for lane in range(LANES):
             row = scratch[lane * width : lane * width + features]
             sample = group * LANES + lane
-            work.lane_mask[group, lane] = sample < micro_batch.size
+            workspace.lane_mask[group, lane] = sample < micro_batch.size
             if sample >= micro_batch.size:
                 row[:] = 0
             elif samples.images.shape[1] == features:
@@ -195,54 +195,56 @@ def prepare(table, x, prepared):
 
 
 @kernel
-def forward(table, x, gradient, count, batch, work):
+def forward(table, x, gradient, count, batch, workspace):
     """Run the forward pass on `count` samples. `batch` is the size of the whole batch, or 0 for evaluation."""
     for index in range(table.size):
         row = row_address(table, index)
         layer = fields(row)
         if layer.kind == BATCHNORM:
-            forward_batchnorm(row, x, gradient, count, batch, work)
+            forward_batchnorm(row, x, gradient, count, batch, workspace)
         elif layer.kind == DENSE or layer.kind == CONV:
-            forward_affine(row, x, -(-count // LANES), work)
+            forward_affine(row, x, -(-count // LANES), workspace)
         else:
             for group in range(-(-count // LANES)):
-                forward_group(row, x, group * work.values.shape[1], work.values)
+                forward_group(row, x, group * workspace.values.shape[1], workspace.values)
 
 
 @kernel
-def forward_affine(row, x, groups, work):
+def forward_affine(row, x, groups, workspace):
     """Run the forward pass of a dense layer or a convolution."""
     layer = fields(row)
-    values = work.values
-    group_stride = work.values.shape[1]
+    values = workspace.values
+    group_stride = workspace.values.shape[1]
     inputs, outputs = at(values, layer.input_at), at(values, layer.output_at)
     weights, biases = at(x, layer.weights_at), at(x, layer.biases_at)
     finish = RELU if layer.has_relu else PLAIN
     if layer.kind == DENSE:
         dense.dense_forward(row, finish, groups, group_stride, weights, biases, inputs, outputs)
     elif layer.winograd:
-        transformed = at(work.prepared, layer.prepared_at + layer.kernel**2 * layer.channels * layer.out_channels)
-        winograd_forward(row, finish, groups, group_stride, transformed, biases, inputs, outputs, at(work.scratch, 0))
+        transformed = at(workspace.prepared, layer.prepared_at + layer.kernel**2 * layer.channels * layer.out_channels)
+        winograd_forward(
+            row, finish, groups, group_stride, transformed, biases, inputs, outputs, at(workspace.scratch, 0)
+        )
     else:
         conv.conv_forward(row, finish, groups, group_stride, weights, biases, inputs, outputs)
 
 
 @kernel
-def forward_batchnorm(row, x, gradient, count, batch, work):
+def forward_batchnorm(row, x, gradient, count, batch, workspace):
     """Run the forward pass of a batch normalisation. In training, it needs all of this thread's samples at once."""
     layer = fields(row)
-    values = work.values
-    group_stride = work.values.shape[1]
-    sums = at(work.sums, 0)
+    values = workspace.values
+    group_stride = workspace.values.shape[1]
+    sums = at(workspace.sums, 0)
     groups = -(-count // LANES)
-    inputs, cache = at(values, layer.input_at), at(work.prepared, layer.prepared_at)
+    inputs, cache = at(values, layer.input_at), at(workspace.prepared, layer.prepared_at)
     statistics = at(x, layer.statistics_at)
     if batch and not layer.keeps_statistics:
-        norm.batch_statistics(row, groups, group_stride, at(work.lane_mask, 0), inputs, sums)
-        team.all_reduce(work.sums, 2 * layer.channels, work)
+        norm.batch_statistics(row, groups, group_stride, at(workspace.lane_mask, 0), inputs, sums)
+        team.all_reduce(workspace.sums, 2 * layer.channels, workspace)
         statistics_gradient = at(gradient, layer.statistics_at)
         norm.batchnorm_begin(row, batch, sums, statistics, statistics_gradient, cache)
-        if work.rank > 0:
+        if workspace.rank > 0:
             gradient[layer.statistics_at : layer.statistics_at + 2 * layer.channels] = 0
     else:
         norm.batchnorm_use_running(row, statistics, cache)
@@ -279,34 +281,34 @@ def forward_group(row, x, begin, values):
 
 
 @kernel
-def backward(table, x, gradient, is_first, count, batch, work):
+def backward(table, x, gradient, is_first, count, batch, workspace):
     """Backpropagate from the gradients of the logits, and add this micro-batch's contribution to `gradient`."""
     for index in range(table.size - 1, -1, -1):
         row = row_address(table, index)
         layer = fields(row)
         if layer.kind == BATCHNORM:
-            backward_batchnorm(row, x, gradient, count, batch, work)
+            backward_batchnorm(row, x, gradient, count, batch, workspace)
         elif layer.kind == DENSE:
-            backward_dense(row, x, gradient, is_first, -(-count // LANES), work)
+            backward_dense(row, x, gradient, is_first, -(-count // LANES), workspace)
         elif layer.kind == CONV:
-            backward_conv(row, gradient, -(-count // LANES), work)
+            backward_conv(row, gradient, -(-count // LANES), workspace)
         for group in range(-(-count // LANES)):
-            begin = group * work.values.shape[1]
+            begin = group * workspace.values.shape[1]
             if layer.adds and layer.needs_other_grads:
-                shortcut = at(work.values, begin + layer.other_at)
-                grads = at(work.values, begin + layer.output_grads_at)
-                shortcut_grads = at(work.values, begin + layer.other_grads_at)
+                shortcut = at(workspace.values, begin + layer.other_at)
+                grads = at(workspace.values, begin + layer.output_grads_at)
+                shortcut_grads = at(workspace.values, begin + layer.other_grads_at)
                 residual.shortcut_backward(row, layer.other_start, layer.other_finish, shortcut, grads, shortcut_grads)
             if layer.kind > CONV and layer.kind != BATCHNORM:
-                backward_group(row, x, gradient, begin, work.values)
+                backward_group(row, x, gradient, begin, workspace.values)
 
 
 @kernel
-def backward_dense(row, x, gradient, is_first, groups, work):
+def backward_dense(row, x, gradient, is_first, groups, workspace):
     """Backpropagate through a dense layer, computing only the gradients that trainable layers need."""
     layer = fields(row)
-    values = work.values
-    group_stride = work.values.shape[1]
+    values = workspace.values
+    group_stride = workspace.values.shape[1]
     inputs, input_grads = at(values, layer.input_at), at(values, layer.input_grads_at)
     output_grads = at(values, layer.output_grads_at)
     if layer.needs_gradient:
@@ -320,7 +322,7 @@ def backward_dense(row, x, gradient, is_first, groups, work):
             output_grads,
             weight_gradient,
             bias_gradient,
-            at(work.scratch, 0),
+            at(workspace.scratch, 0),
         )
     if layer.needs_input_grads:
         weights = at(x, layer.weights_at)
@@ -330,16 +332,16 @@ def backward_dense(row, x, gradient, is_first, groups, work):
 
 
 @kernel
-def backward_conv(row, gradient, groups, work):
+def backward_conv(row, gradient, groups, workspace):
     """Backpropagate through a convolution, computing only the gradients that trainable layers need."""
     layer = fields(row)
-    values = work.values
-    group_stride = work.values.shape[1]
-    scratch = at(work.scratch, 0)
+    values = workspace.values
+    group_stride = workspace.values.shape[1]
+    scratch = at(workspace.scratch, 0)
     inputs, input_grads = at(values, layer.input_at), at(values, layer.input_grads_at)
     output_grads = at(values, layer.output_grads_at)
     m = layer.winograd
-    flipped = at(work.prepared, layer.prepared_at)
+    flipped = at(workspace.prepared, layer.prepared_at)
     if layer.needs_gradient:
         weight_gradient, bias_gradient = at(gradient, layer.weights_at), at(gradient, layer.biases_at)
         if m:
@@ -370,30 +372,30 @@ def backward_conv(row, gradient, groups, work):
 
 
 @kernel
-def backward_batchnorm(row, x, gradient, count, batch, work):
+def backward_batchnorm(row, x, gradient, count, batch, workspace):
     """Backpropagate through a batch normalisation, on all of this thread's samples at once."""
     layer = fields(row)
     if not layer.needs_gradient and not layer.needs_input_grads:
         return
-    values = work.values
-    group_stride = work.values.shape[1]
-    sums = at(work.sums, 0)
+    values = workspace.values
+    group_stride = workspace.values.shape[1]
+    sums = at(workspace.sums, 0)
     groups = -(-count // LANES)
-    inputs, cache = at(values, layer.input_at), at(work.prepared, layer.prepared_at)
+    inputs, cache = at(values, layer.input_at), at(workspace.prepared, layer.prepared_at)
     output_grads = at(values, layer.output_grads_at)
     norm.batchnorm_grads(row, groups, group_stride, cache, inputs, output_grads, sums)
-    team.all_reduce(work.sums, 2 * layer.channels, work)
-    if layer.needs_gradient and work.rank == 0:
+    team.all_reduce(workspace.sums, 2 * layer.channels, workspace)
+    if layer.needs_gradient and workspace.rank == 0:
         for c in range(layer.channels):
             r, d = cache[norm.R * layer.channels + c], cache[norm.D * layer.channels + c]
             gradient[layer.weights_at + c] += r * sums[layer.channels + c] + d * sums[c]
             gradient[layer.biases_at + c] += sums[c]
     if layer.keeps_statistics:  # these are constants, so they have no part in the gradients
-        work.sums[: 2 * layer.channels] = 0
+        workspace.sums[: 2 * layer.channels] = 0
     if layer.needs_input_grads:
         norm.batchnorm_backward(
             row, layer.start, layer.finish, groups, group_stride, batch,
-            at(work.lane_mask, 0), at(x, layer.weights_at), cache,
+            at(workspace.lane_mask, 0), at(x, layer.weights_at), cache,
             sums, inputs, output_grads, at(values, layer.input_grads_at),
         )  # fmt: skip
 

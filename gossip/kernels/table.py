@@ -37,7 +37,7 @@ LAYER = types.CPointer(_RECORD)
 
 @intrinsic
 def row_address(typing_context, table, index):
-    """The address of table[index]; not checked."""
+    """Return the address of table[index]; not checked."""
 
     def emit(context, builder, signature, args):
         data = context.make_array(signature.args[0])(context, builder, args[0]).data

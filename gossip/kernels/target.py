@@ -25,7 +25,7 @@ define void @probe(<16 x float>* %p, <16 x float>* %q) {
 
 
 def assembly(code: str, machine: llvm.TargetMachine | None = None) -> str:
-    """The assembly of some LLVM code, by default for the CPU that Numba compiles for."""
+    """Return the assembly of some LLVM code, by default for the CPU that Numba compiles for."""
     machine = machine or cpu_target.target_context.codegen()._tm
     return machine.emit_assembly(llvm.parse_assembly(code))
 

@@ -91,17 +91,17 @@ def pause(typing_context):
 
 
 @kernel
-def barrier(work):
+def barrier(workspace):
     """Wait until all threads of the team are here."""
-    if work.size == 1:
+    if workspace.size == 1:
         return
-    generation = atomic_load(work.flags, GENERATION)
-    if fetch_add(work.flags, ARRIVED, 1) == work.size - 1:
-        atomic_store(work.flags, ARRIVED, 0)
-        fetch_add(work.flags, GENERATION, 1)
+    generation = atomic_load(workspace.flags, GENERATION)
+    if fetch_add(workspace.flags, ARRIVED, 1) == workspace.size - 1:
+        atomic_store(workspace.flags, ARRIVED, 0)
+        fetch_add(workspace.flags, GENERATION, 1)
         return
     spins = 0
-    while atomic_load(work.flags, GENERATION) == generation:
+    while atomic_load(workspace.flags, GENERATION) == generation:
         pause()
         spins += 1
         if spins % SPINS_BEFORE_YIELD == 0:
@@ -109,39 +109,42 @@ def barrier(work):
 
 
 @kernel
-def sample_range(count, work):
+def sample_range(count, workspace):
     """Return (first, end), this thread's part of `count` samples, aligned to groups of 16."""
     groups = -(-count // LANES)
-    first, end = groups * work.rank // work.size * LANES, groups * (work.rank + 1) // work.size * LANES
+    first, end = (
+        groups * workspace.rank // workspace.size * LANES,
+        groups * (workspace.rank + 1) // workspace.size * LANES,
+    )
     return min(first, count), min(end, count)
 
 
 @kernel
-def all_reduce(sums, count, work):
+def all_reduce(sums, count, workspace):
     """Replace sums[:count] by their sum over all threads, in every thread. sums: float64."""
-    if work.size == 1:
+    if workspace.size == 1:
         return
     for i in range(count):
-        work.partial_sums[work.rank, i] = sums[i]
-    barrier(work)
+        workspace.partial_sums[workspace.rank, i] = sums[i]
+    barrier(workspace)
     for i in range(count):
         total = 0.0
-        for thread in range(work.size):
-            total += work.partial_sums[thread, i]
+        for thread in range(workspace.size):
+            total += workspace.partial_sums[thread, i]
         sums[i] = total
-    barrier(work)
+    barrier(workspace)
 
 
 @kernel
-def gather_gradients(total, helper_gradients, work):
+def gather_gradients(total, helper_gradients, workspace):
     """Add the helpers' gradients, float32[size - 1, n], to `total`. Each thread sums one part of the vector."""
-    barrier(work)
-    first, end = total.size * work.rank // work.size, total.size * (work.rank + 1) // work.size
-    for thread in range(work.size - 1):
+    barrier(workspace)
+    first, end = total.size * workspace.rank // workspace.size, total.size * (workspace.rank + 1) // workspace.size
+    for thread in range(workspace.size - 1):
         part, sum_part = helper_gradients[thread, first:end], total[first:end]
         for i in range(part.size):
             sum_part[i] += part[i]
-    barrier(work)
+    barrier(workspace)
 
 
 @kernel
@@ -156,7 +159,7 @@ def started(flags, last_step):
 
 @kernel
 def has_started(flags, last_step):
-    """Whether a step after number `last_step` has begun."""
+    """Return whether a step after number `last_step` has begun."""
     return atomic_load(flags, STARTED) != last_step
 
 

@@ -49,7 +49,7 @@ class FlatModel(Protocol):
     def dim(self) -> int: ...
 
     def init(self, seed: int) -> NDArray[np.float32]:
-        """Initial parameters, float32[dim]; the same on every node for the same seed."""
+        """Return initial parameters, float32[dim]; the same on every node for the same seed."""
 
     def loss_and_grad(
         self,
@@ -58,7 +58,7 @@ class FlatModel(Protocol):
         labels: NDArray[np.uint16],
         gradient: NDArray[np.float32],
     ) -> float:
-        """The mean loss of these samples, finite or not. Overwrites `gradient` with d loss / dx."""
+        """Return the mean loss of these samples, finite or not. Overwrites `gradient` with d loss / dx."""
 
     def evaluate(self, x: NDArray[np.float32], images: NDArray[Any], labels: NDArray[np.uint16]) -> Evaluation: ...
 
@@ -122,7 +122,7 @@ class Classifying(Protocol):
         """The amount of label smoothing."""
 
     def logits(self, x: NDArray[np.float32], images: NDArray[np.uint8]) -> NDArray[np.float32]:
-        """The outputs before softmax: float32[n, classes]."""
+        """Return the outputs before softmax: float32[n, classes]."""
 
 
 @runtime_checkable

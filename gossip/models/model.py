@@ -196,7 +196,7 @@ class Model:
         return Evaluation(loss / len(images), float(np.mean(predictions == labels)), predictions)
 
     def logits(self, x: np.ndarray, images: np.ndarray) -> np.ndarray:
-        """The outputs for n images, before softmax: float32[n, classes]."""
+        """Return the outputs for n images, before softmax: float32[n, classes]."""
         last = self._table[-1]
         values = self._single_workspace.values
         size = values.shape[0] * LANES

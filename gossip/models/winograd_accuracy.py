@@ -33,7 +33,7 @@ def winograd_up_to(m: int) -> Winograd:
 
 @cache
 def largest_accurate_m(channels: int, filters: int, largest: int) -> int:
-    """The m to use for a 3 by 3 convolution, at most `largest`; 0 for direct convolution."""
+    """Return the m to use for a 3 by 3 convolution, at most `largest`; 0 for direct convolution."""
     for m, error_max in ERROR_MAX.items():
         if m <= largest and error(m, channels, filters) <= error_max:
             return m
@@ -54,7 +54,7 @@ def error(m: int, channels: int, filters: int, taps: int = 3) -> float:
 
 
 def _gradient(layers: Sequence[Layer], m: int) -> np.ndarray:
-    """The gradient, float32[dim], for seeded weights and samples."""
+    """Return the gradient, float32[dim], for seeded weights and samples."""
     layout = layout_of(layers)
     dim = max(slot.end for slot in layout.values())
     rng = np.random.default_rng(1)

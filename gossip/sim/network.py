@@ -300,7 +300,7 @@ class Network:
         )
 
     def _region_uplink(self, key: bytes) -> AccessLink:
-        """The uplink from a host's region to all others."""
+        """Return the uplink from a host's region to all others."""
         region = self.places.get(key, DEFAULT_PROFILE).region
         if region not in self._region_uplinks:
             self._region_uplinks[region] = AccessLink(self._world, lambda: self.model.region_bytes_per_s)

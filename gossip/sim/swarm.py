@@ -292,7 +292,7 @@ class SimSwarm:
         return [node for node in self.nodes.values() if node.alive]
 
     def reachable(self) -> list[SimNode]:
-        """The living nodes that are not behind a router."""
+        """Return the living nodes that are not behind a router."""
         return [node for node in self.alive() if self.network.routers.router_type(node.key) == Router.NONE]
 
     def run(self, seconds: float, stop: Callable[[], bool] = lambda: False) -> bool:
@@ -372,7 +372,7 @@ class SimSwarm:
         self.network.settle(node.key)
         node.engine.tick_if_due()
         if node.engine.finished is None and node.engine.seconds_to_deadline() <= 0:
-            raise InvariantError(f"broken: a tick leaves nothing due (node {node.name} would spin)")
+            raise InvariantError(f"broken: a tick leaves nothing due (node {node.name} would spin in a busy loop)")
 
     def _resume(self, node: SimNode) -> None:
         node.paused = False
@@ -383,7 +383,7 @@ class SimSwarm:
 
 
 def _with_own_status(frames: Sequence[bytes], key: bytes, lie: Callable[[Status], Status]) -> Sequence[bytes]:
-    """The same message, with the sender's own status changed by `lie`."""
+    """Return the same message, with the sender's own status changed by `lie`."""
     if len(frames) != 1:
         return frames
     message: Any = wire.decode_message(frames[0])

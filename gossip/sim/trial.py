@@ -1,13 +1,13 @@
 """A randomised fault test: one seed decides the kind and number of nodes, their conditions, and every fault.
 
-Faults of every kind occur in random order, and all invariants must hold. Then the faults end. Within a minute and a
-half all nodes that are left must know each other, train, and have models as close together as in an undisturbed swarm.
-Only the defence may prevent the last: a member that faults have taken far from the others looks harmful to them. Such a
-trial is marked in its report, and must recover once the defence is switched off. Users' loops then end their run.
+Faults of every kind occur in random order, and all invariants must hold throughout. Within 90 s of the last fault, the
+remaining nodes must know each other, train, and have models as close together as in an undisturbed swarm. The defence
+may keep models apart, because a member that has drifted far looks harmful to the others. Such a trial is marked in its
+report, and must recover once the defence is switched off. Trials of users' loops finally check the end of the run.
 
-protocol/invariants.py has the rules for a single node, exchange_audit.py those for an exchange. Here are the rules that
-can only be checked over time. Of five faults that tests/sim/test_trial.py plants in the code, each is caught within
-three trials.
+protocol/invariants.py has the invariants of a single node, and exchange_audit.py those of an exchange. This module has
+the ones that can only be checked over time. tests/sim/test_trial.py injects five bugs, and each is caught within three
+trials.
 """
 
 from __future__ import annotations
@@ -336,7 +336,7 @@ class _Trial:
         """Check that answers come from the right peer, and that dead members return with a new incarnation."""
         if event == "exchange_mixed":
             responder = self._swarm.key_of(self._audit.answered.pop((name, int(str(fields["id"]))))).hex()[:8]
-            require(responder == fields["peer"], f"{name} mixes the answer of whom it asked, {fields}")
+            require(responder == fields["peer"], f"{name} applies only the answer of its partner, {fields}")
         if event not in ("member_dead", "member_alive") or name not in self._swarm.nodes:
             return
         observer = self._swarm.nodes[name].node
@@ -367,7 +367,7 @@ class _Trial:
             policy.config = replace(policy.config, trust=replace(policy.config.trust, enabled=False))
 
     def _is_one_swarm(self) -> bool:
-        """Whether all nodes train, and their member tables agree."""
+        """Return whether all nodes train, and their member tables agree."""
         all_train = all(not node.paused and node.node.phase == Phase.TRAINING for node in self._swarm.alive())
         return all_train and self._swarm.views_agree()
 

@@ -112,7 +112,7 @@ def affine(layer: Layer, inputs: np.ndarray, weight: np.ndarray) -> np.ndarray:
 def affine_grads(
     layer: Layer, inputs: np.ndarray, weight: np.ndarray, grads: np.ndarray, weight_gradient: np.ndarray
 ) -> np.ndarray:
-    """The input's gradients; fills weight_gradient."""
+    """Return the input's gradients; fills weight_gradient."""
     if layer.kind == "dense":
         weight_gradient[:] = grads[:, 0, 0].T @ inputs.reshape(len(inputs), -1)
         return grads[:, 0, 0] @ weight
@@ -217,7 +217,7 @@ def shortcut_indices(layers: Sequence[Layer]) -> list[int]:
 
 
 def subsample(stride: int, image: np.ndarray) -> np.ndarray:
-    """A view of every stride-th row and column."""
+    """Return a view of every stride-th row and column."""
     return image[:, ::stride, ::stride]
 
 

@@ -15,7 +15,7 @@ from gossip.kernels.cache_folder import shared_folder
 from gossip.training.warmup import warm_up
 
 
-def test_the_cache_is_stamped_with_every_kernel_source() -> None:
+def test_cache_is_stamped_with_every_kernel_source() -> None:
     """Numba alone would stamp it with step.py, and an upgraded conv.py would go unnoticed."""
     warm_up()
     cache = step.loss_and_grad._cache

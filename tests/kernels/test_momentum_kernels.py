@@ -130,7 +130,7 @@ def test_dither_is_determined_by_key() -> None:
         assert 0.1 < differing < 0.5, "the small coordinates' signs are drawn anew"
 
 
-def test_a_scale_is_never_below_the_largest_coordinate() -> None:
+def test_scale_is_never_below_the_largest_coordinate() -> None:
     """Clipping the largest coordinate would bias it."""
     rng = np.random.default_rng(5)
     peaks = np.exp2(rng.uniform(-29.7, 20, 5_000)).astype(np.float32)

@@ -77,7 +77,7 @@ def test_clip_scales_gradient_and_keeps_its_direction(max_norm: float) -> None:
     assert np.array_equal(gradient[STATISTICS], before[STATISTICS])
 
 
-def test_a_gradient_that_is_not_finite_is_not_hidden_by_clipping() -> None:
+def test_gradient_that_is_not_finite_is_not_hidden_by_clipping() -> None:
     """Scaling by max_norm / inf could hide the fault, so the returned norm must reveal it before the update."""
     for bad in (np.nan, np.inf):
         gradient = random_vectors(3, 1)[0]

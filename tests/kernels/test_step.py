@@ -337,7 +337,7 @@ def count_step_allocations(chain: str, batch: int) -> tuple[int, int]:
     return after.alloc - before.alloc, after.free - before.free
 
 
-def test_a_step_allocates_nothing() -> None:
+def test_step_allocates_nothing() -> None:
     """Numba wraps each array argument of the two calls in a small handle; the step itself takes no memory."""
     counts = {count_step_allocations(chain, batch) for chain in CHAINS for batch in (8, 40)}
     assert len(counts) == 1, "depends on the model or the batch"

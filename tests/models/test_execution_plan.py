@@ -173,7 +173,7 @@ def test_workspace_size_matches_documented_formula() -> None:
 
 
 def test_oversized_batchnorm_batch_is_refused_before_allocation() -> None:
-    """A batchnorm sees all samples at once, so the limit on values per sample does not protect a joiner."""
+    """A batchnorm sees all samples at once, so the limit on values per sample does not protect a newcomer."""
     layers = resolve_layers(("conv 256 3x3", "batchnorm", "dense 10"), (64, 64, 3), 10)
     with pytest.raises(SpecError, match=r"needs \d+ GiB .* 4096 samples at once, more than 8 GiB; .* or groupnorm"):
         plan(layers, layout_of(layers), 4096, no_winograd)

@@ -29,7 +29,7 @@ def test_mlp_preset_has_documented_parameter_count() -> None:
 
 
 @pytest.mark.parametrize("name", PRESETS)
-def test_a_preset_ends_with_as_many_outputs_as_there_are_classes(name: str) -> None:
+def test_preset_ends_with_as_many_outputs_as_there_are_classes(name: str) -> None:
     """A preset adapts to the number of classes in the data set."""
     shape = (32, 32, 3) if "cifar" in name else MNIST
     assert resolve_layers(preset_layers(name), shape, 26)[-1].text == "dense 26"

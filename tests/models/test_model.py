@@ -70,7 +70,7 @@ def test_init_uses_he_variance_and_zero_biases() -> None:
     assert 1 < model.evaluate(model.init(1), images, labels).loss < 5
 
 
-def test_the_layout_covers_the_vector_without_gaps() -> None:
+def test_layout_covers_the_vector_without_gaps() -> None:
     """A saved file must hold every parameter once; the names are what a reader of the file sees."""
     model = make_model(CONVNET, (8, 8, 2), 3)
     assert list(model.layout) == [

@@ -112,7 +112,7 @@ def test_exported_graph_scales_table_columns(columns: int, dtype: Dtype, tmp_pat
     assert [tuple(column) for column in json.loads(metadata["columns"])] == [*scales] and metadata["label"] == "sort"
 
 
-def test_the_bounds_of_clip_are_scalars() -> None:
+def test_bounds_of_clip_are_scalars() -> None:
     """The standard demands it, and strict runtimes refuse bounds of the shape [1]."""
     pytest.importorskip("onnx", reason="onnx is not installed: nothing can be exported")
     from gossip.models.onnx import to_onnx

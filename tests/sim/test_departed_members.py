@@ -61,7 +61,7 @@ def test_no_class_is_untested_if_all_members_stay() -> None:
         pytest.param(lambda swarm, name: swarm.pause(name, 1e4), marks=pytest.mark.slow, id="freeze"),
     ],
 )
-def test_the_model_keeps_the_class_of_a_departed_member(depart: Callable[[OwnDataSwarm, str], None]) -> None:
+def test_model_keeps_the_class_of_a_departed_member(depart: Callable[[OwnDataSwarm, str], None]) -> None:
     """A frozen member is detected seconds late, when the model has already forgotten its class."""
     swarm = three_members(time_s=20.0)
     swarm.run(6.0)

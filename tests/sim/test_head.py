@@ -65,7 +65,7 @@ def test_members_with_disjoint_classes_reach_the_best_classifier_within_the_budg
 
 
 @pytest.mark.slow
-def test_a_head_keeps_a_departed_class_that_resembles_a_remaining_one() -> None:
+def test_head_keeps_a_departed_class_that_resembles_a_remaining_one() -> None:
     """A head's weight decay is strong, and no gradient makes up for it in the weights of an absent class."""
     rng = np.random.default_rng(1)
     labels = np.arange(400, dtype=np.uint16) % 4

@@ -128,7 +128,7 @@ def test_lagging_members_end_with_their_last_neighbour() -> None:
     assert not cut_off_nodes(swarm) and FOLLOWED in swarm.nodes["h0"].said("leaving")[0]["why"]
 
 
-def test_a_newcomer_gives_up_when_its_last_neighbour_has_ended_the_run() -> None:
+def test_newcomer_gives_up_when_its_last_neighbour_has_ended_the_run() -> None:
     """The newcomer knows other members that hold a model, but cannot reach any of them."""
     swarm = star_swarm(2)
     swarm.nodes["hub"].node.pacing.bucket.is_in_debt = lambda *_, **__: True  # type: ignore[method-assign]

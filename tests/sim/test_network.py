@@ -77,7 +77,7 @@ def test_frames_sent_before_hang_up_arrive_before_link_down(net: ThreeHosts) -> 
     assert not net.hosts[A].send(B, (b"?",), "membership")
 
 
-def test_a_crash_resets_the_links_of_the_others(net: ThreeHosts) -> None:
+def test_crash_resets_the_links_of_the_others(net: ThreeHosts) -> None:
     """The operating system resets a dead process's connections, so peers notice after one network delay."""
     net.link(A, B)
     net.network.crash(A)

@@ -211,7 +211,7 @@ def test_set_lr_command_reaches_the_trainer() -> None:
     assert kinds.index(ev.SetLearningRate) < kinds.index(ev.StartTraining)
 
 
-def test_a_banned_node_ends_and_the_others_go_on() -> None:
+def test_banned_node_ends_and_the_others_go_on() -> None:
     """The ban spreads within seconds, and is remembered after a restart."""
     swarm = start_swarm(8)
     banned = swarm.nodes["n3"]

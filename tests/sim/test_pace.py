@@ -124,7 +124,7 @@ def test_link_of_unknown_bandwidth_is_saturated_with_short_queue(count: int, del
     assert links.suspected == 0
 
 
-def test_a_large_model_uses_a_fast_link() -> None:
+def test_large_model_uses_a_fast_link() -> None:
     """Exchange sizes are limited by the congestion window, which must grow although few exchanges are open.
 
     If it does not, a link of 100 mbit/s carries 11 kB/s.

@@ -165,7 +165,7 @@ def end_reasons_and_spread(swarm: SimSwarm) -> tuple[set[str | None], float]:
 
 
 @pytest.mark.parametrize("count", [4, *(pytest.param(count, marks=pytest.mark.slow) for count in (12, 24))])
-def test_a_short_run_of_many_nodes_does_not_overshoot(count: int) -> None:
+def test_short_run_of_many_nodes_does_not_overshoot(count: int) -> None:
     """The run lasts only twelve seconds, so the progress of late members must be extrapolated until it is reported."""
     settings = SwarmSettings(samples_total=int(count * 12 * SAMPLES_PER_S))
     swarm = SimSwarm(1, settings, NetworkModel(delay_s=0.002, jitter_s=0.001))
@@ -243,7 +243,7 @@ def test_target_accuracy_ends_run_once_majority_reaches_it(improving_count: int,
         assert voting_to_end == ["n2", "n3"] and all(node.node.phase == Phase.TRAINING for node in swarm.alive())
 
 
-def test_a_plateau_ends_a_run() -> None:
+def test_plateau_ends_a_run() -> None:
     """The accuracy of idle workers is constant, so the plateau is detected after five evaluations."""
     swarm = start_swarm(4, 2, SwarmSettings(samples_total=int(4 * 100 * SAMPLES_PER_S), plateau=5))
     assert swarm.run(40, lambda: not swarm.alive())

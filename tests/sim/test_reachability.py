@@ -71,7 +71,7 @@ def test_private_address_gets_no_configuration_advice() -> None:
 
 
 @pytest.mark.slow
-def test_a_firewall_that_opens_is_noticed() -> None:
+def test_firewall_that_opens_is_noticed() -> None:
     """The address is retested and advertised again within ten minutes."""
     swarm, subject = swarm_with_subject("odd:7700", "odd:7700")
     assert swarm.run(40, lambda: bool(subject.said("reachability"))), describe_swarm(swarm)
@@ -93,7 +93,7 @@ def test_only_unreachable_addresses_are_withdrawn() -> None:
     assert not any(event["advice"] for event in subject.said("reachability"))
 
 
-def test_a_node_that_has_moved_is_dialed_at_its_new_address() -> None:
+def test_node_that_has_moved_is_dialed_at_its_new_address() -> None:
     """All members learn the new address, so that they can reconnect."""
     swarm, subject = swarm_with_subject("odd:7700")
     swarm.network.shut(subject.key, "odd:7700")

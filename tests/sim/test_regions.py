@@ -53,7 +53,7 @@ def test_region_delay_applies_only_between_regions() -> None:
     assert net.arrivals[FAR] == [pytest.approx(0.051)]
 
 
-def test_a_region_shares_one_link_to_the_others() -> None:
+def test_region_shares_one_link_to_the_others() -> None:
     """Two hosts each send 100 kB over the shared 100 kB/s uplink. Traffic within the region is not limited."""
     net = TwoRegions(NetworkModel(delay_s=0.001, jitter_s=0.0, region_bytes_per_s=100_000))
     for sender in (HERE, NEAR):

@@ -124,7 +124,7 @@ def test_rollback_reaches_other_side_of_partition() -> None:
     assert all(progress_samples(node) < 0.8 * leading_samples for node in swarm.alive())
 
 
-def test_a_checkpoint_that_either_of_two_rollbacks_undoes_is_never_used() -> None:
+def test_checkpoint_that_either_of_two_rollbacks_undoes_is_never_used() -> None:
     """The member is offline for both rollbacks. Only the first one undoes its newest checkpoint."""
     swarm = start_swarm(4)
     swarm.run(10)

@@ -96,7 +96,7 @@ def test_newcomer_does_not_wait_for_unreachable_second_donor() -> None:
     assert not swarm.nodes["n2"].said("introduced")
 
 
-def test_a_swarm_in_which_all_can_be_dialed_needs_no_introduction() -> None:
+def test_swarm_in_which_all_can_be_dialed_needs_no_introduction() -> None:
     """Links are filled up and rotated by dials alone."""
     swarm = start_swarm(11, settings=SwarmSettings(every_steps=2_000))
     swarm.run(20)

@@ -74,7 +74,7 @@ def test_bytes_by_peer_add_up_to_total_bytes() -> None:
 # -- Failure detection -----------------------------------------------------------------------------
 
 
-def test_a_swarm_forms_from_one_address() -> None:
+def test_swarm_forms_from_one_address() -> None:
     """One reachable peer is all a newcomer needs: it learns of the others, and they of it."""
     swarm = start_swarm(4)
     assert swarm.world.now() < 3
@@ -150,7 +150,7 @@ def test_high_latency_causes_no_suspicions() -> None:
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3))])
-def test_a_healed_partition_becomes_one_swarm_again(seed: int) -> None:
+def test_healed_partition_becomes_one_swarm_again(seed: int) -> None:
     """Each side declares the other dead. Dead members are redialed, and then refute their death."""
     swarm = start_swarm(6, seed, RARE_EXCHANGES)
     left, right = ("n0", "n1", "n2"), ("n3", "n4", "n5")
@@ -192,7 +192,7 @@ def test_crashed_node_is_redialed_with_backoff() -> None:
         assert len(node.said("link_refused")) == 1
 
 
-def test_a_seed_that_comes_up_late_is_dialed_again() -> None:
+def test_seed_that_comes_up_late_is_dialed_again() -> None:
     """The nodes of a job start in any order, so a refused first dial must be retried."""
     swarm = SimSwarm(SEED)
     late = swarm.add("late")
@@ -275,13 +275,13 @@ def test_inconsistent_membership_views_are_detected_and_repaired() -> None:
 def test_newcomer_survives_crash_of_a_donor() -> None:
     """The model comes from two donors. The survivor supplies the crashed donor's remaining fragments."""
     swarm = start_swarm(3, settings=SwarmSettings(fragments=300))
-    joiner = swarm.add("joiner", ("n0",))
-    assert swarm.run(5, lambda: len(joiner.node.joiner.donors) == 2)
-    victim = next(iter(joiner.node.joiner.donors))
+    newcomer = swarm.add("joiner", ("n0",))
+    assert swarm.run(5, lambda: len(newcomer.node.joiner.donors) == 2)
+    victim = next(iter(newcomer.node.joiner.donors))
     swarm.kill(next(node.name for node in swarm.alive() if node.key == victim))
-    assert swarm.run(8, lambda: joiner.node.phase == Phase.TRAINING), describe_swarm(swarm)
-    assert sum(joiner.node.joiner.donors.values()) == 300 + AUDITED
-    assert joiner.said("fragment_lost") and len(joiner.said("state_received")[0]["donors"]) >= 2
+    assert swarm.run(8, lambda: newcomer.node.phase == Phase.TRAINING), describe_swarm(swarm)
+    assert sum(newcomer.node.joiner.donors.values()) == 300 + AUDITED
+    assert newcomer.said("fragment_lost") and len(newcomer.said("state_received")[0]["donors"]) >= 2
 
 
 @pytest.mark.slow
@@ -307,7 +307,7 @@ def test_newcomer_gives_up_after_run_has_ended() -> None:
     assert late.engine.finished == "the run ended before this node had its state"
 
 
-def test_the_others_stay_until_a_late_newcomer_has_the_model() -> None:
+def test_others_stay_until_a_late_newcomer_has_the_model() -> None:
     swarm = start_swarm(2, settings=SwarmSettings(samples_total=60_000, fragments=600))
     assert swarm.run(60, lambda: any(node.node.phase == Phase.SETTLING for node in swarm.alive()))
     late = swarm.add("late", ("n0",))
@@ -376,7 +376,7 @@ def test_progress_estimates_agree_across_nodes() -> None:
     counts = [node.node.progress.samples for node in swarm.alive()]
     assert len(counts) == 5
     assert max(counts) - min(counts) < 0.05 * max(counts)
-    expected_samples = 32 * 100 * (4 * 30 + 14 + 9)  # 100 steps a second; n4 for some 14 s, the joiner for 9
+    expected_samples = 32 * 100 * (4 * 30 + 14 + 9)  # 100 steps a second; n4 for some 14 s, the newcomer for 9
     assert 0.9 * expected_samples < min(counts) < 1.1 * expected_samples
 
 
@@ -393,7 +393,7 @@ def test_run_finishes_without_waiting_for_crashed_node() -> None:
     assert min(samples) >= 200_000 and max(samples) < 212_000
 
 
-def test_a_slow_node_finishes_with_the_others() -> None:
+def test_slow_node_finishes_with_the_others() -> None:
     """Speeds differ by a factor of ten. The swarm's total progress ends the run for every node."""
     swarm = SimSwarm(SEED, SwarmSettings(samples_total=150_000))
     for number, step_s in enumerate((0.01, 0.02, 0.1)):

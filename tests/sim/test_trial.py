@@ -50,7 +50,7 @@ def test_trial_is_deterministic() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [130, 158])
-def test_a_member_whose_model_was_damaged_returns_to_the_others(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_member_whose_model_was_damaged_returns_to_the_others(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Misdirected answers corrupt its model, so the others' defence ignores it. Seed 158 needs about 90 s."""
     monkeypatch.setattr("gossip.sim.trial.RECOVERY_S", 130.0)
     assert not play(seed, Kind.BUILT_IN).kept_apart
@@ -58,12 +58,12 @@ def test_a_member_whose_model_was_damaged_returns_to_the_others(seed: int, monke
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 273, 301], ids=["upload cap", "broken link", "late fragment"])
-def test_the_final_mean_is_completed_despite_a_fault(seed: int) -> None:
+def test_final_mean_is_completed_despite_a_fault(seed: int) -> None:
     play(seed, Kind.STREAMED)
 
 
 @pytest.mark.slow
-def test_a_defence_that_keeps_members_apart_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_defence_that_keeps_members_apart_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.sim.trial.RELATIVE_DISTANCE_MAX", 0.15)  # nearer than members get without any exchange
     assert not play(0, Kind.BUILT_IN).kept_apart
     monkeypatch.setattr(Trust, "share_of", lambda self, update: 0.0)
@@ -173,7 +173,7 @@ def mean_with_own_values(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("inject_bug", "rule"), [(device_adds_twice, "the sum|moves towards"), (mean_with_own_values, "the same model")]
 )
-def test_a_fault_in_the_streamed_path_is_caught(
+def test_fault_in_the_streamed_path_is_caught(
     inject_bug: Callable[[pytest.MonkeyPatch], None], rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     inject_bug(monkeypatch)

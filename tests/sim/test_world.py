@@ -26,7 +26,7 @@ def _order(seed: int) -> list[int]:
     return order
 
 
-def test_the_seed_orders_simultaneous_events() -> None:
+def test_seed_orders_simultaneous_events() -> None:
     """Code must not depend on which of two simultaneous events was scheduled first."""
     assert _order(1) == _order(1)
     assert _order(1) != _order(2)
