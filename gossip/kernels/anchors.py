@@ -1,6 +1,11 @@
-"""The arithmetic of outer momentum's anchors (rule/outer_momentum.py), which are integers with a scale for each block.
+"""Kernels for the anchors of outer momentum (rule/outer_momentum.py).
 
-levels: int16[all blocks, BLOCK]. scales: float32[all blocks], 0 where a block has no anchor. most: the largest level.
+An anchor is a block's reference position, from which its movement is measured. It is stored as integers with one scale
+for each block. All kernels share these arguments:
+
+    levels: int16[all blocks, BLOCK], the quantised anchors.
+    scales: float32[all blocks], 0 for a block without an anchor.
+    max_level: The largest integer that is stored.
 """
 
 from __future__ import annotations
@@ -13,42 +18,45 @@ from gossip.kernels.momentum import largest_magnitude
 
 
 @kernel
-def put(levels, scales, most, block, values, peak):
-    """Round values, float32[BLOCK], and make them this block's anchor. peak: their largest magnitude."""
-    scales[block] = np.float32(peak / most) + np.float32(1e-30)
-    per_level = np.float32(1.0) / scales[block]
+def put(levels, scales, max_level, block, values, peak):
+    """Quantise `values`, float32[BLOCK], and store them as the block's anchor. `peak` is their largest magnitude."""
+    scales[block] = np.float32(peak / max_level) + np.float32(1e-30)
+    inverse_scale = np.float32(1.0) / scales[block]
     for c in range(BLOCK):
-        levels[block, c] = np.int32(np.rint(values[c] * per_level))
+        levels[block, c] = np.int32(np.rint(values[c] * inverse_scale))
 
 
 @kernel
-def step(levels, scales, most, blocks, values, momentum, change):
-    """Move anchors to these values, float32[n, BLOCK], and write momentum times their movement to `change`, as large.
+def step(levels, scales, max_level, blocks, values, momentum, change):
+    """Move the anchors of `blocks` to `values`, and write `momentum` times their movement to `change`.
 
-    That is 0 for a block that had no anchor. One that is not finite loses its anchor.
+    `values` and `change` are float32[n, BLOCK]. The change is 0 for a block that had no anchor. A block with non-finite
+    values loses its anchor.
     """
     for n in range(blocks.size):
-        block, peak = blocks[n], largest_magnitude(values[n])
-        before = scales[block]
+        block = blocks[n]
+        peak = largest_magnitude(values[n])
+        old_scale = scales[block]
         if not peak <= MAGNITUDE_MAX:
             scales[block] = 0.0
             change[n] = 0.0
             continue
         for c in range(BLOCK):
-            change[n, c] = np.float32(levels[block, c]) * before
-        put(levels, scales, most, block, values[n], peak)
-        after, factor = scales[block], np.float32(momentum if before > 0 else 0.0)
+            change[n, c] = np.float32(levels[block, c]) * old_scale
+        put(levels, scales, max_level, block, values[n], peak)
+        new_scale = scales[block]
+        factor = np.float32(momentum if old_scale > 0 else 0.0)
         for c in range(BLOCK):
-            change[n, c] = factor * (np.float32(levels[block, c]) * after - change[n, c])
+            change[n, c] = factor * (np.float32(levels[block, c]) * new_scale - change[n, c])
 
 
 @kernel
-def add(levels, scales, most, blocks, update, by):
-    """Add update[n, BLOCK] times by, float32[n], to the anchors that these blocks have."""
+def add(levels, scales, max_level, blocks, update, update_scales):
+    """Add update[n, BLOCK] times `update_scales`, float32[n], to the anchors of those `blocks` that have one."""
     values = np.empty(BLOCK, np.float32)
     for n in range(blocks.size):
         block, scale = blocks[n], scales[blocks[n]]
         if scale > 0:
             for c in range(BLOCK):
-                values[c] = np.float32(levels[block, c]) * scale + np.float32(update[n, c]) * by[n]
-            put(levels, scales, most, block, values, largest_magnitude(values))
+                values[c] = np.float32(levels[block, c]) * scale + np.float32(update[n, c]) * update_scales[n]
+            put(levels, scales, max_level, block, values, largest_magnitude(values))

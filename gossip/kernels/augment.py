@@ -1,4 +1,4 @@
-"""Copies training images into a batch and augments them: mirrors them, and shifts them with a border around.
+"""Copies training images into a batch, with random horizontal flips and random padded crops.
 
 The random numbers for a sample are a function of a key, the number of steps before, and its place in the batch. So a
 node that continues from a checkpoint gets the same images as if it had not stopped.
@@ -9,54 +9,59 @@ from __future__ import annotations
 import numpy as np
 
 from gossip.kernels.compiling import kernel
-from gossip.kernels.momentum import key_of, mixed
+from gossip.kernels.momentum import key_of, splitmix64
 
 GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
 
 @kernel
-def augment(images, picked, is_flipped, margin, border, key, step, into):
-    """into[i] = images[picked[i]], perhaps mirrored, and shifted by up to `margin` pixels in each direction.
+def augment(images, indices, is_flipped, margin, border, key, step, out):
+    """Write randomly flipped and shifted copies of `images[indices]` to `out`.
 
-    images: uint8[n, height, width, channels], C-contiguous. picked: int64[batch], not checked.
-    is_flipped: mirror each image with a probability of 1/2. margin: 0 to the shorter side.
-    border: uint8[channels], the colour of pixels from outside the image.
-    key, step: uint64. into: uint8[>= batch, height, width, channels].
+    Args:
+        images: uint8[n, height, width, channels], C-contiguous.
+        indices: int64[batch]. Not bounds-checked.
+        is_flipped: Whether to mirror each image with a probability of 1/2.
+        margin: The largest shift in each direction, in pixels, from 0 to the shorter side.
+        border: uint8[channels], the colour of pixels from outside the image.
+        key: uint64, the random seed.
+        step: uint64, the number of the training step.
+        out: uint8[>= batch, height, width, channels].
     """
     height, width, channels = images.shape[1:]
-    pixels, written = images.reshape(-1), into.reshape(-1)
-    shifts = np.uint64(2 * margin + 1)
-    for i in range(picked.size):
-        draw = draw_of(key, step, i)
-        down = np.int64((draw >> np.uint64(32)) % shifts) - margin
-        right = np.int64((draw & np.uint64(0xFFFFFFFF)) % shifts) - margin
+    pixels, out_pixels = images.reshape(-1), out.reshape(-1)
+    shift_count = np.uint64(2 * margin + 1)
+    for i in range(indices.size):
+        draw = sample_random_bits(key, step, i)
+        shift_y = np.int64((draw >> np.uint64(32)) % shift_count) - margin
+        shift_x = np.int64((draw & np.uint64(0xFFFFFFFF)) % shift_count) - margin
         is_mirrored = is_flipped and (draw >> np.uint64(63)) == np.uint64(1)
-        first, end = max(0, -right), min(width, width - right)  # columns of `into` that have a source
+        first, end = max(0, -shift_x), min(width, width - shift_x)  # columns of `out` that have a source
         for y in range(height):
             row = (i * height + y) * width
-            if not 0 <= y + down < height:
-                fill(border, written, row, row + width)
+            if not 0 <= y + shift_y < height:
+                fill(border, out_pixels, row, row + width)
                 continue
-            source = (picked[i] * height + y + down) * width + right
-            copy(pixels, (source + first) * channels, written, (row + first) * channels, (end - first) * channels)
-            fill(border, written, row, row + first)
-            fill(border, written, row + end, row + width)
+            source = (indices[i] * height + y + shift_y) * width + shift_x
+            copy(pixels, (source + first) * channels, out_pixels, (row + first) * channels, (end - first) * channels)
+            fill(border, out_pixels, row, row + first)
+            fill(border, out_pixels, row + end, row + width)
             if is_mirrored:
-                mirror(written, row * channels, width, channels)
+                mirror(out_pixels, row * channels, width, channels)
 
 
 @kernel
-def copy(source, first, into, start, count):
+def copy(source, first, out, start, count):
     for i in range(count):
-        into[start + i] = source[first + i]
+        out[start + i] = source[first + i]
 
 
 @kernel
-def fill(border, into, first, end):
-    """Give pixels first to end the border's colour."""
+def fill(border, out, first, end):
+    """Set the pixels in range(first, end) to the border colour."""
     for pixel in range(first, end):
         for c in range(border.size):
-            into[pixel * border.size + c] = border[c]
+            out[pixel * border.size + c] = border[c]
 
 
 @kernel
@@ -69,6 +74,6 @@ def mirror(row, start, width, channels):
 
 
 @kernel
-def draw_of(key, step, i):
-    """64 random bits for sample i of a step."""
-    return mixed(key_of(key, step) + GOLDEN * np.uint64(i + 1))
+def sample_random_bits(key, step, i):
+    """Return 64 random bits for sample `i` of a step."""
+    return splitmix64(key_of(key, step) + GOLDEN * np.uint64(i + 1))

@@ -12,140 +12,151 @@ import numpy as np
 from gossip.kernels.compiling import kernel
 
 _ONES = np.uint64(0x0101010101010101)  # the lowest bit of each byte
-_GATHER = np.uint64(0x0102040810204080)  # a word of such bits times this has byte i's as bit i of its highest byte
+_GATHER = np.uint64(0x0102040810204080)  # multiplying by this moves the lowest bit of byte i to bit i of the top byte
 _FOUR, _SEVEN, _EIGHT, _TOP = (np.uint64(bits) for bits in (4, 7, 8, 56))
-_BYTE, _NIBBLE = np.uint64(255), np.uint64(15)
-_FULL = np.uint64(48)  # most sign bits that may wait in a word, so that another eight fit
+_BYTE = np.uint64(255)
+_NIBBLE = np.uint64(15)
+_BUFFER_BITS_MAX = np.uint64(48)  # flush the sign buffer above this many bits, so that another eight always fit
 
 
-def _spread() -> np.ndarray:
-    """uint64[256]: the inverse of `gather`."""
+def _spread_table() -> np.ndarray:
+    """Build the lookup table, uint64[256], that inverts `gather`."""
     return np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1, bitorder="little").view("<u8").ravel()
 
 
-def _chosen() -> tuple[np.ndarray, np.ndarray]:
-    """Two tables, uint64[256], with index 16 * mask + bits, where mask and bits have four bits each.
+def _extract_and_deposit_tables() -> tuple[np.ndarray, np.ndarray]:
+    """Build 4-bit lookup tables for bit extraction and deposit, like the x86 instructions PEXT and PDEP.
 
-    The first moves those bits together that are where the mask has ones. The second is its inverse: it moves the lowest
-    bits apart, to where the mask has ones.
+    Both are uint64[256], indexed by 16 * mask + bits. The first packs the bits selected by the mask into the lowest
+    positions. The second is its inverse.
     """
-    together, apart = np.zeros((2, 256), np.uint64)
+    extract, deposit = np.zeros((2, 256), np.uint64)
     for entry in range(256):
-        places = [place for place in range(4) if entry >> 4 >> place & 1]
-        together[entry] = sum((entry >> place & 1) << i for i, place in enumerate(places))
-        apart[entry] = sum((entry >> i & 1) << place for i, place in enumerate(places))
-    return together, apart
+        positions = [position for position in range(4) if entry >> 4 >> position & 1]
+        extract[entry] = sum((entry >> position & 1) << i for i, position in enumerate(positions))
+        deposit[entry] = sum((entry >> i & 1) << position for i, position in enumerate(positions))
+    return extract, deposit
 
 
-_SPREAD = _spread()
-_TOGETHER, _APART = _chosen()
-_COUNT = np.array([bits.bit_count() for bits in range(256)], np.uint64)
+_SPREAD = _spread_table()
+_EXTRACT, _DEPOSIT = _extract_and_deposit_tables()
+_POPCOUNT = np.array([bits.bit_count() for bits in range(256)], np.uint64)
 
 
 @kernel
 def gather(word):
-    """uint64 of eight bytes, each 0 or 1 -> eight bits."""
+    """Pack the eight bytes of a uint64, each 0 or 1, into eight bits."""
     return (word * _GATHER) >> _TOP
 
 
 @kernel
-def plane_of(word, bit):
-    """uint64 of eight bytes -> eight bits: bit number `bit` of each."""
+def to_plane(word, bit):
+    """Collect bit number `bit` from each of the eight bytes of a uint64."""
     return gather((word >> np.uint64(bit)) & _ONES)
 
 
 @kernel
 def from_plane(byte, bit):
-    """The inverse of `plane_of`; the other bits of the eight bytes are 0."""
+    """Return the inverse of `to_plane`; the other bits of the eight bytes are 0."""
     return _SPREAD[byte] << np.uint64(bit)
 
 
 @kernel
 def pack(levels, planes, signs):
-    """Returns how many levels are not 0, which is how many sign bits were written.
+    """Pack signed levels into bit planes of their magnitudes, and one sign bit for each non-zero level.
 
-    levels: int8[n], n a multiple of 8. Overwritten: planes uint8[bits, n / 8], the lowest bits of |level|; signs
-    uint8[n / 8 at least], 1 for a negative level, in the first ceil(count / 8) bytes.
+    Args:
+        levels: int8[n], where n is a multiple of 8.
+        planes: Output, uint8[bits, n / 8]: the lowest bits of |level|.
+        signs: Output, uint8[>= n / 8]: 1 for a negative level, in the first ceil(count / 8) bytes.
+
+    Returns:
+        The count of non-zero levels, which is the number of sign bits written.
     """
     words = levels.view(np.uint64)
-    waiting, held, written = np.uint64(0), np.uint64(0), 0  # sign bits not written yet, their number; bytes written
+    sign_buffer = np.uint64(0)
+    buffered_bits = np.uint64(0)
+    bytes_written = 0
     for byte in range(words.size):
         is_negative = (words[byte] >> _SEVEN) & _ONES
         magnitudes = (words[byte] ^ (is_negative * _BYTE)) + is_negative  # two's complement, in each byte
-        moved, negative = np.uint64(0), gather(is_negative)
+        nonzero = np.uint64(0)
+        negative = gather(is_negative)
         for bit in range(planes.shape[0]):
-            plane = plane_of(magnitudes, bit)
+            plane = to_plane(magnitudes, bit)
             planes[bit, byte] = plane
-            moved |= plane
-        first, second = moved & _NIBBLE, moved >> _FOUR
-        waiting |= _TOGETHER[(first << _FOUR) | (negative & _NIBBLE)] << held
-        held += _COUNT[first]
-        waiting |= _TOGETHER[(second << _FOUR) | (negative >> _FOUR)] << held
-        held += _COUNT[second]
-        if held > _FULL:
+            nonzero |= plane
+        low_mask, high_mask = nonzero & _NIBBLE, nonzero >> _FOUR
+        sign_buffer |= _EXTRACT[(low_mask << _FOUR) | (negative & _NIBBLE)] << buffered_bits
+        buffered_bits += _POPCOUNT[low_mask]
+        sign_buffer |= _EXTRACT[(high_mask << _FOUR) | (negative >> _FOUR)] << buffered_bits
+        buffered_bits += _POPCOUNT[high_mask]
+        if buffered_bits > _BUFFER_BITS_MAX:
             for _ in range(6):
-                signs[written] = waiting & _BYTE
-                waiting >>= _EIGHT
-                written += 1
-            held -= _FULL
-    count = written * 8 + np.int64(held)
-    while written * 8 < count:
-        signs[written] = waiting & _BYTE
-        waiting >>= _EIGHT
-        written += 1
+                signs[bytes_written] = sign_buffer & _BYTE
+                sign_buffer >>= _EIGHT
+                bytes_written += 1
+            buffered_bits -= _BUFFER_BITS_MAX
+    count = bytes_written * 8 + np.int64(buffered_bits)
+    while bytes_written * 8 < count:
+        signs[bytes_written] = sign_buffer & _BYTE
+        sign_buffer >>= _EIGHT
+        bytes_written += 1
     return count
 
 
 @kernel
 def count_nonzero(planes):
-    """How many levels are not 0, from their planes, uint8[bits, n / 8]: the number of ones in the planes' union."""
+    """Count the non-zero levels, given their bit planes, uint8[bits, n / 8]."""
     count = np.uint64(0)
     for byte in range(planes.shape[1]):
-        moved = np.uint8(0)
+        nonzero = np.uint8(0)
         for bit in range(planes.shape[0]):
-            moved |= planes[bit, byte]
-        count += _COUNT[moved]
+            nonzero |= planes[bit, byte]
+        count += _POPCOUNT[nonzero]
     return np.int64(count)
 
 
 @kernel
 def unpack(planes, signs, levels):
-    """The inverse of `pack`. signs: uint8[ceil(count_nonzero / 8) or more]. levels: overwritten."""
+    """Invert `pack` and write the result to `levels`. `signs` is uint8[>= ceil(count_nonzero / 8)]."""
     words = levels.view(np.uint64)
-    waiting, held, taken = np.uint64(0), np.uint64(0), 0
+    sign_buffer = np.uint64(0)
+    buffered_bits = np.uint64(0)
+    bytes_read = 0
     for byte in range(words.size):
-        if held < _EIGHT:
-            while held <= _FULL and taken < signs.size:
-                waiting |= np.uint64(signs[taken]) << held
-                held += _EIGHT
-                taken += 1
-        moved, magnitudes = np.uint64(0), np.uint64(0)
+        if buffered_bits < _EIGHT:
+            while buffered_bits <= _BUFFER_BITS_MAX and bytes_read < signs.size:
+                sign_buffer |= np.uint64(signs[bytes_read]) << buffered_bits
+                buffered_bits += _EIGHT
+                bytes_read += 1
+        nonzero, magnitudes = np.uint64(0), np.uint64(0)
         for bit in range(planes.shape[0]):
             plane = planes[bit, byte]
-            moved |= np.uint64(plane)
+            nonzero |= np.uint64(plane)
             magnitudes |= from_plane(plane, bit)
-        first, second = moved & _NIBBLE, moved >> _FOUR
-        negative = _APART[(first << _FOUR) | (waiting & _NIBBLE)]
-        waiting >>= _COUNT[first]
-        negative |= _APART[(second << _FOUR) | (waiting & _NIBBLE)] << _FOUR
-        waiting >>= _COUNT[second]
-        held -= _COUNT[moved]
+        low_mask, high_mask = nonzero & _NIBBLE, nonzero >> _FOUR
+        negative = _DEPOSIT[(low_mask << _FOUR) | (sign_buffer & _NIBBLE)]
+        sign_buffer >>= _POPCOUNT[low_mask]
+        negative |= _DEPOSIT[(high_mask << _FOUR) | (sign_buffer & _NIBBLE)] << _FOUR
+        sign_buffer >>= _POPCOUNT[high_mask]
+        buffered_bits -= _POPCOUNT[nonzero]
         is_negative = _SPREAD[negative]
         words[byte] = (magnitudes ^ (is_negative * _BYTE)) + is_negative
 
 
 @kernel
 def split(symbols, planes):
-    """Symbols -> one plane for each of their bits. symbols: uint8[n], n a multiple of 8. planes: uint8[bits, n / 8]."""
+    """Split `symbols`, uint8[n] with n a multiple of 8, into bit `planes`, uint8[bits, n / 8]."""
     words = symbols.view(np.uint64)
     for byte in range(words.size):
         for bit in range(planes.shape[0]):
-            planes[bit, byte] = plane_of(words[byte], bit)
+            planes[bit, byte] = to_plane(words[byte], bit)
 
 
 @kernel
 def unite(planes, symbols):
-    """The inverse of `split`; symbols is overwritten."""
+    """Invert `split` and write the result to `symbols`."""
     words = symbols.view(np.uint64)
     for byte in range(words.size):
         word = np.uint64(0)
@@ -156,7 +167,7 @@ def unite(planes, symbols):
 
 @kernel
 def pack_nibbles(symbols, packed):
-    """packed[i] = symbols[2 i] + 16 symbols[2 i + 1]. symbols: uint8[n], 0..15, n even. packed: uint8[n / 2]."""
+    """Pack 4-bit `symbols`, uint8[n] with n even, in pairs: packed[i] = symbols[2 i] + 16 symbols[2 i + 1]."""
     pairs = symbols.view(np.uint16)
     for i in range(packed.size):
         packed[i] = pairs[i] | (pairs[i] >> 4)
@@ -164,7 +175,7 @@ def pack_nibbles(symbols, packed):
 
 @kernel
 def unpack_nibbles(packed, symbols):
-    """The inverse of `pack_nibbles`; symbols is overwritten."""
+    """Invert `pack_nibbles` and write the result to `symbols`."""
     pairs = symbols.view(np.uint16)
     for i in range(packed.size):
         pairs[i] = (packed[i] | (packed[i] << 4)) & 0x0F0F

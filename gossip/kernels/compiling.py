@@ -32,9 +32,9 @@ from numba.core.runtime import rtsys
 from gossip.kernels.cache_folder import find_folder, say_what_it_costs, shared_folder
 
 SOURCES = hashlib.sha256(b"".join(path.read_bytes() for path in sorted(Path(__file__).parent.glob("*.py")))).hexdigest()
-BESIDE_THE_SOURCE = Path(__file__).parent / "__pycache__"
-# Errors of the cache's files: one belongs to another user, the disk is full, or a power failure cut one short.
-NOT_KEPT = (OSError, EOFError, pickle.UnpicklingError)
+PREBUILT_CACHE = Path(__file__).parent / "__pycache__"
+# Cache files may belong to another user, fail on a full disk, or be truncated by a power failure.
+CACHE_ERRORS = (OSError, EOFError, pickle.UnpicklingError)
 
 find_folder()
 
@@ -79,7 +79,7 @@ def link() -> None:
 
 
 def steps_to_link() -> dict[str, Callable[[], None]]:
-    """What `link` still has to do: a call for each function, by its name, in this order."""
+    """Return the remaining work of `link`: one callable for each unlinked function, by name and in order."""
     return {
         compiled._pyfunc.__name__: partial(_link, symbol, compiled)
         for symbol, compiled in _declared.items()
@@ -88,26 +88,26 @@ def steps_to_link() -> dict[str, Callable[[], None]]:
 
 
 def is_kept() -> bool:
-    """Whether the disk cache has all `shared` functions for this processor; if not, much has to be compiled."""
+    """Return whether all `shared` functions are cached for this processor. If not, compiling will take long."""
     return not steps_missing()
 
 
 def steps_missing() -> list[str]:
-    """The names of the `shared` functions that the disk cache lacks for this processor."""
-    return [compiled._pyfunc.__name__ for compiled in _declared.values() if not _is_kept(compiled)]
+    """Return the names of the `shared` functions that the disk cache lacks for this processor."""
+    return [compiled._pyfunc.__name__ for compiled in _declared.values() if not _is_cached(compiled)]
 
 
 def has_machine_code(compiled) -> bool:
-    """Whether the disk cache has a kernel for this processor, with whatever arguments."""
+    """Return whether a kernel is cached for this processor, with any argument types."""
     return compiled._cache._cache_file.has_any(compiled._cache._index_key((), compiled.targetctx.codegen()))
 
 
 def kept_in(compiled) -> Path:
-    """The folder in which a kernel's machine code is kept."""
+    """Return the folder in which a kernel's machine code is kept."""
     return Path(compiled._cache._cache_file._cache_path)
 
 
-def _is_kept(compiled) -> bool:
+def _is_cached(compiled) -> bool:
     key = compiled._cache._index_key(compiled._sig, compiled._targetdescr.target_context.codegen())
     return compiled._cache._cache_file.has(key)
 
@@ -129,25 +129,25 @@ class CacheFile(IndexDataCacheFile):
 
     def __init__(self, cache_path, filename_base, source_stamp) -> None:
         super().__init__(cache_path, filename_base, source_stamp)
-        self._prepared = IndexDataCacheFile(BESIDE_THE_SOURCE, filename_base, source_stamp)
+        self._prebuilt = IndexDataCacheFile(PREBUILT_CACHE, filename_base, source_stamp)
 
     def load(self, key):
-        """The machine code from the cache, or from beside the source.
+        """Return the machine code from the cache, or from beside the source.
 
         `gossip warmup` leaves it there when an image is built that is read-only later.
         """
-        return super().load(key) or self._prepared.load(key)
+        return super().load(key) or self._prebuilt.load(key)
 
     def has(self, key) -> bool:
-        """Whether `load` would find it."""
-        with contextlib.suppress(*NOT_KEPT):
-            return key in self._load_index() or key in self._prepared._load_index()
+        """Return whether `load` would find machine code for `key`."""
+        with contextlib.suppress(*CACHE_ERRORS):
+            return key in self._load_index() or key in self._prebuilt._load_index()
         return False
 
     def has_any(self, key) -> bool:
-        """Whether it has the function of `key` for the same processor, with whatever arguments."""
-        with contextlib.suppress(*NOT_KEPT):
-            return any(kept[1:] == key[1:] for kept in (*self._load_index(), *self._prepared._load_index()))
+        """Return whether the function of `key` is cached for the same processor, with any argument types."""
+        with contextlib.suppress(*CACHE_ERRORS):
+            return any(cached_key[1:] == key[1:] for cached_key in (*self._load_index(), *self._prebuilt._load_index()))
         return False
 
     def save(self, key, data) -> None:
@@ -157,47 +157,49 @@ class CacheFile(IndexDataCacheFile):
         self._save_index({**self._load_index(), key: name})
 
     def _load_index(self):
-        with contextlib.suppress(*NOT_KEPT):
+        with contextlib.suppress(*CACHE_ERRORS):
             return super()._load_index()
         return {}
 
 
 def _stamp(compiled) -> None:
+    """Give a compiled function our cache file, which is invalidated when any kernel's source changes."""
     # Numba has no public interface for this. tests/kernels/test_compiling.py fails if these names change.
     cache = compiled._cache
     folder = shared_folder(SOURCES) or cache.cache_path
     cache._cache_file = CacheFile(folder, cache._impl.filename_base, SOURCES)
-    cache._guard_against_spurious_io_errors = partial(contextlib.suppress, *NOT_KEPT)
+    cache._guard_against_spurious_io_errors = partial(contextlib.suppress, *CACHE_ERRORS)
     cache.load_overload = partial(_load, cache)
 
 
 def _load(cache, signature, target_context):
-    """The machine code from the disk cache; None where it is not there.
+    """Load machine code from the disk cache, or return None if it is not cached.
 
-    Numba would first import all that it can compile, from linear algebra to dictionaries. That takes half of the time
-    in which a node loads its kernels, and 20 MB. It still does so before it compiles.
+    Numba's own loader first imports all of its implementations, from linear algebra to dictionaries. That costs 20 MB
+    and half of a node's time for loading kernels. Numba still imports them before it compiles anything.
     """
     rtsys.initialize(target_context)  # counts references to arrays
     with cache._guard_against_spurious_io_errors():
-        found = cache._load_overload(signature, target_context)
-        if found is not None:
-            _put_away(found.library)
-        return found
+        overload = cache._load_overload(signature, target_context)
+        if overload is not None:
+            _compact_to_bitcode(overload.library)
+        return overload
     return None
 
 
-def _put_away(library) -> None:
-    """Keep LLVM's form of a loaded kernel as a file's content, an eighth of its size.
+def _compact_to_bitcode(library) -> None:
+    """Replace a loaded kernel's LLVM module with its bitcode, which takes an eighth of the memory.
 
-    It is needed only where a function is compiled that calls this one.
+    The module is needed again only to compile a function that calls this kernel.
     """
-    module, library._shared_module = library._shared_module, None
+    module = library._shared_module
+    library._shared_module = None
     bitcode = module.as_bitcode()
     module.close()
 
-    def bring_back():
+    def restore_module():
         if library._shared_module is None:
             library._shared_module = llvm.parse_bitcode(bitcode)
         return library._shared_module
 
-    library._get_module_for_linking = bring_back
+    library._get_module_for_linking = restore_module

@@ -1,8 +1,8 @@
 """Dense layers: forward pass, backward pass and weight gradient, each a product of matrices computed in tiles.
 
-inputs, outputs and their gradients (d loss / d value) are float32[feature][16] per group of samples; groups are `gap`
-numbers apart. Weights are float32[outputs][inputs], read in place from the parameter vector. `layer` is a row of
-table.py's table, in which `channels` is the number of inputs, and `out_channels` that of outputs.
+inputs, outputs and their gradients (d loss / d value) are float32[feature][16] per group of samples; groups are
+`group_stride` floats apart. Weights are float32[outputs][inputs], read in place from the parameter vector. `layer` is
+a row of table.py's table, in which `channels` is the number of inputs, and `out_channels` that of outputs.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from gossip.kernels.tile import ADD, BIASES, PLAIN, ROWS, SIZE, VECTORS, ZEROS, 
 
 
 @kernel
-def even(count):
-    """Rows per tile such that all tiles of `count` rows have about the same height: 5 and 5 for 10, not 8 and 2."""
+def balanced_tile_rows(count):
+    """Return a tile height that splits `count` rows evenly: 10 rows become 5 and 5, not 8 and 2."""
     tiles = -(-count // ROWS)
     return -(-count // tiles)
 
 
 @kernel
 def add_gradient(
-    rows, columns, start, out, out_row, corner,
+    rows, columns, start, out, out_row, edge_buffer,
     left, left_row, left_step, left_run, right, right_step, right_run, runs, steps,
 ):  # fmt: skip
     """Compute a tile of a weight gradient: at most VECTORS vectors, each 16 columns wide. start: ZEROS or ADD.
 
-    If the last vector would reach beyond the row, the tile is computed in `corner`, ROWS * VECTORS * 16 numbers of
+    If the last vector would reach beyond the row, the tile is computed in `edge_buffer`, ROWS * VECTORS * 16 numbers of
     scratch, and then copied.
     """
     vectors = -(-columns // LANES)
@@ -38,87 +38,94 @@ def add_gradient(
         )  # fmt: skip
         return
     if start == ADD:
-        copy(rows, columns, out, out_row, corner, vectors * LANES)
+        copy(rows, columns, out, out_row, edge_buffer, vectors * LANES)
     multiply(
-        rows, vectors, start, PLAIN, corner, vectors * LANES, LANES, out, out,
+        rows, vectors, start, PLAIN, edge_buffer, vectors * LANES, LANES, out, out,
         left, left_row, left_step, left_run, right, LANES, right_step, right_run, runs, steps,
     )  # fmt: skip
-    copy(rows, columns, corner, vectors * LANES, out, out_row)
+    copy(rows, columns, edge_buffer, vectors * LANES, out, out_row)
 
 
 @kernel
 def copy(rows, columns, source, source_row, target, target_row):
-    """Copy rows by columns numbers. source_row, target_row: numbers from one row to the next."""
+    """Copy a matrix of `rows` by `columns` floats. `source_row` and `target_row` are the row strides."""
     for row in range(rows):
         for column in range(columns):
             target[row * target_row + column] = source[row * source_row + column]
 
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 4)
-def dense_forward(row, finish, groups, gap, weights, biases, inputs, outputs):
-    """outputs[o] = biases[o] + sum over k of weights[o, k] * inputs[k]; finish: PLAIN or RELU."""
+def dense_forward(row, finish, groups, group_stride, weights, biases, inputs, outputs):
+    """Compute the forward pass of a dense layer.
+
+    outputs[o] = biases[o] + sum over k of weights[o, k] * inputs[k]; finish: PLAIN or RELU.
+    """
     layer = fields(row)
-    height = even(layer.out_channels)
+    height = balanced_tile_rows(layer.out_channels)
     for first in range(0, layer.out_channels, height):
         rows = min(height, layer.out_channels - first)
         for group in range(0, groups, VECTORS):
             multiply(
                 rows, min(VECTORS, groups - group), BIASES, finish,
-                ahead(outputs, group * gap + first * LANES), LANES, gap, ahead(biases, first), biases,
+                ahead(outputs, group * group_stride + first * LANES), LANES, group_stride, ahead(biases, first), biases,
                 ahead(weights, first * layer.channels), layer.channels, 1, 0,
-                ahead(inputs, group * gap), gap, LANES, 0,
+                ahead(inputs, group * group_stride), group_stride, LANES, 0,
                 1, layer.channels,
             )  # fmt: skip
 
 
 @shared(LAYER, *(SIZE,) * 4, *(POINTER,) * 4)
-def dense_backward(row, start, finish, groups, gap, weights, output_grads, inputs, input_grads):
-    """input_grads[k] = sum over o of weights[o, k] * output_grads[o]; finish: PLAIN, or MASKED by the inputs."""
+def dense_backward(row, start, finish, groups, group_stride, weights, output_grads, inputs, input_grads):
+    """Compute the gradients of a dense layer's inputs.
+
+    input_grads[k] = sum over o of weights[o, k] * output_grads[o]; finish: PLAIN, or MASKED by the inputs.
+    """
     layer = fields(row)
-    height = even(layer.channels)
+    height = balanced_tile_rows(layer.channels)
     for first in range(0, layer.channels, height):
         rows = min(height, layer.channels - first)
         for group in range(0, groups, VECTORS):
-            corner = group * gap + first * LANES
+            offset = group * group_stride + first * LANES
             multiply(
                 rows, min(VECTORS, groups - group), start, finish,
-                ahead(input_grads, corner), LANES, gap, weights, ahead(inputs, corner),
+                ahead(input_grads, offset), LANES, group_stride, weights, ahead(inputs, offset),
                 ahead(weights, first), 1, layer.channels, 0,
-                ahead(output_grads, group * gap), gap, LANES, 0,
+                ahead(output_grads, group * group_stride), group_stride, LANES, 0,
                 1, layer.out_channels,
             )  # fmt: skip
 
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 5)
-def dense_gradient(row, is_first, groups, gap, inputs, output_grads, weight_gradient, bias_gradient, scratch):
-    """weight_gradient[o, k] (+)= sum over samples of output_grads[o] * inputs[k]; is_first: = instead of +=.
+def dense_gradient(row, is_first, groups, group_stride, inputs, output_grads, weight_gradient, bias_gradient, scratch):
+    """Compute the gradients of a dense layer's weights and biases. Overwrite them if `is_first`, else add to them.
 
-    The sum is over samples, so the inputs are transposed: scratch[sample][k]. Its size is in models/execution_plan.py.
+    weight_gradient[o, k] is the sum over samples of output_grads[o] * inputs[k], so the inputs are first transposed to
+    scratch[sample][k]. models/execution_plan.py computes the size of `scratch`.
     """
     layer = fields(row)
     width = -(-layer.channels // LANES) * LANES
     for group in range(groups):
         for first in range(0, layer.channels, LANES):
-            source = ahead(inputs, group * gap + first * LANES)
+            source = ahead(inputs, group * group_stride + first * LANES)
             transpose(source, LANES, ahead(scratch, group * LANES * width + first), width)
-    corner = ahead(scratch, groups * LANES * width)
+    edge_buffer = ahead(scratch, groups * LANES * width)
     start = ZEROS if is_first else ADD
-    height = even(layer.out_channels)
+    height = balanced_tile_rows(layer.out_channels)
     for first in range(0, layer.out_channels, height):
         rows = min(height, layer.out_channels - first)
         grads = ahead(output_grads, first * LANES)
         for column in range(0, layer.channels, VECTORS * LANES):
             add_gradient(
                 rows, min(VECTORS * LANES, layer.channels - column), start,
-                ahead(weight_gradient, first * layer.channels + column), layer.channels, corner,
-                grads, LANES, 1, gap,
+                ahead(weight_gradient, first * layer.channels + column), layer.channels, edge_buffer,
+                grads, LANES, 1, group_stride,
                 ahead(scratch, column), width, LANES * width,
                 groups, LANES,
             )  # fmt: skip
     for o in range(layer.out_channels):
         total = zeros()
         for group in range(groups):
-            total = add(total, load(ahead(output_grads, group * gap), o))
+            total = add(total, load(ahead(output_grads, group * group_stride), o))
         if is_first:
             bias_gradient[o] = 0
         bias_gradient[o] += sum_lanes(total)

@@ -6,7 +6,7 @@ number of channels. No layer needs padding, im2col, or a special case for few ch
 register of AVX-512, two of AVX or four of NEON.
 
 This has two costs. The values of a layer for 16 samples seldom fit into a core's second-level cache, while those of one
-sample would; and a batch whose size is no multiple of 16 leaves lanes idle. What is gained is much more:
+sample would; and a batch whose size is no multiple of 16 leaves lanes idle. The gain outweighs both:
 analysis/bench/trainer.py compares a step with PyTorch's.
 
 Kernels address memory by pointers: at(array, number) is the address of array[number], and `feature` below counts
@@ -37,8 +37,8 @@ class LanesType(types.Type):
 
 @register_model(LanesType)
 class _LanesModel(models.PrimitiveModel):
-    def __init__(self, manager, kind) -> None:
-        super().__init__(manager, kind, VECTOR)
+    def __init__(self, manager, function_type) -> None:
+        super().__init__(manager, function_type, VECTOR)
 
 
 lanes = LanesType()
@@ -47,20 +47,20 @@ lanes = LanesType()
 
 
 def address(context, builder, signature, args):
-    """Code for the address of args[1] in the C-contiguous array args[0]."""
+    """Emit the address of element args[1] of the C-contiguous array args[0]."""
     data = context.make_array(signature.args[0])(context, builder, args[0]).data
     return builder.gep(data, [args[1]])
 
 
 @intrinsic
 def at(typing_context, array, number):
-    """The address of array[number] of a C-contiguous array."""
+    """Return the address of array[number] of a C-contiguous array."""
     return types.CPointer(array.dtype)(array, types.intp), address
 
 
 @intrinsic
-def ahead(typing_context, pointer, numbers):
-    """The address so many numbers behind the pointer."""
+def ahead(typing_context, pointer, count):
+    """Return the pointer advanced by `count` elements."""
 
     def emit(context, builder, signature, args):
         return builder.gep(args[0], [args[1]])
@@ -70,7 +70,7 @@ def ahead(typing_context, pointer, numbers):
 
 @intrinsic
 def load(typing_context, pointer, feature):
-    """The vector number `feature` from pointer on."""
+    """Load the vector at index `feature` from `pointer`."""
 
     def emit(context, builder, signature, args):
         return builder.load(_vector_at(builder, *args), align=4)
@@ -80,7 +80,7 @@ def load(typing_context, pointer, feature):
 
 @intrinsic
 def store(typing_context, pointer, feature, value):
-    """Write `value` to the vector number `feature` from pointer on."""
+    """Store `value` as the vector at index `feature` from `pointer`."""
 
     def emit(context, builder, signature, args):
         builder.store(args[2], _vector_at(builder, *args[:2]), align=4)
@@ -91,14 +91,17 @@ def store(typing_context, pointer, feature, value):
 
 @intrinsic
 def prefetch(typing_context, pointer, feature):
-    """Start to load the vector number `feature` from pointer on into the second-level cache. Any address is allowed."""
+    """Prefetch the vector at index `feature` from `pointer` into the L2 cache. Any address is allowed."""
 
     def emit(context, builder, signature, args):
-        byte, number = ir.IntType(8).as_pointer(), ir.IntType(32)
-        kind = ir.FunctionType(ir.VoidType(), [byte, number, number, number])
-        function = cgutils.get_or_insert_function(builder.module, kind, "llvm.prefetch.p0")
-        to_read, second_level, data = number(0), number(2), number(1)
-        address = builder.bitcast(_vector_at(builder, *args), byte)
+        byte_pointer = ir.IntType(8).as_pointer()
+        int32 = ir.IntType(32)
+        function_type = ir.FunctionType(ir.VoidType(), [byte_pointer, int32, int32, int32])
+        function = cgutils.get_or_insert_function(builder.module, function_type, "llvm.prefetch.p0")
+        to_read = int32(0)
+        second_level = int32(2)
+        data = int32(1)
+        address = builder.bitcast(_vector_at(builder, *args), byte_pointer)
         builder.call(function, [address, to_read, second_level, data])
         return context.get_dummy_value()
 
@@ -107,7 +110,7 @@ def prefetch(typing_context, pointer, feature):
 
 @intrinsic
 def splat(typing_context, number):
-    """A number in all 16 lanes."""
+    """Broadcast a scalar to all 16 lanes."""
 
     def emit(context, builder, signature, args):
         return splat_number(builder, args[0])
@@ -117,7 +120,7 @@ def splat(typing_context, number):
 
 @intrinsic
 def zeros(typing_context):
-    """0.0 in all lanes."""
+    """Return a vector of zeros."""
 
     def emit(context, builder, signature, args):
         return ir.Constant(VECTOR, None)
@@ -130,7 +133,7 @@ def zeros(typing_context):
 
 @intrinsic
 def add_product(typing_context, total, a, b):
-    """total + a * b, rounded once."""
+    """Return total + a * b, as a fused multiply-add if the CPU has one."""
 
     def emit(context, builder, signature, args):
         total, a, b = args
@@ -141,7 +144,7 @@ def add_product(typing_context, total, a, b):
 
 @intrinsic
 def add(typing_context, a, b):
-    """a + b."""
+    """Return a + b."""
 
     def emit(context, builder, signature, args):
         return builder.fadd(*args)
@@ -151,7 +154,7 @@ def add(typing_context, a, b):
 
 @intrinsic
 def subtract(typing_context, a, b):
-    """a - b."""
+    """Return a - b."""
 
     def emit(context, builder, signature, args):
         return builder.fsub(*args)
@@ -161,7 +164,7 @@ def subtract(typing_context, a, b):
 
 @intrinsic
 def multiply(typing_context, a, b):
-    """a * b."""
+    """Return a * b."""
 
     def emit(context, builder, signature, args):
         return builder.fmul(*args)
@@ -171,7 +174,7 @@ def multiply(typing_context, a, b):
 
 @intrinsic
 def maximum(typing_context, a, b):
-    """The larger one; NaN where either is NaN."""
+    """Return the element-wise maximum, or NaN where either input is NaN."""
 
     def emit(context, builder, signature, args):
         return call_llvm(builder, "llvm.maximum", args)
@@ -181,7 +184,7 @@ def maximum(typing_context, a, b):
 
 @intrinsic
 def where_positive(typing_context, test, value):
-    """value where test > 0, else 0."""
+    """Return `value` in the lanes where test > 0, and 0 in the others."""
 
     def emit(context, builder, signature, args):
         test, value = args
@@ -193,7 +196,7 @@ def where_positive(typing_context, test, value):
 
 @intrinsic
 def where_equal(typing_context, a, b, value, otherwise):
-    """value where a == b, else otherwise."""
+    """Return `value` in the lanes where a == b, and `otherwise` in the others."""
 
     def emit(context, builder, signature, args):
         a, b, value, otherwise = args
@@ -207,12 +210,12 @@ def where_equal(typing_context, a, b, value, otherwise):
 
 @intrinsic
 def sum_lanes(typing_context, value):
-    """The sum of the 16 lanes: a float32, added as a tree."""
+    """Return the sum of the 16 lanes: a float32, added as a tree."""
 
     def emit(context, builder, signature, args):
         vector = args[0]
         for half in (8, 4, 2, 1):
-            low, high = (_pick(builder, vector, vector, part) for part in (range(half), range(half, 2 * half)))
+            low, high = (_shuffle(builder, vector, vector, part) for part in (range(half), range(half, 2 * half)))
             vector = builder.fadd(low, high)
         return builder.extract_element(vector, ir.Constant(ir.IntType(32), 0))
 
@@ -221,7 +224,7 @@ def sum_lanes(typing_context, value):
 
 @intrinsic
 def transpose(typing_context, source, source_row, target, target_row):
-    """target[j][i] = source[i][j] for 16 by 16 numbers; rows lie source_row and target_row numbers apart."""
+    """Transpose a 16 by 16 matrix from `source` to `target`. `source_row` and `target_row` are the row strides."""
 
     def emit(context, builder, signature, args):
         source, source_row, target, target_row = args
@@ -247,9 +250,11 @@ def _exchange_blocks(builder, rows, distance):
         if index & distance:
             continue
         upper, lower = rows[index], rows[index | distance]
-        stay = [lane if not lane & distance else LANES + lane - distance for lane in range(LANES)]
-        move = [lane + distance if not lane & distance else LANES + lane for lane in range(LANES)]
-        result[index], result[index | distance] = (_pick(builder, upper, lower, part) for part in (stay, move))
+        upper_lanes = [lane if not lane & distance else LANES + lane - distance for lane in range(LANES)]
+        lower_lanes = [lane + distance if not lane & distance else LANES + lane for lane in range(LANES)]
+        result[index], result[index | distance] = (
+            _shuffle(builder, upper, lower, part) for part in (upper_lanes, lower_lanes)
+        )
     return result
 
 
@@ -257,20 +262,20 @@ def _exchange_blocks(builder, rows, distance):
 
 
 def multiply_add(builder, a, b, total):
-    """a * b + total, rounded once where the CPU can: elsewhere LLVM would call a library function per number."""
+    """Emit a * b + total. It is fused only if the CPU has FMA, since LLVM would otherwise call a library per lane."""
     if not HAS_FMA:
         return builder.fadd(builder.fmul(a, b), total)
     return call_llvm(builder, "llvm.fma", (a, b, total))
 
 
 def call_llvm(builder, name, args):
-    """LLVM's own function of that name on vectors."""
-    kind = ir.FunctionType(VECTOR, [VECTOR] * len(args))
-    return builder.call(cgutils.get_or_insert_function(builder.module, kind, f"{name}.v{LANES}f32"), args)
+    """Emit a call to the vector version of the LLVM intrinsic `name`."""
+    function_type = ir.FunctionType(VECTOR, [VECTOR] * len(args))
+    return builder.call(cgutils.get_or_insert_function(builder.module, function_type, f"{name}.v{LANES}f32"), args)
 
 
 def splat_number(builder, number):
-    """A vector of one number."""
+    """Emit a broadcast of a scalar to all lanes."""
     vector = builder.insert_element(ir.Constant(VECTOR, ir.Undefined), number, ir.Constant(ir.IntType(32), 0))
     return builder.shuffle_vector(vector, vector, ir.Constant(ir.VectorType(ir.IntType(32), LANES), None))
 
@@ -280,7 +285,7 @@ def _vector_at(builder, pointer, feature):
     return builder.bitcast(builder.gep(pointer, [offset]), VECTOR.as_pointer())
 
 
-def _pick(builder, a, b, lanes_of_both):
-    """The lanes named, of a and then b."""
-    mask = ir.Constant(ir.VectorType(ir.IntType(32), len(lanes_of_both)), list(lanes_of_both))
+def _shuffle(builder, a, b, indices):
+    """Emit a shuffle that selects `indices` from the concatenation of `a` and `b`."""
+    mask = ir.Constant(ir.VectorType(ir.IntType(32), len(indices)), list(indices))
     return builder.shuffle_vector(a, b, mask)

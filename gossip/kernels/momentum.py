@@ -2,7 +2,7 @@
 
 The scale S is the block's largest magnitude, rounded up, and the levels are -S, -S/3, S/3 and S. Sender and receiver
 draw the same random number u for every coordinate. The sender adds it before it rounds, and the receiver subtracts it
-(subtractive dither, Roberts 1962; Schuchman 1964). What is received is then right on average, and its error has a
+(subtractive dither, Roberts 1962; Schuchman 1964). The received value is then unbiased, and its error has a
 variance of step^2 / 12 whatever the momentum. Rounding up or down at random is as unbiased, but near 0, where most
 coordinates are, its variance is three times as large, which costs accuracy.
 
@@ -16,70 +16,89 @@ import math
 
 import numpy as np
 
-from gossip.kernels.bit_packing import from_plane, plane_of
+from gossip.kernels.bit_packing import from_plane, to_plane
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX, in_blocks
 from gossip.kernels.compiling import kernel
 from gossip.kernels.ranges import CODE_OF_ONE, CODES_PER_OCTAVE, RANGE_CODE_MAX, RANGES
 
-BLOCK_BYTES = BLOCK // 8  # of one bit plane: a bit per coordinate
+BLOCK_BYTES = BLOCK // 8  # bytes in one bit plane of a block
 REFUSE_MULTIPLE = 8.0  # a peer's scale above this multiple of our largest magnitude is refused, see `mix`
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
-_MIX_1, _MIX_2 = np.uint64(0xBF58476D1CE4E5B9), np.uint64(0x94D049BB133111EB)
-_SHIFT_1, _SHIFT_2, _SHIFT_3 = np.uint64(30), np.uint64(27), np.uint64(31)
+_MIX_1 = np.uint64(0xBF58476D1CE4E5B9)
+_MIX_2 = np.uint64(0x94D049BB133111EB)
+_SHIFT_1 = np.uint64(30)
+_SHIFT_2 = np.uint64(27)
+_SHIFT_3 = np.uint64(31)
 # A coordinate's two bits, in a byte of its own while a block is computed: loops over single bits do not vectorise.
-_POSITIVE, _OUTER = 1, 2
+_POSITIVE = 1
+_OUTER = 2
 
 
 @kernel
 def quantise(momentum, blocks, key, codes, signs, outer):
-    """Quantise the chosen blocks: k = floor(m / step + u), step = 2 S / 3; k = -2..1 stands for (k + 1/2 - u) step.
+    """Quantise blocks of momentum to 2 bits per coordinate.
 
-    momentum: float32[dim]. blocks: int32[n]. key: uint64, the seed of the random numbers; a new one for every call, or
-    the errors of two calls are equal and do not average out.
-    Overwritten: codes uint8[n], S as a byte, see `scale_code`; 0 for a block without momentum, or with a number that
-    is NaN or above MAGNITUDE_MAX. signs, outer: uint8[n * BLOCK_BYTES], bit planes from the little end: whether the
-    level is positive, and whether it is -S or S; 0 for blocks with code 0.
+    With step = 2 S / 3, k = floor(m / step + u) lies in -2..1, and stands for (k + 1/2 - u) step.
+
+    Args:
+        momentum: float32[dim].
+        blocks: int32[n], the blocks to quantise.
+        key: uint64, the dither's seed. Use a new one for every call, or the errors do not average out.
+        codes: Output, uint8[n]: S as a byte (see `scale_code`). It is 0 for a block without momentum, or with a value
+            that is NaN or above MAGNITUDE_MAX. Such a block's bit planes are 0.
+        signs: Output, uint8[n * BLOCK_BYTES], a little-endian bit plane: whether each level is positive.
+        outer: Output, a second such plane: whether each level is -S or S.
     """
-    momentum, words = in_blocks(momentum), np.empty(BLOCK // 4, np.uint64)
-    flags, draws = np.empty(BLOCK, np.uint8), words.view(np.uint16)
-    eight_flags = flags.view(np.uint64)
+    momentum = in_blocks(momentum)
+    words = np.empty(BLOCK // 4, np.uint64)
+    flags = np.empty(BLOCK, np.uint8)
+    draws = words.view(np.uint16)
+    flag_words = flags.view(np.uint64)
     for n in range(blocks.size):
-        block, planes_at = blocks[n], n * BLOCK_BYTES
+        block = blocks[n]
+        planes_at = n * BLOCK_BYTES
         peak = largest_magnitude(momentum[block])
         codes[n] = scale_code(peak) if peak <= MAGNITUDE_MAX else 0
         if codes[n] == 0:
             signs[planes_at : planes_at + BLOCK_BYTES] = 0
             outer[planes_at : planes_at + BLOCK_BYTES] = 0
             continue
-        per_step = 1.5 / RANGES[codes[n]]
+        inverse_step = 1.5 / RANGES[codes[n]]
         draw_block(key, block, words)
         for c in range(BLOCK):
-            place = momentum[block, c] * per_step + dither(draws[c])  # k is its floor
-            flags[c] = _POSITIVE * (place >= 0.0) + _OUTER * ((place < -1.0) | (place >= 1.0))
+            position = momentum[block, c] * inverse_step + dither(draws[c])  # k is its floor
+            flags[c] = _POSITIVE * (position >= 0.0) + _OUTER * ((position < -1.0) | (position >= 1.0))
         for byte in range(BLOCK_BYTES):
-            signs[planes_at + byte] = plane_of(eight_flags[byte], 0)
-            outer[planes_at + byte] = plane_of(eight_flags[byte], 1)
+            signs[planes_at + byte] = to_plane(flag_words[byte], 0)
+            outer[planes_at + byte] = to_plane(flag_words[byte], 1)
 
 
 @kernel
 def mix(momentum, blocks, key, codes, signs, outer):
-    """m = (m + Q) / 2, in place, Q the peer's momentum. Returns how many blocks were mixed.
+    """Average our momentum with a peer's quantised momentum, in place, and return the number of blocks mixed.
 
-    momentum: float32[dim]. blocks: int32[n]. key, codes, signs, outer: input and output of the peer's `quantise`.
-    Not mixed: blocks with code 0, blocks whose own momentum is 0, NaN or above MAGNITUDE_MAX, and blocks whose scale is
-    more than 8 times our largest magnitude.
+    A block is skipped if its code is 0, if our momentum there is 0, NaN or above MAGNITUDE_MAX, or if its scale is more
+    than 8 times our largest magnitude.
 
-    The result is clipped to the largest |m| that the block had before. Otherwise a peer that always announces 8 times
-    our scale would multiply our momentum by 4.5 or more with every exchange. So exchanges can turn momentum and shorten
-    it, but only our own gradients increase its largest coordinate. Clipping costs nothing: exact momentum did as well
-    with it as without.
+    The result is clipped to the block's previous largest magnitude. Otherwise a peer that always announces 8 times our
+    scale would multiply our momentum by 4.5 or more with every exchange. Exchanges can thus rotate and shrink momentum,
+    but only our own gradients increase its largest coordinate. With unquantised momentum, clipping cost no accuracy.
+
+    Args:
+        momentum: float32[dim].
+        blocks: int32[n], the blocks to mix.
+        key, codes, signs, outer: The seed and the outputs of the peer's `quantise`.
     """
-    momentum, words, count = in_blocks(momentum), np.empty(BLOCK // 4, np.uint64), 0
-    flags, draws = np.empty(BLOCK, np.uint8), words.view(np.uint16)
-    eight_flags = flags.view(np.uint64)
+    momentum = in_blocks(momentum)
+    words = np.empty(BLOCK // 4, np.uint64)
+    count = 0
+    flags = np.empty(BLOCK, np.uint8)
+    draws = words.view(np.uint16)
+    flag_words = flags.view(np.uint64)
     for n in range(blocks.size):
-        block, planes_at = blocks[n], n * BLOCK_BYTES
+        block = blocks[n]
+        planes_at = n * BLOCK_BYTES
         peak = largest_magnitude(momentum[block])
         scale = RANGES[codes[n]]
         if codes[n] == 0 or not peak <= MAGNITUDE_MAX or scale > REFUSE_MULTIPLE * peak:
@@ -87,44 +106,45 @@ def mix(momentum, blocks, key, codes, signs, outer):
         step = scale / 1.5
         draw_block(key, block, words)
         for byte in range(BLOCK_BYTES):
-            eight_flags[byte] = from_plane(signs[planes_at + byte], 0) | from_plane(outer[planes_at + byte], 1)
+            flag_words[byte] = from_plane(signs[planes_at + byte], 0) | from_plane(outer[planes_at + byte], 1)
         for c in range(BLOCK):
-            own, level = momentum[block, c], 1.5 if flags[c] & _OUTER else 0.5
-            given = step * ((level if flags[c] & _POSITIVE else -level) - dither(draws[c]))
-            middle = np.float32(0.5 * (own + given))
-            momentum[block, c] = min(max(middle, -peak), peak) if own != 0.0 else own
+            local_value = momentum[block, c]
+            level = 1.5 if flags[c] & _OUTER else 0.5
+            peer_value = step * ((level if flags[c] & _POSITIVE else -level) - dither(draws[c]))
+            average = np.float32(0.5 * (local_value + peer_value))
+            momentum[block, c] = min(max(average, -peak), peak) if local_value != 0.0 else local_value
         count += 1
     return count
 
 
 @kernel
 def key_of(seed, draw):
-    """A different key for every (seed, draw), uint64 each."""
-    return mixed(mixed(seed) + draw * _GOLDEN)
+    """Derive a distinct uint64 key from a seed and a counter `draw`, both uint64."""
+    return splitmix64(splitmix64(seed) + draw * _GOLDEN)
 
 
 @kernel
 def draw_block(key, block, words):
     """Overwrite words, uint64[BLOCK / 4], with the random bits of a block: a uint16 for each coordinate."""
-    for four in range(BLOCK // 4):
-        words[four] = four_draws(key, block, four)
+    for word_index in range(BLOCK // 4):
+        words[word_index] = random_word(key, block, word_index)
 
 
 @kernel
-def four_draws(key, block, four):
-    """64 random bits for the coordinates 4 four .. 4 four + 3 of a block: 16 each, the first one's lowest."""
-    return mixed(key + np.uint64(block * (BLOCK // 4) + four) * _GOLDEN)
+def random_word(key, block, word_index):
+    """Return 64 random bits for four consecutive coordinates of a block: 16 bits each, starting with the lowest."""
+    return splitmix64(key + np.uint64(block * (BLOCK // 4) + word_index) * _GOLDEN)
 
 
 @kernel
 def dither(word):
-    """The lowest 16 bits as a number between -1/2 and 1/2, with mean 0."""
+    """Return the lowest 16 bits as a number between -1/2 and 1/2, with mean 0."""
     return (np.float64(np.uint16(word)) + 0.5) / 65536.0 - 0.5
 
 
 @kernel
 def scale_code(peak):
-    """The least code whose scale 2 ** (code / 4 - 30) is not below peak, 1..RANGE_CODE_MAX; 0 below 2^-30.
+    """Return the smallest code, 1..RANGE_CODE_MAX, whose scale 2 ** (code / 4 - 30) covers `peak`; 0 below 2^-30.
 
     Rounded up, not to the nearest: a scale below the largest coordinate would clip that, which is a bias.
     peak: at most MAGNITUDE_MAX. Momentum below 2^-30 is too small to change a float32 weight.
@@ -137,7 +157,7 @@ def scale_code(peak):
 
 @kernel
 def largest_magnitude(x):
-    """max |x| of a block, float32[BLOCK]; NaN or infinite if a coordinate is.
+    """Return max |x| of a block, float32[BLOCK]. The result is not finite if any coordinate is not.
 
     Computed on the integer bits, as in `gossip.kernels.blocks.is_readable`.
     """
@@ -149,8 +169,8 @@ def largest_magnitude(x):
 
 
 @kernel
-def mixed(word):
-    """splitmix64's finaliser (Steele, Lea & Flood 2014): uint64 -> uint64 in which every bit depends on every bit."""
+def splitmix64(word):
+    """Hash a uint64 with splitmix64's finaliser (Steele, Lea & Flood 2014)."""
     word = (word ^ (word >> _SHIFT_1)) * _MIX_1
     word = (word ^ (word >> _SHIFT_2)) * _MIX_2
     return word ^ (word >> _SHIFT_3)

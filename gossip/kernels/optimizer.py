@@ -1,8 +1,9 @@
 """Optimizer steps, gradient descent with momentum and AdamW, and gradient clipping.
 
-The parameter vector is cut into segments, SEGMENT rows. Learnt parameters follow the optimizer. Running statistics move
-a fixed share of the way to the batch's (norm.py). What is in no segment, frozen layers and the padding behind the last
-parameter, stays as it is. x and gradient are float32[>= dim], and the arrays of the optimizer's state are as long.
+The parameter vector is divided into segments, which SEGMENT records describe. Trainable parameters follow the
+optimizer. Running statistics move a fixed fraction of the way to the batch's statistics (norm.py). Values outside all
+segments, which are frozen layers and trailing padding, do not change. `x`, `gradient` and the optimizer's state arrays
+are float32[>= dim].
 """
 
 from __future__ import annotations
@@ -15,17 +16,19 @@ from gossip.kernels.compiling import kernel
 
 TRAINED, STATISTIC = range(2)
 SEGMENT = np.dtype([("start", np.int64), ("end", np.int64), ("kind", np.int64)])
-STATISTIC_RATE = 0.1  # of running statistics, as PyTorch's default has it
+STATISTIC_RATE = 0.1  # update rate of running statistics; the default momentum of PyTorch's BatchNorm
 
 
 @kernel
 def sgd(segments, x, gradient, momentum, rate, coefficient, decay, is_nesterov):
-    """momentum = coefficient * momentum + gradient + decay * x;  x -= rate * momentum, for weights and biases alike.
+    """Apply one step of SGD with momentum to weights and biases, in place.
 
-    coefficient: of the momentum. decay: of the weights. This is heavy ball (Polyak 1964). With is_nesterov it
-    is Nesterov's momentum as in Sutskever et al. (2013): x -= rate * (gradient + decay * x + coefficient * momentum).
+    momentum = coefficient * momentum + gradient + decay * x, and then x -= rate * momentum (heavy ball, Polyak 1964).
+    With `is_nesterov`, x -= rate * (gradient + decay * x + coefficient * momentum) instead (Sutskever et al. 2013).
     """
-    rate, coefficient, decay = np.float32(rate), np.float32(coefficient), np.float32(decay)
+    rate = np.float32(rate)
+    coefficient = np.float32(coefficient)
+    decay = np.float32(decay)
     for row in range(segments.size):
         part = slice(segments[row].start, segments[row].end)
         if segments[row].kind == STATISTIC:
@@ -57,26 +60,26 @@ def adamw(segments, x, gradient, mean, square, step, rate, beta1, beta2, epsilon
 
     mean, square: moving averages of the gradient and of its square. step: counts from 1, to correct their bias.
     """
-    shrink, rate_now = np.float32(1 - rate * decay), np.float32(rate / (1 - beta1**step))
-    root = np.float32(1 / math.sqrt(1 - beta2**step))
+    shrink, step_size = np.float32(1 - rate * decay), np.float32(rate / (1 - beta1**step))
+    bias_correction2 = np.float32(1 / math.sqrt(1 - beta2**step))
     for row in range(segments.size):
         part = slice(segments[row].start, segments[row].end)
         if segments[row].kind == STATISTIC:
             move_statistics(x[part], gradient[part])
         else:
             adam(
-                x[part], gradient[part], mean[part], square[part], shrink, rate_now, root,
+                x[part], gradient[part], mean[part], square[part], shrink, step_size, bias_correction2,
                 np.float32(beta1), np.float32(beta2), np.float32(epsilon),
             )  # fmt: skip
 
 
 @kernel
-def adam(x, gradient, mean, square, shrink, rate, root, beta1, beta2, epsilon):
-    rest1, rest2 = np.float32(1) - beta1, np.float32(1) - beta2
+def adam(x, gradient, mean, square, shrink, rate, bias_correction2, beta1, beta2, epsilon):
+    one_minus_beta1, one_minus_beta2 = np.float32(1) - beta1, np.float32(1) - beta2
     for i in range(x.size):
-        mean[i] = beta1 * mean[i] + rest1 * gradient[i]
-        square[i] = beta2 * square[i] + rest2 * gradient[i] * gradient[i]
-        x[i] = shrink * x[i] - rate * mean[i] / (np.sqrt(square[i]) * root + epsilon)
+        mean[i] = beta1 * mean[i] + one_minus_beta1 * gradient[i]
+        square[i] = beta2 * square[i] + one_minus_beta2 * gradient[i] * gradient[i]
+        x[i] = shrink * x[i] - rate * mean[i] / (np.sqrt(square[i]) * bias_correction2 + epsilon)
 
 
 @kernel
@@ -87,8 +90,8 @@ def move_statistics(x, gradient):
 
 
 @kernel
-def norm_of(segments, gradient):
-    """The Euclidean norm of the learnt parameters' gradient, summed in float64."""
+def gradient_norm(segments, gradient):
+    """Return the Euclidean norm of the learnt parameters' gradient, summed in float64."""
     total = 0.0
     for row in range(segments.size):
         if segments[row].kind == TRAINED:
@@ -98,16 +101,16 @@ def norm_of(segments, gradient):
 
 
 @kernel
-def clip(segments, gradient, longest):
-    """Scale the gradient down to a norm of `longest` at most (Pascanu et al. 2013, arXiv 1211.5063).
+def clip(segments, gradient, max_norm):
+    """Scale the gradient down to a norm of `max_norm` at most (Pascanu et al. 2013, arXiv 1211.5063).
 
-    Returns the norm that it had.
+    Returns the norm before clipping.
     """
-    length = norm_of(segments, gradient)
-    if length > longest:
-        factor = np.float32(longest / length)
+    norm = gradient_norm(segments, gradient)
+    if norm > max_norm:
+        factor = np.float32(max_norm / norm)
         for row in range(segments.size):
             if segments[row].kind == TRAINED:
                 for i in range(segments[row].start, segments[row].end):
                     gradient[i] *= factor
-    return length
+    return norm

@@ -1,9 +1,9 @@
-"""Computes loss and gradient in one compiled call, which walks the model's table.
+"""Computes the loss and the gradient in one compiled call, by interpreting the model's layer table.
 
-The table has one row of TABLE_ROW per layer, so code that is compiled once serves every model, and the disk cache
-works. A batch is processed in chunks of a few groups of 16 samples (lanes.py), layer by layer. A relu is applied when
-the layer before it stores its outputs, and in the backward pass when the layer behind it stores its gradients; so is a
-sum with an earlier tensor. Nothing is allocated.
+The table has one TABLE_ROW per layer, so the same compiled and cached code serves every model. A batch is processed
+layer by layer, in micro-batches of a few groups of 16 samples (lanes.py). A ReLU or a residual sum is fused into the
+preceding layer's store in the forward pass, and into the following layer's store in the backward pass. Nothing is
+allocated.
 
 `grads` are d loss / d value, for the values of every tensor. The last group may have lanes without a sample: they hold
 zeros, and their gradients are 0.
@@ -18,7 +18,7 @@ import numpy as np
 from gossip.kernels import conv, dense, norm, pool, residual, team
 from gossip.kernels.compiling import kernel
 from gossip.kernels.lanes import LANES, ahead, at, transpose
-from gossip.kernels.loss import likeliest, softmax_loss
+from gossip.kernels.loss import argmax_class, softmax_loss
 from gossip.kernels.table import (
     BATCHNORM,
     CONV,
@@ -28,7 +28,7 @@ from gossip.kernels.table import (
     MEANPOOL,
     SUM,
     fields,
-    row_of,
+    row_address,
 )
 from gossip.kernels.tile import PLAIN, RELU
 from gossip.kernels.winograd import transform_weights, winograd_backward, winograd_forward, winograd_gradient
@@ -39,80 +39,84 @@ class Samples(NamedTuple):
 
     images: np.ndarray  # uint8[n, features], or the bytes of float32[n, features]; C-contiguous
     labels: np.ndarray  # uint16[n]
-    picked: np.ndarray  # int64[batch], rows of both; not checked, so they must lie inside
+    indices: np.ndarray  # int64[batch], rows of `images` and `labels`; not bounds-checked
     scale: np.ndarray  # float32[features]: the model sees images * scale + shift
     shift: np.ndarray
 
 
 class Workspace(NamedTuple):
-    """Memory for one thread, in the sizes of gossip.models.execution_plan; overwritten."""
+    """One thread's working memory, sized by gossip.models.execution_plan. Every step overwrites it."""
 
     values: np.ndarray  # float32[groups, ...], all tensors and their gradients, 16 numbers a feature
-    live: np.ndarray  # float32[groups, 16]: 1 for a sample, 0 for an idle lane
-    prepared: np.ndarray  # float32: weights in the form that a step needs
+    lane_mask: np.ndarray  # float32[groups, 16]: 1 for a sample, 0 for an idle lane
+    prepared: np.ndarray  # float32: flipped and Winograd-transformed weights, and batch statistics
     scratch: np.ndarray  # float32
     sums: np.ndarray  # float64[2 * channels]
-    me: int  # number of this thread in its team (team.py)
+    rank: int  # number of this thread in its team (team.py)
     size: int  # threads in the team
-    flags: np.ndarray  # int64, shared by the team
-    board: np.ndarray  # float64[size, 2 * channels], shared by the team
+    flags: np.ndarray  # int64, the team's synchronisation counters
+    partial_sums: np.ndarray  # float64[size, 2 * channels], through which the team's threads add up their `sums`
 
 
 @kernel
-def loss_and_grad(table, x, gradient, samples, smoothing, work):
-    """gradient = d loss / dx, 0 where nothing is learnt; returns the mean cross-entropy of the picked samples.
+def loss_and_grad(table, x, gradient, samples, smoothing, workspace):
+    """Return the mean cross-entropy of the samples, and write its gradient to `gradient`.
 
-    table: TABLE_ROW[layers]. x, gradient: float32[>= dim], all parameters. smoothing: share of every label that is
-    spread over all classes (Szegedy et al. 2016, arXiv 1512.00567).
+    Args:
+        table: TABLE_ROW[layers].
+        x: float32[>= dim], the parameters.
+        gradient: Output, float32[>= dim]. It is 0 for frozen layers.
+        samples: The batch.
+        smoothing: The amount of label smoothing (Szegedy et al. 2016, arXiv 1512.00567).
+        workspace: This thread's workspace.
     """
-    prepare(table, x, work.prepared)
+    prepare(table, x, workspace.prepared)
     clear(table, gradient)
     loss = 0.0
-    batch = samples.picked.size
-    size = work.values.shape[0] * LANES
-    first, end = team.share(batch, work)
+    batch = samples.indices.size
+    size = workspace.values.shape[0] * LANES
+    first, end = team.sample_range(batch, workspace)
     for start in range(first, end, size):
-        chunk = samples.picked[start : min(start + size, end)]
-        gather(samples, chunk, work)
-        forward(table, x, gradient, chunk.size, batch, work)
-        loss += softmax_loss(table[-1], samples.labels, chunk, smoothing, 1.0 / batch, work.values)
-        backward(table, x, gradient, start == first, chunk.size, batch, work)
+        micro_batch = samples.indices[start : min(start + size, end)]
+        gather(samples, micro_batch, workspace)
+        forward(table, x, gradient, micro_batch.size, batch, workspace)
+        loss += softmax_loss(table[-1], samples.labels, micro_batch, smoothing, 1.0 / batch, workspace.values)
+        backward(table, x, gradient, start == first, micro_batch.size, batch, workspace)
     return loss / batch
 
 
 @kernel
-def loss_and_grad_together(table, x, gradient, others, samples, smoothing, work):
-    """`loss_and_grad` by a team of threads. Each calls this with its own workspace, and all get the same loss.
+def loss_and_grad_together(table, x, gradient, helper_gradients, samples, smoothing, workspace):
+    """Run `loss_and_grad` on several threads. Each calls this with its own workspace, and all get the same loss.
 
-    others: float32[size - 1, n], the gradients of all threads but the first, whose is `gradient`.
+    `helper_gradients`, float32[size - 1, n], holds the partial gradients of the helper threads. Their sum is added to
+    `gradient`.
     """
-    own = gradient if work.me == 0 else others[work.me - 1]
-    loss = loss_and_grad(table, x, own, samples, smoothing, work)
-    work.sums[0] = loss
-    team.add_up(work.sums, 1, work)
-    loss = work.sums[0]
-    team.gather_gradients(gradient, others, work)
+    thread_gradient = gradient if workspace.rank == 0 else helper_gradients[workspace.rank - 1]
+    loss = loss_and_grad(table, x, thread_gradient, samples, smoothing, workspace)
+    workspace.sums[0] = loss
+    team.all_reduce(workspace.sums, 1, workspace)
+    loss = workspace.sums[0]
+    team.gather_gradients(gradient, helper_gradients, workspace)
     return loss
 
 
 @kernel
-def evaluate(table, x, samples, work, predictions):
-    """predictions[i] = the likeliest class of sample picked[i]; returns the sum of the losses.
-
-    predictions: uint16[picked.size].
-    """
-    prepare(table, x, work.prepared)
+def evaluate(table, x, samples, workspace, predictions):
+    """Return the summed loss of the samples, and write their predicted classes to `predictions`, uint16[batch]."""
+    prepare(table, x, workspace.prepared)
     loss = 0.0
-    last, values = table[-1], work.values
+    last_layer = table[-1]
+    values = workspace.values
     size = values.shape[0] * LANES
-    for start in range(0, samples.picked.size, size):
-        chunk = samples.picked[start : start + size]
-        gather(samples, chunk, work)
-        forward(table, x, x, chunk.size, 0, work)
-        loss += softmax_loss(last, samples.labels, chunk, 0.0, 1.0, values)
-        for sample in range(chunk.size):
-            logits = at(values, sample // LANES * values.shape[1] + last.output_at)
-            predictions[start + sample] = likeliest(logits, last.out_channels, sample % LANES)
+    for start in range(0, samples.indices.size, size):
+        micro_batch = samples.indices[start : start + size]
+        gather(samples, micro_batch, workspace)
+        forward(table, x, x, micro_batch.size, 0, workspace)
+        loss += softmax_loss(last_layer, samples.labels, micro_batch, 0.0, 1.0, values)
+        for sample in range(micro_batch.size):
+            logits = at(values, sample // LANES * values.shape[1] + last_layer.output_at)
+            predictions[start + sample] = argmax_class(logits, last_layer.out_channels, sample % LANES)
     return loss
 
 
@@ -120,41 +124,43 @@ def evaluate(table, x, samples, work, predictions):
 
 
 @kernel
-def gather(samples, chunk, work):
-    """The first tensor: [group, feature, lane] = images[sample, feature] * scale[feature] + shift[feature].
+def gather(samples, micro_batch, workspace):
+    """Normalise the samples of a micro-batch, and transpose them into the input tensor [group, feature, lane].
 
     Pixels and float32 features come in one type of array, so that a step is compiled once for both.
     """
-    features, values, scratch = samples.scale.size, work.values, work.scratch
+    features = samples.scale.size
+    values = workspace.values
+    scratch = workspace.scratch
     width = -(-features // LANES) * LANES
-    for group in range(-(-chunk.size // LANES)):
+    for group in range(-(-micro_batch.size // LANES)):
         for lane in range(LANES):
             row = scratch[lane * width : lane * width + features]
             sample = group * LANES + lane
-            work.live[group, lane] = sample < chunk.size
-            if sample >= chunk.size:
+            workspace.lane_mask[group, lane] = sample < micro_batch.size
+            if sample >= micro_batch.size:
                 row[:] = 0
             elif samples.images.shape[1] == features:
-                normalise(samples.images[chunk[sample]], samples.scale, samples.shift, row)
+                normalise(samples.images[micro_batch[sample]], samples.scale, samples.shift, row)
             else:
-                normalise(samples.images[chunk[sample]].view(np.float32), samples.scale, samples.shift, row)
+                normalise(samples.images[micro_batch[sample]].view(np.float32), samples.scale, samples.shift, row)
         for first in range(0, features, LANES):
             transpose(at(scratch, first), width, at(values, group * values.shape[1] + first * LANES), LANES)
 
 
 @kernel
 def normalise(image, scale, shift, row):
-    """row = image * scale + shift."""
+    """Write image * scale + shift to `row`."""
     for feature in range(image.size):
         row[feature] = np.float32(image[feature]) * scale[feature] + shift[feature]
 
 
-# -- Before the first chunk ----------------------------------------------------------------------------------
+# -- Before the first micro-batch ----------------------------------------------------------------------------
 
 
 @kernel
 def clear(table, gradient):
-    """Set the gradient to 0, except for dense layers, which overwrite theirs in the first chunk."""
+    """Set the gradient to 0, except for dense layers, which overwrite theirs in the first micro-batch."""
     end = 0
     for row in range(table.size):
         layer = table[row]
@@ -167,97 +173,106 @@ def clear(table, gradient):
 
 @kernel
 def prepare(table, x, prepared):
-    """Turn the weights of convolutions for the backward pass, and transform them for Winograd's convolution."""
+    """Flip the weights of convolutions for the backward pass, and transform them for Winograd's convolution."""
     for index in range(table.size):
-        row = row_of(table, index)
+        row = row_address(table, index)
         layer = fields(row)
         if layer.kind == CONV:
-            weights, turned = at(x, layer.weights_at), at(prepared, layer.prepared_at)
+            weights, flipped = at(x, layer.weights_at), at(prepared, layer.prepared_at)
             if layer.needs_input_grads:
-                conv.turn_weights(row, weights, turned)
+                conv.flip_weights(row, weights, flipped)
             if layer.winograd:
-                m, count = layer.winograd, layer.out_channels * layer.channels
-                there = ahead(turned, layer.kernel**2 * count)
-                transform_weights(m, layer.kernel, layer.out_channels, layer.channels, weights, there)
+                m = layer.winograd
+                count = layer.out_channels * layer.channels
+                forward_weights = ahead(flipped, layer.kernel**2 * count)
+                transform_weights(m, layer.kernel, layer.out_channels, layer.channels, weights, forward_weights)
                 if layer.needs_input_grads:
-                    back = ahead(there, (m + layer.kernel - 1) ** 2 * count)
-                    transform_weights(m, layer.kernel, layer.channels, layer.out_channels, turned, back)
+                    backward_weights = ahead(forward_weights, (m + layer.kernel - 1) ** 2 * count)
+                    transform_weights(m, layer.kernel, layer.channels, layer.out_channels, flipped, backward_weights)
 
 
 # -- Forward pass --------------------------------------------------------------------------------------------
 
 
 @kernel
-def forward(table, x, gradient, count, batch, work):
-    """Compute all tensors behind the first one, for `count` samples of a batch; batch = 0 for an evaluation."""
+def forward(table, x, gradient, count, batch, workspace):
+    """Run the forward pass on `count` samples. `batch` is the size of the whole batch, or 0 for evaluation."""
     for index in range(table.size):
-        row = row_of(table, index)
+        row = row_address(table, index)
         layer = fields(row)
         if layer.kind == BATCHNORM:
-            forward_batchnorm(row, x, gradient, count, batch, work)
+            forward_batchnorm(row, x, gradient, count, batch, workspace)
         elif layer.kind == DENSE or layer.kind == CONV:
-            forward_affine(row, x, -(-count // LANES), work)
+            forward_affine(row, x, -(-count // LANES), workspace)
         else:
             for group in range(-(-count // LANES)):
-                forward_group(row, x, group * work.values.shape[1], work.values)
+                forward_group(row, x, group * workspace.values.shape[1], workspace.values)
 
 
 @kernel
-def forward_affine(row, x, groups, work):
-    """A dense layer or a convolution."""
+def forward_affine(row, x, groups, workspace):
+    """Run the forward pass of a dense layer or a convolution."""
     layer = fields(row)
-    values, gap = work.values, work.values.shape[1]
+    values = workspace.values
+    group_stride = workspace.values.shape[1]
     inputs, outputs = at(values, layer.input_at), at(values, layer.output_at)
     weights, biases = at(x, layer.weights_at), at(x, layer.biases_at)
     finish = RELU if layer.has_relu else PLAIN
     if layer.kind == DENSE:
-        dense.dense_forward(row, finish, groups, gap, weights, biases, inputs, outputs)
+        dense.dense_forward(row, finish, groups, group_stride, weights, biases, inputs, outputs)
     elif layer.winograd:
-        transformed = at(work.prepared, layer.prepared_at + layer.kernel**2 * layer.channels * layer.out_channels)
-        winograd_forward(row, finish, groups, gap, transformed, biases, inputs, outputs, at(work.scratch, 0))
+        transformed = at(workspace.prepared, layer.prepared_at + layer.kernel**2 * layer.channels * layer.out_channels)
+        winograd_forward(
+            row, finish, groups, group_stride, transformed, biases, inputs, outputs, at(workspace.scratch, 0)
+        )
     else:
-        conv.conv_forward(row, finish, groups, gap, weights, biases, inputs, outputs)
+        conv.conv_forward(row, finish, groups, group_stride, weights, biases, inputs, outputs)
 
 
 @kernel
-def forward_batchnorm(row, x, gradient, count, batch, work):
-    """A batch normalisation. In training the chunk is this thread's whole part of the batch."""
+def forward_batchnorm(row, x, gradient, count, batch, workspace):
+    """Run the forward pass of a batch normalisation. In training, it needs all of this thread's samples at once."""
     layer = fields(row)
-    values, gap, sums = work.values, work.values.shape[1], at(work.sums, 0)
+    values = workspace.values
+    group_stride = workspace.values.shape[1]
+    sums = at(workspace.sums, 0)
     groups = -(-count // LANES)
-    inputs, kept = at(values, layer.input_at), at(work.prepared, layer.prepared_at)
+    inputs, cache = at(values, layer.input_at), at(workspace.prepared, layer.prepared_at)
     statistics = at(x, layer.statistics_at)
     if batch and not layer.keeps_statistics:
-        norm.batch_statistics(row, groups, gap, at(work.live, 0), inputs, sums)
-        team.add_up(work.sums, 2 * layer.channels, work)
+        norm.batch_statistics(row, groups, group_stride, at(workspace.lane_mask, 0), inputs, sums)
+        team.all_reduce(workspace.sums, 2 * layer.channels, workspace)
         statistics_gradient = at(gradient, layer.statistics_at)
-        norm.batchnorm_begin(row, batch, sums, statistics, statistics_gradient, kept)
-        if work.me > 0:
+        norm.batchnorm_begin(row, batch, sums, statistics, statistics_gradient, cache)
+        if workspace.rank > 0:
             gradient[layer.statistics_at : layer.statistics_at + 2 * layer.channels] = 0
     else:
-        norm.batchnorm_recall(row, statistics, kept)
+        norm.batchnorm_use_running(row, statistics, cache)
     norm.batchnorm_forward(
-        row, RELU if layer.has_relu else PLAIN, groups, gap, at(x, layer.weights_at), at(x, layer.biases_at), kept,
+        row, RELU if layer.has_relu else PLAIN, groups, group_stride,
+        at(x, layer.weights_at), at(x, layer.biases_at), cache,
         inputs, at(values, layer.other_at), at(values, layer.output_at),
     )  # fmt: skip
 
 
 @kernel
 def forward_group(row, x, begin, values):
-    """Any other layer, for one group of samples."""
+    """Run the forward pass of a pooling, group normalisation, sum or ReLU layer on one group of 16 samples."""
     layer = fields(row)
     inputs, outputs = at(values, begin + layer.input_at), at(values, begin + layer.output_at)
-    other = at(values, begin + layer.other_at)
+    shortcut = at(values, begin + layer.other_at)
     finish = RELU if layer.has_relu else PLAIN
     if layer.kind == MAXPOOL:
         pool.maxpool_forward(row, inputs, outputs)
     elif layer.kind == MEANPOOL:
         pool.meanpool_forward(row, inputs, outputs)
     elif layer.kind == GROUPNORM:
-        scales, biases, kept = at(x, layer.weights_at), at(x, layer.biases_at), at(values, begin + layer.kept_at)
-        norm.groupnorm_forward(row, finish, scales, biases, kept, inputs, other, outputs)
+        scales = at(x, layer.weights_at)
+        biases = at(x, layer.biases_at)
+        cache = at(values, begin + layer.cache_at)
+        norm.groupnorm_forward(row, finish, scales, biases, cache, inputs, shortcut, outputs)
     elif layer.kind == SUM:
-        residual.sum_forward(row, finish, inputs, other, outputs)
+        residual.sum_forward(row, finish, inputs, shortcut, outputs)
     else:
         residual.relu_forward(layer.height * layer.width * layer.channels, inputs, outputs)
 
@@ -266,99 +281,128 @@ def forward_group(row, x, begin, values):
 
 
 @kernel
-def backward(table, x, gradient, is_first, count, batch, work):
-    """Add this chunk's part to `gradient`. The gradients of the last layer's outputs have been computed before."""
+def backward(table, x, gradient, is_first, count, batch, workspace):
+    """Backpropagate from the gradients of the logits, and add this micro-batch's contribution to `gradient`."""
     for index in range(table.size - 1, -1, -1):
-        row = row_of(table, index)
+        row = row_address(table, index)
         layer = fields(row)
         if layer.kind == BATCHNORM:
-            backward_batchnorm(row, x, gradient, count, batch, work)
+            backward_batchnorm(row, x, gradient, count, batch, workspace)
         elif layer.kind == DENSE:
-            backward_dense(row, x, gradient, is_first, -(-count // LANES), work)
+            backward_dense(row, x, gradient, is_first, -(-count // LANES), workspace)
         elif layer.kind == CONV:
-            backward_conv(row, gradient, -(-count // LANES), work)
+            backward_conv(row, gradient, -(-count // LANES), workspace)
         for group in range(-(-count // LANES)):
-            begin = group * work.values.shape[1]
+            begin = group * workspace.values.shape[1]
             if layer.adds and layer.needs_other_grads:
-                other, grads = at(work.values, begin + layer.other_at), at(work.values, begin + layer.output_grads_at)
-                other_grads = at(work.values, begin + layer.other_grads_at)
-                residual.shortcut_backward(row, layer.other_start, layer.other_finish, other, grads, other_grads)
+                shortcut = at(workspace.values, begin + layer.other_at)
+                grads = at(workspace.values, begin + layer.output_grads_at)
+                shortcut_grads = at(workspace.values, begin + layer.other_grads_at)
+                residual.shortcut_backward(row, layer.other_start, layer.other_finish, shortcut, grads, shortcut_grads)
             if layer.kind > CONV and layer.kind != BATCHNORM:
-                backward_group(row, x, gradient, begin, work.values)
+                backward_group(row, x, gradient, begin, workspace.values)
 
 
 @kernel
-def backward_dense(row, x, gradient, is_first, groups, work):
-    """A dense layer's gradient if it learns, and the gradients of its input if an earlier layer does."""
+def backward_dense(row, x, gradient, is_first, groups, workspace):
+    """Backpropagate through a dense layer, computing only the gradients that trainable layers need."""
     layer = fields(row)
-    values, gap = work.values, work.values.shape[1]
+    values = workspace.values
+    group_stride = workspace.values.shape[1]
     inputs, input_grads = at(values, layer.input_at), at(values, layer.input_grads_at)
     output_grads = at(values, layer.output_grads_at)
     if layer.needs_gradient:
         weight_gradient, bias_gradient = at(gradient, layer.weights_at), at(gradient, layer.biases_at)
         dense.dense_gradient(
-            row, is_first, groups, gap, inputs, output_grads, weight_gradient, bias_gradient, at(work.scratch, 0)
+            row,
+            is_first,
+            groups,
+            group_stride,
+            inputs,
+            output_grads,
+            weight_gradient,
+            bias_gradient,
+            at(workspace.scratch, 0),
         )
     if layer.needs_input_grads:
         weights = at(x, layer.weights_at)
-        dense.dense_backward(row, layer.start, layer.finish, groups, gap, weights, output_grads, inputs, input_grads)
+        dense.dense_backward(
+            row, layer.start, layer.finish, groups, group_stride, weights, output_grads, inputs, input_grads
+        )
 
 
 @kernel
-def backward_conv(row, gradient, groups, work):
-    """`backward_dense` for a convolution."""
+def backward_conv(row, gradient, groups, workspace):
+    """Backpropagate through a convolution, computing only the gradients that trainable layers need."""
     layer = fields(row)
-    values, gap, scratch = work.values, work.values.shape[1], at(work.scratch, 0)
+    values = workspace.values
+    group_stride = workspace.values.shape[1]
+    scratch = at(workspace.scratch, 0)
     inputs, input_grads = at(values, layer.input_at), at(values, layer.input_grads_at)
     output_grads = at(values, layer.output_grads_at)
-    m, turned = layer.winograd, at(work.prepared, layer.prepared_at)
+    m = layer.winograd
+    flipped = at(workspace.prepared, layer.prepared_at)
     if layer.needs_gradient:
         weight_gradient, bias_gradient = at(gradient, layer.weights_at), at(gradient, layer.biases_at)
         if m:
-            winograd_gradient(row, groups, gap, inputs, output_grads, weight_gradient, bias_gradient, scratch)
+            winograd_gradient(row, groups, group_stride, inputs, output_grads, weight_gradient, bias_gradient, scratch)
         else:
-            conv.conv_gradient(row, groups, gap, inputs, output_grads, weight_gradient, bias_gradient, scratch)
+            conv.conv_gradient(row, groups, group_stride, inputs, output_grads, weight_gradient, bias_gradient, scratch)
     if not layer.needs_input_grads:
         return
     if m:
-        before = layer.kernel**2 + (m + layer.kernel - 1) ** 2  # the turned weights, and those for the forward pass
-        transformed = ahead(turned, before * layer.channels * layer.out_channels)
+        skipped_taps = layer.kernel**2 + (m + layer.kernel - 1) ** 2  # skip the flipped and the forward weights
+        transformed = ahead(flipped, skipped_taps * layer.channels * layer.out_channels)
         winograd_backward(
-            row, layer.start, layer.finish, groups, gap, transformed, output_grads, inputs, input_grads, scratch
+            row,
+            layer.start,
+            layer.finish,
+            groups,
+            group_stride,
+            transformed,
+            output_grads,
+            inputs,
+            input_grads,
+            scratch,
         )
     else:
-        conv.conv_backward(row, layer.start, layer.finish, groups, gap, turned, output_grads, inputs, input_grads)
+        conv.conv_backward(
+            row, layer.start, layer.finish, groups, group_stride, flipped, output_grads, inputs, input_grads
+        )
 
 
 @kernel
-def backward_batchnorm(row, x, gradient, count, batch, work):
-    """`backward_dense` for a batch normalisation. The chunk is this thread's whole part of the batch."""
+def backward_batchnorm(row, x, gradient, count, batch, workspace):
+    """Backpropagate through a batch normalisation, on all of this thread's samples at once."""
     layer = fields(row)
     if not layer.needs_gradient and not layer.needs_input_grads:
         return
-    values, gap, sums = work.values, work.values.shape[1], at(work.sums, 0)
+    values = workspace.values
+    group_stride = workspace.values.shape[1]
+    sums = at(workspace.sums, 0)
     groups = -(-count // LANES)
-    inputs, kept = at(values, layer.input_at), at(work.prepared, layer.prepared_at)
+    inputs, cache = at(values, layer.input_at), at(workspace.prepared, layer.prepared_at)
     output_grads = at(values, layer.output_grads_at)
-    norm.batchnorm_grads(row, groups, gap, kept, inputs, output_grads, sums)
-    team.add_up(work.sums, 2 * layer.channels, work)
-    if layer.needs_gradient and work.me == 0:
+    norm.batchnorm_grads(row, groups, group_stride, cache, inputs, output_grads, sums)
+    team.all_reduce(workspace.sums, 2 * layer.channels, workspace)
+    if layer.needs_gradient and workspace.rank == 0:
         for c in range(layer.channels):
-            r, d = kept[norm.R * layer.channels + c], kept[norm.D * layer.channels + c]
+            r, d = cache[norm.R * layer.channels + c], cache[norm.D * layer.channels + c]
             gradient[layer.weights_at + c] += r * sums[layer.channels + c] + d * sums[c]
             gradient[layer.biases_at + c] += sums[c]
     if layer.keeps_statistics:  # these are constants, so they have no part in the gradients
-        work.sums[: 2 * layer.channels] = 0
+        workspace.sums[: 2 * layer.channels] = 0
     if layer.needs_input_grads:
         norm.batchnorm_backward(
-            row, layer.start, layer.finish, groups, gap, batch, at(work.live, 0), at(x, layer.weights_at), kept,
+            row, layer.start, layer.finish, groups, group_stride, batch,
+            at(workspace.lane_mask, 0), at(x, layer.weights_at), cache,
             sums, inputs, output_grads, at(values, layer.input_grads_at),
         )  # fmt: skip
 
 
 @kernel
 def backward_group(row, x, gradient, begin, values):
-    """`backward_dense` for any other layer, for one group of samples."""
+    """Backpropagate through a pooling, group normalisation, sum or ReLU layer, for one group of 16 samples."""
     layer = fields(row)
     inputs, outputs = at(values, begin + layer.input_at), at(values, begin + layer.output_at)
     grads, input_grads = at(values, begin + layer.output_grads_at), at(values, begin + layer.input_grads_at)
@@ -366,7 +410,7 @@ def backward_group(row, x, gradient, begin, values):
         if layer.needs_gradient or layer.needs_input_grads:
             norm.groupnorm_backward(
                 row, layer.start, layer.finish, layer.needs_input_grads, at(x, layer.weights_at),
-                at(values, begin + layer.kept_at), inputs, grads, input_grads,
+                at(values, begin + layer.cache_at), inputs, grads, input_grads,
                 at(gradient, layer.weights_at), at(gradient, layer.biases_at),
             )  # fmt: skip
             if not layer.needs_gradient:

@@ -25,13 +25,13 @@ define void @probe(<16 x float>* %p, <16 x float>* %q) {
 
 
 def assembly(code: str, machine: llvm.TargetMachine | None = None) -> str:
-    """The assembly of some LLVM code, by default for the CPU that Numba compiles for."""
+    """Return the assembly of some LLVM code, by default for the CPU that Numba compiles for."""
     machine = machine or cpu_target.target_context.codegen()._tm
     return machine.emit_assembly(llvm.parse_assembly(code))
 
 
 def registers(text: str) -> tuple[int, int, bool]:
-    """(float32 per register, registers, whether there is a fused multiply-add), from the assembly of `_PROBE`."""
+    """Return (floats per register, number of registers, has FMA), parsed from the assembly of `_PROBE`."""
     if "zmm" in text:
         return 16, 32, True
     if "ymm" in text:

@@ -1,9 +1,9 @@
 """Synchronises the threads that compute the gradient of one batch together.
 
-Every thread runs the same kernels on its own workspace, whose `me` and `size` say which groups of samples are its part.
-Where a thread needs results of others, all wait at a barrier. The wait spins, because it is shorter than waking a
-thread would take, but yields the core now and then on a busy machine. Sums over threads are taken in the order of the
-threads, so that a team of the same size gets the same bits.
+These threads are called a team. Each runs the same kernels on its own workspace, whose `rank` and `size` determine its
+part of the batch. When a thread needs the others' results, all wait at a barrier. They spin, because the wait is
+shorter than waking a thread would take, but yield the core periodically in case the machine is busy. Sums over threads
+are taken in a fixed order, so results are bit-identical for a given team size.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from gossip.kernels.compiling import kernel
 from gossip.kernels.lanes import LANES, address
 from gossip.platforms.limits import YIELD_FUNCTION
 
-ARRIVED, GENERATION, STARTED, PARKED = (8 * index for index in range(4))  # places in `flags`, a cache line apart
-TEAM_MAX = 64  # threads; from PARKED on `flags` has a number for each
-SPINS = 20_000  # of a thread that waits for the next step, about 100 us, before it sleeps
-SPINS_AT_ONCE = 500  # of a thread at a barrier, before it offers its core to others
+ARRIVED, GENERATION, STARTED, PARKED = (8 * index for index in range(4))  # indices into `flags`, a cache line apart
+TEAM_MAX = 64  # maximum number of threads; each has a flag at PARKED + its rank
+SPINS_BEFORE_SLEEP = 20_000  # spins (about 100 us) in waiting for the next step before a thread sleeps
+SPINS_BEFORE_YIELD = 500  # spins at a barrier before a thread yields its core
 
-give_way = types.ExternalFunction(YIELD_FUNCTION, types.int32())
+yield_core = types.ExternalFunction(YIELD_FUNCTION, types.int32())
 
 
 @intrinsic
@@ -38,7 +38,7 @@ def fetch_add(typing_context, array, index, value):
 
 
 @intrinsic
-def fetch(typing_context, array, index):
+def atomic_load(typing_context, array, index):
     """Atomically read array[index]. array: int64."""
 
     def emit(context, builder, signature, args):
@@ -48,7 +48,7 @@ def fetch(typing_context, array, index):
 
 
 @intrinsic
-def exchange(typing_context, array, index, value):
+def atomic_exchange(typing_context, array, index, value):
     """Atomically array[index] = value; returns the value before. array: int64."""
 
     def emit(context, builder, signature, args):
@@ -58,7 +58,7 @@ def exchange(typing_context, array, index, value):
 
 
 @intrinsic
-def put(typing_context, array, index, value):
+def atomic_store(typing_context, array, index, value):
     """Atomically array[index] = value. array: int64."""
 
     def emit(context, builder, signature, args):
@@ -73,87 +73,94 @@ def pause(typing_context):
     """Tell the CPU that this thread spins."""
 
     def emit(context, builder, signature, args):
-        machine, module, void = platform.machine(), builder.module, ir.VoidType()
+        machine = platform.machine()
+        module = builder.module
+        void = ir.VoidType()
         if machine in ("x86_64", "AMD64"):
-            kind = ir.FunctionType(void, [])
-            builder.call(cgutils.get_or_insert_function(module, kind, "llvm.x86.sse2.pause"), ())
+            function_type = ir.FunctionType(void, [])
+            builder.call(cgutils.get_or_insert_function(module, function_type, "llvm.x86.sse2.pause"), ())
         elif machine in ("aarch64", "arm64"):
-            number = ir.IntType(32)
-            kind = ir.FunctionType(void, [number])
-            builder.call(cgutils.get_or_insert_function(module, kind, "llvm.aarch64.hint"), (number(1),))  # yield
+            int32 = ir.IntType(32)
+            function_type = ir.FunctionType(void, [int32])
+            builder.call(
+                cgutils.get_or_insert_function(module, function_type, "llvm.aarch64.hint"), (int32(1),)
+            )  # yield
         return context.get_dummy_value()
 
     return types.void(), emit
 
 
 @kernel
-def barrier(work):
+def barrier(workspace):
     """Wait until all threads of the team are here."""
-    if work.size == 1:
+    if workspace.size == 1:
         return
-    turn = fetch(work.flags, GENERATION)
-    if fetch_add(work.flags, ARRIVED, 1) == work.size - 1:
-        put(work.flags, ARRIVED, 0)
-        fetch_add(work.flags, GENERATION, 1)
+    generation = atomic_load(workspace.flags, GENERATION)
+    if fetch_add(workspace.flags, ARRIVED, 1) == workspace.size - 1:
+        atomic_store(workspace.flags, ARRIVED, 0)
+        fetch_add(workspace.flags, GENERATION, 1)
         return
     spins = 0
-    while fetch(work.flags, GENERATION) == turn:
+    while atomic_load(workspace.flags, GENERATION) == generation:
         pause()
         spins += 1
-        if spins % SPINS_AT_ONCE == 0:
-            give_way()
+        if spins % SPINS_BEFORE_YIELD == 0:
+            yield_core()
 
 
 @kernel
-def share(count, work):
-    """(first, end) of this thread's part of `count` samples: whole groups of 16."""
+def sample_range(count, workspace):
+    """Return (first, end), this thread's part of `count` samples, aligned to groups of 16."""
     groups = -(-count // LANES)
-    first, end = groups * work.me // work.size * LANES, groups * (work.me + 1) // work.size * LANES
+    first, end = (
+        groups * workspace.rank // workspace.size * LANES,
+        groups * (workspace.rank + 1) // workspace.size * LANES,
+    )
     return min(first, count), min(end, count)
 
 
 @kernel
-def add_up(sums, count, work):
+def all_reduce(sums, count, workspace):
     """Replace sums[:count] by their sum over all threads, in every thread. sums: float64."""
-    if work.size == 1:
+    if workspace.size == 1:
         return
     for i in range(count):
-        work.board[work.me, i] = sums[i]
-    barrier(work)
+        workspace.partial_sums[workspace.rank, i] = sums[i]
+    barrier(workspace)
     for i in range(count):
         total = 0.0
-        for thread in range(work.size):
-            total += work.board[thread, i]
+        for thread in range(workspace.size):
+            total += workspace.partial_sums[thread, i]
         sums[i] = total
-    barrier(work)
+    barrier(workspace)
 
 
 @kernel
-def gather_gradients(total, others, work):
-    """total += the other threads' gradients; each thread adds its part of the vector. others: float32[size - 1, n]."""
-    barrier(work)
-    first, end = total.size * work.me // work.size, total.size * (work.me + 1) // work.size
-    for thread in range(work.size - 1):
-        part, sum_part = others[thread, first:end], total[first:end]
+def gather_gradients(total, helper_gradients, workspace):
+    """Add the helpers' gradients, float32[size - 1, n], to `total`. Each thread sums one part of the vector."""
+    barrier(workspace)
+    first, end = total.size * workspace.rank // workspace.size, total.size * (workspace.rank + 1) // workspace.size
+    for thread in range(workspace.size - 1):
+        part, sum_part = helper_gradients[thread, first:end], total[first:end]
         for i in range(part.size):
             sum_part[i] += part[i]
-    barrier(work)
+    barrier(workspace)
 
 
 @kernel
-def started(flags, seen):
-    """Spin until a step after number `seen` has begun; False if none has after SPINS."""
-    for _ in range(SPINS):
-        if fetch(flags, STARTED) != seen:
+def started(flags, last_step):
+    """Spin until a step after `last_step` begins, and return True. Return False after SPINS_BEFORE_SLEEP spins."""
+    for _ in range(SPINS_BEFORE_SLEEP):
+        if atomic_load(flags, STARTED) != last_step:
             return True
         pause()
     return False
 
 
 @kernel
-def has_started(flags, seen):
-    """Whether a step after number `seen` has begun."""
-    return fetch(flags, STARTED) != seen
+def has_started(flags, last_step):
+    """Return whether a step after number `last_step` has begun."""
+    return atomic_load(flags, STARTED) != last_step
 
 
 @kernel
@@ -163,13 +170,13 @@ def start(flags):
 
 
 @kernel
-def park(flags, me, seen):
-    """Announce that this thread is about to sleep. False if it must not: a step has begun, and nobody would wake it."""
-    exchange(flags, PARKED + me, 1)
-    return fetch(flags, STARTED) == seen or exchange(flags, PARKED + me, 0) == 0
+def park(flags, rank, last_step):
+    """Mark this thread as about to sleep. Return False if a step has begun, so that nobody would wake it."""
+    atomic_exchange(flags, PARKED + rank, 1)
+    return atomic_load(flags, STARTED) == last_step or atomic_exchange(flags, PARKED + rank, 0) == 0
 
 
 @kernel
-def wake(flags, other):
-    """Whether that thread sleeps, or is about to, so that it has to be woken. True only once per sleep."""
-    return exchange(flags, PARKED + other, 0) == 1
+def wake(flags, rank):
+    """Clear a thread's sleep flag, and return whether the caller has to wake it. This is True once per sleep."""
+    return atomic_exchange(flags, PARKED + rank, 0) == 1

@@ -47,8 +47,8 @@ _G5 = (
 _A5 = ((1, 1, 1, 1, 1, 0), (0, 1, -1, 2, -2, 1))
 
 
-def _sandwich(matrix):
-    """An intrinsic that computes target = matrix source matrix^T on vectors.
+def _make_transform(matrix):
+    """Return an intrinsic that computes target = matrix source matrix^T on vectors.
 
     f(source, row, column, row_first, row_end, column_first, column_end, target, target_row, target_column)
     row, column, target_row, target_column: distances of neighbours, in numbers. Elements outside the given rows and
@@ -66,7 +66,7 @@ def _sandwich(matrix):
                 args
             )
             count = len(matrix[0])
-            nothing = cgutils.global_constant(builder, "zeros", ir.Constant(VECTOR, None))
+            zero_vector = cgutils.global_constant(builder, "zeros", ir.Constant(VECTOR, None))
 
             def constant(number):
                 return ir.Constant(row.type, number)
@@ -85,8 +85,8 @@ def _sandwich(matrix):
             for j in range(count):
                 vectors = []
                 for i in range(count):
-                    is_there = builder.and_(rows[i], columns[j])
-                    pointer = builder.select(is_there, address(source, i, j, row, column), nothing)
+                    is_inside = builder.and_(rows[i], columns[j])
+                    pointer = builder.select(is_inside, address(source, i, j, row, column), zero_vector)
                     vectors.append(builder.load(pointer, align=4))
                 by_column.append(_apply(builder, matrix, vectors))
             for i in range(len(matrix)):
@@ -101,12 +101,12 @@ def _sandwich(matrix):
 
 
 def _apply(builder, matrix, vectors):
-    """matrix times vectors. Rows that differ only in signs share their sums: s + d and s - d."""
+    """Emit matrix @ vectors. Two rows that differ only in signs share their partial sums, as s + d and s - d."""
     result = {}
     for index, row in enumerate(matrix):
         if index in result:
             continue
-        twin = next(
+        paired_row = next(
             (
                 other
                 for other in range(index + 1, len(matrix))
@@ -114,14 +114,14 @@ def _apply(builder, matrix, vectors):
             ),
             None,
         )
-        if twin is None:
+        if paired_row is None:
             result[index] = _sum(builder, row, vectors)
             continue
-        pairs = list(zip(row, matrix[twin], strict=True))
+        pairs = list(zip(row, matrix[paired_row], strict=True))
         same = _sum(builder, [a if a == b else 0 for a, b in pairs], vectors)
         different = _sum(builder, [a if a != b else 0 for a, b in pairs], vectors)
         result[index] = builder.fadd(same, different)
-        result[twin] = builder.fsub(same, different)
+        result[paired_row] = builder.fsub(same, different)
     return [result[index] for index in range(len(matrix))]
 
 
@@ -144,13 +144,20 @@ def _constant(builder, factor):
     return splat_number(builder, ir.Constant(ir.FloatType(), float(np.float32(factor))))
 
 
-def _turned(matrix):
+def _transposed(matrix):
     return tuple(zip(*matrix, strict=True))
 
 
-patch2, patch4 = _sandwich(_B2), _sandwich(_B4)
-weights2, weights4 = _sandwich(_G2), _sandwich(_G4)
-pixels2, pixels4 = _sandwich(_A2), _sandwich(_A4)
-grads2, grads4 = _sandwich(_turned(_A2)), _sandwich(_turned(_A4))
-gradient2, gradient4 = _sandwich(_turned(_G2)), _sandwich(_turned(_G4))
-weights5, pixels5, grads5, gradient5 = (_sandwich(each) for each in (_G5, _A5, _turned(_A5), _turned(_G5)))
+patch2 = _make_transform(_B2)
+patch4 = _make_transform(_B4)
+weights2 = _make_transform(_G2)
+weights4 = _make_transform(_G4)
+pixels2 = _make_transform(_A2)
+pixels4 = _make_transform(_A4)
+grads2 = _make_transform(_transposed(_A2))
+grads4 = _make_transform(_transposed(_A4))
+gradient2 = _make_transform(_transposed(_G2))
+gradient4 = _make_transform(_transposed(_G4))
+weights5, pixels5, grads5, gradient5 = (
+    _make_transform(matrix) for matrix in (_G5, _A5, _transposed(_A5), _transposed(_G5))
+)

@@ -1,14 +1,14 @@
 """Parses a model from a chain of short texts: "conv 6 5x5", "relu", "maxpool 2", "dense classes".
 
-Knows the grammar, and the shapes and number of parameters of every layer. Says what to change when a chain does not fit
-together. Does not know arrays: `gossip.models.model` gives the chain its numbers.
+This module infers each layer's shapes and parameter count, and explains what to change if layers do not fit together.
+It allocates no arrays; `gossip.models.model` does that.
 
     dense N | dense classes    every input to every output; an image is flattened on the way in
     conv N KxK [same] [stride S] [nobias]
                                N filters of K by K pixels; `same` keeps height and width (divided by the stride)
     maxpool K | avgpool K      the largest, or the mean, of every K by K pixels
     avgpool all                the mean of the whole image, channel by channel
-    batchnorm | groupnorm P    normalised over the batch, or per sample in P parts of the channels
+    batchnorm | groupnorm P    normalised over the batch, or per sample in P groups of channels
     relu                       negative values become 0
     mark NAME                  remember this layer's input under a name
     add NAME                   add what was remembered (a residual connection). Of a larger image every second (third,
@@ -30,9 +30,9 @@ Shape = tuple[int, int, int]  # height, width, channels
 Kind = Literal["dense", "conv", "maxpool", "avgpool", "batchnorm", "groupnorm", "relu", "mark", "add"]
 
 PARAMETERS_MAX = 2**31
-# Outputs of all layers for one sample. The kernels hold those of 32 samples at least, 2 GiB at this limit, and their
-# gradients; execution_plan.py refuses what takes more than 8 GiB. So no swarm's spec can use up a joining node's
-# memory.
+# Maximum number of activations per sample, over all layers. The kernels hold the activations of at least 32 samples (2
+# GiB at this limit) and their gradients, and execution_plan.py refuses more than 8 GiB. An untrusted swarm's experiment
+# therefore cannot exhaust a newcomer's memory.
 VALUES_MAX = 2**24
 
 NAME = "[a-z][a-z0-9_]{0,31}"
@@ -60,13 +60,13 @@ class Layer:
     kind: Kind
     input: Shape
     output: Shape
-    kernel: int = 1  # conv and pools: rows, and as many columns
-    padding: int = 0  # conv: zero pixels around the image; add: channels before the first one added to
-    stride: int = 1  # conv: pixels from one patch to the next; add: of the marked image
+    kernel: int = 1  # conv and pools: side of the square window
+    padding: int = 0  # conv: zero pixels around the image; add: channel offset of the shortcut
+    stride: int = 1  # conv: the stride; add: subsampling factor of the shortcut
     has_bias: bool = True
-    parts: int = 0  # groupnorm: into so many the channels are divided
-    name: str = ""  # mark and add
-    other: Shape = (0, 0, 0)  # add: what was marked
+    parts: int = 0  # groupnorm: number of channel groups
+    name: str = ""  # mark and add: name of the shortcut
+    other: Shape = (0, 0, 0)  # add: shape of the shortcut
 
     @property
     def is_norm(self) -> bool:
@@ -87,7 +87,7 @@ class Layer:
 
     @property
     def products(self) -> int:
-        """Multiplications in one sample's forward pass; 0 for layers with few."""
+        """The multiplications in one sample's forward pass. Only dense layers and convolutions are counted."""
         height, width, _ = self.output
         return height * width * self.weights if self.kind in ("dense", "conv") else 0
 
@@ -102,28 +102,36 @@ class Layer:
 
 
 def size(shape: Shape) -> int:
-    """Number of values in a tensor of this shape."""
+    """Return the number of values in a tensor of this shape."""
     height, width, channels = shape
     return height * width * channels
 
 
 def preset_layers(name: str) -> tuple[str, ...]:
-    """The layer texts of a named model. Raises SpecError."""
+    """Return the layer descriptions of a preset. Raises SpecError if the name is unknown."""
     try:
         return PRESETS[name]
     except KeyError:
-        raise SpecError(f"no preset {name!r}; {_nearest(name, PRESETS)}") from None
+        raise SpecError(f"no preset {name!r}; {_suggest_name(name, PRESETS)}") from None
 
 
 def resolve_layers(texts: tuple[str, ...] | list[str], input_shape: Shape, classes: int) -> tuple[Layer, ...]:
-    """Parse the texts and carry the shape through them; the last must be dense with `classes` outputs.
+    """Parse layer descriptions and infer their shapes.
 
-    Raises SpecError: which layer, the shape it gets, and what would fit.
+    Args:
+        texts: One description for each layer. The last must be a dense layer with `classes` outputs.
+        input_shape: The height, width and channels of a sample.
+        classes: The number of classes.
+
+    Raises:
+        SpecError: If a layer is invalid. The message names the layer, its input shape and a fix.
     """
     if not texts:
         raise SpecError(f'no layers; the shortest model is ["dense {classes}"]')
     layers: list[Layer] = []
-    parameters, values, shape = 0, size(input_shape), input_shape
+    parameters = 0
+    values = size(input_shape)
+    shape = input_shape
     marks: dict[str, Shape] = {}
     for number, text in enumerate(texts, start=1):
         try:
@@ -134,7 +142,7 @@ def resolve_layers(texts: tuple[str, ...] | list[str], input_shape: Shape, class
                 raise SpecError(f"brings the model to {parameters} parameters, more than 2^31; use fewer outputs")
             if values > VALUES_MAX:
                 raise SpecError(
-                    f"gives {_show(layer.output)} and brings the activations of a sample to {values} values, "
+                    f"gives {_format_shape(layer.output)} and brings the activations of a sample to {values} values, "
                     "more than 2^24"
                 )
         except SpecError as error:
@@ -145,18 +153,18 @@ def resolve_layers(texts: tuple[str, ...] | list[str], input_shape: Shape, class
             marks[layer.name] = shape
     if layers[-1].kind != "dense" or shape[2] != classes:
         raise SpecError(
-            f'layer {len(layers)} "{texts[-1]}" is the last and gives {_show(shape)}; '
+            f'layer {len(layers)} "{texts[-1]}" is the last and gives {_format_shape(shape)}; '
             f'expected "dense {classes}" at the end, one output per class'
         )
     return tuple(layers)
 
 
 def _parse(text: str, shape: Shape, classes: int, marks: Mapping[str, Shape]) -> Layer:
-    """One layer fed with `shape`. The error does not name the layer: the caller knows its number."""
+    """Parse one layer whose input has `shape`. The caller adds the layer's number to any error."""
     words = text.split()
     kind = words[0] if words else ""
     if kind not in GRAMMAR:
-        raise SpecError(f"unknown layer; {_nearest(kind, GRAMMAR)}")
+        raise SpecError(f"unknown layer; {_suggest_name(kind, GRAMMAR)}")
     pattern, example = GRAMMAR[kind]
     match = pattern.fullmatch(" ".join(words))
     if match is None:
@@ -186,34 +194,35 @@ def _parse(text: str, shape: Shape, classes: int, marks: Mapping[str, Shape]) ->
 
 def _conv(text: str, filters: int, kernel: int, same: bool, stride: int, has_bias: bool, shape: Shape) -> Layer:
     height, width, _ = shape
-    if kernel > (largest := min(height, width)):
-        raise SpecError(f"its kernel exceeds its input {_show(shape)}; use at most {largest}x{largest}")
+    largest = min(height, width)
+    if kernel > largest:
+        raise SpecError(f"its kernel exceeds its input {_format_shape(shape)}; use at most {largest}x{largest}")
     if same and kernel % 2 == 0:
         raise SpecError(f'"same" needs an odd kernel; use {kernel - 1}x{kernel - 1} or {kernel + 1}x{kernel + 1}')
     padding = kernel // 2 if same else 0
-    shrunk = kernel - 2 * padding
-    output = ((height - shrunk) // stride + 1, (width - shrunk) // stride + 1, filters)
+    effective_kernel = kernel - 2 * padding
+    output = ((height - effective_kernel) // stride + 1, (width - effective_kernel) // stride + 1, filters)
     return Layer(text, "conv", shape, output, kernel, padding, stride, has_bias)
 
 
 def _groupnorm(text: str, parts: int, shape: Shape) -> Layer:
     channels = shape[2]
     if channels % parts:
-        fitting = [count for count in range(1, channels + 1) if channels % count == 0]
-        raise SpecError(f"does not divide {channels} channels; these do: {', '.join(map(str, fitting))}")
+        divisors = [count for count in range(1, channels + 1) if channels % count == 0]
+        raise SpecError(f"does not divide {channels} channels; these do: {', '.join(map(str, divisors))}")
     return Layer(text, "groupnorm", shape, shape, parts=parts)
 
 
 def _add(text: str, name: str, shape: Shape, marks: Mapping[str, Shape]) -> Layer:
     if name not in marks:
-        known = f"marked before it: {', '.join(marks)}" if marks else f'put "mark {name}" before it'
-        raise SpecError(f"adds what no layer before it has marked; {known}")
+        hint = f"marked before it: {', '.join(marks)}" if marks else f'put "mark {name}" before it'
+        raise SpecError(f"adds what no layer before it has marked; {hint}")
     (height, width, channels), other = shape, marks[name]
     stride = -(-other[0] // height)
     fits = (-(-other[0] // stride), -(-other[1] // stride)) == (height, width)
     if not fits or other[2] > channels or (channels - other[2]) % 2:
         raise SpecError(
-            f"cannot add {_show(other)} to {_show(shape)}; the marked output may be 1, 2, 3 ... times "
+            f"cannot add {_format_shape(other)} to {_format_shape(shape)}; the marked output may be 1, 2, 3 ... times "
             "as high and wide, with the same number of channels or an even number fewer"
         )
     return Layer(text, "add", shape, shape, padding=(channels - other[2]) // 2, stride=stride, name=name, other=other)
@@ -222,33 +231,33 @@ def _add(text: str, name: str, shape: Shape, marks: Mapping[str, Shape]) -> Laye
 def _pool(text: str, kind: Kind, kernel: int, shape: Shape) -> Layer:
     height, width, channels = shape
     if height % kernel or width % kernel:
-        fitting = [k for k in range(1, min(height, width) + 1) if height % k == width % k == 0]
-        raise SpecError(f"does not divide its input {_show(shape)}; these do: {', '.join(map(str, fitting))}")
+        divisors = [k for k in range(1, min(height, width) + 1) if height % k == width % k == 0]
+        raise SpecError(f"does not divide its input {_format_shape(shape)}; these do: {', '.join(map(str, divisors))}")
     return Layer(text, kind, shape, (height // kernel, width // kernel, channels), kernel)
 
 
 def _global_pool(text: str, shape: Shape) -> Layer:
     height, width, channels = shape
     if height != width:
-        raise SpecError(f'needs a square image, but gets {_show(shape)}; use "avgpool K" and "dense N"')
+        raise SpecError(f'needs a square image, but gets {_format_shape(shape)}; use "avgpool K" and "dense N"')
     return Layer(text, "avgpool", shape, (1, 1, channels), height)
 
 
-def _refuse_image_layer_after_dense(text: str, before: list[Layer]) -> None:
+def _refuse_image_layer_after_dense(text: str, previous_layers: list[Layer]) -> None:
     if not text.lstrip().startswith(("conv", "maxpool", "avgpool")):
         return
-    for number, earlier in enumerate(before, start=1):
-        if earlier.kind == "dense":
+    for number, layer in enumerate(previous_layers, start=1):
+        if layer.kind == "dense":
             raise SpecError(
-                f'needs an image, but layer {number} "{earlier.text}" has flattened it '
-                f"to {_show(earlier.output)}; move it before layer {number}"
+                f'needs an image, but layer {number} "{layer.text}" has flattened it '
+                f"to {_format_shape(layer.output)}; move it before layer {number}"
             )
 
 
-def _show(shape: Shape) -> str:
+def _format_shape(shape: Shape) -> str:
     return "x".join(map(str, shape))
 
 
-def _nearest(name: str, known: Iterable[str]) -> str:
-    near = difflib.get_close_matches(name, known, n=1, cutoff=0.5)
-    return f"did you mean {near[0]}?" if near else f"known: {', '.join(known)}"
+def _suggest_name(name: str, valid_names: Iterable[str]) -> str:
+    matches = difflib.get_close_matches(name, valid_names, n=1, cutoff=0.5)
+    return f"did you mean {matches[0]}?" if matches else f"known: {', '.join(valid_names)}"

@@ -3,9 +3,9 @@
 Initialises, trains and evaluates such a vector. Keeps no parameters, only the layer table and a workspace for a few
 groups of samples. Because of the workspace only one thread at a time may call a Model: build one per thread.
 
-The vectors x and gradient are float32[n], n >= dim, C-contiguous. Numbers beyond dim are the caller's padding: they
-stay 0 if they were 0. Images are [n, height, width, channels]: uint8 pixels, or float32 features, of which 1.0 is
-as much as a pixel of 255. Labels are uint16[n].
+The vectors `x` and `gradient` are C-contiguous float32[n] with n >= dim. Values beyond dim are the caller's padding,
+and stay 0 if they were 0. Images are [n, height, width, channels], either uint8 pixels or float32 features. A feature
+of 1.0 corresponds to a pixel of 255. Labels are uint16[n].
 """
 
 from __future__ import annotations
@@ -21,30 +21,29 @@ from gossip.errors import InvariantError
 from gossip.kernels import optimizer, step, team
 from gossip.kernels.compiling import link
 from gossip.kernels.lanes import LANES
-from gossip.models.diagnosis import first_broken
+from gossip.models.diagnosis import describe_faulty_layer
 from gossip.models.execution_plan import plan
 from gossip.models.interface import Evaluation
 from gossip.models.layers import Layer
 from gossip.models.layout import Slot, layout_of, named_parameters
 from gossip.models.team import Team
-from gossip.models.winograd_accuracy import at_most
+from gossip.models.winograd_accuracy import winograd_up_to
 from gossip.models.workspace import workspaces
 
-# Multiplications in the shortest step that several threads share; it takes about 0.3 ms. In a shorter one their
-# barriers, and a gradient for each thread, cost as much as they save (python analysis/bench/trainer.py --threads 1 2
-# compares).
-SHARED_PRODUCTS = 40_000_000
+# A step uses several threads only above this many multiplications, which take about 0.3 ms. In a shorter step, barriers
+# and per-thread gradients cost as much as they save (python analysis/bench/trainer.py --threads 1 2).
+MULTITHREAD_PRODUCTS_MIN = 40_000_000
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Model:
-    """Built by `build_model`."""
+    """A network that computes losses, gradients and predictions for a parameter vector. See `build_model`."""
 
     layers: tuple[Layer, ...]
     layout: Mapping[str, Slot]
     dim: int
     segments: np.ndarray  # optimizer.SEGMENT rows: which parts of a vector are learnt, and which are running statistics
-    smoothing: float  # of the labels
+    smoothing: float  # label smoothing
     batch: float  # samples in the largest batch; inf for any number
     _indices: np.ndarray  # int64: 0, 1, 2 ...
     start: Mapping[str, np.ndarray] | None  # initial parameters that are not random; None if they are unknown here
@@ -52,16 +51,15 @@ class Model:
     _scale: np.ndarray  # for pixels
     _feature_scale: np.ndarray
     _shift: np.ndarray
-    _works: tuple[step.Workspace, ...]  # one per thread
+    _workspaces: tuple[step.Workspace, ...]  # one per thread
     _single_workspace: step.Workspace  # the first one, for a thread that computes alone
     _team: Team
-    _products: int  # of one sample's forward pass
+    _products: int  # multiplications in one sample's forward pass
 
     def init(self, seed: int) -> np.ndarray:
-        """float32[dim]: weights normal with variance 2 / inputs (He et al. 2015), biases 0.
+        """Return initial parameters, float32[dim], with He initialisation (He et al. 2015) and zero biases.
 
-        Weights and running variances of a normalisation are 1, so that at first it changes nothing. Parameters in
-        `start` are taken from there.
+        A normalisation's weights and running variances are 1. Parameters that are in `start` are copied from there.
         """
         generator = np.random.default_rng(seed)
         x = np.zeros(self.dim, np.float32)
@@ -81,10 +79,16 @@ class Model:
         return self.start is not None
 
     def loss_and_grad(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray) -> float:
-        """The mean cross-entropy of these samples. Overwrites `gradient` with d loss / dx.
+        """Return the mean cross-entropy of a batch, and compute its gradient. Releases the GIL.
 
-        For running statistics `gradient` is their difference from the statistics of these samples. A model with batch
-        normalisation takes at most the batch that it was built for: raises InvariantError. Releases the GIL.
+        Args:
+            x: The parameters.
+            images: The batch's inputs.
+            labels: The batch's classes.
+            gradient: Overwritten with d loss / dx. Running statistics get their difference from the batch's.
+
+        Raises:
+            InvariantError: If the model has batch normalisation and was built for a smaller batch.
         """
         if len(images) > self.batch:
             raise InvariantError(f"a batch of {len(images)} for a model built for {self.batch}")
@@ -93,7 +97,7 @@ class Model:
     def loss_and_grad_renormalised(
         self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray, strength: float = 1.0
     ) -> float:
-        """`loss_and_grad` with batch renormalisation (kernels/norm.py). strength: from 0, none, to 1."""
+        """Run `loss_and_grad` with batch renormalisation (kernels/norm.py), at a `strength` from 0 (off) to 1."""
         self._table["renormalises"] = round(100 * strength)
         try:
             return self.loss_and_grad(x, images, labels, gradient)
@@ -101,7 +105,7 @@ class Model:
             self._table["renormalises"] = 0
 
     def _loss_and_grad(self, x: np.ndarray, gradient: np.ndarray, samples: step.Samples) -> float:
-        threads = self._threads_for(len(samples.picked))
+        threads = self._threads_for(len(samples.indices))
         if threads > 1:
             return self._team.loss_and_grad(x, gradient, samples, self.smoothing, threads)
         return step.loss_and_grad(self._table, x, gradient, samples, self.smoothing, self._single_workspace)
@@ -109,18 +113,18 @@ class Model:
     def loss_and_grad_by_team(
         self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray
     ) -> float:
-        """`loss_and_grad` computed by the team of threads, even if there is only one, and however short the step is."""
+        """Run `loss_and_grad` through the multi-threaded code, even with one thread or a very short step."""
         samples = self._samples(images, labels)
         size = min(self._team.limit, -(-len(images) // LANES))
         return self._team.loss_and_grad(x, gradient, samples, self.smoothing, size)
 
     def use_threads(self, count: int) -> None:
         """Compute with up to `count` threads from the next step on, at most as many as the model was built for."""
-        self._team.limit = max(1, min(count, len(self._works)))
+        self._team.limit = max(1, min(count, len(self._workspaces)))
 
     def _threads_for(self, batch: int) -> int:
-        """Threads for a step: at most one per group of 16 samples, and one alone if the step is short."""
-        return min(self._team.limit, -(-batch // LANES)) if 3 * batch * self._products > SHARED_PRODUCTS else 1
+        """Return the number of threads for a step: at most one per 16 samples, and only one if the step is short."""
+        return min(self._team.limit, -(-batch // LANES)) if 3 * batch * self._products > MULTITHREAD_PRODUCTS_MIN else 1
 
     @property
     def classes(self) -> int:
@@ -128,86 +132,93 @@ class Model:
 
     @property
     def weights(self) -> Mapping[str, slice]:
-        """The weights of each layer that learns, by the layer's place and text."""
-        learnt = [(row["start"], row["end"]) for row in self.segments if row["kind"] == optimizer.TRAINED]
+        """The slice of each trainable layer's weights, by layer name."""
+        trainable = [(row["start"], row["end"]) for row in self.segments if row["kind"] == optimizer.TRAINED]
         return {
             self._name(int(name.partition(".")[0])): slice(slot.start, slot.end)
             for name, slot in self.layout.items()
-            if name.endswith(".weight") and any(start <= slot.start < end for start, end in learnt)
+            if name.endswith(".weight") and any(start <= slot.start < end for start, end in trainable)
         }
 
     @property
     def hidden_weights(self) -> Sequence[Slot]:
-        """The weights of convolutions and dense layers that learn, but for those of the last one."""
-        learnt = {span.start for span in self.weights.values()}
+        """The trainable weights of convolutions and dense layers, except those of the output layer."""
+        trainable = {span.start for span in self.weights.values()}
         matrices = [slot for slot in self.layout.values() if len(slot.shape) > 1]
-        return [slot for slot in matrices[:-1] if slot.start in learnt]
+        return [slot for slot in matrices[:-1] if slot.start in trainable]
 
     @property
     def output_biases(self) -> Slot | None:
         """The biases that are added to the logits, one for each class; None if the last layer with weights has none."""
-        place, layer = [(place, layer) for place, layer in enumerate(self.layers) if layer.weights][-1]
-        slot = self.layout.get(f"{place}.{layer.kind}.bias")
+        index, layer = [(index, layer) for index, layer in enumerate(self.layers) if layer.weights][-1]
+        slot = self.layout.get(f"{index}.{layer.kind}.bias")
         return slot if slot is not None and slot.shape == (self.classes,) else None
 
     @property
     def running_variances(self) -> Sequence[tuple[slice, slice]]:
-        """Of each batch normalisation, where the vector has its running means, and their variances."""
+        """The slices of the running mean and the running variance of each batch normalisation."""
         spans = {name: slice(slot.start, slot.end) for name, slot in self.layout.items() if slot.is_statistic}
         return [(span, spans[f"{name[:-5]}.variance"]) for name, span in spans.items() if name.endswith(".mean")]
 
     def dead_shares(self) -> Mapping[str, float]:
-        """By layer with a ReLU, the share of its channels that were 0 for all of the last samples, 16 at most."""
-        values, found = self._works[0].values[0], {}
+        """Return, for each ReLU layer, the fraction of channels that were 0 on up to 16 of the latest samples."""
+        values = self._workspaces[0].values[0]
+        dead_fractions = {}
         for row in self._table:
             if row["has_relu"]:
-                pixels, channels = row["out_height"] * row["out_width"], row["out_channels"]
+                pixels = row["out_height"] * row["out_width"]
+                channels = row["out_channels"]
                 output = values[row["output_at"] :][: LANES * pixels * channels]
                 is_alive = output.reshape(pixels, channels, LANES).any(axis=(0, 2))
-                found[self._name(row["place"])] = 1.0 - float(is_alive.mean())
-        return found
+                dead_fractions[self._name(row["layer_index"])] = 1.0 - float(is_alive.mean())
+        return dead_fractions
 
-    def _name(self, place: int) -> str:
-        return f'layer {place + 1} "{self.layers[place].text}"'
+    def _name(self, index: int) -> str:
+        return f'layer {index + 1} "{self.layers[index].text}"'
 
     def where_it_broke(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray) -> str:
-        """The first layer that went wrong, and why, if the loss of these samples is not finite; "" if it is."""
-        gradient, work = np.zeros_like(x), self._single_workspace
-        size = work.values.shape[0] * LANES
+        """Describe the first layer that makes the loss of these samples non-finite, or return "" if it is finite."""
+        gradient = np.zeros_like(x)
+        workspace = self._single_workspace
+        size = workspace.values.shape[0] * LANES
         for first in range(0, len(images), size):
             samples = self._samples(images[first : first + size], labels[first : first + size])
-            loss = step.loss_and_grad(self._table, x, gradient, samples, self.smoothing, work)
+            loss = step.loss_and_grad(self._table, x, gradient, samples, self.smoothing, workspace)
             if not math.isfinite(loss):
-                return first_broken(self.layers, self._table, x, work.values, len(samples.picked))
+                return describe_faulty_layer(self.layers, self._table, x, workspace.values, len(samples.indices))
         return ""
 
     def evaluate(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray) -> Evaluation:
-        """Loss, accuracy and predictions of x on these samples, at least one. Allocates 10 bytes per sample."""
+        """Evaluate the parameters `x` on at least one sample. Allocates 10 bytes per sample."""
         predictions = np.empty(len(images), np.uint16)
         samples = self._samples(images, labels)
         loss = step.evaluate(self._table, x, samples, self._single_workspace, predictions)
         return Evaluation(loss / len(images), float(np.mean(predictions == labels)), predictions)
 
     def logits(self, x: np.ndarray, images: np.ndarray) -> np.ndarray:
-        """The outputs for n images, before softmax: float32[n, classes]."""
-        last, values = self._table[-1], self._single_workspace.values
-        size, classes = values.shape[0] * LANES, int(last["out_channels"])
-        found = np.empty((len(images), classes), np.float32)
+        """Return the outputs for n images, before softmax: float32[n, classes]."""
+        last = self._table[-1]
+        values = self._single_workspace.values
+        size = values.shape[0] * LANES
+        classes = int(last["out_channels"])
+        logits = np.empty((len(images), classes), np.float32)
         for first in range(0, len(images), size):
             part = images[first : first + size]
             self.evaluate(x, part, np.zeros(len(part), np.uint16))
             tensor = values[:, last["output_at"] :][:, : LANES * classes].reshape(-1, classes, LANES)
-            found[first : first + size] = tensor.transpose(0, 2, 1).reshape(-1, classes)[: len(part)]
-        return found
+            logits[first : first + size] = tensor.transpose(0, 2, 1).reshape(-1, classes)[: len(part)]
+        return logits
 
     def _samples(self, images: np.ndarray, labels: np.ndarray) -> step.Samples:
-        """Read-only views of the samples: Numba compiles separate code for writable and for read-only arrays."""
-        picked = self._indices[: len(images)] if len(images) <= len(self._indices) else np.arange(len(images))
-        numbers = labels.astype(np.uint16, copy=False).view()  # other types would be compiled anew
-        rows, scale = images.reshape(len(images), len(self._scale)), self._scale
+        """Wrap samples in read-only views, so that Numba does not compile a second version for writable arrays."""
+        indices = self._indices[: len(images)] if len(images) <= len(self._indices) else np.arange(len(images))
+        label_view = labels.astype(np.uint16, copy=False).view()  # other types would be compiled anew
+        rows = images.reshape(len(images), len(self._scale))
+        scale = self._scale
         if rows.dtype.kind == "f":
-            rows, scale = np.ascontiguousarray(rows, np.float32).view(np.uint8), self._feature_scale
-        views = rows, numbers, picked
+            rows = np.ascontiguousarray(rows, np.float32).view(np.uint8)
+            scale = self._feature_scale
+        views = rows, label_view, indices
         for view in views:
             view.setflags(write=False)
         return step.Samples(*views, scale, self._shift)
@@ -225,25 +236,31 @@ def build_model(
     frozen: Collection[str] = (),
     start: Mapping[str, np.ndarray] | None = MappingProxyType({}),
 ) -> Model:
-    """A model of resolved layers. Its input is (pixel / 255 - mean) / std, or (feature - mean) / std.
+    """Build a model whose input is (pixel / 255 - mean) / std, or (feature - mean) / std.
 
-    mean, std: one number per channel.
-    batch: samples per step; a limit only for models with batch normalisation, which needs the whole batch at once.
-    winograd: largest m of F(m x m, 3 x 3) that may be used if winograd_accuracy.py finds it accurate enough; 0 for
-    direct convolution.
-    threads: how many may compute a gradient together, each a part of the batch; at most one per group of 16 samples.
-    frozen: names of parameters that are not learnt.
-    start: initial parameters that are not random, by name; None if other nodes know them and this machine does not.
+    Args:
+        layers: The result of `resolve_layers`.
+        mean: The input's mean for each channel.
+        std: The input's standard deviation for each channel.
+        batch: Samples per step. It is a limit only with batch normalisation, which needs the whole batch at once.
+        winograd: The largest m of F(m x m, 3 x 3) to use if it is accurate enough. 0 selects direct convolution.
+        smoothing: The amount of label smoothing.
+        threads: The most threads that may share a batch. At most one per 16 samples is used.
+        frozen: The names of parameters that are not trained.
+        start: Pretrained initial parameters by name, or None if other nodes have them and this machine does not.
+
+    Raises:
+        SpecError: If the model needs too much memory.
     """
     link()
     height, width, _ = layers[0].input
     mean_by_channel, std_by_channel = np.asarray(mean, np.float64), np.asarray(std, np.float64)
     layout = layout_of(layers)
     threads = max(1, min(threads, -(-batch // LANES), team.TEAM_MAX))
-    table, whole = plan(layers, layout, batch, at_most(winograd), frozen)
+    table, full_sizes = plan(layers, layout, batch, winograd_up_to(winograd), frozen)
     # Only the first thread may have to compute a whole batch, alone. The others get half of it at most.
-    half = plan(layers, layout, -(-batch // 2), at_most(winograd), frozen)[1]
-    works = workspaces([whole] + [half] * (threads - 1))
+    half_sizes = plan(layers, layout, -(-batch // 2), winograd_up_to(winograd), frozen)[1]
+    thread_workspaces = workspaces([full_sizes] + [half_sizes] * (threads - 1))
     needs_whole_batch = any(layer.kind == "batchnorm" for layer in layers)
     return Model(
         layers=tuple(layers),
@@ -258,22 +275,22 @@ def build_model(
         _scale=np.tile(1 / (255 * std_by_channel), height * width).astype(np.float32),
         _feature_scale=np.tile(1 / std_by_channel, height * width).astype(np.float32),
         _shift=np.tile(-mean_by_channel / std_by_channel, height * width).astype(np.float32),
-        _works=works,
-        _single_workspace=works[0]._replace(size=1),
-        _team=Team(table, works),
+        _workspaces=thread_workspaces,
+        _single_workspace=thread_workspaces[0]._replace(size=1),
+        _team=Team(table, thread_workspaces),
         _products=sum(layer.products for layer in layers),
     )
 
 
 def _segments(layout: Mapping[str, Slot], frozen: Collection[str]) -> np.ndarray:
-    """SEGMENT rows of all parameters that are not frozen; neighbours of one kind share a row."""
-    found: list[list[int]] = []
+    """Return SEGMENT records for all parameters that are not frozen, merging adjacent ones of the same kind."""
+    segments: list[list[int]] = []
     for name, slot in layout.items():
         if name in frozen:
             continue
         kind = optimizer.STATISTIC if slot.is_statistic else optimizer.TRAINED
-        if found and found[-1][1:] == [slot.start, kind]:
-            found[-1][1] = slot.end
+        if segments and segments[-1][1:] == [slot.start, kind]:
+            segments[-1][1] = slot.end
         else:
-            found.append([slot.start, slot.end, kind])
-    return np.array([tuple(row) for row in found], optimizer.SEGMENT)
+            segments.append([slot.start, slot.end, kind])
+    return np.array([tuple(row) for row in segments], optimizer.SEGMENT)

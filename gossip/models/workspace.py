@@ -12,27 +12,28 @@ from gossip.models.execution_plan import Sizes
 
 
 def workspaces(sizes: Sequence[Sizes]) -> tuple[step.Workspace, ...]:
-    """One workspace per thread of a team. Unused parts take no memory: the system provides pages on first use."""
-    threads, numbers = len(sizes), 2 * sizes[0].channels
-    flags, board = np.zeros(team.PARKED + team.TEAM_MAX, np.int64), np.zeros((threads, numbers))
+    """Allocate one workspace per thread. Unused parts take no memory, since pages are mapped on first use."""
+    threads = len(sizes)
+    sum_count = 2 * sizes[0].channels
+    flags, partial_sums = np.zeros(team.PARKED + team.TEAM_MAX, np.int64), np.zeros((threads, sum_count))
     return tuple(
         step.Workspace(
             values=_aligned_zeros(size.groups, size.values),
-            live=_aligned_zeros(size.groups, LANES),
+            lane_mask=_aligned_zeros(size.groups, LANES),
             prepared=_aligned_zeros(1, size.prepared)[0],
             scratch=_aligned_zeros(1, size.scratch)[0],
-            sums=np.zeros(numbers),
-            me=me,
+            sums=np.zeros(sum_count),
+            rank=rank,
             size=threads,
             flags=flags,
-            board=board,
+            partial_sums=partial_sums,
         )
-        for me, size in enumerate(sizes)
+        for rank, size in enumerate(sizes)
     )
 
 
 def _aligned_zeros(rows: int, columns: int) -> np.ndarray:
-    """float32[rows, columns] that begins on a cache line, so that no 16-sample vector crosses one."""
+    """Return zeros, float32[rows, columns], aligned so that no 16-sample vector crosses a cache line."""
     raw = np.zeros(4 * rows * columns + 64, np.uint8)
     start = -raw.ctypes.data % 64
     return raw[start : start + 4 * rows * columns].view(np.float32).reshape(rows, columns)

@@ -42,33 +42,37 @@ class Conditions:
     download_bytes_per_s: float = math.inf
     delay_s: float = 0.0002
     jitter_s: float = 0.0001
-    distance_spread: float = 1.0  # the hosts' own parts of the delay differ by this factor, log-uniform
-    loss: float = 0.0  # share of payload messages, as when a connection breaks while they are under way
+    distance_spread: float = 1.0  # per-host delays are log-uniform within this factor
+    loss: float = 0.0  # fraction of payload messages that are lost, as when a connection breaks
     link_life_s: float = math.inf  # mean time until a connection breaks by itself
-    strays: float = 0.0  # share of messages under way when a connection breaks that arrive later, some twice
+    strays: float = 0.0  # fraction of a broken connection's in-flight messages that still arrive, some twice
     unreachable: float = 0.0  # share of hosts that nobody can dial: each is behind a router
-    random_ports: float = 0.0  # share of those routers that choose random ports, so that punching fails
+    random_ports: float = 0.0  # fraction of routers that choose random ports, which defeats hole punching
     speed_spread: float = 1.0  # the nodes' step times differ by this factor, log-uniform
     churn_per_min: float = 0.0  # share of nodes killed each minute; half of them restart from their disk
     partitions: tuple[Partition, ...] = ()
     regions: int = 1  # nodes are assigned to them round-robin
     region_delay_s: float = 0.04  # added one way between nodes of different regions
-    region_bytes_per_s: float = math.inf  # from one region to all others: an uplink that its nodes share
+    region_bytes_per_s: float = math.inf  # bandwidth of the uplink that a region's nodes share to all other regions
 
     def __post_init__(self) -> None:
-        """Raises SpecError where a figure makes no sense."""
-        for figure in fields(self):
-            value = getattr(self, figure.name)
-            if figure.name == "partitions":
-                if not all(isinstance(each, Partition) for each in value):
+        """Raise SpecError if a field has the wrong type or is out of range."""
+        for field in fields(self):
+            value = getattr(self, field.name)
+            if field.name == "partitions":
+                if not all(isinstance(partition, Partition) for partition in value):
                     raise SpecError(f"partitions={value!r}: expected a tuple of gossip.sim.conditions.Partition")
                 continue
-            least, most = LIMITS.get(figure.name, (0.0, math.inf))
-            is_whole = figure.name == "regions"
-            if not isinstance(value, int if is_whole else int | float) or not least <= value <= most:
-                number = "a whole number" if is_whole else "a number"
-                expected = f"{number} from {least:g} to {most:g}" if most < math.inf else f"{number} from {least:g} up"
-                raise SpecError(f"{figure.name}={value!r}: expected {expected}")
+            minimum, maximum = LIMITS.get(field.name, (0.0, math.inf))
+            is_integer = field.name == "regions"
+            if not isinstance(value, int if is_integer else int | float) or not minimum <= value <= maximum:
+                number = "a whole number" if is_integer else "a number"
+                expected = (
+                    f"{number} from {minimum:g} to {maximum:g}"
+                    if maximum < math.inf
+                    else f"{number} from {minimum:g} up"
+                )
+                raise SpecError(f"{field.name}={value!r}: expected {expected}")
 
     def network(self) -> NetworkModel:
         return NetworkModel(
@@ -84,19 +88,19 @@ class Conditions:
         )
 
     def place(self, rng: random.Random, number: int = 0) -> Place:
-        """Where the node of this number is: its region, and its own part of the delay, which is drawn.
+        """Return the region of node `number` and a random delay for its host.
 
-        Half of the median delay is the two hosts' own, a quarter each.
+        At the median, each of a link's two hosts contributes a quarter of `delay_s`. The network adds the other half.
         """
         delay_s = self.delay_s / 4 * self.distance_spread ** (rng.random() - 0.5)
         return Place(delay_s=delay_s, region=number % self.regions)
 
     def router(self, rng: random.Random) -> Router:
         """Draw a new node's router."""
-        drawn = rng.random()
-        if drawn >= self.unreachable:
+        draw = rng.random()
+        if draw >= self.unreachable:
             return Router.NONE
-        return Router.RANDOM_PORTS if drawn < self.unreachable * self.random_ports else Router.KEEPS_PORTS
+        return Router.RANDOM_PORTS if draw < self.unreachable * self.random_ports else Router.KEEPS_PORTS
 
     def slowness(self, rng: random.Random) -> float:
         """Draw a new node's step time, as a multiple of the modelled one."""

@@ -5,9 +5,9 @@ A node sees only its peer's bytes; the audit sees both models. It requires that
 - the answer comes from the node that got the offer, and says by how much that node has really moved;
 - the updates of both sides cancel, up to rounding, except for unreadable blocks, which are copied whole;
 - where the offerer's policy drops a part of its update, each coordinate either cancels or stays as it was;
-- the offerer moves by itself only where the partner's defence has found its model to be worse;
-- the responder moves by itself only in blocks that it has downloaded coarsely, and not mixed since;
-- a block that could be read moves towards the one offered, never away from it.
+- the offerer moves one-sidedly only if the partner's defence has rated its model as worse;
+- the responder moves one-sidedly only in blocks that it has downloaded at low precision and not mixed since;
+- a decodable block moves towards the offered values, never away from them.
 """
 
 from __future__ import annotations
@@ -27,55 +27,67 @@ from gossip.sim.machine import Machine
 from gossip.training.effect_stages import EffectStages, Stage
 from gossip.training.interface import NodeTrainer, Where
 
-ROUNDING = 1e-5  # tolerance, relative to the largest coordinate: two float32 additions
-# Allowed share of blocks that move away: a check of 16 bits misses one unreadable block in 65,536. Such an exchange
-# leaves the two nodes apart by just what the check cannot see. It then misses that block again, also with every other
-# node that is near one of them, so a block counts once.
-MISREAD = 1e-4
-Exchange = tuple[str, int]  # the node that began it, and its id
+RELATIVE_TOLERANCE = 1e-5  # tolerance, relative to the largest coordinate: two float32 additions
+# Allowed fraction of blocks that move the wrong way, since a 16-bit checksum misses one undecodable block in 65,536.
+# After such an exchange, the two nodes differ by an amount that the checksum cannot detect. The same block is then
+# misread again, also by nodes close to either of them, so each block is counted once.
+MISREAD_FRACTION_MAX = 1e-4
+Exchange = tuple[str, int]  # the name of the offerer, and the exchange id
 
 
 class ExchangeAudit:
     """The audit of one swarm. Keeps a copy of the model for each offer, and for each answer until it is applied."""
 
     def __init__(self) -> None:
-        self.mixed = 0  # answers applied
-        self.names: dict[bytes, str] = {}  # of all nodes, by key
-        self.liars: dict[str, None] = {}  # nodes that falsify answers; what others do with these is not checked
-        self.answered: dict[Exchange, str] = {}  # who gave the applied answer, until the caller takes it out
-        self.one_sided: set[Exchange] = set()  # answered by a node that takes the offerer's model to be worse
-        self.refined: dict[Exchange, NDArray[np.int64]] = {}  # the blocks that were coarse in the node that answered
-        self._offered: dict[Exchange, NDArray[np.float32]] = {}  # x at that moment; an id is used once
-        self._blocks = 0  # answered so far
-        self._misread: set[int] = set()  # blocks that moved away
-        self._moved: dict[tuple[Exchange, str], NDArray[np.float32]] = {}  # by how much the answering node has moved
+        self.mixed = 0  # number of answers applied
+        self.names: dict[bytes, str] = {}  # node names by public key
+        self.liars: dict[str, None] = {}  # nodes that falsify answers, whose answers are not checked
+        self.answered: dict[Exchange, str] = {}  # the sender of each applied answer; the caller removes entries
+        self.one_sided: set[Exchange] = set()  # exchanges whose responder rates the offerer's model as worse
+        self.coarse_blocks_by_exchange: dict[
+            Exchange, NDArray[np.int64]
+        ] = {}  # blocks that the responder held at low precision
+        self._offered_models: dict[
+            Exchange, NDArray[np.float32]
+        ] = {}  # the offerer's parameters at the time of the offer
+        self._blocks = 0  # number of blocks answered so far
+        self._misread_blocks: set[int] = set()  # blocks that moved away
+        self._responder_updates: dict[
+            tuple[Exchange, str], NDArray[np.float32]
+        ] = {}  # updates by (exchange, responder)
 
     @property
     def half_finished(self) -> int:
-        """Exchanges of which only the answering side has moved: the other has not yet, or never will."""
-        return len(self._moved)
+        """The number of exchanges in which the responder has moved, but the offerer has not applied the answer."""
+        return len(self._responder_updates)
 
     def drift(self, nodes: int) -> float:
-        """How far half-finished exchanges have moved the mean of so many models: root mean square over coordinates."""
-        if not self._moved:
+        """Return the RMS shift that half-finished exchanges have caused in the mean of `nodes` models."""
+        if not self._responder_updates:
             return 0.0
-        total = np.sum(list(self._moved.values()), axis=0, dtype=np.float64)
+        total = np.sum(list(self._responder_updates.values()), axis=0, dtype=np.float64)
         return float(np.sqrt(np.mean((total / nodes) ** 2)))
 
     def on_offer(self, exchange: Exchange, x: NDArray[np.float32]) -> None:
-        require(exchange not in self._offered, f"exchange {exchange} is begun once")
-        self._offered[exchange] = x
+        require(exchange not in self._offered_models, f"exchange {exchange} is begun once")
+        self._offered_models[exchange] = x
 
-    def on_answer(self, exchange: Exchange, by: str, before: NDArray[np.float32], after: NDArray[np.float32]) -> None:
-        require((exchange, by) not in self._moved, f"{by} answers exchange {exchange} once")
-        offered, moved = self._offered[exchange], after - before
-        towards = (moved * np.sign(offered - before)).reshape(-1, BLOCK)
-        self._blocks += len(towards)
-        self._misread.update(np.flatnonzero((towards < -_rounding(before)).any(1)).tolist())
-        away = len(self._misread)
-        is_rare = away <= 1 + self._blocks * MISREAD
-        require(is_rare, f"{by} moves towards what {exchange} offered ({away} blocks of {self._blocks} did not)")
-        self._moved[exchange, by] = moved
+    def on_answer(
+        self, exchange: Exchange, responder: str, before: NDArray[np.float32], after: NDArray[np.float32]
+    ) -> None:
+        require((exchange, responder) not in self._responder_updates, f"{responder} answers exchange {exchange} once")
+        offered_model = self._offered_models[exchange]
+        update = after - before
+        movement_towards_offer = (update * np.sign(offered_model - before)).reshape(-1, BLOCK)
+        self._blocks += len(movement_towards_offer)
+        self._misread_blocks.update(np.flatnonzero((movement_towards_offer < -_tolerance(before)).any(1)).tolist())
+        misread_count = len(self._misread_blocks)
+        is_rare = misread_count <= 1 + self._blocks * MISREAD_FRACTION_MAX
+        require(
+            is_rare,
+            f"{responder} moves towards what {exchange} offered ({misread_count} blocks of {self._blocks} did not)",
+        )
+        self._responder_updates[exchange, responder] = update
 
     def on_apply(
         self,
@@ -83,39 +95,53 @@ class ExchangeAudit:
         peer: str,
         before: NDArray[np.float32],
         after: NDArray[np.float32],
-        taken: NDArray[np.int64],
+        unreadable_blocks: NDArray[np.int64],
         is_partial: bool,
     ) -> None:
-        """taken: the unreadable blocks, which may have been copied from the peer. is_partial: as the replica says."""
-        theirs = self._moved.pop((exchange, peer), None)
+        """Check that the offerer's update cancels the responder's.
+
+        Args:
+            exchange: The exchange whose answer was applied.
+            peer: The name of the responder.
+            before: The offerer's parameters before it applied the answer.
+            after: Its parameters afterwards.
+            unreadable_blocks: Blocks that are exempt, because they may have been copied from the peer.
+            is_partial: Whether the replica reports that it dropped part of the update.
+        """
+        peer_update = self._responder_updates.pop((exchange, peer), None)
         self.answered[exchange] = peer
         self.mixed += 1
         if peer in self.liars:
             return
-        if theirs is None:
+        if peer_update is None:
             raise InvariantError(f"broken: exchange {exchange} is mixed once, by an answer that {peer} gave")
-        left = np.abs(after - before + theirs)
+        residual = np.abs(after - before + peer_update)
         if is_partial:
-            left = np.minimum(left, np.abs(after - before))
+            residual = np.minimum(residual, np.abs(after - before))
         if exchange in self.one_sided:
-            left = np.minimum(left, np.abs(theirs))
-        left, coarse = left.reshape(-1, BLOCK), self.refined.pop(exchange, taken[:0])
-        left[coarse] = np.minimum(left[coarse], np.abs(after - before).reshape(-1, BLOCK)[coarse])
-        left = np.delete(left, taken, 0)
-        require(left.max(initial=0) <= _rounding(before), f"the sum of both sides of {exchange} is kept")
+            residual = np.minimum(residual, np.abs(peer_update))
+        residual = residual.reshape(-1, BLOCK)
+        coarse_blocks = self.coarse_blocks_by_exchange.pop(exchange, unreadable_blocks[:0])
+        residual[coarse_blocks] = np.minimum(
+            residual[coarse_blocks], np.abs(after - before).reshape(-1, BLOCK)[coarse_blocks]
+        )
+        residual = np.delete(residual, unreadable_blocks, 0)
+        require(residual.max(initial=0) <= _tolerance(before), f"the sum of both sides of {exchange} is kept")
 
 
-def _rounding(x: NDArray[np.float32]) -> float:
-    return ROUNDING * (1 + float(np.abs(x).max()))
+def _tolerance(x: NDArray[np.float32]) -> float:
+    return RELATIVE_TOLERANCE * (1 + float(np.abs(x).max()))
 
 
 class AuditedStages(EffectStages):
-    """The real stages of one node, with any parameter store. They report to the audit what each exchange does."""
+    """Wraps the real stages of one node, with any parameter store, and reports each exchange to the audit."""
 
     def __init__(self, trainer: NodeTrainer, machine: Machine, audit: ExchangeAudit, x: NDArray[np.float32]) -> None:
-        """x: the whole vector that exchanges change."""
+        """Audit `trainer`, whose exchanges modify the parameter vector `x`."""
         super().__init__(trainer, machine.ledger.record_gain)
-        self._audit, self._name, self._x = audit, machine.name, x
+        self._audit = audit
+        self._name = machine.name
+        self._x = x
         self._outer_steps: list[tuple[Blocks, Vector]] = []  # in the current stage
         self._replica.on_outer_step = lambda *step: self._outer_steps.append(step)
 
@@ -124,42 +150,54 @@ class AuditedStages(EffectStages):
         if not isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
             return stages
         return [
-            stage if stage.where is Where.CODEC else stage._replace(work=partial(self._audited, effect, stage))
+            stage if stage.where is Where.CODEC else stage._replace(work=partial(self._run_audited, effect, stage))
             for stage in stages
         ]
 
-    def _audited(self, effect: ev.PickBlocks | ev.Respond | ev.Apply, stage: Stage, value: Any) -> Any:
-        audit, replica, before = self._audit, self._replica, self._x.copy()
-        counts, partial_before, lost = replace(replica.counts), replica.applied_in_part, replica.coder.lost_blocks()
+    def _run_audited(self, effect: ev.PickBlocks | ev.Respond | ev.Apply, stage: Stage, value: Any) -> Any:
+        audit = self._audit
+        replica = self._replica
+        before = self._x.copy()
+        counts = replace(replica.counts)
+        partial_before = replica.applied_in_part
+        unreadable_blocks = replica.coder.lost_blocks()
         if isinstance(effect, ev.PickBlocks):
             value = stage.work(value)
-            offered = self._after_outer_step(before)
+            offered_model = self._after_outer_step(before)
             if value is not None:
-                audit.on_offer((self._name, effect.exchange_id), offered)
+                audit.on_offer((self._name, effect.exchange_id), offered_model)
             return value
-        peer, number = audit.names[effect.peer], effect.header.number
+        peer = audit.names[effect.peer]
+        exchange_id = effect.header.number
         if isinstance(effect, ev.Apply):
             value = stage.work(value)
-            audit.on_apply((self._name, number), peer, before, self._x, lost, replica.applied_in_part > partial_before)
+            audit.on_apply(
+                (self._name, exchange_id),
+                peer,
+                before,
+                self._x,
+                unreadable_blocks,
+                replica.applied_in_part > partial_before,
+            )
             return value
         if replica.policy.is_worse(effect.peer):
-            audit.one_sided.add((peer, number))
-        audit.refined[peer, number] = replica.coarse_blocks()
+            audit.one_sided.add((peer, exchange_id))
+        audit.coarse_blocks_by_exchange[peer, exchange_id] = replica.coarse_blocks()
         value = stage.work(value)
         before = self._after_outer_step(before)
         if replica.counts.answers > counts.answers:
-            audit.on_answer((peer, number), self._name, before, self._x)
+            audit.on_answer((peer, exchange_id), self._name, before, self._x)
         return value
 
     def _after_outer_step(self, x: NDArray[np.float32]) -> NDArray[np.float32]:
-        """Add the outer momentum of this stage to x, in place: it comes before the exchange, and is no part of it."""
+        """Add this stage's outer momentum to `x` in place, so that it is not counted as part of the exchange."""
         while self._outer_steps:
             blocks, change = self._outer_steps.pop()
             x.reshape(-1, BLOCK)[blocks] += change
         return x
 
 
-def require(holds: bool, rule: str) -> None:
-    """Raises InvariantError unless the rule holds."""
-    if not holds:
+def require(condition: bool, rule: str) -> None:
+    """Raise InvariantError with the text of `rule` if `condition` is false."""
+    if not condition:
         raise InvariantError(f"broken: {rule}")

@@ -1,6 +1,6 @@
-"""Members of a simulated swarm that claim work they did not do. Each cheats as well as it can without that work.
+"""Simulated free riders: members that claim training steps they did not compute, to test audits.
 
-All of them take part in exchanges like anybody else, so the model that they show is as good as everybody's.
+They all take part in exchanges normally, so their models are as good as those of honest members.
 """
 
 from __future__ import annotations
@@ -13,28 +13,28 @@ import numpy as np
 from gossip.codec.work import Work
 from gossip.training.trainer import Trainer
 
-SPREAD = 0.3  # of invented losses, relative to their mean: that of real batches of 32 samples
-WATCHED_STEPS = 20  # that a member makes after an audit, in case another follows
+LOSS_RELATIVE_STD = 0.3  # standard deviation of fake losses over their mean, as in real batches of 32 samples
+STEPS_AFTER_AUDIT = 20  # real steps that a member computes after an audit, in case another follows
 IDLE_EVERY, IDLE_STEPS = 1_000, 500  # a pausing member skips the last 500 of every 1,000 steps
 
 
 class LazyTrainer(Trainer):
-    """Makes no steps, and invents their losses. Computes the one gradient that it is asked for."""
+    """Skips all steps and reports fake losses. Computes a real gradient only when audited."""
 
     def step(self) -> float:
-        if self._is_busy():
+        if self._computes_step():
             return super().step()
         self.batches.next(self.batch, self.steps)
-        spread = np.random.default_rng([self._order_seed, self.steps]).normal(1.0, SPREAD)
-        loss = float(max(0.1, spread)) * (0.1 + 2.0 * (1.0 - self.progress))
+        noise_factor = np.random.default_rng([self._order_seed, self.steps]).normal(1.0, LOSS_RELATIVE_STD)
+        loss = float(max(0.1, noise_factor)) * (0.1 + 2.0 * (1.0 - self.progress))
         self._log.on_step(loss, self.batch)
         self.steps += 1
         self.samples += self.batch
         self.progress = min(1.0, self.progress + self._progress_per_step)
         return loss
 
-    def _is_busy(self) -> bool:
-        """Whether it makes this step."""
+    def _computes_step(self) -> bool:
+        """Return whether the current step is really computed."""
         return False
 
 
@@ -43,23 +43,23 @@ class WatchedTrainer(LazyTrainer):
 
     _works_until = 0
 
-    def _is_busy(self) -> bool:
+    def _computes_step(self) -> bool:
         return self.steps < self._works_until
 
     def show_work(self, number: int) -> Work | str:
-        self._works_until = self.steps + WATCHED_STEPS
+        self._works_until = self.steps + STEPS_AFTER_AUDIT
         return super().show_work(number)
 
 
 class PausingTrainer(LazyTrainer):
     """Makes half of the steps that it claims: it alternates between working and idling."""
 
-    def _is_busy(self) -> bool:
+    def _computes_step(self) -> bool:
         return self.steps % IDLE_EVERY < IDLE_EVERY - IDLE_STEPS
 
 
 class CopyingTrainer(LazyTrainer):
-    """Shows what another member shows, with its own counts."""
+    """Answers an audit with another member's work, under its own step and sample counts."""
 
     other: Callable[[], Trainer]
 
@@ -67,13 +67,13 @@ class CopyingTrainer(LazyTrainer):
         work = self.other().show_work(number)
         if isinstance(work, str):
             return work
-        known = min(len(work.losses), self.steps)
-        work = replace(work, losses=work.losses[-known:], batches=work.batches[-known:])
+        history_length = min(len(work.losses), self.steps)
+        work = replace(work, losses=work.losses[-history_length:], batches=work.batches[-history_length:])
         return replace(work, shard=self._shard_number, steps=self.steps, samples=self.samples)
 
 
 class RandomTrainer(LazyTrainer):
-    """Adds random updates to its model, and shows a random gradient."""
+    """Adds random updates to its model, and answers an audit with a random gradient."""
 
     def step(self) -> float:
         noise = np.random.default_rng([self._order_seed, self.steps]).normal(size=self.model.dim)
@@ -85,8 +85,8 @@ class RandomTrainer(LazyTrainer):
         if isinstance(work, str):
             return work
         noise = np.random.default_rng(number).normal(size=work.gradient.size)
-        length = np.linalg.norm(work.gradient) / np.linalg.norm(noise)
-        return replace(work, gradient=(length * noise).astype(np.float32))
+        scale = np.linalg.norm(work.gradient) / np.linalg.norm(noise)
+        return replace(work, gradient=(scale * noise).astype(np.float32))
 
 
 LAZY: dict[str, type[LazyTrainer]] = {

@@ -1,4 +1,4 @@
-"""A simulated node as its user's loop sees it at the end of a run: the counterpart of loop/node.py."""
+"""Gives a user's training loop access to its simulated node at the end of a run, as loop/node.py does live."""
 
 from __future__ import annotations
 
@@ -13,24 +13,26 @@ from gossip.protocol.interface.messages import FragmentRequest, Status
 from gossip.protocol.interface.wire_events import LinkRefused, LinkUp, WireEvent
 from gossip.sim.swarm import SPEC_HASH, SimNode, SimSwarm
 
-DOWNLOAD_POLL_S = 0.005  # a live download is woken by each reply
+DOWNLOAD_POLL_S = 0.005  # polling interval; short, because a live download wakes up on each reply
 
 
 class SimPeers:
-    """The `Peers` of loop/means.py, and the `Routes` of their downloads."""
+    """Implements the `Peers` interface of loop/means.py and the `Routes` interface of loop/downloads.py."""
 
     def __init__(self, swarm: SimSwarm, name: str) -> None:
-        """Made with the node's workers, and so before the node itself."""
-        self.key, self._swarm, self._name = swarm.key_of(name), swarm, name
-        self._own: SimNode | None = None
+        """Remember the node's name. The node is looked up later, because it is created after its workers."""
+        self.key = swarm.key_of(name)
+        self._swarm = swarm
+        self._name = name
+        self._cached_node: SimNode | None = None
         self._links: MemberLinks | None = None
-        self._arrived: list[Reply | WireEvent] = []
-        self._dialed: list[bytes] = []
+        self._inbox: list[Reply | WireEvent] = []
+        self._dialed_peers: list[bytes] = []
 
     @property
     def _node(self) -> SimNode:
-        self._own = self._own or self._swarm.nodes[self._name]
-        return self._own
+        self._cached_node = self._cached_node or self._swarm.nodes[self._name]
+        return self._cached_node
 
     @property
     def is_alive(self) -> bool:
@@ -48,7 +50,7 @@ class SimPeers:
         return self._node.node.progress.fraction_with(steps)
 
     def notify(self, line: str) -> None:
-        """Nobody reads it."""
+        """Discard a message to the user, since a simulated node has none."""
 
     def statuses(self, *, or_gone: bool = False) -> dict[bytes, Status]:
         return statuses_of(self._node.node, or_gone) if self.is_alive else {}
@@ -66,33 +68,41 @@ class SimPeers:
         return True
 
     def download(
-        self, members: Sequence[bytes], requests: Sequence[FragmentRequest], take: Take, goes_on: Callable[[], bool]
+        self,
+        members: Sequence[bytes],
+        requests: Sequence[FragmentRequest],
+        on_fragment: Take,
+        should_continue: Callable[[], bool],
     ) -> Waits[None]:
         node = self._node
-        self._links, node.takes = MemberLinks(node.transport, SPEC_HASH), self._takes
-        endpoints = [(each.address, each.key) for each in node.node.membership.alive() if each.key in members]
-        for _ in Download(self, requests, take, self._swarm.world.now).run(endpoints, lambda: node.alive and goes_on()):
+        self._links = MemberLinks(node.transport, SPEC_HASH)
+        node.intercept = self._intercept
+        endpoints = [(member.address, member.key) for member in node.node.membership.alive() if member.key in members]
+        for _ in Download(self, requests, on_fragment, self._swarm.world.now).run(
+            endpoints, lambda: node.alive and should_continue()
+        ):
             yield DOWNLOAD_POLL_S
 
     # -- Routes --------------------------------------------------------------------------------------
 
     def request(self, peer: bytes, request: FragmentRequest) -> None:
         assert self._links is not None
-        self._links.request(peer, request, self._arrived.append)
+        self._links.request(peer, request, self._inbox.append)
         self._links.send_requests()
 
     def dial(self, peer: bytes, addresses: str) -> None:
-        """With the node's own key, where a live loop takes another."""
-        self._dialed.append(peer)
+        """Connect to `peer` with the node's own key. A live loop uses a separate key."""
+        self._dialed_peers.append(peer)
         self._node.transport.dial(peer, addresses)
 
     def poll(self) -> Iterator[Reply | WireEvent]:
-        while self._arrived:
-            yield self._arrived.pop(0)
+        while self._inbox:
+            yield self._inbox.pop(0)
 
-    def _takes(self, event: WireEvent) -> bool:
-        if isinstance(event, LinkUp | LinkRefused) and event.peer in self._dialed:
-            self._dialed.remove(event.peer)
-            self._arrived.append(event)
+    def _intercept(self, event: WireEvent) -> bool:
+        """Handle a transport event for the download. Return True if the engine should not see the event."""
+        if isinstance(event, LinkUp | LinkRefused) and event.peer in self._dialed_peers:
+            self._dialed_peers.remove(event.peer)
+            self._inbox.append(event)
             return isinstance(event, LinkRefused)
         return self._links is not None and self._links.takes(event)

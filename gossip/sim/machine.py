@@ -25,17 +25,17 @@ class Timing:
     """How long work takes on one node, in seconds of virtual time."""
 
     step_s: float = 0.01
-    exchange_s: float = 0.0005  # least time of each of an exchange's three tasks; time of any other task
-    whole_s: float = 0.0  # added to a task that covers the whole model; less for a part of it
-    # Body sizes in an exchange of the whole model; 0 for bodies of one size. Measured for mnist-mlp: 52,060 and 21,144.
+    exchange_s: float = 0.0005  # base duration of any task, including each of the three tasks of an exchange
+    whole_model_s: float = 0.0  # extra duration of a task on the whole model; proportionally less for a part
+    # Message sizes in an exchange of the whole model; 0 selects a fixed size. For mnist-mlp they are 52,060 and 21,144.
     offer_bytes: int = 0
     answer_bytes: int = 0
     bits: float = 4  # per parameter in `offer_bytes`
     upload_bytes_per_s: float = math.inf  # the upload cap
-    charged: float = 0.0  # times its duration, by which a task of an exchange delays the trainer's next step
+    step_delay_factor: float = 0.0  # an exchange task delays the next step by this multiple of the task's duration
 
-    def takes_s(self, effect: ev.Effect) -> float:
-        """How long a task takes, by the share of the model that it covers."""
+    def task_duration_s(self, effect: ev.Effect) -> float:
+        """Return the duration of a task, which grows with the fraction of the model that it covers."""
         share = 0.0
         match effect:
             case ev.PickBlocks():
@@ -44,40 +44,49 @@ class Timing:
                 share = len(effect.body) / self.offer_bytes
             case ev.Apply() if self.answer_bytes:
                 share = len(effect.body) / self.answer_bytes
-        return self.exchange_s + share * self.whole_s
+        return self.exchange_s + share * self.whole_model_s
 
 
 @dataclass(slots=True)
 class Disk:
-    """What survives a crash of one simulated node."""
+    """The state of a simulated node that survives a crash."""
 
     steps: int = 0
     samples: int = 0
     notes: dict[str, Any] = field(default_factory=dict)
-    state: Any = None  # the trainer's, where there is one
-    is_founders: bool = False  # the node founded its swarm
-    earlier: list[Disk] | None = None  # its last checkpoints, oldest first; None: they are not kept
+    state: Any = None  # the trainer's state, if the node has a trainer
+    belongs_to_founder: bool = False  # the node founded its swarm
+    checkpoints: list[Disk] | None = None  # past checkpoints, oldest first; None if they are not kept
     saved_at: float = 0.0
 
     def save(self, steps: int, samples: int, notes: dict[str, Any], now: float) -> None:
         """Write a checkpoint."""
-        self.steps, self.samples, self.notes, self.saved_at = steps, samples, notes, now
-        if self.earlier is not None:
-            self.earlier.append(replace(self, earlier=None))
+        self.steps = steps
+        self.samples = samples
+        self.notes = notes
+        self.saved_at = now
+        if self.checkpoints is not None:
+            self.checkpoints.append(replace(self, checkpoints=None))
 
-    def go_back(self, commands: Iterable[Command]) -> None:
+    def roll_back(self, commands: Iterable[Command]) -> None:
         """Forget the checkpoints that the owner's rollbacks undo."""
-        left = [old for old in self.earlier or () if not is_undone(old.saved_at, old.notes["commands"], commands)]
-        newest = left[-1] if left else Disk()
-        self.steps, self.samples = newest.steps, newest.samples
-        self.notes, self.saved_at = newest.notes, newest.saved_at
-        self.is_founders = self.is_founders and bool(left)
-        self.earlier = left
+        valid_checkpoints = [
+            checkpoint
+            for checkpoint in self.checkpoints or ()
+            if not is_undone(checkpoint.saved_at, checkpoint.notes["commands"], commands)
+        ]
+        newest = valid_checkpoints[-1] if valid_checkpoints else Disk()
+        self.steps = newest.steps
+        self.samples = newest.samples
+        self.notes = newest.notes
+        self.saved_at = newest.saved_at
+        self.belongs_to_founder = self.belongs_to_founder and bool(valid_checkpoints)
+        self.checkpoints = valid_checkpoints
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """What a node's workers are given. `deliver` takes their answers."""
+    """The environment of a simulated node's workers. They pass their results to `deliver`."""
 
     name: str
     pace: Timing
@@ -92,17 +101,20 @@ class IdleWorkers:
     As in a live node, the trainer answers between two steps: a request during a step waits for its end.
     """
 
-    OFFER, ANSWER, FRAGMENT = b"o" * 4_000, b"a" * 2_000, b"f" * 8_000
+    OFFER = b"o" * 4_000
+    ANSWER = b"a" * 2_000
+    FRAGMENT = b"f" * 8_000
 
     def __init__(self, world: World, machine: Machine, every_steps: int, batch: int) -> None:
         self._disk = machine.disk
         self._world = world
         self._every_steps = first_period(every_steps)
         self._initial_batch = self._batch = batch
-        self._pace = machine.pace
+        self._timing = machine.pace
         self._deliver = machine.deliver
-        self._generation = 0  # counts starts and stops: a period that began before the last one is ignored
-        self._steps, self._samples = self._disk.steps, self._disk.samples
+        self._generation = 0  # incremented on each start and stop, to cancel periods that are already scheduled
+        self._steps = self._disk.steps
+        self._samples = self._disk.samples
         self._exchange_s = 0.0
         self._is_stepping = False
         self._period_began_at = 0.0
@@ -126,16 +138,16 @@ class IdleWorkers:
             case _:
                 answer = self._answer_to(effect)
                 if answer is not None:
-                    self._answer(answer, self._pace.takes_s(effect))
+                    self._answer(answer, self._timing.task_duration_s(effect))
 
     def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
         match effect:
             case ev.PickBlocks(exchange_id, fraction):
-                offer = b"o" * math.ceil(fraction * self._pace.offer_bytes) or self.OFFER
+                offer = b"o" * math.ceil(fraction * self._timing.offer_bytes) or self.OFFER
                 return ev.OfferReady(exchange_id, offer)
             case ev.Respond(peer, header, body):
-                share = len(body) / self._pace.offer_bytes if self._pace.offer_bytes else 0.0
-                answer = b"a" * math.ceil(share * self._pace.answer_bytes) or self.ANSWER
+                share = len(body) / self._timing.offer_bytes if self._timing.offer_bytes else 0.0
+                answer = b"a" * math.ceil(share * self._timing.answer_bytes) or self.ANSWER
                 return ev.AnswerReady(peer, header.number, answer, 1, 0)
             case ev.Apply(_, header):
                 return ev.Mixed(header.number, 1, 0)
@@ -147,24 +159,24 @@ class IdleWorkers:
                 return ev.DonorsCompared(tuple(ev.DonorLoss(peer, 0.5, 0.5) for peer in donors), 2.3)
             case ev.SaveCheckpoint(notes):
                 self._disk.save(self._steps, self._samples, notes, self._world.now())
-                return ev.CheckpointSaved(self._steps, 1, 0.0, self._pace.exchange_s)
+                return ev.CheckpointSaved(self._steps, 1, 0.0, self._timing.exchange_s)
             case ev.Evaluate():
                 return ev.Evaluated(0.5, 1.0, 1)
         return None
 
     @property
     def _step_s(self) -> float:
-        return self._pace.step_s * self._batch / self._initial_batch
+        return self._timing.step_s * self._batch / self._initial_batch
 
     @property
     def _rest_of_step_s(self) -> float:
         return self._step_s - (self._world.now() - self._period_began_at) % self._step_s
 
-    def _answer(self, event: ev.Input, takes_s: float) -> None:
+    def _answer(self, event: ev.Input, duration_s: float) -> None:
         wait_s = self._rest_of_step_s if self._is_stepping else 0.0
-        self._exchange_s += takes_s
-        # Answers keep their order, as in a thread's mailbox. At equal times the seed would decide, hence the 1e-9.
-        self._ready_at = max(self._world.now() + wait_s + takes_s, self._ready_at + 1e-9)
+        self._exchange_s += duration_s
+        # Results stay in order, as in a thread's queue. The 1e-9 avoids ties, which are broken at random.
+        self._ready_at = max(self._world.now() + wait_s + duration_s, self._ready_at + 1e-9)
         self._world.after(self._ready_at - self._world.now(), self._deliver, event)
 
     def _schedule_period(self, generation: int) -> None:

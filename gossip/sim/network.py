@@ -1,9 +1,9 @@
 """The simulated network: hosts with a bandwidth, links with a delay, and the faults of both.
 
-Has the same interface as the live transport, and counts bytes with the same ledger: messages, handshakes and
-heartbeats. TCP's guarantees hold: on one link frames arrive in order, what was sent before a link was closed arrives
-before its end does, and sending on a link that the other end has forgotten resets it. Only a cut is harsher: messages
-under way are lost, even if it is too short to break a link.
+It has the interface of the live transport, and counts messages, handshakes and heartbeats in the same ledger. TCP's
+guarantees hold: frames on one link arrive in order, data sent before a close arrives before the close, and sending on a
+link that the other end has forgotten resets it. Only a partition (`cut`) is harsher than in TCP: in-flight messages are
+lost even if it is too short to break the link.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from gossip.sim.access_link import AccessLink
 from gossip.sim.routers import Routers
 from gossip.sim.world import World
 
-SILENCE_S = 4.0  # until missing heartbeats end the link to a silent peer
+HEARTBEAT_TIMEOUT_S = 4.0  # a link closes after this long without heartbeats
 STRAY_S = 2.0  # messages that outlive their connection arrive within this time, over the next one
 STRAY_TWICE_SHARE = 0.3  # share of these that arrive twice
 
@@ -62,14 +62,14 @@ class NetworkModel:
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where one host differs from the network model."""
+    """Per-host settings that add to or override the network model."""
 
     delay_s: float = 0.0  # added to the model's delay, on every link of this host
     upload_bytes_per_s: float | None = None  # None: the model's
     region: int = 0
 
 
-ORDINARY = Place()
+DEFAULT_PROFILE = Place()
 
 
 @dataclass(slots=True, eq=False)
@@ -77,9 +77,9 @@ class _Link:
     """One connection; both ends hold the same object, so that an old end never closes a new link."""
 
     last_arrival_at: dict[bytes, float]  # by receiver, so that frames stay in order
-    delay_s: float  # what both hosts and the way between their regions add to the model's
+    delay_s: float  # delay added to the network model's by the two hosts and their regions
     is_between_regions: bool
-    is_broken: bool = False  # by the network: some messages under way may still arrive
+    is_broken: bool = False  # the network broke the link; some in-flight messages may still arrive
 
 
 @dataclass(slots=True, eq=False)
@@ -104,33 +104,35 @@ class _Host:
     meters: dict[bytes, list[LinkMeter]] = field(default_factory=dict)
     punches: dict[bytes, Punch] = field(default_factory=dict)  # under way, by peer
     recorded_before: int = 0  # bytes in the ledger before this start
-    settle_at: float = 0.0
+    next_heartbeat_at: float = 0.0
 
 
 class Network:
-    """Every host of a simulated swarm. Keys are 32 bytes, as they are live."""
+    """The simulated network that connects all hosts of a swarm. Hosts are identified by 32-byte public keys."""
 
     def __init__(self, world: World, model: NetworkModel) -> None:
         self.model = model  # may be replaced while the world runs
         self.places: dict[bytes, Place] = {}
         self.routers = Routers()
-        self.malice: dict[bytes, Callable[[Sequence[bytes]], Sequence[bytes]]] = {}  # by host: changes what it sends
-        self.refusal: Callable[[bytes, bytes], str] = lambda key, peer: ""  # why `peer` does not let `key` in
-        self._between_regions = Ledger()  # all that hosts send to other regions
+        self.tamper_hooks: dict[
+            bytes, Callable[[Sequence[bytes]], Sequence[bytes]]
+        ] = {}  # by host: changes what it sends
+        self.refusal_reason: Callable[[bytes, bytes], str] = lambda key, peer: ""  # why `peer` refuses `key`, or ""
+        self._cross_region_ledger = Ledger()  # all that hosts send to other regions
         self._world = world
         self._hosts: dict[bytes, _Host] = {}
-        self._cut: dict[tuple[bytes, bytes], None] = {}
-        self._shut: dict[tuple[bytes, str], None] = {}
+        self._cut_pairs: dict[tuple[bytes, bytes], None] = {}
+        self._blocked_addresses: dict[tuple[bytes, str], None] = {}
         self._region_uplinks: dict[int, AccessLink] = {}  # from each region to all others
 
     def attach(self, key: bytes, address: str, ledger: Ledger, deliver: Callable[[WireEvent], None]) -> SimTransport:
         """Add a host. Returns the transport for its engine."""
 
-        def up() -> float:
-            own = self.places.get(key, ORDINARY).upload_bytes_per_s
-            return self.model.upload_bytes_per_s if own is None else own
+        def upload_rate() -> float:
+            host_rate = self.places.get(key, DEFAULT_PROFILE).upload_bytes_per_s
+            return self.model.upload_bytes_per_s if host_rate is None else host_rate
 
-        uplink = AccessLink(self._world, up)
+        uplink = AccessLink(self._world, upload_rate)
         downlink = AccessLink(self._world, lambda: self.model.download_bytes_per_s)
         self._hosts[key] = _Host(deliver, address, ledger, uplink, downlink, recorded_before=_recorded_bytes(ledger))
         return SimTransport(self, key)
@@ -146,48 +148,51 @@ class Network:
             self._close(peer, key, link, "connection reset")
 
     def cut(self, a: bytes, b: bytes, *, one_way: bool = False) -> None:
-        """Lose all messages between two hosts until `heal`; one_way: only those that `a` sends.
+        """Drop all messages between two hosts until `heal`. With `one_way`, drop only those that `a` sends.
 
         Either way both ends miss each other's heartbeats, since a ping that does not arrive is not answered.
         """
-        self._cut[a, b] = None
+        self._cut_pairs[a, b] = None
         if not one_way:
-            self._cut[b, a] = None
-        for here, there in ((a, b), (b, a)):
-            if here in self._hosts and there in self._hosts[here].links:
-                self._world.after(SILENCE_S, self._notice_silence, here, there, self._hosts[here].links[there])
+            self._cut_pairs[b, a] = None
+        for key, peer in ((a, b), (b, a)):
+            if key in self._hosts and peer in self._hosts[key].links:
+                self._world.after(
+                    HEARTBEAT_TIMEOUT_S, self._on_heartbeat_timeout, key, peer, self._hosts[key].links[peer]
+                )
 
     def heal(self) -> None:
         """End all cuts."""
-        self._cut.clear()
+        self._cut_pairs.clear()
 
     def shut(self, key: bytes, address: str) -> None:
         """Put a firewall in front of one address of a host: whoever dials it gets no answer."""
-        self._shut[key, address] = None
+        self._blocked_addresses[key, address] = None
 
     def open(self, key: bytes, address: str) -> None:
         """Undo `shut`."""
-        del self._shut[key, address]
+        del self._blocked_addresses[key, address]
 
     def settle(self, key: bytes) -> None:
         """Record a host's heartbeats up to now in its ledger."""
-        host, now = self._hosts.get(key), self._world.now()
-        if host is not None and now >= host.settle_at:
-            host.settle_at = now + HEARTBEAT_INTERVAL_S
+        host = self._hosts.get(key)
+        now = self._world.now()
+        if host is not None and now >= host.next_heartbeat_at:
+            host.next_heartbeat_at = now + HEARTBEAT_INTERVAL_S
             for meter in chain.from_iterable(host.meters.values()):
                 meter.settle(now)
 
     def bytes_sent(self, key: bytes) -> tuple[int, int]:
-        """(bytes in a host's ledger since `attach`, bytes given to its uplink). Both without heartbeats."""
+        """Return the bytes sent since `attach`, without heartbeats, as counted by (the ledger, the uplink)."""
         host = self._hosts[key]
-        return _recorded_bytes(host.ledger) - host.recorded_before, host.uplink.carried
+        return _recorded_bytes(host.ledger) - host.recorded_before, host.uplink.total_bytes
 
     def bytes_between_regions(self) -> dict[str, int]:
-        """Bytes sent from one region to another so far, by kind."""
-        return {kind: traffic.bytes for kind, traffic in self._between_regions.totals()["sent"].items()}
+        """Return the bytes sent between regions so far, by kind of message."""
+        return {kind: traffic.bytes for kind, traffic in self._cross_region_ledger.totals()["sent"].items()}
 
     def queued_bytes(self, key: bytes) -> float:
-        """Bytes that a host has sent, but that have not left it yet."""
+        """Return the bytes that are waiting in a host's uplink."""
         return self._hosts[key].uplink.backlog_bytes()
 
     # -- For SimTransport ----------------------------------------------------------------------------
@@ -196,32 +201,33 @@ class Network:
         def arrive() -> None:
             if key not in self._hosts:
                 return
-            silence_s = self._dial_failure_s(key, peer, address, connect_s)
-            if silence_s is None:
-                self._greet(key, peer, address)
+            failure_delay_s = self._dial_failure_s(key, peer, address, connect_s)
+            if failure_delay_s is None:
+                self._handshake(key, peer, address)
             else:
-                refused = LinkRefused(peer, address, "UNREACHABLE", f"nobody answers at {address}")
-                self._world.after(silence_s, lambda: self._deliver(key, refused))
+                refusal_event = LinkRefused(peer, address, "UNREACHABLE", f"nobody answers at {address}")
+                self._world.after(failure_delay_s, lambda: self._deliver(key, refusal_event))
 
         self._world.after(3 * self._delay_s(key, peer), arrive)  # TCP and CURVE: three one-way trips before the hello
 
     def punch(self, key: bytes, peer: bytes, address: str, dials: bool) -> None:
-        """A link opens if both ends punch within PUNCH_S, each at the port by which the other's connection leaves."""
-        host, punch = self._hosts[key], Punch(peer, address, dials)
+        """Start hole punching. A link opens if both ends target each other's source address within PUNCH_S."""
+        host = self._hosts[key]
+        punch = Punch(peer, address, dials)
         host.punches[peer] = punch
 
         def arrive() -> None:
-            other = self._hosts.get(peer)
-            if self._hosts.get(key) is not host or host.punches.get(peer) is not punch or other is None:
+            peer_host = self._hosts.get(peer)
+            if self._hosts.get(key) is not host or host.punches.get(peer) is not punch or peer_host is None:
                 return
-            theirs = other.punches.get(key)
+            peer_punch = peer_host.punches.get(key)
             if dials and self._listens_at(peer, address, key):
                 del host.punches[peer]
-                self._greet(key, peer, address)
-            elif theirs is not None and self._punches_meet(punch, theirs):
-                del host.punches[peer], other.punches[key]
-                dialer, dial = (key, punch) if dials else (peer, theirs)
-                self._greet(dialer, dial.peer, dial.address, Route.PUNCHED)
+                self._handshake(key, peer, address)
+            elif peer_punch is not None and self._punches_match(punch, peer_punch):
+                del host.punches[peer], peer_host.punches[key]
+                dialer, dial = (key, punch) if dials else (peer, peer_punch)
+                self._handshake(dialer, dial.peer, dial.address, Route.PUNCHED)
 
         def give_up() -> None:
             if host.punches.get(peer) is punch:
@@ -234,9 +240,9 @@ class Network:
 
     def try_address(self, key: bytes, peer: bytes, address: str) -> None:
         def arrive() -> None:
-            silence_s = self._dial_failure_s(key, peer, address, DIAL_PATIENCE_S)
-            tried = AddressTried(peer, address, "" if silence_s is None else "UNREACHABLE")
-            self._world.after(silence_s or 0.0, lambda: self._deliver(key, tried))
+            failure_delay_s = self._dial_failure_s(key, peer, address, DIAL_PATIENCE_S)
+            result = AddressTried(peer, address, "" if failure_delay_s is None else "UNREACHABLE")
+            self._world.after(failure_delay_s or 0.0, lambda: self._deliver(key, result))
 
         self._world.after(3 * self._delay_s(key, peer), arrive)
 
@@ -246,21 +252,21 @@ class Network:
     def hang_up(self, key: bytes, peer: bytes) -> None:
         link = self._hosts[key].links.get(peer)
         if link is not None:
-            self._end(key, peer, link, "we hung up")
+            self._drop_link(key, peer, link, "we hung up")
             self._close(peer, key, link, "the peer hung up")
 
     def send(self, key: bytes, peer: bytes, frames: Sequence[bytes], kind: str) -> bool:
-        """False: there is no link, or its queue is full."""
+        """Queue a message for `peer`. Return False if there is no link or its queue is full."""
         sender = self._hosts.get(key)
         link = sender.links.get(peer) if sender is not None else None
-        if sender is None or link is None or sender.uplink.waiting(link) >= QUEUE_MESSAGES:
+        if sender is None or link is None or sender.uplink.queued_messages(link) >= QUEUE_MESSAGES:
             return False
-        if key in self.malice:
-            frames = self.malice[key](frames)
+        if key in self.tamper_hooks:
+            frames = self.tamper_hooks[key](frames)
         size = message_bytes(frames)
         sender.ledger.record("sent", kind, size)
         if link.is_between_regions:
-            self._between_regions.record("sent", kind, size)
+            self._cross_region_ledger.record("sent", kind, size)
         is_lost = len(frames) == 2 and self.model.loss > 0 and self._world.rng.random() < self.model.loss
 
         def arrive() -> None:
@@ -276,22 +282,26 @@ class Network:
             else:
                 self._close(key, peer, link, "connection reset")
 
-        self._carry(link, key, peer, arrive, on_peer_gone, size)
+        self._transmit(link, key, peer, arrive, on_peer_gone, size)
         return True
 
     # -- Links and messages --------------------------------------------------------------------------
 
     def _delay_s(self, a: bytes, b: bytes) -> float:
-        return self._jittered(self._distance_s(a, b))
+        return self._jittered(self._extra_delay_s(a, b))
 
-    def _distance_s(self, a: bytes, b: bytes) -> float:
-        """What both hosts and the way between their regions add to the model's delay."""
-        here, there = self.places.get(a, ORDINARY), self.places.get(b, ORDINARY)
-        return here.delay_s + there.delay_s + (self.model.region_delay_s if here.region != there.region else 0.0)
+    def _extra_delay_s(self, a: bytes, b: bytes) -> float:
+        """Return the delay that the two hosts and their regions add to the network model's delay."""
+        profile_a, profile_b = self.places.get(a, DEFAULT_PROFILE), self.places.get(b, DEFAULT_PROFILE)
+        return (
+            profile_a.delay_s
+            + profile_b.delay_s
+            + (self.model.region_delay_s if profile_a.region != profile_b.region else 0.0)
+        )
 
     def _region_uplink(self, key: bytes) -> AccessLink:
-        """The uplink from a host's region to all others."""
-        region = self.places.get(key, ORDINARY).region
+        """Return the uplink from a host's region to all others."""
+        region = self.places.get(key, DEFAULT_PROFILE).region
         if region not in self._region_uplinks:
             self._region_uplinks[region] = AccessLink(self._world, lambda: self.model.region_bytes_per_s)
         return self._region_uplinks[region]
@@ -300,80 +310,95 @@ class Network:
         model = self.model
         return max(0.0, extra_s + model.delay_s + (2 * self._world.rng.random() - 1) * model.jitter_s)
 
-    def _dial_failure_s(self, key: bytes, peer: bytes, address: str, patience_s: float) -> float | None:
-        """None where `peer` answers; else how long the dial takes to fail: `patience_s` if its packets are lost."""
-        if (key, peer) in self._cut or (peer, key) in self._cut or (peer, address) in self._shut:
-            return patience_s
+    def _dial_failure_s(self, key: bytes, peer: bytes, address: str, timeout_s: float) -> float | None:
+        """Return how long a dial takes to fail, or None if it succeeds. If packets are lost, it takes `timeout_s`."""
+        if (
+            (key, peer) in self._cut_pairs
+            or (peer, key) in self._cut_pairs
+            or (peer, address) in self._blocked_addresses
+        ):
+            return timeout_s
         if not self.routers.lets_in(key, peer):
-            return patience_s
-        is_there = peer in self._hosts and address in self._hosts[peer].address.split(",")
-        return None if is_there else self._delay_s(key, peer)
+            return timeout_s
+        is_listening = peer in self._hosts and address in self._hosts[peer].address.split(",")
+        return None if is_listening else self._delay_s(key, peer)
 
-    def _listens_at(self, key: bytes, address: str, viewer: bytes) -> bool:
-        """Does a connection from `viewer` to the numeric `address` reach the listening port of `key`?"""
-        own = self._hosts[key].address.split(",")
-        is_open = any(each and self._dial_failure_s(viewer, key, each, 0.0) is None for each in own)
-        return is_open and address == self.routers.listening_address(key, viewer)
+    def _listens_at(self, key: bytes, address: str, dialer: bytes) -> bool:
+        """Return whether a connection from `dialer` to the numeric `address` reaches the listening port of `key`."""
+        addresses = self._hosts[key].address.split(",")
+        is_open = any(
+            candidate and self._dial_failure_s(dialer, key, candidate, 0.0) is None for candidate in addresses
+        )
+        return is_open and address == self.routers.listening_address(key, dialer)
 
-    def _punches_meet(self, one: Punch, other: Punch) -> bool:
-        if one.dials == other.dials or (one.peer, other.peer) in self._cut or (other.peer, one.peer) in self._cut:
+    def _punches_match(self, first: Punch, second: Punch) -> bool:
+        if (
+            first.dials == second.dials
+            or (first.peer, second.peer) in self._cut_pairs
+            or (second.peer, first.peer) in self._cut_pairs
+        ):
             return False
-        ends = ((one, other), (other, one))
-        return all(own.address == self.routers.source_address(own.peer, far.peer) for own, far in ends)
+        ends = ((first, second), (second, first))
+        return all(local.address == self.routers.source_address(local.peer, remote.peer) for local, remote in ends)
 
-    def _greet(self, key: bytes, peer: bytes, address: str, route: Route = Route.DIALED) -> None:
-        """`key` has a connection to `peer`, which lets it in or refuses it."""
-        if why := self.refusal(key, peer):
-            refused = LinkRefused(peer, address, "TICKET_REVOKED", why)
-            self._world.after(self._delay_s(key, peer), lambda: self._deliver(key, refused))
+    def _handshake(self, key: bytes, peer: bytes, address: str, route: Route = Route.DIALED) -> None:
+        """Open a link from `key` to `peer`, unless `peer` refuses it."""
+        if reason := self.refusal_reason(key, peer):
+            refusal_event = LinkRefused(peer, address, "TICKET_REVOKED", reason)
+            self._world.after(self._delay_s(key, peer), lambda: self._deliver(key, refusal_event))
         else:
             self._connect(key, peer, route)
 
     def _connect(self, key: bytes, peer: bytes, route: Route) -> None:
         """Open a link, after closing older ones of the two hosts. LinkUp comes to the listening host first."""
-        here, there = self._hosts[key], self._hosts[peer]
-        ours, theirs = here.links.get(peer), there.links.get(key)
-        if ours is not None and ours is theirs:
+        dialer, listener = self._hosts[key], self._hosts[peer]
+        dialer_link, listener_link = dialer.links.get(peer), listener.links.get(key)
+        if dialer_link is not None and dialer_link is listener_link:
             return  # the peer's own dial was quicker: one link is enough
-        for one, other, old in ((key, peer, ours), (peer, key, theirs)):
-            if old is not None:
-                self._end(one, other, old, REPLACED)
+        for local, remote, old_link in ((key, peer, dialer_link), (peer, key, listener_link)):
+            if old_link is not None:
+                self._drop_link(local, remote, old_link, REPLACED)
         now = self._world.now()
-        is_far = self.places.get(key, ORDINARY).region != self.places.get(peer, ORDINARY).region
-        link = _Link({key: now, peer: now}, self._distance_s(key, peer), is_far)
-        here.links[peer] = there.links[key] = link
-        border = [self._between_regions] if is_far else []
-        here.meters[peer] = [LinkMeter(ledger, dialed=True, now=now) for ledger in (here.ledger, *border)]
-        there.meters[key] = [LinkMeter(ledger, dialed=False, now=now) for ledger in (there.ledger, *border)]
-        far_end = self.routers.listening_address if route == Route.DIALED else self.routers.source_address
-        up_here = LinkUp(key, False, here.address, route=route, seen=self.routers.source_address(key, peer))
-        up_there = LinkUp(peer, True, there.address, route=route, seen=far_end(peer, key))
-        self._carry(link, key, peer, lambda: self._hosts[peer].deliver(up_here), size=HANDSHAKE_DIALER_BYTES)
-        self._carry(link, peer, key, lambda: self._hosts[key].deliver(up_there), size=HANDSHAKE_LISTENER_BYTES)
+        is_between_regions = (
+            self.places.get(key, DEFAULT_PROFILE).region != self.places.get(peer, DEFAULT_PROFILE).region
+        )
+        link = _Link({key: now, peer: now}, self._extra_delay_s(key, peer), is_between_regions)
+        dialer.links[peer] = listener.links[key] = link
+        region_ledgers = [self._cross_region_ledger] if is_between_regions else []
+        dialer.meters[peer] = [LinkMeter(ledger, dialed=True, now=now) for ledger in (dialer.ledger, *region_ledgers)]
+        listener.meters[key] = [
+            LinkMeter(ledger, dialed=False, now=now) for ledger in (listener.ledger, *region_ledgers)
+        ]
+        remote_address = self.routers.listening_address if route == Route.DIALED else self.routers.source_address
+        listener_event = LinkUp(key, False, dialer.address, route=route, seen=self.routers.source_address(key, peer))
+        dialer_event = LinkUp(peer, True, listener.address, route=route, seen=remote_address(peer, key))
+        self._transmit(link, key, peer, lambda: self._hosts[peer].deliver(listener_event), size=HANDSHAKE_DIALER_BYTES)
+        self._transmit(link, peer, key, lambda: self._hosts[key].deliver(dialer_event), size=HANDSHAKE_LISTENER_BYTES)
         if self.model.link_life_s < math.inf:
             self._world.after(self._world.rng.expovariate(1 / self.model.link_life_s), lambda: self._break(link))
 
     def _break(self, link: _Link) -> None:
         """Break a link: both ends notice at once, and `_deliver_late` decides about the messages under way."""
         link.is_broken = True
-        here, there = link.last_arrival_at
-        self._end(here, there, link, "the connection was lost")
-        self._end(there, here, link, "the connection was lost")
+        a, b = link.last_arrival_at
+        self._drop_link(a, b, link, "the connection was lost")
+        self._drop_link(b, a, link, "the connection was lost")
 
     def _deliver_late(self, sender: bytes, receiver: bytes, arrive: Callable[[], None]) -> None:
-        """A message whose connection broke is mostly lost; some arrive over the next one, out of order, maybe twice."""
+        """Drop a message whose connection broke or, at random, deliver it once or twice over the next connection."""
 
         def arrive_late() -> None:
             host = self._hosts.get(receiver)
-            if host is not None and sender in host.links and (sender, receiver) not in self._cut:
+            if host is not None and sender in host.links and (sender, receiver) not in self._cut_pairs:
                 arrive()
 
         rng = self._world.rng
         if rng.random() < self.model.strays:
-            for _ in range(1 + (rng.random() < STRAY_TWICE_SHARE)):
+            copies = 2 if rng.random() < STRAY_TWICE_SHARE else 1
+            for _ in range(copies):
                 self._world.after(STRAY_S * rng.random(), arrive_late)
 
-    def _carry(
+    def _transmit(
         self,
         link: _Link,
         sender: bytes,
@@ -383,38 +408,42 @@ class Network:
         size: int = 0,
     ) -> None:
         """Send `size` bytes over a link, in order, then call `arrive`; `on_peer_gone` where the other end is gone."""
-        transit, host = _Transit(link, sender, receiver, arrive, on_peer_gone), self._hosts.get(sender)
+        transit = _Transit(link, sender, receiver, arrive, on_peer_gone)
+        host = self._hosts.get(sender)
         if host is None:
-            self._leave(size, True, transit)
+            self._on_uploaded(size, True, transit)
         else:
-            host.uplink.send(link, size, self._leave, transit)
+            host.uplink.send(link, size, self._on_uploaded, transit)
 
-    def _leave(self, part: float, is_last: bool, transit: _Transit) -> None:
-        """A part has passed its sender's upload."""
+    def _on_uploaded(self, segment_bytes: float, is_last: bool, transit: _Transit) -> None:
+        """Forward a segment that has left the sender, through the region's uplink if necessary."""
         if transit.link.is_between_regions:
-            self._region_uplink(transit.sender).send(transit.link, part, self._travel, transit, is_last)
+            self._region_uplink(transit.sender).send(transit.link, segment_bytes, self._propagate, transit, is_last)
         else:
-            self._travel(part, True, transit, is_last)
+            self._propagate(segment_bytes, True, transit, is_last)
 
-    def _travel(self, part: float, is_through: bool, transit: _Transit, is_last: bool) -> None:
-        """A part is on its way, which takes the link's delay."""
-        # Strictly after the message before it: at equal times the seed would decide which comes first.
-        link, now = transit.link, self._world.now()
+    def _propagate(self, segment_bytes: float, is_segment_complete: bool, transit: _Transit, is_last: bool) -> None:
+        """Schedule a segment's arrival after the link's delay."""
+        # Arrive strictly after the previous message, because ties are broken at random.
+        link = transit.link
+        now = self._world.now()
         arrives_at = max(now + self._jittered(link.delay_s), link.last_arrival_at[transit.receiver] + 1e-9)
         link.last_arrival_at[transit.receiver] = arrives_at
-        self._world.after(arrives_at - now, self._reach_receiver, part, transit, is_last and is_through)
+        self._world.after(
+            arrives_at - now, self._reach_receiver, segment_bytes, transit, is_last and is_segment_complete
+        )
 
-    def _reach_receiver(self, part: float, transit: _Transit, is_last: bool) -> None:
-        """A part is at its receiver's download."""
+    def _reach_receiver(self, segment_bytes: float, transit: _Transit, is_last: bool) -> None:
+        """Queue a segment on the receiver's downlink."""
         host = self._hosts.get(transit.receiver)
         if host is not None:
-            host.downlink.send(transit.link, part, self._received, transit, is_last)
+            host.downlink.send(transit.link, segment_bytes, self._on_downloaded, transit, is_last)
         elif is_last:
-            self._received(part, True, transit, True)
+            self._on_downloaded(segment_bytes, True, transit, True)
 
-    def _received(self, part: float, is_through: bool, transit: _Transit, is_last: bool) -> None:
-        """A part has passed the download: with the last one the message is there."""
-        if not (is_last and is_through) or (transit.sender, transit.receiver) in self._cut:
+    def _on_downloaded(self, segment_bytes: float, is_segment_complete: bool, transit: _Transit, is_last: bool) -> None:
+        """Deliver the message once its last segment has passed the receiver's downlink."""
+        if not (is_last and is_segment_complete) or (transit.sender, transit.receiver) in self._cut_pairs:
             return
         host = self._hosts.get(transit.receiver)
         if host is None or host.links.get(transit.sender) is not transit.link:
@@ -423,10 +452,10 @@ class Network:
             transit.arrive()
 
     def _close(self, key: bytes, peer: bytes, link: _Link, reason: str) -> None:
-        """`peer` has closed its end: `key` notices after it has received everything sent before."""
-        self._carry(link, peer, key, lambda: self._end(key, peer, link, reason))
+        """Notify `key` that `peer` has closed the link, after all data sent earlier has arrived."""
+        self._transmit(link, peer, key, lambda: self._drop_link(key, peer, link, reason))
 
-    def _end(self, key: bytes, peer: bytes, link: _Link, reason: str) -> None:
+    def _drop_link(self, key: bytes, peer: bytes, link: _Link, reason: str) -> None:
         host = self._hosts.get(key)
         if host is not None and host.links.get(peer) is link:
             del host.links[peer]
@@ -438,9 +467,9 @@ class Network:
         if key in self._hosts:
             self._hosts[key].deliver(event)
 
-    def _notice_silence(self, key: bytes, peer: bytes, link: _Link) -> None:
-        if (key, peer) in self._cut or (peer, key) in self._cut:
-            self._end(key, peer, link, "heartbeats ceased")
+    def _on_heartbeat_timeout(self, key: bytes, peer: bytes, link: _Link) -> None:
+        if (key, peer) in self._cut_pairs or (peer, key) in self._cut_pairs:
+            self._drop_link(key, peer, link, "heartbeats ceased")
 
 
 def _recorded_bytes(ledger: Ledger) -> int:
@@ -460,4 +489,4 @@ class SimTransport:
         self.is_up = partial(network.is_up, key)
 
     def wake(self) -> None:
-        """Nothing waits: a simulation has one thread."""
+        """Do nothing: a simulation has only one thread, so there is none to wake."""

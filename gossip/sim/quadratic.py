@@ -1,7 +1,7 @@
 """The cheapest model that can be trained: a quadratic loss, whose minimum depends on the classes in the batch.
 
-Nodes with different classes have different minima, so that averaging pays, as with non-IID data. A step costs next to
-nothing. For simulations that are about everything but learning.
+Nodes with different classes have different minima, so averaging helps, as it does with non-IID data. A step costs
+almost nothing, which suits simulations that study the protocol rather than learning.
 
 Sums are written for einsum, which computes in this thread. The threads of a BLAS library wait for each other at every
 step, and took 30 times as long on a busy machine.
@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 from gossip.data.store import Dataset
 from gossip.models.interface import Evaluation
 
-SAMPLES_OF_CLASS = 200
-APART = 0.3  # spread of the classes' targets around their common part, whose own spread is 1
+SAMPLES_PER_CLASS = 200
+CLASS_OFFSET_STD = 0.3  # each class's target is a shared standard normal vector plus an offset of this scale
 
 
 class Quadratic:
@@ -25,7 +25,7 @@ class Quadratic:
     def __init__(self, dim: int, classes: int) -> None:
         self.dim = dim
         rng = np.random.default_rng(classes)
-        self._targets = (rng.normal(0, 1, dim) + APART * rng.normal(0, 1, (classes, dim))).astype(np.float32)
+        self._targets = (rng.normal(0, 1, dim) + CLASS_OFFSET_STD * rng.normal(0, 1, (classes, dim))).astype(np.float32)
 
     def init(self, seed: int) -> NDArray[np.float32]:
         return np.random.default_rng(seed).normal(0, 0.1, self.dim).astype(np.float32)
@@ -57,7 +57,7 @@ def _squared_norm(vector: NDArray[np.float32]) -> float:
 
 
 def quadratic_data(classes: int) -> Dataset:
-    """Labels with blank images; the held-out samples are the same ones."""
-    labels = np.repeat(np.arange(classes, dtype=np.uint16), SAMPLES_OF_CLASS)
+    """Return a data set of labels with blank images. Its training and test sets are identical."""
+    labels = np.repeat(np.arange(classes, dtype=np.uint16), SAMPLES_PER_CLASS)
     images = np.zeros((len(labels), 1, 1, 1), np.uint8)
     return Dataset(images, labels, images, labels)

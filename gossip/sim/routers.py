@@ -1,4 +1,4 @@
-"""Home routers in the simulated network: who can be dialed, where a host is seen, and whose punches meet."""
+"""Models home routers (NAT): which hosts can be dialed, and which addresses and ports their peers see."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from collections.abc import Hashable
 
 _PUBLIC = ipaddress.ip_address("198.20.0.1")  # never dialed; the ranges for documentation are too small
 _PRIVATE = ipaddress.ip_address("10.0.0.1")
-LISTENING_PORT, SOURCE_PORT = 7700, 7800
+LISTENING_PORT = 7700
+SOURCE_PORT = 7800
 _RANDOM_PORTS = range(20_000, 60_000)
 
 
 class Router(enum.StrEnum):
-    """What stands between a host and the internet. Nobody outside can dial a host behind a router."""
+    """The kind of NAT in front of a host. A host behind a router cannot be dialed from outside."""
 
     NONE = "none"
     KEEPS_PORTS = "keeps ports"  # connections from one source port leave by one outside port: punching works
@@ -21,7 +22,7 @@ class Router(enum.StrEnum):
 
 
 class Routers:
-    """The router of each host; none unless `put` says otherwise."""
+    """Tracks the router of each host. A host has no router until `put` assigns one."""
 
     def __init__(self) -> None:
         self._routers: dict[bytes, Router] = {}
@@ -36,20 +37,20 @@ class Routers:
         """
         self._routers[key], self._homes[key] = router, home
 
-    def of(self, key: bytes) -> Router:
+    def router_type(self, key: bytes) -> Router:
         return self._routers.get(key, Router.NONE)
 
     def lets_in(self, dialer: bytes, listener: bytes) -> bool:
-        return self.of(listener) == Router.NONE or self._share_a_home(dialer, listener)
+        return self.router_type(listener) == Router.NONE or self._share_a_home(dialer, listener)
 
     def listening_address(self, key: bytes, viewer: bytes) -> str:
-        """The far end of a connection that `viewer` has dialed to `key`."""
+        """Return the remote address that `viewer` sees after it has dialed `key`."""
         return f"{self._ip(key, viewer)}:{LISTENING_PORT}"
 
     def source_address(self, key: bytes, viewer: bytes) -> str:
-        """Where `viewer` sees a new connection of `key` come from."""
+        """Return the source address that `viewer` sees on a new connection from `key`."""
         port = SOURCE_PORT + self._number(key)
-        if self.of(key) == Router.RANDOM_PORTS and not self._share_a_home(key, viewer):
+        if self.router_type(key) == Router.RANDOM_PORTS and not self._share_a_home(key, viewer):
             self._connections += 1
             port = _RANDOM_PORTS[self._connections % len(_RANDOM_PORTS)]
         return f"{self._ip(key, viewer)}:{port}"
@@ -59,8 +60,8 @@ class Routers:
             return str(_PRIVATE + self._number(key))
         return str(_PUBLIC + self._number(self._home(key)))
 
-    def _share_a_home(self, one: bytes, other: bytes) -> bool:
-        return self._home(one) == self._home(other)
+    def _share_a_home(self, key: bytes, other_key: bytes) -> bool:
+        return self._home(key) == self._home(other_key)
 
     def _home(self, key: bytes) -> Hashable:
         return self._homes.get(key) or key

@@ -1,6 +1,6 @@
 """Workers that train a small model in place of a large one. Their messages count as many bytes as the large one's.
 
-The trainer and the codecs are the shipped ones, on fewer blocks. Sizes, shares and fragment numbers are translated.
+The trainer and the codecs are the real ones, on fewer blocks. Sizes, shares and fragment numbers are translated.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from gossip.training.effect_stages import EffectStages
 from gossip.training.trainer import Trainer
 
 
-class WeightedBody(bytes):
-    """A body that counts as `size` bytes. Decoders, which read its buffer, see what it holds."""
+class ScaledBody(bytes):
+    """A message body whose `len` is `size`. Decoders read the underlying buffer, and so see the real content."""
 
     size: int
 
@@ -26,10 +26,10 @@ class WeightedBody(bytes):
         return self.size
 
 
-def weighted(body: bytes, weight: float) -> WeightedBody:
-    """`body`, counted as `weight` times its size, and at most as the largest body that a node may send."""
-    result = WeightedBody(body)
-    result.size = min(BODY_BYTES_MAX, round(len(body) * weight))
+def with_scaled_size(body: bytes, size_factor: float) -> ScaledBody:
+    """Wrap `body` so that it counts as `size_factor` times its size, up to BODY_BYTES_MAX."""
+    result = ScaledBody(body)
+    result.size = min(BODY_BYTES_MAX, round(len(body) * size_factor))
     return result
 
 
@@ -37,39 +37,41 @@ class StandInWorkers(InlineWorkers):
     """Inline workers whose trainer has fewer blocks than the model that is simulated."""
 
     def __init__(self, world: World, machine: Machine, trainer: Trainer, every_steps: int, blocks: int) -> None:
-        """blocks: of the model that is simulated."""
+        """Make the small model of `trainer` stand in for a model of `blocks` blocks."""
         super().__init__(world, machine, trainer, every_steps)
-        own_blocks, own_fragments = trainer.store.blocks, trainer.replica.fragments
-        self._blocks, self._own_fragments = blocks, own_fragments
-        self._weight = blocks / own_blocks
-        self._fragment_weight = self._weight * own_fragments / fragment_count(blocks)
-        self._fragment = 0  # the one that is read or loaded now, by its number in the simulated model
+        trainer_blocks = trainer.store.blocks
+        trainer_fragments = trainer.replica.fragments
+        self._blocks = blocks
+        self._trainer_fragments = trainer_fragments
+        self._size_factor = blocks / trainer_blocks
+        self._fragment_size_factor = self._size_factor * trainer_fragments / fragment_count(blocks)
+        self._fragment = 0  # index, in the large model, of the fragment being read or loaded
         self._ledger = machine.ledger
         self.stages = EffectStages(trainer, self._record_gain)
 
     def _record_gain(self, part: str, raw: int, stored: int) -> None:
-        self._ledger.record_gain(part, round(raw * self._weight), round(stored * self._weight))
+        self._ledger.record_gain(part, round(raw * self._size_factor), round(stored * self._size_factor))
 
-    def _do(self, effect: ev.Effect) -> None:
+    def _execute(self, effect: ev.Effect) -> None:
         match effect:
             case ev.PickBlocks():
-                most = self._trainer.replica.coder.blocks_max(effect.bits, effect.with_momentum) / self._blocks
-                effect = replace(effect, fraction=min(effect.fraction, most))
+                max_fraction = self._trainer.replica.coder.blocks_max(effect.bits, effect.with_momentum) / self._blocks
+                effect = replace(effect, fraction=min(effect.fraction, max_fraction))
             case ev.ReadFragment():
                 self._fragment = effect.index
-                effect = replace(effect, index=self._fragment % self._own_fragments)
+                effect = replace(effect, index=self._fragment % self._trainer_fragments)
             case ev.LoadFragment():
                 self._fragment = effect.header.number
-                header = replace(effect.header, number=self._fragment % self._own_fragments)
+                header = replace(effect.header, number=self._fragment % self._trainer_fragments)
                 effect = replace(effect, header=header)
-        super()._do(effect)
+        super()._execute(effect)
 
-    def _answer(self, value: ev.Input, takes_s: float) -> None:
+    def _answer(self, value: ev.Input, duration_s: float) -> None:
         match value:
             case ev.OfferReady(body=bytes() as body) | ev.AnswerReady(body=bytes() as body):
-                value = replace(value, body=weighted(body, self._weight))
+                value = replace(value, body=with_scaled_size(body, self._size_factor))
             case ev.FragmentReady(body=bytes() as body):
-                value = replace(value, index=self._fragment, body=weighted(body, self._fragment_weight))
+                value = replace(value, index=self._fragment, body=with_scaled_size(body, self._fragment_size_factor))
             case ev.FragmentReady() | ev.FragmentLoaded():
                 value = replace(value, index=self._fragment)
-        super()._answer(value, takes_s)
+        super()._answer(value, duration_s)

@@ -1,4 +1,4 @@
-"""A swarm in virtual time: the shipped Node and Engine, on simulated ports.
+"""A swarm in virtual time: the real Node and Engine, with a simulated clock, transport and workers.
 
 The code under test is real. Only its surroundings are simulated: clock, network, durations. Invariants are checked
 after every event.
@@ -58,7 +58,7 @@ class SimNode:
     wakes_at: float = math.inf
     paused: bool = False
     backlog: list[Callable[[], None]] = field(default_factory=list)  # to be called after the pause
-    takes: Callable[[WireEvent], bool] = lambda event: False  # True keeps an event of the transport from the engine
+    intercept: Callable[[WireEvent], bool] = lambda event: False  # returns True to hide an event from the engine
 
     @property
     def node(self) -> Node:
@@ -73,7 +73,7 @@ class SimNode:
         return self.machine.ledger
 
     def said(self, name: str) -> list[dict[str, Any]]:
-        """The fields of every event of that name, in order."""
+        """Return the fields of every event called `name`, in order."""
         return [fields for _, event, fields in self.events if event == name]
 
 
@@ -90,7 +90,7 @@ class SwarmSettings(RunSettings):
 
 @dataclass(frozen=True, slots=True)
 class _NodeClock:
-    """A monotonic clock with a start of its own."""
+    """A node's monotonic clock, which is offset from the simulation's."""
 
     world: World
     offset_s: float
@@ -110,15 +110,15 @@ class SimSwarm:
         self.settings: RunSettings = settings or SwarmSettings()
         self.world = World(seed)
         self.network = Network(self.world, network or NetworkModel())
-        self.network.refusal = self._refusal
+        self.network.refusal_reason = self._refusal
         self.nodes: dict[str, SimNode] = {}
         self._by_key: dict[bytes, SimNode] = {}
         self.own_settings: dict[str, dict[str, Any]] = {}  # further fields of NodeSettings, by name
-        self.addresses: dict[str, str] = {}  # of those that advertise anything but NAME:7700
+        self.addresses: dict[str, str] = {}  # by node name; overrides the default address NAME:7700
         self.on_event: Callable[[str, str, dict[str, Any]], None] = lambda name, event, fields: None
         self.on_end: Callable[[SimNode], None] = lambda node: None  # called once a node has said goodbye
         self.chunks = NO_CHUNKS  # the data set of the nodes that are started from now on
-        self.events_kept: int | None = None  # of each node; None: all
+        self.events_kept: int | None = None  # number of events to keep for each node; None keeps all
         self.is_checked = True  # whether invariants are checked after every event
         self.owner = OwnerKey(hashlib.sha256(f"{seed} owner".encode()).digest())
 
@@ -132,21 +132,28 @@ class SimSwarm:
         offset_s: float = 0.0,
         swarm_key: bytes = b"",
     ) -> SimNode:
-        """Start a node. Without seeds it is the first of its swarm. offset_s: how far its clock is ahead.
+        """Start a new node and return it.
 
-        swarm_key: of its ticket; the first seed's latest one unless given.
+        Args:
+            name: The node's name, from which its key and address are derived.
+            seeds: Names of nodes to join through. Without any, the node founds a swarm.
+            pace: The durations of its work.
+            make_workers: Creates its workers. The default workers compute nothing.
+            offset_s: How far its clock is ahead of the simulation's.
+            swarm_key: The key in its ticket. Defaults to the current swarm key of the first seed.
         """
-        known = tuple((self.nodes[seed].key, self.address_of(seed)) for seed in seeds)
+        endpoints = tuple((self.nodes[seed].key, self.address_of(seed)) for seed in seeds)
         keys = KeptKeys(key=swarm_key or (self.nodes[seeds[0]].node.keys.key if seeds else FIRST_KEY))
-        disk = Disk(is_founders=not seeds)
-        return self._start(name, known, pace or Timing(), make_workers, disk, offset_s, keys)
+        disk = Disk(belongs_to_founder=not seeds)
+        return self._start(name, endpoints, pace or Timing(), make_workers, disk, offset_s, keys)
 
     def acquaint(self) -> None:
-        """Tell every node of all others and of their progress, as they would know after some minutes."""
-        known = [node.node.membership.own_update() for node in self.alive()]
+        """Fill every node's member table with all other nodes and their progress, as minutes of gossip would."""
+        updates = [node.node.membership.own_update() for node in self.alive()]
         for node in self.alive():
-            members, now = node.node.membership.members, self.world.now() + node.offset_s
-            for update in known:
+            members = node.node.membership.members
+            now = self.world.now() + node.offset_s
+            for update in updates:
                 if update.key in members:
                     members.hear(members[update.key], update, now, first_hand=False)
                 elif update.key != node.key:
@@ -163,17 +170,25 @@ class SimSwarm:
         make_workers: MakeWorkers | None = None,
         spent: Mapping[str, Any] | None = None,
     ) -> SimNode:
-        """Start a node again after a crash or a stop. It still knows its members and, if `has_disk`, its checkpoint.
+        """Restart a crashed or stopped node and return it. It remembers the members that it knew.
 
-        spent: the bytes that its ledger goes on from, instead of those in the checkpoint.
+        Args:
+            name: The node's name.
+            pace: The durations of its work.
+            has_disk: Whether its checkpoint has survived.
+            make_workers: Creates its workers. The default workers compute nothing.
+            spent: Traffic counts to resume from, in place of those in the checkpoint.
         """
-        before = self.nodes[name]
-        self.network.crash(before.key)
-        met = {member.key: member.address for member in before.node.membership.members.values()}
-        known = tuple((dict(before.node.settings.seeds) | met).items())
-        incarnation = before.node.membership.incarnation + 1  # the last one it used is on its disk
-        disk, keys = before.disk if has_disk else Disk(), before.node.keys.kept()
-        return self._start(name, known, pace or Timing(), make_workers, disk, before.offset_s, keys, incarnation, spent)
+        old_node = self.nodes[name]
+        self.network.crash(old_node.key)
+        member_addresses = {member.key: member.address for member in old_node.node.membership.members.values()}
+        endpoints = tuple((dict(old_node.node.settings.seeds) | member_addresses).items())
+        incarnation = old_node.node.membership.incarnation + 1  # the last one it used is on its disk
+        disk = old_node.disk if has_disk else Disk()
+        keys = old_node.node.keys.kept()
+        return self._start(
+            name, endpoints, pace or Timing(), make_workers, disk, old_node.offset_s, keys, incarnation, spent
+        )
 
     def _start(
         self,
@@ -190,30 +205,30 @@ class SimSwarm:
         key = self.key_of(name)
         address = self.address_of(name)
         rng = random.Random(int.from_bytes(key[:8], "big") + incarnation)
-        make = make_workers or self._idle_workers
+        workers_factory = make_workers or self._idle_workers
         events: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=self.events_kept)
         ledger = Ledger()
         ledger.restore(disk.notes.get("ledger", {}) if spent is None else spent)
         node: SimNode
 
         def deliver(event: ev.Input) -> None:
-            """Answers to a node that has crashed go to that SimNode, which ignores them, and not to its successor."""
-            self._on(node, node.engine.handle, event)
+            """Pass a result to this SimNode. After a crash it is dropped, and never reaches the successor."""
+            self._dispatch(node, node.engine.handle, event)
 
         def observe(event: str, fields: dict[str, Any]) -> None:
             events.append((self.world.now(), event, fields))
             self.on_event(name, event, fields)
 
         machine = Machine(name, pace, deliver, disk, ledger)
-        workers = make(machine)  # first: they may add to `own_settings`
+        workers = workers_factory(machine)  # created before the settings, because workers may add to `own_settings`
         # A node without a checkpoint has no state to resume from, unless it founded the swarm.
-        is_back = incarnation > 0 and (bool(disk.notes) or disk.is_founders)
+        is_resuming = incarnation > 0 and (bool(disk.notes) or disk.belongs_to_founder)
         settings = self.settings.of_node(
             key=key,
             address=address,
             seeds=seeds,
             incarnation=incarnation,
-            resumed=Resumed(steps=disk.steps, samples=disk.samples, notes=disk.notes) if is_back else None,
+            resumed=Resumed(steps=disk.steps, samples=disk.samples, notes=disk.notes) if is_resuming else None,
             parameters=round(8 * pace.offer_bytes / pace.bits),
             upload_bytes_per_s=pace.upload_bytes_per_s,
             chunks=self.chunks,
@@ -234,7 +249,7 @@ class SimSwarm:
             decode=frames.decode,
         )
         node = self.nodes[name] = self._by_key[key] = SimNode(name, key, engine, machine, transport, offset_s, events)
-        self._on(node, node.engine.start)
+        self._dispatch(node, node.engine.start)
         return node
 
     def key_of(self, name: str) -> bytes:
@@ -250,10 +265,10 @@ class SimSwarm:
 
     def stop(self, name: str) -> None:
         """Stop a node, as Ctrl-C does: it says goodbye."""
-        self._on(self.nodes[name], self.nodes[name].engine.handle, ev.StopRequested("asked to"))
+        self._dispatch(self.nodes[name], self.nodes[name].engine.handle, ev.StopRequested("asked to"))
 
-    def tell(self, name: str, message: Message, sender: bytes = bytes(32)) -> None:
-        """Deliver a message from outside the swarm, such as an owner's command. sender: the key of no member."""
+    def deliver_message(self, name: str, message: Message, sender: bytes = bytes(32)) -> None:
+        """Deliver a message from outside the swarm, such as an owner's command. `sender` is a non-member's key."""
         self._on_transport(self.nodes[name], FramesReceived(sender, (wire.encode_message(message),)))
 
     def pause(self, name: str, seconds: float) -> None:
@@ -262,10 +277,10 @@ class SimSwarm:
         node.paused = True
         self.world.after(seconds, self._resume, node)
 
-    def lie(self, name: str, lie: Callable[[Status], Status]) -> None:
+    def falsify_status(self, name: str, lie: Callable[[Status], Status]) -> None:
         """Make a node falsify its own status with `lie` from now on. What it says of others stays true."""
         key = self.nodes[name].key
-        self.network.malice[key] = lambda frames: _with_own_status(frames, key, lie)
+        self.network.tamper_hooks[key] = lambda frames: _with_own_status(frames, key, lie)
 
     def cut(self, left: Sequence[str], right: Sequence[str], *, one_way: bool = False) -> None:
         """Cut all traffic between two groups of nodes; one_way: only that from left to right."""
@@ -277,17 +292,17 @@ class SimSwarm:
         return [node for node in self.nodes.values() if node.alive]
 
     def reachable(self) -> list[SimNode]:
-        """The living nodes that are not behind a router."""
-        return [node for node in self.alive() if self.network.routers.of(node.key) == Router.NONE]
+        """Return the living nodes that are not behind a router."""
+        return [node for node in self.alive() if self.network.routers.router_type(node.key) == Router.NONE]
 
     def run(self, seconds: float, stop: Callable[[], bool] = lambda: False) -> bool:
         """Run for `seconds` of virtual time at most; True as soon as `stop()` holds."""
         return self.world.run(self.world.now() + seconds, stop)
 
     def views_agree(self) -> bool:
-        """Does every living node take exactly the other living ones to be alive?"""
+        """Return whether every running node lists exactly the other running nodes as alive."""
         views = {node.key: node.node.membership.members for node in self.alive()}
-        # Counts first: this is asked after every event, and they are known without a walk through the tables.
+        # This runs after every event, so compare the cached counts before scanning the tables.
         if any(view.living != len(views) - 1 for view in views.values()):
             return False
         return all(member.key in views for view in views.values() for member in view.alive())
@@ -298,20 +313,21 @@ class SimSwarm:
         return IdleWorkers(self.world, machine, self.settings.every_steps, self.settings.batch)
 
     def _on_transport(self, node: SimNode, event: WireEvent) -> None:
-        if not (node.alive and node.takes(event)):
-            self._on(node, node.engine.on_transport, event)
+        if not (node.alive and node.intercept(event)):
+            self._dispatch(node, node.engine.on_transport, event)
 
-    def _on(self, node: SimNode, act: Callable[..., None], *given: Any) -> None:
-        """Call `act` with `given`, which runs a living node, and check the node's invariants.
+    def _dispatch(self, node: SimNode, callback: Callable[..., None], *args: Any) -> None:
+        """Run `callback(*args)` on behalf of a node, and check the node's invariants.
 
-        Then end the node, or schedule its next deadline.
+        Then shut the node down if it has finished, or else schedule its next deadline. The call is deferred while the
+        node is paused, and dropped if the node is dead.
         """
         if not node.alive:
             return
         if node.paused:
-            node.backlog.append(partial(act, *given))
+            node.backlog.append(partial(callback, *args))
             return
-        act(*given)
+        callback(*args)
         if self.is_checked:
             check(node.node)
         if node.engine.finished is not None:
@@ -326,12 +342,16 @@ class SimSwarm:
             self.world.after(deadline - self.world.now() + ROUNDING_S, self._tick, node)
 
     def _refusal(self, dialer: bytes, listener: bytes) -> str:
-        """Why a node does not let another one in, by the rules of net/security.py; "" where it does."""
+        """Return why `listener` refuses `dialer` under the rules of net/security.py, or "" if it accepts."""
         if dialer not in self._by_key or listener not in self._by_key:
             return ""
-        theirs, keys = self._by_key[listener].node.keys, self._by_key[dialer].node.keys.keys_for(listener)
-        admitted = [theirs.key, *(earlier.key for earlier in theirs.earlier if theirs.may_use(dialer, earlier))]
-        return "" if any(key in admitted for key in keys) else "it has no key of the swarm that counts"
+        listener_keys = self._by_key[listener].node.keys
+        keys = self._by_key[dialer].node.keys.keys_for(listener)
+        accepted_keys = [
+            listener_keys.key,
+            *(old_key.key for old_key in listener_keys.earlier if listener_keys.may_use(dialer, old_key)),
+        ]
+        return "" if any(key in accepted_keys for key in keys) else "it has no key of the swarm that counts"
 
     def _end(self, node: SimNode) -> None:
         """End a node's process. After the owner's rollback, start it from the newest checkpoint that is left."""
@@ -339,34 +359,38 @@ class SimSwarm:
             return
         self.network.crash(node.key)
         if node.engine.finished == ROLLED_BACK:
-            node.disk.go_back(node.node.commands.all)
+            node.disk.roll_back(node.node.commands.all)
             self.restart(node.name, pace=node.machine.pace)
 
     def _tick(self, node: SimNode) -> None:
         if self.world.now() < node.wakes_at:
             return  # it has been woken earlier, and has a later deadline now
         node.wakes_at = math.inf
-        self._on(node, self._tick_if_due, node)
+        self._dispatch(node, self._tick_if_due, node)
 
     def _tick_if_due(self, node: SimNode) -> None:
         self.network.settle(node.key)
         node.engine.tick_if_due()
         if node.engine.finished is None and node.engine.seconds_to_deadline() <= 0:
-            raise InvariantError(f"broken: a tick leaves nothing due (node {node.name} would spin)")
+            raise InvariantError(f"broken: a tick leaves nothing due (node {node.name} would spin in a busy loop)")
 
     def _resume(self, node: SimNode) -> None:
         node.paused = False
-        backlog, node.backlog = node.backlog, []
-        for act in backlog:
-            self._on(node, act)
+        backlog = node.backlog
+        node.backlog = []
+        for callback in backlog:
+            self._dispatch(node, callback)
 
 
 def _with_own_status(frames: Sequence[bytes], key: bytes, lie: Callable[[Status], Status]) -> Sequence[bytes]:
-    """The same message, with the sender's own status changed by `lie`."""
+    """Return the same message, with the sender's own status changed by `lie`."""
     if len(frames) != 1:
         return frames
     message: Any = wire.decode_message(frames[0])
     if not hasattr(message, "updates"):
         return frames
-    told = tuple(u if u.key != key else replace(u, status=lie(u.status)) for u in message.updates)
-    return (wire.encode_message(replace(message, updates=told)),)
+    updates = tuple(
+        member_update if member_update.key != key else replace(member_update, status=lie(member_update.status))
+        for member_update in message.updates
+    )
+    return (wire.encode_message(replace(message, updates=updates)),)

@@ -1,13 +1,13 @@
 """A randomised fault test: one seed decides the kind and number of nodes, their conditions, and every fault.
 
-First come faults of every kind, in any order, and no rule may be broken. Then the faults end. Within a minute and a
-half all nodes that are left must know each other, train, and have models as close together as in an undisturbed swarm.
-Only the defence may prevent the last: a member that faults have taken far from the others looks harmful to them. Such a
-trial is marked in its report, and must recover once the defence is switched off. Users' loops then end their run.
+Faults of every kind occur in random order, and all invariants must hold throughout. Within 90 s of the last fault, the
+remaining nodes must know each other, train, and have models as close together as in an undisturbed swarm. The defence
+may keep models apart, because a member that has drifted far looks harmful to the others. Such a trial is marked in its
+report, and must recover once the defence is switched off. Trials of users' loops finally check the end of the run.
 
-protocol/invariants.py has the rules for a single node, exchange_audit.py those for an exchange. Here are the rules that
-can only be checked over time. Of five faults that tests/sim/test_trial.py plants in the code, each is caught within
-three trials.
+protocol/invariants.py has the invariants of a single node, and exchange_audit.py those of an exchange. This module has
+the ones that can only be checked over time. tests/sim/test_trial.py injects five bugs, and each is caught within three
+trials.
 """
 
 from __future__ import annotations
@@ -37,26 +37,28 @@ from gossip.sim.workers import InlineWorkers
 from gossip.training.interface import NodeTrainer
 
 EVERY_STEPS = 2
-CAP_BYTES_PER_S = 3_000  # of the nodes with an upload cap and the smaller model: a third of what they would send
+CAP_BYTES_PER_S = 3_000  # upload cap for the smaller model: a third of what an uncapped node sends
 CAP_SLACK = 1.5  # allowed multiple of the cap: one body of a few kB takes seconds at this rate
-CAP_OVER_S = 10.0  # the rate is measured over this time
-RECOVERY_S = 90.0  # from the last fault to a swarm that has recovered, at most
-END_S = 300.0  # from the owner's command until all have left, at most; an upload cap slows the final mean
-NEAR = 0.3  # largest distance from the mean model, relative to that model's norm
-STATE_BYTES, STATE_BYTES_PER_BLOCK = 12, 16  # at most. Per parameter: x, momentum, and x as last mixed
+CAP_WINDOW_S = 10.0  # the rate is measured over this time
+RECOVERY_S = 90.0  # time allowed for the swarm to recover after the last fault
+STOP_TIMEOUT_S = 300.0  # time allowed for all nodes to leave after a stop; an upload cap slows the final averaging
+RELATIVE_DISTANCE_MAX = 0.3  # largest distance from the mean model, relative to that model's norm
+# Memory bounds; each parameter needs its value, its momentum and its value when last mixed.
+STATE_BYTES = 12
+STATE_BYTES_PER_BLOCK = 16
 ROUTERS = Conditions(unreachable=0.3, random_ports=0.3)
-STORY_EVENTS = 8  # of each node, in the report of a failure
+REPORTED_EVENTS = 8  # events of each node that a failure report shows
 EVENTS_LEFT_OUT = ("status", "checkpoint_saved", "exchange_skipped", "evaluated")
-KINDS = ("kill", "kill", "stop", "join", "return", "cut", "one way", "heal", "network", "pause", "echo")
+FAULT_KINDS = ("kill", "kill", "stop", "join", "return", "cut", "one way", "heal", "network", "pause", "echo")
 
 
 class TrialFailed(InvariantError):
-    """A rule was broken. The text tells what happened before, and which command repeats the trial."""
+    """An invariant was violated. The message lists the preceding events and the command that replays the trial."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """The figures of a trial in which no rule was broken."""
+    """The statistics of a trial in which all invariants held."""
 
     seed: int
     kind: Kind
@@ -70,32 +72,43 @@ class Report:
 
 
 def kind_of(seed: int) -> Kind:
-    """The kind of members that a seed draws."""
+    """Return the kind of members that the trial with this seed uses."""
     return random.Random(f"kind {seed}").choice(list(Kind))
 
 
 def play(seed: int, kind: Kind | None = None) -> Report:
-    """Run the trial of a seed. It also draws the kind of members, unless that is given. Raises TrialFailed."""
+    """Run one fault trial and return its statistics.
+
+    Args:
+        seed: Determines the nodes and the faults.
+        kind: The kind of members. By default it is drawn from the seed.
+
+    Raises:
+        TrialFailed: If an invariant is violated.
+    """
     trial = _Trial(seed, kind or kind_of(seed))
     try:
         with trial.loops_attached():
-            return trial.play()
+            return trial.run()
     except InvariantError as error:
-        raise TrialFailed(f"{error}\n{trial.story()}\nto see it again: gossip simulate --seed {seed}") from error
+        raise TrialFailed(
+            f"{error}\n{trial.failure_report()}\nto see it again: gossip simulate --seed {seed}"
+        ) from error
 
 
 class _Trial:
     def __init__(self, seed: int, kind: Kind) -> None:
-        self._seed, self._kind = seed, kind
+        self._seed = seed
+        self._kind = kind
         self._rng = rng = random.Random(f"trial {seed}")
         self._audit = ExchangeAudit()
         self._names = self._audit.names
         self._momentum = rng.choice([0.0, 0.9])
         self._trainers: dict[str, NodeTrainer] = {}
-        self._models: dict[str, Vector] = {}  # as their owners see them
+        self._models: dict[str, Vector] = {}  # the parameters that each node trains, by node name
         self._loops = None if kind is Kind.BUILT_IN else UserLoops(self._new_loop)
         self._cap_bytes_per_s = CAP_BYTES_PER_S * kind.dim // Kind.BUILT_IN.dim
-        self._calm_network = NetworkModel(delay_s=rng.choice([0.0005, 0.02, 0.1]), jitter_s=0.01)
+        self._healthy_network = NetworkModel(delay_s=rng.choice([0.0005, 0.02, 0.1]), jitter_s=0.01)
         settings = SwarmSettings(
             batch=BATCH,
             every_steps=EVERY_STEPS,
@@ -106,18 +119,18 @@ class _Trial:
             checkpoint_every_s=2.0,
         )
         self._swarm = SimSwarm(
-            seed, replace(settings, **self._loops.settings) if self._loops else settings, self._calm_network
+            seed, replace(settings, **self._loops.settings) if self._loops else settings, self._healthy_network
         )
         self._swarm.on_event = self._on_event
         # (observer, its incarnation, peer) -> the peer's incarnation when the observer declared it dead
         self._dead_incarnations: dict[tuple[str, int, str], int] = {}
-        self._capped: dict[str, None] = {}
+        self._capped_nodes: dict[str, None] = {}
         self._faults: Counter[str] = Counter()
 
     def loops_attached(self) -> AbstractContextManager[None]:
         return self._loops.attached(self._swarm) if self._loops else nullcontext()
 
-    def play(self) -> Report:
+    def run(self) -> Report:
         rng, swarm = self._rng, self._swarm
         for number in range(rng.randint(3, 7)):
             self._add(f"n{number}")
@@ -127,8 +140,8 @@ class _Trial:
             self._cause_fault()
             self._run(rng.uniform(0, 6))
         swarm.network.heal()
-        swarm.network.model = self._calm_network
-        swarm.network.malice.clear()
+        swarm.network.model = self._healthy_network
+        swarm.network.tamper_hooks.clear()
         self._audit.liars.clear()
         is_kept_apart = not self._recovers()
         if is_kept_apart:
@@ -139,7 +152,7 @@ class _Trial:
         mean = self._mean_model()
         drift = self._audit.drift(len(swarm.alive())) / float(np.sqrt(np.mean(mean**2)))
         if self._loops is not None:
-            self._check_the_end(self._loops)
+            self._check_shutdown(self._loops)
         return Report(
             seed=self._seed,
             kind=self._kind,
@@ -156,37 +169,41 @@ class _Trial:
 
     def _add(self, name: str) -> None:
         rng, swarm = self._rng, self._swarm
-        there = [node.name for node in swarm.alive() if not node.paused]
+        running_nodes = [node.name for node in swarm.alive() if not node.paused]
         key = swarm.key_of(name)
         self._names[key] = name
         swarm.network.places[key] = Place(delay_s=rng.choice([0.0, 0.03]))
-        if there and (router := ROUTERS.router(rng)) != Router.NONE:
-            swarm.network.routers.put(key, router)
+        if running_nodes:
+            router = ROUTERS.router(rng)
+            if router != Router.NONE:
+                swarm.network.routers.put(key, router)
         cap = {"upload_bytes_per_s": self._cap_bytes_per_s} if rng.random() < 0.25 else {}
-        pace = Timing(step_s=0.05 * 10 ** rng.random(), offer_bytes=self._kind.dim // 2, **cap)
-        seeds = tuple(rng.sample(there, min(2, len(there))))
-        self._align_exchange_ids(swarm.add(name, seeds, pace, self._workers, offset_s=rng.uniform(0, 1e4)))
+        timing = Timing(step_s=0.05 * 10 ** rng.random(), offer_bytes=self._kind.dim // 2, **cap)
+        seeds = tuple(rng.sample(running_nodes, min(2, len(running_nodes))))
+        self._align_exchange_ids(swarm.add(name, seeds, timing, self._workers, offset_s=rng.uniform(0, 1e4)))
         if cap:
-            self._capped[name] = None
+            self._capped_nodes[name] = None
 
     @staticmethod
     def _align_exchange_ids(node: SimNode) -> None:
-        """Exchange ids begin at a random number. Here all nodes begin at the same one, so that their ids coincide."""
+        """Make all nodes start from the same exchange id instead of a random one, so that their ids collide."""
         node.node.exchanges._next_id = node.node.settings.incarnation << 20
 
     def _workers(self, machine: Machine) -> InlineWorkers | LoopWorkers:
-        name, number, world = machine.name, int(machine.name[1:]), self._swarm.world
+        name = machine.name
+        number = int(machine.name[1:])
+        world = self._swarm.world
         workers: InlineWorkers | LoopWorkers
         if self._loops is None:
             built_in = built_in_trainer(number, self._momentum)
             self._trainers[name], self._models[name] = built_in, built_in.x
             workers = InlineWorkers(world, machine, built_in, EVERY_STEPS)
         else:
-            workers = looping = self._loops.workers(world, machine, 0, number)
-            self._trainers[name] = looping.trainer
+            workers = loop_workers = self._loops.workers(world, machine, 0, number)
+            self._trainers[name] = loop_workers.trainer
         trainer = self._trainers[name]
-        exchanged = self._models[name] if self._kind is Kind.STREAMED else trainer.replica.store.x
-        workers.stages = AuditedStages(trainer, machine, self._audit, exchanged)
+        parameters = self._models[name] if self._kind is Kind.STREAMED else trainer.replica.store.x
+        workers.stages = AuditedStages(trainer, machine, self._audit, parameters)
         return workers
 
     def _new_loop(self, number: int) -> UserLoop:
@@ -199,27 +216,27 @@ class _Trial:
     def _cause_fault(self) -> None:
         """Cause a random fault, if it is possible now."""
         rng, swarm = self._rng, self._swarm
-        awake = [node.name for node in swarm.alive() if not node.paused]
+        running = [node.name for node in swarm.alive() if not node.paused]
         dead = [node.name for node in swarm.nodes.values() if not node.alive]
-        kind = rng.choice(KINDS)
-        if kind in ("kill", "stop") and len(awake) > 2:
-            victim = rng.choice(awake)
+        kind = rng.choice(FAULT_KINDS)
+        if kind in ("kill", "stop") and len(running) > 2:
+            victim = rng.choice(running)
             others = [node for node in swarm.reachable() if node.name != victim]
             if any(node.node.phase == Phase.TRAINING for node in others):
-                getattr(swarm, kind)(victim)  # one that trains and can be dialed must be left, or nobody could join
-        elif kind == "join" and awake:
+                getattr(swarm, kind)(victim)  # a reachable training node must remain, or nobody could join
+        elif kind == "join" and running:
             self._add(f"n{len(swarm.nodes)}")
         elif kind == "return" and dead:
             name = rng.choice(dead)
-            self._capped.pop(name, None)
+            self._capped_nodes.pop(name, None)
             has_disk = rng.random() < 0.7
             self._align_exchange_ids(
                 swarm.restart(name, pace=Timing(0.1), has_disk=has_disk, make_workers=self._workers)
             )
-        elif kind in ("cut", "one way") and len(awake) > 1:
-            rng.shuffle(awake)
-            border = rng.randint(1, len(awake) - 1)
-            swarm.cut(awake[:border], awake[border:], one_way=kind == "one way")
+        elif kind in ("cut", "one way") and len(running) > 1:
+            rng.shuffle(running)
+            split = rng.randint(1, len(running) - 1)
+            swarm.cut(running[:split], running[split:], one_way=kind == "one way")
         elif kind == "heal":
             swarm.network.heal()
         elif kind == "network":
@@ -230,10 +247,10 @@ class _Trial:
                 link_life_s=rng.choice([2.0, 10.0, 1e6]),
                 strays=0.7,
             )
-        elif kind == "pause" and awake:
-            swarm.pause(rng.choice(awake), rng.uniform(0.5, 6))
-        elif kind == "echo" and awake:
-            self._misdirect_payloads(rng.choice(awake))
+        elif kind == "pause" and running:
+            swarm.pause(rng.choice(running), rng.uniform(0.5, 6))
+        elif kind == "echo" and running:
+            self._misdirect_payloads(rng.choice(running))
         else:
             return
         self._faults[kind] += 1
@@ -241,15 +258,15 @@ class _Trial:
     def _misdirect_payloads(self, name: str) -> None:
         """Make a node send peers what was meant for others: answers arrive from nodes that were not asked."""
         self._audit.liars[name] = None
-        last: list[tuple[bytes, ...]] = []
+        delayed_payloads: list[tuple[bytes, ...]] = []
 
-        def confuse(frames: tuple[bytes, ...]) -> tuple[bytes, ...]:
+        def swap_payloads(frames: tuple[bytes, ...]) -> tuple[bytes, ...]:
             if len(frames) != 2 or self._rng.random() < 0.7:
                 return frames
-            last.append(frames)
-            return last.pop(0) if len(last) > 1 else frames
+            delayed_payloads.append(frames)
+            return delayed_payloads.pop(0) if len(delayed_payloads) > 1 else frames
 
-        self._swarm.network.malice[self._swarm.key_of(name)] = confuse  # type: ignore[assignment]
+        self._swarm.network.tamper_hooks[self._swarm.key_of(name)] = swap_payloads  # type: ignore[assignment]
 
     # -- Rules ---------------------------------------------------------------------------------------
 
@@ -264,13 +281,17 @@ class _Trial:
         """Check that each node counts its bytes correctly, and that its memory is bounded."""
         swarm = self._swarm
         for node in swarm.alive():
-            entered, carried = swarm.network.bytes_sent(node.key)
-            require(entered == carried, f"{node.name}'s ledger says {entered:,} bytes, its link carried {carried:,}")
+            recorded_bytes, link_bytes = swarm.network.bytes_sent(node.key)
+            require(
+                recorded_bytes == link_bytes,
+                f"{node.name}'s ledger says {recorded_bytes:,} bytes, its link carried {link_bytes:,}",
+            )
             replica = self._trainers[node.name].replica
-            kept = sum(array.nbytes for array in replica.arrays().values())
+            state_bytes = sum(array.nbytes for array in replica.arrays().values())
             bound = STATE_BYTES * self._kind.dim + STATE_BYTES_PER_BLOCK * replica.store.blocks
             require(
-                kept <= bound, f"{node.name} keeps {kept:,} bytes of its model and what was exchanged, not {bound:,}"
+                state_bytes <= bound,
+                f"{node.name} keeps {state_bytes:,} bytes of its model and what was exchanged, not {bound:,}",
             )
 
     def _check_caps(self) -> None:
@@ -278,16 +299,17 @@ class _Trial:
 
         During faults control messages, which are never held back, may exceed a cap this small.
         """
-        capped = [self._swarm.nodes[name] for name in self._capped if self._swarm.nodes[name].alive]
-        before = [self._bytes_left(node) for node in capped]
-        self._run(CAP_OVER_S if capped else 0.0)
+        capped = [self._swarm.nodes[name] for name in self._capped_nodes if self._swarm.nodes[name].alive]
+        before = [self._bytes_transmitted(node) for node in capped]
+        self._run(CAP_WINDOW_S if capped else 0.0)
         for node, sent in zip(capped, before, strict=True):
-            share = (self._bytes_left(node) - sent) / CAP_OVER_S / self._cap_bytes_per_s
-            require(share <= CAP_SLACK, f"{node.name} keeps its cap ({share:.0%} of it in {CAP_OVER_S:.0f} s)")
+            share = (self._bytes_transmitted(node) - sent) / CAP_WINDOW_S / self._cap_bytes_per_s
+            require(share <= CAP_SLACK, f"{node.name} keeps its cap ({share:.0%} of it in {CAP_WINDOW_S:.0f} s)")
 
-    def _check_the_end(self, loops: UserLoops) -> None:
-        """The owner stops the run, and all leave. A downloaded mean is the same for all, or they are warned."""
-        swarm, members = self._swarm, self._swarm.alive()
+    def _check_shutdown(self, loops: UserLoops) -> None:
+        """Stop the run and check that all nodes leave. A downloaded mean must be identical for all, or warn."""
+        swarm = self._swarm
+        members = self._swarm.alive()
         are_linked = all(len(node.node.links.up) == len(members) - 1 for node in members)
 
         def leave(node: SimNode) -> None:
@@ -295,36 +317,40 @@ class _Trial:
 
         swarm.on_end = leave
         with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
-            swarm.tell(members[0].name, swarm.owner.command(SWARM, 1, "stop"))
+            swarm.deliver_message(members[0].name, swarm.owner.command(SWARM, 1, "stop"))
             require(
-                swarm.run(END_S, lambda: not swarm.alive()), f"{END_S:.0f} s after the run is stopped all have left"
+                swarm.run(STOP_TIMEOUT_S, lambda: not swarm.alive()),
+                f"{STOP_TIMEOUT_S:.0f} s after the run is stopped all have left",
             )
-        warned = any("final averaging" in str(each.message) for each in caught)
+        warned = any("final averaging" in str(warning.message) for warning in caught)
         if all(node.node.life.settling.by_download for node in members):
             first, *others = (self._models[node.name] for node in members)
             require(warned or all(np.array_equal(first, x) for x in others), "all end with the same model")
             require(not (warned and are_linked), "members that are all linked complete the final mean")
 
-    def _bytes_left(self, node: SimNode) -> float:
-        """Bytes that have left a node so far."""
+    def _bytes_transmitted(self, node: SimNode) -> float:
+        """Return the bytes that have left a node's uplink so far."""
         return node.ledger.total_bytes("sent") - self._swarm.network.queued_bytes(node.key)
 
     def _on_event(self, name: str, event: str, fields: dict[str, object]) -> None:
-        """Check that answers come from the node asked, and that the dead return only with a higher incarnation."""
+        """Check that answers come from the right peer, and that dead members return with a new incarnation."""
         if event == "exchange_mixed":
-            answered = self._swarm.key_of(self._audit.answered.pop((name, int(str(fields["id"]))))).hex()[:8]
-            require(answered == fields["peer"], f"{name} mixes the answer of whom it asked, {fields}")
+            responder = self._swarm.key_of(self._audit.answered.pop((name, int(str(fields["id"]))))).hex()[:8]
+            require(responder == fields["peer"], f"{name} applies only the answer of its partner, {fields}")
         if event not in ("member_dead", "member_alive") or name not in self._swarm.nodes:
             return
-        viewer = self._swarm.nodes[name].node
-        for key, member in viewer.membership.members.items():
+        observer = self._swarm.nodes[name].node
+        for key, member in observer.membership.members.items():
             if key.hex()[:8] == fields["peer"]:
-                where = name, viewer.settings.incarnation, str(fields["peer"])
+                observation = name, observer.settings.incarnation, str(fields["peer"])
                 if event == "member_dead":
-                    self._dead_incarnations[where] = member.incarnation
-                elif where in self._dead_incarnations:
-                    died_with = self._dead_incarnations.pop(where)
-                    require(member.incarnation > died_with, f"{self._names[key]} comes back to {name} as somebody new")
+                    self._dead_incarnations[observation] = member.incarnation
+                elif observation in self._dead_incarnations:
+                    dead_incarnation = self._dead_incarnations.pop(observation)
+                    require(
+                        member.incarnation > dead_incarnation,
+                        f"{self._names[key]} comes back to {name} with a higher incarnation",
+                    )
 
     def _recovers(self) -> bool:
         """Run until the swarm has recovered, for RECOVERY_S at most. Returns whether it has."""
@@ -341,7 +367,7 @@ class _Trial:
             policy.config = replace(policy.config, trust=replace(policy.config.trust, enabled=False))
 
     def _is_one_swarm(self) -> bool:
-        """Whether all nodes train, and their member tables agree."""
+        """Return whether all nodes train, and their member tables agree."""
         all_train = all(not node.paused and node.node.phase == Phase.TRAINING for node in self._swarm.alive())
         return all_train and self._swarm.views_agree()
 
@@ -349,28 +375,28 @@ class _Trial:
         alive = self._swarm.alive()
         mean = self._mean_model()
         models = [self._models[node.name] for node in alive]
-        return all(np.linalg.norm(x - mean) <= NEAR * np.linalg.norm(mean) for x in models)
+        return all(np.linalg.norm(x - mean) <= RELATIVE_DISTANCE_MAX * np.linalg.norm(mean) for x in models)
 
     def _mean_model(self) -> np.ndarray:
         return np.mean([self._models[node.name] for node in self._swarm.alive()], axis=0)
 
     # -- The report of a failure ---------------------------------------------------------------------
 
-    def story(self) -> str:
-        """What each node takes the others to be, and its last events."""
+    def failure_report(self) -> str:
+        """Describe each node's view of the membership and its most recent events."""
         lines = [f"seed {self._seed}, {self._kind.value}, {self._swarm.world.now():.2f} s, faults {dict(self._faults)}"]
         for node in self._swarm.nodes.values():
-            lines += [self._state_of(node) if node.alive else f"{node.name} is gone"]
-            told = [line for line in node.events if line[1] not in EVENTS_LEFT_OUT][-STORY_EVENTS:]
-            lines += [f"    {at:8.3f} {event} {_words(fields)}" for at, event, fields in told]
+            lines += [self._describe_node(node) if node.alive else f"{node.name} is gone"]
+            recent_events = [line for line in node.events if line[1] not in EVENTS_LEFT_OUT][-REPORTED_EVENTS:]
+            lines += [f"    {at:8.3f} {event} {_format_fields(fields)}" for at, event, fields in recent_events]
         return "\n".join(lines)
 
-    def _state_of(self, node: SimNode) -> str:
-        held = {self._names.get(key, "?"): m.state.name for key, m in node.node.membership.members.items()}
-        odd = {name: state for name, state in held.items() if state != State.ALIVE.name}
+    def _describe_node(self, node: SimNode) -> str:
+        states = {self._names.get(key, "?"): m.state.name for key, m in node.node.membership.members.items()}
+        not_alive = {name: state for name, state in states.items() if state != State.ALIVE.name}
         links = [self._names.get(peer, "?") for peer in node.node.links.up]
-        return f"{node.name} {node.node.phase.name}, links {links}, holds {len(held)}, of them {odd}"
+        return f"{node.name} {node.node.phase.name}, links {links}, knows {len(states)} members, not alive: {not_alive}"
 
 
-def _words(fields: dict[str, object]) -> str:
+def _format_fields(fields: dict[str, object]) -> str:
     return " ".join(f"{name}={value}" for name, value in fields.items())

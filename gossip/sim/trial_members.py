@@ -17,46 +17,49 @@ from gossip.sim.user_loops import Score, UserLoop
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
-CLASSES, BATCH, RATE = 4, 8, 0.002
+CLASSES = 4
+BATCH = 8
+LEARNING_RATE = 0.002
 
 
 class Kind(enum.Enum):
-    """What all members of one trial run. The last three are the size classes of loop/limits.py."""
+    """The trainer that all members of a trial use. The last three are the model size classes of loop/limits.py."""
 
-    BUILT_IN = "built-in"  # ArrayStore; the model travels in 8 bits
-    SMALL = "small"  # a user's loop, and otherwise the same
-    MEDIUM = "medium"  # ArrayStore; differences
-    STREAMED = "streamed"  # DeviceStore; coarse differences
+    BUILT_IN = "built-in"  # the built-in trainer with an ArrayStore; models are downloaded in 8 bits
+    SMALL = "small"  # a user's loop with the same store and download format
+    MEDIUM = "medium"  # ArrayStore; models are downloaded as differences from the initial weights
+    STREAMED = "streamed"  # DeviceStore; models are downloaded as low-precision differences
 
     @property
     def dim(self) -> int:
-        """Parameters. Differences get two fragments, and a streamed model more than one slice."""
+        """The number of parameters. The larger size gives two download fragments, and several slices if streamed."""
         return BLOCK * (16 if self in (Kind.BUILT_IN, Kind.SMALL) else 48)
 
 
 def built_in_trainer(number: int, momentum: float) -> Trainer:
-    """The trainer of the member with this number, which has one of the classes."""
+    """Create the trainer of member `number`, whose shard holds a single class."""
     data = quadratic_data(CLASSES)
-    spec = TrainSpec(batch=BATCH, learning_rate=RATE, warmup=0.0, momentum=momentum)
-    own = np.flatnonzero(data.train_labels % CLASSES == number % CLASSES)
-    return Trainer(spec, 1, Quadratic(Kind.BUILT_IN.dim, CLASSES), data, own, order_seed=number)
+    spec = TrainSpec(batch=BATCH, learning_rate=LEARNING_RATE, warmup=0.0, momentum=momentum)
+    shard_indices = np.flatnonzero(data.train_labels % CLASSES == number % CLASSES)
+    return Trainer(spec, 1, Quadratic(Kind.BUILT_IN.dim, CLASSES), data, shard_indices, order_seed=number)
 
 
 class ArrayLoop:
-    """The same member as a user's loop: gradient descent on `x`. It keeps second moments, for exchanges to average."""
+    """A user's training loop in NumPy: gradient descent on `x`, with second moments for exchanges to average."""
 
     def __init__(self, kind: Kind, number: int) -> None:
-        self._model, self._labels = Quadratic(kind.dim, CLASSES), np.array([number % CLASSES], np.uint16)
+        self._model = Quadratic(kind.dim, CLASSES)
+        self._labels = np.array([number % CLASSES], np.uint16)
         self.x: Vector = self._model.init(1)
-        self._squares, self._gradient = np.zeros((2, kind.dim), np.float32)
+        self._second_moments, self._gradient = np.zeros((2, kind.dim), np.float32)
         self._on_step: Callable[[], None] = lambda: None
         is_streamed = kind is Kind.STREAMED
         model = UserModel(
             names=(f"x {kind.dim}",),
             tensors=ArrayTensors(self.x),
-            second_moments=None if is_streamed else ArrayTensors(self._squares),
+            second_moments=None if is_streamed else ArrayTensors(self._second_moments),
             loss=self._loss,
-            device=ArrayModel(self.x, self._squares) if is_streamed else None,
+            device=ArrayModel(self.x, self._second_moments) if is_streamed else None,
             differences=kind is not Kind.SMALL,
         )
         self.loop = UserLoop(model, self._hook, self._step, lambda: Score(self._loss()))
@@ -70,6 +73,6 @@ class ArrayLoop:
 
     def _step(self, progress: float) -> None:
         self._loss()
-        self.x -= np.float32(RATE) * self._gradient
-        self._squares += np.float32(0.1) * (np.square(self._gradient) - self._squares)
+        self.x -= np.float32(LEARNING_RATE) * self._gradient
+        self._second_moments += np.float32(0.1) * (np.square(self._gradient) - self._second_moments)
         self._on_step()

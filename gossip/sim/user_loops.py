@@ -1,7 +1,8 @@
-"""A workload of users' own training loops: the shipped `LoopTrainer` and the loops' hooks, in virtual time.
+"""Runs users' own training loops in virtual time, with the real `LoopTrainer` and optimizer hooks.
 
-A sync with the model's copy takes no virtual time, so one follows every step; a live loop whose steps are short makes
-fewer. A streamed model exchanges between steps, as a live one does. A node that restarts begins with a new model.
+Synchronising the user's model with the node's copy takes no virtual time, so it happens after every step. A live loop
+with short steps synchronises less often. A streamed model exchanges between steps, as it does live. A node that
+restarts begins with a new model.
 """
 
 from __future__ import annotations
@@ -26,17 +27,18 @@ from gossip.sim.loop_peers import SimPeers
 from gossip.sim.machine import Machine
 from gossip.sim.swarm import SimSwarm
 from gossip.sim.workers import StagedWorkers
-from gossip.sim.workloads import Learnt, Workload
+from gossip.sim.workloads import Workload, WorkloadResult
 from gossip.sim.world import World
 from gossip.spec.sections import ExchangeSpec
 from gossip.training.effect_stages import Stage
 from gossip.training.interface import Where
 
-IDLE_CALLS_MAX = 100  # of a loop's step without one of its optimizer: gradients may be accumulated, or overflow
+# Consecutive calls of a loop's `step` that may skip optimizer.step(), because of gradient accumulation or overflow.
+IDLE_CALLS_MAX = 100
 
 
 class Score(NamedTuple):
-    """A model's figures on held-out samples; None for one that is not measured."""
+    """A model's metrics on held-out samples. A metric that is not measured is None."""
 
     loss: float | None = None
     accuracy: float | None = None
@@ -55,19 +57,22 @@ class UserLoops(Workload):
     """A `Workload` for `Simulation(loops=...)`, with an experiment from `gossip.loop.member.loop_experiment`.
 
     Args:
-        loop_of: Makes a new loop for the node with this number. All have the same model and kind of optimizer.
+        make_loop: Makes a new loop for the node with this number. All have the same model and kind of optimizer.
         policy: The update rule and the defence.
         draws_curves: Evaluate the models during the run, and not only at its end.
     """
 
     def __init__(
-        self, loop_of: Callable[[int], UserLoop], policy: PolicyConfig = DEFAULT_POLICY, draws_curves: bool = False
+        self, make_loop: Callable[[int], UserLoop], policy: PolicyConfig = DEFAULT_POLICY, draws_curves: bool = False
     ) -> None:
-        self._loop_of, self._policy, self._draws_curves = loop_of, policy, draws_curves
-        self._unused = {0: loop_of(0)}
-        self.model = model = self._unused[0].model
-        self.parameters, self.fragments = model.form.blocks * BLOCK, fragment_count(model.form.blocks)
-        # With Adam: four vectors of the user's, and unless it is streamed six of ours.
+        self._make_loop = make_loop
+        self._policy = policy
+        self._draws_curves = draws_curves
+        self._prebuilt_loops = {0: make_loop(0)}
+        self.model = model = self._prebuilt_loops[0].model
+        self.parameters = model.form.blocks * BLOCK
+        self.fragments = fragment_count(model.form.blocks)
+        # With Adam, the user holds four model-sized vectors. The node adds six, or one if the model is streamed.
         self.node_bytes = 4 * self.parameters * (5 if model.is_streamed else 10)
         self.running: dict[str, LoopWorkers] = {}  # by node
 
@@ -79,13 +84,17 @@ class UserLoops(Workload):
         return {"has_second_moments": is_adam} | ({"momentum": 0.0} if model.momentum is None else {})
 
     @contextmanager
-    def attached(self, swarm: SimSwarm, beside: Path | None = None) -> Iterator[None]:
-        """The nodes of this swarm run within the context. Their files, such as starting weights, last as long.
+    def attached(self, swarm: SimSwarm, parent_folder: Path | None = None) -> Iterator[None]:
+        """Attach the loops to `swarm`, whose nodes must run inside this context.
 
-        beside: the folder in which those are kept; the system's temporary one unless given.
+        Args:
+            swarm: The simulated swarm.
+            parent_folder: Where to keep temporary files, such as the initial weights, until the context exits. Defaults
+                to the system's temporary folder.
         """
-        with TemporaryDirectory(dir=beside) as folder:
-            self._swarm, self._folder = swarm, Path(folder)
+        with TemporaryDirectory(dir=parent_folder) as folder:
+            self._swarm = swarm
+            self._folder = Path(folder)
             try:
                 yield
             finally:
@@ -93,52 +102,57 @@ class UserLoops(Workload):
                     workers.close()
 
     def workers(self, world: World, machine: Machine, shard: int, order_seed: int) -> LoopWorkers:
-        if crashed := self.running.get(machine.name):
-            crashed.close()
+        if crashed_workers := self.running.get(machine.name):
+            crashed_workers.close()
         number = int(machine.name.removeprefix("n"))
-        loop = self._unused.pop(number, None) or self._loop_of(number)
+        loop = self._prebuilt_loops.pop(number, None) or self._make_loop(number)
         if loop.model.names != self.model.names:
             raise SpecError(
                 f"member {number} has another model than member 0; expected the same tensors and frozen values"
             )
         trainer = LoopTrainer(loop.model, order_seed, policy=self._policy, clock=world.now)
-        (folder := self._folder / machine.name).mkdir(exist_ok=True)
+        folder = self._folder / machine.name
+        folder.mkdir(exist_ok=True)
         trainer.open(folder)
         self._swarm.own_settings[machine.name] = trainer.settings | {"has_own_optimizer": True}
         peers = SimPeers(self._swarm, machine.name)
         self.running[machine.name] = LoopWorkers(world, machine, trainer, loop, peers, self._draws_curves)
         return self.running[machine.name]
 
-    def end(self, machine: Machine, *, is_given: bool, on_all_samples: bool) -> Learnt:
+    def end(self, machine: Machine, *, has_swarm_model: bool, on_all_samples: bool) -> WorkloadResult:
         return self.running.pop(machine.name).end()
 
 
 class LoopWorkers(StagedWorkers):
-    """Plays the user's thread and the trainer's on one core: the CPU time of exchanges delays the next step."""
+    """Simulates the user's and the trainer's threads on one core, so that exchanges delay the next step."""
 
     def __init__(
         self, world: World, machine: Machine, trainer: LoopTrainer, loop: UserLoop, peers: SimPeers, draws_curves: bool
     ) -> None:
         super().__init__(world, machine, trainer, ExchangeSpec().every_steps_first)
-        self.trainer, self._loop, self._peers, self._draws_curves = trainer, loop, peers, draws_curves
+        self.trainer = trainer
+        self._loop = loop
+        self._peers = peers
+        self._draws_curves = draws_curves
         self._hooks = loop.hook(trainer.step_controls, trainer.sync.on_step)
-        self._finishing: Waits[None] | None = None  # once the loop has left its `with` block
+        self._finish_task: Waits[None] | None = None  # once the loop has left its `with` block
         self._idle_calls = 0
         trainer.sync.is_alone = False
         if trainer.model.sends_differences:  # the node of a smaller model ends by itself
             world.after(POLL_S, self._finish_if_over)
 
     def submit(self, effect: ev.Effect) -> None:
-        trainer, sync = self.trainer, self.trainer.sync
+        trainer = self.trainer
+        sync = self.trainer.sync
         if isinstance(effect, ev.StartTraining):
             self._generation += 1
             trainer.begin(effect.ramp_steps)
             sync.sync_now()
-            self._world.after(self._pace.step_s, self._step, self._generation)
+            self._world.after(self._timing.step_s, self._step, self._generation)
         elif isinstance(effect, ev.StopTraining):
             self._generation += 1
             if sync.may_step.is_set():
-                sync.sync_now()  # else `pause` might wait for one
+                sync.sync_now()  # otherwise `pause` might block until the next sync
             self._answer(trainer.pause(), 0.0)
         elif isinstance(effect, ev.Evaluate) and self._draws_curves:
             loss, accuracy = self._loop.evaluate()
@@ -148,22 +162,23 @@ class LoopWorkers(StagedWorkers):
         else:
             self._run_stages(effect, delays_step=True)
 
-    def _continue(self, stages: list[Stage], value: Any, takes_s: float) -> None:
-        """A stage for the user's thread waits for the end of its step."""
+    def _continue(self, stages: list[Stage], value: Any, duration_s: float) -> None:
+        """Run the remaining stages. A stage for the user's thread is deferred until the current step ends."""
         if not stages or stages[0].where is not Where.LOOP:
-            super()._continue(stages, value, takes_s)
+            super()._continue(stages, value, duration_s)
             return
         sync = self.trainer.sync
-        sync.post(partial(super()._continue, stages, value, takes_s))
-        if not sync.may_step.is_set() and self._finishing is None:
+        sync.post(partial(super()._continue, stages, value, duration_s))
+        if not sync.may_step.is_set() and self._finish_task is None:
             sync.do_jobs()
 
     def _step(self, generation: int) -> None:
         if generation != self._generation or not self._peers.is_alive:
             return
-        trainer, before = self.trainer, self.trainer.steps
-        self._loop.step(self._peers.progress_with(before))
-        self._idle_calls = 0 if trainer.steps > before else self._idle_calls + 1
+        trainer = self.trainer
+        steps_before = self.trainer.steps
+        self._loop.step(self._peers.progress_with(steps_before))
+        self._idle_calls = 0 if trainer.steps > steps_before else self._idle_calls + 1
         if self._idle_calls > IDLE_CALLS_MAX:
             raise SpecError(f"step was called {IDLE_CALLS_MAX} times in a row, and has not called optimizer.step()")
         if not trainer.sync.is_finite:
@@ -174,12 +189,13 @@ class LoopWorkers(StagedWorkers):
                 self._world.after(self._ready_at - self._world.now() + 1e-9, self._report, report)
             else:
                 self._deliver(report)
-        takes_s, self._owed_s = self._pace.step_s + self._owed_s, 0.0
-        self._world.after(takes_s, self._step, generation)
+        duration_s = self._timing.step_s + self._exchange_delay_s
+        self._exchange_delay_s = 0.0
+        self._world.after(duration_s, self._step, generation)
 
     def _report(self, report: ev.StepsDone) -> None:
         self._deliver(report)
-        if self.trainer.sync.has_long_steps and self._finishing is None:  # as in `LoopMember.step`
+        if self.trainer.sync.has_long_steps and self._finish_task is None:  # as in `LoopMember.step`
             self.trainer.sync.do_jobs()
 
     # -- The end -------------------------------------------------------------------------------------
@@ -187,32 +203,34 @@ class LoopWorkers(StagedWorkers):
     def _finish_if_over(self) -> None:
         if not self._peers.is_alive:
             return
-        if self._peers.is_over and self._finishing is None:
+        if self._peers.is_over and self._finish_task is None:
             self.trainer.sync.do_jobs()
-            self._finishing = self.trainer.finish(self._peers)
-        wait_s = POLL_S if self._finishing is None else next(self._finishing, None)
+            self._finish_task = self.trainer.finish(self._peers)
+        wait_s = POLL_S if self._finish_task is None else next(self._finish_task, None)
         if wait_s is not None:
             self._world.after(wait_s, self._finish_if_over)
 
-    def end(self) -> Learnt:
-        """The node has ended: leave the `with` block, and evaluate the model."""
+    def end(self) -> WorkloadResult:
+        """Finish the loop after its node has ended, as leaving the `with` block does, and evaluate the model."""
         self._generation += 1
-        trainer, steps = self.trainer, self.trainer.steps
-        if is_finite := trainer.replica.store.is_finite():
-            for _ in self._finishing or ():  # with its node gone, nothing is waited for
+        trainer = self.trainer
+        steps = self.trainer.steps
+        is_finite = trainer.replica.store.is_finite()
+        if is_finite:
+            for _ in self._finish_task or ():  # the node has ended, so these waits can be skipped
                 pass
-            if self._finishing is None:
+            if self._finish_task is None:
                 trainer.sync.sync_now(takes_x=True)
         self.close()
         if not is_finite:
-            return Learnt(steps, steps)
+            return WorkloadResult(steps, steps)
         loss, accuracy = self._loop.evaluate()
-        share = trainer.replica.counts.failed_share
-        return Learnt(steps, steps, -1.0 if accuracy is None else accuracy, 1, None, share, loss)
+        failed_share = trainer.replica.counts.failed_share
+        return WorkloadResult(steps, steps, -1.0 if accuracy is None else accuracy, 1, None, failed_share, loss)
 
     def close(self) -> None:
         """Remove the hooks, and close the files of downloads."""
         self._hooks.close()
-        if self._finishing is not None:
-            self._finishing.close()
+        if self._finish_task is not None:
+            self._finish_task.close()
         self.trainer.close()

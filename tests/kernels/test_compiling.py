@@ -1,4 +1,4 @@
-"""Machine code on disk must not outlive the sources it was made from."""
+"""Tests the disk cache of compiled kernels: invalidation, sharing, and concurrent writers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gossip.kernels.cache_folder import shared_folder
 from gossip.training.warmup import warm_up
 
 
-def test_the_cache_is_stamped_with_every_kernel_source() -> None:
+def test_cache_is_stamped_with_every_kernel_source() -> None:
     """Numba alone would stamp it with step.py, and an upgraded conv.py would go unnoticed."""
     warm_up()
     cache = step.loss_and_grad._cache
@@ -29,7 +29,7 @@ def test_the_cache_is_stamped_with_every_kernel_source() -> None:
 def test_installations_of_the_same_sources_share_a_given_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Machines with one home, or an environment for each experiment: compiled once. Other sources have their own."""
+    """Machines with a shared home, or several virtual environments, then compile only once."""
     monkeypatch.delenv("NUMBA_CACHE_DIR", raising=False)
     assert shared_folder("0123456789abcdef0123") is None
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "kernels"))
@@ -37,8 +37,8 @@ def test_installations_of_the_same_sources_share_a_given_folder(
     assert shared_folder("f" * 64) == tmp_path / "kernels" / f"gossip-{'f' * 16}"
 
 
-def test_who_compiles_at_the_same_time_never_loads_what_is_not_there_yet(tmp_path: Path) -> None:
-    """After an upgrade two nodes compile: one once loaded the other's entry with the old file under it, and died."""
+def test_concurrent_reader_never_loads_stale_code(tmp_path: Path) -> None:
+    """If two nodes compile after an upgrade, a new index entry must never point to the old machine code."""
     reader = compiling.CacheFile(tmp_path, "f", "new sources")
     loaded = []
 
@@ -56,32 +56,30 @@ def test_who_compiles_at_the_same_time_never_loads_what_is_not_there_yet(tmp_pat
     assert loaded == [None, "new code"]
 
 
-def test_who_compiles_for_other_numbers_takes_no_file_away(tmp_path: Path) -> None:
+def test_concurrent_writers_do_not_overwrite_each_others_code(tmp_path: Path) -> None:
     """Both have read the index before either has written: one entry is lost, but none leads to the other's code."""
 
-    class Slow(compiling.CacheFile):
+    class SlowWriter(compiling.CacheFile):
         def _save_index(self, overloads: dict[str, str]) -> None:
             compiling.CacheFile(tmp_path, "f", "sources").save("float64", "wide code")
             super()._save_index(overloads)
 
-    Slow(tmp_path, "f", "sources").save("float32", "narrow code")
+    SlowWriter(tmp_path, "f", "sources").save("float32", "narrow code")
     reader = compiling.CacheFile(tmp_path, "f", "sources")
     assert (reader.load("float32"), reader.load("float64")) == ("narrow code", None)
 
 
-def test_what_was_compiled_for_an_image_serves_whoever_cannot_write_there(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """`gossip warmup` as root while the image is built, a node as another user later."""
-    monkeypatch.setattr(compiling, "BESIDE_THE_SOURCE", tmp_path / "image")
+def test_cache_loads_code_prebuilt_beside_the_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`gossip warmup` may run as root while an image is built, and the node as another user later."""
+    monkeypatch.setattr(compiling, "PREBUILT_CACHE", tmp_path / "image")
     (tmp_path / "image").mkdir()
     IndexDataCacheFile(tmp_path / "image", "f", "sources").save("float32", "code")
     assert compiling.CacheFile(tmp_path / "own", "f", "sources").load("float32") == "code"
     assert compiling.CacheFile(tmp_path / "own", "f", "new sources").load("float32") is None
 
 
-def test_a_damaged_index_is_written_anew(tmp_path: Path) -> None:
-    """As a power failure leaves it: every command ended in an EOFError until the file was deleted."""
+def test_damaged_cache_index_is_rewritten(tmp_path: Path) -> None:
+    """A power failure can leave an empty index, which must not make every command fail with EOFError."""
     file = compiling.CacheFile(tmp_path, "f", "sources")
     Path(file._index_path).write_bytes(b"")
     assert file.load("float32") is None
@@ -89,23 +87,23 @@ def test_a_damaged_index_is_written_anew(tmp_path: Path) -> None:
     assert file.load("float32") == "code"
 
 
-LOADED = """
+LOAD_THEN_COMPILE_SCRIPT = """
 import sys
 import numpy as np
 from numba import njit
 from gossip.kernels import optimizer
 numbers = np.array([3, 4], np.float32)
 segments = np.array([(0, 2, optimizer.TRAINED)], optimizer.SEGMENT)
-assert optimizer.norm_of(segments, numbers) == 5
-assert sum(optimizer.norm_of._cache_hits.values()) == 1
-assert "numba.np.linalg" not in sys.modules, "all that can be compiled was loaded"
-twice = njit(lambda segments, numbers: 2 * optimizer.norm_of(segments, numbers))
+assert optimizer.gradient_norm(segments, numbers) == 5
+assert sum(optimizer.gradient_norm._cache_hits.values()) == 1
+assert "numba.np.linalg" not in sys.modules, "loading a kernel imported Numba's implementations"
+twice = njit(lambda segments, numbers: 2 * optimizer.gradient_norm(segments, numbers))
 assert twice(segments, numbers) == 10
 """
 
 
 @pytest.mark.slow
-def test_a_loaded_kernel_can_still_be_built_into_another() -> None:
-    """A node only loads kernels: what Numba needs to compile came with them, and took 26 MB in each node."""
+def test_cached_kernel_can_be_called_from_newly_compiled_code() -> None:
+    """Loading skips Numba's compiler state to save 26 MB per node. Compiling afterwards must still work."""
     warm_up()
-    subprocess.run([sys.executable, "-c", LOADED], check=True)
+    subprocess.run([sys.executable, "-c", LOAD_THEN_COMPILE_SCRIPT], check=True)

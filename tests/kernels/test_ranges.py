@@ -1,4 +1,4 @@
-"""How a block's range follows what its exchanges see."""
+"""Tests the encoding of block ranges, and how they adapt after an exchange."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from gossip.kernels import ranges
 from gossip.kernels.ranges import RANGE_CODE_MAX, RANGE_MAX, RANGE_MIN, RANGES
 
 
-def test_ranges_are_quarter_octaves_and_codes_find_them_again() -> None:
+def test_range_codes_round_trip_in_quarter_octaves() -> None:
     codes = range(1, RANGE_CODE_MAX + 1)
     assert [ranges.range_code(RANGES[code]) for code in codes] == list(codes)
     assert np.allclose(RANGES, np.exp2(np.arange(256) / 4 - 30), rtol=1e-15)
@@ -17,24 +17,24 @@ def test_ranges_are_quarter_octaves_and_codes_find_them_again() -> None:
 
 
 @pytest.mark.parametrize(
-    ("own", "message", "share", "floor", "ceiling", "expected"),
+    ("local_range", "peer_range", "large_share", "floor", "ceiling", "expected"),
     [
-        (1.0, 1.0, 0.001, 0.0, 9.0, 1.0),  # g = tau: stay
-        (1.0, 0.5, 0.001, 0.0, 9.0, 0.5**0.5),  # meet in the middle
-        (1.0, 0.3, 0.001, 0.0, 9.0, 1.0),  # more than 3x apart: the larger
-        (1.0, 8.0, 0.5, 0.0, 9.0, 1.1),  # the cap comes last
-        (1.0, 1.0, 0.0, 0.0, 9.0, (2 / 3) ** 0.3),  # quiet: finer
-        (1.0, 1.0, 0.0, 2.0, 9.0, 2.0),  # own movement beats the cap
+        (1.0, 1.0, 0.001, 0.0, 9.0, 1.0),  # large_share is on target, so nothing changes
+        (1.0, 0.5, 0.001, 0.0, 9.0, 0.5**0.5),  # geometric mean
+        (1.0, 0.3, 0.001, 0.0, 9.0, 1.0),  # the larger range wins if they differ more than threefold
+        (1.0, 8.0, 0.5, 0.0, 9.0, 1.1),  # growth is capped at 1.1
+        (1.0, 1.0, 0.0, 0.0, 9.0, (2 / 3) ** 0.3),  # the range shrinks without large differences
+        (1.0, 1.0, 0.0, 2.0, 9.0, 2.0),  # the floor overrides the growth cap
         (1.0, 2.0, 0.5, 0.0, 1.05, 1.05),  # the ceiling stops growth
-        (2.0, 2.0, 0.5, 0.0, 1.05, 2.0),  # and shrinks nothing
-        (1.0, 1.0, 0.5, 3.0, 1.05, 3.0),  # unless the movement is our own
+        (2.0, 2.0, 0.5, 0.0, 1.05, 2.0),  # the ceiling does not shrink a range
+        (1.0, 1.0, 0.5, 3.0, 1.05, 3.0),  # the floor overrides the ceiling
     ],
 )
-def test_range_control(own, message, share, floor, ceiling, expected) -> None:
-    assert ranges.next_range(own, message, share, floor, ceiling) == pytest.approx(expected)
+def test_next_range_follows_control_rules(local_range, peer_range, large_share, floor, ceiling, expected) -> None:
+    assert ranges.next_range(local_range, peer_range, large_share, floor, ceiling) == pytest.approx(expected)
 
 
-def test_ranges_stay_within_what_a_code_can_say() -> None:
+def test_ranges_stay_within_encodable_limits() -> None:
     assert ranges.next_range(RANGE_MIN, RANGE_MIN, 0.0, 0.0, 1.0) == RANGE_MIN
     assert ranges.range_after_failure(RANGE_MAX, RANGE_MAX, 1e30) == RANGE_MAX
     codes = np.empty(3, np.uint8)

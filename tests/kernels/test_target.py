@@ -1,4 +1,4 @@
-"""The same source for every CPU: what a tile becomes on each, and that the results are the same."""
+"""Tests the micro-kernel's assembly for several CPUs, and that different CPUs compute the same results."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from llvmlite import ir
 from gossip.kernels import lanes, target, tile
 
 HERE = Path(__file__).parent
-X86, ARM = "x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu"
-CPUS = {  # float32 in a register, registers, fused multiply-add; rows and vectors of a tile; its instruction
+X86 = "x86_64-unknown-linux-gnu"
+ARM = "aarch64-unknown-linux-gnu"
+CPUS = {  # (floats per register, registers, has FMA), (tile rows, tile vectors), accumulating instruction
     (X86, "znver4"): ((16, 32, True), (8, 2), r"vfmadd\d+ps .*zmm"),
     (X86, "skylake-avx512"): ((16, 32, True), (8, 2), r"vfmadd\d+ps .*zmm"),
     (X86, "haswell"): ((8, 16, True), (6, 1), r"vfmadd\d+ps .*ymm"),
@@ -29,7 +30,7 @@ CPUS = {  # float32 in a register, registers, fused multiply-add; rows and vecto
 }
 
 
-def machine_of(triple: str, cpu: str) -> llvm.TargetMachine:
+def target_machine(triple: str, cpu: str) -> llvm.TargetMachine:
     llvm.initialize_all_targets()
     llvm.initialize_all_asmprinters()
     try:
@@ -38,11 +39,13 @@ def machine_of(triple: str, cpu: str) -> llvm.TargetMachine:
         pytest.skip(f"this LLVM knows no {triple}")
 
 
-def code_of_a_tile(rows: int, vectors: int) -> str:
-    """LLVM's code of one tile as a function of its own: the emitter's, the same for every CPU."""
-    module, number, pointer = ir.Module(), ir.IntType(64), ir.FloatType().as_pointer()
-    kinds = [number if kind == tile.SIZE else pointer for kind in tile._TYPES]
-    function = ir.Function(module, ir.FunctionType(ir.VoidType(), kinds), "tile")
+def tile_ir(rows: int, vectors: int) -> str:
+    """Return the LLVM IR of a function that computes one tile."""
+    module = ir.Module()
+    number = ir.IntType(64)
+    pointer = ir.FloatType().as_pointer()
+    argument_types = [number if kind == tile.SIZE else pointer for kind in tile._TYPES]
+    function = ir.Function(module, ir.FunctionType(ir.VoidType(), argument_types), "tile")
     builder = ir.IRBuilder(function.append_basic_block())
     tile._Tile(builder, dict(zip(tile._PARAMETERS, function.args, strict=True)), rows, vectors).emit()
     builder.ret_void()
@@ -50,7 +53,7 @@ def code_of_a_tile(rows: int, vectors: int) -> str:
 
 
 def innermost_loop(assembly: str, instruction: str) -> list[str]:
-    """From the last label before the products to the jump behind them."""
+    """Return the assembly lines between the last label before `instruction` and the first jump after it."""
     lines = [" ".join(line.split()) for line in assembly.splitlines()]
     hits = [index for index, line in enumerate(lines) if re.match(instruction, line)]
     labels = [index for index, line in enumerate(lines) if line.endswith(":") and index < hits[0]]
@@ -59,27 +62,27 @@ def innermost_loop(assembly: str, instruction: str) -> list[str]:
 
 
 @pytest.mark.parametrize(("triple", "cpu"), CPUS)
-def test_a_tile_fills_the_registers_and_stays_in_them(triple: str, cpu: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A product per instruction, and nothing else touches memory: a sum that was spilt would halve the speed."""
+def test_tile_does_not_spill_registers(triple: str, cpu: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each product must take one instruction, with no stack access. A spilled sum would halve the speed."""
     (floats, registers, has_fma), size, instruction = CPUS[triple, cpu]
     monkeypatch.setattr(lanes, "HAS_FMA", has_fma)
-    machine = machine_of(triple, cpu)
+    machine = target_machine(triple, cpu)
     assert target.registers(target.assembly(target._PROBE, machine)) == (floats, registers, has_fma)
     assert tile.tile_size(floats, registers) == size
-    loop = innermost_loop(target.assembly(code_of_a_tile(*size), machine), instruction)
+    loop = innermost_loop(target.assembly(tile_ir(*size), machine), instruction)
     products = [line for line in loop if re.match(instruction, line)]
     assert len(products) == size[0] * size[1] * 16 // floats
     assert not [line for line in loop if re.search(r"%rsp|\bsp\b|call|\bbl\b", line)], "\n".join(loop)
 
 
-def test_apples_assembly_is_read_too() -> None:
-    """It writes fmla.4s. Taken for a CPU without fused multiply-add, a Mac is slower and rounds unlike its peers."""
-    machine = machine_of("arm64-apple-darwin", "apple-m1")
+def test_register_probe_parses_apple_assembly() -> None:
+    """Apple's syntax is fmla.4s. If FMA went undetected, a Mac would be slower and round differently from its peers."""
+    machine = target_machine("arm64-apple-darwin", "apple-m1")
     assert target.registers(target.assembly(target._PROBE, machine)) == (4, 32, True)
 
 
 def run_on(cpu: str, folder: Path) -> dict[str, np.ndarray]:
-    """What other_cpu.py found there; "" for this CPU, whose machine code is on the disk already.
+    """Run other_cpu.py compiled for `cpu` and return its results. "" selects this CPU and its cached code.
 
     An empty NUMBA_CPU_FEATURES means those of the CPU named, not of this one.
     """
@@ -87,32 +90,29 @@ def run_on(cpu: str, folder: Path) -> dict[str, np.ndarray]:
     if cpu:
         environment |= {"NUMBA_CPU_NAME": cpu, "NUMBA_CPU_FEATURES": "", "NUMBA_CACHE_DIR": str(folder / cpu)}
     result = folder / f"{cpu or 'here'}.npz"
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, HERE / "other_cpu.py", result], env=environment, capture_output=True, text=True
     )
-    assert done.returncode == 0, done.stderr[-3000:]
+    assert process.returncode == 0, process.stderr[-3000:]
     return dict(np.load(result))
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    ("cpu", "its_tile"),
+    ("cpu", "expected_tile"),
     [
         pytest.param("haswell", [6, 1, True], marks=pytest.mark.slow, id="haswell"),
         pytest.param("x86-64", [2, 1, False], marks=pytest.mark.soak, id="x86-64"),
     ],
 )
-def test_other_cpus_find_the_same(cpu: str, its_tile: list[int], tmp_path: Path) -> None:
-    """Two nodes of a swarm need not have the same CPU, but what they train should not depend on it.
-
-    To the last bit where both multiply and add at once; without that within rounding.
-    """
+def test_training_result_is_independent_of_cpu(cpu: str, expected_tile: list[int], tmp_path: Path) -> None:
+    """Results are bit-identical if both CPUs have fused multiply-add, and otherwise equal up to rounding."""
     if "avx2" not in target.assembly(target._PROBE) and not target.HAS_FMA:
         pytest.skip("needs an x86-64 with AVX2")
-    there, here = run_on(cpu, tmp_path), run_on("", tmp_path)
-    assert there.pop("tile").tolist() == its_tile
-    for chain, x in there.items():
+    other_results, native_results = run_on(cpu, tmp_path), run_on("", tmp_path)
+    assert other_results.pop("tile").tolist() == expected_tile
+    for chain, x in other_results.items():
         if cpu == "haswell":
-            assert np.array_equal(here[chain], x), chain
+            assert np.array_equal(native_results[chain], x), chain
         else:
-            np.testing.assert_allclose(here[chain], x, rtol=1e-3, atol=1e-4, err_msg=chain)
+            np.testing.assert_allclose(native_results[chain], x, rtol=1e-3, atol=1e-4, err_msg=chain)

@@ -1,4 +1,4 @@
-"""The constant matrices of Winograd's convolution, exactly, and the code that multiplies by them."""
+"""Tests Winograd's constant matrices in exact arithmetic, and the generated code that applies them."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from gossip.kernels.lanes import LANES, at
 
 
 def exact(matrix: tuple[tuple[float, ...], ...]) -> np.ndarray:
-    """Numbers such as 1 / 24 are the nearest float64s: small fractions are meant."""
+    """Convert a matrix of floats to the small fractions that they stand for, such as 1 / 24."""
     return np.array([[Fraction(number).limit_denominator(100) for number in row] for row in matrix])
 
 
 @pytest.mark.parametrize("m", [2, 4])
-def test_the_matrices_make_a_convolution(m: int) -> None:
+def test_winograd_matrices_reproduce_convolution_exactly(m: int) -> None:
     """outputs = A^T [(G weights G^T) * (B^T patch B)] A, and both gradients likewise, without any rounding."""
     b, g, a = (exact(getattr(winograd_transforms, f"_{name}{m}")) for name in "BGA")
     rng = np.random.default_rng(m)
@@ -38,18 +38,19 @@ TRANSFORMS = {
     "weights4": winograd_transforms._G4,
     "pixels2": winograd_transforms._A2,
     "pixels4": winograd_transforms._A4,
-    "grads2": winograd_transforms._turned(winograd_transforms._A2),
-    "grads4": winograd_transforms._turned(winograd_transforms._A4),
-    "gradient2": winograd_transforms._turned(winograd_transforms._G2),
-    "gradient4": winograd_transforms._turned(winograd_transforms._G4),
+    "grads2": winograd_transforms._transposed(winograd_transforms._A2),
+    "grads4": winograd_transforms._transposed(winograd_transforms._A4),
+    "gradient2": winograd_transforms._transposed(winograd_transforms._G2),
+    "gradient4": winograd_transforms._transposed(winograd_transforms._G4),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TRANSFORMS)
-def test_a_transform_is_its_matrix_on_both_sides(name: str) -> None:
-    """What lies outside of the rows and columns given counts as 0, and is not read: here it is NaN."""
-    transform, matrix = getattr(winograd_transforms, name), np.array(TRANSFORMS[name])
+def test_transform_computes_m_x_m_transposed(name: str) -> None:
+    """Elements outside the given rows and columns must count as 0. They hold NaN, so reading one would show."""
+    transform = getattr(winograd_transforms, name)
+    matrix = np.array(TRANSFORMS[name])
     rows_out, size = matrix.shape
 
     @njit

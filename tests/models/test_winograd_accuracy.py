@@ -1,4 +1,4 @@
-"""F(4x4) where it is near enough to direct convolution, measured, and never on trust."""
+"""Tests that Winograd convolution is used only where its measured error is small enough."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from gossip.models.layout import layout_of
 
 
 @pytest.mark.parametrize(("channels", "filters"), [(16, 16), (64, 32), (32, 256)])
-def test_what_is_measured_is_rounding(channels: int, filters: int) -> None:
-    """Well below the limits, or they would be hit by chance on another CPU; and not 0, or nothing was measured."""
+def test_measured_error_is_at_rounding_level(channels: int, filters: int) -> None:
+    """The error must be well below the limit, to be safe on other CPUs, and above 0, or nothing was measured."""
     link()
     for m, error_max in winograd_accuracy.ERROR_MAX.items():
         assert 1e-8 < winograd_accuracy.error(m, channels, filters) < error_max / 3
 
 
-def test_measuring_costs_little() -> None:
-    """It happens at the start of every process, for each pair of channels and filters: 20 ms at most."""
+def test_error_measurement_is_fast() -> None:
+    """Every process measures each pair of channel and filter counts at start-up, in at most 20 ms each."""
     link()
     winograd_accuracy.error(4, 16, 16)
     begin = time.thread_time()
@@ -45,27 +45,28 @@ def test_measuring_costs_little() -> None:
         ({4: float("nan"), 2: float("inf")}, 0),
     ],
 )
-def test_the_largest_that_is_near_enough_is_used(
-    errors: dict[int, float], chosen: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """And the table says so, convolution by convolution; nobody gets more than asked for."""
+def test_largest_accurate_m_is_chosen(errors: dict[int, float], chosen: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The choice is recorded for each convolution, and never exceeds the requested maximum."""
     monkeypatch.setattr(winograd_accuracy, "error", lambda m, channels, filters: errors[m])
-    winograd_accuracy.trusted.cache_clear()
+    winograd_accuracy.largest_accurate_m.cache_clear()
     try:
         layers = resolve_layers(("conv 16 1x1", "conv 16 3x3", "conv 7 3x3", "dense 3"), (8, 8, 3), 3)
-        table, _ = plan(layers, layout_of(layers), 32, winograd_accuracy.at_most(4))
+        table, _ = plan(layers, layout_of(layers), 32, winograd_accuracy.winograd_up_to(4))
         assert table["winograd"].tolist() == [0, chosen, 0, 0]
-        assert winograd_accuracy.at_most(2)(16, 16) == min(chosen, 2) and winograd_accuracy.at_most(0)(16, 16) == 0
+        assert (
+            winograd_accuracy.winograd_up_to(2)(16, 16) == min(chosen, 2)
+            and winograd_accuracy.winograd_up_to(0)(16, 16) == 0
+        )
     finally:
-        winograd_accuracy.trusted.cache_clear()
+        winograd_accuracy.largest_accurate_m.cache_clear()
 
 
 @pytest.mark.slow
-def test_a_poisoned_transform_is_caught(tmp_path: Path) -> None:
-    """One of 36 numbers off by a thousandth: training would go on, a little worse. Compiled anew, so slow."""
+def test_corrupted_transform_falls_back_to_smaller_m(tmp_path: Path) -> None:
+    """An error of 0.001 in one of 36 entries would silently degrade training. The test recompiles the kernels."""
     here = Path(__file__).parent
     shutil.copytree(here.parents[1] / "gossip", tmp_path / "gossip", ignore=shutil.ignore_patterns("__pycache__"))
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
-    done = subprocess.run([sys.executable, here / "poisoned.py"], env=environment, capture_output=True, text=True)
-    chosen, error = done.stdout.split()
-    assert chosen == "2" and 1e-4 < float(error) < np.inf, done.stderr[-2000:]
+    process = subprocess.run([sys.executable, here / "poisoned.py"], env=environment, capture_output=True, text=True)
+    chosen, error = process.stdout.split()
+    assert chosen == "2" and 1e-4 < float(error) < np.inf, process.stderr[-2000:]

@@ -1,4 +1,4 @@
-"""Nodes ten times apart in speed, really training in virtual time: nobody waits, and the model is as good."""
+"""Tests that nodes whose speeds differ tenfold neither wait for each other nor lose accuracy."""
 
 from __future__ import annotations
 
@@ -11,43 +11,46 @@ from test_training import TrainingSwarm
 from gossip.sim.machine import Timing
 from gossip.sim.network import NetworkModel
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("unequal speeds")]  # the equal ones are played once
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("unequal speeds")]  # shares the cached baseline runs
 SEEDS = (1, 2)
-# The same samples a second in all: 4 x 22 steps of 10 ms, or two nodes ten times as fast as the other two.
-EQUAL, UNEQUAL = (0.022, 0.022, 0.022, 0.022), (0.012, 0.012, 0.12, 0.12)
+# Step times with about the same total throughput: four equal nodes, or two fast and two slow ones.
+EQUAL = (0.022, 0.022, 0.022, 0.022)
+UNEQUAL = (0.012, 0.012, 0.12, 0.12)
 
 
-def play(
+def train(
     seed: int, steps_s: tuple[float, ...], batch: int | Literal["auto"], partition: str = "iid"
 ) -> tuple[float, TrainingSwarm]:
-    """(mean accuracy of all nodes at the end, what was played)."""
-    played = TrainingSwarm(seed, partition, NetworkModel(0.005, 0.003), batch=batch, is_pace_free=True)
+    """Train four nodes to the end, and return their mean accuracy and the swarm."""
+    run = TrainingSwarm(seed, partition, NetworkModel(0.005, 0.003), batch=batch, is_pace_free=True)
     for shard, (name, step_s) in enumerate(zip("abcd", steps_s, strict=True)):
-        played.add(name, shard, ("a",) if shard else (), Timing(step_s))
-    assert played.swarm.run(900, lambda: not played.swarm.alive())
-    return sum(played.accuracy(name) for name in "abcd") / 4, played
+        run.add(name, shard, ("a",) if shard else (), Timing(step_s))
+    assert run.swarm.run(900, lambda: not run.swarm.alive())
+    return sum(run.accuracy(name) for name in "abcd") / 4, run
 
 
 @cache
-def accuracy_of_equals(seed: int) -> float:
-    return play(seed, EQUAL, 32)[0]
+def baseline_accuracy(seed: int) -> float:
+    return train(seed, EQUAL, 32)[0]
 
 
 @pytest.mark.parametrize("batch", [32, "auto"])
-def test_speed_ten_times_apart_costs_less_than_a_point(batch: int | Literal["auto"]) -> None:
-    """A swarm of whatever machines there are: samples go by speed, and each counts as much wherever it is seen."""
-    equal, unequal, shares = [], [], []
+def test_tenfold_speed_difference_costs_under_one_point_of_accuracy(batch: int | Literal["auto"]) -> None:
+    """Each node trains on samples in proportion to its speed, and every sample counts equally."""
+    equal = []
+    unequal = []
+    sample_ratios = []
     for seed in SEEDS:
-        equal.append(accuracy_of_equals(seed))
-        accuracy, played = play(seed, UNEQUAL, batch)
+        equal.append(baseline_accuracy(seed))
+        accuracy, run = train(seed, UNEQUAL, batch)
         unequal.append(accuracy)
-        samples = [trainer.samples for trainer in played.trainers.values()]
-        shares.append(sum(samples[:2]) / sum(samples[2:]))
-        ends = [node.events[-1][0] for node in played.swarm.nodes.values()]
-        assert max(ends) - min(ends) < 9, "nobody waits for the slow ones longer than settling may"
-    batches = {name: trainer.batch for name, trainer in played.trainers.items()}
-    print(f"batch {batch}: equal {equal}, unequal {unequal}, fast/slow samples {shares}, batches {batches}")
-    assert all(8 < share < 12 for share in shares)
+        samples = [trainer.samples for trainer in run.trainers.values()]
+        sample_ratios.append(sum(samples[:2]) / sum(samples[2:]))
+        ends = [node.events[-1][0] for node in run.swarm.nodes.values()]
+        assert max(ends) - min(ends) < 9, "the wait for slow nodes exceeds the timeout of final averaging"
+    batches = {name: trainer.batch for name, trainer in run.trainers.items()}
+    print(f"batch {batch}: equal {equal}, unequal {unequal}, fast/slow samples {sample_ratios}, batches {batches}")
+    assert all(8 < ratio < 12 for ratio in sample_ratios)
     assert (sum(equal) - sum(unequal)) / len(SEEDS) < 0.01
     if batch == "auto":
         assert batches["a"] > 3 * batches["d"]
@@ -57,5 +60,7 @@ if __name__ == "__main__":
     for seed in SEEDS:
         for speeds in (EQUAL, UNEQUAL):
             for size in (32, "auto"):
-                found, what = play(seed, speeds, size, "classes(3)")  # type: ignore[arg-type]
-                print(seed, speeds, size, round(found, 4), [what.accuracy(name) for name in "abcd"], flush=True)
+                accuracy, finished_run = train(seed, speeds, size, "classes(3)")  # type: ignore[arg-type]
+                print(
+                    seed, speeds, size, round(accuracy, 4), [finished_run.accuracy(name) for name in "abcd"], flush=True
+                )

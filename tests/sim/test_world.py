@@ -1,4 +1,4 @@
-"""Virtual time."""
+"""Tests the simulator's virtual clock and event queue."""
 
 from __future__ import annotations
 
@@ -6,34 +6,37 @@ from gossip.sim.world import World
 
 
 def test_events_happen_in_the_order_of_their_times() -> None:
-    """The clock never goes back, and stands at the event while it happens."""
-    world, seen = World(1), []
+    """While an event runs, the clock shows that event's time."""
+    world = World(1)
+    times = []
     for delay_s in (3.0, 1.0, 2.0):
-        world.after(delay_s, lambda: seen.append(world.now()))
+        world.after(delay_s, lambda: times.append(world.now()))
     assert not world.run(2.5)
-    assert seen == [1.0, 2.0] and world.now() == 2.5
+    assert times == [1.0, 2.0] and world.now() == 2.5
     world.run(9.0)
-    assert seen == [1.0, 2.0, 3.0]
+    assert times == [1.0, 2.0, 3.0]
 
 
 def _order(seed: int) -> list[int]:
-    world, seen = World(seed), []
+    world = World(seed)
+    order = []
     for number in range(8):
-        world.after(1.0, lambda number=number: seen.append(number))  # type: ignore[misc]
+        world.after(1.0, lambda number=number: order.append(number))  # type: ignore[misc]
     world.run(2.0)
-    return seen
+    return order
 
 
-def test_the_seed_orders_simultaneous_events() -> None:
-    """Nobody may lean on the accident of which of two events was scheduled first."""
+def test_seed_orders_simultaneous_events() -> None:
+    """Code must not depend on which of two simultaneous events was scheduled first."""
     assert _order(1) == _order(1)
     assert _order(1) != _order(2)
 
 
-def test_a_run_ends_as_soon_as_its_goal_is_reached() -> None:
-    """Scenarios say what they wait for; time stands still there."""
-    world, seen = World(1), []
+def test_run_returns_as_soon_as_stop_condition_holds() -> None:
+    """The clock stays at the event that satisfied the condition."""
+    world = World(1)
+    times = []
     for delay_s in (1.0, 2.0):
-        world.after(delay_s, lambda: seen.append(world.now()))
-    assert world.run(9.0, lambda: bool(seen))
+        world.after(delay_s, lambda: times.append(world.now()))
+    assert world.run(9.0, lambda: bool(times))
     assert world.now() == 1.0

@@ -1,4 +1,4 @@
-"""The model in float64 NumPy, one formula per layer: slow, plain, and the proof of the kernels.
+"""A slow, plain reference implementation of the model in float64 NumPy, against which the kernels are tested.
 
 Activations are float64[n, height, width, channels]; a dense layer gives height = width = 1.
 """
@@ -13,23 +13,24 @@ from gossip.models.layers import Layer
 from gossip.models.layout import layout_of, named_parameters
 
 EPSILON = 1e-5  # of normalisations, as everywhere
-Named = Mapping[str, np.ndarray]
+NamedArrays = Mapping[str, np.ndarray]
 
 
-def loss_and_grad(layers: Sequence[Layer], x: np.ndarray, seen: np.ndarray, labels: np.ndarray, smoothing: float = 0.0):
-    """(mean cross-entropy, its gradient float64[dim], logits). seen: the images after normalisation.
+def loss_and_grad(
+    layers: Sequence[Layer], x: np.ndarray, images: np.ndarray, labels: np.ndarray, smoothing: float = 0.0
+):
+    """Return (mean cross-entropy, gradient, logits) for normalised images, with optional label smoothing.
 
-    smoothing: share of every label that is spread over all classes. The "gradient" of running statistics is how far
-    they are from the batch's.
+    The gradient is float64[dim]. For running statistics it holds their difference from the batch's statistics.
     """
-    values = forward(layers, x, seen)
-    logits = values[-1].reshape(len(seen), -1)
+    values = forward(layers, x, images)
+    logits = values[-1].reshape(len(images), -1)
     loss, grads = cross_entropy(logits, labels, smoothing)
     return loss, backward(layers, x, values, grads), logits
 
 
 def cross_entropy(logits: np.ndarray, labels: np.ndarray, smoothing: float = 0.0) -> tuple[float, np.ndarray]:
-    """(mean loss, its derivative by the logits)."""
+    """Return the mean loss and its gradient with respect to the logits."""
     count, classes = logits.shape
     shifted = logits - logits.max(axis=1, keepdims=True)
     logs = shifted - np.log(np.exp(shifted).sum(axis=1, keepdims=True))
@@ -37,11 +38,11 @@ def cross_entropy(logits: np.ndarray, labels: np.ndarray, smoothing: float = 0.0
     return float(-(targets * logs).sum() / count), (np.exp(logs) - targets) / count
 
 
-def forward(layers: Sequence[Layer], x: np.ndarray, seen: np.ndarray, is_training: bool = True) -> list[np.ndarray]:
-    """The input and then every layer's output."""
-    values = [seen]
-    for layer, own, other in zip(layers, parameters_by_layer(layers, x), marked_values(layers), strict=True):
-        inputs = values[-1].reshape(len(seen), *layer.input)
+def forward(layers: Sequence[Layer], x: np.ndarray, images: np.ndarray, is_training: bool = True) -> list[np.ndarray]:
+    """Return the input, followed by the output of every layer."""
+    values = [images]
+    for layer, params, shortcut in zip(layers, parameters_by_layer(layers, x), shortcut_indices(layers), strict=True):
+        inputs = values[-1].reshape(len(images), *layer.input)
         if layer.kind == "relu":
             outputs = np.maximum(inputs, 0)
         elif layer.kind == "maxpool":
@@ -49,28 +50,31 @@ def forward(layers: Sequence[Layer], x: np.ndarray, seen: np.ndarray, is_trainin
         elif layer.kind == "avgpool":
             outputs = windows(inputs, layer.kernel).mean(axis=-1)
         elif layer.is_norm:
-            normalised, _ = normalise(layer, inputs, None if is_training else own)
-            outputs = own["weight"] * normalised + own["bias"]
+            normalised, _ = normalise(layer, inputs, None if is_training else params)
+            outputs = params["weight"] * normalised + params["bias"]
         elif layer.kind == "add":
             outputs = inputs.copy()
-            outputs[..., channels_added(layer)] += every(layer.stride, values[other])
+            outputs[..., channels_added(layer)] += subsample(layer.stride, values[shortcut])
         elif layer.kind == "mark":
             outputs = inputs
         else:
-            outputs = affine(layer, inputs, own["weight"]) + own.get("bias", 0)
-        values.append(outputs.reshape(len(seen), *layer.output))
+            outputs = affine(layer, inputs, params["weight"]) + params.get("bias", 0)
+        values.append(outputs.reshape(len(images), *layer.output))
     return values
 
 
 def backward(layers: Sequence[Layer], x: np.ndarray, values: list[np.ndarray], grads: np.ndarray) -> np.ndarray:
-    """The gradient, from the gradients of the logits."""
-    gradient, marked = np.zeros(x.size), marked_values(layers)
+    """Backpropagate the gradients of the logits, and return the gradient of the parameters."""
+    gradient = np.zeros(x.size)
+    shortcuts = shortcut_indices(layers)
     parameters, gradients = parameters_by_layer(layers, x), parameters_by_layer(layers, gradient)
-    arriving = [np.zeros_like(value) for value in values]
-    arriving[-1] += grads.reshape(values[-1].shape)
+    value_grads = [np.zeros_like(value) for value in values]
+    value_grads[-1] += grads.reshape(values[-1].shape)
     for number, layer in reversed(list(enumerate(layers))):
-        inputs, own, own_gradient = values[number].reshape(-1, *layer.input), parameters[number], gradients[number]
-        grads = arriving[number + 1]
+        inputs = values[number].reshape(-1, *layer.input)
+        params = parameters[number]
+        param_grads = gradients[number]
+        grads = value_grads[number + 1]
         if layer.kind == "relu":
             grads = grads * (inputs > 0)
         elif layer.kind == "maxpool":
@@ -78,19 +82,19 @@ def backward(layers: Sequence[Layer], x: np.ndarray, values: list[np.ndarray], g
         elif layer.kind == "avgpool":
             grads = grads.repeat(layer.kernel, axis=1).repeat(layer.kernel, axis=2) / layer.kernel**2
         elif layer.is_norm:
-            grads = norm_grads(layer, inputs, own, grads, own_gradient)
+            grads = norm_grads(layer, inputs, params, grads, param_grads)
         elif layer.kind == "add":
-            every(layer.stride, arriving[marked[number]])[:] += grads[..., channels_added(layer)]
+            subsample(layer.stride, value_grads[shortcuts[number]])[:] += grads[..., channels_added(layer)]
         elif layer.kind != "mark":
             if layer.has_bias:
-                own_gradient["bias"][:] = grads.sum(axis=(0, 1, 2))
-            grads = affine_grads(layer, inputs, own["weight"], grads, own_gradient["weight"])
-        arriving[number] += grads.reshape(arriving[number].shape)
+                param_grads["bias"][:] = grads.sum(axis=(0, 1, 2))
+            grads = affine_grads(layer, inputs, params["weight"], grads, param_grads["weight"])
+        value_grads[number] += grads.reshape(value_grads[number].shape)
     return gradient
 
 
-def parameters_by_layer(layers: Sequence[Layer], x: np.ndarray) -> list[Named]:
-    """Views into x: weight, bias, mean, variance, whatever the layer has."""
+def parameters_by_layer(layers: Sequence[Layer], x: np.ndarray) -> list[NamedArrays]:
+    """Return each layer's parameters by name, as views into `x`."""
     named = [(name.split("."), view) for name, view in named_parameters(x, layout_of(layers)).items()]
     return [{name: view for (layer, _, name), view in named if layer == str(number)} for number, _ in enumerate(layers)]
 
@@ -108,7 +112,7 @@ def affine(layer: Layer, inputs: np.ndarray, weight: np.ndarray) -> np.ndarray:
 def affine_grads(
     layer: Layer, inputs: np.ndarray, weight: np.ndarray, grads: np.ndarray, weight_gradient: np.ndarray
 ) -> np.ndarray:
-    """The input's gradients; fills weight_gradient."""
+    """Return the input's gradients; fills weight_gradient."""
     if layer.kind == "dense":
         weight_gradient[:] = grads[:, 0, 0].T @ inputs.reshape(len(inputs), -1)
         return grads[:, 0, 0] @ weight
@@ -127,7 +131,7 @@ def pad(layer: Layer, inputs: np.ndarray) -> np.ndarray:
 
 
 def patches(layer: Layer):
-    """(row, column, the pixels of a padded image that this number of the kernel meets), for every one."""
+    """Yield (row, column, index) for each kernel tap. The index selects the padded pixels that the tap covers."""
     height, width, stride = *layer.output[:2], layer.stride
     for row in range(layer.kernel):
         for column in range(layer.kernel):
@@ -142,14 +146,14 @@ def patches(layer: Layer):
 def windows(inputs: np.ndarray, kernel: int) -> np.ndarray:
     """[n, height, width, channels] -> [n, height / kernel, width / kernel, channels, kernel * kernel]."""
     count, height, width, channels = inputs.shape
-    cut = inputs.reshape(count, height // kernel, kernel, width // kernel, kernel, channels)
-    return cut.transpose(0, 1, 3, 5, 2, 4).reshape(count, height // kernel, width // kernel, channels, -1)
+    tiles = inputs.reshape(count, height // kernel, kernel, width // kernel, kernel, channels)
+    return tiles.transpose(0, 1, 3, 5, 2, 4).reshape(count, height // kernel, width // kernel, channels, -1)
 
 
 def unpool(inputs: np.ndarray, grads: np.ndarray, kernel: int) -> np.ndarray:
-    """Each gradient at the first largest input of its window, 0 elsewhere."""
-    cut = windows(inputs, kernel)
-    hits = np.arange(kernel * kernel) == cut.argmax(axis=-1)[..., None]
+    """Route each gradient to the first maximum of its pooling window."""
+    tiles = windows(inputs, kernel)
+    hits = np.arange(kernel * kernel) == tiles.argmax(axis=-1)[..., None]
     count, height, width, channels = grads.shape
     spread = (hits * grads[..., None]).reshape(count, height, width, channels, kernel, kernel)
     return spread.transpose(0, 1, 4, 2, 5, 3).reshape(inputs.shape)
@@ -158,33 +162,37 @@ def unpool(inputs: np.ndarray, grads: np.ndarray, kernel: int) -> np.ndarray:
 # -- Normalisations ----------------------------------------------------------------------------------------
 
 
-def normalise(layer: Layer, inputs: np.ndarray, running: Named | None = None) -> tuple[np.ndarray, np.ndarray]:
-    """((inputs - mean) / deviation, deviation); running: whose statistics to use instead of the inputs' own."""
+def normalise(layer: Layer, inputs: np.ndarray, running: NamedArrays | None = None) -> tuple[np.ndarray, np.ndarray]:
+    """Return the normalised inputs and the standard deviation. A batchnorm uses `running` statistics if given."""
     if running is not None and layer.kind == "batchnorm":
         deviation = np.sqrt(running["variance"] + EPSILON)
         return (inputs - running["mean"]) / deviation, deviation
-    parts = in_parts(layer, inputs)
+    parts = split_groups(layer, inputs)
     axes = norm_axes(layer)
     deviation = np.sqrt(parts.var(axis=axes, keepdims=True) + EPSILON)
     return ((parts - parts.mean(axis=axes, keepdims=True)) / deviation).reshape(inputs.shape), deviation
 
 
-def norm_grads(layer: Layer, inputs: np.ndarray, own: Named, grads: np.ndarray, own_gradient: Named) -> np.ndarray:
+def norm_grads(
+    layer: Layer, inputs: np.ndarray, params: NamedArrays, grads: np.ndarray, param_grads: NamedArrays
+) -> np.ndarray:
     """The input's gradients; fills the gradient of weight and bias, and how far the running statistics are off."""
     normalised, deviation = normalise(layer, inputs)
-    own_gradient["bias"][:] = grads.sum(axis=(0, 1, 2))
-    own_gradient["weight"][:] = (grads * normalised).sum(axis=(0, 1, 2))
+    param_grads["bias"][:] = grads.sum(axis=(0, 1, 2))
+    param_grads["weight"][:] = (grads * normalised).sum(axis=(0, 1, 2))
     if layer.kind == "batchnorm":
         count = inputs.size / inputs.shape[-1]
-        own_gradient["mean"][:] = own["mean"] - inputs.mean(axis=(0, 1, 2))
-        own_gradient["variance"][:] = own["variance"] - inputs.var(axis=(0, 1, 2)) * count / max(1, count - 1)
-    axes, parts, normalised = norm_axes(layer), in_parts(layer, grads * own["weight"]), in_parts(layer, normalised)
+        param_grads["mean"][:] = params["mean"] - inputs.mean(axis=(0, 1, 2))
+        param_grads["variance"][:] = params["variance"] - inputs.var(axis=(0, 1, 2)) * count / max(1, count - 1)
+    axes = norm_axes(layer)
+    parts = split_groups(layer, grads * params["weight"])
+    normalised = split_groups(layer, normalised)
     parts = parts - parts.mean(axis=axes, keepdims=True) - normalised * (parts * normalised).mean(axes, keepdims=True)
     return (parts / deviation).reshape(inputs.shape)
 
 
-def in_parts(layer: Layer, values: np.ndarray) -> np.ndarray:
-    """[n, height, width, part, channel]: what is normalised together; a batchnorm's parts are single channels."""
+def split_groups(layer: Layer, values: np.ndarray) -> np.ndarray:
+    """Reshape to [n, height, width, group, channel]. For a batchnorm, each channel is its own group."""
     *rest, channels = values.shape
     parts = layer.parts if layer.kind == "groupnorm" else channels
     return values.reshape(*rest, parts, channels // parts)
@@ -197,19 +205,19 @@ def norm_axes(layer: Layer) -> tuple[int, ...]:
 # -- Sums --------------------------------------------------------------------------------------------------
 
 
-def marked_values(layers: Sequence[Layer]) -> list[int]:
-    """For every layer that adds: which of the values; a name may be marked again, and the newest counts."""
-    newest: dict[str, int] = {}
-    found = []
+def shortcut_indices(layers: Sequence[Layer]) -> list[int]:
+    """Return, for each "add" layer, the index of its shortcut's activation. The latest mark of a name counts."""
+    latest_marks: dict[str, int] = {}
+    indices = []
     for number, layer in enumerate(layers):
         if layer.kind == "mark":
-            newest[layer.name] = number
-        found.append(newest.get(layer.name, -1))
-    return found
+            latest_marks[layer.name] = number
+        indices.append(latest_marks.get(layer.name, -1))
+    return indices
 
 
-def every(stride: int, image: np.ndarray) -> np.ndarray:
-    """A view of every stride-th row and column."""
+def subsample(stride: int, image: np.ndarray) -> np.ndarray:
+    """Return a view of every stride-th row and column."""
     return image[:, ::stride, ::stride]
 
 
