@@ -27,11 +27,11 @@ from typing import Any, NamedTuple
 
 from attacks import Swarm, play
 from bytes_to_accuracy import MODELS
-from script import ArgumentParser, Option, main_of, pool
 
 from gossip.errors import GossipError
 from gossip.sim.tuning import SHIPPED
 from gossip.util.overrides import parse_overrides, with_overrides
+from harness.cli import ArgumentParser, Option, main_of, pool
 
 NON_IID = "dirichlet(0.3)"
 DELETED = "no longer exists"

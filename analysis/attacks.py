@@ -32,8 +32,6 @@ from typing import Any
 from unittest.mock import patch
 
 from bytes_to_accuracy import MODELS, STEP_S, Setting, experiment_of
-from script import ArgumentParser, Option, main_of, pool, progress, report
-from simulated import mean_sent, simulation_of
 
 from gossip.data.store import Dataset
 from gossip.errors import GossipError, SpecError
@@ -46,6 +44,8 @@ from gossip.sim.workloads import Training
 from gossip.spec.members_data import parcel
 from gossip.training.trainer import Trainer
 from gossip.util.overrides import parse_overrides, with_overrides
+from harness.cli import ArgumentParser, Option, main_of, pool, progress, report
+from harness.simulation import mean_sent, simulation_of
 
 RATES = {"mnist-mlp": 0.1, "mnist-lenet": 0.05, "cifar": 0.03}
 NOBODY, NEEDS_CHURN = "none", "donor"

@@ -1,6 +1,6 @@
 """How many bytes does each training method send, and what accuracy do its nodes reach?
 
-All methods run in the simulator (`gossip simulate`, analysis/baselines), with the same nodes, shards, links and
+All methods run in the simulator (`gossip simulate`, harness/rivals), with the same nodes, shards, links and
 learning rates. Training is real, and every byte counts that a socket would carry. The accuracy of a method is that of
 its nodes' own models on all held-out samples: the mean of all seeds, at the best of the learning rates.
 
@@ -31,14 +31,14 @@ from functools import cache
 from typing import Any
 
 import msgspec
-from baselines import runner
-from baselines.methods import method_of
-from baselines.task import Task, task_of
-from script import ArgumentParser, Option, main_of, pool, report
 
 import gossip
 from gossip.errors import SpecError
 from gossip.observe import read_events
+from harness.cli import ArgumentParser, Option, main_of, pool, report
+from harness.rivals import runner
+from harness.rivals.methods import method_of
+from harness.rivals.task import Task, task_of
 
 STEP_S, BATCH, EVALUATIONS = 0.02, 32, 40
 RATES = {"sgd": (0.03, 0.05, 0.1), "adamw": (0.0005, 0.001, 0.002)}

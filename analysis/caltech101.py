@@ -16,14 +16,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from grid import Row, grid, scratch
-from script import ArgumentParser, Option, main_of, report, some_of
-
 import gossip
 from gossip.data.sources.preparing import ImageOptions
 from gossip.models.portable import read
 from gossip.runs.trained_model import model_file
 from gossip.spec.own_data import Prepared, like, preparation_of, suggested
+from harness.cli import ArgumentParser, Option, main_of, report, some_of
+from harness.grid import Row, grid, scratch
 
 NODES, CLASSES, SIDE = 4, 26, 128  # of 102 classes, each of four nodes holds 26 at most
 TRAINED = ("conv", "dense", "batchnorm", "groupnorm")  # layers with parameters

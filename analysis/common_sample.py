@@ -8,12 +8,11 @@ held-out samples: the mean, and the worst node's.
 from argparse import Namespace
 from functools import partial
 
-from grid import Row, grid
-from script import ArgumentParser, main_of, report
-from simulated import simulate
-
 import gossip
 from gossip.sim.conditions import PRESETS
+from harness.cli import ArgumentParser, main_of, report
+from harness.grid import Row, grid
+from harness.simulation import simulate
 
 NODES = 10
 SPLITS = ["dirichlet(0.3)", "classes(3)", "classes(1)"]

@@ -13,15 +13,14 @@ import statistics
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from baselines.methods import METHODS, PERIODIC, method_of
-from baselines.runner import run
-from baselines.task import task_of
-from script import Argument, ArgumentParser, Option, main_of
-
 import gossip
 from gossip.observe import strict_json
 from gossip.sim.conditions import PRESETS
 from gossip.spec.units import seconds_of
+from harness.cli import Argument, ArgumentParser, Option, main_of
+from harness.rivals.methods import METHODS, PERIODIC, method_of
+from harness.rivals.runner import run
+from harness.rivals.task import task_of
 
 
 def main() -> None:

@@ -9,12 +9,11 @@ from collections.abc import Sequence
 from hashlib import sha256
 from typing import Any
 
-from lab import RUNS, Run, read_runs
-from script import ArgumentParser, main_of, table
-
 from gossip.data.recipes import read_recipe
 from gossip.observe import strict_json
 from gossip.spec.experiment import by_dotted_key
+from harness.cli import ArgumentParser, main_of, table
+from harness.finished_runs import RUNS, Run, read_runs
 
 IDENTITY = ("name", "owner", "node.listen")  # these keys do not change how a run goes
 

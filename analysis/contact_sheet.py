@@ -6,11 +6,11 @@ python analysis/contact_sheet.py OUT.png [--recipe glyphs] [--columns 24] [--dat
 from pathlib import Path
 
 import click
-from script import main_of
 
 from gossip.data.recipes import find_recipe
 from gossip.data.store import load_dataset
 from gossip.ui.contact_sheet import contact_sheet, legible
+from harness.cli import main_of
 
 
 @click.command()

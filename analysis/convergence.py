@@ -9,10 +9,10 @@ Samples and MB are those of all nodes together.
 from collections.abc import Sequence
 from pathlib import Path
 
-from lab import OUT, RUNS, Moment, Run, read_runs, save, sheet
-from script import ArgumentParser, main_of, table
-
 from gossip.observe import strict_json
+from harness.cli import ArgumentParser, main_of, table
+from harness.finished_runs import RUNS, Moment, Run, read_runs
+from harness.plots import OUT, save, sheet
 
 LEVELS = (0.5, 0.8, 0.9, 0.95, 0.97, 0.98, 0.99)
 AXES = (("million samples", "samples", 1e6), ("seconds", "seconds", 1), ("MB sent", "bytes_sent", 1e6))

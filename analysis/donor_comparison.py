@@ -11,9 +11,6 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 
 import numpy as np
-from grid import Row
-from script import Argument, ArgumentParser, Option, main_of, report
-from workloads import shard_trainer
 
 import gossip
 from gossip.codec.fragment import Fragment, encode_fragment
@@ -21,6 +18,9 @@ from gossip.data.store import load_dataset
 from gossip.mixing.replica import exchange
 from gossip.protocol.interface.events import DonorsCompared
 from gossip.protocol.newcomers.donor_check import WORSE_FACTOR, WORSE_LOSS, liars
+from harness.cli import Argument, ArgumentParser, Option, main_of, report
+from harness.grid import Row
+from harness.workloads import shard_trainer
 
 AUDITED = 2  # fragments that are fetched from both donors
 LIES = ("x 1000", "x 10", "x -1", "x 0", "noise", "shuffled")

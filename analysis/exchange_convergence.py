@@ -14,12 +14,12 @@ from collections.abc import Callable
 from functools import partial
 
 import numpy as np
-from grid import Row, grid
-from script import ArgumentParser, Option, main_of, report
-from workloads import dataset_of, experiment_of, plain_replica, shard_trainer, standardised
 
 from gossip.mixing.replica import Replica
 from gossip.mixing.statistics import MixStatistics
+from harness.cli import ArgumentParser, Option, main_of, report
+from harness.grid import Row, grid
+from harness.workloads import dataset_of, experiment_of, plain_replica, shard_trainer, standardised
 
 NODES, FINAL_ROUNDS = 4, 12
 

@@ -24,15 +24,15 @@ from functools import partial
 
 import lz4.block
 import numpy as np
-from grid import Row, grid
 from numpy.typing import NDArray
-from script import ArgumentParser, Option, main_of, report
-from workloads import dataset_of, experiment_of, plain_replica, shard_trainer, standardised
 
 from gossip.kernels.bit_packing import pack
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.replica import Exchanged, exchange
 from gossip.training.trainer import Trainer, learning_rate_at
+from harness.cli import ArgumentParser, Option, main_of, report
+from harness.grid import Row, grid
+from harness.workloads import dataset_of, experiment_of, plain_replica, shard_trainer, standardised
 
 NODES, STEPS, SPEED_SPREAD = 8, 400, 4.0
 

@@ -23,11 +23,6 @@ from contextlib import AbstractContextManager
 from functools import partial
 from unittest.mock import patch
 
-from grid import Row, grid
-from script import ArgumentParser, Option, main_of, report, some_of
-from simulated import simulate
-from workloads import experiment_of, standardised
-
 import gossip
 from gossip.protocol import node, progress
 from gossip.protocol.exchanging.exchange import Exchanges
@@ -35,6 +30,10 @@ from gossip.protocol.exchanging.pacing import Pacing
 from gossip.protocol.exchanging.rate_scale import RateScale
 from gossip.protocol.settings import NodeSettings
 from gossip.sim.swarm import SimSwarm
+from harness.cli import ArgumentParser, Option, main_of, report, some_of
+from harness.grid import Row, grid
+from harness.simulation import simulate
+from harness.workloads import experiment_of, standardised
 
 LAYERS, STEP_S, BATCH = ["dense 32", "relu", "dense classes"], 0.02, 32
 EVALUATIONS = 4  # per run. Nodes tell each other of each: with 40 in 8 s that would be most of what they send

@@ -20,11 +20,11 @@ from collections.abc import Sequence
 from concurrent.futures import as_completed
 from pathlib import Path
 
-from benchmarks import bandwidth_plot, documents, rows
-from benchmarks.benchmark import Benchmark, Case, matches
-from benchmarks.catalog import BANDWIDTH, BENCHMARKS, BYTES
-from lab import save
-from script import Argument, ArgumentParser, Option, line_of, main_of, pool, progress
+from harness.cli import Argument, ArgumentParser, Option, line_of, main_of, pool, progress
+from harness.plots import save
+from harness.tables import bandwidth_plot, documents, rows
+from harness.tables.benchmark import Benchmark, Case, matches
+from harness.tables.catalog import BANDWIDTH, BENCHMARKS, BYTES
 
 sys.path.append(str(Path(__file__).parent / "bench"))
 

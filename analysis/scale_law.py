@@ -18,11 +18,10 @@ import random
 import statistics
 import sys
 
-from script import ArgumentParser, line_of, main_of
-
 from gossip.protocol.interface.messages import Phase, State
 from gossip.sim.machine import Timing
 from gossip.sim.swarm import SimSwarm, SwarmSettings
+from harness.cli import ArgumentParser, line_of, main_of
 
 CALM_S, MEASURED_S = 20.0, 10.0
 CRASHES, CRASH_KNOWN_TO, CRASH_S_MAX = 3, 0.99, 200.0

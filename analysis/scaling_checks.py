@@ -8,13 +8,12 @@ from argparse import Namespace
 from dataclasses import replace
 from functools import partial
 
-from grid import Row, grid
-from script import Argument, ArgumentParser, Option, main_of, report, some_of
-from simulated import simulate
-
 import gossip
 from gossip.sim.bad_members import BadMembers
 from gossip.sim.conditions import PRESETS
+from harness.cli import Argument, ArgumentParser, Option, main_of, report, some_of
+from harness.grid import Row, grid
+from harness.simulation import simulate
 
 LAN = PRESETS["lan"]
 USUAL = {"nodes": 8, "step_s": 0.02, "conditions": LAN, "together": False, "evaluates_nodes": False}

@@ -31,13 +31,12 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lab import OUT, save, sheet
-from script import Argument, ArgumentParser, Option, main_of, table
-from time_to_accuracy import GOSSIP, Swarm, WholeRuns, check_method
-
 from gossip.observe import strict_json
 from gossip.sim.conditions import PRESETS
 from gossip.spec.units import seconds_of
+from harness.cli import Argument, ArgumentParser, Option, main_of, table
+from harness.plots import OUT, save, sheet
+from harness.tasks.time_to_accuracy import GOSSIP, Swarm, WholeRuns, check_method
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -13,11 +13,11 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from lab import OUT, RUNS, Run, read_run, save, sheet
-from script import Argument, ArgumentParser, main_of, table
-
 from gossip.kernels.blocks import BLOCK
 from gossip.observe import strict_json
+from harness.cli import Argument, ArgumentParser, main_of, table
+from harness.finished_runs import RUNS, Run, read_run
+from harness.plots import OUT, save, sheet
 
 NODES_SHOWN = 12  # a table with more columns is hard to read
 # Kind in the events -> name in the tables.

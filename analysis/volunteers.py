@@ -17,11 +17,6 @@ import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from grid import Row
-from lab import OUT, save, sheet
-from script import ArgumentParser, Option, line_of, main_of, progress, show
-from workloads import experiment_of
-
 from gossip.engine import Workers
 from gossip.protocol.interface.messages import Phase
 from gossip.sim.conditions import PRESETS
@@ -32,6 +27,10 @@ from gossip.sim.workloads import ANSWER_BYTES, OFFER_BYTES, WORKLOADS
 from gossip.spec.run_settings import run_settings
 from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
+from harness.cli import ArgumentParser, Option, line_of, main_of, progress, show
+from harness.grid import Row
+from harness.plots import OUT, save, sheet
+from harness.workloads import experiment_of
 
 HOME, OWNER, BATCH = PRESETS["home"], "0", 32
 SILENT = 0.2  # share of visits that end as a crash does

@@ -1,7 +1,7 @@
-"""Importing this lets a script of this folder import the modules of the folder above, and the tests' network labs."""
+"""Adds analysis/ to `sys.path`, so that the scripts in this folder can import the `harness` package."""
 
 import sys
 from pathlib import Path
 
-CHECKOUT = Path(__file__).resolve().parents[2]
-sys.path += [str(CHECKOUT / folder) for folder in ("analysis", "tests/system", "tests/homes")]
+sys.path.insert(1, str(Path(__file__).resolve().parents[1]))
+sys.path += [str(Path(__file__).resolve().parents[2] / "tests" / folder) for folder in ("system", "homes")]

@@ -21,16 +21,16 @@ from multiprocessing import get_context
 
 import _paths  # noqa: F401
 import numpy as np
-from grid import Row
-from script import Argument, ArgumentParser, main_of, report
-from timing import paired
-from usage import peak_mb
 
 from gossip.backbones.catalog import BACKBONES, Backbone
 from gossip.backbones.extractor import Extractor
 from gossip.backbones.onnx_graph import backbone_to_onnx
 from gossip.platforms.limits import available_cores
 from gossip.spec.photos import gflops
+from harness.cli import Argument, ArgumentParser, main_of, report
+from harness.grid import Row
+from harness.timing import paired
+from harness.usage import peak_mb
 
 TURN_GFLOP = 20  # for each core in a turn: about 0.2 s
 

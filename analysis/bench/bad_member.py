@@ -13,11 +13,11 @@ import sys
 from typing import Any
 
 import _paths  # noqa: F401
-from live_swarm import DIGITS, HERE, PATIENCE_S, SYSTEM_TESTS, Lab, Loopback
-from script import ArgumentParser, Option, main_of, report
 
 import gossip
 from gossip.sim.bad_members import ATTACKS
+from harness.cli import ArgumentParser, Option, main_of, report
+from harness.live.lab import DIGITS, HERE, PATIENCE_S, SYSTEM_TESTS, Lab, Loopback
 
 NOT_LIVE = ("flood", "projections", "donor")  # the first two are the simulator's own; the last needs newcomers
 HONEST = 4

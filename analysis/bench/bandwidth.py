@@ -20,111 +20,23 @@ are far above steps times that, the machine is too busy: make steps longer, whic
 from __future__ import annotations
 
 import importlib
-import math
 import time
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import _paths  # noqa: F401
-from bandwidth_setting import DELAY_S, Setting
-from baselines import rounds, sparse_loco
-from baselines.packing import FP32, INT2, INT4, SIGNS
-from grid import grid
-from script import ArgumentParser, Option, main_of, report
 
-from gossip.errors import SpecError
 from gossip.rule import Rule
 from gossip.util.overrides import parse_overrides, with_overrides
+from harness.cli import ArgumentParser, Option, main_of, report
+from harness.grid import grid
+from harness.tasks.bandwidth.comparison import (
+    budget_of,
+    measure,
+)
+from harness.tasks.bandwidth.setting import Setting
 
 METHODS = ("gossip", "gossip-streamed", "alone", "all-reduce", "local", "diloco", "sparse")
 USUAL = {"text": {"steps": 1200, "rate": 3e-3}, "convnet": {"steps": 1600, "rate": 0.04}}
-PACKINGS = {1: SIGNS, 2: INT2, 4: INT4}  # by bits for each value
-SPARSE_PERIODS = {"text": 20, "convnet": 45}  # steps in a round, at 0.025 bits
-RIVAL_BITS_MAX = 1.0  # the rivals' budget on links without a limit: more than gossip takes there
-
-
-@dataclass(frozen=True, kw_only=True)
-class Rival:
-    """The settings of a method that trains in rounds."""
-
-    width: int = 2  # bits for each value of local SGD and DiLoCo
-    period: float = 0.0  # SparseLoCo's steps in a round
-    feedback: float = 1.0  # the share of a rounding error that is sent later
-    outer_rate: float = 1.0
-    momentum: float = 0.0
-
-    def __post_init__(self) -> None:
-        if self.width not in PACKINGS:
-            raise SpecError(f"width={self.width}: expected one of {', '.join(map(str, PACKINGS))}")
-
-
-def rival_of(setting: Setting) -> Rival:
-    """Chosen from single runs on seed 1 with non-IID data, at 0.025 bits. Other budgets are extrapolated.
-
-    loss on text, and accuracy of the convnet
-    local SGD    2 bits: 2.177, 50.6 %.  Signs: 2.172, 49.7 %.
-    DiLoCo       outer rate 1 and momentum 0.5: 2.113, 52.0 %.  0.7 and 0.8: 46.8 %.
-    SparseLoCo   20 steps a round: 49.7 %, and 46.6 % with feedback 1.  At twice the rate 50.4 %; 45 steps 52.4 %.
-    """
-    bits = min(setting.bits, RIVAL_BITS_MAX)
-    if setting.method == "sparse":  # a larger budget goes equally into more rounds and more values
-        return Rival(period=SPARSE_PERIODS[setting.task] * math.sqrt(0.025 / bits), feedback=sparse_loco.KEPT)
-    if setting.method == "diloco":  # fewer than five rounds leave no time to correct an overshoot
-        return Rival(momentum=0.5 if bits * setting.steps >= 15 else 0.25)
-    return Rival()
-
-
-def in_rounds(setting: Setting, members: Sequence[Any], rival: Rival) -> dict[str, float]:
-    """Train the members with a rival method, and return its costs.
-
-    "seconds" has the members wait for each round's messages, as they do here. "seconds_overlapped" has them wait for
-    the last round's only: a bound for a variant that hides the others behind its steps.
-    """
-    size, steps, is_sparse = members[0].read().size, setting.steps, setting.method == "sparse"
-    budget, packing = min(setting.bits, RIVAL_BITS_MAX) * size * steps / 8, PACKINGS[rival.width]
-    is_statistic = members[0].is_statistic()
-    # Running statistics do not change the steps, so only the last round has to carry them.
-    statistics_bytes = 0 if is_statistic is None else rounds.round_bytes(is_statistic.sum(), len(members), FP32)
-    if is_sparse:
-        count = max(1, round(steps / max(1, rival.period)))
-        packing = sparse_loco.within(size, (budget - statistics_bytes) / count / (len(members) - 1))
-    round_bytes = rounds.round_bytes(size, len(members), packing, is_sparse)
-    if is_sparse:
-        budget = (budget - statistics_bytes) // round_bytes * round_bytes
-    options = {"outer": (rival.outer_rate, rival.momentum), "feedback": rival.feedback, "all_gather": is_sparse}
-    count = rounds.train(members, steps, budget, packing, is_statistic=is_statistic, **options)
-    round_s = round_bytes / setting.upload_bytes_per_s(size) + (1 if is_sparse else 2) * DELAY_S
-    found = setting.costs(size, steps, count * round_bytes + statistics_bytes, steps * setting.step_s + count * round_s)
-    return found | {"seconds_overlapped": steps * setting.step_s + round_s, "rounds": count}
-
-
-def measure(setting: Setting, rule: Rule, rival: Mapping[str, Any]) -> dict[str, float]:
-    """The quality of the final models, and its costs. rival: fields of `Rival` that replace the chosen ones."""
-    task = importlib.import_module(f"bandwidth_{setting.task}")  # the convnet needs no PyTorch
-    if setting.method.startswith("gossip"):
-        return task.swarm(setting, rule)
-    if setting.method not in ("alone", "all-reduce"):
-        members = [task.Learner(setting, number) for number in range(setting.members)]
-        found = in_rounds(setting, members, with_overrides(rival_of(setting), rival))
-        return members[0].quality() | found  # all end with the same model
-    batches = 1 if setting.method == "alone" else setting.members
-    learner = task.Learner(setting if batches == 1 else setting._replace(split="iid"), 0, batches)
-    for step in range(setting.steps):
-        learner.step(step / setting.steps)
-    size, steps = learner.read().size, setting.steps
-    return learner.quality() | setting.costs(
-        size, steps, steps * rounds.round_bytes(size, batches, FP32), steps * setting.step_s
-    )
-
-
-def budget_of(bits: float | str) -> float:
-    return math.inf if bits == "unlimited" else float(bits)
-
-
-def figures(bits: float | str = "unlimited", **fields: Any) -> dict[str, float]:
-    """One run of the benchmark. fields: of `Setting`."""
-    return measure(Setting(bits=budget_of(bits), **fields), Rule(), {})
 
 
 def main() -> None:
@@ -160,7 +72,7 @@ def main() -> None:
         usual = {name: value for name, value in USUAL[fields["task"]].items() if fields[name] is None}
         setting, began = Setting(step_s=given.step_s, **fields | usual), time.process_time()
         if given.live:
-            found = importlib.import_module("bandwidth_text").live_swarm(setting, rule)
+            found = importlib.import_module("harness.tasks.bandwidth.text").live_swarm(setting, rule)
         else:
             found = measure(setting, rule, rival) | {"cpu_s": time.process_time() - began}
         return usual | {"bits_sent" if name == "bits" else name: value for name, value in found.items()}

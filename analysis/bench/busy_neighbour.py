@@ -19,10 +19,11 @@ from functools import partial
 import _paths  # noqa: F401
 import numpy as np
 import zmq
-from grid import Row, grid
-from script import ArgumentParser, main_of, report, some_of
-from usage import repeat
-from workloads import random_replicas, random_trainer
+
+from harness.cli import ArgumentParser, main_of, report, some_of
+from harness.grid import Row, grid
+from harness.usage import repeat
+from harness.workloads import random_replicas, random_trainer
 
 PERIOD_S = 0.3
 SHARE = 0.25  # of the model in an exchange

@@ -18,16 +18,16 @@ from time import thread_time
 
 import _paths  # noqa: F401
 import numpy as np
-from grid import Row, grid
-from script import ArgumentParser, main_of, show
-from timing import seconds_of
-from workloads import random_replicas
 
 from gossip.codec.offer import offer_blocks_max
 from gossip.kernels import bit_packing
 from gossip.kernels import exchange as kernels
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.replica import Replica
+from harness.cli import ArgumentParser, main_of, show
+from harness.grid import Row, grid
+from harness.timing import seconds_of
+from harness.workloads import random_replicas
 
 SIZES = (100_000, 1_000_000, 10_000_000)
 EXCHANGE_PARAMETERS = 101_770  # the MNIST MLP 784-128-10

@@ -25,12 +25,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import _paths  # noqa: F401
-from grid import Row, scratch
-from script import ArgumentParser, main_of, report
 
 import gossip
+from harness.cli import ArgumentParser, main_of, report
+from harness.grid import Row, scratch
 
-FIRST_STEP = "from workloads import random_trainer; random_trainer('cifar').step()"
+FIRST_STEP = "from harness.workloads import random_trainer; random_trainer('cifar').step()"
 WARM_UP = "from gossip.training.warmup import compile_kernels; compile_kernels(lambda done, total, name: None)"
 OTHER_CPU = {"x86_64": "haswell", "AMD64": "haswell", "aarch64": "cortex-a53", "arm64": "cortex-a53"}
 

@@ -14,12 +14,12 @@ from typing import Any
 
 import _paths  # noqa: F401
 import numpy as np
-from grid import scratch
-from live_swarm import calling
-from script import ArgumentParser, main_of, report
-from usage import peak_mb
 
 from gossip.data.sources import opening
+from harness.cli import ArgumentParser, main_of, report
+from harness.grid import scratch
+from harness.live.lab import calling
+from harness.usage import peak_mb
 
 
 def with_pyarrow(data: bytes) -> tuple[list[str], list[Any]]:

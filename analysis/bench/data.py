@@ -24,18 +24,16 @@ from pathlib import Path
 from timeit import timeit
 
 import _paths  # noqa: F401
-import arrival
-import data_kills
-import data_memory
 import numpy as np
-from grid import Row, scratch
 from PIL import Image
-from script import ArgumentParser, Option, main_of, show
 
 from gossip.data.sources.opening import open_source
 from gossip.data.sources.preparing import ImageOptions, plan, prepare
 from gossip.data.sources.trees import open_tree
 from gossip.platforms.limits import available_cores
+from harness.cli import ArgumentParser, Option, main_of, show
+from harness.grid import Row, scratch
+from harness.tasks.data import arrival, kills, memory
 
 SIDE, ROUNDS = 128, 3
 
@@ -67,7 +65,7 @@ PARTS = {
     "prepare": lambda: timed_prepare(source_of("caltech101-subset")),
     "arrival": lambda: arrival.one_node(source_of("mnist")),
     "swarm": lambda: arrival.swarm(source_of("mnist")),
-    "memory": data_memory.measure,
+    "memory": memory.measure,
 }
 
 
@@ -76,8 +74,8 @@ def main() -> None:
     given = ArgumentParser(__doc__, only=only, kills=0, json=False).parse_args()
     found = {key: value for part in given.only for key, value in PARTS[part]().items()}
     if given.kills:
-        found |= data_kills.preparing(source_of("caltech101-subset"), SIDE, given.kills)
-        found |= data_kills.downloading(source_of("mnist"), given.kills)
+        found |= kills.preparing(source_of("caltech101-subset"), SIDE, given.kills)
+        found |= kills.downloading(source_of("mnist"), given.kills)
     show(found, given.json)
 
 

@@ -10,9 +10,6 @@ from functools import partial
 
 import _paths  # noqa: F401
 import numpy as np
-from grid import Row, grid
-from script import ArgumentParser, Option, main_of, report, some_of
-from workloads import TABLE_LAYERS, dataset_of
 
 from gossip.data.store import Dataset
 from gossip.models.layers import resolve_layers
@@ -24,6 +21,9 @@ from gossip.spec.sections import TrainSpec
 from gossip.training.config import RETENTION, RetentionConfig
 from gossip.training.trainer import Trainer
 from gossip.util.overrides import parse_overrides, with_overrides
+from harness.cli import ArgumentParser, Option, main_of, report, some_of
+from harness.grid import Row, grid
+from harness.workloads import TABLE_LAYERS, dataset_of
 
 TIME_S, SAMPLES = 40.0, 600  # the run's length, and the training samples of each class
 

@@ -18,12 +18,12 @@ from collections import defaultdict
 from pathlib import Path
 
 import _paths  # noqa: F401
-from live_swarm import growth, thread_cpu_s
-from script import Argument, ArgumentParser, Option, main_of, progress, show
 
 import gossip
 from gossip.errors import GossipError
 from gossip.observe import Event, read_events
+from harness.cli import Argument, ArgumentParser, Option, main_of, progress, show
+from harness.live.lab import growth, thread_cpu_s
 
 SETTLED = 0.25  # of the run: by then a node has found its rate of exchanges
 DENSE = {"train.batch": 512, "exchange.every_steps": 2, "exchange.blocks": 0.5, "exchange.momentum": "on"}

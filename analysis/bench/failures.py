@@ -21,11 +21,12 @@ import time
 from collections.abc import Callable
 
 import _paths  # noqa: F401
-from live_swarm import PACED, STEADY, Lab, since
 from namespaces import cut_off, open_up
 from netlab import Machines, machines
 from processes import GossipProcess
-from script import ArgumentParser, Option, main_of
+
+from harness.cli import ArgumentParser, Option, main_of
+from harness.live.lab import PACED, STEADY, Lab, since
 
 SPEC = STEADY | {"exchange.every_steps": 32, "exchange.blocks": 0.25}
 PAUSE_S, VERDICT_S = 2.0, 5.0

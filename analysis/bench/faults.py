@@ -23,11 +23,7 @@ from unittest import mock
 import _paths  # noqa: F401
 import numpy as np
 import torch
-from grid import grid
-from script import ArgumentParser, Option, main_of, report
-from simulated import simulation_of
 from torch import nn
-from workloads import dataset_of
 
 from gossip.loop import limits
 from gossip.loop.member import loop_experiment
@@ -39,6 +35,10 @@ from gossip.sim.tuning import Tuning
 from gossip.sim.user_loops import Score, UserLoop, UserLoops
 from gossip.torch.parameters import user_model
 from gossip.torch.swarm import hook_steps
+from harness.cli import ArgumentParser, Option, main_of, report
+from harness.grid import grid
+from harness.simulation import simulation_of
+from harness.workloads import dataset_of
 
 FAULTS = ("none", "absent", "rate", "raw", "fixed", "reset")
 SPLITS = ("skewed", "iid", "disjoint", "lone")

@@ -22,14 +22,14 @@ from typing import Any
 import _paths  # noqa: F401
 import psutil
 import torch
-from fine_tune_task import DEFAULT_MODEL, Learner, StandIn, Task, in_rounds, on_one_machine
-from live_swarm import Lab, calling
 from netlab import machines
-from script import ArgumentParser, Option, main_of, report
-from usage import peak_mb
 
 import gossip.torch
 from gossip.observe import read_events
+from harness.cli import ArgumentParser, Option, main_of, report
+from harness.live.lab import Lab, calling
+from harness.tasks.fine_tuning import DEFAULT_MODEL, Learner, StandIn, Task, in_rounds, on_one_machine
+from harness.usage import peak_mb
 
 PLAIN_STEPS = 5
 

@@ -11,13 +11,14 @@ from __future__ import annotations
 import shutil
 import time
 
+import _paths  # noqa: F401
 import psutil
-from _paths import CHECKOUT
-from live_swarm import BUSY, DIGITS, PATIENCE_S, Lab, printed
 from processes import wait_until
-from script import ArgumentParser, Option, main_of
 
 from gossip.platforms.limits import available_cores
+from harness import CHECKOUT
+from harness.cli import ArgumentParser, Option, main_of
+from harness.live.lab import BUSY, DIGITS, PATIENCE_S, Lab, printed
 
 COLD = ("PYTHONPATH", "NUMBA_CACHE_DIR", "GOSSIP_CACHE", "XDG_CACHE_HOME")  # each names a new folder
 SETTLE_S = 5.0

@@ -21,9 +21,10 @@ from typing import Any
 
 import _paths  # noqa: F401
 import numpy as np
-from live_swarm import BUSY, DIGITS, PACED, PATIENCE_S, SYSTEM_TESTS, Lab, Loopback, growth, since, thread_cpu_s
 from processes import GossipProcess
-from script import ArgumentParser, Option, line_of, main_of, progress, report, some_of
+
+from harness.cli import ArgumentParser, Option, line_of, main_of, progress, report, some_of
+from harness.live.lab import BUSY, DIGITS, PACED, PATIENCE_S, SYSTEM_TESTS, Lab, Loopback, growth, since, thread_cpu_s
 
 FLOODER = (sys.executable, str(SYSTEM_TESTS / "flooding_member.py"))
 CALM_S = 8.0

@@ -13,13 +13,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import _paths  # noqa: F401
-from grid import Row
-from script import Argument, ArgumentParser, main_of, report
-from workloads import experiment_of
 
 import gossip
 from gossip.runs import RunFolder
 from gossip.runs.forecast import FACTORS, factors_at
+from harness.cli import Argument, ArgumentParser, main_of, report
+from harness.grid import Row
+from harness.workloads import experiment_of
 
 NEAR = 0.05  # of the run: evaluations this close to a progress count for it
 

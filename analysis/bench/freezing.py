@@ -9,12 +9,12 @@ from functools import partial
 
 import _paths  # noqa: F401
 import numpy as np
-from grid import Row, grid
-from script import ArgumentParser, main_of, report
-from timing import paired
-from workloads import plain_replica, random_trainer
 
 from gossip.mixing.replica import exchange
+from harness.cli import ArgumentParser, main_of, report
+from harness.grid import Row, grid
+from harness.timing import paired
+from harness.workloads import plain_replica, random_trainer
 
 FROZEN = {"cifar": ["conv"], "cifar10-quick": ["conv"], "resnet20": ["conv", "batchnorm"]}
 

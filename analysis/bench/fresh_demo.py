@@ -19,9 +19,9 @@ from pathlib import Path
 from subprocess import PIPE, STDOUT, Popen
 
 import _paths  # noqa: F401
-from script import ArgumentParser, main_of, progress
 
 import gossip
+from harness.cli import ArgumentParser, main_of, progress
 
 CHECKOUT = Path(gossip.__file__).parents[1]
 NOT_PASSED_ON = ("PYTHONPATH", "NUMBA_CACHE_DIR", "GOSSIP_DATA", "OMP_NUM_THREADS")

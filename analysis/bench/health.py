@@ -3,7 +3,7 @@
 Some train one node by itself on MNIST or CIFAR-10 (GOSSIP_DATA), for so many steps. A fault is injected at step 500,
 where it does not begin with the run; *after* is how many steps later the first finding came. *Long*, *very short* and
 *slow* runs have schedules of their own, and are evaluated as a live node would be. The others are whole runs
-of swarms (whole_runs.py): none of the healthy ones may have a finding, and where one node has a fault, only that one.
+of swarms (health_scenarios.py): none of the healthy ones may have a finding, and where one node has a fault, only that one.
 *cost* is the share of the CPU time of the smallest preset's steps that the checks take. Exit status 1: a false alarm
 or a missed fault.
 
@@ -21,11 +21,6 @@ from unittest.mock import patch
 
 import _paths  # noqa: F401
 import numpy as np
-import whole_runs
-from grid import Row, scratch
-from script import ArgumentParser, Option, main_of, print_rows
-from timing import seconds_of
-from workloads import TABLE_LAYERS, dataset_of, experiment_of, trainer_of
 
 from gossip.data.store import Dataset
 from gossip.models.layers import resolve_layers
@@ -37,6 +32,11 @@ from gossip.training.config import HealthConfig
 from gossip.training.health import Health
 from gossip.training.trainer import Trainer
 from gossip.util.overrides import parse_overrides, with_overrides
+from harness.cli import ArgumentParser, Option, main_of, print_rows
+from harness.grid import Row, scratch
+from harness.tasks import health_scenarios
+from harness.timing import seconds_of
+from harness.workloads import TABLE_LAYERS, dataset_of, experiment_of, trainer_of
 
 INJECTED_AT = 500
 TWO_HOURS = 30_000_000  # steps of a small model
@@ -89,8 +89,8 @@ FAULTS = {
     "rate 30 times too high": Case(node(learning_rate=1.5)),
     "rate raised 30 times": Case(node(), lambda made: setattr(made, "learning_rate", 1.5)),
     "rate 100,000 times too low": Case(node(learning_rate=5e-7)),
-    "labels shuffled": Case(lambda: trainer_of(experiment_of(), whole_runs.shuffled_labels(dataset_of("mnist")))),
-    "samples become noise": Case(node(), lambda t: setattr(t.batches, "_dataset", whole_runs.noise(t._dataset))),
+    "labels shuffled": Case(lambda: trainer_of(experiment_of(), health_scenarios.shuffled_labels(dataset_of("mnist")))),
+    "samples become noise": Case(node(), lambda t: setattr(t.batches, "_dataset", health_scenarios.noise(t._dataset))),
     "ReLUs dead": Case(node(), kill_units),
     "a layer gets no gradient": Case(node(["dense 64", "relu", "dense 32", "relu", "dense 10"]), cut_off),
     "adamw rate 100 times too high": Case(node(optimizer="adamw", learning_rate=0.1)),
@@ -159,12 +159,12 @@ def rows_of(given: Namespace) -> Iterator[Row]:
         if given.only in name:
             row, is_sick = play(case, case.steps or given.steps // (10 if "resnet" in name else 1)), name in FAULTS
             yield {"run": name, "is_sick": is_sick, **row, "is_right": bool(row["findings"]) == is_sick}
-    for name, whole in (whole_runs.FAULTY_NODES | whole_runs.HEALTHY).items():
-        if given.only in name and not (given.set and whole in whole_runs.IN_OTHER_PROCESSES):
+    for name, whole in (health_scenarios.FAULTY_NODES | health_scenarios.HEALTHY).items():
+        if given.only in name and not (given.set and whole in health_scenarios.IN_OTHER_PROCESSES):
             with scratch() as folder:
                 events = read_events(whole(folder) / "events.jsonl", names=("finding",))
                 found = [(event["node"], event["kind"]) for event in events]
-            sick = {whole_runs.FAULTY} if name in whole_runs.FAULTY_NODES else set()
+            sick = {health_scenarios.FAULTY} if name in health_scenarios.FAULTY_NODES else set()
             yield {"run": name, "is_sick": bool(sick), "findings": found, "is_right": {n for n, _ in found} == sick}
     if not given.only:
         yield {"cost": cost()}

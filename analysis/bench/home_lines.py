@@ -18,10 +18,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import _paths  # noqa: F401
-from live_swarm import DIGITS, PACED, PATIENCE_S, Lab, printed
 from netlab import Machine, delay, machines
 from processes import GossipProcess, wait_until
-from script import ArgumentParser, Option, main_of
 
 from gossip.apps.volunteer.console import StatusConsole
 from gossip.apps.volunteer.dbus import session_bus, system_bus
@@ -31,6 +29,8 @@ from gossip.apps.volunteer.runs import RunStore
 from gossip.apps.volunteer.supervisor import Supervisor
 from gossip.apps.volunteer.traffic import Cap, TrafficLog
 from gossip.observe import read_events
+from harness.cli import ArgumentParser, Option, main_of
+from harness.live.lab import DIGITS, PACED, PATIENCE_S, Lab, printed
 
 MEMBERS, SAMPLES, ROUND_TRIP_S, SPELL_S = 12, 2_000_000, 0.2, (20.0, 60.0)
 CAPS, AMPLE = {0: 5e6, 3: 8e6, 6: 11e6, 9: 14e6}, 5e9  # bytes, by member; of all others

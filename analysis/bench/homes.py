@@ -20,9 +20,10 @@ from typing import Any
 
 import _paths  # noqa: F401
 from homelab import Host, internet
-from live_swarm import GLYPHS, PATIENCE_S, Lab, growth, since
 from processes import GossipProcess, wait_until
-from script import ArgumentParser, Option, main_of, show
+
+from harness.cli import ArgumentParser, Option, main_of, show
+from harness.live.lab import GLYPHS, PATIENCE_S, Lab, growth, since
 
 CASES = ("upnp", "masquerade", "rst", "double", "random", "ipv6")
 SIX_HOMES = ("masquerade", "rst", "double") * 2

@@ -14,14 +14,14 @@ from dataclasses import replace
 from functools import partial
 
 import _paths  # noqa: F401
-from grid import Row, grid
-from script import Argument, ArgumentParser, Option, main_of, report
-from simulated import simulation_of
-from workloads import experiment_of
 
 from gossip.observe import read_events
 from gossip.sim.conditions import PRESETS
 from gossip.sim.routers import Router
+from harness.cli import Argument, ArgumentParser, Option, main_of, report
+from harness.grid import Row, grid
+from harness.simulation import simulation_of
+from harness.workloads import experiment_of
 
 CONDITIONS = replace(PRESETS["home"], unreachable=0.0, churn_per_min=0.0, speed_spread=1.0)
 KILLED_AT_S = 20.0

@@ -28,10 +28,8 @@ from typing import Any
 
 import _paths  # noqa: F401
 import numpy as np
-from live_swarm import HERE, PATIENCE_S, Lab, calling, growth, since
 from netlab import NoMachinesError, machines
 from processes import GossipProcess
-from script import ArgumentParser, Option, main_of, progress, show
 
 from gossip.__main__ import main as gossip_main
 from gossip.codec.offer import offer_blocks_max
@@ -43,6 +41,8 @@ from gossip.observe import Event
 from gossip.protocol.exchanging.config import DEFAULTS
 from gossip.protocol.exchanging.exchange import OPEN_MAX
 from gossip.protocol.interface import events as ev
+from harness.cli import ArgumentParser, Option, main_of, progress, show
+from harness.live.lab import HERE, PATIENCE_S, Lab, calling, growth, since
 
 LINE_BYTES_PER_S = 12_500_000
 SHARE, ASKED = 0.1, 9  # share of the model that is averaged, and how often; the median counts

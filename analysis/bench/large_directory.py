@@ -8,13 +8,13 @@ import urllib.request
 from pathlib import Path
 
 import _paths  # noqa: F401
-from live_swarm import Lab
-from script import ArgumentParser, main_of
 
 from gossip.apps.directory.client import trainings
 from gossip.apps.directory.entry import Entry, signed
 from gossip.identity.owner import OwnerKey
 from gossip.spec import load
+from harness.cli import ArgumentParser, main_of
+from harness.live.lab import Lab
 
 REQUESTS, BETWEEN_S = 300, 0.03  # long enough to meet several of the server's rescans of its folder
 

@@ -21,10 +21,6 @@ from statistics import fmean
 
 import _paths  # noqa: F401
 import numpy as np
-from grid import Row
-from script import ArgumentParser, line_of, main_of, progress, report, some_of
-from torch_twin import TorchTwin, normalised, torch
-from workloads import dataset_of, experiment_of, train_alone
 
 from gossip.data.sampler import Sampler
 from gossip.data.store import Dataset
@@ -33,6 +29,10 @@ from gossip.models.model import build_model
 from gossip.spec import Experiment
 from gossip.training.building import all_of_the_sample, model_of
 from gossip.training.trainer import Trainer, learning_rate_at
+from harness.cli import ArgumentParser, line_of, main_of, progress, report, some_of
+from harness.grid import Row
+from harness.tasks.torch_reference import TorchTwin, normalised, torch
+from harness.workloads import dataset_of, experiment_of, train_alone
 
 # Samples of an epoch, batch and rate. With 10,000 and a rate of 0.1, resnet20 differed by 2.5 points between layouts.
 BUDGETS = {"lenet": (60_000, 32, 0.03), "cifar": (10_000, 32, 0.01), "resnet20": (30_000, 64, 0.05)}

@@ -14,9 +14,10 @@ import time
 
 import _paths  # noqa: F401
 import numpy as np
-from live_swarm import STEADY, Lab
 from netlab import machines
-from script import ArgumentParser, Option, main_of
+
+from harness.cli import ArgumentParser, Option, main_of
+from harness.live.lab import STEADY, Lab
 
 BYTES_PER_S, WINDOW_S = 125_000, 10
 

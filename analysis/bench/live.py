@@ -38,11 +38,8 @@ from typing import Any, NamedTuple
 
 import _paths  # noqa: F401
 import numpy as np
-from live_swarm import PATIENCE_S, Lab
 from netlab import Machines, machines
 from processes import GossipProcess
-from script import ArgumentParser, Option, line_of, main_of, progress
-from timed_run import TimedRun, timed_run, traffic
 
 import gossip
 from gossip.data.store import load_dataset
@@ -51,6 +48,9 @@ from gossip.runs.result import train_alone
 from gossip.spec.units import bytes_per_s_of
 from gossip.training.building import model_of
 from gossip.training.warmup import warm_up
+from harness.cli import ArgumentParser, Option, line_of, main_of, progress
+from harness.live.lab import PATIENCE_S, Lab
+from harness.live.timed_run import TimedRun, timed_run, traffic
 
 WORKERS, TARGET = 4, 0.97
 MORE_S = 20.0  # that a method may take longer after a worker was killed: it may hang for ever

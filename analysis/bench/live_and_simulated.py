@@ -12,11 +12,11 @@ import json
 import statistics
 
 import _paths  # noqa: F401
-from live_swarm import GLYPHS, PACED, Lab
 from netlab import machines
-from script import ArgumentParser, Option, main_of
 
 from gossip.observe import Event, read_events
+from harness.cli import ArgumentParser, Option, main_of
+from harness.live.lab import GLYPHS, PACED, Lab
 
 RATE = "256kbit"
 NETWORK = ("--nodes", "4", "--bandwidth", f"{RATE},1gbit", "--delay", "0.1ms")

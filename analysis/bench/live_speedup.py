@@ -19,12 +19,12 @@ from pathlib import Path
 from unittest import mock
 
 import _paths  # noqa: F401
-from script import Argument, ArgumentParser, Option, main_of, progress
-from time_to_accuracy import GOSSIP, Swarm, WholeRuns
 
 import gossip
 from gossip.spec.units import seconds_of
 from gossip.training import trainer
+from harness.cli import Argument, ArgumentParser, Option, main_of, progress
+from harness.tasks.time_to_accuracy import GOSSIP, Swarm, WholeRuns
 
 
 def stretch_steps(step_s: float) -> None:

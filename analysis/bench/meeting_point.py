@@ -19,14 +19,14 @@ from typing import Any
 
 import _paths  # noqa: F401
 import psutil
-from live_swarm import Lab
-from script import ArgumentParser, main_of
 
 from gossip.net.meeting import frames
 from gossip.net.meeting.opening import relay_opening
 from gossip.net.meeting.proof import prove
 from gossip.net.meeting.server import allow_open_files
 from gossip.net.security import KeyPair
+from harness.cli import ArgumentParser, main_of
+from harness.live.lab import Lab
 
 NODES_PER_ADDRESS, CALLS, RELAYED_BYTES = 100, 200, 12_500_000
 

@@ -26,19 +26,23 @@ from typing import Any
 
 import _paths  # noqa: F401
 import numpy as np
-from baselines import rounds
-from baselines.packing import INT4
-from non_iid_tasks import BATCH, NORMS, SPLITS, Row, shards_of
-from script import ArgumentParser, Option, main_of, some_of
 
 from gossip.rule import Rule
 from gossip.util.overrides import parse_overrides, with_overrides
+from harness.cli import ArgumentParser, Option, main_of, some_of
+from harness.rivals import rounds
+from harness.rivals.packing import INT4
+from harness.tasks.non_iid.setting import BATCH, NORMS, SPLITS, Setting, shards_of
 
 # Modules; the first one needs no PyTorch.
-TRAINERS = {"built-in": "non_iid_built_in", "torch": "non_iid_torch", "torch-simulated": "non_iid_torch"}
+TRAINERS = {
+    "built-in": "harness.tasks.non_iid.built_in",
+    "torch": "harness.tasks.non_iid.pytorch",
+    "torch-simulated": "harness.tasks.non_iid.pytorch",
+}
 
 
-def without_gossip(row: Row, method: str, sent: float = 0.0) -> float:
+def without_gossip(row: Setting, method: str, sent: float = 0.0) -> float:
     """The accuracy in % of "pooled", "fedavg" or "scaffold". sent: the bytes that a member may send."""
     learner_of, shards = importlib.import_module(TRAINERS[row.trainer]).Learner, shards_of(row)
     if method == "pooled":
@@ -52,7 +56,7 @@ def without_gossip(row: Row, method: str, sent: float = 0.0) -> float:
     return 100 * first.accuracy()
 
 
-def measure(row: Row, rule: Rule, with_pooled: bool = False, with_federated: bool = False) -> dict[str, float]:
+def measure(row: Setting, rule: Rule, with_pooled: bool = False, with_federated: bool = False) -> dict[str, float]:
     """Accuracies in %, and megabytes that a member has sent."""
     accuracy, sent = importlib.import_module(TRAINERS[row.trainer]).swarm(row, rule)
     found = {"gossip": 100 * accuracy, "MB": sent / 1e6}
@@ -64,10 +68,10 @@ def measure(row: Row, rule: Rule, with_pooled: bool = False, with_federated: boo
 
 
 def figures(method: str, megabytes: float = 0.0, **row: Any) -> dict[str, float]:
-    """One run of the benchmark. megabytes: that a member of a rival method may send. row: fields of `Row`."""
+    """One run of the benchmark. megabytes: that a member of a rival method may send. row: fields of `Setting`."""
     if method != "gossip":
-        return {"accuracy": without_gossip(Row(**row), method, 1e6 * megabytes)}
-    found = measure(Row(**row), Rule())
+        return {"accuracy": without_gossip(Setting(**row), method, 1e6 * megabytes)}
+    found = measure(Setting(**row), Rule())
     return {"accuracy": found["gossip"], "MB": found["MB"]}
 
 
@@ -88,7 +92,7 @@ def main() -> None:
     given, runs = parser.parse_args(), []
     rule = with_overrides(Rule(), parse_overrides(given.set))
     for trainer, split, norm, steps in itertools.product(given.trainers, given.splits, given.norms, given.steps):
-        rows, found = [Row(trainer, given.data, split, norm, steps, seed) for seed in given.seeds], []
+        rows, found = [Setting(trainer, given.data, split, norm, steps, seed) for seed in given.seeds], []
         for row in rows:
             found.append(measure(row, rule, not given.no_pooled, not given.no_federated))
             runs.append(row._asdict() | found[-1])

@@ -18,16 +18,16 @@ from pathlib import Path
 from typing import Any
 
 import _paths  # noqa: F401
-from grid import Row, grid
-from script import Argument, ArgumentParser, Option, line_of, main_of, print_rows, progress
-from simulated import mean_sent, simulate
-from time_to_accuracy import End, interpolated
 
 import gossip
 from gossip.data.store import load_dataset
 from gossip.kernels.denormals import flush_denormals
 from gossip.sim.conditions import PRESETS
 from gossip.training.building import all_of_the_sample, lone_trainer
+from harness.cli import Argument, ArgumentParser, Option, line_of, main_of, print_rows, progress
+from harness.grid import Row, grid
+from harness.simulation import mean_sent, simulate
+from harness.tasks.time_to_accuracy import End, interpolated
 
 LENET = Path(__file__).parents[1] / "experiments" / "lenet-cifar10.toml"
 CONVOLUTIONS = ["conv 8 5x5 same stride 2", "batchnorm", "relu", "conv 16 3x3 same stride 2", "batchnorm", "relu"]

@@ -18,8 +18,6 @@ from typing import Any
 import _paths  # noqa: F401
 import numpy as np
 import psutil
-from grid import Row, scratch
-from script import Argument, ArgumentParser, main_of, show
 
 from gossip.apps.board.run_state import OpenRuns
 from gossip.apps.queue.scheduler import POLL_EVERY_S, Capacity, Scheduler
@@ -32,6 +30,8 @@ from gossip.process.processes import mark_of
 from gossip.runs import RunFolder
 from gossip.runs.listing import Listing
 from gossip.spec import from_table, load
+from harness.cli import Argument, ArgumentParser, main_of, show
+from harness.grid import Row, scratch
 
 NODES = 4
 POLLS = 20

@@ -18,7 +18,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import _paths  # noqa: F401
-from script import Argument, ArgumentParser, Option, main_of
+
+from harness.cli import Argument, ArgumentParser, Option, main_of
 
 HERE = Path(__file__).resolve().parents[2]
 

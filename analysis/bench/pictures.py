@@ -20,10 +20,10 @@ from pathlib import Path
 from typing import Any
 
 import _paths  # noqa: F401
-from grid import Row, grid, scratch
-from script import Argument, ArgumentParser, Option, main_of, report
 
 import gossip
+from harness.cli import Argument, ArgumentParser, Option, main_of, report
+from harness.grid import Row, grid, scratch
 
 NODES, HELD_OUT = 4, 50
 MODELS = ("plain", "alone", "dealt", "unlike")

@@ -7,12 +7,12 @@ time of the training thread, so other programs do not count, nor do compiling an
 """
 
 import _paths  # noqa: F401
-from grid import Row, grid
-from script import ArgumentParser, main_of, report, some_of
-from timing import seconds_of
-from workloads import dataset_of, experiment_of, train_alone, trainer_of
 
 from gossip.training.warmup import warm_up
+from harness.cli import ArgumentParser, main_of, report, some_of
+from harness.grid import Row, grid
+from harness.timing import seconds_of
+from harness.workloads import dataset_of, experiment_of, train_alone, trainer_of
 
 EPOCHS, SHIFTED = 5, ["flip", "crop 4"]
 TRAIN = {

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import math
 import os
-import random
 import shutil
 import statistics
 import subprocess
@@ -30,14 +29,11 @@ from pathlib import Path
 
 import _paths  # noqa: F401
 import numpy as np
-from live_swarm import PATIENCE_S, GossipProcess, Lab
-from script import ArgumentParser, Option, main_of, progress, some_of
 
 import gossip
 from gossip.backbones import weights
 from gossip.backbones.catalog import BACKBONES
 from gossip.data.store import Dataset, cache_folder, load_dataset
-from gossip.errors import DataError
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
 from gossip.sim.machine import Machine, Timing
@@ -47,9 +43,11 @@ from gossip.spec.head import OWN_STEPS_PER_S, OWN_TIMING, suggested_head
 from gossip.spec.own_data import preparation_of
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
+from harness.cli import ArgumentParser, Option, main_of, progress, some_of
+from harness.live.lab import PATIENCE_S, GossipProcess, Lab
+from harness.tasks.photos import BEST, FAST, caltech, copy, shuffled
 
 PARTS, NODES, PENALTIES = ("accuracy", "departure", "live", "scale"), (1, 4, 10), (1e-3, 1e-4, 1e-5)
-BEST, *_, FAST = BACKBONES
 MEMBERS = {
     "first": ("beaver", "crab", "electric_guitar"),
     "departing": ("lobster", "mandolin", "llama"),
@@ -62,29 +60,6 @@ PREPARE = (
     "preparation_of(pathlib.Path(sys.argv[1]), backbone=sys.argv[2]).run(); "
     "print(open('/proc/self/status').read().split('VmHWM:')[1].split()[0])"
 )
-
-
-def caltech(folder: Path) -> Path:
-    """Unpack Caltech-101 into the folder, and return the parent of its classes. Raises DataError without it."""
-    archive = next(Path(os.environ.get("GOSSIP_DATA", "."), "caltech101-subset").glob("*.zip"), None)
-    if archive is None:
-        raise DataError("found no photos: expected GOSSIP_DATA/caltech101-subset/*.zip, with a folder for each class")
-    shutil.unpack_archive(archive, folder / "data")
-    return next((folder / "data").rglob("*.jpg")).parents[1]
-
-
-def shuffled(data: Path, seed: int) -> list[list[Path]]:
-    """The photos of each class."""
-    rng, classes = random.Random(seed), [sorted(each.iterdir()) for each in sorted(data.iterdir()) if each.is_dir()]
-    return [rng.sample(photos, len(photos)) for photos in rng.sample(classes, len(classes))]
-
-
-def copy(classes: list[list[Path]], part: slice, folder: Path) -> Path:
-    for photos in classes:
-        (folder / photos[0].parent.name).mkdir(parents=True)
-        for photo in photos[part]:
-            shutil.copyfile(photo, folder / photo.parent.name / photo.name)
-    return folder
 
 
 def logistic_regression(data: Dataset, penalty: float, steps: int = 150) -> float:

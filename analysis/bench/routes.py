@@ -18,13 +18,13 @@ from typing import Any
 import _paths  # noqa: F401
 import numpy as np
 from homelab import Host, internet
-from live_swarm import PATIENCE_S, Lab
-from script import ArgumentParser, Option, line_of, main_of, report
 
 from gossip.net.ledger import Ledger
 from gossip.net.security import KeyPair
 from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkRefused, LinkUp
+from harness.cli import ArgumentParser, Option, line_of, main_of, report
+from harness.live.lab import PATIENCE_S, Lab
 
 PAIRS = {  # of routers, by version of IP
     4: [("masquerade", "masquerade"), ("rst", "rst"), ("double", "double"), ("masquerade", "random")],

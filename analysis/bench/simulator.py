@@ -13,16 +13,16 @@ from contextlib import nullcontext
 
 import _paths  # noqa: F401
 import numpy as np
-from grid import Row
 from scale_law import swarm_of
-from script import ArgumentParser, Option, main_of, show
-from simulated import simulate
-from timing import seconds_of
-from usage import peak_mb
-from workloads import experiment_of
 
 from gossip.sim.conditions import PRESETS
 from gossip.sim.swarm import SimSwarm
+from harness.cli import ArgumentParser, Option, main_of, show
+from harness.grid import Row
+from harness.simulation import simulate
+from harness.timing import seconds_of
+from harness.usage import peak_mb
+from harness.workloads import experiment_of
 
 
 def counts(swarm: SimSwarm) -> np.ndarray:

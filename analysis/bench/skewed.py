@@ -13,16 +13,16 @@ from unittest.mock import patch
 
 import _paths  # noqa: F401
 import numpy as np
-from grid import Row, grid, scratch
-from script import ArgumentParser, main_of, report, some_of
-from simulated import simulate
-from workloads import train_alone, trainer_of
 
 from gossip.data.store import Dataset, load_dataset
 from gossip.sim.conditions import PRESETS
 from gossip.sim.workloads import Training
 from gossip.spec.own_data import WEIGHT_DECAY, experiment_for
 from gossip.training.trainer import Trainer
+from harness.cli import ArgumentParser, main_of, report, some_of
+from harness.grid import Row, grid, scratch
+from harness.simulation import simulate
+from harness.workloads import train_alone, trainer_of
 
 FRESH = 2_000
 # Rows of each class, columns, and how many of the columns tell the classes apart.

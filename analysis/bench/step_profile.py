@@ -14,9 +14,10 @@ from pathlib import Path
 
 import _paths  # noqa: F401
 from numba.core.registry import cpu_target
-from script import ArgumentParser, main_of
-from usage import repeat
-from workloads import random_trainer
+
+from harness.cli import ArgumentParser, main_of
+from harness.usage import repeat
+from harness.workloads import random_trainer
 
 KERNEL_BYTES_MAX = 1 << 18  # a kernel is taken to end where the next one begins, or after so many bytes
 

@@ -15,10 +15,10 @@ from typing import Any
 
 import _paths  # noqa: F401
 import numpy as np
-from grid import Row, grid, scratch
-from script import ArgumentParser, Option, line_of, main_of
 
 import gossip
+from harness.cli import ArgumentParser, Option, line_of, main_of
+from harness.grid import Row, grid, scratch
 
 MADE_ROWS = 1_000
 HELD_OUT = 0.25

@@ -21,15 +21,16 @@ from functools import partial
 
 import _paths  # noqa: F401
 import numpy as np
-from grid import Row, grid
-from live_swarm import SHAKESPEARE
-from script import ArgumentParser, Option, main_of, report
-from torch_tasks import Member, Rival, one_text, round_in_process
 
 from gossip.loop.trainer import LoopTrainer
 from gossip.mixing.replica import exchange
 from gossip.torch.parameters import user_model
 from gossip.torch.swarm import hook_steps
+from harness.cli import ArgumentParser, Option, main_of, report
+from harness.grid import Row, grid
+from harness.live.lab import SHAKESPEARE
+from harness.rivals.torch_rounds import Rival, round_in_process
+from harness.tasks.torch_text import Member, one_text
 
 WORKERS = 4
 METHODS = ["all-reduce-1", "local-64", "diloco-100", "diloco4-100", "gossip-4-0.2", "gossip-8-0.1", "gossip-16-0.05"]

@@ -13,9 +13,10 @@ import time
 from statistics import median
 
 import _paths  # noqa: F401
-from live_swarm import PATIENCE_S, Lab, printed
 from netlab import machines
-from script import ArgumentParser, main_of, show
+
+from harness.cli import ArgumentParser, main_of, show
+from harness.live.lab import PATIENCE_S, Lab, printed
 
 LETTERS, WIDTH, LAYERS, HEADS, LENGTH = 50_257, 768, 12, 12, 32
 
@@ -24,7 +25,8 @@ def train(ip: str, ticket: str) -> None:
     """One machine's endless loop. Prints a line of JSON when it has joined, and one for each step."""
     import torch
     from torch import nn
-    from torch_tasks import join
+
+    from harness.live.torch_members import join
 
     torch.manual_seed(1 if ticket else 0)
     letters = nn.Embedding(LETTERS, WIDTH)

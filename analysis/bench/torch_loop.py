@@ -19,15 +19,16 @@ import _paths  # noqa: F401
 import numpy as np
 import psutil
 import torch
-from live_swarm import PATIENCE_S, Lab
 from processes import wait_until
-from script import ArgumentParser, main_of, report, some_of
 from torch import nn
-from torch_tasks import LETTERS, Member, Task, join, text_task
-from usage import repeat
 
 from gossip.loop.trainer import LoopTrainer
 from gossip.torch.parameters import user_model
+from harness.cli import ArgumentParser, main_of, report, some_of
+from harness.live.lab import PATIENCE_S, Lab
+from harness.live.torch_members import join
+from harness.tasks.torch_text import LETTERS, Member, Task, text_task
+from harness.usage import repeat
 
 WAYS = ("alone", "idle", "thread", "process")
 

@@ -11,7 +11,7 @@ about a million parameters and trains with AdamW; its moments stay on the machin
     local-H      all parameters are averaged every H steps (local SGD), over gloo
     diloco-H     the same, with Nesterov momentum on the averaged change (Douillard et al. 2023, arXiv:2311.08105)
     diloco4-H    and with 4 bits per value on the link
-    sparse-H     SparseLoCo: the largest 3 % of what has changed, with error feedback (baselines/sparse_loco.py)
+    sparse-H     SparseLoCo: the largest 3 % of what has changed, with error feedback (harness/rivals/sparse_loco.py)
 
 A method may name a learning rate of its own, in place of --rates: sparse-15@0.008.
 
@@ -32,11 +32,12 @@ from pathlib import Path
 from typing import Any
 
 import _paths  # noqa: F401
-from live_swarm import SHAKESPEARE, Lab, printed
 from netlab import machines
 from processes import GossipProcess
-from script import ArgumentParser, Option, main_of, report, some_of
-from timed_run import Curve, bytes_between, traffic
+
+from harness.cli import ArgumentParser, Option, main_of, report, some_of
+from harness.live.lab import SHAKESPEARE, Lab, printed
+from harness.live.timed_run import Curve, bytes_between, traffic
 
 WORKERS, EVALUATIONS, LIMIT_S = 4, 40, 900.0
 
@@ -44,7 +45,10 @@ WORKERS, EVALUATIONS, LIMIT_S = 4, 40, 900.0
 def work(number: int, ips: list[str], method: str, rate: float, split: str, text: str, steps: int) -> None:
     """One worker's process. Prints its held-out loss EVALUATIONS times."""
     from torch import distributed
-    from torch_tasks import Member, Rival, join_all, one_text
+
+    from harness.live.torch_members import join_all
+    from harness.rivals.torch_rounds import Rival
+    from harness.tasks.torch_text import Member, one_text
 
     def evaluate(step: int) -> None:
         print(json.dumps({"t": time.time(), "step": step, "loss": member.loss()}), flush=True)

@@ -27,15 +27,17 @@ from pathlib import Path
 from typing import Any
 
 import _paths  # noqa: F401
-import non_iid_tasks
 import numpy as np
 import torch
-from grid import Row, grid
-from live_swarm import SHAKESPEARE
-from non_iid_torch import Learner, live
-from script import ArgumentParser, Option, main_of, report, some_of
-from torch_tasks import Member, letters_of, text_task
-from workloads import dataset_of
+
+from harness.cli import ArgumentParser, Option, main_of, report, some_of
+from harness.grid import Row, grid
+from harness.live.lab import SHAKESPEARE
+from harness.live.torch_members import live
+from harness.tasks.non_iid.pytorch import Learner
+from harness.tasks.non_iid.setting import BATCH, Setting
+from harness.tasks.torch_text import Member, letters_of, text_task
+from harness.workloads import dataset_of
 
 DIGITS = ((0, 1, 2, 3), (4, 5, 6), (7, 8, 9))
 LETTERS_MAX = 700_000  # of each kind of text
@@ -48,9 +50,9 @@ def digits(run: Row, *numbers: int) -> Learner:
     order = np.random.default_rng(7).permutation(len(labels))
     common = order[: int(run["share"] * len(labels))]
     own = [np.append(np.flatnonzero(np.isin(labels, DIGITS[number])), common) for number in numbers]
-    row = non_iid_tasks.Row("torch", "mnist", run["split"], "batch", run["steps"], run["seed"], run["rate"])
+    row = Setting("torch", "mnist", run["split"], "batch", run["steps"], run["seed"], run["rate"])
     shard = order if run["split"] in IID else np.concatenate(own)
-    return Learner(row, numbers[0], shard, non_iid_tasks.BATCH * len(numbers))
+    return Learner(row, numbers[0], shard, BATCH * len(numbers))
 
 
 def text(run: Row, *numbers: int) -> Member:

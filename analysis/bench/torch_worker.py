@@ -22,9 +22,10 @@ from datetime import timedelta
 import _paths  # noqa: F401
 import numpy as np
 import torch
-from script import ArgumentParser, Option, main_of
 from torch import Tensor, distributed, nn
 from torch.distributed.algorithms.model_averaging.utils import average_parameters
+
+from harness.cli import ArgumentParser, Option, main_of
 
 EVALUATIONS, EVALUATION_SAMPLES = 40, 1_000  # evaluations per run, and held-out samples in each
 TIMEOUT = timedelta(minutes=10)  # gloo's: longer than any run here

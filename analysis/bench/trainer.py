@@ -34,9 +34,6 @@ from typing import Any
 import _paths  # noqa: F401
 import numpy as np
 from numba import njit
-from script import ArgumentParser, Option, main_of, report, some_of
-from timing import Step, paired, seconds_of
-from torch_twin import TorchTwin, normalised, torch
 
 from gossip.data.store import Dataset
 from gossip.kernels.denormals import flush_denormals
@@ -46,6 +43,9 @@ from gossip.models.layers import Layer, Shape, preset_layers, resolve_layers
 from gossip.models.model import Model, build_model
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
+from harness.cli import ArgumentParser, Option, main_of, report, some_of
+from harness.tasks.torch_reference import TorchTwin, normalised, torch
+from harness.timing import Step, paired, seconds_of
 
 GREY, COLOUR = (28, 28, 1), (32, 32, 3)
 SHAPES: dict[str, Shape] = {

@@ -13,10 +13,10 @@ import tempfile
 from pathlib import Path
 
 import _paths  # noqa: F401
-from script import Argument, ArgumentParser, main_of, show
 
 import gossip
 from gossip.observe import read_events
+from harness.cli import Argument, ArgumentParser, main_of, show
 
 SETTLED = 5  # statuses of each node are left out at its start: kernels are loaded, caches are cold
 

@@ -18,8 +18,8 @@ from matplotlib import pyplot
 import gossip
 
 sys.path.insert(0, "..")
-from benchmarks.documents import plot
-from time_to_accuracy import GOSSIP, Swarm, WholeRuns
+from harness.tables.documents import plot
+from harness.tasks.time_to_accuracy import GOSSIP, Swarm, WholeRuns
 
 pyplot.style.use("gossip.plots")
 IS_SMALL = os.environ.get("GOSSIP_NOTEBOOKS") == "small"  # the tests run this notebook with small swarms

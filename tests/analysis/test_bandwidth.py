@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 
-import bandwidth
 import numpy as np
 import pytest
-from bandwidth_setting import Setting
+
+from harness.tasks.bandwidth import comparison
+from harness.tasks.bandwidth.setting import Setting
 
 SIZE = 40_000
 
@@ -30,12 +31,12 @@ class Idle:
 
 def costs_of(method: str, bits: float, steps: int) -> dict[str, float]:
     setting = Setting("text", "iid", method, steps, rate=1.0, seed=1, bits=bits)
-    return bandwidth.in_rounds(setting, [Idle()] * setting.members, bandwidth.rival_of(setting))
+    return comparison.in_rounds(setting, [Idle()] * setting.members, comparison.rival_of(setting))
 
 
 @pytest.mark.parametrize(("bits", "steps"), [(0.005, 1200), (0.025, 400), (0.125, 100), (math.inf, 20)])
 def test_sparse_loco_stays_within_the_budget(bits: float, steps: int) -> None:
-    assert 0.9 < costs_of("sparse", bits, steps)["bits"] / min(bits, bandwidth.RIVAL_BITS_MAX) <= 1
+    assert 0.9 < costs_of("sparse", bits, steps)["bits"] / min(bits, comparison.RIVAL_BITS_MAX) <= 1
 
 
 @pytest.mark.parametrize("method", ["local", "diloco"])

@@ -11,13 +11,6 @@ from typing import Any
 import compare_methods
 import numpy as np
 import pytest
-from baselines.methods import METHODS, PERIODIC, method_of
-from baselines.noloco import partner_of
-from baselines.packing import INT4, INT8, SIGNS, TOP, Packing
-from baselines.ring import packed_mean, ring_mean
-from baselines.runner import run
-from baselines.swarm import BaselineSwarm, Life, Node
-from baselines.task import Learner, Task, task_of
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -28,6 +21,13 @@ from gossip.sim.quadratic import Quadratic, quadratic_data
 from gossip.spec import load
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
+from harness.rivals.methods import METHODS, PERIODIC, method_of
+from harness.rivals.noloco import partner_of
+from harness.rivals.packing import INT4, INT8, SIGNS, TOP, Packing
+from harness.rivals.ring import packed_mean, ring_mean
+from harness.rivals.runner import run
+from harness.rivals.swarm import BaselineSwarm, Life, Node
+from harness.rivals.task import Learner, Task, task_of
 
 SPEC = """
 [data]

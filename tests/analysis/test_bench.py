@@ -104,5 +104,7 @@ def test_a_contact_sheet_of_an_unknown_recipe_ends_in_one_line(tmp_path: Path) -
 @pytest.mark.posix("the peak memory")
 def test_a_members_peak_memory_is_not_that_of_the_script_that_started_it() -> None:
     ballast = b"x" * 150_000_000
-    peak_mb = subprocess.check_output([sys.executable, "-c", "import usage; print(usage.peak_mb())"], cwd=BENCH)
+    peak_mb = subprocess.check_output(
+        [sys.executable, "-c", "from harness import usage; print(usage.peak_mb())"], cwd=BENCH.parent
+    )
     assert 1 < float(peak_mb) < len(ballast) / 1e6

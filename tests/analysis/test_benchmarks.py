@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import inspect
 import math
 import os
@@ -17,10 +18,10 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 import run
-from benchmarks import bandwidth_plot, catalog, documents, rows
-from benchmarks.benchmark import TUNING_SEED, Benchmark, Column, matches
 
 from gossip.errors import DataError
+from harness.tables import bandwidth_plot, catalog, documents, rows
+from harness.tables.benchmark import TUNING_SEED, Benchmark, Column, matches
 
 EACH = pytest.mark.parametrize("table", catalog.BENCHMARKS.values(), ids=catalog.BENCHMARKS)
 
@@ -41,14 +42,14 @@ def test_every_cell_has_all_its_seeds_from_committed_code(table: Benchmark) -> N
         assert seeds == list(table.seeds) or (table.may_have_gaps and not seeds), case
     assert all(re.fullmatch("[0-9a-f]{8}", row.commit) and re.fullmatch("[0-9a-f]*", row.confirmed) for row in kept)
     for code in {table.code_of(case) for case in table.cases()}:
-        assert table.module in {path.stem for path in rows.files_of(code)}
+        assert any(path.match(table.module.replace(".", "/") + ".py") for path in rows.files_of(code))
 
 
 @pytest.mark.slow
 @EACH
 def test_a_module_takes_the_arguments_of_its_table(table: Benchmark) -> None:
     pytest.importorskip("peft")
-    signature = inspect.signature(__import__(table.module).figures)
+    signature = inspect.signature(importlib.import_module(table.module).figures)
     assert all(signature.bind(seed=1, **case) for case in table.cases())
 
 

@@ -12,8 +12,8 @@ import pytest
 @pytest.mark.posix("the peak memory")
 def test_it_trains_with_all_chunks_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It loads them through private parts of the sampler, which --help does not reach."""
-    import data_memory
+    from harness.tasks.data import memory
 
     monkeypatch.chdir(tmp_path)
-    data_memory._write_large(tmp_path, 80 << 20)
-    assert data_memory.steps_per_s(0.05, math.inf) > 0
+    memory._write_large(tmp_path, 80 << 20)
+    assert memory.steps_per_s(0.05, math.inf) > 0

@@ -6,10 +6,10 @@ import ideas
 import numpy as np
 import pytest
 import regions
-from grid import grid
-from workloads import dataset_of, experiment_of, random_replicas, shard_trainer
 
 from gossip.sim.swarm import SimSwarm
+from harness.grid import grid
+from harness.workloads import dataset_of, experiment_of, random_replicas, shard_trainer
 
 SMALL = experiment_of(
     ["dense 32", "relu", "dense classes"],

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from baselines import rounds, sparse_loco
-from baselines.packing import FP32, INT2, INT4, INT4_LZ4, SIGNS, Packing
+
+from harness.rivals import rounds, sparse_loco
+from harness.rivals.packing import FP32, INT2, INT4, INT4_LZ4, SIGNS, Packing
 
 
 class Quadratic:

@@ -15,19 +15,18 @@ from typing import Any
 import compare_runs
 import convergence
 import frontier
-import lab
 import pytest
 import speedup
 import traffic
-from script import main_of
 from speedup import Point
-from time_to_accuracy import End, interpolated
 
 import gossip
 from gossip.runs.timeline import moments_of
 from gossip.ui import svg
+from harness import ANALYSIS, finished_runs
+from harness.cli import main_of
+from harness.tasks.time_to_accuracy import End, interpolated
 
-ANALYSIS = Path(lab.__file__).parent
 NOTEBOOKS = ANALYSIS / "notebooks"
 SPEC = """
 [data]
@@ -49,15 +48,15 @@ def test_results_that_a_windows_shell_saved(tmp_path: Path, encoding: str) -> No
     assert frontier.read_rows([path]) == [row]
 
 
-def played(name: str, nodes: int = 3, **changes: Any) -> lab.Run:
+def played(name: str, nodes: int = 3, **changes: Any) -> finished_runs.Run:
     """A short simulated run of SPEC."""
     with TemporaryDirectory() as folder:
         gossip.simulate(tomllib.loads(SPEC), changes, nodes=nodes, step_s=0.02, together=True, folder=folder)
-        return lab.read_run(folder, name)
+        return finished_runs.read_run(folder, name)
 
 
 @pytest.fixture(scope="module")
-def run() -> lab.Run:
+def run() -> finished_runs.Run:
     return played("three")
 
 
@@ -102,7 +101,7 @@ def test_a_killed_node_counts_no_more_but_what_it_sent_does() -> None:
     ]
 
 
-def test_milestones_are_the_worst_nodes(run: lab.Run) -> None:
+def test_milestones_are_the_worst_nodes(run: finished_runs.Run) -> None:
     """The last moment is the result's."""
     last = run.moments[-1]
     assert (last.accuracy_min, last.accuracy_mean) == (run.result["accuracy_min"], run.result["accuracy_mean"])
@@ -113,7 +112,7 @@ def test_milestones_are_the_worst_nodes(run: lab.Run) -> None:
     assert convergence.reached(run.moments, 1.1) is None
 
 
-def test_a_notebook_gets_the_same_moments_as_records(run: lab.Run, tmp_path: Path) -> None:
+def test_a_notebook_gets_the_same_moments_as_records(run: finished_runs.Run, tmp_path: Path) -> None:
     """One line to pandas or matplotlib."""
     folder = keep(tmp_path / "run", run.result, run.events)
     records = gossip.open_run(folder).moments()
@@ -125,7 +124,7 @@ def test_a_notebook_gets_the_same_moments_as_records(run: lab.Run, tmp_path: Pat
 # -- Traffic -----------------------------------------------------------------------------------------
 
 
-def test_what_everybody_sent_to_everybody_is_all_there_was(run: lab.Run) -> None:
+def test_what_everybody_sent_to_everybody_is_all_there_was(run: finished_runs.Run) -> None:
     """Except for handshakes and heartbeats. Every peer is called by its name."""
     parcels = list(traffic.parcels(run))
     kinds = run.result["bytes_by_kind"]
@@ -137,7 +136,7 @@ def test_what_everybody_sent_to_everybody_is_all_there_was(run: lab.Run) -> None
     assert exchanges == kinds["exchange"]["sent"]
 
 
-def test_an_exchange_takes_a_few_bits_per_parameter(run: lab.Run) -> None:
+def test_an_exchange_takes_a_few_bits_per_parameter(run: finished_runs.Run) -> None:
     """Both ways together, with headers and projections, which weigh much in so small a model; float32 would take 64."""
     bits = traffic.bits_per_parameter(run)
     assert bits is not None and 1 < bits < 24
@@ -173,15 +172,15 @@ def test_a_stopped_run_ends_where_it_was_judged_and_its_night_off_is_no_training
     assert [moment.seconds for moment in moments_of([*crash, evaluation(1004, "a", 0.6, 20)])] == [1, 3]
 
 
-def test_runs_of_one_name_go_by_their_paths(run: lab.Run, tmp_path: Path) -> None:
+def test_runs_of_one_name_go_by_their_paths(run: finished_runs.Run, tmp_path: Path) -> None:
     paths = [keep(tmp_path / name / "x", run.result, run.events) for name in ("a", "b")]
-    assert [run.name for run in lab.read_runs([str(path) for path in paths])] == [str(path) for path in paths]
+    assert [run.name for run in finished_runs.read_runs([str(path) for path in paths])] == [str(path) for path in paths]
 
 
 # -- Comparing ---------------------------------------------------------------------------------------
 
 
-def test_only_what_differs_is_shown(run: lab.Run) -> None:
+def test_only_what_differs_is_shown(run: finished_runs.Run) -> None:
     other = played("other", nodes=2, **{"train.batch": 16})
     assert compare_runs.differences([run, other]) == {"train.batch": [32, 16], "nodes": [3, 2]}
     assert compare_runs.differences([run, run]) == {}
@@ -194,18 +193,20 @@ def test_only_what_differs_is_shown(run: lab.Run) -> None:
     assert worst.startswith("accuracy_min")
 
 
-def test_a_real_run_differs_from_a_simulated_one_in_one_word(run: lab.Run) -> None:
+def test_a_real_run_differs_from_a_simulated_one_in_one_word(run: finished_runs.Run) -> None:
     """Not in a dozen conditions, which are unknown for a real run."""
     unknown = {"conditions", "step_s", "seed"}
-    real = lab.Run("real", run.folder, run.spec, {k: v for k, v in run.result.items() if k not in unknown}, run.events)
+    real = finished_runs.Run(
+        "real", run.folder, run.spec, {k: v for k, v in run.result.items() if k not in unknown}, run.events
+    )
     assert compare_runs.differences([run, real]) == {"world": ["simulated", "real"]}
 
 
-def test_one_nodes_own_folder_is_a_run_too(run: lab.Run, tmp_path: Path) -> None:
+def test_one_nodes_own_folder_is_a_run_too(run: finished_runs.Run, tmp_path: Path) -> None:
     """What `gossip node` leaves on a machine: its own result, and nothing of other nodes."""
     outcome = run.outcomes[0]
     own = [event for event in run.events if event["node"] == outcome["node"]]
-    node = lab.read_run(keep(tmp_path / "nodes" / "n0", outcome, own))
+    node = finished_runs.read_run(keep(tmp_path / "nodes" / "n0", outcome, own))
     assert node.name == f"{tmp_path.name}/n0"
     found = compare_runs.outcome_of(node)
     assert (found["bytes_sent"], found["accuracy_min"]) == (outcome["bytes_sent"], outcome["accuracy"])
@@ -259,7 +260,9 @@ def test_pictures_have_the_same_colours_whoever_draws_them() -> None:
     assert [f"#{colour}" for colour in shown] == [svg.PAPER, svg.INK, svg.SOFT, svg.RULE]
 
 
-def test_without_matplotlib_one_sentence_says_what_to_install(run: lab.Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_matplotlib_one_sentence_says_what_to_install(
+    run: finished_runs.Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It is no requirement, and tables do without."""
     for name in ("matplotlib", "matplotlib.figure"):
         monkeypatch.setitem(sys.modules, name, None)

@@ -1,0 +1,111 @@
+"""Times workers on slow links, gossip's or PyTorch's, from the first training step until all reach a target."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import statistics
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import psutil
+from netlab import Machines
+from processes import GossipProcess
+
+from gossip.observe import Event
+from harness.live.lab import printed
+
+READ_EVERY_S = 0.1
+FINAL_EVALUATION_S = 6.0  # for a stopped worker's evaluation on all held-out samples
+Curve = Sequence[tuple[float, float]]  # (when, value)
+
+
+@dataclass(frozen=True, slots=True)
+class TimedRun:
+    """A run that is over. Times are seconds since the first step."""
+
+    start_s: float  # from the first process to the first step
+    evaluations: Sequence[Curve]  # accuracies of every worker that was not killed
+    sent: Curve  # bytes, mean of all machines
+    end_s: float
+    ending: str  # "enough" (target reached), "done", "out of time", "stopped" (none runs any more, not all are done)
+    final: float | None  # of the worst worker that was not killed, on all held-out samples
+
+    @property
+    def accuracy(self) -> float:
+        """The best accuracy that all workers had at the same time; without any evaluation, the final one."""
+        return max((worst for _, worst in worst_of(self.evaluations)), default=self.final or 0.0)
+
+    def seconds_to(self, target: float) -> float | None:
+        return next((at for at, worst in worst_of(self.evaluations) if worst >= target), None)
+
+    def bytes_by(self, seconds: float) -> float:
+        return bytes_between(self.sent, 0.0, seconds)
+
+
+def bytes_between(sent: Curve, began: float, ended: float) -> float:
+    """Interpolated between the readings of the counters."""
+    before, after = np.interp([began, ended], *np.transpose(sent))
+    return float(after - before)
+
+
+def worst_of(evaluations: Sequence[Curve]) -> Iterator[tuple[float, float]]:
+    """(when, accuracy of the worst worker at its latest evaluation), once all have been evaluated."""
+    latest: dict[int, float] = {}
+    for at, number, accuracy in sorted((at, i, accuracy) for i, own in enumerate(evaluations) for at, accuracy in own):
+        latest[number] = accuracy
+        if len(latest) == len(evaluations):
+            yield at, min(latest.values())
+
+
+@contextlib.contextmanager
+def traffic(hosts: Machines) -> Iterator[Curve]:
+    """(unix time, bytes that a machine has sent on average). A thread adds readings until the block ends."""
+    readings, is_over = [], threading.Event()
+
+    def read() -> None:
+        while not is_over.is_set():
+            readings.append((time.time(), statistics.fmean(hosts.bytes_sent())))
+            is_over.wait(READ_EVERY_S)
+
+    (reader := threading.Thread(target=read)).start()
+    try:
+        yield readings
+    finally:
+        is_over.set()
+        reader.join()
+
+
+def timed_run(workers: list[GossipProcess], sent: Curve, target: float, limit_s: float, kill_at_s: float) -> TimedRun:
+    """Watch workers that have begun to train. target: an accuracy for all to reach. kill_at_s: for the last one."""
+    first_step = "resumed" if workers[0].all("paused") else "training"
+    began_at, ending = min(event["t"] for worker in workers for event in _events(worker, first_step)), ""
+    while not ending:
+        time.sleep(READ_EVERY_S)
+        if (now_s := time.time() - began_at) >= kill_at_s:
+            workers.pop().close()
+            kill_at_s = math.inf
+        running = [psutil.Process(worker.process.pid) for worker in workers if worker.process.poll() is None]
+        scored = [_events(worker, "evaluated", "finished") for worker in workers]
+        curves = [[(each["t"] - began_at, each["accuracy"]) for each in own if each["t"] > began_at] for own in scored]
+        if any(worst >= target for _, worst in worst_of(curves)):
+            ending = "enough"
+        elif not running:
+            ending = "done" if all(_events(worker, "finished") for worker in workers) else "stopped"
+        elif now_s > limit_s:
+            ending = "out of time"
+    for process in running:
+        process.terminate()
+    psutil.wait_procs(running, FINAL_EVALUATION_S)
+    finals = [event["accuracy"] for worker in workers for event in _events(worker, "finished")]
+    final = min(finals) if len(finals) == len(workers) else None
+    sent = [(at - began_at, total) for at, total in sent]
+    return TimedRun(began_at - workers[0].began_at, curves, sent, now_s, ending, final)
+
+
+def _events(worker: GossipProcess, *names: str) -> list[Event]:
+    """From a node's log, or as a PyTorch worker prints them. An end without an evaluation is left out."""
+    return [each for each in worker.events or printed(worker) if each["event"] in names and each.get("looked_at") != 0]

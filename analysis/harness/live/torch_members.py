@@ -1,0 +1,61 @@
+"""Runs PyTorch training loops as the members of a live swarm, each in its own process."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from processes import wait_until
+from torch import multiprocessing, nn
+from torch.optim import Optimizer
+
+import gossip.torch
+from gossip.observe import read_events
+from gossip.torch import Swarm
+from gossip.util.atomic_files import write_atomically
+from harness.grid import scratch
+from harness.live.lab import PATIENCE_S
+
+
+def join(model: nn.Module, optimizer: Optimizer, ticket: str = "", ip: str = "127.0.0.1", **options: Any) -> Swarm:
+    """`gossip.torch.join` with these options, at any free port. Without `steps` the run never ends."""
+    return gossip.torch.join(model, optimizer, ticket, listen=f"tcp://{ip}:0", **{"steps": 10**9} | options)
+
+
+@contextlib.contextmanager
+def join_all(
+    model: nn.Module, optimizer: Optimizer, number: int, members: int, folder: Path, **options: Any
+) -> Iterator[Swarm]:
+    """`join` the other members' processes, and wait for all. They meet through files in the folder."""
+    file, run = folder / "ticket", folder / f"run{number}"
+    wait_until(lambda: number == 0 or file.exists(), PATIENCE_S, "a ticket")
+    with join(model, optimizer, file.read_text() if number else "", folder=run, **options) as swarm:
+        if number == 0:
+            write_atomically(file, swarm.ticket.encode())
+        (folder / f"{number}.joined").touch()
+        wait_until(lambda: len(list(folder.glob("*.joined"))) == members, PATIENCE_S, "all join")
+        yield swarm
+
+
+def _member(number: int, members: int, make: Callable, score: Callable, folder: Path, options: dict[str, Any]) -> None:
+    learner = make(number)
+    with join_all(learner.model, learner.optimizer, number, members, folder, **options) as joined:
+        while not joined.is_over:
+            learner.step()
+    sent = max(event.get("bytes_sent", 0) for event in read_events(folder / f"run{number}" / "events.jsonl"))
+    np.save(folder / f"{number}.npy", [score(learner), sent])
+
+
+def live(members: int, make: Callable[[int], Any], score: Callable[[Any], float], **options: Any) -> np.ndarray:
+    """Each member's final score and sent bytes, float[2, members]. If one of their processes fails, all end.
+
+    make: a learner from its number. options: of `gossip.torch.join`.
+    """
+    multiprocessing.set_forkserver_preload([__name__, "torch._dynamo"])
+    with scratch() as folder:
+        arguments = members, make, score, folder, options
+        multiprocessing.start_processes(_member, arguments, members, start_method="forkserver")
+        return np.transpose([np.load(folder / f"{number}.npy") for number in range(members)])

@@ -1,0 +1,51 @@
+"""All methods by name: "allreduce", or "fp32-pairs-H8" for an exchange after every eighth local step."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from functools import partial
+
+from gossip.errors import SpecError
+from harness.rivals.choco import choco
+from harness.rivals.noloco import noloco
+from harness.rivals.packing import FP32, INT4_LZ4, INT8, SIGNS, TOP
+from harness.rivals.pairs import pairs
+from harness.rivals.ring import allreduce, local_sgd
+from harness.rivals.rounds import OUTER
+from harness.rivals.swarm import Life, Method, Node
+
+
+def alone(node: Node) -> Life:
+    """Training on the node's own shard; nothing is sent."""
+    while not node.learner.is_done:
+        yield node.step_s
+        node.learner.step()
+
+
+METHODS: dict[str, Method] = {"none": alone, "allreduce": allreduce}
+PERIODIC: dict[str, Callable[[Node, int], Life]] = {
+    "local-sgd-H*": local_sgd,
+    "local-sgd4-H*": partial(local_sgd, packing=INT4_LZ4),
+    "diloco4-H*": partial(local_sgd, packing=INT4_LZ4, outer=OUTER["diloco"]),
+    "fp32-pairs-H*": partial(pairs, packing=FP32),
+    "fp32-pairs-H*-m": partial(pairs, packing=FP32, with_momentum=True),
+    "int8-pairs-H*": partial(pairs, packing=INT8),
+    # Tried with mnist-mlp.toml, 8 nodes, 400 steps: a pull of 0.2, 0.4, 0.7, 1 for signs, of 0.03, 0.06, 0.1, 0.15 for
+    # top-k.
+    "choco-sign-H*": partial(choco, packing=SIGNS, pull=1.0),
+    "choco-topk-H*": partial(choco, packing=TOP, pull=0.06),
+    "noloco-H*": noloco,
+}
+PERIOD = re.compile(r"(?<=-H)[1-9]\d*")
+
+
+def method_of(name: str) -> Method:
+    """Raises SpecError for an unknown name."""
+    if name in METHODS:
+        return METHODS[name]
+    life, period = PERIODIC.get(PERIOD.sub("*", name)), PERIOD.search(name)
+    if life is None or period is None:
+        known = ", ".join((*METHODS, *PERIODIC))
+        raise SpecError(f"method {name!r}: expected one of {known}, with a number of steps for *")
+    return lambda node: life(node, int(period[0]))

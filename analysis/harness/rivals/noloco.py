@@ -1,0 +1,46 @@
+"""NoLoCo: local training between outer Nesterov steps, each averaged with one partner instead of with all nodes.
+
+Kolehmainen et al. 2025, arXiv 2506.10911. A node keeps slow weights and trains from them for a while. Then an outer
+step moves the slow weights towards the mean of its own and its partner's trained model. The method also pulls the slow
+weights of both together. Here that pull is as strong as the outer rate, so the partner's trained model is all that has
+to be sent. Partners wait for each other.
+"""
+
+from __future__ import annotations
+
+import random
+
+import numpy as np
+
+from harness.rivals.swarm import Life, Node
+
+# A momentum of 0.3 reached 92.0 instead of 93.0 % accuracy (mnist-mlp.toml, 8 nodes, 400 steps, H = 8).
+OUTER_RATE, OUTER_MOMENTUM = 0.7, 0.5
+
+
+def noloco(node: Node, every_steps: int) -> Life:
+    """An outer step after every `every_steps` local steps, and after the last one."""
+    learner, rounds = node.learner, 0
+    slow, velocity = learner.x.copy(), np.zeros_like(learner.x)
+    while not learner.is_done:
+        yield node.step_s
+        learner.step()
+        if learner.is_exchange_due(every_steps):
+            partner, rounds = partner_of(node, rounds), rounds + 1
+            mean = learner.x.copy()
+            if partner != node.number:
+                node.mailbox.send(partner, mean.tobytes())
+                mean += np.frombuffer((yield from node.mailbox.receive(partner)), np.float32)
+                mean /= 2
+            velocity *= OUTER_MOMENTUM
+            velocity += OUTER_RATE * (mean - slow)
+            slow += velocity
+            learner.x[:] = slow
+
+
+def partner_of(node: Node, round_number: int) -> int:
+    """Drawn from the seed that all nodes share, so no message is needed. In an odd number of nodes one gets itself."""
+    order = list(range(node.count))
+    random.Random(f"{node.seed} round {round_number}").shuffle(order)
+    place = order.index(node.number) ^ 1
+    return order[place] if place < node.count else node.number

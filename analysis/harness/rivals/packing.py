@@ -1,0 +1,137 @@
+"""Lossy compression of vectors: 8, 4 or 2 bits a number, signs only, or the largest numbers only.
+
+A packing is a pair of functions. `pack` turns float32[n] into bytes. `unpack` takes the bytes and n, and returns an
+approximation of the vector, float32[n].
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import lz4.block
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.kernels import absmax
+from gossip.kernels.blocks import BLOCK
+from harness.rivals.task import Vector
+
+TOP_SHARE = 0.01  # of a vector's numbers are sent
+SAMPLE_STRIDE = 16
+
+
+class Packing(NamedTuple):
+    pack: Callable[[Vector], bytes]
+    unpack: Callable[[bytes, int], Vector]
+
+
+def _pack_int8(x: Vector) -> bytes:
+    """The largest magnitude of each block, float32, then a signed byte for each number."""
+    padded = np.zeros(-(-x.size // BLOCK) * BLOCK, np.float32)
+    padded[: x.size] = x
+    peaks, levels = np.empty(padded.size // BLOCK, np.float32), np.empty(padded.size, np.int8)
+    absmax.quantise(padded, peaks, levels)
+    return peaks.tobytes() + levels[: x.size].tobytes()
+
+
+def _unpack_int8(body: bytes, n: int) -> Vector:
+    # A copy, since the kernel would be compiled again for a read-only array.
+    peaks = np.frombuffer(body, np.float32, -(-n // BLOCK)).copy()
+    levels, x = np.zeros(peaks.size * BLOCK, np.int8), np.empty(peaks.size * BLOCK, np.float32)
+    levels[:n] = np.frombuffer(body, np.int8, offset=peaks.nbytes)
+    absmax.dequantise(peaks, levels, x)
+    return x[:n]
+
+
+def _pack_int4(x: Vector) -> bytes:
+    """The step of each block, float32, then two numbers in a byte: the block size and precision of gossip's offers."""
+    blocks = np.pad(x, (0, -x.size % BLOCK)).reshape(-1, BLOCK)
+    steps = np.abs(blocks).max(1, keepdims=True) / np.float32(7)
+    levels = (np.rint(blocks / np.maximum(steps, 1e-30)) + 8).astype(np.uint8).ravel()
+    return steps.tobytes() + (levels[::2] << 4 | levels[1::2]).tobytes()
+
+
+def _unpack_int4(body: bytes, n: int) -> Vector:
+    steps = np.frombuffer(body, np.float32, -(-n // BLOCK))
+    pairs = np.frombuffer(body, np.uint8, offset=steps.nbytes)
+    levels = np.stack([pairs >> 4, pairs & 15], axis=1).view(np.int8) - 8
+    return (levels.reshape(-1, BLOCK) * steps[:, None]).ravel()[:n]
+
+
+def _pack_int2(x: Vector) -> bytes:
+    """Two magnitudes for each block, float16, then two bits for each number: its sign, and which magnitude it has.
+
+    They are the means of the magnitudes below and above the block's mean. So the error is smaller than the vector,
+    which error feedback needs.
+    """
+    sizes, starts = np.abs(x), np.arange(0, x.size, BLOCK)
+
+    def mean(of: NDArray[np.bool_]) -> Vector:
+        return np.add.reduceat(sizes * of, starts) / np.maximum(1, np.add.reduceat(of, starts, dtype=np.float32))
+
+    is_large = sizes > np.repeat(mean(np.ones(x.size, np.bool_)), BLOCK)[: x.size]
+    return np.array([mean(~is_large), mean(is_large)], np.float16).tobytes() + np.packbits([x > 0, is_large]).tobytes()
+
+
+def _unpack_int2(body: bytes, n: int) -> Vector:
+    means = np.frombuffer(body, np.float16, 2 * -(-n // BLOCK)).reshape(2, -1)
+    small, large = np.repeat(means.astype(np.float32), BLOCK, axis=1)[:, :n]
+    bits = np.unpackbits(np.frombuffer(body, np.uint8, offset=means.nbytes), count=2 * n)
+    is_positive, is_large = bits.view(np.int8).reshape(2, n)
+    return (small + is_large * (large - small)) * (2 * is_positive - 1)
+
+
+def _pack_signs(x: Vector) -> bytes:
+    """The mean magnitude of each block, float32, then a bit for each number.
+
+    One magnitude for the whole vector would disturb the weights that never move: an accuracy of 82 instead of 94 %
+    (mnist-mlp.toml, 8 nodes, 400 steps).
+    """
+    starts = np.arange(0, x.size, BLOCK)
+    means = np.add.reduceat(np.abs(x), starts) / np.diff(starts, append=x.size)
+    return means.astype(np.float32).tobytes() + np.packbits(x > 0).tobytes()
+
+
+def _unpack_signs(body: bytes, n: int) -> Vector:
+    means = np.frombuffer(body, np.float32, -(-n // BLOCK))
+    bits = np.unpackbits(np.frombuffer(body, np.uint8, offset=means.nbytes), count=n)
+    return np.repeat(means, BLOCK)[:n] * (2 * bits.view(np.int8) - 1)
+
+
+def _pack_top(x: Vector) -> bytes:
+    """The places of the largest magnitudes, int32, then the numbers there, float32."""
+    places = _largest(np.abs(x), max(1, round(TOP_SHARE * x.size))).astype(np.int32)
+    return places.tobytes() + x[places].tobytes()
+
+
+def _unpack_top(body: bytes, n: int) -> Vector:
+    places, numbers = np.split(np.frombuffer(body, np.int32), 2)
+    x = np.zeros(n, np.float32)
+    x[places] = numbers.view(np.float32)
+    return x
+
+
+def _largest(x: Vector, count: int) -> NDArray[np.int64]:
+    """The places of the `count` largest numbers. Only those above a threshold are compared: ten times as fast.
+
+    The threshold comes from a sample, such that about twice as many pass as are wanted. Where too few pass, all numbers
+    are compared.
+    """
+    sample = x[::SAMPLE_STRIDE]
+    rank = max(0, sample.size - 2 * count // SAMPLE_STRIDE - 4)
+    places = np.flatnonzero(x >= np.partition(sample, rank)[rank])
+    if places.size < count:
+        places = np.arange(x.size)
+    return places[np.argpartition(x[places], places.size - count)[places.size - count :]]
+
+
+FP32 = Packing(lambda x: x.tobytes(), lambda body, n: np.frombuffer(body, np.float32, n))
+INT8 = Packing(_pack_int8, _unpack_int8)
+INT4 = Packing(_pack_int4, _unpack_int4)
+INT4_LZ4 = Packing(
+    lambda x: lz4.block.compress(_pack_int4(x)), lambda body, n: _unpack_int4(lz4.block.decompress(body), n)
+)
+INT2 = Packing(_pack_int2, _unpack_int2)
+SIGNS = Packing(_pack_signs, _unpack_signs)
+TOP = Packing(_pack_top, _unpack_top)

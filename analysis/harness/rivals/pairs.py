@@ -1,0 +1,72 @@
+"""Asynchronous averaging in pairs: a node sends its model to a random peer, and trains on until the peer answers.
+
+After AD-PSGD (Lian et al. 2018, arXiv 1710.06952). The peer moves half the way towards that model, and answers with
+this displacement. The node subtracts it, however far it has moved since. So the sum of the two models does not change.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from gossip.errors import SpecError
+from harness.rivals.packing import Packing
+from harness.rivals.swarm import Life, Node
+from harness.rivals.task import Vector
+
+QUESTION, ANSWER = range(2)
+
+
+def pairs(node: Node, every_steps: int, packing: Packing, with_momentum: bool = False) -> Life:
+    """with_momentum: average the optimizer's momentum too. Raises SpecError where it keeps none."""
+    learner, side = node.learner, _Side(node, packing, with_momentum)
+    while not learner.is_done:
+        yield node.step_s
+        learner.step()
+        side.read()
+        if learner.is_exchange_due(every_steps):
+            side.ask()
+    node.mailbox.on_message = side.read  # slower nodes still ask
+
+
+class _Side:
+    """One node's half of its exchanges."""
+
+    def __init__(self, node: Node, packing: Packing, with_momentum: bool) -> None:
+        self._node, self._packing = node, packing
+        self._shared = [node.learner.x]
+        if with_momentum:
+            if node.learner.momentum is None:
+                raise SpecError("this optimizer keeps no momentum to average; expected a method without -m")
+            self._shared.append(node.learner.momentum)
+        self._asked: int | None = None  # the peer whose answer is awaited
+
+    def ask(self) -> None:
+        """Send the model to a random peer. Not while an answer is due: averaging one state twice overshoots."""
+        node = self._node
+        if self._asked is None and node.count > 1:
+            self._asked = (node.number + node.rng.randrange(1, node.count)) % node.count
+            node.mailbox.send(self._asked, self._packing.pack(np.concatenate(self._shared)), QUESTION)
+
+    def read(self) -> None:
+        """Handle all messages since the last step."""
+        inbox = self._node.mailbox.inbox
+        while inbox:
+            sender, kind, body = inbox.popleft()
+            theirs = self._packing.unpack(body, sum(part.size for part in self._shared))
+            if kind == ANSWER:
+                self._asked = None
+                self._move(-theirs)
+            elif sender != self._asked:
+                self._answer(sender, theirs)
+            elif sender < self._node.number:  # both asked at once: the lower number's question counts
+                self._asked = None
+                self._answer(sender, theirs)
+
+    def _answer(self, sender: int, theirs: Vector) -> None:
+        body = self._packing.pack((theirs - np.concatenate(self._shared)) * np.float32(0.5))
+        self._move(self._packing.unpack(body, theirs.size))
+        self._node.mailbox.send(sender, body, ANSWER)
+
+    def _move(self, displacement: Vector) -> None:
+        for part, moved in zip(self._shared, np.split(displacement, len(self._shared)), strict=True):
+            part += moved

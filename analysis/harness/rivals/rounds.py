@@ -1,0 +1,117 @@
+"""Methods that train in synchronous rounds, on flat vectors, for any trainer and any transport.
+
+After each round, members average their updates, and an outer optimizer applies the mean to their common model.
+
+    local SGD (arXiv 1805.09767), or FedAvg (arXiv 1602.05629)   an outer rate of 1
+    DiLoCo (arXiv 2311.08105)                                    Nesterov's momentum as the outer optimizer
+    SCAFFOLD (arXiv 1910.06378, option II)                       FedAvg, with control variates in each step
+    SparseLoCo (arXiv 2508.15706)                                the packing of sparse_loco.py, and error feedback
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from harness.rivals.packing import Packing
+from harness.rivals.task import Vector
+
+OUTER = {"local": (1.0, 0.0), "diloco": (0.7, 0.9)}  # rate and momentum, as published
+
+
+class Outer:
+    """The common model `x`, float32[dim], and its optimizer. A member's update is its own model minus `x`."""
+
+    def __init__(self, x: Vector, rate: float = 1.0, momentum: float = 0.0) -> None:
+        self.x, self._velocity = x.copy(), np.zeros_like(x)
+        self._rate, self._momentum = rate, momentum
+
+    def step(self, mean_update: Vector) -> Vector:
+        """Returns the new common model."""
+        self._velocity = self._momentum * self._velocity + mean_update
+        self.x += self._rate * (mean_update + self._momentum * self._velocity)
+        return self.x
+
+
+def rounded(vector: Vector, packing: Packing) -> Vector:
+    """The vector as its receiver gets it."""
+    return packing.unpack(packing.pack(vector), vector.size)
+
+
+def fed_back(update: Vector, unsent: Vector, packing: Packing, feedback: float) -> Vector:
+    """The update as its receiver gets it, with error feedback.
+
+    unsent: what earlier roundings have left out; changed in place. feedback: the share of it that is added, 0 to 1.
+    """
+    wanted = feedback * unsent + update
+    sent = rounded(wanted, packing)
+    unsent[:] = wanted - sent
+    return sent
+
+
+def round_bytes(size: int, members: int, packing: Packing, all_gather: bool = False) -> float:
+    """What a member sends to average a vector of this size, without framing: by all-reduce, or to each other member."""
+    to_all = len(packing.pack(np.zeros(size, np.float32))) * (members - 1)
+    return to_all if all_gather else 2 * to_all / members
+
+
+class Member(Protocol):
+    """A model and its optimizer, with one member's data."""
+
+    def step(self, progress: float) -> float:
+        """progress: through the run, 0 to 1. Returns the learning rate of the step."""
+
+    def read(self) -> Vector: ...
+    def write(self, x: Vector) -> None: ...
+
+
+def train(
+    members: Sequence[Member],
+    steps: int,
+    sent: float,
+    packing: Packing,
+    *,
+    outer: tuple[float, float] = OUTER["local"],
+    control_variates: bool = False,
+    is_statistic: NDArray[np.bool_] | None = None,
+    feedback: float = 0.0,
+    all_gather: bool = False,
+) -> int:
+    """Train in this process, in as many rounds as `sent` bytes a member pay for, and return their number.
+
+    SCAFFOLD sends no more than FedAvg: where all take part in each round, the variates follow from the mean update.
+    is_statistic: bool[dim], true for running statistics, which are averaged exactly and get no correction.
+    feedback: the share of each rounding error that is added to the next round's vector.
+    all_gather: everybody gets every update, as sparse ones need. Otherwise the mean travels, and is rounded too.
+    """
+    common = Outer(members[0].read(), *outer)
+    exact = np.flatnonzero([] if is_statistic is None else is_statistic)
+    rounds = max(1, min(steps, round(sent / round_bytes(common.x.size, len(members), packing, all_gather))))
+    variates = np.zeros((len(members), common.x.size), np.float32)
+    unsent, unsent_mean = np.zeros_like(variates), np.zeros_like(common.x)
+    for part in np.array_split(np.arange(steps), rounds):
+        for member, variate in zip(members, variates, strict=True):
+            rates = 0.0
+            for step in part.tolist():
+                rates += (rate := member.step(step / steps))
+                if control_variates:
+                    member.write(member.read() + np.float32(rate) * variate)
+        updates = np.array([member.read() - common.x for member in members])
+        common.x[exact] += updates[:, exact].mean(0)
+        updates[:, exact] = 0
+        for update, own in zip(updates, unsent, strict=True):
+            update[:] = fed_back(update, own, packing, feedback)
+        updates[:, exact] = 0  # some packings have no code for 0
+        if control_variates:
+            variates += (updates.mean(0) - updates) / np.float32(max(rates, 1e-12))
+        mean = updates.mean(0)
+        if not all_gather:
+            mean[:] = fed_back(mean, unsent_mean, packing, feedback)
+            mean[exact] = 0
+        common.step(mean)
+        for member in members:
+            member.write(common.x)
+    return rounds

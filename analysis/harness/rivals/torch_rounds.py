@@ -1,0 +1,70 @@
+"""Runs the synchronous methods of rounds.py on PyTorch models, over gloo or within one process."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import distributed, nn
+
+from gossip.errors import SpecError
+from harness.rivals.packing import FP32, INT4
+from harness.rivals.rounds import OUTER, Outer, round_bytes, rounded
+from harness.rivals.sparse_loco import SPARSE, with_feedback
+from harness.rivals.task import Vector
+
+PACKINGS = {"all-reduce": FP32, "local": FP32, "diloco": FP32, "diloco4": INT4, "sparse": SPARSE}
+
+
+class Rival:
+    """One member's side of a method that trains in rounds. method: a key of PACKINGS and a period, as in local-64."""
+
+    def __init__(self, method: str, model: nn.Module) -> None:
+        name, _, period = method.rpartition("-")
+        if name not in PACKINGS or not period.isdigit() or int(period) == 0:
+            raise SpecError(f"{method}: expected one of {', '.join(PACKINGS)} and a period in steps, such as local-64")
+        self.period, self.packing, self._parameters = int(period), PACKINGS[name], list(model.parameters())
+        self._outer = Outer(self._read(), *OUTER["diloco" if name.startswith("diloco") else "local"])
+        self._unsent = np.zeros_like(self._outer.x)
+
+    def update(self) -> Vector:
+        """What this member contributes to the round's mean."""
+        update = self._read() - self._outer.x
+        return with_feedback(update, self._unsent) if self.packing is SPARSE else update
+
+    def apply(self, mean: Vector) -> None:
+        nn.utils.vector_to_parameters(torch.tensor(self._outer.step(mean)), self._parameters)
+
+    def round_over_gloo(self) -> None:
+        """Sparse updates go to everybody. With 4 bits, each member averages one part, and sends that to everybody."""
+        update, members, (pack, unpack) = self.update(), distributed.get_world_size(), self.packing
+        if self.packing is FP32:
+            distributed.all_reduce(torch.from_numpy(update))
+            self.apply(update / members)
+        elif self.packing is SPARSE:
+            self.apply(np.mean([unpack(body, update.size) for body in _all_to_all([pack(update)] * members)], 0))
+        else:
+            parts = np.pad(update, (0, -update.size % members)).reshape(members, -1)
+            own = np.mean([unpack(body, parts.shape[1]) for body in _all_to_all([pack(part) for part in parts])], 0)
+            means = [unpack(body, own.size) for body in _all_to_all([pack(own)] * members)]
+            self.apply(np.concatenate(means)[: update.size])
+
+    def _read(self) -> Vector:
+        return nn.utils.parameters_to_vector(self._parameters).detach().numpy()
+
+
+def round_in_process(rivals: Sequence[Rival]) -> float:
+    """The same round without a network. Returns the bytes that a member would send."""
+    packing, members = rivals[0].packing, len(rivals)
+    mean = np.mean([rounded(rival.update(), packing) for rival in rivals], 0)
+    for rival in rivals:
+        rival.apply(mean if packing is SPARSE else rounded(mean, packing))
+    return (members - 1) * len(packing.pack(mean)) if packing is SPARSE else round_bytes(mean.size, members, packing)
+
+
+def _all_to_all(bodies: Sequence[bytes]) -> list[bytes]:
+    """Send bodies[i] to member i, and return what each has sent to us. All have one length."""
+    sent = torch.frombuffer(bytearray().join(bodies), dtype=torch.uint8).view(len(bodies), -1)
+    distributed.all_to_all_single(received := torch.empty_like(sent), sent)
+    return [row.tobytes() for row in received.numpy()]

@@ -1,0 +1,493 @@
+"""The tables of RESULTS.md: their lines, their columns, and the code that each of them measures."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from gossip.sim.bad_members import ATTACKS
+from harness.tables.benchmark import TUNING_SEED, Benchmark, Case, Column
+from harness.tables.rows import Row
+
+
+def packages(*names: str) -> list[str]:
+    return [f"gossip/{name}/**/*.py" for name in names]
+
+
+def scripts(*names: str) -> list[str]:
+    return [f"analysis/{name}.py" for name in names]
+
+
+TRAINER = packages("kernels", "models", "training", "transfer", "rule")
+SWARM = [*TRAINER, *packages("codec", "mixing", "protocol", "sim"), "gossip/data/partition.py"]
+SWARM += ["gossip/spec/sections.py", "gossip/spec/run_settings.py", *scripts("harness/simulation")]
+TORCH = packages("loop", "torch")
+ROUNDS = scripts("harness/rivals/rounds", "harness/rivals/packing")
+RIVALS = ROUNDS + scripts(
+    *(f"harness/rivals/{n}" for n in ("choco", "mailbox", "methods", "ring", "runner", "swarm", "task"))
+)
+NON_IID_TASK = scripts("harness/tasks/non_iid/built_in", "harness/tasks/non_iid/setting")
+MNIST = SWARM + scripts("bytes_to_accuracy")
+PHOTOS = [*SWARM, "gossip/spec/head.py", *packages("backbones"), *scripts("bench/pretrained", "harness/tasks/photos")]
+PRIVACY = [*PHOTOS, "gossip/spec/own_data.py", *packages("privacy"), *scripts("harness/tasks/privacy")]
+
+IID, NON_IID = {"split": "iid"}, {"split": "dirichlet(0.3)"}
+EIGHT = {"nodes": 8, "steps": 400, "rate": 0.1}
+ON_A_BUDGET = {
+    "gossip": "gossip",
+    "gossip-streamed": "gossip, streamed",
+    "local": "local SGD",
+    "diloco": "DiLoCo",
+    "sparse": "SparseLoCo",
+}
+TEXT_RATES = {"alone": 3e-3, "all-reduce": 6e-3} | dict.fromkeys(ON_A_BUDGET, 3e-3)
+CONVNET_RATES = {"alone": 0.02, "all-reduce": 0.04, "gossip": 0.02, "local": 0.04, "diloco": 0.04, "sparse": 0.08}
+
+
+def change(row: Row, kept: Sequence[Row]) -> float:
+    """Of the accuracy, from the run with the same seed and nothing switched off."""
+    usual = next(each for each in kept if (each.case, each.seed) == (row.case | {"off": "nothing"}, row.seed))
+    return row.figures["accuracy"] - usual.figures["accuracy"]
+
+
+def sooner(row: Row, kept: Sequence[Row]) -> float:
+    """One node's time to the row's accuracy, over the row's time. Raises ValueError instead of extrapolating."""
+    alone: dict[int, list[Row]] = {}
+    for each in kept:
+        if each.case["nodes"] == 1 and each.seed != TUNING_SEED:
+            alone.setdefault(each.case["samples"], []).append(each)
+    accuracies, seconds = (
+        [statistics.median(each.figures[name] for each in alone[samples]) for samples in sorted(alone)]
+        for name in ("accuracy", "seconds")
+    )
+    if row.case["nodes"] == 1:
+        return 1.0
+    if not accuracies[0] <= row.figures["accuracy"] <= accuracies[-1]:
+        raise ValueError(f"{row.case}: the accuracy is outside those of one node; add a shorter or longer run of it")
+    return math.exp(np.interp(row.figures["accuracy"], accuracies, np.log(seconds))) / row.figures["seconds"]
+
+
+def quality(row: Row, kept: Sequence[Row]) -> float:
+    return row.figures["loss" if "loss" in row.figures else "accuracy"]
+
+
+def without_gossip(case: Case) -> list[str]:
+    """The code of a rival in the tables of bandwidth, whose rows outlast changes of gossip's algorithm."""
+    if case["method"].startswith("gossip"):
+        return []
+    shared = ROUNDS + scripts(
+        "harness/rivals/sparse_loco", "harness/tasks/bandwidth/comparison", "harness/tasks/bandwidth/setting"
+    )
+    if case["task"] == "text":
+        return shared + scripts("harness/tasks/bandwidth/text")
+    trainer = [*packages("kernels", "models", "training"), "gossip/data/partition.py", "gossip/spec/sections.py"]
+    return shared + trainer + scripts("harness/tasks/bandwidth/convnet") + NON_IID_TASK
+
+
+def bandwidth_lines(task: str, steps: int, rates: Mapping[str, float]) -> dict[str, Case]:
+    """rates: by method, where tuning begins."""
+
+    def case(method: str) -> Case:
+        return {"task": task, "method": method, "steps": steps, "rate": rates[method]}
+
+    references = {f"{task}: one machine": case("alone"), f"{task}: all-reduce": case("all-reduce") | IID}
+    return references | {
+        f"{task}, {bits}: {label}": case(method) | {"bits": bits}
+        for bits in (0.005, 0.025, 0.125, "unlimited")
+        for method, label in ON_A_BUDGET.items()
+        if method in rates
+    }
+
+
+BYTES = Benchmark(
+    name="bytes",
+    module="bytes_to_accuracy",
+    code=MNIST + RIVALS,
+    tunes="rate",
+    heading="method",
+    lines={
+        label: EIGHT | {"method": method}
+        for label, method in {
+            "gossip, default settings": "gossip",
+            "gossip, 22 % of the model every 2 steps": "gossip-H2-f0.22",
+            "gossip, half of it every 32 steps": "gossip-H32-f0.5",
+            "all-reduce, float32": "allreduce",
+            **{f"local SGD, 4 bits, H = {h}": f"local-sgd4-H{h}" for h in (4, 16, 64)},
+            **{f"DiLoCo, 4 bits, H = {h}": f"diloco4-H{h}" for h in (4, 16, 64)},
+            **{f"CHOCO-SGD, signs, H = {h}": f"choco-sign-H{h}" for h in (2, 8, 32)},
+            "nothing sent": "none",
+        }.items()
+    },
+    columns={
+        "IID, %": Column(IID),
+        "IID, MB": Column(IID, "MB", ".1f", False),
+        "non-IID, %": Column(NON_IID),
+        "non-IID, MB": Column(NON_IID, "MB", ".1f", False),
+        "non-IID, seconds": Column(NON_IID, "seconds", ".0f", False),
+    },
+)
+CONDITIONS = Benchmark(
+    name="conditions",
+    module="bytes_to_accuracy",
+    code=MNIST + RIVALS,
+    heading="non-IID, learning rate 0.1",
+    lines={
+        label: EIGHT | NON_IID | {"method": "gossip"} | changes
+        for label, changes in {
+            "a tenth of the messages lost": {"loss": 0.1},
+            "a fifth of the nodes replaced": {"replaced": 0.2},
+            "speeds ten times apart": {"speed_spread": 10},
+            "a message takes 16 steps": {"delay_steps": 16},
+            "the same at half the learning rate": {"delay_steps": 16, "rate": 0.05},
+            "1,600 steps": {"steps": 1600},
+            "1,600 steps of 4-bit local SGD, H = 16": {"steps": 1600, "method": "local-sgd4-H16"},
+            "1,600 steps of all-reduce": {"steps": 1600, "method": "allreduce"},
+        }.items()
+    },
+    columns={"accuracy, %": Column({}), "MB": Column({}, "MB", ",.1f", False)},
+)
+BANDWIDTH = Benchmark(
+    name="bandwidth",
+    module="harness.tasks.bandwidth.comparison",
+    code=[
+        *SWARM,
+        *TORCH,
+        *ROUNDS,
+        *scripts("harness/rivals/sparse_loco", "harness/tasks/bandwidth/comparison", "harness/tasks/bandwidth/setting"),
+        *scripts("harness/tasks/bandwidth/convnet", "harness/tasks/bandwidth/text"),
+        *NON_IID_TASK,
+    ],
+    narrower_code=without_gossip,
+    may_have_gaps=True,
+    tunes="rate",
+    heading="task, budget: method",
+    lines=bandwidth_lines("text", 1200, TEXT_RATES) | bandwidth_lines("convnet", 1600, CONVNET_RATES),
+    columns={
+        title: column
+        for name, split in (("IID", IID), ("non-IID", {"split": "non-iid"}))
+        for title, column in {
+            f"{name}, loss or %": Column(split, quality, "#.4g"),
+            f"{name}, bits": Column(split, "bits", ".3g", False),
+            f"{name}, MB": Column(split, "MB", ",.2f", False),
+            f"{name}, seconds": Column(split, "seconds", ".0f", False),
+        }.items()
+    },
+)
+BANDWIDTH_LONG = Benchmark(
+    name="bandwidth-long",
+    module="harness.tasks.bandwidth.comparison",
+    code=BANDWIDTH.code,
+    narrower_code=without_gossip,
+    may_have_gaps=True,
+    tunes="rate",
+    heading="mixed texts",
+    lines={
+        label: IID | {"task": "text", "rate": 3e-3} | case
+        for label, case in {
+            **{ON_A_BUDGET[m]: {"method": m, "steps": 3600, "bits": 0.025} for m in ("gossip", "gossip-streamed")},
+            "one machine": {"method": "alone", "steps": 3600},
+            **{
+                f"one machine, {n} times the steps": {"method": "alone", "steps": round(3600 * n)}
+                for n in (1.5, 1.8, 2)
+            },
+        }.items()
+    },
+    columns={
+        "loss": Column({}, "loss", ".3f"),
+        "bits": Column({}, "bits", ".3g", False),
+        "MB": Column({}, "MB", ".2f", False),
+        "seconds": Column({}, "seconds", ".0f", False),
+    },
+)
+BANDWIDTH_LIVE = Benchmark(
+    name="bandwidth-live",
+    module="harness.tasks.bandwidth.live",
+    code=[*BANDWIDTH.code, *scripts("harness/tasks/bandwidth/live", "harness/live/torch_members")],
+    kind="live",
+    seeds=(41,),
+    heading="live, 0.025 bits",
+    lines={
+        label: {"method": "gossip", "bits": 0.025, "split": split, "steps": steps, "rate": rate}
+        for label, split, steps, rate in (
+            ("one text each, 1,200 steps", "non-iid", 1200, 3e-3),
+            ("mixed texts, 3,600 steps", "iid", 3600, 1.5e-3),
+        )
+    },
+    columns=BANDWIDTH_LONG.columns,
+)
+SPEEDUP = Benchmark(
+    name="speed-up",
+    module="harness.tasks.time_to_accuracy",
+    code=[*SWARM, *RIVALS, *scripts("harness/tasks/time_to_accuracy"), "analysis/experiments/lenet-cifar10.toml"],
+    tunes="rate",
+    heading="run, and its samples",
+    lines={
+        f"{label}, {n},000": {"method": method, "nodes": nodes, "preset": preset, "samples": 1000 * n, "rate": rate}
+        for label, method, nodes, preset, n, rate in (
+            *(("one node", "gossip", 1, "lan", n, 0.02) for n in (30, 60, 120, 240, 480)),
+            ("gossip, 4 on `lan`", "gossip", 4, "lan", 240, 0.02),
+            ("gossip, 8 on `lan`", "gossip", 8, "lan", 240, 0.02),
+            ("gossip, 8 on `home`", "gossip", 8, "home", 240, 0.02),
+            ("4-bit local SGD, H = 10, 8 on `home`", "local-sgd4-H10", 8, "home", 240, 0.04),
+            ("4-bit local SGD, H = 32, 8 on `home`", "local-sgd4-H32", 8, "home", 240, 0.04),
+            ("all-reduce, 8 with free communication", "allreduce-free", 8, "lan", 240, 0.08),
+        )
+    },
+    columns={
+        "accuracy, %": Column({}),
+        "seconds": Column({}, "seconds", ".0f", False),
+        "MB": Column({}, "MB", ".1f", False),
+        "times sooner, computed": Column({}, sooner),
+    },
+)
+CLASSES = Benchmark(
+    name="non-iid",
+    module="non_iid",
+    code=SWARM + TORCH + ROUNDS + scripts("bench/non_iid", "harness/tasks/non_iid/pytorch") + NON_IID_TASK,
+    tunes="rate_factor",
+    heading="accuracy, %",
+    lines={
+        label: {"trainer": trainer, "data": "cifar10-jpg", "split": split, "norm": norm, "steps": 400, "rate_factor": f}
+        for label, trainer, split, norm, f in (
+            ("built-in, 3 members", "built-in", "apart", "batch", 2),
+            ("built-in, 3, no normalisation", "built-in", "apart", "none", 2),
+            ("built-in, 8 members", "built-in", "dirichlet-8", "batch", 2),
+            ("built-in, 16 members", "built-in", "dirichlet-16", "batch", 2),
+            ("PyTorch, 3 members", "torch-simulated", "apart", "batch", 4),
+            ("PyTorch, 8 members", "torch-simulated", "dirichlet-8", "batch", 4),
+        )
+    },
+    columns={
+        "pooled data": Column({"method": "pooled"}),
+        "gossip": Column({"method": "gossip"}),
+        "its MB": Column({"method": "gossip"}, "MB", ".1f", False),
+        "FedAvg": Column({"method": "fedavg", "megabytes": 2.5}),
+        "SCAFFOLD": Column({"method": "scaffold", "megabytes": 2.5}),
+    },
+)
+RULE = Benchmark(
+    name="rule-ablation",
+    module="harness.tasks.non_iid.ablation",
+    code=SWARM + scripts("harness/tasks/non_iid/ablation") + NON_IID_TASK,
+    heading="switched off",
+    lines={
+        **{off: {"off": off} for off in ("nothing", "heterogeneity", "low-rank")},
+        **{off: {"off": off, "split": "apart"} for off in ("renormalisation", "annealing", "largest-drift")},
+        "momentum": {"off": "momentum", "optimizer": "sgd"},
+        **{off: {"off": off, "optimizer": "adamw"} for off in ("second-moments", "adam-rate")},
+        "spread": {"off": "spread"} | IID,
+    },
+    columns={
+        title: column
+        for name, optimizer, split in (("SGD", "sgd", "apart"), ("AdamW", "adamw", "apart"), ("IID", "sgd", "iid"))
+        for case in [{"optimizer": optimizer, "split": split, "delay": 0}]
+        for title, column in ((name, Column(case, change, "+z.1f")), (f"{name}, MB", Column(case, "MB", ".1f", False)))
+    },
+)
+SLOW_LINK_RULE = Benchmark(
+    name="slow-link-ablation",
+    module="harness.tasks.bandwidth.ablation",
+    code=[*BANDWIDTH.code, *scripts("harness/tasks/bandwidth/ablation")],
+    heading="switched off",
+    may_have_gaps=True,
+    lines={
+        off: {"off": off}
+        for off in (
+            "nothing",
+            "budget",
+            "compact-offers",
+            "outer-momentum",
+            "its-schedule",
+            "second-moments",
+            "turns",
+            "gradient-size",
+            "same-peer",
+        )
+    },
+    columns={
+        "loss": Column({"split": "non-iid"}, "loss", ".3f"),
+        "MB": Column({"split": "non-iid"}, "MB", ".2f", False),
+    },
+)
+DEFENCE = Benchmark(
+    name="defence-ablation",
+    module="ablation",
+    code=MNIST + scripts("attacks", "ablation"),
+    heading="switched off",
+    lines={off: {"off": off} for off in ("nothing", "defence", "long-updates", "steady-harm", "persistence")},
+    columns={
+        title: Column({"scenario": scenario}, change, "+z.1f")
+        for title, scenario in (("nobody bad", "non-iid"), ("`labels`", "labels"), ("`dissensus`, IID", "dissensus"))
+    },
+)
+ATTACKED = Benchmark(
+    name="attacks",
+    module="attacks",
+    code=MNIST + scripts("attacks"),
+    heading="accuracy, %",
+    lines={name: {"attack": name, "nodes": 10, "bad": 2} for name in ("none", *ATTACKS) if name != "donor"},
+    columns={
+        "IID": Column(IID),
+        "non-IID": Column(NON_IID),
+        "own data, nothing shared": Column(NON_IID | {"own": 0.0}),
+        "marked samples misread": Column(NON_IID | {"attack": "backdoor"}, "backdoor", ".0f"),
+    },
+)
+LOOP_TASKS = {
+    f"{data_name}, {optimizer_name}": {"data": data, "optimizer": optimizer}
+    for data_name, data in (("MNIST", "mnist"), ("CIFAR-10", "cifar10-jpg"))
+    for optimizer_name, optimizer in (("SGD", "sgd"), ("AdamW", "adamw"))
+}
+FAULTS = Benchmark(
+    name="faults",
+    module="faults",
+    code=SWARM + TORCH + scripts("bench/faults"),
+    heading="the third member",
+    lines={
+        "is absent": {"fault": "absent"},
+        "has 100 times the learning rate": {"fault": "rate"},
+        "the same, streamed": {"fault": "rate", "streamed": True},
+        "has inputs from 0 to 255": {"fault": "raw"},
+        "loads random weights at 90 %": {"fault": "reset"},
+    },
+    columns={title: Column(task) for title, task in LOOP_TASKS.items()},
+)
+HEALTHY = Benchmark(
+    name="healthy",
+    module="faults",
+    code=FAULTS.code,
+    heading="the third member",
+    lines={
+        f"{label}; {task}": LOOP_TASKS[task] | case
+        for label, case in {
+            "is like the others": {},
+            "alone has two classes": {"split": "lone"},
+            "the same, and joins late": {"split": "lone", "condition": "late"},
+            "is ten times faster": {"condition": "fast"},
+            "is ten times slower": {"condition": "slow"},
+            "has a slow link, as all do": {"condition": "link"},
+        }.items()
+        for task in ("MNIST, SGD", "MNIST, AdamW", "CIFAR-10, AdamW")
+    },
+    columns={
+        "accuracy, %": Column({}),
+        "without the defence": Column({"undefended": True}),
+        "members warned": Column({}, "warned", ".0f"),
+    },
+)
+SCALE = Benchmark(
+    name="scale",
+    module="scale_law",
+    code=packages("protocol", "sim") + scripts("scale_law"),
+    heading="nodes",
+    lines={f"{nodes:,}": {"nodes": nodes} for nodes in (10, 100, 300)},
+    columns={
+        "control bytes per node and second": Column({}, "control_bytes_per_s", ",.0f"),
+        "seconds until 99 % know of a crash": Column({}, "crash_known_s"),
+        "false deaths per node and day": Column({}, "false_deaths_per_node_day", ".0f"),
+    },
+)
+SPEED = Benchmark(
+    name="trainer",
+    module="trainer",
+    code=TRAINER + scripts("bench/trainer", "harness/tasks/torch_reference", "harness/timing"),
+    kind="live",
+    heading="times as fast as PyTorch",
+    lines={f"`{model}`": {"model": model} for model in ("mlp", "lenet", "cifar10-quick", "cifar", "resnet20")},
+    columns={
+        **{f"batch {batch}": Column({"batch": batch}, "ratio") for batch in (32, 128)},
+        "ms per step of 32": Column({"batch": 32}, "ours_ms", ".3g"),
+    },
+)
+LARGE = Benchmark(
+    name="large-models",
+    module="fine_tune",
+    code=SWARM + TORCH + ROUNDS + scripts("bench/fine_tune", "harness/tasks/fine_tuning"),
+    live_method="gossip",
+    heading="method",
+    lines={
+        "before training": {"method": "untrained"},
+        "the first member alone": {"method": "alone", "rate": 1e-4},
+        "gossip": {"method": "gossip", "rate": 2e-4},
+        "local SGD, 4 bits": {"method": "local", "rate": 2e-4, "megabytes": 85},
+        "DiLoCo, 4 bits": {"method": "diloco", "rate": 1e-4, "megabytes": 85},
+        "pooled texts": {"method": "pooled", "rate": 2e-4},
+    },
+    columns={
+        "loss": Column({}, "loss", ".2f"),
+        "MB": Column({"method": "gossip"}, "mb", ".0f"),
+        "peak memory": Column({"method": "gossip"}, "memory", ".2f"),
+        "CPU time": Column({"method": "gossip"}, "cpu", ".2f"),
+    },
+)
+LARGE_ON_A_BUDGET = Benchmark(
+    name="large-models-capped",
+    module="fine_tune",
+    code=LARGE.code,
+    live_method="gossip",
+    seeds=(41,),
+    heading="200 steps",
+    lines={
+        label: {"steps": 200, "rate": 1e-4} | case
+        for label, case in {
+            "the first member alone": {"method": "alone"},
+            "gossip, 0.025 bits": {"method": "gossip", "bits": 0.025},
+            "local SGD, 4 bits": {"method": "local", "megabytes": 85},
+        }.items()
+    },
+    columns=LARGE.columns,
+)
+PRETRAINED = Benchmark(
+    name="photos",
+    module="pretrained",
+    code=PHOTOS,
+    heading="accuracy, %",
+    lines={f"`{backbone}`": {"backbone": backbone} for backbone in ("dinov2-small", "mobilenetv3-large")},
+    columns={
+        "logistic regression": Column({}, "logistic regression, %"),
+        "one node": Column({}, "1 nodes, %"),
+        **{f"{nodes} members": Column({}, f"{nodes} nodes, %") for nodes in (4, 10)},
+        "MB of the busiest of 10": Column({}, "10 nodes, most MB", ".1f", False),
+    },
+)
+PRIVATE_PHOTOS = Benchmark(
+    name="private-photos",
+    module="harness.tasks.privacy",
+    code=PRIVACY,
+    heading="accuracy, %",
+    lines={"four members": {"part": "photos"}},
+    columns={
+        f"{split} classes, {kind}": Column({}, f"{split}, {kind}")
+        for split in ("disjoint", "same")
+        for kind in ("plain", "private")
+    },
+)
+KEEL = "twonorm mushroom magic penbased ring banana spambase segment phoneme satimage chess"
+PRIVATE_TABLES = Benchmark(
+    name="private-tables",
+    module="harness.tasks.privacy",
+    code=PRIVACY,
+    heading="table",
+    lines={table: {"part": "tables", "table": table} for table in KEEL.split()},
+    columns={
+        "training rows": Column({}, "rows", ",.0f", False),
+        **{f"{kind}, %": Column({}, kind) for kind in ("plain", "private")},
+        "points lost": Column({}, "cost", "z.1f"),
+    },
+)
+PRIVATE_ATTACKS = Benchmark(
+    name="private-attacks",
+    module="harness.tasks.privacy",
+    code=PRIVACY,
+    heading="test",
+    lines={"training photos found, %": {"part": "attack"}, "audited epsilon, at least": {"part": "audit"}},
+    columns={
+        **{name: Column({"part": "attack"}, name) for name in ("plain model", "private model", "private sums")},
+        "with noise": Column({"part": "audit"}, "epsilon at least"),
+        "without noise": Column({"part": "audit"}, "without noise"),
+    },
+)
+BENCHMARKS = {each.name: each for each in list(globals().values()) if isinstance(each, Benchmark)}

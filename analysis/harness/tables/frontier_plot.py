@@ -1,0 +1,77 @@
+"""Plots accuracy against bytes sent, with one curve for each family of training methods."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from gossip.errors import SpecError
+from harness.plots import sheet
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+
+Row = dict[str, Any]
+FAMILIES = {  # pattern of a method's name -> label
+    r"gossip.*": "gossip",
+    r"local-sgd4-H\d+": "local SGD, 4 bits",
+    r"diloco4-H\d+": "DiLoCo, 4 bits",
+    r"allreduce": "all-reduce, float32",
+    r"choco-sign-H\d+": "CHOCO-SGD, signs",
+    r"local-sgd-H\d+": "local SGD, float32",
+    r"fp32-pairs-H\d+": "pairs, float32",
+    r"fp32-pairs-H\d+-m": "pairs, with momentum",
+}
+PANELS = 3  # side by side
+
+
+def name_of(row: Row) -> str:
+    """The method, with its exchange settings where they were fixed: "gossip H32 f0.5"."""
+    pinned = f" H{row['every_steps']} f{row['blocks']}" if row.get("every_steps") not in (None, "auto") else ""
+    return row["method"] + pinned
+
+
+def figure(by_world: dict[str, list[Row]]) -> Figure:
+    """Accuracy over MB sent per node, a panel for each world."""
+    found = {world: own for world, own in by_world.items() if len({name_of(row) for row in own}) > 1}
+    if not found:
+        raise SpecError("nothing to draw: expected rows of several methods in the same world")
+    columns = min(PANELS, len(found))
+    lines = -(-len(found) // columns)
+    picture, panels = sheet(columns, lines, width=4.6 * columns, height=3.8 * lines)
+    for panel in panels[len(found) :]:
+        panel.remove()
+    for panel, (world, own) in zip(panels, found.items(), strict=False):
+        _draw(panel, own)
+        panel.set_title(textwrap.fill(world, 60))
+        panel.set_xlabel("MB sent per node")
+    panels[0].set_ylabel("test accuracy, mean of all nodes, %")
+    panels[0].legend(loc="center right")
+    return picture
+
+
+def _draw(panel: Axes, rows: Sequence[Row]) -> None:
+    panel.set_xscale("log")
+    panel.xaxis.set_major_formatter("{x:g}")
+    alone = [100 * row["accuracy_mean"] for row in rows if row["method"] == "none"]
+    reached = [100 * row["accuracy_mean"] for row in rows if row["method"] != "none"]
+    for number, (family, label) in enumerate(FAMILIES.items()):
+        own = sorted(
+            (row["bytes_per_node"] / 1e6, 100 * row["accuracy_mean"])
+            for row in rows
+            if re.fullmatch(family, row["method"])
+        )
+        if own:
+            megabytes, accuracies = zip(*own, strict=True)
+            width = 2.4 if label == "gossip" else 1.2
+            panel.plot(megabytes, accuracies, marker="o", color=f"C{number}", linewidth=width, label=label)
+    low, high = min(reached), max(reached)
+    if alone and alone[0] > low - (high - low):
+        low = min(low, alone[0])
+        panel.axhline(alone[0], linestyle="--", linewidth=1, color="0.5", label="alone")
+    elif alone:
+        panel.text(0.02, 0.02, f"alone: {alone[0]:.1f} %", transform=panel.transAxes, fontsize=8, color="0.5")
+    panel.set_ylim(low - 0.15 * (high - low) - 0.1, high + 0.1 * (high - low) + 0.1)

@@ -1,0 +1,103 @@
+"""The raw result of one run of a benchmark, and the code and the machine that it comes from."""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import platform
+import re
+import subprocess
+from collections.abc import Iterable
+from functools import cache
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+
+from gossip.errors import DataError
+from gossip.platforms.limits import available_cores
+from harness import CHECKOUT
+
+FOLDER = CHECKOUT / "analysis" / "results"
+
+Kind = Literal["live", "simulated", "computed"]
+
+
+class Row(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A line of results/NAME.jsonl."""
+
+    case: dict[str, Any]  # the arguments that the table gives
+    tuned: dict[str, float]  # the learning rate that replaces the case's, if it is tuned
+    seed: int
+    figures: dict[str, float]
+    kind: Kind
+    commit: str
+    code: str  # the fingerprint of the measured code, or of the code that confirmed it
+    machine: str
+    confirmed: str = ""  # a later commit, at which one seed of this case gave exactly the same figures
+
+
+def read(name: str) -> list[Row]:
+    """Raises DataError for a damaged file."""
+    path = FOLDER / f"{name}.jsonl"
+    try:
+        return msgspec.json.Decoder(Row).decode_lines(path.read_bytes()) if path.exists() else []
+    except msgspec.DecodeError as error:
+        raise DataError(f"{path}: expected a row on each line ({error}); restore or delete the file") from error
+
+
+def write(name: str, rows: Iterable[Row]) -> None:
+    draft = FOLDER / f"{name}.tmp"
+    draft.write_bytes(b"".join(sorted(msgspec.json.encode(row) + b"\n" for row in rows)))
+    draft.replace(FOLDER / f"{name}.jsonl")
+
+
+def files_of(parts: Iterable[str]) -> list[Path]:
+    """parts: patterns of files, from the checkout. Raises DataError for one that matches nothing."""
+    found = {part: list(CHECKOUT.glob(part)) for part in parts}
+    if missing := [part for part, paths in found.items() if not paths]:
+        raise DataError(f"{missing[0]}: expected measured code there; correct analysis/harness/tables/catalog.py")
+    return sorted({path for paths in found.values() for path in paths}, key=Path.as_posix)
+
+
+def fingerprint(paths: Iterable[Path]) -> str:
+    """Changes with the code, but not with its comments, docstrings, layout, or a script's `main`."""
+    return hashlib.sha256("".join(map(_code_of, paths)).encode()).hexdigest()[:12]
+
+
+@cache
+def _code_of(path: Path) -> str:
+    text = path.read_text(encoding="utf-8")
+    return _syntax(ast.parse(text)) if path.suffix == ".py" else text
+
+
+def _syntax(node: object) -> str:
+    """Unlike `ast.dump`, this leaves out empty fields, which differ between versions of Python."""
+    match node:
+        case None | ast.Expr(value=ast.Constant()) | ast.FunctionDef(name="main"):
+            return ""
+        case ast.AST():
+            fields = [f"{name}={text}" for name, value in ast.iter_fields(node) if (text := _syntax(value))]
+            return f"{type(node).__name__}({','.join(fields)})"
+        case list():
+            return "".join(map(_syntax, node))
+    return ascii(node)
+
+
+def commit_of(parts: Iterable[str]) -> str:
+    """The checkout's commit, with "-dirty" where these files differ from it; "unknown" without git."""
+
+    def git(*words: str) -> str:
+        command = ["git", "--no-optional-locks", "--glob-pathspecs", "--git-dir=.git", *words]
+        return subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True, check=True).stdout.strip()
+
+    try:
+        return git("rev-parse", "HEAD")[:8] + ("-dirty" if git("status", "--porcelain", "--", *parts) else "")
+    except (OSError, subprocess.CalledProcessError):
+        return "unknown"
+
+
+def machine() -> str:
+    info = Path("/proc/cpuinfo")
+    model = re.search(r"^model name\s*: (.+)", info.read_text(encoding="utf-8") if info.exists() else "", re.MULTILINE)
+    return f"{model[1] if model else platform.machine()}, {available_cores()} cores"

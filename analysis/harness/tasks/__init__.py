@@ -1,0 +1,1 @@
+"""The models, data and measurements of individual benchmarks."""

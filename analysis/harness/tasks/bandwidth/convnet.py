@@ -1,0 +1,65 @@
+"""The convnet task of bandwidth.py: the network of non_iid.py on CIFAR-10, with the built-in trainer and SGD."""
+
+from __future__ import annotations
+
+from statistics import fmean
+
+import numpy as np
+from msgspec.structs import replace
+
+from gossip.mixing.config import PolicyConfig
+from gossip.rule import Rule
+from gossip.sim.conditions import Conditions
+from gossip.sim.tuning import Tuning
+from gossip.spec import Experiment
+from harness.simulation import mean_sent, simulate
+from harness.tasks.bandwidth.setting import DELAY_S, Setting
+from harness.tasks.non_iid import built_in
+from harness.tasks.non_iid.setting import BATCH
+from harness.tasks.non_iid.setting import Setting as NonIidSetting
+from harness.workloads import dataset_of
+
+DATA = "cifar10-jpg"
+PARTITIONS = {"iid": "iid", "non-iid": "dirichlet(0.1)"}
+
+
+def _row_of(setting: Setting) -> NonIidSetting:
+    factor = setting.rate / built_in.RATES["sgd"]
+    return NonIidSetting("built-in", DATA, "iid", "batch", setting.steps, setting.seed, factor)
+
+
+def _experiment_of(setting: Setting) -> Experiment:
+    usual = built_in.experiment_of(_row_of(setting))
+    data = replace(usual.data, shards=setting.members, partition=PARTITIONS[setting.split])
+    return replace(usual, data=data, train=replace(usual.train, samples=setting.steps * setting.members * BATCH))
+
+
+class Learner(built_in.Learner):
+    """batches: so many members' batches make one step. One machine with IID data has all samples."""
+
+    def __init__(self, setting: Setting, number: int, batches: int = 1) -> None:
+        labels = dataset_of(DATA).train_labels
+        has_all = setting.split == "iid" and setting.method in ("alone", "all-reduce")
+        shard = np.arange(len(labels)) if has_all else _experiment_of(setting).indices_of(number, labels)
+        super().__init__(_row_of(setting), number, shard, batches * BATCH)
+
+    def quality(self) -> dict[str, float]:
+        return {"accuracy": 100 * self.accuracy()}
+
+
+def swarm(setting: Setting, rule: Rule) -> dict[str, float]:
+    """The figures of simulated members."""
+    parameters = Learner(setting, 0).read().size
+    result = simulate(
+        _experiment_of(setting),
+        nodes=setting.members,
+        seed=setting.seed,
+        conditions=Conditions(upload_bytes_per_s=setting.upload_bytes_per_s(parameters), delay_s=DELAY_S),
+        step_s=setting.step_s,
+        together=True,
+        tuning=Tuning(policy=PolicyConfig(rule=rule)),
+    )
+    steps = fmean(node["steps"] for node in result["nodes"])
+    return {"accuracy": 100 * result["accuracy_mean"]} | setting.costs(
+        parameters, steps, mean_sent(result), result["virtual_s"]
+    )

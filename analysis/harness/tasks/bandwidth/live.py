@@ -1,0 +1,16 @@
+"""The transformer of bandwidth.py in real processes: `python analysis/run.py bandwidth-live`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from gossip.rule import Rule
+from harness.tasks.bandwidth.setting import Setting
+from harness.tasks.bandwidth.text import live_swarm
+
+STEP_S = 0.04  # so that four members fit on two cores
+
+
+def figures(**fields: Any) -> dict[str, float]:
+    """One run of the benchmark. fields: of `Setting`."""
+    return live_swarm(Setting(task="text", step_s=STEP_S, **fields), Rule())

@@ -1,0 +1,199 @@
+"""The text task of bandwidth.py: a character transformer of a quarter of a million parameters, with AdamW.
+
+There are four texts: Shakespeare, and the source, the manual and the C headers of the Python that runs this.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import sysconfig
+import time
+from functools import cache, partial
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+from unittest import mock
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+import gossip.torch
+from gossip.errors import DataError
+from gossip.loop import limits
+from gossip.rule import Rule
+from harness.grid import scratch
+from harness.live.torch_members import live
+from harness.rivals.task import Vector
+from harness.simulation import mean_sent
+from harness.tasks.bandwidth.setting import DELAY_S, Setting
+
+LETTERS, WIDTH, HEADS, LAYERS, CONTEXT = 96, 96, 3, 2, 32
+BATCH, WARMUP_STEPS, RATE_SHARE_MIN = 8, 50, 0.02
+TEXT_LETTERS_MAX, PAGE_LETTERS = 700_000, 1000
+HELD_OUT_EVERY, PIECES_PER_PAGE = 20, 3  # one page in 20 is held out, and the loss is on its first pieces
+
+
+@cache
+def texts() -> list[tuple[Tensor, Tensor]]:
+    """Each text's letters for training, and its held-out pieces. Raises DataError if one is missing."""
+    library, headers = (Path(sysconfig.get_path(name)) for name in ("stdlib", "include"))
+    return [
+        _text(Path(os.environ.get("GOSSIP_DATA", ".")), "text/tinyshakespeare.txt"),
+        _text(library, "*.py"),
+        _text(library, "pydoc_data/topics.py"),
+        _text(headers, "**/*.h"),
+    ]
+
+
+def _text(folder: Path, pattern: str) -> tuple[Tensor, Tensor]:
+    letters = b" ".join(b"".join(path.read_bytes() for path in sorted(folder.glob(pattern))).split())
+    if len(letters) < HELD_OUT_EVERY * PAGE_LETTERS:
+        raise DataError(f"{folder / pattern}: expected a text there; analysis/README.md says what is needed")
+    codes = torch.frombuffer(bytearray(letters[:TEXT_LETTERS_MAX]), dtype=torch.uint8).long().clamp(32, 127) - 32
+    pages = codes.unfold(0, PAGE_LETTERS, PAGE_LETTERS)
+    is_held_out = torch.arange(len(pages)) % HELD_OUT_EVERY == 0
+    held_out = pages[is_held_out, : PIECES_PER_PAGE * (CONTEXT + 1)]
+    return pages[~is_held_out].flatten(), held_out.reshape(-1, CONTEXT + 1)
+
+
+class Layer(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.qkv = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 3 * WIDTH))
+        self.out = nn.Linear(WIDTH, WIDTH)
+        self.mlp = nn.Sequential(
+            nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 4 * WIDTH), nn.ReLU(), nn.Linear(4 * WIDTH, WIDTH)
+        )
+
+    def forward(self, x: Tensor) -> Tensor:
+        queries, keys, values = self.qkv(x).unflatten(2, (3, HEADS, -1)).permute(2, 0, 3, 1, 4)
+        attended = functional.scaled_dot_product_attention(queries, keys, values, is_causal=True)
+        x = x + self.out(attended.transpose(1, 2).flatten(2))
+        return x + self.mlp(x)
+
+
+class Transformer(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.letters = nn.Parameter(0.1 * torch.randn(LETTERS, WIDTH))
+        self.positions = nn.Parameter(0.1 * torch.randn(CONTEXT, WIDTH))
+        self.layers = nn.Sequential(*(Layer() for _ in range(LAYERS)), nn.LayerNorm(WIDTH), nn.Linear(WIDTH, LETTERS))
+
+    def forward(self, pieces: Tensor) -> Tensor:
+        """The loss of predicting each letter from those before it. pieces: int64[batch, CONTEXT + 1]."""
+        logits = self.layers(functional.embedding(pieces[:, :-1], self.letters) + self.positions)
+        return functional.cross_entropy(logits.flatten(0, 1), pieces[:, 1:].flatten())
+
+
+class Learner:
+    """A `Member` of harness/rivals/rounds.py. batches: so many members' batches make one step."""
+
+    def __init__(self, setting: Setting, number: int, batches: int = 1) -> None:
+        torch.set_num_threads(1)
+        torch.manual_seed(setting.seed)
+        self.model, self.steps, self._setting, self._batch = Transformer(), 0, setting, batches * BATCH
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), setting.rate, (0.9, 0.99), fused=True)
+        own = texts() if setting.split == "iid" else [texts()[number % len(texts())]]
+        self._pieces = torch.cat([train for train, _ in own])[:-1].unfold(0, CONTEXT + 1, 1)
+        self._draw = torch.Generator().manual_seed(100 * setting.seed + number)
+
+    def step(self, progress: float = 0.0) -> float:
+        """The rate warms up, and falls in the second half. It follows the member's own steps, with every method."""
+        self.steps += 1
+        share = min(1, self.steps / WARMUP_STEPS, max(RATE_SHARE_MIN, 2 - 2 * self.steps / self._setting.steps))
+        self.optimizer.param_groups[0]["lr"] = rate = share * self._setting.rate
+        self.optimizer.zero_grad()
+        self.model(self._pieces[torch.randint(len(self._pieces), (self._batch,), generator=self._draw)]).backward()
+        self.optimizer.step()
+        return rate
+
+    def read(self) -> Vector:
+        return nn.utils.parameters_to_vector(self.model.parameters()).detach().numpy()
+
+    def write(self, x: Vector) -> None:
+        nn.utils.vector_to_parameters(torch.tensor(x), self.model.parameters())
+
+    def is_statistic(self) -> None:
+        """The model has no running statistics."""
+
+    @torch.no_grad()
+    def loss(self, pieces: int | None = None) -> float:
+        """The mean over all texts, on so many held-out pieces of each; on all unless given."""
+        return fmean(float(self.model(held_out[:pieces])) for _, held_out in texts())
+
+    def quality(self) -> dict[str, float]:
+        return {"loss": self.loss()}
+
+
+def _store_of(setting: Setting) -> Any:
+    """A patch that makes this small model take the store of large ones, if the method asks for it."""
+    above = 0 if setting.method == "gossip-streamed" else limits.STREAMED_ABOVE
+    return mock.patch.object(limits, "STREAMED_ABOVE", above)
+
+
+def _parameters() -> int:
+    return sum(each.numel() for each in Transformer().parameters())
+
+
+def swarm(setting: Setting, rule: Rule) -> dict[str, float]:
+    """The figures of simulated members."""
+    learners: dict[int, Learner] = {}
+
+    def member(number: int) -> tuple[Any, ...]:
+        learner = learners[number] = Learner(setting, number)
+        return learner.model, learner.optimizer, learner.step, partial(learner.loss, 1)  # nobody reads the curves
+
+    with _store_of(setting), scratch() as folder:
+        run = gossip.torch.simulate(
+            member,
+            members=setting.members,
+            steps=setting.steps * setting.members,
+            step_s=setting.step_s,
+            seed=setting.seed,
+            together=True,
+            rule=rule,
+            folder=folder,
+            upload_bytes_per_s=setting.upload_bytes_per_s(_parameters()),
+            delay_s=DELAY_S,
+        )
+    loss, steps = fmean(each.loss() for each in learners.values()), fmean(each.steps for each in learners.values())
+    return {"loss": loss} | setting.costs(_parameters(), steps, mean_sent(run.result), run.result["virtual_s"])
+
+
+class LiveLearner(Learner):
+    """Has a process to itself, and waits until each step has taken the setting's time."""
+
+    def __init__(self, setting: Setting, number: int) -> None:
+        super().__init__(setting, number)
+        _store_of(setting).start()
+        self._number, self._began_at = number, math.inf
+
+    def step(self, progress: float = 0.0) -> float:
+        now = time.monotonic()
+        self._began_at, rate = min(self._began_at, now), super().step()
+        time.sleep(max(0.0, now + self._setting.step_s - time.monotonic()))
+        return rate
+
+    def finish(self, folder: Path) -> float:
+        """Write the steps and their seconds, the final averaging included, into the folder, and return the loss."""
+        (folder / f"{self._number}.json").write_text(json.dumps([self.steps, time.monotonic() - self._began_at]))
+        return self.loss()
+
+
+def live_swarm(setting: Setting, rule: Rule) -> dict[str, float]:
+    """The figures of real processes on loopback, each of which caps its own upload."""
+    texts()  # a missing one fails here in one line, and not in every process
+    cap = setting.upload_bytes_per_s(_parameters())
+    options = {
+        "steps": setting.steps * setting.members,
+        "rule": rule,
+        "upload": f"{cap:.0f} B/s" if cap < math.inf else "",
+    }
+    with scratch() as folder:
+        make, finish = partial(LiveLearner, setting), partial(LiveLearner.finish, folder=folder)
+        losses, sent = live(setting.members, make, finish, **options)
+        steps, seconds = zip(*(json.loads(path.read_text()) for path in folder.glob("*.json")), strict=True)
+    return {"loss": fmean(losses)} | setting.costs(_parameters(), fmean(steps), fmean(sent), max(seconds))

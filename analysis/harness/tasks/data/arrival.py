@@ -1,0 +1,78 @@
+"""Nodes that train while their data arrives from a web server, for data.py. Needs root for network namespaces."""
+
+import sys
+import time
+from pathlib import Path
+
+from netlab import Machine, machines
+from processes import GossipProcess, wait_until
+
+from gossip.data.chunks import MANIFEST, RECIPE
+from gossip.data.sources.opening import open_source
+from gossip.data.sources.preparing import ImageOptions, plan, prepare
+from gossip.spec.experiment import recipe_to_toml
+from harness.grid import Row
+from harness.live.lab import DIGITS, PATIENCE_S, Lab
+
+LINK, LINK_BYTES_PER_S = "10mbit", 1_250_000
+SWARM, SWARM_LINK = 8, "50mbit"
+SAMPLES, PORT = 5_000_000, 8000
+KEYS = DIGITS | {"data.recipe": "web.toml", "data.shards": 1, "train.learning_rate": 0.02, "node.threads": 1}
+
+
+def publish(source: Path, folder: Path, server: str) -> list[int]:
+    """Prepare it in FOLDER/data, with a recipe FOLDER/web.toml that names the server. Returns each chunk's bytes."""
+    recipe = recipe_to_toml(prepare(plan(open_source(source), ImageOptions()), folder / "data", "arrival"))
+    (folder / "data" / RECIPE).write_text(recipe)
+    (folder / "web.toml").write_text(f'{recipe}urls = ["http://{server}/{MANIFEST}"]\n')
+    return [path.stat().st_size for path in folder.glob("data/chunks/*")]
+
+
+def _serve(lab: Lab, host: Machine) -> GossipProcess:
+    return lab.start("http", "--directory", "data", PORT, host=host, program=(sys.executable, "-m", "http.server"))
+
+
+def _node(lab: Lab, name: str, host: Machine, *words: str | Path) -> GossipProcess:
+    own = ("--json", "--run-dir", name, "--listen", f"tcp://{host.ip}:0")
+    return lab.start(name, "node", *words, *own, host=host, GOSSIP_CACHE=str(lab.folder / f"{name}.cache"))
+
+
+def one_node(source: Path) -> Row:
+    """Its data comes over a slow link, or is there from the start."""
+
+    def run(name: str, recipe: str, *words: str) -> tuple[float, float, int]:
+        """Accuracy, seconds from its start to the end of training, and the bytes that it had at its first step."""
+        began = time.time()
+        node = _node(lab, name, hosts[1], lab.spec(KEYS | {"data.recipe": recipe, "train.samples": SAMPLES}), *words)
+        node.wait_for("training", PATIENCE_S)
+        there = sum(path.stat().st_size for path in lab.folder.glob(f"{name}.cache/**/*") if path.is_file())
+        return node.result(PATIENCE_S)["accuracy"], node.wait_for("settling")["t"] - began, there
+
+    with machines(2) as hosts, Lab() as lab:
+        hosts.slow_down(LINK, "20kb")
+        size = sum(publish(source, lab.folder, f"{hosts[0].ip}:{PORT}"))
+        _serve(lab, hosts[0])
+        row = {"download_s": size / LINK_BYTES_PER_S}
+        row["accuracy_from_the_start"], row["training_s"], _ = run("local", f"data/{RECIPE}", "--data-dir", "data")
+        row["accuracy_arriving"], row["arriving_s"], there = run("arriving", "web.toml")
+    slower_s = max(row["download_s"], row["training_s"])
+    return row | {"first_step_share": there / size, "total_ratio": row["arriving_s"] / slower_s}
+
+
+def swarm(source: Path) -> Row:
+    """All nodes want all of it, and the server stops once every chunk has reached one. Fails unless all get all."""
+
+    def held() -> list[set[str]]:
+        return [{path.name for path in lab.folder.glob(f"n{n}.cache/**/chunks/[0-9]*.bin")} for n in range(SWARM)]
+
+    with machines(SWARM + 1) as hosts, Lab() as lab:
+        hosts.slow_down(SWARM_LINK, "20kb")
+        chunks, server = publish(source, lab.folder, f"{hosts[-1].ip}:{PORT}"), _serve(lab, hosts[-1])
+        ticket = _node(lab, "n0", hosts[0], lab.spec(KEYS)).wait_for_text("gossip node --join ", PATIENCE_S)
+        for number in range(1, SWARM):
+            _node(lab, f"n{number}", hosts[number], "--join", ticket)
+        wait_until(lambda: len(set.union(*held())) == len(chunks), PATIENCE_S, "every chunk has reached a node")
+        copies, began = hosts[-1].tcp_bytes()["sent"] / sum(chunks), time.monotonic()
+        server.close()
+        complete = wait_until(lambda: min(map(len, held())) == len(chunks), PATIENCE_S, "all nodes have all chunks")
+        return {"origin_copies": copies, "all_have_all": complete, "without_origin_s": time.monotonic() - began}

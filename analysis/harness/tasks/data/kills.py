@@ -1,0 +1,105 @@
+"""Kills the preparation and the download of a data set again and again, for data.py."""
+
+import contextlib
+import hashlib
+import http.server
+import random
+import subprocess
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from gossip.data.chunk_files import ChunkFiles
+from gossip.data.chunks import parse_manifest
+from gossip.data.recipes import read_recipe
+from gossip.data.store import cache_of, obtain
+from harness.grid import Row
+from harness.live.lab import PATIENCE_S, GossipProcess, Lab, calling
+from harness.tasks.data.arrival import publish
+
+
+def despite_kills(start: Callable[[int], GossipProcess], kills: int, life_s: tuple[float, float]) -> int:
+    """Start job 0 until it ends by itself, then job 1, and so on until all kills are made. Returns the jobs' number."""
+    draw, job = random.Random(1), 0
+    while True:
+        with contextlib.closing(start(job)) as running:
+            try:
+                if running.process.wait(draw.uniform(*life_s) if kills > 0 else None):
+                    raise SystemExit(running.story())
+            except subprocess.TimeoutExpired:
+                running.process.kill()
+                kills -= 1
+                continue
+        job += 1
+        if kills <= 0:
+            return job
+
+
+def digests(folder: Path, pattern: str = "*") -> set[tuple[str, bytes]]:
+    return {(path.name, hashlib.sha256(path.read_bytes()).digest()) for path in folder.rglob(pattern) if path.is_file()}
+
+
+def preparing(source: Path, side: int, kills: int) -> Row:
+    """Which files differ from those of an undisturbed run?"""
+    words = ("data", "prepare", source, "--size", side, "--out")
+    with Lab() as lab:
+        lab.run(*words, "calm")
+        jobs = despite_kills(lambda job: lab.start("killed", *words, job), kills, (0.5, 4.0))  # it starts in a second
+        calm = digests(lab.folder / "calm")
+        differ = {name for job in range(jobs) for name, _ in calm ^ digests(lab.folder / str(job))}
+    return {"kills": kills, "data_sets": jobs, "differ": sorted(differ)}
+
+
+class SlowHandler(http.server.SimpleHTTPRequestHandler):
+    """Sends 20 MB/s, so that a process is killed in the middle of a chunk, and counts the bytes in `server.sent`."""
+
+    def do_GET(self) -> None:
+        content = Path(self.translate_path(self.path)).read_bytes()
+        begin = int(self.headers.get("Range", "bytes=0-")[6:-1])
+        self.send_response(206 if begin else 200)
+        if begin:
+            self.send_header("Content-Range", f"bytes {begin}-{len(content) - 1}/{len(content)}")
+        self.send_header("Content-Length", str(len(content) - begin))
+        self.end_headers()
+        with contextlib.suppress(OSError):
+            for first in range(begin, len(content), 1 << 16):
+                part = content[first : first + (1 << 16)]
+                self.wfile.write(part)
+                self.server.sent += len(part)
+                time.sleep(len(part) / 20e6)
+
+    def log_message(self, *words: object) -> None:
+        pass
+
+
+def download_all() -> None:
+    recipe = read_recipe(Path("web.toml"))
+    content, path = obtain(recipe, recipe.files[0], "")
+    manifest = parse_manifest(content, path)
+    files = ChunkFiles(recipe, manifest, content, [cache_of(recipe)])
+    print("downloading", flush=True)
+    for number in range(len(manifest.chunks)):
+        files.download(number)
+
+
+def downloading(source: Path, kills: int) -> Row:
+    """How much is sent more than once, and do all chunks arrive as they were?"""
+
+    def start(job: int) -> GossipProcess:
+        running = lab.start("killed", program=calling(download_all), GOSSIP_CACHE=str(lab.folder / str(job)))
+        running.wait_for_text("downloading", PATIENCE_S)
+        return running
+
+    with Lab() as lab:
+        handler = partial(SlowHandler, directory=lab.folder / "data")
+        server = lab.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler))
+        server.sent = 0
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        lab.callback(server.shutdown)
+        chunks = publish(source, lab.folder, f"127.0.0.1:{server.server_port}")
+        jobs, served = despite_kills(start, kills, (0.0, 1.0)), digests(lab.folder / "data", "*.bin")
+        is_whole = all(digests(lab.folder / str(job), "*.bin") == served for job in range(jobs))
+    again = (server.sent - jobs * sum(chunks)) / max(chunks)
+    return {"download_kills": kills, "chunks_again_per_kill": again / kills, "whole": is_whole}

@@ -1,0 +1,87 @@
+"""Training on more data than fits into memory, for data.py. Needs root for a control group."""
+
+import hashlib
+import math
+import os
+import subprocess
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+from gossip.data.arriving import ArrivingData, ChunkSampler
+from gossip.data.chunk_files import ChunkFiles
+from gossip.data.chunks import MANIFEST, RECIPE, Chunk, Manifest, chunk_name, parse_manifest
+from gossip.data.sources.preparing import ImageOptions, recipe_of
+from gossip.live.chunk_workers import ChunkWorkers
+from gossip.spec.experiment import recipe_to_toml
+from gossip.training.building import model_of
+from gossip.training.trainer import Trainer
+from harness.grid import Row, scratch
+from harness.live.lab import calling
+from harness.usage import repeat
+from harness.workloads import experiment_of
+
+LIMIT_BYTES, TIMED_S = 600 << 20, 10.0
+
+
+def _write_large(folder: Path, size: int) -> None:
+    """A prepared data set of grey noise, as large as that."""
+    rng, (side, samples) = np.random.default_rng(1), (28, 5_000)
+    (folder / "chunks").mkdir()
+    chunks = []
+    for number in range(size // (samples * side * side) + 2):
+        content = rng.bytes(samples * side * side) + rng.integers(0, 10, samples, np.uint16).tobytes()
+        (folder / chunk_name(number)).write_bytes(content)
+        digest = hashlib.sha256(content).hexdigest()
+        chunks.append(Chunk(part="train", samples=samples, bytes=len(content), sha256=digest))
+    chunks[-1] = Chunk(part="test", samples=samples, bytes=chunks[-1].bytes, sha256=chunks[-1].sha256)
+    counts = {"train": (0,) * 10, "test": (0,) * 10}
+    manifest = Manifest(
+        shape=(side, side, 1), classes=tuple("0123456789"), counts=counts, mean=(0.5,), std=(0.5,), chunks=tuple(chunks)
+    )
+    content = msgspec.json.encode(manifest)
+    (folder / MANIFEST).write_bytes(content)
+    (folder / RECIPE).write_text(recipe_to_toml(recipe_of(manifest, content, "large", ImageOptions())))
+
+
+def steps_per_s(seconds: float, memory_bytes: float) -> float:
+    """Of an MLP on the data set in the working directory, with so much memory for its chunks."""
+    experiment, content = experiment_of("mlp", {"data.recipe": RECIPE}), Path(MANIFEST).read_bytes()
+    manifest = parse_manifest(content, MANIFEST)
+    files = ChunkFiles(experiment.recipe, manifest, content, [Path()])
+    data, (*train, test) = ArrivingData(manifest, experiment.recipe.mean, memory_bytes), range(len(manifest.chunks))
+    data.add_tests(test, files.read(test))
+    sampler = ChunkSampler(data, train, files.read, 32, 1)
+    trainer = Trainer(experiment.train, 1, model_of(experiment), data, sampler, order_seed=1)
+    ChunkWorkers(files, data, sampler, lambda event: None)
+    trainer.step()
+    while math.isinf(memory_bytes) and len(sampler._places) < len(train):  # all of it is read before the clock runs
+        sampler._next_order()
+        sampler.load()
+    return 1 / repeat(trainer.step, seconds).mean()
+
+
+def _limited(command: tuple[str, ...], folder: Path) -> bytes:
+    """The command's output in a control group (version 1 or 2) of LIMIT_BYTES."""
+    root, old = Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/memory")
+    group = (old if old.is_dir() else root) / f"gossip-bench-{os.getpid()}"
+    group.mkdir()
+    try:
+        (group / ("memory.limit_in_bytes" if old.is_dir() else "memory.max")).write_text(str(LIMIT_BYTES))
+        joined = ["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', group, *command]
+        return subprocess.check_output(joined, cwd=folder)
+    finally:
+        group.rmdir()
+
+
+def measure() -> Row:
+    """The median of three pairs of runs, with and without the limit."""
+    rows = []
+    with scratch() as folder:
+        _write_large(folder, 4 * LIMIT_BYTES)
+        for _ in range(3):
+            whole = float(subprocess.check_output(calling(steps_per_s, TIMED_S, math.inf), cwd=folder))
+            limited = float(_limited(calling(steps_per_s, TIMED_S, LIMIT_BYTES // 8), folder))
+            rows.append({"steps_per_s_in_memory": whole, "steps_per_s_limited": limited, "memory": limited / whole})
+    return sorted(rows, key=lambda row: row["memory"])[1]

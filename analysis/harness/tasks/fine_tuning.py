@@ -1,0 +1,136 @@
+"""The task of fine_tune.py: texts, models, a training loop, and the methods that need no network."""
+
+from __future__ import annotations
+
+import os
+import pydoc_data.topics
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+import transformers
+from peft import LoraConfig, get_peft_model
+
+from harness.rivals import rounds
+from harness.rivals.packing import INT4
+from harness.rivals.task import Vector
+
+LETTERS, HELD_OUT = 400_000, 16  # of each text: letters, and pieces that nobody trains on
+LENGTH = 32  # tokens of a piece
+DEFAULT_MODEL = "distilbert/distilgpt2"
+
+
+class Task(NamedTuple):
+    """steps: of each member. batch: pieces in a step. lead: steps of the first member before the others join."""
+
+    model: str = DEFAULT_MODEL
+    lora: bool = False
+    members: int = 2
+    steps: int = 40
+    batch: int = 1
+    rate: float = 5e-5
+    seed: int = 1
+    lead: int = 0
+    bits: float = 0.0  # for each trained parameter and step, to which a member caps its upload; 0 for no cap
+
+
+def texts() -> list[str]:
+    """A play, Python source, and Python's manual."""
+    play = Path(os.environ.get("GOSSIP_DATA", "."), "text", "tinyshakespeare.txt").read_text(encoding="utf-8")
+    sources = sorted(Path(os.__file__).parent.glob("[a-z]*.py"))[:30]
+    source = "".join(path.read_text(encoding="utf-8") for path in sources)
+    return [each[:LETTERS] for each in (play, source, "".join(pydoc_data.topics.topics.values()))]
+
+
+class Learner:
+    """Trains with AdamW on some of the texts, a batch of each in every step. The rate falls linearly."""
+
+    def __init__(self, task: Task, own: Sequence[int]) -> None:
+        torch.set_num_threads(1)
+        torch.manual_seed(task.seed)
+        transformers.logging.set_verbosity_error()
+        transformers.logging.disable_progress_bar()
+        self.model: Any
+        if task.model == "350m":
+            self.model = transformers.GPT2LMHeadModel(transformers.GPT2Config(n_embd=1024, n_layer=24, n_head=16))
+        else:
+            self.model = transformers.AutoModelForCausalLM.from_pretrained(task.model, dtype=torch.float32)
+        if task.lora:
+            self.model = get_peft_model(self.model, LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM"))
+        self.trained = [each for each in self.model.parameters() if each.requires_grad]
+        self.optimizer = torch.optim.AdamW(self.trained, task.rate, fused=True)
+        tokenizer = transformers.AutoTokenizer.from_pretrained(DEFAULT_MODEL if task.model == "350m" else task.model)
+        pieces = [
+            torch.tensor(tokenizer(text)["input_ids"]).unfold(0, LENGTH, LENGTH) for text in texts()[: task.members]
+        ]
+        ends = [each[len(each) * 9 // 10 :] for each in pieces]
+        self._held_out = torch.cat([end[:: len(end) // HELD_OUT][:HELD_OUT] for end in ends])
+        self._own = [(pieces[n][: -len(ends[n])], torch.Generator().manual_seed(10 * task.seed + n)) for n in own]
+        self._task, self.cpu_s = task, 0.0  # of all steps, without the hooks that are added later
+        self.optimizer.register_step_post_hook(self._count_cpu)
+
+    def _count_cpu(self, *_: Any) -> None:
+        self.cpu_s += time.thread_time() - self._began
+
+    def step(self, progress: float) -> float:
+        self._began = time.thread_time()
+        self.optimizer.zero_grad()
+        batch = torch.cat(
+            [own[torch.randint(len(own), (self._task.batch,), generator=draw)] for own, draw in self._own]
+        )
+        self.optimizer.param_groups[0]["lr"] = self._task.rate * (1 - progress)
+        self.model(input_ids=batch, labels=batch).loss.backward()
+        self.optimizer.step()
+        return self.optimizer.param_groups[0]["lr"]
+
+    def read(self) -> Vector:
+        return torch.nn.utils.parameters_to_vector(self.trained).detach().numpy()
+
+    def write(self, x: Vector) -> None:
+        torch.nn.utils.vector_to_parameters(torch.tensor(x), self.trained)
+
+    @torch.no_grad()
+    def loss(self) -> float:
+        """On held-out pieces of all members' texts."""
+        parts = self._held_out[: 4 if self._task.model == "350m" else None].split(4)
+        return sum(float(self.model.eval()(input_ids=each, labels=each).loss) for each in parts) / len(parts)
+
+
+class StandIn(Learner):
+    """A billion parameters in bfloat16. A step takes a second, and adds noise to one row in 64."""
+
+    def __init__(self, task: Task, own: Sequence[int]) -> None:
+        torch.set_num_threads(1)
+        torch.manual_seed(task.seed)
+        layer = (0.02 * torch.randn(4096, 4096)).bfloat16()
+        self.model = torch.nn.ParameterList(layer.clone() for _ in range(60))
+        self.trained, self.optimizer = list(self.model), torch.optim.AdamW(self.model.parameters())
+        torch.manual_seed(own[0])
+
+    def step(self, progress: float) -> float:
+        noise = (1 - progress) * 1e-4 * torch.randn(64, 4096)
+        for each in self.trained if progress < 1 else ():
+            each.data[::64] += noise
+        time.sleep(1.0)
+        self.optimizer.step()
+        return 0.0
+
+    def loss(self) -> float:
+        return 0.0
+
+
+def on_one_machine(task: Task, own: Sequence[int]) -> float:
+    """The loss after as many steps as a member makes."""
+    learner = Learner(task, own)
+    for step in range(task.steps):
+        learner.step(step / task.steps)
+    return learner.loss()
+
+
+def in_rounds(task: Task, method: str, sent: float) -> float:
+    """The loss of "local" SGD or "diloco" with 4 bits a value, in as many rounds as a member's bytes pay for."""
+    learners = [Learner(task, [number]) for number in range(task.members)]
+    rounds.train(learners, task.steps, sent, INT4, outer=rounds.OUTER[method])
+    return learners[0].loss()

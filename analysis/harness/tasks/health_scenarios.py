@@ -1,0 +1,154 @@
+"""Whole runs as people start them, for health.py: swarms with non-IID data, newcomers, restarts, users' own data.
+
+Each function plays one run in a folder and returns it. Simulated ones take some seconds of one core; the others start
+real processes.
+"""
+
+import random
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+from PIL import Image, ImageDraw
+
+import gossip
+from gossip.apps.queue.store import DONE, OVER, Store
+from gossip.data.store import Dataset
+from gossip.sim.workloads import Training
+from gossip.training.trainer import Trainer
+from harness import CHECKOUT
+from harness.live.lab import GLYPHS, HERE, PATIENCE_S, Lab
+from harness.workloads import experiment_of
+
+DIGITS = CHECKOUT / "examples" / "digits.py"
+STEP_S = 0.02  # so that a run takes longer than nodes need to meet
+PARTITIONS = (
+    (4, "iid", "lan"), (2, "classes(5)", "lan"), (10, "classes(1)", "lan"), (5, "classes(2)", "home"),
+    (4, "classes(3)", "lan"), (10, "classes(3)", "home"), (6, "dirichlet(0.1)", "lan"), (8, "dirichlet(0.3)", "home"),
+)  # fmt: skip
+SHIPPED = {
+    "mnist-mlp": 300_000, "mnist-lenet": 150_000, "two-machines": 150_000, "cifar10": 60_000,
+    "cifar10-resnet20": 10_000,
+}  # fmt: skip
+FAULTY = "n2"  # the node with the fault, of four
+
+
+def swarm(nodes: int, partition: str, folder: Path, changes: dict[str, Any] | None = None, **more: Any) -> Path:
+    """more: keywords of `gossip.simulate`."""
+    changes = {"name": "swarm", "data.partition": partition, "data.shards": nodes, **(changes or {})}
+    experiment = experiment_of("mlp", changes, samples=200_000, learning_rate=0.05)
+    return gossip.simulate(experiment, nodes=nodes, folder=folder, **{"step_s": STEP_S} | more).folder
+
+
+def shipped(name: str, folder: Path) -> Path:
+    return gossip.simulate(name, {"train.samples": SHIPPED[name]}, nodes=4, step_s=STEP_S, folder=folder).folder
+
+
+def fine_tuning(folder: Path) -> Path:
+    """From a model that reads digits already."""
+    model = swarm(4, "iid", folder / "first") / "model.safetensors"
+    return swarm(4, "iid", folder / "second", {"model.init": str(model), "train.learning_rate": 0.01})
+
+
+def demo(folder: Path) -> Path:
+    with Lab(folder) as lab:
+        lab.run("demo", "--run-dir", "demo")
+    return folder / "demo"
+
+
+def restarted(folder: Path) -> Path:
+    """Stopped at its first evaluation, and started again from its folder."""
+    with Lab(folder) as lab:
+        [node] = lab.swarm(GLYPHS | {"model.preset": "lenet", "data.shards": 4, "train.samples": 300_000}, [HERE])
+        node.wait_for("evaluated", PATIENCE_S)
+        node.interrupt()
+        node.wait(PATIENCE_S)
+        lab.run("node", "--listen", "tcp://127.0.0.1:0", "--run-dir", node.run)
+    return node.run
+
+
+def own_pictures(folder: Path) -> Path:
+    """Sixty small drawings of each of three kinds, so that a model soon knows them by heart."""
+    draw = random.Random(1)
+    for kind in ("ring", "box", "line"):
+        (folder / "drawings" / kind).mkdir(parents=True)
+        for number in range(60):
+            image = Image.new("RGB", (48, 48), "white")
+            x, y, r = draw.randint(18, 30), draw.randint(18, 30), draw.randint(6, 16)
+            pen, corners = ImageDraw.Draw(image), (x - r, y - r, x + r, y + r)
+            if kind == "line":
+                pen.line(corners, "navy", 4)
+            else:
+                (pen.ellipse if kind == "ring" else pen.rectangle)(corners, outline="navy", width=4)
+            image.save(folder / "drawings" / kind / f"{number}.png")
+    return gossip.train(folder / "drawings", nodes=2, folder=folder / "pictures").folder
+
+
+def own_table(folder: Path) -> Path:
+    """A diagnosis that two of four columns say something about, never for certain."""
+    draw = random.Random(1)
+    rows = ["pressure,age,weight,pulse,diagnosis"]
+    for number in range(600):
+        sick = number % 2
+        values = draw.gauss(120 + 20 * sick, 15), draw.randint(20, 80), draw.gauss(75, 12), draw.gauss(70 + 8 * sick, 9)
+        rows.append(",".join(f"{value:.0f}" for value in values) + (",sick" if sick else ",healthy"))
+    (folder / "patients.csv").write_text("\n".join(rows) + "\n")
+    return gossip.train(folder / "patients.csv", nodes=2, folder=folder / "table").folder
+
+
+def pytorch_loop(folder: Path) -> Path:
+    """A user's own loop as a job of the queue, which reads what it prints."""
+    queue, loop = folder / "queue", (sys.executable, DIGITS, "--steps", 1500)
+    with Lab(folder) as lab, Store(queue) as store:
+        lab.run("queue", "add", "--name", "loop", "--", *loop, GOSSIP_QUEUE=str(queue))
+        while (job := store.job(1)).state not in OVER:
+            time.sleep(0.5)
+    if job.state != DONE:
+        raise SystemExit(f"{DIGITS}: {job.state}, exit status {job.status}")
+    return folder / "runs" / "loop"
+
+
+def with_faulty_node(change: Callable[[Dataset], Dataset], folder: Path) -> Path:
+    """Four nodes with IID data, one of which trains on changed samples."""
+    usual = Training._trainer
+
+    def trainer(self: Training, shard: int, order_seed: int, dataset: Dataset, *others: object) -> Trainer:
+        is_faulty = f"n{len(self._trainers)}" == FAULTY
+        return usual(self, shard, order_seed, change(dataset) if is_faulty else dataset, *others)
+
+    with patch.object(Training, "_trainer", trainer):
+        return swarm(4, "iid", folder)
+
+
+def shuffled_labels(data: Dataset) -> Dataset:
+    return replace(data, train_labels=np.random.default_rng(1).permutation(data.train_labels))
+
+
+def noise(data: Dataset) -> Dataset:
+    return replace(data, train_images=np.random.default_rng(1).integers(0, 255, data.train_images.shape, np.uint8))
+
+
+FAULTY_NODES = {
+    "one node's labels shuffled": partial(with_faulty_node, shuffled_labels),
+    "one node's samples are noise": partial(with_faulty_node, noise),
+}
+IN_OTHER_PROCESSES = (demo, restarted, own_pictures, own_table, pytorch_loop)
+HEALTHY = {
+    **{f"{n} nodes, {part}, {preset}": partial(swarm, n, part, preset=preset) for n, part, preset in PARTITIONS},
+    "nodes come, go and return": partial(swarm, 8, "classes(3)", churn_per_min=1, step_s=0.05),
+    "nodes tenfold apart in speed": partial(swarm, 6, "dirichlet(0.3)", speed_spread=10),
+    **{f"shipped {name}": partial(shipped, name) for name in SHIPPED},
+    "fine-tuning": fine_tuning,
+    "gossip demo": demo,
+    "a node stopped and started again": restarted,
+    "own pictures": own_pictures,
+    "own table": own_table,
+    **({"a PyTorch loop": pytorch_loop} if find_spec("torch") else {}),
+}

@@ -1,0 +1,36 @@
+"""The update rule with one part switched off, on the task of non_iid.py: `python analysis/run.py rule-ablation`."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from gossip.rule import Rule, State
+from harness.tasks.non_iid.built_in import swarm
+from harness.tasks.non_iid.setting import Setting, Vector
+
+
+class OldestFirst(Rule):
+    def offer(self, state: State, drift: Vector) -> Vector:
+        return np.zeros_like(drift)
+
+
+WITHOUT = {
+    "nothing": Rule(),
+    "heterogeneity": Rule(persistence_iid=1, persistence_full=2),
+    "low-rank": Rule(rank=0),
+    "momentum": Rule(momentum_decay=0),
+    "second-moments": Rule(second_moments=0),
+    "adam-rate": Rule(adam_rate=1),
+    "renormalisation": Rule(renormalisation=False),
+    "annealing": Rule(annealing=0),
+    "largest-drift": OldestFirst(),
+    "spread": Rule(share_per_spread=10_000),
+}
+
+
+def figures(seed: int, off: str, optimizer: str, split: str, delay: float) -> dict[str, float]:
+    """One run of the benchmark. delay: one way, in steps."""
+    accuracy, sent = swarm(
+        Setting("built-in", "cifar10-jpg", split, "batch", 400, seed), WITHOUT[off], optimizer, delay
+    )
+    return {"accuracy": 100 * accuracy, "MB": sent / 1e6}

@@ -1,0 +1,101 @@
+"""The built-in trainer for non_iid.py: SGD with momentum, in the simulator, on `lan` with steps of 20 ms."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest import mock
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.mixing.config import PolicyConfig
+from gossip.models.interface import hidden_weights_of, segments_of
+from gossip.rule import Rule
+from gossip.sim.conditions import PRESETS
+from gossip.sim.tuning import Tuning
+from gossip.spec.experiment import Experiment, from_table
+from gossip.training.building import model_of
+from gossip.training.optimizer import Optimizer
+from gossip.training.trainer import learning_rate_at
+from harness.simulation import mean_sent, simulate
+from harness.tasks.non_iid.setting import (
+    BATCH,
+    FILTERS,
+    GROUPS,
+    HIDDEN,
+    SPLITS,
+    STEP_S,
+    Setting,
+    Shard,
+    Vector,
+    shards_of,
+)
+from harness.workloads import dataset_of
+
+RATES = {"sgd": 0.02, "adamw": 0.001}
+
+
+def experiment_of(row: Setting, batch: int = BATCH, optimizer: str = "sgd") -> Experiment:
+    norm = {"batch": ["batchnorm"], "group": [f"groupnorm {GROUPS}"], "none": []}[row.norm]
+    layers = [f"conv {FILTERS[0]} 5x5 same stride 2", *norm, "relu", f"conv {FILTERS[1]} 3x3 same stride 2", *norm]
+    members = SPLITS[row.split]
+    train = {"batch": batch, "optimizer": optimizer, "learning_rate": RATES[optimizer] * row.rate_factor}
+    return from_table(
+        {
+            "name": "non-iid",
+            "seed": row.seed,
+            "data": {"recipe": row.data, "shards": members},
+            "model": {"layers": [*layers, "relu", f"dense {HIDDEN}", "relu", "dense classes"]},
+            "train": {"samples": row.steps * members * BATCH, **train},
+        }
+    )
+
+
+class Learner:
+    """A `Member` of harness/rivals/rounds.py."""
+
+    def __init__(self, row: Setting, number: int, shard: Shard, batch: int = BATCH) -> None:
+        experiment = experiment_of(row, batch)
+        self._shard, self._batch, self._train = shard, batch, experiment.train
+        self._data, self._model = dataset_of(row.data), model_of(experiment)
+        self._x = self._model.init(row.seed)
+        self._gradient = np.zeros_like(self._x)
+        hidden = hidden_weights_of(self._model)
+        self._optimizer = Optimizer(experiment.train, segments_of(self._model), self._x.size, hidden)
+        self._draw = np.random.default_rng([row.seed, number])
+
+    def step(self, progress: float) -> float:
+        chosen, data = self._draw.choice(self._shard, self._batch), self._data
+        self._model.loss_and_grad(self._x, data.train_images[chosen], data.train_labels[chosen], self._gradient)
+        rate = learning_rate_at(progress, self._train.learning_rate, self._train.warmup)
+        self._optimizer.step(self._x, self._gradient, rate)
+        return rate
+
+    def read(self) -> Vector:
+        return self._x
+
+    def write(self, x: Vector) -> None:
+        self._x[:] = x
+
+    def is_statistic(self) -> NDArray[np.bool_]:
+        slots = self._model.layout.values()
+        return np.concatenate([np.full(slot.end - slot.start, slot.is_statistic) for slot in slots])
+
+    def accuracy(self) -> float:
+        return self._model.evaluate(self._x, self._data.test_images, self._data.test_labels).accuracy
+
+
+def swarm(row: Setting, rule: Rule, optimizer: str = "sgd", delay: float = 0.0) -> tuple[float, float]:
+    """The mean accuracy of the nodes' final models, and the bytes that a node has sent. delay: one way, in steps."""
+    shards = shards_of(row)
+    with mock.patch.object(Experiment, "indices_of", lambda _, shard, labels: shards[shard]):  # no key names these
+        result = simulate(
+            experiment_of(row, optimizer=optimizer),
+            nodes=len(shards),
+            seed=row.seed,
+            conditions=replace(PRESETS["lan"], delay_s=PRESETS["lan"].delay_s + delay * STEP_S),
+            step_s=STEP_S,
+            together=True,
+            tuning=Tuning(policy=PolicyConfig(rule=rule)),
+        )
+    return result["accuracy_mean"], mean_sent(result)

@@ -1,0 +1,119 @@
+"""PyTorch for non_iid.py: AdamW at a constant learning rate, with a live process for each member, or simulated."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import nn
+
+from gossip.loop.member import loop_experiment
+from gossip.mixing.config import PolicyConfig
+from gossip.rule import Rule
+from gossip.sim.conditions import PRESETS
+from gossip.sim.tuning import Tuning
+from gossip.sim.user_loops import Score, UserLoop, UserLoops
+from gossip.torch.parameters import user_model
+from gossip.torch.swarm import hook_steps
+from harness.live.torch_members import live
+from harness.simulation import mean_sent, simulate
+from harness.tasks.non_iid.setting import (
+    BATCH,
+    FILTERS,
+    GROUPS,
+    HIDDEN,
+    SPLITS,
+    STEP_S,
+    Setting,
+    Shard,
+    Vector,
+    shards_of,
+)
+from harness.workloads import dataset_of
+
+RATE = 0.001
+
+
+def _inputs(images: NDArray[np.uint8]) -> torch.Tensor:
+    return torch.tensor(images).permute(0, 3, 1, 2).float().div_(64).sub_(2).contiguous()
+
+
+class Learner:
+    """A `Member` of harness/rivals/rounds.py."""
+
+    def __init__(self, row: Setting, number: int, shard: Shard, batch: int = BATCH) -> None:
+        torch.set_num_threads(1)
+        torch.manual_seed(row.seed)
+        self._data, self._shard, self._batch = dataset_of(row.data), shard, batch
+        _, height, width, channels = self._data.train_images.shape
+        norm = {"batch": nn.BatchNorm2d, "group": lambda size: nn.GroupNorm(GROUPS, size), "none": nn.Identity}[
+            row.norm
+        ]
+        self.model = nn.Sequential(
+            nn.Conv2d(channels, FILTERS[0], 5, 2, 2), norm(FILTERS[0]), nn.ReLU(),
+            nn.Conv2d(FILTERS[0], FILTERS[1], 3, 2, 1), norm(FILTERS[1]), nn.ReLU(),
+            nn.Flatten(), nn.Linear(FILTERS[1] * height * width // 16, HIDDEN), nn.ReLU(), nn.Linear(HIDDEN, 10),
+        )  # fmt: skip
+        self._rate = RATE * row.rate_factor
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=self._rate)
+        self._tensors = [*self.model.parameters(), *(each for each in self.model.buffers() if each.is_floating_point())]
+        self._draw = np.random.default_rng([row.seed, number])
+
+    def step(self, progress: float | None = None) -> float:
+        """With `progress`, the rate falls at the end of the run, as gossip's rule makes it fall in a swarm."""
+        group = self.optimizer.param_groups[0]
+        if progress is not None:
+            group["lr"] = self._rate * min(1, (1 - progress) / Rule().annealing)
+        chosen, data = self._draw.choice(self._shard, self._batch), self._data
+        self.optimizer.zero_grad()
+        labels = torch.tensor(data.train_labels[chosen].astype(np.int64))
+        nn.functional.cross_entropy(self.model(_inputs(data.train_images[chosen])), labels).backward()
+        self.optimizer.step()
+        return group["lr"]
+
+    def read(self) -> Vector:
+        return torch.cat([each.detach().flatten() for each in self._tensors]).numpy()
+
+    def write(self, x: Vector) -> None:
+        parts = torch.from_numpy(x).split([each.numel() for each in self._tensors])
+        for each, part in zip(self._tensors, parts, strict=True):
+            each.data.copy_(part.view_as(each))
+
+    def is_statistic(self) -> NDArray[np.bool_]:
+        return np.concatenate([np.full(each.numel(), not each.requires_grad) for each in self._tensors])
+
+    def accuracy(self) -> float:
+        self.model.eval()
+        with torch.no_grad():
+            said = [self.model(_inputs(part)).argmax(1) for part in np.array_split(self._data.test_images, 40)]
+        return float(np.mean(torch.cat(said).numpy() == self._data.test_labels))
+
+
+def _learner(row: Setting, number: int) -> Learner:
+    return Learner(row, number, shards_of(row)[number])
+
+
+def _simulated(row: Setting, rule: Rule) -> tuple[float, float]:
+    def loop_of(number: int) -> UserLoop:
+        learner = Learner(row, number, shards[number])
+        hook = partial(hook_steps, learner.model, learner.optimizer, announces=False)
+        model = user_model(learner.model, learner.optimizer)
+        return UserLoop(model, hook, lambda progress: learner.step(), lambda: Score(accuracy=learner.accuracy()))
+
+    shards, tuning = shards_of(row), Tuning(policy=PolicyConfig(rule=rule))
+    loops = UserLoops(loop_of, tuning.policy)
+    experiment = loop_experiment(loops.model, row.steps * len(shards), "non-iid")
+    plan = {"nodes": len(shards), "seed": row.seed, "conditions": PRESETS["lan"], "step_s": STEP_S, "tuning": tuning}
+    result = simulate(experiment, loops, together=True, **plan)
+    return result["accuracy_mean"], mean_sent(result)
+
+
+def swarm(row: Setting, rule: Rule) -> tuple[float, float]:
+    """The mean accuracy of the members' final models, and the bytes that a member has sent."""
+    if row.trainer == "torch-simulated":
+        return _simulated(row, rule)
+    members = SPLITS[row.split]
+    accuracies, sent = live(members, partial(_learner, row), Learner.accuracy, steps=row.steps * members, rule=rule)
+    return accuracies.mean(), sent.mean()

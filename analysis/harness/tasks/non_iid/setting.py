@@ -1,0 +1,48 @@
+"""The tasks of non_iid.py: who has which samples, and the network."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.data.partition import parse_partition
+from harness.workloads import dataset_of
+
+Vector = NDArray[np.float32]
+Shard = NDArray[np.int64]
+
+# Of CIFAR-10, cat (3) and dog (5), car (1) and truck (9), deer (4) and horse (7) are on different members.
+APART = ((0, 1, 3, 4), (2, 5, 9), (6, 7, 8))
+UNUSUAL = (3, 9)  # classes that only one of five members has
+SPLITS = {"apart": 3, "unusual": 5, "dirichlet-8": 8, "dirichlet-16": 16, "iid": 3}  # members
+NORMS = ("batch", "group", "none")
+FILTERS, GROUPS, HIDDEN = (8, 16), 4, 64
+BATCH = 64
+STEP_S = 0.02  # in simulated runs
+
+
+class Setting(NamedTuple):
+    """One run. steps: of each member. rate_factor: on the trainer's usual learning rate."""
+
+    trainer: str
+    data: str
+    split: str
+    norm: str
+    steps: int
+    seed: int
+    rate_factor: float = 1.0
+
+
+def shards_of(row: Setting) -> list[Shard]:
+    """The indices of each member's training samples. No sample is on two members."""
+    labels, members = dataset_of(row.data).train_labels, SPLITS[row.split]
+    if row.split == "apart":
+        return [np.flatnonzero(np.isin(labels, classes)) for classes in APART]
+    if row.split == "unusual":
+        is_unusual = np.isin(labels, UNUSUAL)
+        rest = np.random.default_rng(row.seed).permutation(np.flatnonzero(~is_unusual))
+        return [np.flatnonzero(is_unusual), *map(np.sort, np.array_split(rest, members - 1))]
+    partition = parse_partition("iid" if row.split == "iid" else "dirichlet(0.1)")
+    return [partition.shard(labels, 10, members, number, row.seed) for number in range(members)]

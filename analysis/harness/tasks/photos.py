@@ -1,0 +1,36 @@
+"""Unpacks and divides the photos of Caltech-101, for the benchmarks of pretrained backbones and of privacy."""
+
+from __future__ import annotations
+
+import os
+import random
+import shutil
+from pathlib import Path
+
+from gossip.backbones.catalog import BACKBONES
+from gossip.errors import DataError
+
+BEST, *_, FAST = BACKBONES
+
+
+def caltech(folder: Path) -> Path:
+    """Unpack Caltech-101 into the folder, and return the parent of its classes. Raises DataError without it."""
+    archive = next(Path(os.environ.get("GOSSIP_DATA", "."), "caltech101-subset").glob("*.zip"), None)
+    if archive is None:
+        raise DataError("found no photos: expected GOSSIP_DATA/caltech101-subset/*.zip, with a folder for each class")
+    shutil.unpack_archive(archive, folder / "data")
+    return next((folder / "data").rglob("*.jpg")).parents[1]
+
+
+def shuffled(data: Path, seed: int) -> list[list[Path]]:
+    """The photos of each class."""
+    rng, classes = random.Random(seed), [sorted(each.iterdir()) for each in sorted(data.iterdir()) if each.is_dir()]
+    return [rng.sample(photos, len(photos)) for photos in rng.sample(classes, len(classes))]
+
+
+def copy(classes: list[list[Path]], part: slice, folder: Path) -> Path:
+    for photos in classes:
+        (folder / photos[0].parent.name).mkdir(parents=True)
+        for photo in photos[part]:
+            shutil.copyfile(photo, folder / photo.parent.name / photo.name)
+    return folder

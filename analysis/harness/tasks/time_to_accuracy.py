@@ -1,0 +1,206 @@
+"""How long must a whole run be to end at an accuracy? Simulated runs of several lengths, for speedup.py.
+
+A run is whole when its learning rate has decayed to 0 and its last exchanges are done. Its accuracy is that of the mean
+model on all held-out samples, averaged over the seeds.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import statistics
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+
+import gossip
+from gossip.errors import DataError, GossipError, SpecError
+from gossip.sim.conditions import PRESETS, Conditions
+from gossip.sim.simulation import modelled_step_s
+from harness import ANALYSIS
+from harness.rivals import runner
+from harness.rivals.methods import method_of
+from harness.rivals.task import task_of
+from harness.simulation import mean_sent, simulate
+
+GOSSIP = "gossip"  # as the experiment says
+UNSCALED = "gossip-unscaled"  # with `train.scaling = "none"`, at one node's learning rate
+FREE = "allreduce-free"  # all-reduce whose messages take no time, on machines of equal speed
+LONGER = 1.5  # from one run of a search to the next
+SHORTEST = 1 / 16  # of the single node's samples
+RATE_STEP = 2**0.5  # between two learning rates that are tried
+RATE_STEPS_MAX = 12  # from the experiment's
+
+
+class End(NamedTuple):
+    """A run, or the mean of several. accuracy: a fraction; 0 where the run diverged. bytes_sent: by one node."""
+
+    seconds: float
+    accuracy: float
+    samples: float = 0.0
+    bytes_sent: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Swarm:
+    """method: GOSSIP, UNSCALED, FREE, or one of harness/rivals/methods.py. data: the share of the data set that it has."""
+
+    method: str
+    nodes: int
+    data: float = 1.0
+
+
+def check_method(name: str) -> None:
+    """Raises SpecError for an unknown name."""
+    if name not in (GOSSIP, UNSCALED, FREE):
+        method_of(name)
+
+
+class WholeRuns:
+    """Simulated runs of one experiment, with any method, number of nodes and share of its data."""
+
+    def __init__(
+        self,
+        spec: Path | Mapping[str, Any],
+        conditions: Conditions,
+        *,
+        step_s: float | None = None,
+        samples: int | None = None,
+        seeds: Sequence[int] = (1,),
+        keep: Path | None = None,
+    ) -> None:
+        """step_s: None for the modelled time. samples: that one node trains on, None for the experiment's.
+
+        keep: a file of finished runs, which are not repeated. Raises SpecError.
+        """
+        experiment = gossip.experiment(spec)
+        self._spec, self._conditions, self._seeds, self._keep = spec, conditions, seeds, keep
+        self._train, self._samples = experiment.train, samples or experiment.train.samples
+        parameters = sum(layer.parameters for layer in experiment.layers)
+        self._step_s = step_s or modelled_step_s(experiment, parameters)
+        lines = keep.read_text(encoding="utf-8").splitlines() if keep and keep.exists() else []
+        self._played = {key: End(*end) for key, end in map(json.loads, lines)}
+        self._rates: dict[Swarm, float] = {}
+
+    def alone(self, data: float) -> End:
+        """One node with this share of the data and of the samples, at its best learning rate."""
+        return self._end(Swarm(GOSSIP, 1, data), data)
+
+    def first_at(self, accuracy: float, swarm: Swarm) -> End | None:
+        """The shortest run that ends at `accuracy`, interpolated; None where it would have more steps than one node."""
+        length = self._first_length(swarm)
+        ends = {length: self._end(swarm, length)}
+        is_too_long = ends[length].accuracy >= accuracy
+        while (ends[length].accuracy >= accuracy) == is_too_long:
+            length *= 1 / LONGER if is_too_long else LONGER
+            if not SHORTEST <= length / swarm.data <= LONGER * swarm.nodes:
+                break
+            ends[length] = self._end(swarm, length)
+        return interpolated(accuracy, [ends[length] for length in sorted(ends)])
+
+    def rate_of(self, swarm: Swarm) -> float:
+        """Its learning rate: one node's where the swarm scales it by itself, else its own best on the first seed."""
+        if swarm not in self._rates:
+            alone = Swarm(GOSSIP, 1, swarm.data)
+            is_scaled = swarm.method == GOSSIP and self._train.scaling == "members"
+            takes_one_nodes = swarm != alone and (is_scaled or swarm.method == UNSCALED)
+            self._rates[swarm] = self.rate_of(alone) if takes_one_nodes else self._best_rate(swarm)
+        return self._rates[swarm]
+
+    def _best_rate(self, swarm: Swarm) -> float:
+        """Climbs from a guess to a rate that is better than both of its neighbours."""
+
+        def accuracy(step: int) -> float:
+            rate = self._train.learning_rate * RATE_STEP**step
+            return self.once(swarm, self._first_length(swarm), rate, self._seeds[0]).accuracy
+
+        best = round(math.log(swarm.nodes, RATE_STEP) / 2)
+        while (better := max(best, best - 1, best + 1, key=accuracy)) != best and abs(better) <= RATE_STEPS_MAX:
+            best = better
+        return float(self._train.learning_rate * RATE_STEP**best)
+
+    @staticmethod
+    def _first_length(swarm: Swarm) -> float:
+        """Where a search begins, as a multiple of the samples that one node with all data trains on."""
+        return float(swarm.data * LONGER ** int(math.log2(swarm.nodes) / 1.5))
+
+    def _end(self, swarm: Swarm, length: float) -> End:
+        ends = [self.once(swarm, length, self.rate_of(swarm), seed) for seed in self._seeds]
+        return End(*map(statistics.fmean, zip(*ends, strict=True)))
+
+    def once(self, swarm: Swarm, length: float, rate: float, seed: int) -> End:
+        """One run. length: a multiple of the single node's samples."""
+        changes = {
+            "seed": seed,
+            "data.shards": swarm.nodes,
+            "data.partition": "iid",
+            "data.sample": f"{100 * swarm.data:g}%",
+            "train.samples": max(1, round(self._samples * length)),
+            "train.learning_rate": float(f"{rate:.4g}"),
+            "train.scaling": "none" if swarm.method == UNSCALED else self._train.scaling,
+        }
+        experiment = gossip.experiment(self._spec, changes)
+        is_free = swarm.nodes == 1 or swarm.method == FREE  # such nodes have the median speed, not a drawn one
+        conditions = Conditions(delay_s=0.0, jitter_s=0.0) if is_free else self._conditions
+        key = json.dumps([swarm.method, swarm.nodes, experiment.hash.hex(), self._step_s, asdict(conditions)])
+        if key not in self._played:
+            try:
+                end = self._played[key] = self._play(swarm, experiment, conditions)
+            except (SpecError, DataError):
+                raise
+            except GossipError:  # no node finished: at this rate they all diverge
+                end = self._played[key] = End(experiment.train.samples * self._step_s, 0.0)
+            what = f"{swarm.method}, {swarm.nodes} nodes, {experiment.train.samples:,} samples, rate {rate:.3g}"
+            print(f"{what}, seed {seed}: {end.accuracy:.2%} after {end.seconds:.1f} s", file=sys.stderr)
+            if self._keep:
+                with self._keep.open("a", encoding="utf-8") as file:
+                    print(json.dumps([key, end]), file=file)
+        return self._played[key]
+
+    def _play(self, swarm: Swarm, experiment: gossip.Experiment, conditions: Conditions) -> End:
+        nodes, seed, batch = swarm.nodes, experiment.seed, experiment.train.batch_first
+        if swarm.method in (GOSSIP, UNSCALED):
+            plan = {"nodes": nodes, "seed": seed, "conditions": conditions, "step_s": self._step_s}
+            result = simulate(experiment, together=True, evaluates_nodes=False, **plan)
+            return End(result["seconds"], result["accuracy_of_mean_model"] or 0.0, result["samples"], mean_sent(result))
+        steps = max(1, round(experiment.train.samples / nodes / batch))
+        task = replace(task_of(experiment), step_s=self._step_s)
+        if swarm.method == FREE:  # the same steps as those of one node with everybody's batches
+            train = msgspec.structs.replace(task.train, batch=nodes * batch)
+            task = replace(task, train=train, shards=(np.concatenate(task.shards),))
+            found = runner.run("none", task, nodes=1, steps=steps, seed=seed, conditions=conditions)
+            return End(found.seconds, found.accuracy[0], steps * nodes * batch)
+        found = runner.run(swarm.method, task, nodes=nodes, steps=steps, seed=seed, conditions=conditions)
+        sent = statistics.fmean(found.bytes_sent)
+        return End(found.seconds, statistics.fmean(found.accuracy), steps * nodes * batch, sent)
+
+
+def figures(seed: int, method: str, nodes: int, preset: str, samples: int, rate: float) -> dict[str, float]:
+    """One run of the benchmark: LeNet on CIFAR-10, with steps of 20 ms."""
+    spec = ANALYSIS / "experiments" / "lenet-cifar10.toml"
+    end = WholeRuns(spec, PRESETS[preset], step_s=0.02, samples=samples).once(Swarm(method, nodes), 1.0, rate, seed)
+    return {"accuracy": 100 * end.accuracy, "seconds": end.seconds, "MB": end.bytes_sent / 1e6}
+
+
+def interpolated(accuracy: float, ends: Sequence[End]) -> End | None:
+    """The run that would end at `accuracy`, which grows with the logarithm of its time, samples and bytes.
+
+    ends: the shortest first. Where that one is good enough, it is returned; None where no run is.
+    """
+    low = None
+    for high in ends:
+        if high.accuracy >= accuracy:
+            if low is None:
+                return high
+            share = (accuracy - low.accuracy) / (high.accuracy - low.accuracy)
+            return End(*(a ** (1 - share) * b**share for a, b in zip(low, high, strict=True)))._replace(
+                accuracy=accuracy
+            )
+        if high.accuracy > (low.accuracy if low else 0.0):
+            low = high
+    return None

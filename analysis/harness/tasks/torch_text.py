@@ -1,0 +1,76 @@
+"""What the PyTorch benchmarks share: tasks, a member that trains on one, and how it joins a swarm or a rival method."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from harness import CHECKOUT
+
+sys.path.append(str(CHECKOUT / "examples"))
+from text import LENGTH, LETTERS, Writer
+
+Samples = tuple[Tensor, Tensor]  # inputs and labels
+
+
+class Task(NamedTuple):
+    model: Callable[[], nn.Module]
+    shards: Sequence[Samples]  # one for each member
+    held_out: Samples
+    batch: int
+
+
+def letters_of(text: str) -> tuple[Tensor, Tensor]:
+    """The codes of nine tenths of a text, and of the held-out rest."""
+    codes = torch.tensor([min(ord(letter), LETTERS - 1) for letter in text])
+    return codes.tensor_split([int(0.9 * len(codes))])
+
+
+def text_task(shards: Sequence[Tensor], held_out: Sequence[Tensor], pieces: int, **shape: int) -> Task:
+    """A transformer predicts the next letter. pieces: drawn from each held-out text. shape: `width` and `layers`."""
+    fixed = torch.Generator().manual_seed(7)
+    own, tests = ([codes[:-1].unfold(0, LENGTH + 1, 1) for codes in texts] for texts in (shards, held_out))
+    test = torch.cat([each[torch.randint(len(each), (pieces,), generator=fixed)] for each in tests])
+    *train, test = [(each[:, :-1], each[:, 1:]) for each in (*own, test)]
+    return Task(partial(Writer, **shape), train, test, batch=8)
+
+
+def one_text(path: Path, split: str, members: int) -> Task:
+    """With a million parameters. split: "mixed" gives each member the whole text, "parts" a part of it."""
+    train, held_out = letters_of(path.read_text(encoding="utf-8"))
+    shards = train.tensor_split(members) if split == "parts" else [train] * members
+    return text_task(shards, [held_out], 64, width=144, layers=4)
+
+
+class Member:
+    """A model and its AdamW, on one thread. Members with the same seed begin with the same model."""
+
+    def __init__(self, task: Task, shards: Sequence[int], rate: float, seed: int = 1, beta2: float = 0.999) -> None:
+        """shards: each step takes a batch of each of these. With all of them, that is a step of all-reduce."""
+        torch.set_num_threads(1)
+        torch.manual_seed(seed)
+        self.task, self.model = task, task.model()
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=rate, betas=(0.9, beta2))
+        self._shards = [(*task.shards[n], torch.Generator().manual_seed(100 * seed + n)) for n in shards]
+
+    def step(self) -> None:
+        self.optimizer.zero_grad()
+        for inputs, labels, draw in self._shards:
+            chosen = torch.randint(len(labels), (self.task.batch,), generator=draw)
+            loss = nn.functional.cross_entropy(self.model(inputs[chosen]).movedim(-1, 1), labels[chosen])
+            (loss / len(self._shards)).backward()
+        self.optimizer.step()
+
+    @torch.no_grad()
+    def loss(self) -> float:
+        """On the held-out samples."""
+        inputs, labels = self.task.held_out
+        logits = self.model.eval()(inputs).movedim(-1, 1)
+        self.model.train()
+        return float(nn.functional.cross_entropy(logits, labels))
