@@ -18,6 +18,7 @@ import random
 import sys
 from collections.abc import Sequence
 from concurrent.futures import as_completed
+from functools import partial
 from pathlib import Path
 
 from harness.cli import Argument, ArgumentParser, Option, line_of, main_of, pool, progress
@@ -35,12 +36,13 @@ def measure(
     """Replace the rows of these cases, and delete those of cases that the table no longer has."""
     progress(f"{benchmark.name}: {len(cases)} of {len(benchmark.cases())} cases to measure")
     live, left = [case for case in cases if benchmark.kind_of(case) == "live"], len(cases)
-    anew = benchmark.measure_at_kept_rate if keep_rates else benchmark.measure
-    rows_of = benchmark.confirm if confirm else anew
+    measure_case = benchmark.measure_at_kept_rate if keep_rates else benchmark.measure
+    if confirm:
+        measure_case = partial(benchmark.confirm, keep_rate=keep_rates)
     for group, size in (([case for case in cases if case not in live], processes), (live, 1)):
         workers = pool(size)
         try:
-            for future in as_completed([workers.submit(rows_of, case) for case in group]):
+            for future in as_completed([workers.submit(measure_case, case) for case in group]):
                 *_, last = new = future.result()
                 others = [case for case in benchmark.cases() if case != last.case]
                 rows.write(benchmark.name, [row for row in rows.read(benchmark.name) if row.case in others] + new)

@@ -112,6 +112,19 @@ def test_keep_rates_measures_only_the_reported_seeds(toy: Benchmark) -> None:
     assert runs == [(41, 8), (42, 8), (43, 8)] and len(rows.read("toy")) == len(before)
 
 
+def test_confirm_with_keep_rates_remeasures_a_changed_cell_without_tuning(toy: Benchmark) -> None:
+    calls = []
+
+    def figures(seed: int, rate: float, best: float) -> dict[str, float]:
+        calls.append((seed, rate))
+        return {"accuracy": 0.0}
+
+    sys.modules["toy"].figures = figures
+    run.measure(toy, [{"best": 8, "rate": 1}], confirm=True, keep_rates=True)
+    assert set(calls) == {(41, 8), (42, 8), (43, 8)}
+    assert documents.values(toy, "high", "all") == [0.0, 0.0, 0.0]
+
+
 def test_a_missing_seed_is_measured_again(toy: Benchmark) -> None:
     whole = rows.read("toy")
     rows.write("toy", [row for row in whole if (row.seed, row.case["best"]) != (42, 8)])

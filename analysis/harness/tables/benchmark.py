@@ -122,7 +122,7 @@ class Benchmark:
         tuning = [row for row in kept if row not in reported]
         return [*tuning, *(self.run(case, seed, reported[0].tuned) for seed in self.seeds)]
 
-    def confirm(self, case: Case) -> list[Row]:
+    def confirm(self, case: Case, keep_rate: bool = False) -> list[Row]:
         """Like `measure`, but a simulated case keeps its rows if its first seed gives exactly the same figures."""
         kept = [row for row in rows.read(self.name) if row.case == case]
         reported = self.runs_of(case, kept)
@@ -131,4 +131,4 @@ class Benchmark:
             again = self.run(case, first.seed, first.tuned)
             if again.figures == first.figures:
                 return [replace(row, code=again.code, confirmed=again.commit) for row in kept]
-        return self.measure(case)
+        return self.measure_at_kept_rate(case) if keep_rate else self.measure(case)
