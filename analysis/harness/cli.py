@@ -1,4 +1,4 @@
-"""What all scripts share: their command line, errors in one line, a pool of workers, and printed results."""
+"""Helpers that all scripts share: option parsing, error reporting, a process pool, and printing of results."""
 
 from __future__ import annotations
 
@@ -19,7 +19,13 @@ HELP = {"json": "print the results as JSON", "data_dir": "the folder with the da
 
 
 class Option:
-    """An option with more than a default. more: keywords of `add_argument`, such as `choices` or `type`."""
+    """Describes a command-line option that needs more than a default value.
+
+    Args:
+        default: The default value, which also determines the option's type.
+        text: The help text.
+        **kwargs: Further keyword arguments of `add_argument`, such as `choices` or `type`.
+    """
 
     prefix = "--"
 
@@ -34,12 +40,12 @@ class Argument(Option):
 
 
 def some_of(choices: Iterable[Any], text: str = "") -> Option:
-    """An option that takes several of the choices, and by default all."""
+    """Return an option that accepts any subset of `choices`, and defaults to all of them."""
     return Option(list(choices), text, choices=list(choices))
 
 
 class ArgumentParser(argparse.ArgumentParser):
-    """Makes an option of each keyword, whose default gives its type.
+    """An argument parser that turns each keyword argument into an option, with the type of its default value.
 
     `step_s=0.02` is `--step-s FLOAT`, `seeds=[1, 2]` is `--seeds INT ...`, and `json=False` is a flag.
     """
@@ -77,7 +83,10 @@ def main_of(command: Callable[[], object]) -> None:
 
 
 def pool(workers: int = 0) -> ProcessPoolExecutor:
-    """So many processes, or one for each core. Kernels are compiled first, since each process would do that itself."""
+    """Return a pool of `workers` processes, or of one process per core if `workers` is 0.
+
+    The Numba kernels are compiled first, so that the workers do not each compile them.
+    """
     from gossip.training.warmup import warm_up
 
     warm_up()
@@ -85,16 +94,20 @@ def pool(workers: int = 0) -> ProcessPoolExecutor:
 
 
 def progress(*words: object) -> None:
+    """Print a progress message to standard error."""
     print(*words, file=sys.stderr, flush=True)
 
 
 def line_of(row: Mapping[str, Any]) -> str:
-    """A row's names and values, with four significant digits."""
+    """Format a row's names and values as one line, with four significant digits."""
     return ", ".join(f"{name} {float(f'{v:.4g}') if isinstance(v, float) else v}" for name, v in row.items())
 
 
 def print_rows(rows: Iterable[Mapping[str, Any]], as_json: bool) -> list[Mapping[str, Any]]:
-    """Print each row as it comes, and return all. They go to standard error where JSON is to follow."""
+    """Print each row as soon as it is computed, and return all rows.
+
+    With `as_json`, the rows go to standard error, which leaves standard output free for the caller's JSON.
+    """
     found = []
     for row in rows:
         found.append(row)
@@ -103,19 +116,26 @@ def print_rows(rows: Iterable[Mapping[str, Any]], as_json: bool) -> list[Mapping
 
 
 def report(rows: Iterable[Mapping[str, Any]], as_json: bool = False, key: str | None = "rows", **more: Any) -> None:
-    """Print each row as it comes, and with `as_json` then `{key: [...], **more}`; without a key, the plain list."""
+    """Print each row as soon as it is computed, and optionally all rows as JSON at the end.
+
+    Args:
+        rows: The results.
+        as_json: Whether to print JSON to standard output. The text rows then go to standard error.
+        key: The JSON key of the list of rows. With None, the bare list is printed.
+        **extra_fields: Further entries of the JSON object.
+    """
     found = print_rows(rows, as_json)
     if as_json:
         print(strict_json({key: found, **more} if key else found))
 
 
 def show(result: Mapping[str, Any], as_json: bool, rows: Iterable[Mapping[str, Any]] = ()) -> None:
-    """Print a finished result as JSON, or as text: these rows of it, or else all of it in one line."""
+    """Print a result as JSON or as text. The text lists `rows` if there are any, and otherwise `result` itself."""
     print(strict_json(result) if as_json else "\n".join(map(line_of, rows or [result])))
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """Aligned text: the first column to the left, all others to the right."""
+    """Format a plain-text table. The first column is left-aligned, and the others are right-aligned."""
     lines = [list(columns), *([str(cell) for cell in row] for row in rows)]
     widths = [max(map(len, cells)) for cells in zip(*lines, strict=True)]
     lines.insert(1, ["-" * width for width in widths])
@@ -125,4 +145,5 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
 
 
 def markdown(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Format a Markdown table."""
     return "\n".join(f"| {' | '.join(line)} |" for line in [columns, ["---"] * len(columns), *rows])

@@ -1,4 +1,4 @@
-"""Reads the folders of finished runs, and draws pictures. Only pictures need matplotlib."""
+"""Reads the folders of finished training runs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from harness.cli import Argument
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A run that has ended. spec: the values of its experiment file. result: what `--json` printed."""
+    """A finished run. `spec` holds the values of its experiment file, and `result` the summary that `--json` prints."""
 
     name: str
     folder: Path
@@ -28,30 +28,39 @@ class Run:
 
     @property
     def moments(self) -> list[Moment]:
+        """The learning curve: accuracy, samples, seconds and bytes after each round of evaluations."""
         return moments_of(self.events)
 
     @property
     def outcomes(self) -> list[Event]:
-        """The `finished` event of each node; the last one of a node that was started again."""
+        """The latest `finished` event of each node. A restarted node has written several."""
         return list({event["node"]: event for event in self.events if event["event"] == "finished"}.values())
 
 
 def read_run(path: str | Path, name: str = "") -> Run:
-    """A run by its folder, or by its name under runs/. Raises GossipError where there is none, or no result yet."""
+    """Load a finished run.
+
+    Args:
+        path: The run's folder, or its name under runs/.
+        name: The name to show. By default it is derived from the folder.
+
+    Raises:
+        GossipError: If there is no such run, or it has no result yet.
+    """
     folder = RunFolder.open(path)
     result = folder.notes().get("result")
     if not isinstance(result, dict):
-        raise GossipError(f"{folder.path}: this run has no result: it goes on, or was cut short")
+        raise GossipError(f"{folder.path}: this run has no result: it is still running, or was interrupted")
     spec = parse_toml(decode((folder.path / "spec.toml").read_bytes()))
     events = list(read_events(folder.events))
     if "nodes" not in result:
         result = _as_of_a_swarm(result, events)
-    own = folder.path.resolve().name  # of a launcher's node: n0, say
+    own = folder.path.resolve().name  # such as "n0", for one node's subfolder of a run
     return Run(name or (own if own == folder.name else f"{folder.name}/{own}"), folder.path, spec, result, events)
 
 
 def read_runs(paths: Sequence[str]) -> list[Run]:
-    """Several runs. Those that would have the same name are named by their paths. Raises as `read_run` does."""
+    """Load several runs with `read_run`. Runs whose names collide are named by their paths."""
     runs = [read_run(path) for path in paths]
     names = [run.name for run in runs]
     return [
@@ -60,7 +69,7 @@ def read_runs(paths: Sequence[str]) -> list[Run]:
 
 
 def _as_of_a_swarm(result: dict[str, Any], events: Iterable[Event]) -> dict[str, Any]:
-    """The result of `gossip node`, which knows one node only, with the keys that a swarm's result has."""
+    """Convert the single-node result of `gossip node` to the format of a whole swarm's result."""
     accuracy = accuracy_of(result)
     moments = moments_of(events)
     whole = {"accuracy_min": accuracy, "accuracy_mean": accuracy, "accuracy_of_mean_model": None}

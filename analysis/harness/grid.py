@@ -1,4 +1,4 @@
-"""Runs a measurement for each combination of its settings, and gives it a temporary folder."""
+"""Runs a measurement for each combination of its settings, and provides temporary folders for such runs."""
 
 import itertools
 import os
@@ -14,9 +14,15 @@ Row = dict[str, Any]
 
 
 def grid(measure: Callable[..., Row], seeds: Sequence[int] | None = None, **axes: Iterable[Any]) -> Iterator[Row]:
-    """A row for each combination of the axes' values, which `measure` gets as keywords, with the figures it returns.
+    """Call `measure` for each combination of settings, and yield a row with the settings and the metrics.
 
-    With `seeds` it also gets each of them as `seed`, and the row has the figures' means.
+    Args:
+        measure: Takes one keyword argument per axis, and returns a dict of metrics.
+        seeds: If given, `measure` is called once per seed with the keyword `seed`, and the metrics are averaged.
+        **axes: The values to try for each keyword argument.
+
+    Raises:
+        SystemExit: If `seeds` is empty.
     """
     if seeds is not None and not seeds:
         raise SystemExit("--seeds: expected at least one")
@@ -31,6 +37,6 @@ def grid(measure: Callable[..., Row], seeds: Sequence[int] | None = None, **axes
 
 @contextmanager
 def scratch(*, as_cache: bool = False) -> Iterator[Path]:
-    """A temporary folder. as_cache: data that gossip prepares meanwhile goes there, not into the user's cache."""
+    """Yield a temporary folder. With `as_cache`, gossip uses it in place of the user's data cache."""
     with tempfile.TemporaryDirectory() as folder, patch.dict(os.environ, {"GOSSIP_CACHE": folder} if as_cache else {}):
         yield Path(folder)

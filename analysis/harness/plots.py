@@ -15,9 +15,13 @@ if TYPE_CHECKING:
 
 
 def sheet(columns: int = 1, rows: int = 1, *, width: float = 9.0, height: float = 3.4) -> tuple[Figure, list[Axes]]:
-    """An empty picture of width x height inches, and its panels row by row. "C0", "C1" ... are its colours.
+    """Create an empty figure of `width` x `height` inches in gossip's plot style.
 
-    Raises MissingExtraError where matplotlib is not installed.
+    Returns:
+        The figure, and its axes row by row.
+
+    Raises:
+        MissingExtraError: If matplotlib is not installed.
     """
     try:
         from matplotlib import style
@@ -32,17 +36,17 @@ def sheet(columns: int = 1, rows: int = 1, *, width: float = 9.0, height: float 
 
 
 def picture_file(text: str) -> Path:
-    """The value of --out: a file name that says which kind of picture. Raises ArgumentTypeError."""
+    """Parse the value of --out. Raises ArgumentTypeError unless it names a PNG, SVG or PDF file."""
     if Path(text).suffix not in (".png", ".svg", ".pdf"):
         raise ArgumentTypeError(f"{text!r}: expected the name of a .png, .svg or .pdf")
     return Path(text)
 
 
 def save(figure: Figure, path: Path) -> None:
-    """As PNG, SVG or PDF, by the file's name."""
+    """Save the figure in the format that the file's suffix names, and print the path."""
     path.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(path, dpi=150)
     print(path)
 
 
-OUT = Option(text="draw it: a .png, .svg or .pdf", type=picture_file)
+OUT = Option(text="save a plot to this .png, .svg or .pdf file", type=picture_file)

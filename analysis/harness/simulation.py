@@ -17,18 +17,24 @@ from gossip.ui.listener import SimulationListener
 
 @contextmanager
 def simulation_of(experiment: Experiment, loops: UserLoops | None = None, **plan: Any) -> Iterator[Simulation]:
-    """One that has not run yet. Its files last as long as the block. plan: fields of `Plan`."""
+    """Yield a simulation that has not run yet. Its files are deleted at the end of the `with` block.
+
+    Args:
+        experiment: The experiment to simulate.
+        loops: User-defined training loops, or None for the built-in trainer.
+        **plan: Fields of `Plan`, such as `nodes` and `seed`.
+    """
     with TemporaryDirectory() as folder:
         console = SimulationListener(experiment.name, None)
         yield Simulation(experiment, Plan(**plan), run_dir=Path(folder), console=console, loops=loops)
 
 
 def simulate(experiment: Experiment, loops: UserLoops | None = None, **plan: Any) -> dict[str, Any]:
-    """The result, as `gossip simulate --json` prints it."""
+    """Run a simulation, and return the result that `gossip simulate --json` would print."""
     with simulation_of(experiment, loops, **plan) as simulation:
         return simulation.run()
 
 
 def mean_sent(result: dict[str, Any]) -> float:
-    """The bytes that a node has sent."""
+    """Return the mean number of bytes that a node sent in a simulation."""
     return statistics.fmean(node.get("bytes_sent", 0) for node in result["nodes"])

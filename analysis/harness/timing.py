@@ -6,11 +6,11 @@ import time
 from collections.abc import Callable
 
 Step = Callable[[], object]
-TURN_S = 0.05
+TURN_S = 0.05  # how long one function runs before the other takes over
 
 
 def seconds_of(step: Step, count: int, threads: int) -> float:
-    """Seconds per step, over `count` steps."""
+    """Call `step` `count` times, and return the seconds per call: CPU time for one thread, wall time for several."""
     clock = time.thread_time if threads == 1 else time.perf_counter
     began = clock()
     for _ in range(count):
@@ -19,7 +19,10 @@ def seconds_of(step: Step, count: int, threads: int) -> float:
 
 
 def paired(first: Step, second: Step, threads: int, rounds: int) -> list[tuple[float, float]]:
-    """Seconds per step of both, round by round. Each turn begins with an untimed step that warms the caches."""
+    """Time two functions in alternating turns, and return their seconds per call for each round.
+
+    Each turn begins with an untimed call that warms the caches.
+    """
     counts = []
     for step in (first, second):
         step()

@@ -1,4 +1,4 @@
-"""The time and the memory that a benchmark's work takes."""
+"""Measures the time and the memory that a benchmark takes."""
 
 import sys
 import time
@@ -9,7 +9,7 @@ import numpy as np
 
 
 def repeat(work: Callable[[], object], seconds: float, clock: Callable[[], float] = time.perf_counter) -> np.ndarray:
-    """Call `work` again and again for so long. Returns the seconds of each call, by that clock."""
+    """Call `work` repeatedly for `seconds`, and return the duration of each call as measured by `clock`."""
     until, ends = time.monotonic() + seconds, [clock()]
     while time.monotonic() < until:
         work()
@@ -18,8 +18,8 @@ def repeat(work: Callable[[], object], seconds: float, clock: Callable[[], float
 
 
 def peak_mb() -> float:
-    """The largest resident memory of this process so far."""
-    if sys.platform == "linux":  # where ru_maxrss begins at the parent's peak
+    """Return the largest resident memory of this process so far."""
+    if sys.platform == "linux":  # on Linux, ru_maxrss inherits the parent process's peak
         return int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0]) * 1024 / 1e6
     import resource  # not on Windows
 

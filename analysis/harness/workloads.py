@@ -18,18 +18,22 @@ from gossip.spec import Experiment, from_table
 from gossip.training.building import all_of_the_sample, lone_trainer, model_of
 from gossip.training.trainer import Trainer
 
-MNIST_STD = 0.30811  # measured; the recipe has 1
+MNIST_STD = 0.30811  # the pixels' measured standard deviation; the built-in recipe assumes 1
 RANDOM_SAMPLES = 1_024
-TABLE_LAYERS = ["dense 64", "relu", "dense 64", "relu", "dense classes"]  # as suggested for tables
+TABLE_LAYERS = ["dense 64", "relu", "dense 64", "relu", "dense classes"]  # gossip's default for tabular data
 UNDEFENDED = PolicyConfig(trust=TrustConfig(enabled=False))
 
 
 def experiment_of(
     model: str | Sequence[str] = "mlp", changes: Mapping[str, Any] | None = None, seed: int = 1, **train: Any
 ) -> Experiment:
-    """A preset or a list of layers, on MNIST unless the preset is for CIFAR-10.
+    """Build an experiment on MNIST, or on CIFAR-10 if the model preset is meant for that.
 
-    changes: other values, by dotted key. train: the keys of [train].
+    Args:
+        model: The name of a model preset, or a list of layers.
+        changes: Overrides by dotted key, such as "data.shards".
+        seed: The experiment's seed.
+        **train: Values for the experiment's [train] section.
     """
     is_preset = isinstance(model, str)
     recipe = "cifar10-jpg" if is_preset and model.startswith(("cifar", "resnet")) else "mnist"
@@ -38,30 +42,31 @@ def experiment_of(
 
 
 def standardised(mnist: Experiment) -> Experiment:
-    """The same experiment with inputs of variance 1."""
+    """Return the same experiment with inputs of variance 1."""
     return replace(mnist, recipe=replace(mnist.recipe, std=(MNIST_STD,)))
 
 
 @cache
 def dataset_of(recipe: str) -> Dataset:
-    """A data set that gossip has a recipe for. All callers share its arrays."""
+    """Load a built-in data set by the name of its recipe. All callers share the returned arrays."""
     return load_dataset(find_recipe(recipe))
 
 
 def trainer_of(experiment: Experiment, dataset: Dataset | None = None) -> Trainer:
-    """One trainer with all shards. Denormals are flushed on this thread from now on, as on a node's."""
+    """Build one trainer that has all shards, and flush denormals on this thread as a real node does."""
     flush_denormals()
     dataset = dataset or dataset_of(experiment.data.recipe)
     return lone_trainer(experiment, dataset, all_of_the_sample(experiment, dataset))
 
 
 def shard_trainer(experiment: Experiment, dataset: Dataset, shard: int, order_seed: int) -> Trainer:
+    """Build the trainer of one shard. `order_seed` determines the order of its samples."""
     indices = experiment.indices_of(shard, dataset.train_labels)
     return Trainer(experiment.train, experiment.seed, model_of(experiment), dataset, indices, order_seed=order_seed)
 
 
 def random_trainer(preset: str, batch: int = 32, freeze: Sequence[str] = ()) -> Trainer:
-    """A trainer on random images, for timing. It needs no data files."""
+    """Return a trainer on random images, for timing. It needs no data files."""
     changes = {"model.freeze": list(freeze)}
     experiment = experiment_of(preset, changes, batch=batch, learning_rate=1e-3, weight_decay=1e-4, warmup=0.0)
     rng = np.random.default_rng(1)
@@ -71,7 +76,7 @@ def random_trainer(preset: str, batch: int = 32, freeze: Sequence[str] = ()) -> 
 
 
 def plain_replica(trainer: Trainer, seed: int, with_momentum: bool = False) -> Replica:
-    """A second replica of a trainer's model, for measuring the averaging of blocks alone.
+    """Return a second replica of a trainer's model, for measuring the averaging of blocks alone.
 
     It has no projections and no defence, and its exchanges do not change the trainer's learning rate.
     """
@@ -80,7 +85,10 @@ def plain_replica(trainer: Trainer, seed: int, with_momentum: bool = False) -> R
 
 
 def random_replicas(parameters: int) -> tuple[Replica, Replica]:
-    """Undefended replicas of a layer's weights, and of a peer's after some steps. The difference has heavy tails."""
+    """Return two replicas with random weights, and without the defence against bad peers.
+
+    They differ by small, heavy-tailed noise, like the models of two peers after a few steps.
+    """
     rng = np.random.default_rng(1)
     x = 0.05 * rng.standard_normal(-(-parameters // BLOCK) * BLOCK, np.float32)
     y = x + (1e-3 * rng.standard_t(6, x.size)).astype(np.float32)
@@ -88,7 +96,7 @@ def random_replicas(parameters: int) -> tuple[Replica, Replica]:
 
 
 def train_alone(trainer: Trainer, samples: int) -> None:
-    """Go through the whole learning-rate schedule in so many samples."""
+    """Train on `samples` samples, over which the learning rate follows its whole schedule."""
     while trainer.samples < samples:
         trainer.progress = trainer.samples / samples
         trainer.step()

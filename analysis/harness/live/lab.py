@@ -1,6 +1,6 @@
 """Starts and watches the processes of a live benchmark, on loopback or in network namespaces.
 
-A process is the system tests' `GossipProcess`, which reads a node's events and waits for them.
+Each process is wrapped in a `GossipProcess`, which reads a node's events and waits for them.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from gossip.errors import GossipError, NetworkError
 from gossip.observe import Event
 from harness import ANALYSIS, CHECKOUT
 
-PATIENCE_S = 600.0  # for anything that should happen: a node may have to compile its kernels first
+PATIENCE_S = 600.0  # generous, because a node may have to compile its kernels first
 SYSTEM_TESTS = CHECKOUT / "tests/system"
-PACED = (sys.executable, str(SYSTEM_TESTS / "paced.py"))  # before `gossip node`: steps of 10 ms at little work
-BUSY = (sys.executable, "-c", "while True: pass")  # takes a core
+PACED = (sys.executable, str(SYSTEM_TESTS / "paced.py"))  # command prefix: steps take 10 ms, but little CPU
+BUSY = (sys.executable, "-c", "while True: pass")  # a command that keeps one core busy
 SHAKESPEARE = Path(os.environ.get("GOSSIP_DATA", "."), "text", "tinyshakespeare.txt").absolute()
 DIGITS = {"data.recipe": "mnist", "model.preset": "mlp", "train.samples": ENDLESS, "train.learning_rate": 0.05}
 GLYPHS = DIGITS | {"data.recipe": "glyphs", "train.learning_rate": 0.03}
@@ -38,7 +38,7 @@ STEADY = GLYPHS | {"train.learning_rate": 0.01, "train.warmup": 0.0}  # models d
 
 
 class Loopback(NamedTuple):
-    """This machine, in place of a namespace. prefix: words before each command."""
+    """The local machine, as an alternative to a network namespace. `prefix` is prepended to each command."""
 
     prefix: tuple[str, ...] = ()
     name: str = "lo"
@@ -50,7 +50,7 @@ Place = Loopback | Machine | Host
 
 
 class Lab(contextlib.ExitStack):
-    """A folder, temporary unless given, and the processes that run in it. Leaving the `with` block kills them."""
+    """Runs processes in a shared folder, temporary by default, and kills them at the end of the `with` block."""
 
     def __init__(self, folder: Path | None = None) -> None:
         super().__init__()
@@ -60,7 +60,15 @@ class Lab(contextlib.ExitStack):
             signal.signal(number, _exit_once)
 
     def start(self, name: str, *words: Any, host: Place = HERE, via: Sequence[str] = (), **more: Any) -> GossipProcess:
-        """`gossip WORDS`, apart from the user's own settings. via: a wrapper. more: `program`, or variables."""
+        """Start a `gossip` command that is isolated from the user's configuration, and return its process.
+
+        Args:
+            name: The name of the process and of its output files.
+            *args: The command-line arguments.
+            host: The machine or network namespace to run on.
+            via: A wrapper command to prepend, such as `nice`.
+            **kwargs: Environment variables, or `program` to run something other than `gossip`.
+        """
         home = self.folder / f"{name}-home"
         home.mkdir(parents=True, exist_ok=True)
         more |= {f"XDG_{each}": str(home) for each in ("STATE_HOME", "CONFIG_HOME", "RUNTIME_DIR")}
@@ -74,30 +82,38 @@ class Lab(contextlib.ExitStack):
         return process
 
     def call(self, name: str, function: Callable[..., Any], *arguments: Any, host: Place = HERE) -> GossipProcess:
-        """Call a script's function in a new process, whose `result` is its value. All values travel as JSON."""
+        """Call a module-level function in a new process. Arguments and the process's `result` are passed as JSON."""
         return self.start(name, host=host, program=calling(function, *arguments))
 
     def run(self, *words: Any, **more: Any) -> None:
-        """`gossip WORDS`, to its end. more: as for `start`. Raises GossipError if it fails."""
+        """Run a `gossip` command to completion, with the options of `start`. Raises GossipError if it fails."""
         process = self.start(words[0], *words, **more)
         if process.wait(PATIENCE_S):
             raise GossipError(process.story())
 
     def spec(self, keys: Mapping[str, Any]) -> Path:
-        """Write the experiment with these keys, such as "train.samples"."""
+        """Write an experiment file from dotted keys, such as "train.samples", and return its path."""
         keys, path = {"name": "live", "seed": 1, "train.batch": 32, **keys}, self.folder / "spec.toml"
         path.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items()), encoding="utf-8")
         return path
 
     def node(self, number: int, *words: Any, host: Place = HERE, **more: Any) -> GossipProcess:
-        """The node of this shard, in the folder nNUMBER. words: begin with an experiment's file, or with --join."""
+        """Start the node that trains on shard `number`. `args` begin with an experiment file or with --join."""
         own = ("--run-dir", f"n{number}", "--name", f"n{number}", "--shard", number, "--listen", f"tcp://{host.ip}:0")
         return self.start(f"n{number}", "node", *words, *own, host=host, **more)
 
     def swarm(
         self, keys: Mapping[str, Any], hosts: Sequence[Place], *words: str, together: bool = False, **more: Any
     ) -> list[GossipProcess]:
-        """A node on each host, once all train. together: the swarm is paused until all have joined."""
+        """Start one node on each host, and return them once all are training.
+
+        Args:
+            keys: The experiment, by dotted keys.
+            hosts: The machines to run on. The node on the first one founds the swarm.
+            *args: Further command-line arguments for every node.
+            together: Whether to keep the swarm paused until all nodes have joined.
+            **kwargs: Passed to `start`.
+        """
         if together:
             self.call("pause", _pause_at_once, "n0", host=hosts[0])
         nodes = [self.node(0, self.spec({"data.shards": len(hosts), **keys}), *words, host=hosts[0], **more)]
@@ -112,7 +128,7 @@ class Lab(contextlib.ExitStack):
         return nodes
 
     def serve(self, host: Place = HERE) -> str:
-        """Serve the folder `public` as a directory. Returns its address."""
+        """Start `gossip directory`, which lists the runs in the folder `public`, and return its URL."""
         (self.folder / "public").mkdir(parents=True, exist_ok=True)
         with socket.create_server(("127.0.0.1", 0)) as free:
             port = free.getsockname()[1]
@@ -121,20 +137,20 @@ class Lab(contextlib.ExitStack):
         return f"http://{host.ip}:{port}/"
 
     def publish(self, keys: Mapping[str, Any], host: Place = HERE) -> str:
-        """Start a run with one paced node, and publish it. Returns the directory's address."""
+        """Start a run with one slowed-down node, publish it in a directory, and return the directory's URL."""
         address = self.serve(host)
         self.swarm(keys, [host], via=PACED)
         self.run("publish", "n0", "--title", "Digits", "--into", address, host=host)
         return address
 
     def meeting_point(self, *words: str, host: Place = HERE) -> tuple[GossipProcess, int]:
-        """`gossip meet` and its port, once it listens."""
+        """Start the rendezvous server `gossip meet`, and return its process and port once it listens."""
         point = self.start("meet", "meet", "--port", 0, *words, host=host)
         return point, int(re.findall(r"port (\d+)", point.wait_for_text("", PATIENCE_S))[0])
 
 
 def calling(function: Callable[..., Any], *arguments: Any) -> tuple[str, ...]:
-    """The command that calls a script's function, and prints its value as JSON."""
+    """Return a command line that calls a module-level function, and prints the return value as JSON."""
     file = Path(inspect.getfile(function)).resolve()
     if function.__module__.startswith("harness."):
         folder, module = ANALYSIS, function.__module__
@@ -146,42 +162,42 @@ def calling(function: Callable[..., Any], *arguments: Any) -> tuple[str, ...]:
 
 
 def printed(process: GossipProcess) -> list[Event]:
-    """The JSON objects that it has printed so far, one on each line."""
+    """Return the JSON objects that the process has printed so far, one per line."""
     return [json.loads(line) for line in process.out.read_text("utf-8").split("\n")[:-1] if line.startswith("{")]
 
 
 def since(node: GossipProcess, name: str, unix_s: float) -> list[Event]:
-    """The node's events of this name from that time on."""
+    """Return the node's events called `name` from the time `unix_s` on."""
     return [event for event in node.all(name) if event["t"] >= unix_s]
 
 
 def growth(statuses: Sequence[Event], counter: str) -> float:
-    """Of a counter per second, from the first status to the last."""
+    """Return a counter's increase per second between the first and the last status event."""
     return (statuses[-1][counter] - statuses[0][counter]) / (statuses[-1]["t"] - statuses[0]["t"])
 
 
 def thread_cpu_s(pid: int) -> dict[int, float]:
-    """The CPU time so far of each thread of a process, by its id. Needs Linux."""
+    """Return the CPU seconds of each thread of a process, by thread id. Needs Linux."""
     files = Path(f"/proc/{pid}/task").glob("*/schedstat")
     return {int(file.parent.name): int(file.read_text().split()[0]) / 1e9 for file in files}
 
 
 def _pause_at_once(run: str) -> None:
-    """`gossip pause`, started before the node, which therefore trains ahead for only about 0.01 s."""
+    """Pause the swarm as soon as its first node answers, so that the node trains ahead for only about 0.01 s."""
     wait_until(Path(run, "swarm.json").exists, PATIENCE_S, "the first node")
     while True:
-        with contextlib.suppress(NetworkError):  # it does not answer yet
+        with contextlib.suppress(NetworkError):  # the node does not answer yet
             return tell_swarm("pause", "", run, None)
 
 
 def _as_user_error(kind: object, error: BaseException | None, trace: object) -> None:
-    """`GossipProcess` asserts that a process does not fail. Its output says more than our traceback would."""
+    """Turn a failed assertion of `GossipProcess` into an exit message, which holds the failed process's output."""
     if isinstance(error, AssertionError) and error.args:
         raise SystemExit(str(error))
 
 
 def _exit_once(number: int, frame: object) -> None:
-    """Further signals are ignored, so that they cannot cut the clean-up short."""
+    """Exit on the first signal, and ignore further signals so that they cannot interrupt the clean-up."""
     for each in (signal.SIGINT, signal.SIGTERM):
         signal.signal(each, signal.SIG_IGN)
     raise SystemExit(128 + number)

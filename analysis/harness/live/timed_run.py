@@ -20,40 +20,43 @@ from harness.live.lab import printed
 
 READ_EVERY_S = 0.1
 FINAL_EVALUATION_S = 6.0  # for a stopped worker's evaluation on all held-out samples
-Curve = Sequence[tuple[float, float]]  # (when, value)
+Curve = Sequence[tuple[float, float]]  # (time, value)
 
 
 @dataclass(frozen=True, slots=True)
 class TimedRun:
-    """A run that is over. Times are seconds since the first step."""
+    """The measurements of a finished run. Times are seconds since the first training step."""
 
     start_s: float  # from the first process to the first step
     evaluations: Sequence[Curve]  # accuracies of every worker that was not killed
     sent: Curve  # bytes, mean of all machines
     end_s: float
-    ending: str  # "enough" (target reached), "done", "out of time", "stopped" (none runs any more, not all are done)
-    final: float | None  # of the worst worker that was not killed, on all held-out samples
+    # Why the run ended: "enough" (target reached), "done", "out of time", or "stopped" (workers exited early).
+    ending: str
+    final: float | None  # accuracy of the worst surviving worker, on all held-out samples
 
     @property
     def accuracy(self) -> float:
-        """The best accuracy that all workers had at the same time; without any evaluation, the final one."""
+        """The best accuracy that all workers had at the same time, or the final accuracy if none was evaluated."""
         return max((worst for _, worst in worst_of(self.evaluations)), default=self.final or 0.0)
 
     def seconds_to(self, target: float) -> float | None:
+        """Return the time at which all workers had reached the accuracy `target`, or None if they never did."""
         return next((at for at, worst in worst_of(self.evaluations) if worst >= target), None)
 
     def bytes_by(self, seconds: float) -> float:
+        """Return the bytes that an average machine sent in the first `seconds`."""
         return bytes_between(self.sent, 0.0, seconds)
 
 
 def bytes_between(sent: Curve, began: float, ended: float) -> float:
-    """Interpolated between the readings of the counters."""
+    """Return the bytes sent between two times, interpolated between the readings in `sent`."""
     before, after = np.interp([began, ended], *np.transpose(sent))
     return float(after - before)
 
 
 def worst_of(evaluations: Sequence[Curve]) -> Iterator[tuple[float, float]]:
-    """(when, accuracy of the worst worker at its latest evaluation), once all have been evaluated."""
+    """Yield (time, latest accuracy of the worst worker), starting when every worker has been evaluated."""
     latest: dict[int, float] = {}
     for at, number, accuracy in sorted((at, i, accuracy) for i, own in enumerate(evaluations) for at, accuracy in own):
         latest[number] = accuracy
@@ -63,7 +66,7 @@ def worst_of(evaluations: Sequence[Curve]) -> Iterator[tuple[float, float]]:
 
 @contextlib.contextmanager
 def traffic(hosts: Machines) -> Iterator[Curve]:
-    """(unix time, bytes that a machine has sent on average). A thread adds readings until the block ends."""
+    """Yield a list of (Unix time, mean bytes sent per machine), which a thread extends until the block ends."""
     readings, is_over = [], threading.Event()
 
     def read() -> None:
@@ -71,7 +74,8 @@ def traffic(hosts: Machines) -> Iterator[Curve]:
             readings.append((time.time(), statistics.fmean(hosts.bytes_sent())))
             is_over.wait(READ_EVERY_S)
 
-    (reader := threading.Thread(target=read)).start()
+    reader = threading.Thread(target=read)
+    reader.start()
     try:
         yield readings
     finally:
@@ -80,17 +84,29 @@ def traffic(hosts: Machines) -> Iterator[Curve]:
 
 
 def timed_run(workers: list[GossipProcess], sent: Curve, target: float, limit_s: float, kill_at_s: float) -> TimedRun:
-    """Watch workers that have begun to train. target: an accuracy for all to reach. kill_at_s: for the last one."""
+    """Watch training workers until they reach a target, exit or time out, and return the measurements.
+
+    Args:
+        workers: The processes, already training. A killed worker is removed from this list.
+        sent: The readings of `traffic`.
+        target: The accuracy that all workers must reach.
+        limit_s: The time limit.
+        kill_at_s: When to kill the last worker, or infinity for never.
+    """
     first_step = "resumed" if workers[0].all("paused") else "training"
     began_at, ending = min(event["t"] for worker in workers for event in _events(worker, first_step)), ""
     while not ending:
         time.sleep(READ_EVERY_S)
-        if (now_s := time.time() - began_at) >= kill_at_s:
+        now_s = time.time() - began_at
+        if now_s >= kill_at_s:
             workers.pop().close()
             kill_at_s = math.inf
         running = [psutil.Process(worker.process.pid) for worker in workers if worker.process.poll() is None]
         scored = [_events(worker, "evaluated", "finished") for worker in workers]
-        curves = [[(each["t"] - began_at, each["accuracy"]) for each in own if each["t"] > began_at] for own in scored]
+        curves = [
+            [(event["t"] - began_at, event["accuracy"]) for event in events if event["t"] > began_at]
+            for events in scored
+        ]
         if any(worst >= target for _, worst in worst_of(curves)):
             ending = "enough"
         elif not running:
@@ -107,5 +123,8 @@ def timed_run(workers: list[GossipProcess], sent: Curve, target: float, limit_s:
 
 
 def _events(worker: GossipProcess, *names: str) -> list[Event]:
-    """From a node's log, or as a PyTorch worker prints them. An end without an evaluation is left out."""
+    """Return the named events from a node's log or a PyTorch worker's output.
+
+    Events for which no samples were evaluated (their field `looked_at` is 0) are left out.
+    """
     return [each for each in worker.events or printed(worker) if each["event"] in names and each.get("looked_at") != 0]

@@ -21,7 +21,7 @@ from harness.live.lab import PATIENCE_S
 
 
 def join(model: nn.Module, optimizer: Optimizer, ticket: str = "", ip: str = "127.0.0.1", **options: Any) -> Swarm:
-    """`gossip.torch.join` with these options, at any free port. Without `steps` the run never ends."""
+    """Call `gossip.torch.join` with these options on a free port. Without the option `steps`, the run never ends."""
     return gossip.torch.join(model, optimizer, ticket, listen=f"tcp://{ip}:0", **{"steps": 10**9} | options)
 
 
@@ -29,7 +29,10 @@ def join(model: nn.Module, optimizer: Optimizer, ticket: str = "", ip: str = "12
 def join_all(
     model: nn.Module, optimizer: Optimizer, number: int, members: int, folder: Path, **options: Any
 ) -> Iterator[Swarm]:
-    """`join` the other members' processes, and wait for all. They meet through files in the folder."""
+    """Join a swarm as member `number`, and yield it once all `members` processes have joined.
+
+    Member 0 founds the swarm. The processes share its ticket, and signal that they have joined, by files in `folder`.
+    """
     file, run = folder / "ticket", folder / f"run{number}"
     wait_until(lambda: number == 0 or file.exists(), PATIENCE_S, "a ticket")
     with join(model, optimizer, file.read_text() if number else "", folder=run, **options) as swarm:
@@ -41,6 +44,7 @@ def join_all(
 
 
 def _member(number: int, members: int, make: Callable, score: Callable, folder: Path, options: dict[str, Any]) -> None:
+    """Train one member until the run ends, and save its score and its bytes sent in `folder`."""
     learner = make(number)
     with join_all(learner.model, learner.optimizer, number, members, folder, **options) as joined:
         while not joined.is_over:
@@ -50,9 +54,16 @@ def _member(number: int, members: int, make: Callable, score: Callable, folder: 
 
 
 def live(members: int, make: Callable[[int], Any], score: Callable[[Any], float], **options: Any) -> np.ndarray:
-    """Each member's final score and sent bytes, float[2, members]. If one of their processes fails, all end.
+    """Train a swarm with one process per member. If one process fails, all are ended.
 
-    make: a learner from its number. options: of `gossip.torch.join`.
+    Args:
+        members: The number of members.
+        make_learner: Builds an object with `model`, `optimizer` and `step()` from a member's number.
+        score: Evaluates a learner after the run.
+        **options: Passed to `gossip.torch.join`.
+
+    Returns:
+        float[2, members]: the final scores, and the bytes that each member sent.
     """
     multiprocessing.set_forkserver_preload([__name__, "torch._dynamo"])
     with scratch() as folder:

@@ -12,7 +12,15 @@ from harness.rivals.swarm import Life, Node
 
 
 def choco(node: Node, every_steps: int, packing: Packing, pull: float) -> Life:
-    """pull: the step towards the mean of the copies, 0 to 1. Coarse packings are stable only with a small one."""
+    """Train one node with CHOCO-SGD.
+
+    Args:
+        node: The simulated node.
+        every_steps: The number of local steps between two exchanges.
+        packing: The compression of the differences.
+        consensus_rate: The step size towards the mean of the public copies, from 0 to 1. Coarse compression is stable
+            only with a small step size.
+    """
     learner, own, n = node.learner, node.number, len(node.learner.x)
     neighbours = sorted({(own - 1) % node.count, (own + 1) % node.count} - {own})
     public = {peer: learner.x.copy() for peer in (own, *neighbours)}  # all nodes begin with the same model

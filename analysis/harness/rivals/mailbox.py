@@ -1,6 +1,6 @@
-"""Messages of any length between simulated nodes, over the same transport as simulated gossip nodes.
+"""Delivers messages of any length between simulated nodes, over the same transport as simulated gossip nodes.
 
-A message is cut into payloads of at most the size that live nodes send, each with a header. So the ledger counts the
+A message is split into payloads of at most the size that live nodes send, each with a header. So the ledger counts the
 bytes that real nodes would send. A link is dialed when there is something to send.
 """
 
@@ -18,12 +18,12 @@ from gossip.protocol.interface.wire_events import FramesReceived, LinkUp, WireEv
 from gossip.sim.network import Network
 from gossip.sim.world import World
 
-HEADER = struct.Struct("<BI")  # kind of message, how many pieces of it follow
-RETRY_S = 0.005  # until a full link is tried again
+HEADER = struct.Struct("<BI")  # kind of message, number of its payloads that still follow
+RETRY_S = 0.005  # delay before sending again on a link whose queue is full
 
 
 class Message(NamedTuple):
-    """A message that arrived. kind: 0 to 255, with a meaning that the method gives it."""
+    """A received message. `kind` is a tag from 0 to 255, whose meaning the training method defines."""
 
     sender: int
     kind: int
@@ -31,12 +31,12 @@ class Message(NamedTuple):
 
 
 def key_of(number: int) -> bytes:
-    """The node's key in the network, 32 bytes."""
+    """Return the node's key in the network, 32 bytes."""
     return number.to_bytes(KEY_BYTES, "big")
 
 
 class Mailbox:
-    """One node's mailbox, on a network that loses nothing. Nodes are numbers from 0."""
+    """Sends and receives one node's messages on a lossless network. Nodes are numbered from 0."""
 
     def __init__(self, world: World, network: Network, number: int) -> None:
         self.ledger = Ledger()
@@ -46,10 +46,10 @@ class Mailbox:
         self._transport = network.attach(key_of(number), _address_of(number), self.ledger, self._on_event)
         self._linked: dict[int, None] = {}
         self._unsent: defaultdict[int, deque[tuple[bytes, bytes]]] = defaultdict(deque)
-        self._pieces: defaultdict[int, list[bytes]] = defaultdict(list)  # of the message that is arriving
+        self._pieces: defaultdict[int, list[bytes]] = defaultdict(list)  # incomplete messages, by sender
 
     def send(self, peer: int, body: bytes, kind: int = 0) -> None:
-        """Never waits. Messages to one peer arrive in order."""
+        """Queue a message for `peer` without blocking. Messages to one peer arrive in order."""
         unsent = self._unsent[peer]
         is_idle = not unsent
         pieces = [body[first : first + BODY_BYTES_MAX] for first in range(0, len(body), BODY_BYTES_MAX)] or [b""]
@@ -59,7 +59,10 @@ class Mailbox:
             self._send_queued(peer)
 
     def receive(self, sender: int) -> Generator[None, None, bytes]:
-        """Part of a life: wait for the next message from `sender`. Messages of others stay in the inbox."""
+        """Wait for the next message from `sender`, and return its body. Call this with `yield from`.
+
+        Messages from other nodes stay in the inbox.
+        """
         while True:
             for place, message in enumerate(self.inbox):
                 if message.sender == sender:
@@ -68,7 +71,7 @@ class Mailbox:
             yield None
 
     def _send_queued(self, peer: int) -> None:
-        """Send what the link takes now. The rest follows once the link is up, or has room again."""
+        """Send as many payloads as the link accepts. The rest follows once the link is up, or has room again."""
         unsent = self._unsent[peer]
         while unsent and self._transport.send(key_of(peer), unsent[0], "exchange"):
             unsent.popleft()

@@ -1,4 +1,4 @@
-"""All methods by name: "allreduce", or "fp32-pairs-H8" for an exchange after every eighth local step."""
+"""Looks up rival methods by name, such as "allreduce", or "fp32-pairs-H8" for an exchange every 8 local steps."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from harness.rivals.swarm import Life, Method, Node
 
 
 def alone(node: Node) -> Life:
-    """Training on the node's own shard; nothing is sent."""
+    """Train on the node's own shard without any communication."""
     while not node.learner.is_done:
         yield node.step_s
         node.learner.step()
@@ -31,8 +31,8 @@ PERIODIC: dict[str, Callable[[Node, int], Life]] = {
     "fp32-pairs-H*": partial(pairs, packing=FP32),
     "fp32-pairs-H*-m": partial(pairs, packing=FP32, with_momentum=True),
     "int8-pairs-H*": partial(pairs, packing=INT8),
-    # Tried with mnist-mlp.toml, 8 nodes, 400 steps: a pull of 0.2, 0.4, 0.7, 1 for signs, of 0.03, 0.06, 0.1, 0.15 for
-    # top-k.
+    # The consensus rates were chosen on mnist-mlp.toml with 8 nodes and 400 steps: from 0.2, 0.4, 0.7 and 1 for signs,
+    # and from 0.03, 0.06, 0.1 and 0.15 for top-k.
     "choco-sign-H*": partial(choco, packing=SIGNS, pull=1.0),
     "choco-topk-H*": partial(choco, packing=TOP, pull=0.06),
     "noloco-H*": noloco,
@@ -41,7 +41,7 @@ PERIOD = re.compile(r"(?<=-H)[1-9]\d*")
 
 
 def method_of(name: str) -> Method:
-    """Raises SpecError for an unknown name."""
+    """Return the training method called `name`. Raises SpecError for an unknown name."""
     if name in METHODS:
         return METHODS[name]
     life, period = PERIODIC.get(PERIOD.sub("*", name)), PERIOD.search(name)

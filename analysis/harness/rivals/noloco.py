@@ -19,14 +19,15 @@ OUTER_RATE, OUTER_MOMENTUM = 0.7, 0.5
 
 
 def noloco(node: Node, every_steps: int) -> Life:
-    """An outer step after every `every_steps` local steps, and after the last one."""
+    """Train one node with NoLoCo, with an outer step every `every_steps` local steps and after the last step."""
     learner, rounds = node.learner, 0
     slow, velocity = learner.x.copy(), np.zeros_like(learner.x)
     while not learner.is_done:
         yield node.step_s
         learner.step()
         if learner.is_exchange_due(every_steps):
-            partner, rounds = partner_of(node, rounds), rounds + 1
+            partner = partner_of(node, rounds)
+            rounds += 1
             mean = learner.x.copy()
             if partner != node.number:
                 node.mailbox.send(partner, mean.tobytes())
@@ -39,7 +40,11 @@ def noloco(node: Node, every_steps: int) -> Life:
 
 
 def partner_of(node: Node, round_number: int) -> int:
-    """Drawn from the seed that all nodes share, so no message is needed. In an odd number of nodes one gets itself."""
+    """Return the number of the node's partner in a round.
+
+    The pairing is drawn from the seed that all nodes share, so it needs no messages. If the number of nodes is odd, one
+    node is its own partner.
+    """
     order = list(range(node.count))
     random.Random(f"{node.seed} round {round_number}").shuffle(order)
     place = order.index(node.number) ^ 1

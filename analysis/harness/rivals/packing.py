@@ -17,7 +17,7 @@ from gossip.kernels import absmax
 from gossip.kernels.blocks import BLOCK
 from harness.rivals.task import Vector
 
-TOP_SHARE = 0.01  # of a vector's numbers are sent
+TOP_SHARE = 0.01  # the fraction of a vector's values that top-k sends
 SAMPLE_STRIDE = 16
 
 
@@ -27,7 +27,7 @@ class Packing(NamedTuple):
 
 
 def _pack_int8(x: Vector) -> bytes:
-    """The largest magnitude of each block, float32, then a signed byte for each number."""
+    """Encode each block's largest magnitude as float32, followed by one signed byte per value."""
     padded = np.zeros(-(-x.size // BLOCK) * BLOCK, np.float32)
     padded[: x.size] = x
     peaks, levels = np.empty(padded.size // BLOCK, np.float32), np.empty(padded.size, np.int8)
@@ -45,7 +45,10 @@ def _unpack_int8(body: bytes, n: int) -> Vector:
 
 
 def _pack_int4(x: Vector) -> bytes:
-    """The step of each block, float32, then two numbers in a byte: the block size and precision of gossip's offers."""
+    """Encode each block's quantisation step as float32, followed by two values per byte.
+
+    The block size and the precision are the same as in gossip's own exchanges.
+    """
     blocks = np.pad(x, (0, -x.size % BLOCK)).reshape(-1, BLOCK)
     steps = np.abs(blocks).max(1, keepdims=True) / np.float32(7)
     levels = (np.rint(blocks / np.maximum(steps, 1e-30)) + 8).astype(np.uint8).ravel()
@@ -60,7 +63,7 @@ def _unpack_int4(body: bytes, n: int) -> Vector:
 
 
 def _pack_int2(x: Vector) -> bytes:
-    """Two magnitudes for each block, float16, then two bits for each number: its sign, and which magnitude it has.
+    """Encode two float16 magnitudes per block, followed by two bits per value: its sign and its choice of magnitude.
 
     They are the means of the magnitudes below and above the block's mean. So the error is smaller than the vector,
     which error feedback needs.
@@ -83,7 +86,7 @@ def _unpack_int2(body: bytes, n: int) -> Vector:
 
 
 def _pack_signs(x: Vector) -> bytes:
-    """The mean magnitude of each block, float32, then a bit for each number.
+    """Encode each block's mean magnitude as float32, followed by one sign bit per value.
 
     One magnitude for the whole vector would disturb the weights that never move: an accuracy of 82 instead of 94 %
     (mnist-mlp.toml, 8 nodes, 400 steps).
@@ -100,7 +103,7 @@ def _unpack_signs(body: bytes, n: int) -> Vector:
 
 
 def _pack_top(x: Vector) -> bytes:
-    """The places of the largest magnitudes, int32, then the numbers there, float32."""
+    """Encode the indices of the largest magnitudes as int32, followed by their values as float32."""
     places = _largest(np.abs(x), max(1, round(TOP_SHARE * x.size))).astype(np.int32)
     return places.tobytes() + x[places].tobytes()
 
@@ -113,10 +116,10 @@ def _unpack_top(body: bytes, n: int) -> Vector:
 
 
 def _largest(x: Vector, count: int) -> NDArray[np.int64]:
-    """The places of the `count` largest numbers. Only those above a threshold are compared: ten times as fast.
+    """Return the indices of the `count` largest values.
 
-    The threshold comes from a sample, such that about twice as many pass as are wanted. Where too few pass, all numbers
-    are compared.
+    Only values above a threshold are compared, which is ten times as fast. The threshold is estimated from a sample, so
+    that about twice `count` values pass it. If too few pass, all values are compared.
     """
     sample = x[::SAMPLE_STRIDE]
     rank = max(0, sample.size - 2 * count // SAMPLE_STRIDE - 4)

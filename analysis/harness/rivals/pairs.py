@@ -1,7 +1,8 @@
 """Asynchronous averaging in pairs: a node sends its model to a random peer, and trains on until the peer answers.
 
-After AD-PSGD (Lian et al. 2018, arXiv 1710.06952). The peer moves half the way towards that model, and answers with
-this displacement. The node subtracts it, however far it has moved since. So the sum of the two models does not change.
+This follows AD-PSGD (Lian et al. 2018, arXiv 1710.06952). The peer moves half the way towards that model, and answers
+with this displacement. The node subtracts it, however far it has moved since. So the sum of the two models does not
+change.
 """
 
 from __future__ import annotations
@@ -17,7 +18,17 @@ QUESTION, ANSWER = range(2)
 
 
 def pairs(node: Node, every_steps: int, packing: Packing, with_momentum: bool = False) -> Life:
-    """with_momentum: average the optimizer's momentum too. Raises SpecError where it keeps none."""
+    """Train one node with asynchronous pairwise averaging.
+
+    Args:
+        node: The simulated node.
+        every_steps: The number of local steps between two exchanges.
+        packing: The compression of both messages.
+        with_momentum: Whether to average the optimizer's momentum too.
+
+    Raises:
+        SpecError: If `with_momentum` is set, but the optimizer has no momentum.
+    """
     learner, side = node.learner, _Side(node, packing, with_momentum)
     while not learner.is_done:
         yield node.step_s
@@ -25,11 +36,11 @@ def pairs(node: Node, every_steps: int, packing: Packing, with_momentum: bool = 
         side.read()
         if learner.is_exchange_due(every_steps):
             side.ask()
-    node.mailbox.on_message = side.read  # slower nodes still ask
+    node.mailbox.on_message = side.read  # keep answering the nodes that are still training
 
 
 class _Side:
-    """One node's half of its exchanges."""
+    """Sends one node's offers, and handles its peers' offers and answers."""
 
     def __init__(self, node: Node, packing: Packing, with_momentum: bool) -> None:
         self._node, self._packing = node, packing
@@ -41,7 +52,7 @@ class _Side:
         self._asked: int | None = None  # the peer whose answer is awaited
 
     def ask(self) -> None:
-        """Send the model to a random peer. Not while an answer is due: averaging one state twice overshoots."""
+        """Send the model to a random peer, unless an answer is pending: averaging one state twice would overshoot."""
         node = self._node
         if self._asked is None and node.count > 1:
             self._asked = (node.number + node.rng.randrange(1, node.count)) % node.count
@@ -58,7 +69,7 @@ class _Side:
                 self._move(-theirs)
             elif sender != self._asked:
                 self._answer(sender, theirs)
-            elif sender < self._node.number:  # both asked at once: the lower number's question counts
+            elif sender < self._node.number:  # simultaneous offers: that of the lower-numbered node wins
                 self._asked = None
                 self._answer(sender, theirs)
 

@@ -1,7 +1,7 @@
 """Ring all-reduce: all nodes average a vector at once, and wait for the slowest.
 
-A first pass around the ring adds up the pieces, a second one hands out the sums (Patarasuk & Yuan 2009). So each node
-sends 2 (n - 1) / n of a vector, however many nodes there are.
+A first pass around the ring adds up the vectors segment by segment, and a second pass distributes the sums (Patarasuk &
+Yuan 2009). So each node sends 2 (n - 1) / n of a vector, however many nodes there are.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from harness.rivals.task import Vector
 
 
 def ring_mean(node: Node, vector: Vector) -> Life:
-    """Part of a life: replace vector, float32[any length], by the mean of all nodes' vectors, the same bits for all."""
+    """Replace `vector` in place by the mean of all nodes' vectors. Call this with `yield from`.
+
+    The vector is float32 of any length. All nodes get a bitwise identical result.
+    """
     right, left = (node.number + 1) % node.count, (node.number - 1) % node.count
     pieces = np.array_split(vector, node.count)
     for turn in range(2 * (node.count - 1)):
@@ -30,7 +33,10 @@ def ring_mean(node: Node, vector: Vector) -> Life:
 
 
 def packed_mean(node: Node, vector: Vector, packing: Packing) -> Life:
-    """As `ring_mean`, with as many numbers sent. Each node averages one piece, so a number is rounded only twice."""
+    """Average `vector` in place like `ring_mean`, with the same number of values sent, but compressed.
+
+    Each node averages one segment for all others, so a value is quantised only twice.
+    """
     pieces = np.array_split(vector, node.count)
     own, others = pieces[node.number], [peer for peer in range(node.count) if peer != node.number]
     for peer in others:
@@ -46,7 +52,7 @@ def packed_mean(node: Node, vector: Vector, packing: Packing) -> Life:
 
 
 def allreduce(node: Node) -> Life:
-    """Gradients are averaged in every step: one model, trained with one batch as large as those of all nodes."""
+    """Train one node with synchronous data parallelism: gradients are averaged over all nodes in every step."""
     learner = node.learner
     while not learner.is_done:
         yield node.step_s
@@ -58,7 +64,14 @@ def allreduce(node: Node) -> Life:
 def local_sgd(
     node: Node, every_steps: int, packing: Packing | None = None, outer: tuple[float, float] = OUTER["local"]
 ) -> Life:
-    """Local SGD or DiLoCo (see rounds.py), in float32 unless there is a packing. Momentum stays each node's own."""
+    """Train one node with local SGD or DiLoCo (see rounds.py). The inner optimizer's momentum is not averaged.
+
+    Args:
+        node: The simulated node.
+        every_steps: The number of local steps in a round.
+        packing: The compression of the updates, or None for float32.
+        outer: The learning rate and the momentum of the outer optimizer.
+    """
     learner, common = node.learner, Outer(node.learner.x, *outer)
     while not learner.is_done:
         yield node.step_s

@@ -23,28 +23,32 @@ OUTER = {"local": (1.0, 0.0), "diloco": (0.7, 0.9)}  # rate and momentum, as pub
 
 
 class Outer:
-    """The common model `x`, float32[dim], and its optimizer. A member's update is its own model minus `x`."""
+    """Nesterov SGD on the common model `x`, float32[dim]. A member's update is its own model minus `x`."""
 
     def __init__(self, x: Vector, rate: float = 1.0, momentum: float = 0.0) -> None:
         self.x, self._velocity = x.copy(), np.zeros_like(x)
         self._rate, self._momentum = rate, momentum
 
     def step(self, mean_update: Vector) -> Vector:
-        """Returns the new common model."""
+        """Apply the members' mean update, and return the new common model."""
         self._velocity = self._momentum * self._velocity + mean_update
         self.x += self._rate * (mean_update + self._momentum * self._velocity)
         return self.x
 
 
 def rounded(vector: Vector, packing: Packing) -> Vector:
-    """The vector as its receiver gets it."""
+    """Return the vector after compression and decompression, as its receiver would see it."""
     return packing.unpack(packing.pack(vector), vector.size)
 
 
 def fed_back(update: Vector, unsent: Vector, packing: Packing, feedback: float) -> Vector:
-    """The update as its receiver gets it, with error feedback.
+    """Compress an update with error feedback, and return it as its receiver would see it.
 
-    unsent: what earlier roundings have left out; changed in place. feedback: the share of it that is added, 0 to 1.
+    Args:
+        update: The vector to send.
+        residual: The compression error of earlier rounds. Updated in place.
+        packing: The compression.
+        feedback: The fraction of the residual that is added to the update, from 0 to 1.
     """
     wanted = feedback * unsent + update
     sent = rounded(wanted, packing)
@@ -53,7 +57,7 @@ def fed_back(update: Vector, unsent: Vector, packing: Packing, feedback: float) 
 
 
 def round_bytes(size: int, members: int, packing: Packing, all_gather: bool = False) -> float:
-    """What a member sends to average a vector of this size, without framing: by all-reduce, or to each other member."""
+    """Return the bytes that one member sends to average `size` values by all-reduce or all-gather, without framing."""
     to_all = len(packing.pack(np.zeros(size, np.float32))) * (members - 1)
     return to_all if all_gather else 2 * to_all / members
 
@@ -62,10 +66,13 @@ class Member(Protocol):
     """A model and its optimizer, with one member's data."""
 
     def step(self, progress: float) -> float:
-        """progress: through the run, 0 to 1. Returns the learning rate of the step."""
+        """Make one training step at `progress` (0 to 1) through the run, and return the step's learning rate."""
 
-    def read(self) -> Vector: ...
-    def write(self, x: Vector) -> None: ...
+    def read(self) -> Vector:
+        """Return the parameters as a flat vector."""
+
+    def write(self, x: Vector) -> None:
+        """Replace the parameters by the flat vector `x`."""
 
 
 def train(
@@ -80,12 +87,23 @@ def train(
     feedback: float = 0.0,
     all_gather: bool = False,
 ) -> int:
-    """Train in this process, in as many rounds as `sent` bytes a member pay for, and return their number.
+    """Train the members in lockstep in this process, in as many rounds as the byte budget allows.
 
-    SCAFFOLD sends no more than FedAvg: where all take part in each round, the variates follow from the mean update.
-    is_statistic: bool[dim], true for running statistics, which are averaged exactly and get no correction.
-    feedback: the share of each rounding error that is added to the next round's vector.
-    all_gather: everybody gets every update, as sparse ones need. Otherwise the mean travels, and is rounded too.
+    Args:
+        members: The members, which all start from the same model.
+        steps: The total number of local steps of each member.
+        budget_bytes: The bytes that each member may send.
+        packing: The compression of the updates.
+        outer: The learning rate and the momentum of the outer optimizer.
+        control_variates: Whether to use SCAFFOLD. It sends no more than FedAvg, because the variates follow from the
+            mean update when all members take part in each round.
+        is_statistic: bool[dim], true for running statistics, which are averaged exactly and get no correction.
+        feedback: The fraction of each compression error that is added to the next round's vector.
+        all_gather: Whether every member receives every update, as sparse updates require. Otherwise the mean is sent,
+            and is compressed too.
+
+    Returns:
+        The number of rounds.
     """
     common = Outer(members[0].read(), *outer)
     exact = np.flatnonzero([] if is_statistic is None else is_statistic)
@@ -96,7 +114,8 @@ def train(
         for member, variate in zip(members, variates, strict=True):
             rates = 0.0
             for step in part.tolist():
-                rates += (rate := member.step(step / steps))
+                rate = member.step(step / steps)
+                rates += rate
                 if control_variates:
                     member.write(member.read() + np.float32(rate) * variate)
         updates = np.array([member.read() - common.x for member in members])

@@ -1,4 +1,4 @@
-"""Runs one method in the simulator, and returns what each node reached and sent."""
+"""Runs one rival method in the simulator, and returns each node's accuracy and traffic."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from harness.rivals.task import Task
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
-    """Tuples have one entry per node."""
+    """The outcome of one run. `accuracy` and `bytes_sent` have one entry per node."""
 
     method: str
-    accuracy: tuple[float, ...]  # of its own model at the end, a fraction of all held-out samples
+    accuracy: tuple[float, ...]  # of each node's final model, from 0 to 1, on all held-out samples
     bytes_sent: tuple[int, ...]  # over the wire: framing, handshakes and heartbeats included
     seconds: float  # of virtual time, until the last node had taken its steps
     scores: tuple[Score, ...]  # evaluations during the run, in order of time
@@ -35,11 +35,20 @@ def run(
     evaluate_every: int = 0,
     **train: Any,
 ) -> Result:
-    """The same arguments give the same result. Raises SpecError for an unknown method.
+    """Simulate one rival method, and return its result. The same arguments give the same result.
 
-    steps: of each node; the learning rate warms up and falls to 0 over them. evaluate_every: steps from one evaluation
-    of a node to the next, 0 for none. train: values that replace those of the task's [train], such as learning_rate=0.1
-    or optimizer="nesterov"; not the batch.
+    Args:
+        method: A name from methods.py.
+        task: The model and the data.
+        nodes: The number of nodes.
+        steps: The steps of each node, over which the learning rate warms up and decays to 0.
+        seed: The seed of sample orders, links and node speeds.
+        conditions: The simulated network and machines.
+        evaluate_every: The steps between two evaluations of a node, or 0 for no evaluations.
+        **train: Overrides for the task's [train] section, such as `learning_rate=0.1`. The batch size must not change.
+
+    Raises:
+        SpecError: If the method is unknown.
     """
     life = method_of(method)
     task = replace(task, train=msgspec.structs.replace(task.train, **train))

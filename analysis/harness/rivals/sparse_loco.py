@@ -1,8 +1,8 @@
 """SparseLoCo (Sarfi et al. 2025, arXiv 2508.15706): local SGD that sends only an update's largest numbers.
 
-Of each 4,096 numbers the largest few are sent, in 2 bits each. Their places are in Elias-Fano code, whose length does
-not depend on them and is within about half a bit a place of the shortest. The rest is added to the next update (error
-feedback).
+The largest few values of each chunk of 4,096 are sent, in 2 bits each. Their indices are in Elias-Fano code, which
+has a fixed length within about half a bit per index of the optimum. The rest of the update is added to the next one
+(error feedback).
 """
 
 from __future__ import annotations
@@ -17,33 +17,33 @@ from harness.rivals.rounds import fed_back
 from harness.rivals.task import Vector
 
 CHUNK = 4096
-KEPT = 0.95  # of what was not sent, from one round to the next
+KEPT = 0.95  # the fraction of the residual that is carried into the next round
 
 
 def largest(count: int) -> Packing:
-    """Sends so many numbers of each chunk."""
+    """Return a packing that sends the `count` largest values of each chunk."""
     return Packing(partial(_pack, count), partial(_unpack, count))
 
 
 def within(size: int, bytes_max: float) -> Packing:
-    """Sends as many numbers of a vector of this size as fit into so many bytes, and at least one of each chunk."""
+    """Return the densest packing that fits `size` values into `bytes_max`. It sends at least one value per chunk."""
     zeros = np.zeros(size, np.float32)
     return largest(max(1, bisect_right(range(1, CHUNK + 1), bytes_max, key=lambda count: len(_pack(count, zeros)))))
 
 
 def with_feedback(update: Vector, unsent: Vector) -> Vector:
-    """What a member sends in this round, with the paper's settings. `unsent` is its state, changed in place."""
+    """Compress an update with the paper's settings. The error-feedback `residual` is updated in place."""
     return fed_back(update, unsent, SPARSE, KEPT)
 
 
 def _layout(count: int, n: int) -> tuple[int, int, int]:
-    """How many places are sent, the low bits of each, and the bits that hold the rest of all of them in unary."""
+    """Return the number of indices, the low bits per index, and the total bits of the unary-coded high parts."""
     chunks, low_bits = -(-n // CHUNK), (CHUNK // count).bit_length() - 1
     return chunks * count, low_bits, chunks * (count + (CHUNK >> low_bits))
 
 
 def _pack(count: int, x: Vector) -> bytes:
-    """The places' unary parts, their low bits, then the numbers there."""
+    """Encode the unary high parts of the indices, then their low bits, then the values at these indices."""
     sent, low_bits, unary_bits = _layout(count, x.size)
     chunks = np.pad(x, (0, -x.size % CHUNK)).reshape(-1, CHUNK)
     in_chunk = np.sort(np.argpartition(np.abs(chunks), -count)[:, -count:])

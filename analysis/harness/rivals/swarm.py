@@ -1,9 +1,10 @@
 """Runs a training method on simulated nodes, with the clock and the network of the simulator.
 
-A method gives each node a life: a generator that yields how many seconds the node is busy, or None to wait for a
-message. What it does between two yields takes no time, which favours every method here. So does the network: it loses
-no message and breaks no connection, and no node is killed, cut off or behind a firewall. Most of these methods would
-wait for ever otherwise. What is modelled are bandwidth, distances and speeds.
+A method gives each node a coroutine: a generator that yields how many seconds the node is busy, or None to wait for a
+message. Bandwidth, latency and node speeds are modelled.
+
+The simulation favours these methods in two ways. Work between two yields takes no time. And nothing fails: no message
+is lost, no link breaks, and no node is killed, cut off or behind a firewall. Most methods would otherwise deadlock.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ Life = Generator[float | None, None, None]
 
 
 class Node:
-    """What a life works with: a learner, a mailbox, and random numbers."""
+    """The state of one simulated node: its learner, its mailbox and its random number generator."""
 
     def __init__(self, number: int, count: int, seed: int, learner: Learner, step_s: float, mailbox: Mailbox) -> None:
-        """number: 0 to count - 1. seed: the same for all nodes. step_s: how long a step takes on this node."""
+        """Create node `number` of `count`, whose steps take `step_s` seconds. All nodes get the same `seed`."""
         self.number, self.count, self.seed = number, count, seed
         self.learner, self.step_s, self.mailbox = learner, step_s, mailbox
-        self.rng = random.Random(f"{seed} {number}")  # this node's own
+        self.rng = random.Random(f"{seed} {number}")  # differs from node to node
 
 
 Method = Callable[[Node], Life]
@@ -42,7 +43,7 @@ Method = Callable[[Node], Life]
 
 @dataclass(frozen=True, slots=True)
 class Score:
-    """An evaluation of one node's own model, after so many steps."""
+    """An evaluation of one node's model after `steps` training steps."""
 
     node: int
     steps: int
@@ -52,12 +53,12 @@ class Score:
 
 
 class BaselineSwarm:
-    """One swarm. Shards, sample orders, links and speeds are drawn as `gossip simulate` draws them."""
+    """Simulates the nodes of a rival method, with the shards, sample orders, links and speeds of `gossip simulate`."""
 
     def __init__(
         self, task: Task, conditions: Conditions, *, nodes: int, steps: int, seed: int, evaluate_every: int = 0
     ) -> None:
-        """steps: of each node. evaluate_every: steps from one evaluation of a node to the next; 0 for none."""
+        """Create nodes that each make `steps` steps, and are evaluated every `evaluate_every` steps (0 for never)."""
         self.scores: list[Score] = []
         self._task, self._evaluate_every = task, evaluate_every
         self._world = World(seed)
@@ -68,19 +69,23 @@ class BaselineSwarm:
             order_seed = int.from_bytes(hashlib.sha256(f"{seed} n{number}".encode()).digest()[:4], "big")
             learner = Learner(task, number % len(task.shards), order_seed, steps)
             self._network.places[key_of(number)] = conditions.place(rng, number)
-            rng.random()  # the simulator draws here whether a node can be dialed ...
+            # `gossip simulate` also draws each node's reachability and clock. Two unused draws keep `rng` in step.
+            rng.random()
             step_s = task.step_s * conditions.slowness(rng)
-            rng.random()  # ... and here its clock; drawing as often keeps the next node the same
+            rng.random()
             mailbox = Mailbox(self._world, self._network, number)
             self.nodes.append(Node(number, nodes, seed, learner, step_s, mailbox))
-        self._lives: dict[Node, Life] = {}  # those that have not ended
+        self._lives: dict[Node, Life] = {}  # of the nodes that have not finished
         self._waiting: dict[Node, None] = {}
 
     def play(self, method: Method) -> float:
-        """Run until all lives have ended and all messages have arrived.
+        """Run `method` on all nodes, until they have finished and all messages have arrived.
 
-        Returns when the last life ended, in virtual seconds. Raises InvariantError where nodes wait for messages that
-        no node will send.
+        Returns:
+            The virtual time in seconds at which the last node finished.
+
+        Raises:
+            InvariantError: If nodes wait for messages that no node will send.
         """
         for node in self.nodes:
             self._lives[node] = method(node)
@@ -100,7 +105,7 @@ class BaselineSwarm:
             self._continue(node)
 
     def _continue(self, node: Node) -> None:
-        """Continue the node's life to its next yield, or to its end."""
+        """Run the node's coroutine to its next yield, or to its end."""
         try:
             busy_s = next(self._lives[node])
         except StopIteration:

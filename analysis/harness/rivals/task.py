@@ -1,7 +1,7 @@
-"""What all methods train, and one node's training step in two halves: the gradient, then the update.
+"""Defines the task that the simulated rival methods train, and one node's training step.
 
-Batches, model, optimizer and learning-rate schedule are the package's own. The step has two halves because some methods
-average the gradients in between.
+Batches, model, optimizer and learning-rate schedule are those of gossip's built-in trainer. A step is split into
+computing and applying the gradient, because some methods average the gradients in between.
 """
 
 from __future__ import annotations
@@ -33,17 +33,17 @@ class Task:
     model: FlatModel
     dataset: Dataset
     shards: tuple[NDArray[np.int64], ...]  # indices of training samples; node i has shard i modulo their number
-    step_s: float  # of virtual time, on a node of median speed
+    step_s: float  # virtual duration of a step on a node of median speed
 
     def accuracy(self, x: Vector, samples: int | None = None) -> float:
-        """Of the parameters x, float32[dim], on about so many held-out samples, evenly picked; None for all of them."""
+        """Return the accuracy of the parameters `x` on about `samples` evenly spaced held-out samples, or on all."""
         stride = max(1, len(self.dataset.test_labels) // samples) if samples else 1
         images, labels = self.dataset.test_images[::stride], self.dataset.test_labels[::stride]
         return self.model.evaluate(x, np.ascontiguousarray(images), np.ascontiguousarray(labels)).accuracy
 
 
 def task_of(experiment: Experiment, data_dir: str = "") -> Task:
-    """The experiment's task, as `gossip simulate` would play it. Raises DataError where its data cannot be loaded."""
+    """Load an experiment's model and data as `gossip simulate` would. Raises DataError if the data cannot be loaded."""
     dataset, model = load_dataset(experiment.recipe, data_dir or experiment.node.data_dir), model_of(experiment)
     shards = tuple(experiment.indices_of(shard, dataset.train_labels) for shard in range(experiment.data.shards))
     return Task(
@@ -57,10 +57,10 @@ def task_of(experiment: Experiment, data_dir: str = "") -> Task:
 
 
 class Learner:
-    """One node's training. x, gradient: float32[dim]; momentum: the same, or None where the optimizer keeps none."""
+    """Trains one node's model. The parameters `x`, `gradient` and `momentum` (if any) are float32[dim]."""
 
     def __init__(self, task: Task, shard: int, order_seed: int, steps_total: int) -> None:
-        """order_seed: 0 to 2**32 - 1, of the order of samples. steps_total: the learning rate falls to 0 over them."""
+        """Prepare `steps_total` steps on a shard. `order_seed`, from 0 to 2**32 - 1, sets the order of the samples."""
         self.x = task.model.init(task.seed)
         self.gradient = np.zeros_like(self.x)
         self.steps, self.steps_total = 0, steps_total
@@ -79,7 +79,7 @@ class Learner:
         return self.steps == self.steps_total
 
     def is_exchange_due(self, every_steps: int) -> bool:
-        """Is an exchange due? It is every so many steps, and after the last."""
+        """Return True after every `every_steps` steps, and after the last step."""
         return self.steps % every_steps == 0 or self.is_done
 
     def step(self) -> None:

@@ -18,7 +18,15 @@ PACKINGS = {"all-reduce": FP32, "local": FP32, "diloco": FP32, "diloco4": INT4, 
 
 
 class Rival:
-    """One member's side of a method that trains in rounds. method: a key of PACKINGS and a period, as in local-64."""
+    """One member's state in a method that trains in synchronous rounds.
+
+    Args:
+        method: A key of PACKINGS and the steps per round, as in "local-64".
+        model: The member's model, which each round overwrites.
+
+    Raises:
+        SpecError: If `method` does not have that form.
+    """
 
     def __init__(self, method: str, model: nn.Module) -> None:
         name, _, period = method.rpartition("-")
@@ -29,15 +37,20 @@ class Rival:
         self._unsent = np.zeros_like(self._outer.x)
 
     def update(self) -> Vector:
-        """What this member contributes to the round's mean."""
+        """Return this member's contribution to the round's mean update."""
         update = self._read() - self._outer.x
         return with_feedback(update, self._unsent) if self.packing is SPARSE else update
 
     def apply(self, mean: Vector) -> None:
+        """Make an outer step with the mean update, and load the result into the model."""
         nn.utils.vector_to_parameters(torch.tensor(self._outer.step(mean)), self._parameters)
 
     def round_over_gloo(self) -> None:
-        """Sparse updates go to everybody. With 4 bits, each member averages one part, and sends that to everybody."""
+        """Average the members' updates with `torch.distributed`, and apply the mean.
+
+        Float32 updates are all-reduced, and sparse updates are all-gathered. With 4 bits, each member averages one part
+        of the vector, and sends that part to all others.
+        """
         update, members, (pack, unpack) = self.update(), distributed.get_world_size(), self.packing
         if self.packing is FP32:
             distributed.all_reduce(torch.from_numpy(update))
@@ -55,7 +68,7 @@ class Rival:
 
 
 def round_in_process(rivals: Sequence[Rival]) -> float:
-    """The same round without a network. Returns the bytes that a member would send."""
+    """Run one round for all members without a network, and return the bytes that each would have sent."""
     packing, members = rivals[0].packing, len(rivals)
     mean = np.mean([rounded(rival.update(), packing) for rival in rivals], 0)
     for rival in rivals:
@@ -64,7 +77,8 @@ def round_in_process(rivals: Sequence[Rival]) -> float:
 
 
 def _all_to_all(bodies: Sequence[bytes]) -> list[bytes]:
-    """Send bodies[i] to member i, and return what each has sent to us. All have one length."""
+    """Send `bodies[i]` to member i, and return the body received from each member. All must have the same length."""
     sent = torch.frombuffer(bytearray().join(bodies), dtype=torch.uint8).view(len(bodies), -1)
-    distributed.all_to_all_single(received := torch.empty_like(sent), sent)
+    received = torch.empty_like(sent)
+    distributed.all_to_all_single(received, sent)
     return [row.tobytes() for row in received.numpy()]

@@ -1,1 +1,1 @@
-"""The benchmarks of run.py: what they measure, their rows, and the documents that are made from these."""
+"""Defines the benchmarks of run.py, stores their raw results, and generates the tables and plots from them."""

@@ -1,4 +1,4 @@
-"""Draws the table `bandwidth`: quality against the bits that were really sent, as far as it is measured."""
+"""Plots the measured cells of the `bandwidth` benchmark: model quality against the bits that were actually sent."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
 TASKS = {"text": ("Transformer", "held-out loss (lower is better)"), "convnet": ("Convnet", "accuracy, %")}
 REFERENCES = {"alone": ("one machine", "--"), "all-reduce": ("all-reduce, at 48 bits", ":")}
-BITS_SHOWN = (0.003, 2.0)  # at least
+BITS_SHOWN = (0.003, 2.0)  # the x axis covers at least this range
 
 
 def figure() -> Figure:
-    """A panel for each task and split. Points are medians, and bars and bands the seeds' ranges."""
+    """Draw one panel per task and data split. Points are medians over seeds, and bars and bands are their ranges."""
     picture, panels = sheet(2, len(TASKS), width=9.2, height=7.4)
     for panel, (task, split) in zip(panels, [(t, s) for t in TASKS for s in ("IID", "non-IID")], strict=True):
         panel.set(title=f"{TASKS[task][0]}, {split}", xlabel="bits sent per parameter and step", ylabel=TASKS[task][1])
@@ -41,13 +41,14 @@ def figure() -> Figure:
 
 
 def _cells(task: str, method: str, column: str) -> list[list[float]]:
-    """The seeds' figures for each budget that has been measured."""
+    """Return a column's values, one per seed, for each budget at which the method has been measured."""
     lines = [line for line, case in BANDWIDTH.lines.items() if (case["task"], case["method"]) == (task, method)]
-    return [found for line in lines if (found := values(BANDWIDTH, line, column))]
+    cells = [values(BANDWIDTH, line, column) for line in lines]
+    return [cell for cell in cells if cell]
 
 
 def _with_range(cells: list[list[float]]) -> tuple[np.ndarray, np.ndarray]:
-    """The medians, and how far the ranges reach below and above them."""
+    """Return the medians, and how far the ranges reach below and above them."""
     low, median, high = (np.array([of(cell) for cell in cells]) for of in (min, statistics.median, max))
     return median, np.array([median - low, high - median])
 
@@ -61,7 +62,10 @@ def _draw_methods(panel: Axes, task: str, split: str) -> None:
 
 
 def _draw_references(panel: Axes, task: str, split: str) -> None:
-    """Horizontal lines. With non-IID data, one machine is so far behind that a line would flatten all curves."""
+    """Draw the results of one machine and of all-reduce as horizontal lines.
+
+    With non-IID data, one machine is so far behind that its line would flatten all curves. It is shown as text instead.
+    """
     for method, (label, style) in REFERENCES.items():
         for found in _cells(task, method, f"{split if method == 'alone' else 'IID'}, loss or %"):
             if (method, split) == ("alone", "non-IID"):

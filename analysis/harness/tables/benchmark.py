@@ -1,4 +1,8 @@
-"""A benchmark is a table whose cells say which runs to make. This makes the runs, and finds them among the rows."""
+"""Defines a benchmark as a table of training runs, and measures its cells.
+
+A *case* holds the arguments of one cell. A `Row` is the stored result of one case with one seed, and its `figures` are
+the measured metrics. The horizontal entries of the printed table are called *lines*, to tell them from these rows.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +19,16 @@ from harness.tables.rows import Kind, Row
 
 Case = dict[str, Any]
 TUNING_SEED = 1
-DOUBLINGS_MAX = 4  # of a learning rate, up or down
+DOUBLINGS_MAX = 4  # how often tuning may double or halve a learning rate
 
 
 def fingerprint_of(code: Sequence[str]) -> str:
+    """Return the hash of the source files that match the glob patterns in `code`."""
     return rows.fingerprint(rows.files_of(code))
 
 
 def matches(case: Case, only: Sequence[str]) -> bool:
-    """Whether the case has these arguments, each given as NAME=VALUE. Several values of one name are alternatives."""
+    """Return whether the case passes all NAME=VALUE filters. Several values for one name are alternatives."""
     wanted = [each.partition("=")[::2] for each in only]
     found = {name for name, text in wanted if name in case and _is_written(case[name], text)}
     return found == {name for name, _ in wanted}
@@ -37,7 +42,14 @@ def _is_written(value: object, text: str) -> bool:
 
 
 class Column(NamedTuple):
-    """figure: the name of one, or a function that computes one from a row and all rows. spec: its format."""
+    """One column of a benchmark's table.
+
+    Attributes:
+        arguments: The arguments that this column adds to each line's.
+        figure: The name of the metric to show, or a function that computes it from one row and all rows.
+        spec: The metric's format specification.
+        has_range: Whether the range over the seeds is shown beside the median.
+    """
 
     arguments: Case
     figure: str | Callable[[Row, Sequence[Row]], float] = "accuracy"
@@ -47,29 +59,33 @@ class Column(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Benchmark:
-    """Each cell calls `figures(seed=..., **arguments)` of the module, with the arguments of its line and its column.
+    """A table whose cells are measured by calling `figures(seed=..., **case)` in `module`.
 
-    A cell stays empty where these two disagree. With "rate" or "rate_factor" as `tunes`, that argument is tuned.
+    A cell's case combines the arguments of its line and its column. The cell stays empty if they conflict.
     """
 
     name: str
     module: str
-    code: Sequence[str]  # patterns of the files that it measures
+    code: Sequence[str]  # glob patterns of the source files that the results depend on
     heading: str
     lines: Mapping[str, Case]
     columns: Mapping[str, Column]
     kind: Kind = "simulated"
-    live_method: str = ""  # the only one that is live, in a simulated table
-    tunes: str = ""
+    live_method: str = ""  # a method that runs in real processes, in an otherwise simulated table
+    tunes: str = ""  # the learning-rate argument to tune, if any: "rate" or "rate_factor"
     seeds: Sequence[int] = (41, 42, 43)
-    narrower_code: Callable[[Case], Sequence[str]] | None = None  # of a case that measures less; else empty
-    may_have_gaps: bool = False  # cells without rows, in a table that is measured in parts
+    # Returns the patterns for a case that depends on fewer files than `code`, and no patterns for other cases.
+    narrower_code: Callable[[Case], Sequence[str]] | None = None
+    may_have_gaps: bool = False  # whether cells may be unmeasured, because the table is measured in parts
 
     def case(self, line: str, column: str) -> Case | None:
+        """Return the arguments of a cell, or None if those of its line and its column conflict."""
         ours, theirs = self.lines[line], self.columns[column].arguments
-        return ours | theirs if ours | theirs == theirs | ours else None
+        merged = ours | theirs
+        return merged if merged == theirs | ours else None
 
     def cases(self) -> list[Case]:
+        """Return the distinct cases of all cells."""
         found = [self.case(line, column) for line in self.lines for column in self.columns]
         return [case for n, case in enumerate(found) if case is not None and case not in found[:n]]
 
@@ -80,16 +96,17 @@ class Benchmark:
         return tuple((self.narrower_code and self.narrower_code(case)) or self.code)
 
     def runs_of(self, case: Case | None, kept: Sequence[Row]) -> list[Row]:
-        """The rows that a cell reports: not those that tuned it."""
+        """Return the rows that a cell reports, without the rows that only tuned its learning rate."""
         return [row for row in kept if row.case == case and row.seed in self.seeds]
 
     def stale_cases(self) -> list[Case]:
-        """Those that lack a seed of today's code."""
+        """Return the cases in which at least one seed has not been measured with the current code."""
         today = {code: fingerprint_of(code) for code in set(map(self.code_of, self.cases()))}
         fresh = [row for row in rows.read(self.name) if row.code == today.get(self.code_of(row.case))]
         return [case for case in self.cases() if len(self.runs_of(case, fresh)) < len(self.seeds)]
 
     def run(self, case: Case, seed: int, tuned: dict[str, float]) -> Row:
+        """Measure a case with one seed. The values in `tuned` override the case's arguments."""
         code = self.code_of(case)
         origin = {"commit": rows.commit_of(code), "code": fingerprint_of(code), "machine": rows.machine()}
         found = importlib.import_module(self.module).figures(seed=seed, **case | tuned)
@@ -98,7 +115,10 @@ class Benchmark:
         return Row(case=case, tuned=tuned, seed=seed, figures=figures, kind=self.kind_of(case), **origin)
 
     def measure(self, case: Case) -> list[Row]:
-        """All rows of a case. Its rate is doubled or halved until neither helps, on a seed that is not reported."""
+        """Tune a case's learning rate if it has one, measure all seeds, and return the rows of all these runs.
+
+        Tuning doubles or halves the rate until neither helps. It uses a seed that is not reported.
+        """
         if self.tunes not in case:
             return [self.run(case, seed, {}) for seed in self.seeds]
         tried: dict[int, Row] = {}
@@ -110,20 +130,27 @@ class Benchmark:
             return -figures["loss"] if "loss" in figures else figures["accuracy"]
 
         best = 0
-        while abs(best) < DOUBLINGS_MAX and (better := max(best, best - 1, best + 1, key=score)) != best:
-            best = better
+        while abs(best) < DOUBLINGS_MAX:
+            candidate = max(best, best - 1, best + 1, key=score)
+            if candidate == best:
+                break
+            best = candidate
         return [*tried.values(), *(self.run(case, seed, tried[best].tuned) for seed in self.seeds)]
 
     def measure_at_kept_rate(self, case: Case) -> list[Row]:
-        """Like `measure`, but a case that has been tuned keeps its rate, and the rows that chose it."""
+        """Measure a case like `measure`, but reuse its stored learning rate and tuning rows if it has any."""
         kept = [row for row in rows.read(self.name) if row.case == case]
-        if not (reported := self.runs_of(case, kept)):
+        reported = self.runs_of(case, kept)
+        if not reported:
             return self.measure(case)
         tuning = [row for row in kept if row not in reported]
         return [*tuning, *(self.run(case, seed, reported[0].tuned) for seed in self.seeds)]
 
     def confirm(self, case: Case, keep_rate: bool = False) -> list[Row]:
-        """Like `measure`, but a simulated case keeps its rows if its first seed gives exactly the same figures."""
+        """Return a simulated case's stored rows, marked as current, if its first seed reproduces exactly.
+
+        Any other case is measured again. With `keep_rate`, its learning rate is not tuned again.
+        """
         kept = [row for row in rows.read(self.name) if row.case == case]
         reported = self.runs_of(case, kept)
         if self.kind_of(case) == "simulated" and len(reported) == len(self.seeds):

@@ -1,4 +1,4 @@
-"""The tables of RESULTS.md: their lines, their columns, and the code that each of them measures."""
+"""Lists the tables of RESULTS.md: their lines, their columns, and the source files that their results depend on."""
 
 from __future__ import annotations
 
@@ -14,10 +14,12 @@ from harness.tables.rows import Row
 
 
 def packages(*names: str) -> list[str]:
+    """Return glob patterns for all source files of these subpackages of gossip."""
     return [f"gossip/{name}/**/*.py" for name in names]
 
 
 def scripts(*names: str) -> list[str]:
+    """Return the paths of these modules in analysis/."""
     return [f"analysis/{name}.py" for name in names]
 
 
@@ -48,13 +50,17 @@ CONVNET_RATES = {"alone": 0.02, "all-reduce": 0.04, "gossip": 0.02, "local": 0.0
 
 
 def change(row: Row, kept: Sequence[Row]) -> float:
-    """Of the accuracy, from the run with the same seed and nothing switched off."""
+    """Return an ablation's change in accuracy, relative to the run with the same seed and nothing switched off."""
     usual = next(each for each in kept if (each.case, each.seed) == (row.case | {"off": "nothing"}, row.seed))
     return row.figures["accuracy"] - usual.figures["accuracy"]
 
 
 def sooner(row: Row, kept: Sequence[Row]) -> float:
-    """One node's time to the row's accuracy, over the row's time. Raises ValueError instead of extrapolating."""
+    """Return how many times faster than a single node the row's run reached its accuracy.
+
+    Raises:
+        ValueError: If the single node's time would have to be extrapolated.
+    """
     alone: dict[int, list[Row]] = {}
     for each in kept:
         if each.case["nodes"] == 1 and each.seed != TUNING_SEED:
@@ -71,11 +77,15 @@ def sooner(row: Row, kept: Sequence[Row]) -> float:
 
 
 def quality(row: Row, kept: Sequence[Row]) -> float:
+    """Return the row's loss if it has one, and otherwise its accuracy."""
     return row.figures["loss" if "loss" in row.figures else "accuracy"]
 
 
 def without_gossip(case: Case) -> list[str]:
-    """The code of a rival in the tables of bandwidth, whose rows outlast changes of gossip's algorithm."""
+    """Return the source files that a rival's bandwidth results depend on, or an empty list for gossip itself.
+
+    This keeps the rivals' rows valid when only gossip's algorithm changes.
+    """
     if case["method"].startswith("gossip"):
         return []
     shared = ROUNDS + scripts(
@@ -88,7 +98,7 @@ def without_gossip(case: Case) -> list[str]:
 
 
 def bandwidth_lines(task: str, steps: int, rates: Mapping[str, float]) -> dict[str, Case]:
-    """rates: by method, where tuning begins."""
+    """Return one task's lines of the bandwidth table. `rates` holds each method's learning rate before tuning."""
 
     def case(method: str) -> Case:
         return {"task": task, "method": method, "steps": steps, "rate": rates[method]}

@@ -1,4 +1,4 @@
-"""Writes the tables of RESULTS.md, the headlines of README.md and the plot from the rows."""
+"""Generates the tables of RESULTS.md, the headline results of README.md and their plot from the stored rows."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ BLOCK = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
 def values(benchmark: Benchmark, line: str, column: str) -> list[float]:
-    """A cell's figure for each seed."""
+    """Return a cell's metric for each seed."""
     kept, figure = rows.read(benchmark.name), benchmark.columns[column].figure
     runs = benchmark.runs_of(benchmark.case(line, column), kept)
     return [row.figures[figure] if isinstance(figure, str) else figure(row, kept) for row in runs]
 
 
 def summary(found: list[float], spec: str = ".1f", has_range: bool = True, unit: str = "") -> str:
-    """The median and the range: "95.4 (95.1 to 95.6)"."""
+    """Format the median and the range of some measurements, as in "95.4 (95.1 to 95.6)"."""
     if not found:
         return ""
     low, median, high = (format(of(found), spec) for of in (min, statistics.median, max))
@@ -35,12 +35,13 @@ def summary(found: list[float], spec: str = ".1f", has_range: bool = True, unit:
 
 
 def cell(benchmark: Benchmark, line: str, column: str, unit: str = "") -> str:
+    """Return the text of one table cell."""
     shown = benchmark.columns[column]
     return summary(values(benchmark, line, column), shown.spec, shown.has_range, unit)
 
 
 def table(benchmark: Benchmark) -> str:
-    """The table, and a line about where it comes from."""
+    """Return the benchmark's Markdown table, followed by the command, seeds, commit and machine that produced it."""
     kept = rows.read(benchmark.name)
     kinds, commits, confirmed, machines = (
         " and ".join(sorted({getattr(row, name) for row in kept} - {""}))
@@ -57,11 +58,13 @@ def table(benchmark: Benchmark) -> str:
 
 
 def headlines() -> str:
+    """Return the Markdown table of headline results for README.md."""
+
     def sent(line: str) -> str:
         return f"{cell(BYTES, line, 'non-IID, %', ' %')} for {cell(BYTES, line, 'non-IID, MB', ' MB')}"
 
     def gap(*methods: str) -> str:
-        """Over all lines and seeds, of the best of the methods."""
+        """Format how far the best of `methods` is below training on pooled data, over all lines and seeds."""
         cells = [[values(CLASSES, line, column) for column in ("pooled data", *methods)] for line in CLASSES.lines]
         return summary([pooled - max(others) for line in cells for pooled, *others in zip(*line, strict=False)])
 
@@ -99,16 +102,18 @@ def headlines() -> str:
 
 
 def generated(document: Path) -> str:
-    """The document's text, with its generated blocks made from the rows."""
+    """Return the document's text, with its generated blocks rebuilt from the stored rows."""
 
     def block(found: re.Match[str]) -> str:
-        return f"{found[1]}\n{headlines() if found[2] == 'headlines' else table(BENCHMARKS[found[2]])}\n\n{found[3]}"
+        opening, name, closing = found.groups()
+        content = headlines() if name == "headlines" else table(BENCHMARKS[name])
+        return f"{opening}\n{content}\n\n{closing}"
 
     return BLOCK.sub(block, document.read_text(encoding="utf-8"))
 
 
 def plot() -> Figure:
-    """Accuracy against bytes, for gossip and its rivals."""
+    """Plot accuracy against bytes sent, for gossip and its rivals."""
 
     def point(line: str, split: str) -> frontier_plot.Row:
         accuracy, sent = (statistics.median(values(BYTES, line, f"{split}, {unit}")) for unit in ("%", "MB"))

@@ -25,20 +25,27 @@ FAMILIES = {  # pattern of a method's name -> label
     r"fp32-pairs-H\d+": "pairs, float32",
     r"fp32-pairs-H\d+-m": "pairs, with momentum",
 }
-PANELS = 3  # side by side
+PANELS = 3
 
 
 def name_of(row: Row) -> str:
-    """The method, with its exchange settings where they were fixed: "gossip H32 f0.5"."""
+    """Return the row's method, with its exchange settings if they were fixed, as in "gossip H32 f0.5"."""
     pinned = f" H{row['every_steps']} f{row['blocks']}" if row.get("every_steps") not in (None, "auto") else ""
     return row["method"] + pinned
 
 
 def figure(by_world: dict[str, list[Row]]) -> Figure:
-    """Accuracy over MB sent per node, a panel for each world."""
+    """Plot accuracy against MB sent per node, with one panel for each setup in which several methods ran.
+
+    Args:
+        rows_by_setup: Rows of bytes_to_accuracy.py, by a title that describes their model, data and network.
+
+    Raises:
+        SpecError: If no setup has more than one method.
+    """
     found = {world: own for world, own in by_world.items() if len({name_of(row) for row in own}) > 1}
     if not found:
-        raise SpecError("nothing to draw: expected rows of several methods in the same world")
+        raise SpecError("nothing to draw: expected rows of several methods with the same setup")
     columns = min(PANELS, len(found))
     lines = -(-len(found) // columns)
     picture, panels = sheet(columns, lines, width=4.6 * columns, height=3.8 * lines)

@@ -1,4 +1,4 @@
-"""The raw result of one run of a benchmark, and the code and the machine that it comes from."""
+"""Stores the raw results of benchmark runs, and identifies the code and the machine that produced them."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ Kind = Literal["live", "simulated", "computed"]
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A line of results/NAME.jsonl."""
+    """The result of one run, stored as one line of results/NAME.jsonl."""
 
-    case: dict[str, Any]  # the arguments that the table gives
+    case: dict[str, Any]  # the arguments of the run
     tuned: dict[str, float]  # the learning rate that replaces the case's, if it is tuned
     seed: int
-    figures: dict[str, float]
+    figures: dict[str, float]  # the measured metrics
     kind: Kind
     commit: str
     code: str  # the fingerprint of the measured code, or of the code that confirmed it
@@ -38,7 +38,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def read(name: str) -> list[Row]:
-    """Raises DataError for a damaged file."""
+    """Return a benchmark's stored rows. Raises DataError if its file is damaged."""
     path = FOLDER / f"{name}.jsonl"
     try:
         return msgspec.json.Decoder(Row).decode_lines(path.read_bytes()) if path.exists() else []
@@ -47,13 +47,14 @@ def read(name: str) -> list[Row]:
 
 
 def write(name: str, rows: Iterable[Row]) -> None:
+    """Replace a benchmark's stored rows atomically."""
     draft = FOLDER / f"{name}.tmp"
     draft.write_bytes(b"".join(sorted(msgspec.json.encode(row) + b"\n" for row in rows)))
     draft.replace(FOLDER / f"{name}.jsonl")
 
 
 def files_of(parts: Iterable[str]) -> list[Path]:
-    """parts: patterns of files, from the checkout. Raises DataError for one that matches nothing."""
+    """Return the repository's files that match the glob patterns. Raises DataError if a pattern matches nothing."""
     found = {part: list(CHECKOUT.glob(part)) for part in parts}
     if missing := [part for part, paths in found.items() if not paths]:
         raise DataError(f"{missing[0]}: expected measured code there; correct analysis/harness/tables/catalog.py")
@@ -61,7 +62,7 @@ def files_of(parts: Iterable[str]) -> list[Path]:
 
 
 def fingerprint(paths: Iterable[Path]) -> str:
-    """Changes with the code, but not with its comments, docstrings, layout, or a script's `main`."""
+    """Return a hash of the files' code that ignores comments, docstrings, formatting and `main` functions."""
     return hashlib.sha256("".join(map(_code_of, paths)).encode()).hexdigest()[:12]
 
 
@@ -72,12 +73,13 @@ def _code_of(path: Path) -> str:
 
 
 def _syntax(node: object) -> str:
-    """Unlike `ast.dump`, this leaves out empty fields, which differ between versions of Python."""
+    """Serialise a syntax tree. Unlike `ast.dump`, leave out empty fields, which differ between Python versions."""
     match node:
         case None | ast.Expr(value=ast.Constant()) | ast.FunctionDef(name="main"):
             return ""
         case ast.AST():
-            fields = [f"{name}={text}" for name, value in ast.iter_fields(node) if (text := _syntax(value))]
+            dumps = {name: _syntax(value) for name, value in ast.iter_fields(node)}
+            fields = [f"{name}={text}" for name, text in dumps.items() if text]
             return f"{type(node).__name__}({','.join(fields)})"
         case list():
             return "".join(map(_syntax, node))
@@ -85,7 +87,7 @@ def _syntax(node: object) -> str:
 
 
 def commit_of(parts: Iterable[str]) -> str:
-    """The checkout's commit, with "-dirty" where these files differ from it; "unknown" without git."""
+    """Return the current commit, with "-dirty" if matching files have changed since, or "unknown" without git."""
 
     def git(*words: str) -> str:
         command = ["git", "--no-optional-locks", "--glob-pathspecs", "--git-dir=.git", *words]
@@ -98,6 +100,7 @@ def commit_of(parts: Iterable[str]) -> str:
 
 
 def machine() -> str:
+    """Describe this machine's processor and number of cores."""
     info = Path("/proc/cpuinfo")
     model = re.search(r"^model name\s*: (.+)", info.read_text(encoding="utf-8") if info.exists() else "", re.MULTILINE)
     return f"{model[1] if model else platform.machine()}, {available_cores()} cores"

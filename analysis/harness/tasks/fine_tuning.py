@@ -17,13 +17,21 @@ from harness.rivals import rounds
 from harness.rivals.packing import INT4
 from harness.rivals.task import Vector
 
-LETTERS, HELD_OUT = 400_000, 16  # of each text: letters, and pieces that nobody trains on
-LENGTH = 32  # tokens of a piece
+LETTERS = 400_000  # characters used of each text
+HELD_OUT = 16  # evaluation sequences of each text
+LENGTH = 32  # in tokens
 DEFAULT_MODEL = "distilbert/distilgpt2"
 
 
 class Task(NamedTuple):
-    """steps: of each member. batch: pieces in a step. lead: steps of the first member before the others join."""
+    """The settings of one fine-tuning run.
+
+    Attributes:
+        steps: The number of steps of each member.
+        batch: The number of sequences in a step.
+        lead: The number of steps that the first member makes before the others join.
+        bits: Each member's upload cap, in bits per trained parameter and step. 0 means no cap.
+    """
 
     model: str = DEFAULT_MODEL
     lora: bool = False
@@ -33,11 +41,11 @@ class Task(NamedTuple):
     rate: float = 5e-5
     seed: int = 1
     lead: int = 0
-    bits: float = 0.0  # for each trained parameter and step, to which a member caps its upload; 0 for no cap
+    bits: float = 0.0
 
 
 def texts() -> list[str]:
-    """A play, Python source, and Python's manual."""
+    """Return the three training texts: Shakespeare, Python source code, and Python's manual."""
     play = Path(os.environ.get("GOSSIP_DATA", "."), "text", "tinyshakespeare.txt").read_text(encoding="utf-8")
     sources = sorted(Path(os.__file__).parent.glob("[a-z]*.py"))[:30]
     source = "".join(path.read_text(encoding="utf-8") for path in sources)
@@ -45,7 +53,9 @@ def texts() -> list[str]:
 
 
 class Learner:
-    """Trains with AdamW on some of the texts, a batch of each in every step. The rate falls linearly."""
+    """Fine-tunes with AdamW and a linearly decaying rate. Each step takes one batch from each text in
+    `text_indices`.
+    """
 
     def __init__(self, task: Task, own: Sequence[int]) -> None:
         torch.set_num_threads(1)
@@ -59,7 +69,7 @@ class Learner:
             self.model = transformers.AutoModelForCausalLM.from_pretrained(task.model, dtype=torch.float32)
         if task.lora:
             self.model = get_peft_model(self.model, LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM"))
-        self.trained = [each for each in self.model.parameters() if each.requires_grad]
+        self.trained = [parameter for parameter in self.model.parameters() if parameter.requires_grad]
         self.optimizer = torch.optim.AdamW(self.trained, task.rate, fused=True)
         tokenizer = transformers.AutoTokenizer.from_pretrained(DEFAULT_MODEL if task.model == "350m" else task.model)
         pieces = [
@@ -68,7 +78,8 @@ class Learner:
         ends = [each[len(each) * 9 // 10 :] for each in pieces]
         self._held_out = torch.cat([end[:: len(end) // HELD_OUT][:HELD_OUT] for end in ends])
         self._own = [(pieces[n][: -len(ends[n])], torch.Generator().manual_seed(10 * task.seed + n)) for n in own]
-        self._task, self.cpu_s = task, 0.0  # of all steps, without the hooks that are added later
+        self._task = task
+        self.cpu_s = 0.0  # total CPU time of the steps, without the optimizer hooks that gossip adds later
         self.optimizer.register_step_post_hook(self._count_cpu)
 
     def _count_cpu(self, *_: Any) -> None:
@@ -93,13 +104,13 @@ class Learner:
 
     @torch.no_grad()
     def loss(self) -> float:
-        """On held-out pieces of all members' texts."""
+        """Return the loss on held-out sequences of all members' texts."""
         parts = self._held_out[: 4 if self._task.model == "350m" else None].split(4)
         return sum(float(self.model.eval()(input_ids=each, labels=each).loss) for each in parts) / len(parts)
 
 
 class StandIn(Learner):
-    """A billion parameters in bfloat16. A step takes a second, and adds noise to one row in 64."""
+    """Imitates training a billion bfloat16 parameters. A step takes a second, and adds noise to one row in 64."""
 
     def __init__(self, task: Task, own: Sequence[int]) -> None:
         torch.set_num_threads(1)
@@ -111,8 +122,9 @@ class StandIn(Learner):
 
     def step(self, progress: float) -> float:
         noise = (1 - progress) * 1e-4 * torch.randn(64, 4096)
-        for each in self.trained if progress < 1 else ():
-            each.data[::64] += noise
+        if progress < 1:
+            for parameter in self.trained:
+                parameter.data[::64] += noise
         time.sleep(1.0)
         self.optimizer.step()
         return 0.0
@@ -122,7 +134,7 @@ class StandIn(Learner):
 
 
 def on_one_machine(task: Task, own: Sequence[int]) -> float:
-    """The loss after as many steps as a member makes."""
+    """Train one model on these texts for as many steps as a member makes, and return its loss."""
     learner = Learner(task, own)
     for step in range(task.steps):
         learner.step(step / task.steps)
@@ -130,7 +142,7 @@ def on_one_machine(task: Task, own: Sequence[int]) -> float:
 
 
 def in_rounds(task: Task, method: str, sent: float) -> float:
-    """The loss of "local" SGD or "diloco" with 4 bits a value, in as many rounds as a member's bytes pay for."""
+    """Train with "local" SGD or "diloco" at 4 bits per value and `budget_bytes` per member, and return the loss."""
     learners = [Learner(task, [number]) for number in range(task.members)]
     rounds.train(learners, task.steps, sent, INT4, outer=rounds.OUTER[method])
     return learners[0].loss()

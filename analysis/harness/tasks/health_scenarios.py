@@ -1,7 +1,7 @@
-"""Whole runs as people start them, for health.py: swarms with non-IID data, newcomers, restarts, users' own data.
+"""End-to-end training scenarios for bench/health.py: non-IID swarms, newcomers, restarts and users' own data.
 
-Each function plays one run in a folder and returns it. Simulated ones take some seconds of one core; the others start
-real processes.
+Each scenario trains in the folder that it is given, and returns the folder of the run. Simulated scenarios take a few
+seconds on one core; the others start real processes.
 """
 
 import random
@@ -41,18 +41,19 @@ FAULTY = "n2"  # the node with the fault, of four
 
 
 def swarm(nodes: int, partition: str, folder: Path, changes: dict[str, Any] | None = None, **more: Any) -> Path:
-    """more: keywords of `gossip.simulate`."""
+    """Simulate a swarm that trains an MLP on MNIST. `kwargs` are passed to `gossip.simulate`."""
     changes = {"name": "swarm", "data.partition": partition, "data.shards": nodes, **(changes or {})}
     experiment = experiment_of("mlp", changes, samples=200_000, learning_rate=0.05)
     return gossip.simulate(experiment, nodes=nodes, folder=folder, **{"step_s": STEP_S} | more).folder
 
 
 def shipped(name: str, folder: Path) -> Path:
+    """Simulate a shortened run of an experiment that comes with gossip."""
     return gossip.simulate(name, {"train.samples": SHIPPED[name]}, nodes=4, step_s=STEP_S, folder=folder).folder
 
 
 def fine_tuning(folder: Path) -> Path:
-    """From a model that reads digits already."""
+    """Train a model on MNIST, and then fine-tune it in a second run."""
     model = swarm(4, "iid", folder / "first") / "model.safetensors"
     return swarm(4, "iid", folder / "second", {"model.init": str(model), "train.learning_rate": 0.01})
 
@@ -64,7 +65,7 @@ def demo(folder: Path) -> Path:
 
 
 def restarted(folder: Path) -> Path:
-    """Stopped at its first evaluation, and started again from its folder."""
+    """Stop a node at its first evaluation, and resume it from its run folder."""
     with Lab(folder) as lab:
         [node] = lab.swarm(GLYPHS | {"model.preset": "lenet", "data.shards": 4, "train.samples": 300_000}, [HERE])
         node.wait_for("evaluated", PATIENCE_S)
@@ -75,7 +76,7 @@ def restarted(folder: Path) -> Path:
 
 
 def own_pictures(folder: Path) -> Path:
-    """Sixty small drawings of each of three kinds, so that a model soon knows them by heart."""
+    """Train on three classes of only sixty small drawings each, which the model soon memorises."""
     draw = random.Random(1)
     for kind in ("ring", "box", "line"):
         (folder / "drawings" / kind).mkdir(parents=True)
@@ -92,7 +93,7 @@ def own_pictures(folder: Path) -> Path:
 
 
 def own_table(folder: Path) -> Path:
-    """A diagnosis that two of four columns say something about, never for certain."""
+    """Train on a table of patients in which two of four columns are noisy predictors of the diagnosis."""
     draw = random.Random(1)
     rows = ["pressure,age,weight,pulse,diagnosis"]
     for number in range(600):
@@ -104,7 +105,7 @@ def own_table(folder: Path) -> Path:
 
 
 def pytorch_loop(folder: Path) -> Path:
-    """A user's own loop as a job of the queue, which reads what it prints."""
+    """Run a PyTorch training script as a job of `gossip queue`, which parses the script's output."""
     queue, loop = folder / "queue", (sys.executable, DIGITS, "--steps", 1500)
     with Lab(folder) as lab, Store(queue) as store:
         lab.run("queue", "add", "--name", "loop", "--", *loop, GOSSIP_QUEUE=str(queue))
@@ -116,7 +117,7 @@ def pytorch_loop(folder: Path) -> Path:
 
 
 def with_faulty_node(change: Callable[[Dataset], Dataset], folder: Path) -> Path:
-    """Four nodes with IID data, one of which trains on changed samples."""
+    """Simulate four nodes with IID data, one of which has its data set altered by `corrupt`."""
     usual = Training._trainer
 
     def trainer(self: Training, shard: int, order_seed: int, dataset: Dataset, *others: object) -> Trainer:

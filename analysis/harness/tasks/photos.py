@@ -14,7 +14,11 @@ BEST, *_, FAST = BACKBONES
 
 
 def caltech(folder: Path) -> Path:
-    """Unpack Caltech-101 into the folder, and return the parent of its classes. Raises DataError without it."""
+    """Unpack Caltech-101 into `folder`, and return the folder that has one subfolder per class.
+
+    Raises:
+        DataError: If the archive is not in $GOSSIP_DATA.
+    """
     archive = next(Path(os.environ.get("GOSSIP_DATA", "."), "caltech101-subset").glob("*.zip"), None)
     if archive is None:
         raise DataError("found no photos: expected GOSSIP_DATA/caltech101-subset/*.zip, with a folder for each class")
@@ -23,12 +27,13 @@ def caltech(folder: Path) -> Path:
 
 
 def shuffled(data: Path, seed: int) -> list[list[Path]]:
-    """The photos of each class."""
+    """Return a list of photos for each class, with both the classes and their photos in random order."""
     rng, classes = random.Random(seed), [sorted(each.iterdir()) for each in sorted(data.iterdir()) if each.is_dir()]
     return [rng.sample(photos, len(photos)) for photos in rng.sample(classes, len(classes))]
 
 
 def copy(classes: list[list[Path]], part: slice, folder: Path) -> Path:
+    """Copy the slice `part` of each class's photos into a subfolder of `folder`, and return `folder`."""
     for photos in classes:
         (folder / photos[0].parent.name).mkdir(parents=True)
         for photo in photos[part]:

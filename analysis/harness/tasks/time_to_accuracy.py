@@ -1,7 +1,7 @@
-"""How long must a whole run be to end at an accuracy? Simulated runs of several lengths, for speedup.py.
+"""Finds the shortest simulated run that ends at a given accuracy, by trying runs of several lengths.
 
-A run is whole when its learning rate has decayed to 0 and its last exchanges are done. Its accuracy is that of the mean
-model on all held-out samples, averaged over the seeds.
+Every run is complete: its learning rate has decayed to 0, and its last exchanges are done. Its accuracy is that of the
+mean model on all held-out samples, averaged over the seeds. speedup.py is the command line.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ from harness.rivals.methods import method_of
 from harness.rivals.task import task_of
 from harness.simulation import mean_sent, simulate
 
-GOSSIP = "gossip"  # as the experiment says
+GOSSIP = "gossip"  # with the experiment's own settings
 UNSCALED = "gossip-unscaled"  # with `train.scaling = "none"`, at one node's learning rate
 FREE = "allreduce-free"  # all-reduce whose messages take no time, on machines of equal speed
-LONGER = 1.5  # from one run of a search to the next
-SHORTEST = 1 / 16  # of the single node's samples
-RATE_STEP = 2**0.5  # between two learning rates that are tried
-RATE_STEPS_MAX = 12  # from the experiment's
+LONGER = 1.5  # ratio between the lengths of two consecutive runs of a search
+SHORTEST = 1 / 16  # the shortest run, as a fraction of the single node's samples
+RATE_STEP = 2**0.5  # ratio between two learning rates that are tried
+RATE_STEPS_MAX = 12  # how many such steps tuning may move away from the experiment's rate
 
 
 class End(NamedTuple):
-    """A run, or the mean of several. accuracy: a fraction; 0 where the run diverged. bytes_sent: by one node."""
+    """The result of one run, or the mean of several. `accuracy` is 0 for a diverged run; `bytes_sent` is per node."""
 
     seconds: float
     accuracy: float
@@ -48,7 +48,13 @@ class End(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Swarm:
-    """method: GOSSIP, UNSCALED, FREE, or one of harness/rivals/methods.py. data: the share of the data set that it has."""
+    """The configuration of a swarm.
+
+    Attributes:
+        method: GOSSIP, UNSCALED, FREE, or a name from harness/rivals/methods.py.
+        nodes: The number of nodes.
+        data: The fraction of the data set that the nodes hold together.
+    """
 
     method: str
     nodes: int
@@ -56,13 +62,13 @@ class Swarm:
 
 
 def check_method(name: str) -> None:
-    """Raises SpecError for an unknown name."""
+    """Raise SpecError unless `name` is a known training method."""
     if name not in (GOSSIP, UNSCALED, FREE):
         method_of(name)
 
 
 class WholeRuns:
-    """Simulated runs of one experiment, with any method, number of nodes and share of its data."""
+    """Simulates and caches runs of one experiment, with any method, number of nodes and fraction of its data."""
 
     def __init__(
         self,
@@ -74,9 +80,18 @@ class WholeRuns:
         seeds: Sequence[int] = (1,),
         keep: Path | None = None,
     ) -> None:
-        """step_s: None for the modelled time. samples: that one node trains on, None for the experiment's.
+        """Prepare the search.
 
-        keep: a file of finished runs, which are not repeated. Raises SpecError.
+        Args:
+            spec: An experiment file, or its values.
+            conditions: The simulated network and machines.
+            step_s: The duration of a step. By default it is estimated from the model.
+            samples: The number of samples that a single node trains on. By default it is the experiment's.
+            seeds: The seeds to average over.
+            cache_file: A file that stores finished runs, so that they are not repeated.
+
+        Raises:
+            SpecError: If the experiment is invalid.
         """
         experiment = gossip.experiment(spec)
         self._spec, self._conditions, self._seeds, self._keep = spec, conditions, seeds, keep
@@ -88,11 +103,14 @@ class WholeRuns:
         self._rates: dict[Swarm, float] = {}
 
     def alone(self, data: float) -> End:
-        """One node with this share of the data and of the samples, at its best learning rate."""
+        """Return the result of one node at its best learning rate, with the fraction `data` of data and samples."""
         return self._end(Swarm(GOSSIP, 1, data), data)
 
     def first_at(self, accuracy: float, swarm: Swarm) -> End | None:
-        """The shortest run that ends at `accuracy`, interpolated; None where it would have more steps than one node."""
+        """Return the shortest run that ends at `accuracy`, interpolated between simulated runs.
+
+        Returns None if each node of the swarm would need more steps than a single node.
+        """
         length = self._first_length(swarm)
         ends = {length: self._end(swarm, length)}
         is_too_long = ends[length].accuracy >= accuracy
@@ -104,7 +122,10 @@ class WholeRuns:
         return interpolated(accuracy, [ends[length] for length in sorted(ends)])
 
     def rate_of(self, swarm: Swarm) -> float:
-        """Its learning rate: one node's where the swarm scales it by itself, else its own best on the first seed."""
+        """Return the learning rate for a swarm.
+
+        UNSCALED, and swarms that scale the rate themselves, use the single node's. Others are tuned on the first seed.
+        """
         if swarm not in self._rates:
             alone = Swarm(GOSSIP, 1, swarm.data)
             is_scaled = swarm.method == GOSSIP and self._train.scaling == "members"
@@ -113,20 +134,23 @@ class WholeRuns:
         return self._rates[swarm]
 
     def _best_rate(self, swarm: Swarm) -> float:
-        """Climbs from a guess to a rate that is better than both of its neighbours."""
+        """Find a learning rate that beats the next higher and the next lower one, by hill climbing from a guess."""
 
         def accuracy(step: int) -> float:
             rate = self._train.learning_rate * RATE_STEP**step
             return self.once(swarm, self._first_length(swarm), rate, self._seeds[0]).accuracy
 
         best = round(math.log(swarm.nodes, RATE_STEP) / 2)
-        while (better := max(best, best - 1, best + 1, key=accuracy)) != best and abs(better) <= RATE_STEPS_MAX:
-            best = better
+        while True:
+            candidate = max(best, best - 1, best + 1, key=accuracy)
+            if candidate == best or abs(candidate) > RATE_STEPS_MAX:
+                break
+            best = candidate
         return float(self._train.learning_rate * RATE_STEP**best)
 
     @staticmethod
     def _first_length(swarm: Swarm) -> float:
-        """Where a search begins, as a multiple of the samples that one node with all data trains on."""
+        """Return the first run length to try, as a multiple of the samples of a single node with all data."""
         return float(swarm.data * LONGER ** int(math.log2(swarm.nodes) / 1.5))
 
     def _end(self, swarm: Swarm, length: float) -> End:
@@ -134,7 +158,7 @@ class WholeRuns:
         return End(*map(statistics.fmean, zip(*ends, strict=True)))
 
     def once(self, swarm: Swarm, length: float, rate: float, seed: int) -> End:
-        """One run. length: a multiple of the single node's samples."""
+        """Simulate one run unless it is cached. `length` is a multiple of the single node's samples."""
         changes = {
             "seed": seed,
             "data.shards": swarm.nodes,
@@ -181,16 +205,21 @@ class WholeRuns:
 
 
 def figures(seed: int, method: str, nodes: int, preset: str, samples: int, rate: float) -> dict[str, float]:
-    """One run of the benchmark: LeNet on CIFAR-10, with steps of 20 ms."""
+    """Measure one run for analysis/run.py: LeNet on CIFAR-10, with steps of 20 ms."""
     spec = ANALYSIS / "experiments" / "lenet-cifar10.toml"
     end = WholeRuns(spec, PRESETS[preset], step_s=0.02, samples=samples).once(Swarm(method, nodes), 1.0, rate, seed)
     return {"accuracy": 100 * end.accuracy, "seconds": end.seconds, "MB": end.bytes_sent / 1e6}
 
 
 def interpolated(accuracy: float, ends: Sequence[End]) -> End | None:
-    """The run that would end at `accuracy`, which grows with the logarithm of its time, samples and bytes.
+    """Estimate the run that would end at `accuracy`, which is taken to grow with log time, samples and bytes.
 
-    ends: the shortest first. Where that one is good enough, it is returned; None where no run is.
+    Args:
+        accuracy: The target.
+        results: Measured runs, the shortest first.
+
+    Returns:
+        The interpolated run, the shortest run if that already reaches the target, or None if no run reaches it.
     """
     low = None
     for high in ends:

@@ -1,6 +1,6 @@
-"""One of our networks in PyTorch: the same layers, with parameters and gradients in the order of our flat vector.
+"""Rebuilds a network of the built-in trainer in PyTorch, as a reference for its speed and its gradients.
 
-Importing this module without PyTorch ends the script with one sentence. Nothing in `gossip` needs PyTorch.
+`gossip` itself does not need PyTorch. If it is missing, importing this module exits with a hint on how to install it.
 """
 
 from __future__ import annotations
@@ -22,12 +22,13 @@ except ModuleNotFoundError:
 
 
 class TorchTwin(nn.Module):
-    """Images come as float[n, channels, height, width], normalised."""
+    """A PyTorch module with the given layers. It takes normalised images, float[n, channels, height, width]."""
 
     def __init__(self, layers: Sequence[Layer]) -> None:
         super().__init__()
         self.chain = list(layers)
-        self.parts = nn.ModuleDict({str(i): part for i, layer in enumerate(layers) if (part := _part(layer))})
+        modules = {str(number): _part(layer) for number, layer in enumerate(layers)}
+        self.parts = nn.ModuleDict({name: module for name, module in modules.items() if module})
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         marked = {}
@@ -49,12 +50,12 @@ class TorchTwin(nn.Module):
 
     @torch.no_grad()
     def load(self, x: np.ndarray) -> None:
-        """x: float32[dim]."""
+        """Load the parameters from gossip's flat vector `x`, float32[dim]."""
         for name, value in named_parameters(x, layout_of(self.chain)).items():
             self._target(name).copy_(torch.from_numpy(self._theirs(name, value)))
 
     def gradient(self) -> np.ndarray:
-        """The gradient as float64[dim], in the order of our layout; 0 for parameters that are not trained."""
+        """Return the gradient as float64[dim] in gossip's layout, with 0 for parameters that are not trained."""
         layout = layout_of(self.chain)
         flat = np.zeros(list(layout.values())[-1].end)
         for name, view in named_parameters(flat, layout).items():
@@ -69,7 +70,7 @@ class TorchTwin(nn.Module):
         return getattr(part, {"mean": "running_mean", "variance": "running_var"}.get(kind, kind))
 
     def _theirs(self, name: str, value: np.ndarray) -> np.ndarray:
-        """PyTorch has channels first, in filters (out, in, row, column) and in flattened images."""
+        """Convert a parameter to PyTorch's layout, which has channels first in filters and in flattened images."""
         if value.ndim == 4:
             return np.ascontiguousarray(value.transpose(0, 3, 1, 2))
         if value.ndim == 2:
@@ -87,13 +88,13 @@ class TorchTwin(nn.Module):
 
 
 def normalised(images: np.ndarray, mean: Sequence[float], std: Sequence[float]) -> torch.Tensor:
-    """The input of a model, float64[n, channels, height, width], from uint8[n, height, width, channels]."""
+    """Convert uint8[n, height, width, channels] to a normalised model input, float64[n, channels, height, width]."""
     seen = (images / 255 - np.asarray(mean)) / np.asarray(std)
     return torch.from_numpy(np.ascontiguousarray(seen.transpose(0, 3, 1, 2)))
 
 
 def _as_large_as_x(layer: Layer, marked: torch.Tensor) -> torch.Tensor:
-    """The marked tensor in the shape of x: every second (third, ...) pixel, and zeros in the channels it lacks."""
+    """Fit a residual connection's input to the layer's output shape, by striding pixels and zero-padding channels."""
     rest = layer.output[2] - layer.other[2] - layer.padding
     return nn.functional.pad(marked[:, :, :: layer.stride, :: layer.stride], (0, 0, 0, 0, layer.padding, rest))
 

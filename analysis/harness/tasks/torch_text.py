@@ -1,4 +1,4 @@
-"""What the PyTorch benchmarks share: tasks, a member that trains on one, and how it joins a swarm or a rival method."""
+"""Defines the character-level language modelling task of the PyTorch benchmarks, and a member that trains on it."""
 
 from __future__ import annotations
 
@@ -27,13 +27,20 @@ class Task(NamedTuple):
 
 
 def letters_of(text: str) -> tuple[Tensor, Tensor]:
-    """The codes of nine tenths of a text, and of the held-out rest."""
+    """Convert a text to character tokens, and split them into 90 % for training and 10 % for evaluation."""
     codes = torch.tensor([min(ord(letter), LETTERS - 1) for letter in text])
     return codes.tensor_split([int(0.9 * len(codes))])
 
 
 def text_task(shards: Sequence[Tensor], held_out: Sequence[Tensor], pieces: int, **shape: int) -> Task:
-    """A transformer predicts the next letter. pieces: drawn from each held-out text. shape: `width` and `layers`."""
+    """Build a task in which a transformer predicts the next character.
+
+    Args:
+        shards: Each member's training tokens.
+        held_out: The tokens of each evaluation text.
+        test_sequences: The number of sequences to draw from each evaluation text.
+        **shape: The transformer's `width` and `layers`.
+    """
     fixed = torch.Generator().manual_seed(7)
     own, tests = ([codes[:-1].unfold(0, LENGTH + 1, 1) for codes in texts] for texts in (shards, held_out))
     test = torch.cat([each[torch.randint(len(each), (pieces,), generator=fixed)] for each in tests])
@@ -42,7 +49,10 @@ def text_task(shards: Sequence[Tensor], held_out: Sequence[Tensor], pieces: int,
 
 
 def one_text(path: Path, split: str, members: int) -> Task:
-    """With a million parameters. split: "mixed" gives each member the whole text, "parts" a part of it."""
+    """Build a task on one text file, for a transformer of a million parameters.
+
+    With the split "mixed", each member trains on the whole text. With "parts", each gets a separate part of it.
+    """
     train, held_out = letters_of(path.read_text(encoding="utf-8"))
     shards = train.tensor_split(members) if split == "parts" else [train] * members
     return text_task(shards, [held_out], 64, width=144, layers=4)
@@ -52,7 +62,7 @@ class Member:
     """A model and its AdamW, on one thread. Members with the same seed begin with the same model."""
 
     def __init__(self, task: Task, shards: Sequence[int], rate: float, seed: int = 1, beta2: float = 0.999) -> None:
-        """shards: each step takes a batch of each of these. With all of them, that is a step of all-reduce."""
+        """Create a member that takes a batch of each of `shards` per step. Using all shards equals all-reduce."""
         torch.set_num_threads(1)
         torch.manual_seed(seed)
         self.task, self.model = task, task.model()
@@ -69,7 +79,7 @@ class Member:
 
     @torch.no_grad()
     def loss(self) -> float:
-        """On the held-out samples."""
+        """Return the loss on the held-out samples."""
         inputs, labels = self.task.held_out
         logits = self.model.eval()(inputs).movedim(-1, 1)
         self.model.train()

@@ -1,4 +1,4 @@
-"""The update rule without one of its parts for slow links: `python analysis/run.py slow-link-ablation`."""
+"""Switches off the update rule's slow-link features one at a time: `python analysis/run.py slow-link-ablation`."""
 
 from __future__ import annotations
 
@@ -16,31 +16,41 @@ from harness.tasks.bandwidth.setting import Setting
 
 
 class AnyPeer(Rule):
+    """Scores blocks regardless of whether they were last exchanged with the same peer."""
+
     def offer(self, state: State, drift: Floats) -> Floats:
         assert state.candidates is not None
         return drift * state.candidates._replace(is_same_peer=np.zeros(drift.size, np.bool_)).weights()
 
 
 class AnyTurn(Rule):
+    """Scores blocks regardless of the rotation that assigns them to partners."""
+
     def offer(self, state: State, drift: Floats) -> Floats:
         assert state.candidates is not None
         return drift * state.candidates._replace(out_of_turn=1.0).weights()
 
 
 class FullMomentum(Rule):
+    """Uses the full outer momentum whenever the default rule uses any."""
+
     def momentum(self, state: State, progress: float) -> float:
         return self.outer_momentum if super().momentum(state, progress) else 0.0
 
 
 class AnyGradient(Rule):
+    """Scores blocks regardless of the size of their gradients."""
+
     def offer(self, state: State, drift: Floats) -> Floats:
         assert state.candidates is not None
         return drift * state.candidates._replace(squares=np.zeros_like(drift)).weights()
 
 
 class WithoutBudget(Rule):
+    """Acts as if the link's bandwidth were unlimited."""
+
     def offer(self, state: State, drift: Floats) -> Floats:
-        state.budget = math.inf  # each offer sets it anew, before it asks for scores
+        state.budget = math.inf  # the caller resets the budget before each offer
         return super().offer(state, drift)
 
 
@@ -58,7 +68,7 @@ WITHOUT = {
 
 
 def figures(seed: int, off: str, split: str) -> dict[str, float]:
-    """One run of the benchmark: the transformer of bandwidth.py, at 0.025 bits."""
+    """Train the transformer of text.py at 0.025 bits per parameter and step, without the feature named `off`."""
     setting = Setting(task="text", split=split, method="gossip", bits=0.025, seed=seed, steps=1200, rate=3e-3)
     with mock.patch.object(Pacing, "saves_bytes", False) if off == "compact-offers" else nullcontext():
         return comparison.measure(setting, WITHOUT[off], {})

@@ -36,9 +36,11 @@ class Rival:
 
 
 def rival_of(setting: Setting) -> Rival:
-    """Chosen from single runs on seed 1 with non-IID data, at 0.025 bits. Other budgets are extrapolated.
+    """Return the hyperparameters of the setting's rival method.
 
-    loss on text, and accuracy of the convnet
+    They were chosen from single runs on seed 1 with non-IID data at 0.025 bits, and are extrapolated to other budgets.
+    These runs gave the following loss on text and accuracy of the convnet:
+
     local SGD    2 bits: 2.177, 50.6 %.  Signs: 2.172, 49.7 %.
     DiLoCo       outer rate 1 and momentum 0.5: 2.113, 52.0 %.  0.7 and 0.8: 46.8 %.
     SparseLoCo   20 steps a round: 49.7 %, and 46.6 % with feedback 1.  At twice the rate 50.4 %; 45 steps 52.4 %.
@@ -54,8 +56,8 @@ def rival_of(setting: Setting) -> Rival:
 def in_rounds(setting: Setting, members: Sequence[Any], rival: Rival) -> dict[str, float]:
     """Train the members with a rival method, and return its costs.
 
-    "seconds" has the members wait for each round's messages, as they do here. "seconds_overlapped" has them wait for
-    the last round's only: a bound for a variant that hides the others behind its steps.
+    The metric "seconds" includes waiting for each round's messages. "seconds_overlapped" includes only the last round's
+    wait: it is a lower bound for a variant that overlaps communication with training.
     """
     size, steps, is_sparse = members[0].read().size, setting.steps, setting.method == "sparse"
     budget, packing = min(setting.bits, RIVAL_BITS_MAX) * size * steps / 8, PACKINGS[rival.width]
@@ -76,8 +78,14 @@ def in_rounds(setting: Setting, members: Sequence[Any], rival: Rival) -> dict[st
 
 
 def measure(setting: Setting, rule: Rule, rival: Mapping[str, Any]) -> dict[str, float]:
-    """The quality of the final models, and its costs. rival: fields of `Rival` that replace the chosen ones."""
-    task = importlib.import_module(f"harness.tasks.bandwidth.{setting.task}")  # the convnet needs no PyTorch
+    """Train with the setting's method, and return the final model quality and the communication costs.
+
+    Args:
+        setting: The task, the method and the budget.
+        rule: The update rule, if the method is gossip.
+        rival: Overrides for fields of `Rival`, if the method trains in rounds.
+    """
+    task = importlib.import_module(f"harness.tasks.bandwidth.{setting.task}")  # only the text task needs PyTorch
     if setting.method.startswith("gossip"):
         return task.swarm(setting, rule)
     if setting.method not in ("alone", "all-reduce"):
@@ -95,9 +103,10 @@ def measure(setting: Setting, rule: Rule, rival: Mapping[str, Any]) -> dict[str,
 
 
 def budget_of(bits: float | str) -> float:
+    """Parse a budget of bits per parameter and step, which may be "unlimited"."""
     return math.inf if bits == "unlimited" else float(bits)
 
 
 def figures(bits: float | str = "unlimited", **fields: Any) -> dict[str, float]:
-    """One run of the benchmark. fields: of `Setting`."""
+    """Measure one run for analysis/run.py. `fields` are passed to `Setting`."""
     return measure(Setting(bits=budget_of(bits), **fields), Rule(), {})

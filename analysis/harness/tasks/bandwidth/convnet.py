@@ -35,7 +35,10 @@ def _experiment_of(setting: Setting) -> Experiment:
 
 
 class Learner(built_in.Learner):
-    """batches: so many members' batches make one step. One machine with IID data has all samples."""
+    """Trains one member's convnet, with `batches` batches in each step.
+
+    With IID data, the single-machine methods "alone" and "all-reduce" train on the whole data set instead of a shard.
+    """
 
     def __init__(self, setting: Setting, number: int, batches: int = 1) -> None:
         labels = dataset_of(DATA).train_labels
@@ -48,7 +51,7 @@ class Learner(built_in.Learner):
 
 
 def swarm(setting: Setting, rule: Rule) -> dict[str, float]:
-    """The figures of simulated members."""
+    """Simulate a gossip swarm, and return its mean accuracy and communication costs."""
     parameters = Learner(setting, 0).read().size
     result = simulate(
         _experiment_of(setting),

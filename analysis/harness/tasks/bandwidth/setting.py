@@ -1,16 +1,23 @@
-"""One run of bandwidth.py: its settings, the link that its budget gives, and its figures."""
+"""Describes one run of the bandwidth benchmark, and converts between its bit budget and bytes."""
 
 from __future__ import annotations
 
 import math
 from typing import NamedTuple
 
-DELAY_S = 0.003  # one way
-CONTROL_BYTES_PER_S = 3000  # that a link carries beside the budget, for membership and progress
+DELAY_S = 0.003  # one-way latency
+CONTROL_BYTES_PER_S = 3000  # bandwidth on top of the budget, for membership and progress messages
 
 
 class Setting(NamedTuple):
-    """steps: of each member. bits: the budget for each parameter and step. step_s: how long a step takes."""
+    """The settings of one run.
+
+    Attributes:
+        steps: The planned number of steps of each member.
+        rate: The peak learning rate.
+        bits: The communication budget, in bits per parameter and step.
+        step_s: The duration of a step in seconds.
+    """
 
     task: str
     split: str
@@ -23,12 +30,14 @@ class Setting(NamedTuple):
     step_s: float = 0.02
 
     def upload_bytes_per_s(self, parameters: int) -> float:
+        """Return the upload bandwidth that the budget allows for a model of this size."""
         return self.bits * parameters / 8 / self.step_s + CONTROL_BYTES_PER_S
 
     def costs(self, parameters: int, steps_made: float, sent: float, seconds: float) -> dict[str, float]:
-        """The figures of a run beside its quality. steps_made, sent: of a member.
+        """Return a run's cost metrics, given one member's steps and bytes.
 
-        Bits are for the planned steps. Members that learn late of the run's end make more, at almost no learning rate.
+        "bits" is relative to the planned steps. Members that learn late that the run has ended make additional steps,
+        but at a learning rate near 0.
         """
         bits = 8 * sent / parameters / self.steps
         return {"bits": bits, "MB": sent / 1e6, "seconds": seconds, "steps_made": steps_made}

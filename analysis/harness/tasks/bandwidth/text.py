@@ -33,12 +33,13 @@ from harness.tasks.bandwidth.setting import DELAY_S, Setting
 LETTERS, WIDTH, HEADS, LAYERS, CONTEXT = 96, 96, 3, 2, 32
 BATCH, WARMUP_STEPS, RATE_SHARE_MIN = 8, 50, 0.02
 TEXT_LETTERS_MAX, PAGE_LETTERS = 700_000, 1000
-HELD_OUT_EVERY, PIECES_PER_PAGE = 20, 3  # one page in 20 is held out, and the loss is on its first pieces
+HELD_OUT_EVERY = 20  # one page in 20 is held out
+PIECES_PER_PAGE = 3  # the loss is evaluated on the first sequences of each held-out page
 
 
 @cache
 def texts() -> list[tuple[Tensor, Tensor]]:
-    """Each text's letters for training, and its held-out pieces. Raises DataError if one is missing."""
+    """Return each text's training tokens and held-out sequences. Raises DataError if a text is missing."""
     library, headers = (Path(sysconfig.get_path(name)) for name in ("stdlib", "include"))
     return [
         _text(Path(os.environ.get("GOSSIP_DATA", ".")), "text/tinyshakespeare.txt"),
@@ -83,13 +84,13 @@ class Transformer(nn.Module):
         self.layers = nn.Sequential(*(Layer() for _ in range(LAYERS)), nn.LayerNorm(WIDTH), nn.Linear(WIDTH, LETTERS))
 
     def forward(self, pieces: Tensor) -> Tensor:
-        """The loss of predicting each letter from those before it. pieces: int64[batch, CONTEXT + 1]."""
+        """Return the next-character prediction loss for `sequences`, int64[batch, CONTEXT + 1]."""
         logits = self.layers(functional.embedding(pieces[:, :-1], self.letters) + self.positions)
         return functional.cross_entropy(logits.flatten(0, 1), pieces[:, 1:].flatten())
 
 
 class Learner:
-    """A `Member` of harness/rivals/rounds.py. batches: so many members' batches make one step."""
+    """Trains one member's transformer, with `batches` batches in each step. Implements `rivals.rounds.Member`."""
 
     def __init__(self, setting: Setting, number: int, batches: int = 1) -> None:
         torch.set_num_threads(1)
@@ -101,7 +102,11 @@ class Learner:
         self._draw = torch.Generator().manual_seed(100 * setting.seed + number)
 
     def step(self, progress: float = 0.0) -> float:
-        """The rate warms up, and falls in the second half. It follows the member's own steps, with every method."""
+        """Make one training step, and return its learning rate.
+
+        The rate warms up, and decays in the second half of the run. It follows the member's own step count instead of
+        `progress`, so that all methods have the same schedule.
+        """
         self.steps += 1
         share = min(1, self.steps / WARMUP_STEPS, max(RATE_SHARE_MIN, 2 - 2 * self.steps / self._setting.steps))
         self.optimizer.param_groups[0]["lr"] = rate = share * self._setting.rate
@@ -117,11 +122,11 @@ class Learner:
         nn.utils.vector_to_parameters(torch.tensor(x), self.model.parameters())
 
     def is_statistic(self) -> None:
-        """The model has no running statistics."""
+        """Return None, because the model has no running statistics."""
 
     @torch.no_grad()
     def loss(self, pieces: int | None = None) -> float:
-        """The mean over all texts, on so many held-out pieces of each; on all unless given."""
+        """Return the mean held-out loss over all texts, optionally on only the first `limit` sequences of each."""
         return fmean(float(self.model(held_out[:pieces])) for _, held_out in texts())
 
     def quality(self) -> dict[str, float]:
@@ -129,7 +134,7 @@ class Learner:
 
 
 def _store_of(setting: Setting) -> Any:
-    """A patch that makes this small model take the store of large ones, if the method asks for it."""
+    """Return a patch that gives this small model the parameter store of large models, for "gossip-streamed"."""
     above = 0 if setting.method == "gossip-streamed" else limits.STREAMED_ABOVE
     return mock.patch.object(limits, "STREAMED_ABOVE", above)
 
@@ -139,12 +144,12 @@ def _parameters() -> int:
 
 
 def swarm(setting: Setting, rule: Rule) -> dict[str, float]:
-    """The figures of simulated members."""
+    """Simulate a gossip swarm, and return its mean loss and communication costs."""
     learners: dict[int, Learner] = {}
 
     def member(number: int) -> tuple[Any, ...]:
         learner = learners[number] = Learner(setting, number)
-        return learner.model, learner.optimizer, learner.step, partial(learner.loss, 1)  # nobody reads the curves
+        return learner.model, learner.optimizer, learner.step, partial(learner.loss, 1)  # cheap: curves are unused
 
     with _store_of(setting), scratch() as folder:
         run = gossip.torch.simulate(
@@ -164,7 +169,7 @@ def swarm(setting: Setting, rule: Rule) -> dict[str, float]:
 
 
 class LiveLearner(Learner):
-    """Has a process to itself, and waits until each step has taken the setting's time."""
+    """A learner in its own process, which sleeps so that each step takes `setting.step_s` seconds."""
 
     def __init__(self, setting: Setting, number: int) -> None:
         super().__init__(setting, number)
@@ -178,14 +183,14 @@ class LiveLearner(Learner):
         return rate
 
     def finish(self, folder: Path) -> float:
-        """Write the steps and their seconds, the final averaging included, into the folder, and return the loss."""
+        """Save the step count and the elapsed time, final averaging included, in `folder`, and return the loss."""
         (folder / f"{self._number}.json").write_text(json.dumps([self.steps, time.monotonic() - self._began_at]))
         return self.loss()
 
 
 def live_swarm(setting: Setting, rule: Rule) -> dict[str, float]:
-    """The figures of real processes on loopback, each of which caps its own upload."""
-    texts()  # a missing one fails here in one line, and not in every process
+    """Train in real processes on loopback, each with an upload cap, and return the loss and communication costs."""
+    texts()  # report a missing text once here, instead of in every process
     cap = setting.upload_bytes_per_s(_parameters())
     options = {
         "steps": setting.steps * setting.members,

@@ -1,4 +1,4 @@
-"""Nodes that train while their data arrives from a web server, for data.py. Needs root for network namespaces."""
+"""Measures nodes that train while they download their data, for bench/data.py. Needs root for network namespaces."""
 
 import sys
 import time
@@ -21,7 +21,11 @@ KEYS = DIGITS | {"data.recipe": "web.toml", "data.shards": 1, "train.learning_ra
 
 
 def publish(source: Path, folder: Path, server: str) -> list[int]:
-    """Prepare it in FOLDER/data, with a recipe FOLDER/web.toml that names the server. Returns each chunk's bytes."""
+    """Prepare a data set in FOLDER/data, and write a recipe FOLDER/web.toml that downloads it from `server`.
+
+    Returns:
+        The size of each chunk file in bytes.
+    """
     recipe = recipe_to_toml(prepare(plan(open_source(source), ImageOptions()), folder / "data", "arrival"))
     (folder / "data" / RECIPE).write_text(recipe)
     (folder / "web.toml").write_text(f'{recipe}urls = ["http://{server}/{MANIFEST}"]\n')
@@ -38,10 +42,10 @@ def _node(lab: Lab, name: str, host: Machine, *words: str | Path) -> GossipProce
 
 
 def one_node(source: Path) -> Row:
-    """Its data comes over a slow link, or is there from the start."""
+    """Compare a node that downloads its data over a slow link with a node that has the data on disk."""
 
     def run(name: str, recipe: str, *words: str) -> tuple[float, float, int]:
-        """Accuracy, seconds from its start to the end of training, and the bytes that it had at its first step."""
+        """Return a node's accuracy, its seconds until training ended, and the bytes downloaded by its first step."""
         began = time.time()
         node = _node(lab, name, hosts[1], lab.spec(KEYS | {"data.recipe": recipe, "train.samples": SAMPLES}), *words)
         node.wait_for("training", PATIENCE_S)
@@ -60,7 +64,10 @@ def one_node(source: Path) -> Row:
 
 
 def swarm(source: Path) -> Row:
-    """All nodes want all of it, and the server stops once every chunk has reached one. Fails unless all get all."""
+    """Measure how many copies of the data the web server sends to a swarm in which every node needs all of it.
+
+    The server is stopped once every chunk has reached some node. The nodes must then get the rest from each other.
+    """
 
     def held() -> list[set[str]]:
         return [{path.name for path in lab.folder.glob(f"n{n}.cache/**/chunks/[0-9]*.bin")} for n in range(SWARM)]

@@ -1,4 +1,4 @@
-"""Kills the preparation and the download of a data set again and again, for data.py."""
+"""Checks that preparing and downloading a data set survive being killed repeatedly, for bench/data.py."""
 
 import contextlib
 import hashlib
@@ -21,7 +21,16 @@ from harness.tasks.data.arrival import publish
 
 
 def despite_kills(start: Callable[[int], GossipProcess], kills: int, life_s: tuple[float, float]) -> int:
-    """Start job 0 until it ends by itself, then job 1, and so on until all kills are made. Returns the jobs' number."""
+    """Run jobs one after another, killing and restarting each at random times until it completes.
+
+    Args:
+        start: Starts or restarts the job with the given number.
+        kills: The total number of kills. No new job begins after the last kill.
+        lifetime_s: The range from which the time until a kill is drawn.
+
+    Returns:
+        The number of completed jobs.
+    """
     draw, job = random.Random(1), 0
     while True:
         with contextlib.closing(start(job)) as running:
@@ -42,12 +51,12 @@ def digests(folder: Path, pattern: str = "*") -> set[tuple[str, bytes]]:
 
 
 def preparing(source: Path, side: int, kills: int) -> Row:
-    """Which files differ from those of an undisturbed run?"""
+    """Kill `gossip data prepare` repeatedly, and report the files that differ from an undisturbed run's."""
     words = ("data", "prepare", source, "--size", side, "--out")
     with Lab() as lab:
-        lab.run(*words, "calm")
-        jobs = despite_kills(lambda job: lab.start("killed", *words, job), kills, (0.5, 4.0))  # it starts in a second
-        calm = digests(lab.folder / "calm")
+        lab.run(*words, "undisturbed")
+        jobs = despite_kills(lambda job: lab.start("killed", *words, job), kills, (0.5, 4.0))  # start-up takes 1 s
+        calm = digests(lab.folder / "undisturbed")
         differ = {name for job in range(jobs) for name, _ in calm ^ digests(lab.folder / str(job))}
     return {"kills": kills, "data_sets": jobs, "differ": sorted(differ)}
 
@@ -85,7 +94,7 @@ def download_all() -> None:
 
 
 def downloading(source: Path, kills: int) -> Row:
-    """How much is sent more than once, and do all chunks arrive as they were?"""
+    """Kill a download repeatedly, and report how much was sent twice and whether all chunks arrived intact."""
 
     def start(job: int) -> GossipProcess:
         running = lab.start("killed", program=calling(download_all), GOSSIP_CACHE=str(lab.folder / str(job)))

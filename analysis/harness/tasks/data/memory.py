@@ -1,4 +1,4 @@
-"""Training on more data than fits into memory, for data.py. Needs root for a control group."""
+"""Measures training on more data than fits into memory, for bench/data.py. Needs root for a control group."""
 
 import hashlib
 import math
@@ -26,7 +26,7 @@ LIMIT_BYTES, TIMED_S = 600 << 20, 10.0
 
 
 def _write_large(folder: Path, size: int) -> None:
-    """A prepared data set of grey noise, as large as that."""
+    """Write a prepared data set of random greyscale images, with at least `size` bytes."""
     rng, (side, samples) = np.random.default_rng(1), (28, 5_000)
     (folder / "chunks").mkdir()
     chunks = []
@@ -46,7 +46,7 @@ def _write_large(folder: Path, size: int) -> None:
 
 
 def steps_per_s(seconds: float, memory_bytes: float) -> float:
-    """Of an MLP on the data set in the working directory, with so much memory for its chunks."""
+    """Return an MLP's training speed on the data set in the working directory, with `memory_bytes` for its chunks."""
     experiment, content = experiment_of("mlp", {"data.recipe": RECIPE}), Path(MANIFEST).read_bytes()
     manifest = parse_manifest(content, MANIFEST)
     files = ChunkFiles(experiment.recipe, manifest, content, [Path()])
@@ -56,14 +56,14 @@ def steps_per_s(seconds: float, memory_bytes: float) -> float:
     trainer = Trainer(experiment.train, 1, model_of(experiment), data, sampler, order_seed=1)
     ChunkWorkers(files, data, sampler, lambda event: None)
     trainer.step()
-    while math.isinf(memory_bytes) and len(sampler._places) < len(train):  # all of it is read before the clock runs
+    while math.isinf(memory_bytes) and len(sampler._places) < len(train):  # load all chunks before timing
         sampler._next_order()
         sampler.load()
     return 1 / repeat(trainer.step, seconds).mean()
 
 
 def _limited(command: tuple[str, ...], folder: Path) -> bytes:
-    """The command's output in a control group (version 1 or 2) of LIMIT_BYTES."""
+    """Run the command in a control group (version 1 or 2) with LIMIT_BYTES of memory, and return its output."""
     root, old = Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/memory")
     group = (old if old.is_dir() else root) / f"gossip-bench-{os.getpid()}"
     group.mkdir()
@@ -76,7 +76,7 @@ def _limited(command: tuple[str, ...], folder: Path) -> bytes:
 
 
 def measure() -> Row:
-    """The median of three pairs of runs, with and without the limit."""
+    """Compare the training speed with and without the memory limit, and return the median of three such pairs."""
     rows = []
     with scratch() as folder:
         _write_large(folder, 4 * LIMIT_BYTES)

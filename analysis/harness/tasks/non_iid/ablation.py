@@ -1,4 +1,4 @@
-"""The update rule with one part switched off, on the task of non_iid.py: `python analysis/run.py rule-ablation`."""
+"""Switches off the update rule's features one at a time on non-IID data: `python analysis/run.py rule-ablation`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from harness.tasks.non_iid.setting import Setting, Vector
 
 
 class OldestFirst(Rule):
+    """Gives all blocks the same score, so that they are offered by age instead of by how far they have moved."""
+
     def offer(self, state: State, drift: Vector) -> Vector:
         return np.zeros_like(drift)
 
@@ -29,7 +31,7 @@ WITHOUT = {
 
 
 def figures(seed: int, off: str, optimizer: str, split: str, delay: float) -> dict[str, float]:
-    """One run of the benchmark. delay: one way, in steps."""
+    """Measure one run without the feature named `off`. `delay` is the added one-way latency, in training steps."""
     accuracy, sent = swarm(
         Setting("built-in", "cifar10-jpg", split, "batch", 400, seed), WITHOUT[off], optimizer, delay
     )

@@ -1,4 +1,4 @@
-"""The built-in trainer for non_iid.py: SGD with momentum, in the simulator, on `lan` with steps of 20 ms."""
+"""Runs the non-IID task with gossip's built-in trainer: SGD with momentum, on a simulated LAN with steps of 20 ms."""
 
 from __future__ import annotations
 
@@ -36,6 +36,7 @@ RATES = {"sgd": 0.02, "adamw": 0.001}
 
 
 def experiment_of(row: Setting, batch: int = BATCH, optimizer: str = "sgd") -> Experiment:
+    """Build the experiment that trains the convnet with this setting."""
     norm = {"batch": ["batchnorm"], "group": [f"groupnorm {GROUPS}"], "none": []}[row.norm]
     layers = [f"conv {FILTERS[0]} 5x5 same stride 2", *norm, "relu", f"conv {FILTERS[1]} 3x3 same stride 2", *norm]
     members = SPLITS[row.split]
@@ -52,7 +53,7 @@ def experiment_of(row: Setting, batch: int = BATCH, optimizer: str = "sgd") -> E
 
 
 class Learner:
-    """A `Member` of harness/rivals/rounds.py."""
+    """Trains one member's convnet without a network. Implements `rivals.rounds.Member`."""
 
     def __init__(self, row: Setting, number: int, shard: Shard, batch: int = BATCH) -> None:
         experiment = experiment_of(row, batch)
@@ -86,9 +87,14 @@ class Learner:
 
 
 def swarm(row: Setting, rule: Rule, optimizer: str = "sgd", delay: float = 0.0) -> tuple[float, float]:
-    """The mean accuracy of the nodes' final models, and the bytes that a node has sent. delay: one way, in steps."""
+    """Simulate a gossip swarm, with `delay` training steps of added one-way latency.
+
+    Returns:
+        The mean accuracy of the nodes' final models, and the mean bytes sent per node.
+    """
     shards = shards_of(row)
-    with mock.patch.object(Experiment, "indices_of", lambda _, shard, labels: shards[shard]):  # no key names these
+    # An experiment file cannot describe these shards.
+    with mock.patch.object(Experiment, "indices_of", lambda _, shard, labels: shards[shard]):
         result = simulate(
             experiment_of(row, optimizer=optimizer),
             nodes=len(shards),

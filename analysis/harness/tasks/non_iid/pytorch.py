@@ -1,4 +1,4 @@
-"""PyTorch for non_iid.py: AdamW at a constant learning rate, with a live process for each member, or simulated."""
+"""Runs the non-IID task with PyTorch: AdamW at a constant learning rate, in live processes or in the simulator."""
 
 from __future__ import annotations
 
@@ -41,16 +41,15 @@ def _inputs(images: NDArray[np.uint8]) -> torch.Tensor:
 
 
 class Learner:
-    """A `Member` of harness/rivals/rounds.py."""
+    """Trains one member's convnet. Implements `rivals.rounds.Member`."""
 
     def __init__(self, row: Setting, number: int, shard: Shard, batch: int = BATCH) -> None:
         torch.set_num_threads(1)
         torch.manual_seed(row.seed)
         self._data, self._shard, self._batch = dataset_of(row.data), shard, batch
         _, height, width, channels = self._data.train_images.shape
-        norm = {"batch": nn.BatchNorm2d, "group": lambda size: nn.GroupNorm(GROUPS, size), "none": nn.Identity}[
-            row.norm
-        ]
+        norms = {"batch": nn.BatchNorm2d, "group": lambda size: nn.GroupNorm(GROUPS, size), "none": nn.Identity}
+        norm = norms[row.norm]
         self.model = nn.Sequential(
             nn.Conv2d(channels, FILTERS[0], 5, 2, 2), norm(FILTERS[0]), nn.ReLU(),
             nn.Conv2d(FILTERS[0], FILTERS[1], 3, 2, 1), norm(FILTERS[1]), nn.ReLU(),
@@ -62,7 +61,10 @@ class Learner:
         self._draw = np.random.default_rng([row.seed, number])
 
     def step(self, progress: float | None = None) -> float:
-        """With `progress`, the rate falls at the end of the run, as gossip's rule makes it fall in a swarm."""
+        """Make one training step, and return its learning rate.
+
+        If `progress` is given, the rate is annealed at the end of the run, as gossip's update rule does in a swarm.
+        """
         group = self.optimizer.param_groups[0]
         if progress is not None:
             group["lr"] = self._rate * min(1, (1 - progress) / Rule().annealing)
@@ -111,7 +113,7 @@ def _simulated(row: Setting, rule: Rule) -> tuple[float, float]:
 
 
 def swarm(row: Setting, rule: Rule) -> tuple[float, float]:
-    """The mean accuracy of the members' final models, and the bytes that a member has sent."""
+    """Train a gossip swarm, and return the mean accuracy of the final models and the mean bytes sent per member."""
     if row.trainer == "torch-simulated":
         return _simulated(row, rule)
     members = SPLITS[row.split]

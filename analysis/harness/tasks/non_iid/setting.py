@@ -1,4 +1,4 @@
-"""The tasks of non_iid.py: who has which samples, and the network."""
+"""Defines the settings of the non-IID benchmark: how samples are split among members, and the convnet's size."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ from harness.workloads import dataset_of
 Vector = NDArray[np.float32]
 Shard = NDArray[np.int64]
 
-# Of CIFAR-10, cat (3) and dog (5), car (1) and truck (9), deer (4) and horse (7) are on different members.
+# Each member's classes in the split "apart". It separates the similar classes of CIFAR-10: cat (3) and dog (5),
+# car (1) and truck (9), deer (4) and horse (7).
 APART = ((0, 1, 3, 4), (2, 5, 9), (6, 7, 8))
 UNUSUAL = (3, 9)  # classes that only one of five members has
-SPLITS = {"apart": 3, "unusual": 5, "dirichlet-8": 8, "dirichlet-16": 16, "iid": 3}  # members
+SPLITS = {"apart": 3, "unusual": 5, "dirichlet-8": 8, "dirichlet-16": 16, "iid": 3}  # member counts
 NORMS = ("batch", "group", "none")
 FILTERS, GROUPS, HIDDEN = (8, 16), 4, 64
 BATCH = 64
@@ -24,7 +25,7 @@ STEP_S = 0.02  # in simulated runs
 
 
 class Setting(NamedTuple):
-    """One run. steps: of each member. rate_factor: on the trainer's usual learning rate."""
+    """The settings of one run. `steps` is per member, and `rate_factor` multiplies the default learning rate."""
 
     trainer: str
     data: str
@@ -36,7 +37,7 @@ class Setting(NamedTuple):
 
 
 def shards_of(row: Setting) -> list[Shard]:
-    """The indices of each member's training samples. No sample is on two members."""
+    """Return the indices of each member's training samples. No sample is on two members."""
     labels, members = dataset_of(row.data).train_labels, SPLITS[row.split]
     if row.split == "apart":
         return [np.flatnonzero(np.isin(labels, classes)) for classes in APART]
