@@ -1,9 +1,9 @@
-"""What does each heuristic of the defence buy? Switches them off one at a time, and compares with what ships.
+"""Measures each heuristic of the defence against bad peers, by switching it off and comparing with the defaults.
 
 Runs are those of attacks.py, paired by seed. Every heuristic is tried with IID data, with non-IID data, and in the
-scenarios that it is meant for. A figure is the change of the honest members' mean accuracy in points, and of their
-bytes, when the heuristic is off: a loss of accuracy or more bytes speak for the heuristic. "=" means that every seed
-gave the very same run, so the heuristic never acted.
+scenarios that it is meant for. The output is the change in the honest members' mean accuracy (in points) and in their
+traffic when the heuristic is off. Lower accuracy or more traffic means that the heuristic helps. "=" means that every
+seed gave an identical run, so the heuristic never acted.
 
     python analysis/ablation.py [--heuristics loss-jump persistence] [--scenarios iid labels] [--seeds 1 2]
         [--steps 400] [--model mnist-mlp] [--keep runs.jsonl] [--json]
@@ -59,7 +59,7 @@ HEALTHY, ATTACKED = ("iid", "non-iid"), ("labels", "pull", "dissensus")
 
 
 class Heuristic(NamedTuple):
-    """The overrides that switch it off, and its scenarios besides HEALTHY."""
+    """The overrides that switch a heuristic off, and the scenarios to test it in besides HEALTHY."""
 
     off: Mapping[str, Any]
     scenarios: Sequence[str] = ()
@@ -98,7 +98,7 @@ HEURISTICS: dict[str, Heuristic | None] = {
 
 
 class Run(NamedTuple):
-    """One simulation. overrides: as JSON."""
+    """The arguments of one simulation. `overrides` is a JSON string, so that a run is hashable."""
 
     overrides: str
     scenario: str
@@ -108,20 +108,20 @@ class Run(NamedTuple):
 
 
 def figures_of(run: Run) -> dict[str, float]:
-    """See `attacks.play`."""
+    """Simulate one run, and return the metrics of `attacks.simulate_attack`."""
     overrides = {name: tuple(v) if isinstance(v, list) else v for name, v in json.loads(run.overrides).items()}
     tuning = with_overrides(SHIPPED, overrides)
     return play(replace(SCENARIOS[run.scenario], steps=run.steps, model=run.model, tuning=tuning), run.seed)
 
 
 def figures(seed: int, off: str, scenario: str) -> dict[str, float]:
-    """One run of the benchmark. off: the name of a heuristic, or "nothing"."""
+    """Measure one run for analysis/run.py. `off` names the heuristic to switch off, or is "nothing"."""
     overrides = {} if off == "nothing" else HEURISTICS[off].off
     return {"accuracy": 100 * figures_of(Run(json.dumps(overrides), scenario, seed, 400, "mnist-mlp"))["accuracy_mean"]}
 
 
 def run_all(runs: Sequence[Run], keep: Path | None) -> dict[Run, dict[str, float]]:
-    """The figures of each run, on all cores."""
+    """Simulate the runs on all cores, and return their metrics. Runs in `cache_file` are not repeated."""
     lines = keep.read_text().splitlines() if keep and keep.exists() else []
     found = {Run(*run): figures for run, figures in map(json.loads, lines)}
     with pool() as workers:
@@ -137,7 +137,7 @@ def run_all(runs: Sequence[Run], keep: Path | None) -> dict[Run, dict[str, float
 
 
 def compared(pairs: Sequence[tuple[dict[str, float], dict[str, float]]]) -> dict[str, Any]:
-    """pairs: for each seed, the figures with the shipped thresholds and with the others."""
+    """Summarise the effect of an override, from one pair of (default, overridden) metrics per seed."""
     points = [100 * (other["accuracy_mean"] - shipped["accuracy_mean"]) for shipped, other in pairs]
     ratios = [other.get("mb", 0.0) / shipped["mb"] for shipped, other in pairs]
     return {
@@ -161,15 +161,17 @@ def main() -> None:
         f"{__doc__}\nheuristics, and what switches each off:\n{switches}\n\nscenarios: {', '.join(SCENARIOS)}",
         heuristics=Option(list(HEURISTICS), choices=HEURISTICS, metavar="NAME"),
         set=Option(None, "such as policy.trust.length_ratio_max=2", nargs="+", metavar="NAME=VALUE"),
-        scenarios=Option(None, "[a heuristic's own]", nargs="+", choices=SCENARIOS, metavar="NAME"),
+        scenarios=Option(
+            None, "[those that each heuristic is meant for]", nargs="+", choices=SCENARIOS, metavar="NAME"
+        ),
         seeds=[1, 2],
-        steps=Option(400, "of each member"),
+        steps=Option(400, "steps per member"),
         model=Option("mnist-mlp", choices=MODELS),
-        keep=Option(None, "of finished runs", type=Path, metavar="FILE"),
+        keep=Option(None, "cache finished runs in this file", type=Path, metavar="FILE"),
         json=False,
     )
     options = parser.parse_args()
-    chosen = {name: each for name in options.heuristics if (each := HEURISTICS[name])}
+    chosen = {name: HEURISTICS[name] for name in options.heuristics if HEURISTICS[name]}
     if options.set:
         try:
             chosen = {"--set": Heuristic(parse_overrides(options.set), ATTACKED)}

@@ -1,7 +1,7 @@
-"""How accurate do honest members become while others try to spoil their models?
+"""Measures the accuracy that honest members reach while malicious members try to corrupt their models.
 
-Simulates members that train MNIST as in bytes_to_accuracy.py, a number of them bad (`gossip simulate --bad`). A
-figure is the mean accuracy of the honest members' own models on all held-out samples. For backdoors there is also the
+Simulates members that train MNIST as in bytes_to_accuracy.py, a number of them bad (`gossip simulate --bad`). The
+result is the mean accuracy of the honest members' own models on all held-out samples. For backdoors there is also the
 share of marked samples that these models put into the wrong class.
 
     python analysis/attacks.py --json [--attacks none pull fail] [--splits iid "dirichlet(0.3)"] [--bad 1 3]
@@ -16,7 +16,8 @@ accuracy and bytes. Its CPU time is measured within each run, since two equal ru
 
 --set changes thresholds, by their names in gossip/sim/tuning.py.
 
-A bad donor spoils only who joins in mid-run. For that, let members die and others join, in a run of some minutes:
+The attack "donor" corrupts only newcomers that download the model in mid-run. To test it, let members die and others
+join, in a run of some minutes:
 
     python analysis/attacks.py --json --attacks none donor --churn 0.3 --step-s 0.5
 """
@@ -54,12 +55,15 @@ DEFENCE = (
     (Trainer, "_find_common_gradient"),
     (Trust, "on_own_loss"),
     (ExchangePolicy, "accepts_low_rank"),
-)  # all of its work
+)  # together, these methods do all of the defence's work
 
 
 @dataclass(frozen=True, slots=True)
 class Swarm:
-    """Who trains, and who attacks. steps: of each member. churn: share of the members that die in a minute."""
+    """The settings of a swarm in which `bad` of `nodes` members attack.
+
+    `steps` is per member, and `churn` is the fraction of the members that crash per minute.
+    """
 
     split: str
     attack: str = NOBODY
@@ -68,14 +72,14 @@ class Swarm:
     steps: int = 400
     churn: float = 0.0
     step_s: float = STEP_S
-    new_keys: int = 0  # under which each bad member comes back
+    new_keys: int = 0  # how often each attacker rejoins under a new key
     tuning: Tuning = SHIPPED
     own: float | None = None  # the part of its own data that each member shares; None: all have one data set
-    model: str = "mnist-mlp"  # of MODELS
+    model: str = "mnist-mlp"  # a key of MODELS
 
 
 class Stopwatch:
-    """Adds up the time that some functions take, by the wall clock: to ask for CPU time takes as long as they do."""
+    """Adds up the wall time of wrapped functions. Reading the CPU clock would take as long as the functions do."""
 
     def __init__(self) -> None:
         self.seconds = 0.0
@@ -92,7 +96,7 @@ class Stopwatch:
 
 
 def with_own_data(swarm: Swarm) -> Callable[..., Trainer]:
-    """What makes the simulator's trainers, as if each member had brought its shard, and had got the others' parcels."""
+    """Return a replacement for `Training._trainer` in which members have only their shard and what peers share."""
     usual = Training._trainer
 
     def trainer(workload: Training, shard: int, order_seed: int, dataset: Dataset, *others: Any) -> Trainer:
@@ -110,17 +114,21 @@ def with_own_data(swarm: Swarm) -> Callable[..., Trainer]:
 
 
 def figures(seed: int, attack: str, bad: int, nodes: int, split: str, own: float | None = None) -> dict[str, float]:
-    """One run of the benchmark, in per cent."""
+    """Measure one run for analysis/run.py. Both metrics are percentages."""
     found = play(Swarm(split, attack, 0 if attack == NOBODY else bad, nodes, own=own), seed)
     return {"accuracy": 100 * found["accuracy_mean"], "backdoor": 100 * found.get("backdoor_share", 0.0)}
 
 
 def play(swarm: Swarm, seed: int) -> dict[str, float]:
-    """Simulate one run. Returns the honest members' accuracy, 0 where none of them has a model left.
+    """Simulate one run, and return its metrics.
 
-    Beside it: what a node has sent, the CPU time of the simulation, how much more that is for the defence, the
-    share of exchanges in which the defence has undone one side only, and the share of marked samples in the wrong
-    class.
+    Returns:
+        accuracy_mean: The honest members' accuracy. It is 0, and the only metric, if the run failed.
+        mb: The megabytes sent per node.
+        cpu_s: The CPU time of the simulation.
+        one_sided_share: The fraction of exchanges in which the defence reverted only one side's update.
+        defence_cpu_share: The time spent in the defence, relative to all other time.
+        backdoor_share: For that attack only, the fraction of marked samples that are misclassified.
     """
     setting = Setting(method="gossip", split=swarm.split, nodes=swarm.nodes, steps=swarm.steps, model=swarm.model)
     experiment = experiment_of(setting, seed, RATES[swarm.model])
@@ -154,7 +162,7 @@ def play(swarm: Swarm, seed: int) -> dict[str, float]:
 
 
 def rows(swarms: Sequence[Swarm], seeds: Sequence[int]) -> Iterator[dict[str, object]]:
-    """A row for each, with the means over the seeds. Uses all cores."""
+    """Simulate the scenarios on all cores, and yield one row for each, averaged over the seeds."""
     with pool() as workers:
         runs = [[workers.submit(play, swarm, seed) for seed in seeds] for swarm in swarms]
         for swarm, futures in zip(swarms, runs, strict=True):
@@ -170,15 +178,15 @@ def main() -> None:
         __doc__,
         attacks=Option(nargs="+", choices=[NOBODY, *ATTACKS]),
         splits=["iid", "dirichlet(0.3)"],
-        bad=Option([1, 3], "how many of the members"),
+        bad=Option([1, 3], "number of attackers"),
         nodes=Option(10, "members, with the bad ones"),
-        steps=Option(400, "of each member"),
+        steps=Option(400, "steps per member"),
         churn=Option(0.0, "share of the members that die in a minute"),
-        step_s=Option(STEP_S, "what a step takes"),
+        step_s=Option(STEP_S, "duration of a step in seconds"),
         seeds=[1],
-        new_keys=Option(0, "how often each bad member comes back under a new one"),
+        new_keys=Option(0, "how often each bad member rejoins under a new key"),
         own=Option(None, "members have their own data, and share this part", type=float, metavar="SHARE"),
-        undefended=Option(False, "nobody judges the updates of peers"),
+        undefended=Option(False, "accept all updates from peers"),
         model=Option("mnist-mlp", choices=MODELS),
         set=Option([], "other thresholds", metavar="NAME=VALUE"),
         json=False,
@@ -186,7 +194,7 @@ def main() -> None:
     options = parser.parse_args()
     attacks = options.attacks or [name for name in (NOBODY, *ATTACKS) if options.churn or name != NEEDS_CHURN]
     if NEEDS_CHURN in attacks and not options.churn:
-        parser.error(f"{NEEDS_CHURN} spoils only who joins in mid-run: add --churn 0.3 --step-s 0.5")
+        parser.error(f"{NEEDS_CHURN} affects only members that join in mid-run: add --churn 0.3 --step-s 0.5")
     try:
         overrides = {"policy.trust.enabled": not options.undefended} | parse_overrides(options.set)
         tuning = with_overrides(SHIPPED, overrides)

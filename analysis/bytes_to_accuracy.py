@@ -1,15 +1,15 @@
 """How many bytes does each training method send, and what accuracy do its nodes reach?
 
-All methods run in the simulator (`gossip simulate`, harness/rivals), with the same nodes, shards, links and
-learning rates. Training is real, and every byte counts that a socket would carry. The accuracy of a method is that of
-its nodes' own models on all held-out samples: the mean of all seeds, at the best of the learning rates.
+All methods run in the simulator (`gossip simulate`, harness/rivals), with the same nodes, shards, links and learning
+rates. Training is real, and every byte that a socket would carry is counted. The accuracy of a method is that of its
+nodes' own models on all held-out samples: the mean of all seeds, at the best of the learning rates.
 
 All methods train on the same number of samples. Nodes that gossip share them, so that fast ones take more steps. With
 any other method each node takes --steps steps, and waits for the others.
 
 Unless --model says otherwise: MNIST, 16,000 training samples, an MLP 784-128-10. Batch 32, momentum 0.9, a warm-up of
 a fifth, then a cosine to 0. A step takes 20 ms on the median node, and four times as long on the slowest node as on the
-fastest. So a message that takes one step crosses a country, and one that takes 64 steps waits in a queue.
+fastest. A delay of one step is thus typical within a country, and one of 64 steps means a congested link.
 
     python analysis/bytes_to_accuracy.py --json [--quick] [--nodes 8] [--steps 400]
         [--splits iid "dirichlet(0.3)"] [--model mnist-lenet] [--delays 1] [--seeds 1 2 3]
@@ -68,7 +68,7 @@ SETTINGS = re.compile(r"gossip-H([1-9]\d*)-f([01](?:\.\d+)?)")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setting:
-    """One method under one set of conditions. delay_steps: one way, in steps of the median node."""
+    """One method under one set of conditions. `delay_steps` is the one-way latency, in steps of the median node."""
 
     method: str
     split: str
@@ -78,7 +78,7 @@ class Setting:
     loss: float = 0.0
     replaced: float = 0.0  # share of the nodes that are killed and replaced during the run
     speed_spread: float = 4.0
-    model: str = "mnist-mlp"  # of MODELS
+    model: str = "mnist-mlp"  # a key of MODELS
     optimizer: str = "sgd"
 
     def conditions(self) -> gossip.Conditions:
@@ -94,7 +94,10 @@ class Setting:
 
 @dataclass(frozen=True, slots=True)
 class Played:
-    """One run. steps_to_target: until an evaluation reached TARGET, mean over nodes; None where a node never did."""
+    """The result of one run.
+
+    `steps_to_target` is the mean number of steps until a node reached TARGET, or None if some node never did.
+    """
 
     setting: Setting
     rate: float
@@ -122,6 +125,7 @@ def experiment_of(setting: Setting, seed: int, rate: float) -> gossip.Experiment
 
 
 def _exchange_of(method: str) -> tuple[int | str, float | str]:
+    """Parse the steps between exchanges, and the fraction of the model per exchange, from a method's name."""
     found = SETTINGS.fullmatch(method)
     return (int(found[1]), float(found[2])) if found else ("auto", "auto")
 
@@ -133,7 +137,7 @@ def _task(model: str, split: str, nodes: int, seed: int) -> Task:
 
 
 def figures(seed: int, rate: float, **setting: Any) -> dict[str, float]:
-    """One run of the benchmark. setting: fields of `Setting`."""
+    """Measure one run for analysis/run.py. `setting` holds the fields of `Setting`."""
     played = play(Setting(**setting), seed, rate, evaluations=1)
     return {"accuracy": 100 * _mean(played), "MB": played.bytes_per_node / 1e6, "seconds": played.seconds}
 
@@ -189,7 +193,7 @@ def _steps_to_target(scores: list[tuple[int, int, float]], setting: Setting) -> 
 
 
 def row_of(runs: list[Played]) -> dict[str, object]:
-    """All seeds of one setting at one learning rate."""
+    """Combine the runs of all seeds, for one setting and learning rate, into one output row."""
     setting = runs[0].setting
     to_target = [run.steps_to_target for run in runs if run.steps_to_target is not None]
     every, blocks = _exchange_of(setting.method)
@@ -214,7 +218,7 @@ def _mean(run: Played) -> float:
 
 
 def rows(settings: list[Setting], seeds: list[int], rates: Sequence[float]) -> Iterator[dict[str, object]]:
-    """A row for each of `settings`, in their order. Uses all cores."""
+    """Simulate the settings on all cores, and yield one row for each, at its best learning rate."""
     with pool() as workers:
         grids = [[[workers.submit(play, one, seed, rate) for seed in seeds] for rate in rates] for one in settings]
         for grid in grids:
@@ -229,9 +233,9 @@ def main() -> None:
         model=Option("mnist-mlp", choices=MODELS),
         splits=["iid", "dirichlet(0.3)"],
         nodes=8,
-        steps=Option(400, "of each node"),
-        delays=Option([1.0], "one way, in steps"),
-        loss=Option(0.0, "share of exchange messages; gossip only"),
+        steps=Option(400, "steps per node"),
+        delays=Option([1.0], "one-way latency, in steps"),
+        loss=Option(0.0, "fraction of exchange messages that are lost; gossip only"),
         replaced=Option(0.0, "share of nodes replaced meanwhile; gossip only"),
         speed_spread=4.0,
         seeds=[1, 2, 3],
@@ -246,11 +250,11 @@ def main() -> None:
     lacks_momentum = options.optimizer != "sgd"
     named = QUICK if options.quick else METHODS
     methods = options.methods or [name for name in named if not (lacks_momentum and name.endswith("-m"))]
-    for name in methods:  # refused now, not after an hour
+    for name in methods:  # validate all names before the long runs start
         if name != "gossip" and not SETTINGS.fullmatch(name):
             method_of(name)
             if options.loss or options.replaced:
-                raise SpecError(f"{name}: rivals are spared lost messages and deaths; compare gossip with itself")
+                raise SpecError(f"{name}: --loss and --replaced are simulated only for gossip; leave this method out")
         if lacks_momentum and name.endswith("-m"):
             raise SpecError(f"{name}: {options.optimizer} keeps no momentum to average; expected it without -m")
     common = {name: value for name, value in vars(options).items() if name in Setting.__annotations__}

@@ -1,12 +1,14 @@
-"""How far do four nodes with different classes come on Caltech-101 without a backbone? In 128 x 128, 30 of a class.
+"""Measures the accuracy of four non-IID nodes on Caltech-101, without a pretrained backbone.
+
+The data set has 30 images of 128 x 128 pixels per class. Three models are compared:
 
     autograd     the convnet of the HIPS autograd examples, 1.6 million parameters at this size
     modern       what `gossip train FOLDER --backbone none` suggests
     retrained    a CIFAR-10 model of which only the last layer is trained, on images of its size
 
 Each is trained twice: with classes that only one node holds, and with a tenth of everybody's pictures on top (`[data]
-share`). Accuracy is that of the nodes' own models on the held-out pictures, the mean and the worst; a guess is 1 %.
-Megabytes are those that all nodes sent. analysis/bench/pretrained.py has the same task with a backbone.
+share`). Accuracy is that of the nodes' own models on the held-out pictures, the mean and the worst; chance level is 1
+%. Megabytes are those that all nodes sent. analysis/bench/pretrained.py has the same task with a backbone.
 """
 
 import os
@@ -24,7 +26,9 @@ from gossip.spec.own_data import Prepared, like, preparation_of, suggested
 from harness.cli import ArgumentParser, Option, main_of, report, some_of
 from harness.grid import Row, grid, scratch
 
-NODES, CLASSES, SIDE = 4, 26, 128  # of 102 classes, each of four nodes holds 26 at most
+NODES = 4
+CLASSES = 26  # the most that one node holds, of 102
+SIDE = 128
 TRAINED = ("conv", "dense", "batchnorm", "groupnorm")  # layers with parameters
 
 
@@ -34,7 +38,7 @@ def prepared(source: Path, options: ImageOptions) -> Prepared:
 
 
 def experiment(name: str, source: Path, init: Path | None) -> dict[str, Any]:
-    """The values of an experiment with the model of that name."""
+    """Return the experiment's settings for the model called `name`."""
     if name == "retrained":
         if init is None:
             raise SystemExit("retrained needs --init: a run of gossip train cifar10, or its model")

@@ -1,8 +1,8 @@
-"""What is a small common sample worth where every node holds other classes? `[data] share` on MNIST, in the simulator.
+"""Measures how much a small sample that all nodes share (`[data] share`) helps with non-IID MNIST. Simulated.
 
-Ten nodes train mnist-mlp. Each holds its own part of the training data, divided as --splits say, and with --shares a
-sample of everybody's on top (Zhao et al. 2018, arXiv:1806.00582). Accuracy is that of the nodes' own models on all
-held-out samples: the mean, and the worst node's.
+Ten nodes train mnist-mlp. Each holds its own part of the training data, divided as --splits say, plus a common sample
+of all nodes' data, whose size --shares sets (Zhao et al. 2018, arXiv:1806.00582). Accuracy is that of the nodes' own
+models on all held-out samples: the mean, and the worst node's.
 """
 
 from argparse import Namespace
@@ -19,6 +19,7 @@ SPLITS = ["dirichlet(0.3)", "classes(3)", "classes(1)"]
 
 
 def play(given: Namespace, split: str, share: str, seed: int) -> Row:
+    """Simulate one run, and return the mean and the worst accuracy of its nodes."""
     changes = {"data.partition": split, "data.shards": NODES, "data.share": share, "train.samples": given.samples}
     experiment = gossip.experiment("mnist-mlp", changes | {"seed": seed}).on_this_machine(data_dir=given.data_dir)
     result = simulate(experiment, nodes=NODES, seed=seed, conditions=PRESETS["lan"], together=True)

@@ -1,4 +1,4 @@
-"""Plays an experiment with other training methods in the simulator: accuracy, and bytes sent.
+"""Simulates an experiment with rival training methods, and prints their accuracy and bytes sent.
 
 Accuracy is that of each node's own model on all held-out samples. Bytes are all that goes over the wire, per node on
 average.
@@ -29,10 +29,10 @@ def main() -> None:
         spec=Argument(None, "an experiment file", type=Path),
         methods=Option(None, ", ".join((*METHODS, *PERIODIC)), nargs="+", required=True),
         nodes=4,
-        steps=Option(400, "of each node"),
+        steps=Option(400, "steps per node"),
         seed=1,
         preset=Option("lan", "links, distances and speeds", choices=PRESETS),
-        step=Option(None, 'what a step takes the median node, such as "10ms" [modelled]', metavar="TIME"),
+        step=Option(None, 'duration of a step on the median node, such as "10ms" [modelled]', metavar="TIME"),
         json=False,
     ).parse_args()
     for name in options.methods:

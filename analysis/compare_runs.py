@@ -1,4 +1,4 @@
-"""What differed between these runs, and how did they end? One column per run.
+"""Compares the settings and the results of finished runs, with one column per run.
 
 The first rows are the settings that differ: keys of the experiment files, and conditions of simulations. Then come the
 accuracy of the worst node and of the mean model, seconds of training, bytes sent by all nodes, finished exchanges, the
@@ -19,7 +19,7 @@ IDENTITY = ("name", "owner", "node.listen")  # these keys do not change how a ru
 
 
 def settings_of(run: Run) -> dict[str, Any]:
-    """Every key of the run's experiment, the conditions it was simulated under, and how many nodes took part."""
+    """Return all keys of the run's experiment, its simulated conditions if any, and its number of nodes."""
     result, conditions = run.result, {}
     if "conditions" in result:
         cuts = " ".join(f"{cut['seconds']:g}s@{cut['at_s']:g}s" for cut in result["conditions"]["partitions"])
@@ -32,7 +32,7 @@ def settings_of(run: Run) -> dict[str, Any]:
 
 
 def differences(runs: Sequence[Run]) -> dict[str, list[Any]]:
-    """Keys whose values differ, each with its value in every run; None where a run does not have the key.
+    """Return the settings that differ, each with its value in every run. A run without that setting has None.
 
     The conditions of a real run are unknown. They do not count as different from those of a simulation: "world" says
     that one run is real and the other simulated.
@@ -49,7 +49,7 @@ def _differ(key: str, values: Sequence[Any]) -> bool:
 
 
 def outcome_of(run: Run) -> dict[str, Any]:
-    """How the run ended. Shares are from 0 to 1, and None where no exchange was tried or no node finished."""
+    """Return the run's final metrics. Shares are from 0 to 1, or None if no exchange was tried or no node finished."""
     nodes, outcomes = run.result["nodes"], [event for event in run.outcomes if event["exchanges"]]
     done, failed = (sum(node[key] for node in nodes) for key in ("exchanges", "exchanges_failed"))
     blocks = [event["blocks_failed_share"] for event in outcomes]
@@ -65,10 +65,12 @@ def outcome_of(run: Run) -> dict[str, Any]:
 
 
 def comparison(runs: Sequence[Run]) -> str:
-    """The whole table."""
+    """Return a text table of the settings that differ, followed by the final metrics."""
 
     def shown(value: Any) -> str:
-        return "-" if value in (None, "") else f"{value:g}" if isinstance(value, float) else str(value)
+        if value in (None, ""):
+            return "-"
+        return f"{value:g}" if isinstance(value, float) else str(value)
 
     outcomes = [outcome_of(run) for run in runs]
     rows = differences(runs) | {key: [outcome[key] for outcome in outcomes] for key in outcomes[0]}

@@ -1,6 +1,6 @@
-"""How fast did these runs learn: per sample, per second, per byte?
+"""Shows the learning curves of finished runs: accuracy against samples, seconds and bytes sent.
 
-A run is a folder that `gossip train`, `simulate` or `node` left. Solid lines are the mean of its living nodes, dashed
+A run is a folder that `gossip train`, `simulate` or `node` wrote. Solid lines are the mean of its living nodes, dashed
 lines the worst node, both on a thousand held-out samples. The dot at the end is the accuracy on all held-out samples.
 The table says how many samples, seconds and MB it took until the worst node first reached an accuracy.
 Samples and MB are those of all nodes together.
@@ -19,18 +19,18 @@ AXES = (("million samples", "samples", 1e6), ("seconds", "seconds", 1), ("MB sen
 
 
 def reached(moments: Sequence[Moment], accuracy: float) -> Moment | None:
-    """The first moment at which the worst node reached `accuracy`; None for never."""
+    """Return the first point of a learning curve at which the worst node had `accuracy`, or None if there is none."""
     return next((moment for moment in moments if moment.accuracy_min >= accuracy), None)
 
 
 def milestones(runs: Sequence[Run]) -> str:
-    """The table, with the levels that a run reached."""
-    rows = [
-        (f"{run.name}: {level:.0%}", f"{moment.samples:,}", f"{moment.seconds:.1f}", f"{moment.bytes_sent / 1e6:.1f}")
-        for level in LEVELS
-        for run in runs
-        if (moment := reached(run.moments, level))
-    ]
+    """Return a table of the samples, seconds and MB that each run needed to reach each accuracy level."""
+    rows = []
+    for level in LEVELS:
+        for run in runs:
+            if moment := reached(run.moments, level):
+                costs = f"{moment.samples:,}", f"{moment.seconds:.1f}", f"{moment.bytes_sent / 1e6:.1f}"
+                rows.append((f"{run.name}: {level:.0%}", *costs))
     best = max((moment.accuracy_min for run in runs for moment in run.moments), default=0.0)
     missed = f"no worst node reached {LEVELS[0]:.0%}; the best of them reached {best:.1%}"
     return table(("worst node at", "samples", "seconds", "MB sent"), rows) if rows else missed
@@ -42,7 +42,8 @@ def draw(runs: Sequence[Run], path: Path) -> None:
         for number, run in enumerate(runs):
             moments = run.moments
             x = [getattr(moment, name) / unit for moment in moments]
-            mean, worst = ([100 * getattr(moment, f"accuracy_{of}") for moment in moments] for of in ("mean", "min"))
+            mean = [100 * moment.accuracy_mean for moment in moments]
+            worst = [100 * moment.accuracy_min for moment in moments]
             panel.plot(x[:-1], worst[:-1], color=f"C{number}", linewidth=0.9, linestyle="--", alpha=0.7)
             panel.plot(x, mean, color=f"C{number}", linewidth=1.7, label=run.name, marker="o", markevery=[-1])
         panel.set(xlabel=label, xlim=(0, None), ylim=(0, 101))

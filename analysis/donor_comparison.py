@@ -1,4 +1,4 @@
-"""How often would a newcomer refuse an honest donor, and how often accept a liar?
+"""Measures how often a joining node rejects an honest donor of the model, and how often it accepts a lying one.
 
 An experiment's nodes step in turn in one process, with the package's own trainers and exchanges without delay. At many
 points of the run a newcomer takes its state from two random donors, one fragment per step of the swarm, and compares
@@ -27,6 +27,7 @@ LIES = ("x 1000", "x 10", "x -1", "x 0", "noise", "shuffled")
 
 
 def falsify(fragment: Fragment, lie: str, rng: np.random.Generator) -> None:
+    """Corrupt a fragment of a model download in place, in the way that `lie` names."""
     if lie == "noise":
         fragment.x_levels[:] = rng.integers(-127, 128, fragment.x_levels.size)
     elif lie == "shuffled":  # numbers of the right size in the wrong places, as in an untrained model of another seed
@@ -38,7 +39,7 @@ def falsify(fragment: Fragment, lie: str, rng: np.random.Generator) -> None:
 
 
 class Swarm:
-    """One trainer per shard, and two newcomers that never train, named by the samples on which they judge donors."""
+    """One trainer per shard, and two newcomers: one judges donors on held-out samples, the other on its own shard."""
 
     def __init__(self, experiment: gossip.Experiment, seed: int) -> None:
         self.experiment, self.draw, self.noise = experiment, random.Random(seed), np.random.default_rng(seed)
@@ -63,7 +64,11 @@ class Swarm:
                 exchange(node.replica, self.nodes[peer].replica, self.experiment.exchange.blocks_first, keys)
 
     def join(self, lie: str = "") -> tuple[dict[str, DonorsCompared], bytes]:
-        """Each newcomer's comparison, and the liar's key, which is b"" without a lie."""
+        """Let both newcomers download the model from two random donors, one of which lies if `lie` is given.
+
+        Returns:
+            Each newcomer's comparison of the donors, and the lying donor's key (b"" if both are honest).
+        """
         donors = dict(zip((b"a", b"b"), self.draw.sample(self.nodes, 2), strict=True))
         liar = self.draw.choice(list(donors)) if lie else b""
         count = self.nodes[0].replica.fragments
@@ -84,16 +89,20 @@ class Swarm:
 
 
 def join_at(share: float) -> float:
-    """Half of all joins fall into the first fifth of the run, where honest nodes differ most."""
+    """Map a join's position among all joins (0 to 1) to the run's progress at which it happens.
+
+    Half of all joins fall into the first fifth of the run, where honest nodes differ most.
+    """
     return 0.4 * share if share < 0.5 else 0.2 + 1.6 * (share - 0.5)
 
 
 def strain(compared: DonorsCompared) -> float:
-    """How near the worse donor came to being refused, which happens at 1."""
+    """Return the worse donor's loss relative to the threshold for rejecting it. The output calls this "strain"."""
     return max(entry.loss / (WORSE_FACTOR * entry.loss_without + WORSE_LOSS) for entry in compared.losses)
 
 
 def rows_of(swarm: Swarm, joins: int) -> Iterator[Row]:
+    """Yield each newcomer's rejections of honest donors, and then the verdicts for each kind of lie."""
     honest, verdicts = [], defaultdict(Counter)
     for number in range(joins):
         while swarm.progress < join_at((number + 0.5) / joins):
@@ -102,7 +111,14 @@ def rows_of(swarm: Swarm, joins: int) -> Iterator[Row]:
         for lie in LIES if number % 2 else ():
             compared, liar = swarm.join(lie)
             found = liars(compared["held-out samples"])
-            verdict = "caught" if found == [liar] else "both" if liar in found else "other" if found else "passed"
+            if found == [liar]:
+                verdict = "caught"
+            elif liar in found:
+                verdict = "both"
+            elif found:
+                verdict = "other"
+            else:
+                verdict = "passed"
             verdicts[lie][verdict] += 1
     for name in swarm.newcomers:
         strains, refused = [strain(each[name]) for each in honest], sum(bool(liars(each[name])) for each in honest)
@@ -111,7 +127,10 @@ def rows_of(swarm: Swarm, joins: int) -> Iterator[Row]:
 
 
 def main() -> None:
-    files, joins = Argument(text="experiment files", nargs="+"), Option(100, "honest ones, over the whole run")
+    files, joins = (
+        Argument(text="experiment files", nargs="+"),
+        Option(100, "number of joins with honest donors, over the whole run"),
+    )
     given = ArgumentParser(__doc__, experiment=files, joins=joins, seed=1).parse_args()
     for path in given.experiment:
         print(path)

@@ -2,8 +2,9 @@
 
 Four nodes train an MLP on three of MNIST's ten classes each, so alone none of them passes 32 %. They step in turn in
 one process, and exchange blocks without projections or defence. What counts is the final model of the worst node.
-"distance" is the largest of a node from the mean model, relative to that model's norm, before and after the final
-averaging. "failed", "refused" and "momentum_mixed" are shares of the blocks offered after the run's first quarter.
+"distance" is the largest distance of a node's model from the mean model, relative to that model's norm, before and
+after the final averaging. "failed", "refused" and "momentum_mixed" are shares of the blocks offered after the run's
+first quarter.
 """
 
 import itertools
@@ -25,7 +26,7 @@ NODES, FINAL_ROUNDS = 4, 12
 
 
 class DelayedExchanges:
-    """An offer travels `delay` steps to a random peer, and the answer as many back, unless it is lost."""
+    """Simulates exchanges whose messages each take `delay` steps. The fraction `lost` of the answers is dropped."""
 
     def __init__(self, replicas: list[Replica], delay: int, lost: float, seed: int) -> None:
         self._replicas, self._delay, self._lost, self._rng = replicas, delay, lost, random.Random(seed)
@@ -54,6 +55,7 @@ class DelayedExchanges:
 
 
 def distance(replicas: list[Replica]) -> float:
+    """Return the largest distance of a model from the mean model, relative to the mean model's norm."""
     mean = np.mean([replica.store.x for replica in replicas], 0)
     return max(float(np.linalg.norm(replica.store.x - mean) / np.linalg.norm(mean)) for replica in replicas)
 
@@ -70,7 +72,8 @@ def play(given: Namespace, steps: int, every: int, blocks: float, rate: float, m
             trainer.progress = step / steps
             trainer.step()
             if (step + every * node // NODES) % every == 0:
-                # Skipping only above two periods is too late: all blocks every 4 steps, with a delay of 4, gave 15 %.
+                # Skip blocks in flight once the round trip exceeds one exchange period. A limit of two periods is too
+                # high: exchanging all blocks every 4 steps, with a delay of 4, then gave an accuracy of 15 %.
                 exchanges.offer(replicas[node], blocks, step, skip_in_flight=2 * given.delay > every)
     exchanges.deliver(steps + 2 * given.delay)
     late, row = exchanges.seen[len(exchanges.seen) // 4 :], {"distance": distance(replicas)}
@@ -85,8 +88,8 @@ def play(given: Namespace, steps: int, every: int, blocks: float, rate: float, m
 
 def main() -> None:
     axes = {"steps": [2000], "every": [8], "blocks": [0.25], "rate": [0.05], "seed": [1]}
-    axes["momentum"] = Option(["off"], "whether it is averaged too", choices=["on", "off"])
-    delay, lost = Option(1, "one way, in steps"), Option(0.0, "share of the answers")
+    axes["momentum"] = Option(["off"], "whether momentum is averaged too", choices=["on", "off"])
+    delay, lost = Option(1, "one-way latency, in steps"), Option(0.0, "fraction of the answers that are lost")
     given = ArgumentParser(__doc__, **axes, delay=delay, lost=lost).parse_args()
     report(grid(partial(play, given), **{name: getattr(given, name) for name in axes}))
 

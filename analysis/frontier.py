@@ -1,12 +1,11 @@
-"""What does accuracy cost in bytes? Rows of bytes_to_accuracy.py as a table and a picture.
+"""Shows the output of bytes_to_accuracy.py as tables and as a plot of accuracy against bytes sent.
 
     python analysis/frontier.py ROWS.json ... [--out frontier.png] [--markdown]
 
-Rows are compared within a world: the same model, data split, number of nodes and conditions. The picture has a panel
-for each world in which several methods were played. A line joins the results of one family of methods, from frequent
-exchanges to rare ones. The dashed line is the accuracy of nodes that send nothing; where it is far below, a note says
-it. The column "times" says how many times fewer bytes a method sends than the one that sends most, which is all-reduce
-where it was played.
+Rows are compared within a setup: the same model, data split, number of nodes and conditions. The plot has a panel for
+each setup with several methods. A curve joins the results of one family of methods, from frequent exchanges to rare
+ones. The dashed line is the accuracy without communication; a note replaces it if it is far below the rest. The column
+"times" says how many times fewer bytes a method sends than the most expensive one, which is usually all-reduce.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ USUAL = {"delay_steps": 1.0, "loss": 0.0, "replaced": 0.0, "speed_spread": 4.0, 
 
 
 def read_rows(paths: Sequence[Path]) -> list[Row]:
-    """The rows of all files. Raises SpecError for a file without rows."""
+    """Return the rows of all files. Raises SpecError for a file without rows."""
     rows: list[Row] = []
     for path in paths:
         try:
@@ -38,7 +37,7 @@ def read_rows(paths: Sequence[Path]) -> list[Row]:
 
 
 def worlds(rows: Sequence[Row]) -> dict[str, list[Row]]:
-    """Rows by world; its name says what they have in common."""
+    """Group the rows by a description of their model, data split, size and non-default conditions."""
     found: dict[str, list[Row]] = {}
     for row in rows:
         unusual = [f"{name.replace('_', ' ')} {row[name]}" for name, usual in USUAL.items() if row[name] != usual]
@@ -48,7 +47,7 @@ def worlds(rows: Sequence[Row]) -> dict[str, list[Row]]:
 
 
 def lines(rows: Sequence[Row]) -> Iterator[tuple[str, ...]]:
-    """Table rows of one world; the method that sends most comes first."""
+    """Yield the formatted table rows of one setup, starting with the method that sends most."""
     most = max(row["bytes_per_node"] for row in rows)
     for row in sorted(rows, key=lambda row: -row["bytes_per_node"]):
         sent = row["bytes_per_node"]
@@ -73,7 +72,8 @@ def main() -> None:
     found = worlds(read_rows(options.rows))
     columns = ("method", "accuracy", "worst node", "spread", "MB per node", "times", "rate")
     for world, own in found.items():
-        print(f"\n{world}\n\n{(markdown if options.markdown else table)(columns, lines(own))}")
+        format_table = markdown if options.markdown else table
+        print(f"\n{world}\n\n{format_table(columns, lines(own))}")
     if options.out:
         save(figure(found), options.out)
 

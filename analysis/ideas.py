@@ -1,4 +1,4 @@
-"""What would other kinds of exchange be worth? Ideas, compared before they are built.
+"""Compares prototypes of alternative exchange schemes with the one that gossip uses, by accuracy and bytes sent.
 
 Eight nodes train as in bytes_to_accuracy.py, in one process and without a network. Every 8th step (--every) a node
 picks a random other one, and both move half the way towards each other at once. An idea says which parameters move, how
@@ -11,8 +11,8 @@ ideas is "blocks alone", which runs only if --ideas names it.
     blocks alone       half of the blocks, those that moved most: 4 bits a parameter, with the package's codec
     exact              the same blocks without rounding, 4 bytes a parameter each way: the most that codes could gain
     exact, momentum    the same, and momentum too
-    coordinates        single parameters, those that moved most, a fifth as many; their places cost 4.7 bits each
-    N bits, M mended   lattice codes of N bits; M wrong readings in a block are corrected (a BCH code: M bytes)
+    coordinates        single parameters, those that moved most, a fifth as many; their indices cost 4.7 bits each
+    N bits, M mended   lattice codes of N bits; M decoding errors per block are corrected (a BCH code: M bytes)
     momentum, free     momentum is corrected by the displacement d of an exchange, without bytes: v -= 0.04 d / rate
 """
 
@@ -46,7 +46,7 @@ class Node:
         self.x, self.ref, self.momentum = (vector.reshape(-1, BLOCK) for vector in vectors)
 
     def most_moved(self, share: float) -> NDArray[np.int64]:
-        """The blocks that moved most since they were last mixed."""
+        """Return the blocks that moved most since they were last mixed."""
         return np.argsort(((self.x - self.ref) ** 2).sum(1))[-math.ceil(share * len(self.x)) :]
 
 
@@ -68,14 +68,17 @@ def move(i: Node, j: Node, where: np.ndarray | tuple[np.ndarray, ...], displacem
 
 
 def exact(i: Node, j: Node, share: float, with_momentum: bool = False) -> float:
+    """Average the blocks that moved most, without quantisation."""
     blocks = i.most_moved(share)
     move(i, j, blocks, (i.x[blocks] - j.x[blocks]) / 2)
     if with_momentum:
         i.momentum[blocks] = j.momentum[blocks] = (i.momentum[blocks] + j.momentum[blocks]) / 2
-    return 8.0 * blocks.size * BLOCK * (1 + with_momentum)
+    vectors = 2 if with_momentum else 1
+    return 8.0 * blocks.size * BLOCK * vectors
 
 
 def coordinates(i: Node, j: Node, share: float) -> float:
+    """Average the individual parameters that moved most, instead of whole blocks."""
     share /= 5
     count = int(share * i.x.size)
     chosen = np.unravel_index(np.argpartition(np.abs(i.x - i.ref), -count, axis=None)[-count:], i.x.shape)
@@ -85,7 +88,11 @@ def coordinates(i: Node, j: Node, share: float) -> float:
 
 
 def corrected(i: Node, j: Node, share: float, bits: int, width: float, errors: int = 0) -> float:
-    """width: of a block's range, in standard deviations of the nodes' difference, which both are assumed to know."""
+    """Average blocks with a lattice code of `bits` bits that corrects up to `errors` decoding errors per block.
+
+    `width` is the range that a block's code covers, in standard deviations of the difference between the two models.
+    Both nodes are assumed to know that deviation.
+    """
     blocks = i.most_moved(share)
     apart = i.x[blocks] - j.x[blocks]
     size = width * np.sqrt((apart**2).mean(1, keepdims=True)) + 1e-12
@@ -98,7 +105,7 @@ def corrected(i: Node, j: Node, share: float, bits: int, width: float, errors: i
 
 
 def _answer_bytes(levels: NDArray[np.int8]) -> float:
-    """Size of an answer as the package packs it: two bit planes through lz4, and the signs."""
+    """Return the size of an answer in gossip's encoding: two lz4-compressed bit planes, and the signs."""
     planes, signs = np.empty((2, levels.size // 8), np.uint8), np.empty(levels.size // 8, np.uint8)
     moved = pack(levels.ravel(), planes, signs)
     packed = (min(len(lz4.block.compress(plane.tobytes(), store_size=False)), plane.size) for plane in planes)
@@ -106,17 +113,18 @@ def _answer_bytes(levels: NDArray[np.int8]) -> float:
 
 
 def free_momentum(i: Node, j: Node, share: float) -> float:
+    """Exchange blocks, and correct each node's momentum by its displacement, which costs no extra bytes."""
     before = i.x.copy(), j.x.copy()
     sent = blocks_alone(i, j, share)
     for node, x in zip((i, j), before, strict=True):
         peak = node.trainer.learning_rate
-        # At least a tenth of the peak: what is divided by the rate was moved at a higher one.
+        # Use at least a tenth of the peak rate, because the displacement built up while the rate was higher.
         rate = max(learning_rate_at(node.trainer.progress, peak, node.trainer.peak_at), 0.1 * peak)
         node.momentum -= np.float32(0.04 / rate) * (node.x - x)
     return sent
 
 
-# Each moves a share of both nodes' blocks, and returns the bytes of offer and answer.
+# Each function moves a share of both nodes' blocks, and returns the bytes of offer and answer.
 IDEAS: dict[str, Callable[[Node, Node, float], float]] = {
     "as shipped": as_shipped,
     "blocks alone": blocks_alone,
@@ -156,7 +164,7 @@ def main() -> None:
         splits=["iid", "dirichlet(0.3)"],
         rates=[0.05],
         seeds=[1, 2, 3],
-        share=Option(0.5, "of the blocks, in one exchange"),
+        share=Option(0.5, "fraction of the blocks in one exchange"),
         every=Option(8, "steps from one exchange to the next"),
     ).parse_args()
     report(grid(partial(play, given), given.seeds, split=given.splits, idea=given.ideas, rate=given.rates))

@@ -20,9 +20,13 @@ from gossip.observe import Event, read_events
 from gossip.ui.console import SwarmConsole, SwarmView
 from gossip.ui.summary import print_summary
 
-HOLD_SHARE = 0.3  # of the film: how long the last frame stays before the film starts again
+HOLD_SHARE = 0.3  # the fraction of the animation for which the last frame stays
 LATE = 0.02  # a node that starts after this share of the run is a joiner
-CHAR, LINE, LEFT, TOP = 8.43, 22, 24, 114  # pixels: a character of the font, a line, the margin, all above the rows
+# Sizes in pixels.
+CHAR = 8.43
+LINE = 22
+LEFT = 24
+TOP = 114
 LINE_CHARS = 90
 WIDTH = round(2 * LEFT + CHAR * LINE_CHARS)
 HEADS = "node  state       step    loss  accuracy  samples/s  kB/s up  kB/s down  peers  exchanges"
@@ -33,9 +37,9 @@ text{font:14px ui-monospace,SFMono-Regular,"SF Mono",Menlo,Consolas,"DejaVu Sans
 
 
 class Frame(NamedTuple):
-    """What is on the screen at one moment."""
+    """The contents of the screen at one point in time."""
 
-    rows: list[tuple[str, str, str]]  # a node's name, state and figures
+    rows: list[tuple[str, str, str]]  # a node's name, state and formatted metrics
     progress: float
     seconds: float
     notes: list[str]
@@ -43,7 +47,7 @@ class Frame(NamedTuple):
 
 
 def figures_of(node: NodeHistory) -> str:
-    """Aligned with HEADS, and blank where one is not known. A node that has ended has no rates and no peers."""
+    """Format a node's metrics to align with HEADS. Unknown values, such as an ended node's rates, stay blank."""
     figures = dict(node.figures)
     if node.status and not node.end:
         figures |= {"up": node.per_s("bytes_sent") / 1000, "down": node.per_s("bytes_received") / 1000}
@@ -63,7 +67,7 @@ def figures_of(node: NodeHistory) -> str:
 
 
 def replay(event: Event, view: SwarmView) -> None:
-    """Show the event, with a note if a node joins or goes."""
+    """Feed an event to the view, and add a note if a node joins or leaves."""
     view.on_event(event)
     node, why = event["node"], event.get("why", "")
     match event["event"]:
@@ -78,7 +82,7 @@ def replay(event: Event, view: SwarmView) -> None:
 
 
 def film(events: Iterable[Event], frames: int) -> list[Frame]:
-    """`frames` moments, evenly spaced from when training begins to the end of the run."""
+    """Replay the events, and return `frames` evenly spaced frames from the start of training to the end of the run."""
     ordered = sorted(events, key=lambda event: event["t"])
     if not ordered:
         raise click.ClickException("no events in this run; was it started by `gossip train` or `gossip demo`?")
@@ -96,7 +100,7 @@ def film(events: Iterable[Event], frames: int) -> list[Frame]:
 
 
 def last_words(result: dict[str, Any]) -> tuple[str, ...]:
-    """The lines of the run's summary that say what nodes reach alone, what together, and at what cost."""
+    """Return the summary's lines on the accuracy of isolated nodes, the accuracy of the swarm, and the costs."""
     text = io.StringIO()
     print_summary(result, SwarmConsole("", Console(file=text, force_terminal=False)))
     return tuple(re.findall(r"^(?:alone .+|together .+|.+ s of training, .+ MB sent in all)", text.getvalue(), re.M))
@@ -108,7 +112,7 @@ def text_at(column: int, line: float, text: str, style: str = "") -> str:
 
 
 def drawn(frame: Frame, rows: int) -> str:
-    """rows: how many lines are kept for the table."""
+    """Return the SVG elements of one frame, with `rows` lines reserved for the table of nodes."""
     parts = []
     for line, (name, state, figures) in enumerate(frame.rows, 1):
         gone = "gone" if state in ENDS and state != "finished" else ""
@@ -126,7 +130,7 @@ def drawn(frame: Frame, rows: int) -> str:
 
 
 def svg(frames: list[Frame], title: str, command: str, seconds: float) -> str:
-    """Shows two or more frames in turn and holds the last one; only that one if the reader prefers reduced motion."""
+    """Return an SVG that shows two or more frames in turn, or only the last if the viewer prefers reduced motion."""
     rows, last = len(frames[-1].rows), len(frames) - 1
     strip = round((rows + len(frames[-1].notes) + len(frames[-1].ending) + 3.2) * LINE)  # the height of one frame
     shifts = [f"transform:translateY({-number * strip}px)" for number in range(len(frames))]
@@ -152,11 +156,11 @@ def svg(frames: list[Frame], title: str, command: str, seconds: float) -> str:
 @click.command()
 @click.argument("run", type=click.Path(path_type=Path, exists=True, file_okay=False))
 @click.argument("out", type=click.Path(path_type=Path, dir_okay=False))
-@click.option("--seconds", default=20.0, show_default=True, type=click.FloatRange(1), help="Length of the film.")
-@click.option("--frames", default=36, show_default=True, type=click.IntRange(2, 200), help="How many pictures.")
-@click.option("--command", default="make demo", show_default=True, help="What stands at the prompt.")
+@click.option("--seconds", default=20.0, show_default=True, type=click.FloatRange(1), help="Animation length.")
+@click.option("--frames", default=36, show_default=True, type=click.IntRange(2, 200), help="Number of frames.")
+@click.option("--command", default="make demo", show_default=True, help="The command shown at the prompt.")
 def main(run: Path, out: Path, seconds: float, frames: int, command: str) -> None:
-    """Draw the film of RUN, a run's folder, into OUT.svg."""
+    """Write an animation of the run in the folder RUN to the SVG file OUT."""
     shown = film(read_events(run / "events.jsonl"), frames)
     notes = json.loads((run / "run.json").read_text(encoding="utf-8"))
     if "result" in notes:

@@ -1,10 +1,10 @@
-"""Should a node prefer partners of its own region? Accuracy, and bytes between regions, of three rules.
+"""Tests whether nodes should prefer partners in their own region, by accuracy and traffic between regions.
 
 Sixteen nodes in 2 or 4 regions train a small network on MNIST in the simulator (`gossip simulate --regions`). A message
 takes 40 ms more between two regions than within one, and a step 20 ms. Every 8 steps a node offers two fifths of its
 model to a partner, by one of these rules:
 
-    any     each partner is as likely as another: what nodes do
+    any     all partners are equally likely, which is gossip's behaviour
     near    partners of other regions are chosen a quarter as often as by "any" (--how-often)
     half    as "any", but an exchange holds half as much
 
@@ -36,19 +36,22 @@ from harness.simulation import simulate
 from harness.workloads import experiment_of, standardised
 
 LAYERS, STEP_S, BATCH = ["dense 32", "relu", "dense classes"], 0.02, 32
-EVALUATIONS = 4  # per run. Nodes tell each other of each: with 40 in 8 s that would be most of what they send
+EVALUATIONS = 4  # per run; nodes broadcast each result, and 40 in 8 s would dominate the traffic
 
 
 def far_weight(how_often: float, near: int, far: int) -> float:
-    """The weight of a partner in another region, so that such are chosen `how_often` as often as with equal weights.
+    """Return the sampling weight of a partner in another region, where a local partner has the weight 1.
 
-    near, far: how many partners there are in our own region and in others.
+    Args:
+        how_often: The desired frequency of remote partners, relative to uniform sampling.
+        near: The number of partners in the node's own region.
+        far: The number of partners in other regions.
     """
     return how_often * near / (near + (1 - how_often) * far) if near else 1.0
 
 
 def rule(name: str, regions: Mapping[bytes, int], how_often: float) -> AbstractContextManager[object]:
-    """Nodes that are made within this context choose their partners by the rule of that name. regions: by key."""
+    """Return a context in which new nodes choose partners by the rule `name`. `regions` maps node keys to regions."""
 
     class NearPacing(Pacing):
         def __init__(self, exchanges: Exchanges, settings: NodeSettings, scale: RateScale) -> None:
@@ -90,7 +93,7 @@ def main() -> None:
         how_often=0.25,
         seeds=[1, 2, 3],
         nodes=16,
-        steps=Option(300, "of each node"),
+        steps=Option(300, "steps per node"),
         data_dir="",
     ).parse_args()
     report(grid(partial(play, given), given.seeds, regions=given.regions, split=given.splits, partners=given.rules))

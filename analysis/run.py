@@ -33,33 +33,44 @@ sys.path.append(str(Path(__file__).parent / "bench"))
 def measure(
     benchmark: Benchmark, cases: Sequence[Case], confirm: bool = False, processes: int = 0, keep_rates: bool = False
 ) -> None:
-    """Replace the rows of these cases, and delete those of cases that the table no longer has."""
+    """Measure these cases and replace their stored rows. Rows of cases that the table no longer has are deleted.
+
+    Args:
+        benchmark: The table.
+        cases: The arguments of the cells to measure.
+        confirm: Whether to keep a simulated cell's rows if one seed reproduces them exactly.
+        processes: The number of parallel simulations, or 0 for one per core.
+        keep_rates: Whether to reuse stored learning rates instead of tuning them again.
+    """
     progress(f"{benchmark.name}: {len(cases)} of {len(benchmark.cases())} cases to measure")
     live, left = [case for case in cases if benchmark.kind_of(case) == "live"], len(cases)
     measure_case = benchmark.measure_at_kept_rate if keep_rates else benchmark.measure
     if confirm:
         measure_case = partial(benchmark.confirm, keep_rate=keep_rates)
-    for group, size in (([case for case in cases if case not in live], processes), (live, 1)):
+    parallel_cases = [case for case in cases if case not in live]
+    for group, size in ((parallel_cases, processes), (live, 1)):
         workers = pool(size)
         try:
             for future in as_completed([workers.submit(measure_case, case) for case in group]):
-                *_, last = new = future.result()
+                new = future.result()
+                last = new[-1]
                 others = [case for case in benchmark.cases() if case != last.case]
                 rows.write(benchmark.name, [row for row in rows.read(benchmark.name) if row.case in others] + new)
-                progress(f"{(left := left - 1)} left; {line_of(last.case | last.tuned)}: {line_of(last.figures)}")
+                left -= 1
+                progress(f"{left} left; {line_of(last.case | last.tuned)}: {line_of(last.figures)}")
         finally:
             workers.shutdown(cancel_futures=True)
 
 
 def repeat(benchmarks: Sequence[Benchmark], count: int, only: Sequence[str] = ()) -> bool:
-    """Whether each figure of so many random rows comes out again, within the width of its range over the seeds."""
+    """Rerun `count` random rows, and return whether each metric is reproduced to within its spread over the seeds."""
     kept = [(each, row) for each in benchmarks for row in rows.read(each.name) if row.seed in each.seeds]
     kept = [(each, row) for each, row in kept if matches(row.case, only)]
     verdicts = []
     for benchmark, row in random.sample(kept, min(count, len(kept))):
         print(f"{benchmark.name}, seed {row.seed}: {line_of(row.case | row.tuned)}", flush=True)
         for name, now in benchmark.run(row.case, row.seed, row.tuned).figures.items():
-            seen = [each.figures[name] for each in benchmark.runs_of(row.case, rows.read(benchmark.name))]
+            seen = [run.figures[name] for run in benchmark.runs_of(row.case, rows.read(benchmark.name))]
             verdicts.append(abs(now - row.figures[name]) <= max(seen) - min(seen))
             verdict = "agrees" if verdicts[-1] else "DIFFERS"
             print(f"  {name}: {now:g} {verdict}; kept {row.figures[name]:g}, seeds {min(seen):g} to {max(seen):g}")
@@ -71,10 +82,10 @@ def main() -> None:
         __doc__,
         names=Argument([], ", ".join(BENCHMARKS), nargs="*", metavar="NAME"),
         again=Option(False, "also measure what is up to date"),
-        confirm=Option(False, "cells that differ, and live ones, are measured again"),
+        confirm=Option(False, "keep cells that one seed reproduces; measure the others and live ones again"),
         keep_rates=Option(False, "do not tune learning rates again, which halves the time"),
-        stale=Option(False, "the exit status is 1 if there are any"),
-        repeat=Option(None, "the exit status is 1 if one differs", type=int, metavar="ROWS"),
+        stale=Option(False, "list outdated tables; the exit status is 1 if there are any"),
+        repeat=Option(None, "rerun random rows; the exit status is 1 if one differs", type=int, metavar="ROWS"),
         only=Option([], "cells with this argument", action="append", nargs=None, metavar="ARGUMENT=VALUE"),
         processes=Option(0, "simulations at a time; 0 is one for each core"),
     )
@@ -92,7 +103,8 @@ def main() -> None:
     def selected(cases: Sequence[Case]) -> list[Case]:
         return [case for case in cases if matches(case, options.only)]
 
-    if not selected(cases := [case for each in chosen for case in each.cases()]):
+    cases = [case for each in chosen for case in each.cases()]
+    if not selected(cases):
         example = " ".join(f"{name}={value}" for name, value in cases[-1].items())
         parser.error(f"--only {' '.join(options.only)}: no cell has that; expected arguments such as {example}")
     if options.stale:

@@ -1,12 +1,12 @@
-"""What membership costs, and how fast a crash is known, with ten, a hundred and a thousand nodes.
+"""Measures the membership protocol's traffic and its time to detect a crash, with 10, 100 and 1,000 nodes.
 
 Runs the shipped protocol in virtual time, without training. All nodes know each other and exchange once a second; a
 message takes 10 ms.
 
     control    bytes per second that a node sends apart from exchanges: probes, news, heartbeats, changes of links
-    crash      seconds until 99 % of the living nodes take a killed one for dead, the median of several crashes
-    deaths     false ones that a node sees in a day, where every node pauses for 2 s once a minute
-    storm      seconds until half, and until all, of 100 newcomers train who join 20 nodes within one second
+    crash      seconds until 99 % of the living nodes consider a killed node dead, the median of several crashes
+    deaths     living peers that a node wrongly declares dead per day, if every node pauses for 2 s once a minute
+    storm      seconds until half, and all, of 100 newcomers are training, if they join 20 nodes within a second
 
     python analysis/scale_law.py [--nodes 10 100 1000] [--json]
 """
@@ -26,14 +26,14 @@ from harness.cli import ArgumentParser, line_of, main_of
 CALM_S, MEASURED_S = 20.0, 10.0
 CRASHES, CRASH_KNOWN_TO, CRASH_S_MAX = 3, 0.99, 200.0
 PAUSE_S, PAUSE_EVERY_S = 2.0, 60.0
-# How long pauses are played: seconds of all nodes together, and at least so many of the world, which is twice as long
-# as a crash takes to be known.
+# The pause test lasts PAUSED_S seconds divided by the number of nodes, but at least PAUSED_S_MIN,
+# which is twice the time needed to detect a crash.
 PAUSED_S, PAUSED_S_MIN = 6_000.0, 20.0
 MEMBERS, NEWCOMERS = 20, 100
 
 
 def swarm_of(nodes: int, seed: int = 1) -> SimSwarm:
-    """A swarm whose links are made, after its first CALM_S seconds."""
+    """Return a simulated swarm that has run for CALM_S seconds, so that its links are established."""
     swarm = SimSwarm(seed, SwarmSettings(every_steps=100, checkpoint_every_s=3600.0))
     swarm.is_checked, swarm.events_kept = False, 0
     for number in range(nodes):
@@ -44,7 +44,7 @@ def swarm_of(nodes: int, seed: int = 1) -> SimSwarm:
 
 
 def figures(seed: int, nodes: int) -> dict[str, float]:
-    """One run of the benchmark. Seconds are virtual."""
+    """Measure one run for analysis/run.py. Times are in virtual seconds."""
     swarm, rng = swarm_of(nodes, seed), random.Random(nodes * seed)
     before = _control_bytes(swarm)
     swarm.run(MEASURED_S)
@@ -91,12 +91,14 @@ def _paused_for_s(swarm: SimSwarm) -> float:
 
 
 def _false_deaths(swarm: SimSwarm, rng: random.Random) -> tuple[int, int]:
-    """(pauses, times that a node took a living one for dead)."""
-    deaths, pauses, living = [0], 0, {node.key.hex()[:8] for node in swarm.alive()}
+    """Pause random nodes, and return the number of pauses and how often a living node was declared dead."""
+    deaths, pauses, living = 0, 0, {node.key.hex()[:8] for node in swarm.alive()}
 
     def on_event(name: str, event: str, fields: dict[str, object]) -> None:
-        # Only of the living: some nodes hear late of those that were killed before.
-        deaths[0] += event == "member_dead" and fields["peer"] in living
+        nonlocal deaths
+        # Count only living peers: some nodes learn late about the nodes that were killed earlier.
+        if event == "member_dead" and fields["peer"] in living:
+            deaths += 1
 
     swarm.on_event = on_event
     until = swarm.world.now() + _paused_for_s(swarm)
@@ -106,11 +108,11 @@ def _false_deaths(swarm: SimSwarm, rng: random.Random) -> tuple[int, int]:
             swarm.pause(rng.choice(awake), PAUSE_S)
             pauses += 1
     swarm.run(10.0)
-    return pauses, deaths[0]
+    return pauses, deaths
 
 
 def storm() -> tuple[float, float]:
-    """(seconds until half of the newcomers train, until all do)."""
+    """Let many newcomers join at once, and return the seconds until half of them, and all of them, are training."""
     swarm, rng = swarm_of(MEMBERS), random.Random(1)
     began, newcomers = swarm.world.now(), []
     for number in range(NEWCOMERS):

@@ -1,4 +1,6 @@
-"""Does `train.scaling = "members"` ever do harm? The same simulated runs with and without it, under hard conditions.
+"""Checks whether scaling the learning rate with the swarm's size (`train.scaling = "members"`) ever does harm.
+
+Each hard case is simulated with and without the scaling.
 
 Both runs of a pair have the experiment's learning rate, which should be that of one node, and the same samples. Unless
 a case says otherwise, eight nodes with steps of 20 ms join within a second, on the preset lan.
@@ -17,8 +19,8 @@ from harness.simulation import simulate
 
 LAN = PRESETS["lan"]
 USUAL = {"nodes": 8, "step_s": 0.02, "conditions": LAN, "together": False, "evaluates_nodes": False}
-CASES = {  # what each changes in the simulation's plan
-    "fast-steps": {"step_s": 0.001, "together": True},  # such a run is over before all have joined
+CASES = {  # each case's overrides of the default plan
+    "fast-steps": {"step_s": 0.001, "together": True},  # or the run would end before all nodes have joined
     "non-iid": {},
     "churn": {"conditions": replace(LAN, churn_per_min=1.0)},
     "speeds": {"conditions": replace(LAN, speed_spread=10.0)},
@@ -27,7 +29,7 @@ CASES = {  # what each changes in the simulation's plan
 
 
 def play(given: Namespace, case: str, scaling: str, seed: int) -> Row:
-    """The accuracy of the honest nodes' mean model, the seconds, and the MB that a node sends."""
+    """Return the accuracy of the honest nodes' mean model, the seconds, and the MB that a node sends."""
     plan = USUAL | CASES[case]
     changes = {"data.partition": "dirichlet(0.3)" if case == "non-iid" else "iid", "data.shards": plan["nodes"]}
     changes |= {"seed": seed, "train.samples": given.samples, "train.scaling": scaling}
@@ -40,7 +42,7 @@ def main() -> None:
     given = ArgumentParser(
         __doc__,
         spec=Argument(text="an experiment file"),
-        samples=Option(240_000, "of the whole swarm"),
+        samples=Option(240_000, "training samples of the whole swarm"),
         seeds=[1, 2],
         cases=some_of(CASES),
         json=False,

@@ -1,18 +1,18 @@
-"""Would more nodes help me? Time to an accuracy over the number of nodes and the size of the data, in virtual time.
+"""Estimates the speed-up from more nodes, by simulating the time to an accuracy for several swarm and data sizes.
 
     python analysis/speedup.py [SPEC] [--nodes 1 2 4 8] [--preset lan] [--step 20ms] [--out speedup.png] [--json]
         [--seeds 1 2 3] [--same-data] [--compare gossip-unscaled allreduce-free allreduce local-sgd-H32] [--keep FILE]
 
 Two questions, and the law that goes with each:
 
-    same data   I have this much data. How much sooner do n nodes, a share of it each, get as far as one with all of it?
+    same data   The data set is fixed, and split among n nodes. How much sooner than one node do they reach the target?
                 Amdahl: 1 / (s + (1 - s) / n), where a share s of the time does not shrink; the limit is 1 / s.
-    more data   Each node brings as much data. How much sooner do n nodes get as far as one that has all theirs?
+    more data   Each node adds data. How much sooner do n nodes reach the target than one node with all their data?
                 Gustafson: n - s (n - 1).
 
-"As far" is the accuracy that one node reaches after the experiment's number of passes over that data, at its best
+The target is the accuracy that one node reaches after the experiment's number of passes over that data, at its best
 learning rate. Every time is that of a whole run, with its learning rate decayed to 0 and its last exchanges done. Runs
-of several lengths are played, and the time to an accuracy is interpolated between them. With `train.scaling =
+of several lengths are simulated, and the time to an accuracy is interpolated between them. With `train.scaling =
 "members"` swarms differ from the single node in `samples` only. Without it, and with the methods of --compare, each
 swarm gets its own best learning rate. Only gossip-unscaled, the experiment without that key, keeps the single node's.
 
@@ -20,8 +20,8 @@ Links and exchanges are a part of s. The larger part is that steps taken at the 
 after the other. The easier the task and the larger the batch, the more this costs.
 
 SPEC is any experiment. Its data is split evenly among the nodes, and --samples makes its runs shorter, for a quick
-answer. Without SPEC: drawn digits and a small network in batches of 8. Its steps count as 20 ms, as those of a larger
-network would take. That takes some two minutes.
+answer. Without SPEC, a small network trains on synthetic digits in batches of 8. Its steps count as 20 ms, as those of
+a larger network would take. That takes some two minutes.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ DIGITS_STEP_S = 0.02
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """A swarm compared with one node that has the same data. seconds: None where the swarm took longer."""
+    """A swarm compared with one node that has the same data. `seconds` is None if the swarm was slower."""
 
     nodes: int
     data: float  # share of the data set
@@ -68,11 +68,12 @@ class Point:
 
 
 def point(runs: WholeRuns, swarm: Swarm) -> Point:
-    """The single node has the same data as the swarm."""
+    """Compare the swarm's time to an accuracy with that of a single node that has the same data."""
     longest = runs.alone(swarm.data)
     alone = runs.first_at(longest.accuracy, Swarm(GOSSIP, 1, swarm.data)) or longest
     known = swarm.nodes, swarm.data, longest.accuracy, alone.seconds
-    if (end := runs.first_at(longest.accuracy, swarm)) is None:
+    end = runs.first_at(longest.accuracy, swarm)
+    if end is None:
         return Point(*known, None)
     return Point(*known, end.seconds, end.samples, end.bytes_sent, runs.rate_of(swarm))
 
@@ -89,17 +90,17 @@ def gustafson(serial: float, nodes: float) -> float:
 
 
 def fit_amdahl(points: Sequence[Point]) -> float | None:
-    """The serial share by least squares of 1 / speedup, in which the law is a straight line. None without points."""
+    """Fit the serial fraction by least squares on 1 / speedup, in which the law is linear. None without points."""
     return _grad([(1 - 1 / p.nodes, 1 / p.speedup - 1 / p.nodes) for p in points if p.nodes > 1 and p.speedup])
 
 
 def fit_gustafson(points: Sequence[Point]) -> float | None:
-    """The serial share by least squares of the speedup itself. None without points."""
+    """Fit the serial fraction by least squares on the speedup itself. Returns None without points."""
     return _grad([(p.nodes - 1, p.nodes - p.speedup) for p in points if p.nodes > 1 and p.speedup])
 
 
 def _grad(points: Sequence[tuple[float, float]]) -> float | None:
-    """Least-squares gradient of a line through 0, limited to 0 to 1. None without points."""
+    """Return the least-squares slope of a line through the origin, clipped to [0, 1], or None without points."""
     if not points:
         return None
     return min(1.0, max(0.0, sum(x * y for x, y in points) / sum(x * x for x, _ in points)))
@@ -107,7 +108,7 @@ def _grad(points: Sequence[tuple[float, float]]) -> float | None:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """Points by number of nodes, and the serial shares fitted to them."""
+    """The measured points for each number of nodes, and the serial fractions fitted to them."""
 
     same_data: list[Point]
     more_data: list[Point]
@@ -117,7 +118,14 @@ class Answer:
 
 
 def answer_of(runs: WholeRuns, nodes: Sequence[int], methods: Sequence[str] = (), same_data: bool = False) -> Answer:
-    """Same data: all of it. More data, unless `same_data`: the largest swarm has all of it."""
+    """Measure the speed-up for each number of nodes.
+
+    Args:
+        runs: Simulates the experiment.
+        nodes: The swarm sizes.
+        methods: Other methods to measure on the whole data set.
+        same_data: Whether to skip the series in which the data grows with the swarm, up to the whole data set.
+    """
     same = [point(runs, Swarm(GOSSIP, count)) for count in nodes]
     more = [] if same_data else [point(runs, Swarm(GOSSIP, count, count / max(nodes))) for count in nodes]
     compared = {name: [point(runs, Swarm(name, count)) for count in nodes if count > 1] for name in methods}
@@ -128,10 +136,10 @@ def answer_of(runs: WholeRuns, nodes: Sequence[int], methods: Sequence[str] = ()
 
 
 def verdict(answer: Answer) -> str:
-    """The answer in words."""
+    """Summarise in one sentence whether more nodes help."""
     last = answer.same_data[-1]
     if last.nodes == 1:
-        return "one node alone is no answer: name a few numbers of --nodes"
+        return "nothing to compare with one node: give several numbers to --nodes"
     if answer.serial_same is None or last.speedup is None or last.speedup <= 1:
         return f"no: with the same data {last.nodes} nodes take longer than one"
     now, twice = (amdahl(answer.serial_same, count) for count in (last.nodes, 2 * last.nodes))
@@ -164,7 +172,7 @@ def rows(points: Sequence[Point]) -> list[tuple[str, ...]]:
 
 
 def figure(answer: Answer) -> Figure:
-    """On the left seconds over the size of the data, then both speedups beside their laws."""
+    """Plot the time to accuracy against the data size, and both speed-ups beside their fitted laws."""
     picture, (seconds, same, more) = sheet(3, width=11)
     known = [p for p in answer.more_data if p.seconds]
     alone = [p.seconds_alone for p in answer.more_data]
@@ -192,16 +200,16 @@ def figure(answer: Answer) -> Figure:
 def main() -> None:
     parser = ArgumentParser(
         __doc__,
-        spec=Argument(None, "an experiment file [drawn digits]", nargs="?", type=Path),
+        spec=Argument(None, "an experiment file [synthetic digits]", nargs="?", type=Path),
         nodes=[1, 2, 4, 8],
         preset=Option("lan", "links, distances and speeds", choices=PRESETS),
-        step=Option(None, 'what a step takes the median node, such as "10ms"', metavar="TIME"),
-        samples=Option(None, "that one node trains on, instead of the experiment's", type=int),
+        step=Option(None, 'duration of a step on the median node, such as "10ms"', metavar="TIME"),
+        samples=Option(None, "samples that one node trains on, instead of the experiment's", type=int),
         seed=1,
         seeds=Option(None, "average over these, instead of --seed", type=int, nargs="+"),
         same_data=Option(False, "leave out the question of more data"),
-        compare=Option([], "others, with the same data", metavar="METHOD"),
-        keep=Option(None, "of finished runs; delete it when the code changes", type=Path, metavar="FILE"),
+        compare=Option([], "other methods to run on the same data", metavar="METHOD"),
+        keep=Option(None, "cache of finished runs; delete it when the code changes", type=Path, metavar="FILE"),
         out=OUT,
         json=False,
     )
@@ -210,7 +218,8 @@ def main() -> None:
         parser.error("--nodes and --samples: expected whole numbers from 1")
     for method in options.compare:
         check_method(method)
-    step_s = seconds_of(options.step) if options.step else None if options.spec else DIGITS_STEP_S
+    default_step_s = None if options.spec else DIGITS_STEP_S
+    step_s = seconds_of(options.step) if options.step else default_step_s
     runs = WholeRuns(
         options.spec or DIGITS,
         PRESETS[options.preset],

@@ -1,4 +1,4 @@
-"""Who sent what to whom in a run, and what did compression save?
+"""Breaks down a run's network traffic by kind of message and by pair of nodes, and shows what compression saved.
 
 The first table has all bytes of the sockets (above IP), by kind. The second has the bytes from each node to each other
 node, without handshakes and heartbeats. The third has the parts of payloads, before and after lz4. Bits per parameter
@@ -26,7 +26,9 @@ EXCHANGED = ("offers", "answers", "refusals")
 
 
 def parcels(run: Run) -> Iterator[tuple[str, str, str, int]]:
-    """(from, to, what, bytes), as the senders reported them. A peer whose name is unknown is called by its key."""
+    """Yield (sender, receiver, kind, bytes) as the senders reported them. Unnamed peers are identified by their
+    keys.
+    """
     names = {event["key"]: event["node"] for event in run.events if "key" in event}
     for outcome in run.outcomes:
         for peer, sent in outcome.get("bytes_sent_by_peer", {}).items():
@@ -35,14 +37,14 @@ def parcels(run: Run) -> Iterator[tuple[str, str, str, int]]:
 
 
 def bits_per_parameter(run: Run) -> float | None:
-    """Of both messages, projections included, per parameter in their blocks. None where a run does not tell."""
+    """Return the bits of all exchange messages, projections included, per offered parameter. None if unknown."""
     blocks = sum(outcome.get("blocks_offered", 0) for outcome in run.outcomes)
     sent = sum(count for _, _, what, count in parcels(run) if what in EXCHANGED)
     return 8 * sent / (blocks * BLOCK) if blocks else None
 
 
 def matrix(run: Run) -> tuple[list[str], dict[str, list[int]]]:
-    """All nodes' names, n2 before n10, and the bytes to each of them from each node that reported what it sent."""
+    """Return all node names (n2 before n10), and for each reporting node the bytes that it sent to each of them."""
     sent: dict[str, Counter[str]] = {}
     for sender, receiver, _, count in parcels(run):
         sent.setdefault(sender, Counter())[receiver] += count
@@ -51,7 +53,7 @@ def matrix(run: Run) -> tuple[list[str], dict[str, list[int]]]:
 
 
 def by_kind(run: Run) -> str:
-    """MB sent of each kind. Exchanges also by offers, answers and refusals, as far as nodes reported them."""
+    """Return a table of the MB sent per kind of message, with exchanges split into offers, answers and refusals."""
     sent = Counter({kind: ways["sent"] for kind, ways in run.result["bytes_by_kind"].items()})
     total = sent.total() or 1
     for _, _, what, count in parcels(run):
@@ -62,18 +64,18 @@ def by_kind(run: Run) -> str:
 
 
 def by_pair(run: Run) -> str:
-    """kB from each row's node to each column's."""
+    """Return a table of the kB that each row's node sent to each column's node."""
     names, sent = matrix(run)
     if not names:
-        return "no node said whom it sent what: there was one only, or the run is an old one"
+        return "no traffic by peer was recorded: the run had only one node, or is from an old version"
     if len(names) > NODES_SHOWN:
-        return f"{len(names)} nodes: too many for a table from each to each; --out draws it, --json has the numbers"
+        return f"{len(names)} nodes: too many for a table of all pairs; --out draws it, --json has the numbers"
     rows = [(name, *(f"{count / 1e3:,.0f}" if count else "-" for count in row)) for name, row in sent.items()]
     return table(("kB from, to", *names), rows)
 
 
 def by_part(run: Run) -> str:
-    """What lz4 saved on each part of payloads."""
+    """Return a table of the bytes that lz4 saved on each part of the payloads."""
     gains = run.result["lz4_gain_by_kind"]
     rows = [
         (part, f"{gain['raw'] / 1e6:,.2f}", f"{gain['stored'] / 1e6:,.2f}", f"{1 - gain['stored'] / gain['raw']:.1%}")
@@ -84,7 +86,7 @@ def by_part(run: Run) -> str:
 
 
 def draw(run: Run, path: Path) -> None:
-    """Left who sent to whom; right the parts of payloads, raw and as sent."""
+    """Plot the traffic between nodes on the left, and the payload sizes before and after compression on the right."""
     picture, (pairs, parts) = sheet(2, height=3.8)
     names, sent = matrix(run)
     senders, names = list(sent) or ["nobody"], names or ["nobody"]

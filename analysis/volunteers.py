@@ -1,14 +1,14 @@
-"""What do hundreds of volunteers achieve who are there for hours, and away for days? Accuracy over hours and bytes.
+"""Simulates hundreds of volunteers who are online for hours and away for days, and reports accuracy and traffic.
 
 Simulated nodes behind home routers (the preset "home") train MNIST, each on a shard of its own with labels by
 Dirichlet(0.3). Only the owner's node is always there. A volunteer stays and is away for random times, --online and
---away hours on average, and comes back with what it has saved. One in five leaves without notice. For comparison, as
-many machines as are there on average stay all the time, and hold all data between them.
+--away hours on average, and comes back with what it has saved. One in five leaves without notice. The baseline is a
+permanent swarm of the same average size that holds all data.
 
 Days of heartbeats would take hours to simulate, so an hour lasts --hour-s virtual seconds, in which a median node makes
---steps steps. Joining and noticing a death take their usual seconds, and so far more of a visit than they really do.
-Bytes that keep the swarm together are those of the virtual seconds: real hours need more of them.
-"seen" counts the machines that have taken part, and "mb" is what all of them have sent.
+--steps steps. Joining and crash detection are not sped up, so they take far more of a visit than in reality. Control
+traffic is counted per virtual second, so real hours would need more of it. "seen" counts the machines that have taken
+part, and "mb" is what all of them have sent.
 """
 
 import argparse
@@ -34,11 +34,12 @@ from harness.workloads import experiment_of
 
 HOME, OWNER, BATCH = PRESETS["home"], "0", 32
 SILENT = 0.2  # share of visits that end as a crash does
-EVALUATIONS, EVALUATED_NODES = 18, 6  # how often accuracy is measured, and on how many of the nodes that train
+EVALUATIONS = 18  # per run
+EVALUATED_NODES = 6  # the number of training nodes that each evaluation samples
 
 
 class Crowd:
-    """An owner's node, and machines that come and go unless they all stay."""
+    """Simulates the owner's node and the volunteers, which come and go unless `always_online` is set."""
 
     def __init__(self, given: argparse.Namespace, *, stays: bool) -> None:
         self._given, self._stays, self._draw = given, stays, random.Random(given.seed)
@@ -58,7 +59,9 @@ class Crowd:
             self._swarm.world.after(self._drawn_s(0.1 if is_there else given.away), self._come, str(number))
 
     def play(self) -> Iterator[Row]:
-        """Until the owner's node has ended, or three times the hours have passed."""
+        """Yield points of the learning curve, until the owner's node ends or three times the planned time has
+        passed.
+        """
         swarm, given, owner = self._swarm, self._given, self._swarm.nodes[OWNER]
         for _ in range(3 * EVALUATIONS):
             is_over = swarm.run(given.hours * given.hour_s / EVALUATIONS, lambda: not owner.alive)
@@ -117,7 +120,7 @@ def main() -> None:
     parser = ArgumentParser(
         __doc__,
         volunteers=500,
-        hours=Option(72.0, "that the run would take if no time were lost"),
+        hours=Option(72.0, "duration of the run if no time were lost"),
         online=3.0,
         away=48.0,
         hour_s=10.0,

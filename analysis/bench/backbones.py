@@ -7,7 +7,7 @@ pictures. "ratio" is the median over the turns of onnxruntime's time divided by 
     all cores         wall time, with a picture on each core
     all cores, split  the same, but onnxruntime splits each picture among its own threads
 
-"gflop" is for gossip/backbones/catalog.py: what NumPy's matrix product computes on one thread in the time of a picture.
+"gflop" is for gossip/backbones/catalog.py: the work that NumPy's matmul does on one thread while we process one image.
 "memory" is the peak of a new process that reads the weights and uses all cores; it includes compiling, if that is due.
 
     pip install onnx onnxruntime
@@ -32,7 +32,7 @@ from harness.grid import Row
 from harness.timing import paired
 from harness.usage import peak_mb
 
-TURN_GFLOP = 20  # for each core in a turn: about 0.2 s
+TURN_GFLOP = 20  # work per core in one timed turn: about 0.2 s
 
 
 def random_pictures(backbone: Backbone, cores: int) -> np.ndarray:
@@ -57,12 +57,13 @@ def onnxruntime_features(graph: bytes, threads: int) -> Callable[[np.ndarray], n
 
 
 def measure(backbone: Backbone, turns: int) -> Iterator[Row]:
+    """Yield the speed relative to onnxruntime for each threading mode, and then the agreement of the outputs."""
     cores, graph = available_cores(), backbone_to_onnx(backbone).SerializeToString()
     ours, theirs = Extractor(backbone).load().features, onnxruntime_features(graph, 1)
 
     def compare(on: str, first: Callable, second: Callable) -> Row:
         pictures = random_pictures(backbone, 1 if on == "one thread" else cores)
-        threads = 1 if on == "one thread" else 1 + cores  # this one, and the pool's
+        threads = 1 if on == "one thread" else 1 + cores  # the calling thread and the pool's threads
         seconds = np.array(paired(lambda: list(first(pictures)), lambda: list(second(pictures)), threads, turns))
         least, ratio, largest = np.quantile(seconds[:, 1] / seconds[:, 0], [0, 0.5, 1])
         per_s = len(pictures) / np.median(seconds[:, 0])

@@ -1,10 +1,11 @@
-"""Does joining pay where the link is the limit? Quality at a budget of bits per parameter and step.
+"""Compares the model quality of gossip and its rivals on slow links, at a budget of bits per parameter and step.
 
     python analysis/bench/bandwidth.py [--task text convnet] [--split iid non-iid] [--method gossip sparse ...]
         [--bits 0.025 unlimited] [--steps 1200] [--rate 0.003] [--seed 1 2] [--members 4] [--rule rank=0 ...]
         [--rival width=4 ...] [--live] [--step-s 0.02] [--json]
 
-Each combination is one run. `python analysis/run.py bandwidth` measures the table of RESULTS.md, which has the method.
+Each combination is one run. `python analysis/run.py bandwidth` measures the table of RESULTS.md, where the setup is
+described.
 
     gossip            simulated, on links that carry the budget and the control traffic
     gossip-streamed   the same with the parameter store of large models; text only
@@ -46,7 +47,7 @@ def main() -> None:
         split=Option(["iid"], "for text: mixed texts, or one for each member", choices=["iid", "non-iid"]),
         method=Option(["gossip"], choices=METHODS),
         bits=Option([0.025], "for each parameter and step, or unlimited", type=budget_of),
-        steps=Option([None], "of each member [1200, or 1600 for the convnet]", type=int),
+        steps=Option([None], "steps per member [1200, or 1600 for the convnet]", type=int),
         rate=Option([None], "the learning rate [0.003, or 0.04 for the convnet]", type=float),
         seed=[1],
         members=[4],

@@ -1,6 +1,6 @@
-"""What a busy communication thread costs the training thread, and how soon it gets its own turns.
+"""Measures how much a busy communication thread slows the training thread, and how long it waits for the GIL.
 
-The trainer steps as in a node. Beside it a second thread never rests. In each turn it encodes and decodes the messages
+The trainer steps as in a node. A second thread works continuously. In each turn it encodes and decodes the messages
 of an exchange of blocks, without projections, and sends them through a pair of zmq sockets over loopback. Both threads
 need the GIL, which a training step releases while its kernels run.
 
@@ -26,13 +26,13 @@ from harness.usage import repeat
 from harness.workloads import random_replicas, random_trainer
 
 PERIOD_S = 0.3
-SHARE = 0.25  # of the model in an exchange
+SHARE = 0.25  # fraction of the model in an exchange
 EXCHANGE_ID = 1
 
 
 @contextmanager
 def communication(parameters: int) -> Iterator[Callable[[], None]]:
-    """A turn of the busy thread: it encodes, sends and decodes an offer and its answer."""
+    """Yield a function that does one turn of the busy thread: encode, send and decode an offer and its answer."""
     i, j = random_replicas(parameters)
     offer = i.offer(EXCHANGE_ID, SHARE, with_projections=False)
     answer, _ = j.respond(j.decode_offer(i.encode_offer(offer).body))

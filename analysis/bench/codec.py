@@ -32,14 +32,14 @@ from harness.workloads import random_replicas
 SIZES = (100_000, 1_000_000, 10_000_000)
 EXCHANGE_PARAMETERS = 101_770  # the MNIST MLP 784-128-10
 FRACTIONS = (1.0, 0.5, 0.1)
-COPIED = 10_000_000  # numbers, more than the caches hold
+COPIED = 10_000_000  # values per memcpy, more than the caches hold
 ROUNDS = 15
 BITS = 4  # per parameter, the default of exchanges
 RANGE_RMS = 8.0  # in runs a block's range is about this many times the rms difference of two nodes
 
 
 class Offer:
-    """The arrays of one exchange, for both messages. scratch: uint8, for unpacked values; all offers share it."""
+    """The arrays for both messages of one exchange. All offers share `scratch`, a uint8 buffer for unpacked values."""
 
     def __init__(self, blocks: np.ndarray, scratch: np.ndarray) -> None:
         self.blocks, self.size = blocks, blocks.size * BLOCK
@@ -51,7 +51,7 @@ class Offer:
 
 
 def stages(parameters: int) -> Iterator[dict[str, float]]:
-    """CPU seconds of each stage, exchange after exchange. Arrays are allocated once, as in a running node."""
+    """Run exchanges endlessly, and yield the CPU seconds of each stage. Arrays are allocated once, as in a node."""
     i, j = (replica.store for replica in random_replicas(parameters))
     every, most = np.arange(i.blocks, dtype=np.int32), offer_blocks_max(BITS, False)
     median = float(RANGE_RMS * (i.x - j.x).std())
@@ -81,29 +81,34 @@ def stages(parameters: int) -> Iterator[dict[str, float]]:
 
     while True:
         seconds = {"copy": seconds_of(partial(np.copyto, x, i.x), 1, 1)}
-        x_ref[:], y[:], y_ref[:], x_ranges[:], y_ranges[:] = x - 1e-4, j.x, j.x, median, median  # apart again
+        # Reset the models, so that they differ again.
+        x_ref[:] = x - 1e-4
+        y[:] = y_ref[:] = j.x
+        x_ranges[:] = y_ranges[:] = median
         for stage in (encode, decode, encode_answer, apply):
             seconds[stage.__name__] = sum(seconds_of(partial(stage, offer), 1, 1) for offer in offers)
         yield seconds
 
 
 def speeds(parameters: int) -> Row:
-    """GB/s of each stage, and its speed as a share of memcpy's."""
+    """Return each stage's throughput in GB/s, and as a fraction of memcpy's."""
     timed, memcpy = stages(parameters), partial(np.copyto, *np.ones((2, COPIED), np.float32))
     next(timed)  # loads the kernels
     repeats = max(1, COPIED // parameters // 5)  # so that what memcpy left in the caches hardly counts
     found = defaultdict(list)
     for _ in range(ROUNDS):
-        found["memcpy_gb_s"].append(copying := 4e-9 * COPIED / seconds_of(memcpy, 1, 1))
+        memcpy_speed = 4e-9 * COPIED / seconds_of(memcpy, 1, 1)
+        found["memcpy_gb_s"].append(memcpy_speed)
         for _ in range(repeats):
             for name, seconds in next(timed).items():
-                found[f"{name}_gb_s"].append(speed := 4e-9 * parameters / seconds)
-                found[f"{name}_ratio"].append(speed / copying)
+                speed = 4e-9 * parameters / seconds
+                found[f"{name}_gb_s"].append(speed)
+                found[f"{name}_ratio"].append(speed / memcpy_speed)
     return {name: np.median(values) for name, values in found.items()}
 
 
 def exchange_costs(i: Replica, j: Replica, fraction: float, compact: bool) -> tuple[float, float, float]:
-    """CPU time of the offerer and of the responder in one exchange, and both messages' bits for each value."""
+    """Run one exchange, and return the offerer's and the responder's CPU seconds, and the bits sent per value."""
     began = thread_time()
     offer = i.encode_offer(i.offer(1, fraction, with_projections=False, is_compact=compact)).body
     offered = thread_time()
@@ -114,14 +119,14 @@ def exchange_costs(i: Replica, j: Replica, fraction: float, compact: bool) -> tu
 
 
 def whole_exchange(fraction: float, compact: bool = False) -> Row:
-    """CPU ms of each side, from the arrays to the bytes and back, Python included."""
+    """Measure each side's CPU time for a complete exchange, including serialisation and Python overhead."""
     (i, j), costs = random_replicas(EXCHANGE_PARAMETERS), []
     drift = 1e-3 * np.random.default_rng(2).standard_normal((2, i.store.x.size), np.float32)
     for number in range(350):
         i.store.x[:] += drift[number % 2]
         j.store.x[:] -= drift[number % 2]
         costs.append(exchange_costs(i, j, fraction, compact))
-    asking_s, answering_s, bits = np.median(costs[50:], 0)  # ranges settle at first
+    asking_s, answering_s, bits = np.median(costs[50:], 0)  # skip the quantiser's adaptation
     return {
         "asking_ms": 1e3 * asking_s,
         "answering_ms": 1e3 * answering_s,

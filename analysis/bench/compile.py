@@ -1,8 +1,8 @@
-"""How long compiling takes, how soon a second start trains, and whether outdated machine code is compiled again.
+"""Measures the kernels' compile time and the start-up time with a warm cache, and checks cache invalidation.
 
-Each line is a process of its own. It builds the cifar network as a node does and makes one step. The time is from the
-interpreter's start to the step's end. All processes but the last share one cache, which is empty at first. They run a
-copy of the package, so that its sources can be edited:
+Each output row comes from a new process. It builds the cifar network as a node does and makes one step. The time is
+from the interpreter's start to the step's end. All processes but the last share one cache, which is empty at first.
+They run a copy of the package, so that its sources can be edited:
 
     cold            nothing is in the cache
     second start    everything is in the cache
@@ -36,7 +36,7 @@ OTHER_CPU = {"x86_64": "haswell", "AMD64": "haswell", "aarch64": "cortex-a53", "
 
 
 def start(name: str, code: str, cache: Path, **more: str) -> Row:
-    """Time one process that runs `code` with the package beside `cache`."""
+    """Time one process that runs `code`, using the copy of gossip in the parent folder of `cache`."""
     path = os.pathsep.join(map(str, [cache.parent, Path(__file__).resolve().parents[1]]))
     environment = os.environ | {"PYTHONPATH": path, "NUMBA_CACHE_DIR": str(cache)} | more
     command = [sys.executable, "-c", f"{code}; import os; print(sum(os.times()[:4]))"]
@@ -46,7 +46,7 @@ def start(name: str, code: str, cache: Path, **more: str) -> Row:
 
 
 def _written(cache: Path) -> set[tuple[Path, int]]:
-    """Every compiled kernel, and when it was written."""
+    """Return the path and the modification time of every compiled kernel in the cache."""
     return {(path, path.stat().st_mtime_ns) for path in cache.rglob("*.nbc")}
 
 

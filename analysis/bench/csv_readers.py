@@ -1,4 +1,4 @@
-"""Is the second CSV reader, gossip/data/sources/quick_table.py, worth its code? Needs pyarrow and Linux.
+"""Compares the fast CSV reader (quick_table.py) with pyarrow and the general reader. Needs pyarrow and Linux.
 
 Each reader opens the same table of 30 measurements and a class in a new process, in turns. Figures are medians: the CPU
 time until the table is a source of samples, with the imports that only this reader needs, and the peak memory.
@@ -34,6 +34,7 @@ READERS = {"quick_table": opening.read_columns, "pyarrow.csv": with_pyarrow, "te
 
 
 def cost(reader: str, path: str, is_cold: bool) -> tuple[float, float]:
+    """Open the table with one reader, and return the CPU seconds and the peak memory in MB."""
     if not is_cold:
         from gossip.kernels.denormals import flush_denormals
 

@@ -44,6 +44,7 @@ def pixels(content: bytes) -> np.ndarray:
 
 
 def timed_prepare(source: Path) -> Row:
+    """Compare the time of preparing a data set with the time that Pillow alone needs for its images."""
     tree, options, rounds = open_tree(source), ImageOptions(size=(SIDE, SIDE)), []
     pictures = [tree.read(name) for name in tree.pictures]
     for _ in range(ROUNDS):
@@ -56,7 +57,8 @@ def timed_prepare(source: Path) -> Row:
 
 
 def source_of(name: str) -> Path:
-    if not (folder := Path(os.environ.get("GOSSIP_DATA", ""), name)).is_dir():
+    folder = Path(os.environ.get("GOSSIP_DATA", ""), name)
+    if not folder.is_dir():
         raise SystemExit(f"GOSSIP_DATA names no folder with {name} in it")
     return folder.absolute()
 

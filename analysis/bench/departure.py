@@ -1,4 +1,4 @@
-"""What the model still knows of a class whose only member leaves, and what keeping it costs the other classes.
+"""Measures how well a class is retained after the only member with its data leaves, and the cost to other classes.
 
 Three members train in virtual time, each on its own classes. The third one has a single class, and crashes at
 --leaves-at. "table" is MNIST at 14 x 14 as 196 columns, "pictures" are five classes of CIFAR-10 at 16 x 16. The
@@ -25,7 +25,8 @@ from harness.cli import ArgumentParser, Option, main_of, report, some_of
 from harness.grid import Row, grid
 from harness.workloads import TABLE_LAYERS, dataset_of
 
-TIME_S, SAMPLES = 40.0, 600  # the run's length, and the training samples of each class
+TIME_S = 40.0  # duration of the run
+SAMPLES = 600  # training samples per class
 
 
 CONVOLUTIONS = [text for width in (16, 32) for text in (f"conv {width} 3x3 same", "batchnorm", "relu", "maxpool 2")]
@@ -36,7 +37,7 @@ TASKS = {  # the recipe, each member's classes, the layers, and the seconds of a
 
 
 def halved(images: np.ndarray, labels: np.ndarray, classes: tuple[int, ...]) -> tuple[np.ndarray, np.ndarray]:
-    """SAMPLES of each of these classes, at half the size."""
+    """Return SAMPLES images of each of these classes at half the resolution, and their labels."""
     picked = np.concatenate([np.flatnonzero(labels == label)[:SAMPLES] for label in classes])
     _, height, width, channels = images.shape
     blocks = images[picked].reshape(-1, height // 2, 2, width // 2, 2, channels)
@@ -44,6 +45,7 @@ def halved(images: np.ndarray, labels: np.ndarray, classes: tuple[int, ...]) -> 
 
 
 def play(config: RetentionConfig, task: str, leaves_at: float, retained: bool, seed: int) -> Row:
+    """Simulate one run, with or without class retention. The third member crashes at the progress `leaves_at`."""
     recipe, members, layers, step_s = TASKS[task]
     data = dataset_of(recipe)
     own = [

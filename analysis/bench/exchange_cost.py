@@ -25,13 +25,13 @@ from gossip.observe import Event, read_events
 from harness.cli import Argument, ArgumentParser, Option, main_of, progress, show
 from harness.live.lab import growth, thread_cpu_s
 
-SETTLED = 0.25  # of the run: by then a node has found its rate of exchanges
+SETTLED = 0.25  # the progress by which a node's exchange rate has stabilised
 DENSE = {"train.batch": 512, "exchange.every_steps": 2, "exchange.blocks": 0.5, "exchange.momentum": "on"}
 PARTS = ("loop", "sockets", "workers")
 
 
 def reading(node: Path) -> Event:
-    """The node's latest status, with the CPU seconds of PARTS. Its first thread runs the network loop."""
+    """Return the node's latest status, with the CPU seconds of each of PARTS. The main thread is the network loop."""
     latest = {event["event"]: event for event in read_events(node / "events.jsonl", names=("started", "status"))}
     pid, status = latest["started"]["pid"], latest["status"]
     cpu_s = thread_cpu_s(pid)
@@ -40,6 +40,7 @@ def reading(node: Path) -> Event:
 
 
 def row_of(readings: list[Event]) -> dict[str, float]:
+    """Compute one node's CPU cost of exchanges from its first and last status."""
     grown = {key: readings[-1][key] - readings[0][key] for key in (*PARTS, "step", "exchanges", "exchanges_answered")}
     sides = max(1, grown["exchanges"] + grown["exchanges_answered"])
     return {
@@ -53,7 +54,7 @@ def row_of(readings: list[Event]) -> dict[str, float]:
 
 
 def main() -> None:
-    samples = Option(None, "of the whole run, instead of the experiment's", type=int)
+    samples = Option(None, "samples of the whole run, instead of the experiment's", type=int)
     given = ArgumentParser(
         __doc__, spec=Argument(type=Path), nodes=2, data_dir="", dense=False, samples=samples, json=False
     ).parse_args()
@@ -64,7 +65,8 @@ def main() -> None:
         progress(line)
         for node in Path(folder).glob("nodes/*"):
             with contextlib.suppress(GossipError, LookupError, OSError):  # no status yet, or no process any more
-                if (now := reading(node))["phase"] == "training" and SETTLED <= now["progress"] < 1:
+                now = reading(node)
+                if now["phase"] == "training" and SETTLED <= now["progress"] < 1:
                     readings[node.name].append(now)
 
     with tempfile.TemporaryDirectory() as folder:

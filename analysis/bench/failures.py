@@ -1,9 +1,9 @@
-"""How soon does a live swarm recover from a partition and notice a crash, and does anybody wait or get lost meanwhile?
+"""Measures how fast a live swarm recovers from a partition and detects a crash, and whether training stalls.
 
-One swarm goes through all of it in turn. Figures are seconds; in brackets is what an idle machine should stay within.
+One swarm goes through all failures in turn. Times are in seconds. The limits for an idle machine are in brackets.
 
     heal_link_s, heal_members_s   from a partition's end to the first link across it (1), and until all see all (30)
-    deaths_by_pauses              members taken for dead while two in turn are stopped for 2 s (0)
+    deaths_by_pauses              members wrongly declared dead while two nodes are each stopped for 2 s (0)
     killed_s, silent_s            until the last member knows of a SIGKILL, and of a machine that falls silent (5)
     longest_gap_s                 between two steps, of the nodes that were never stopped (1)
     stop_s                        from SIGINT until a node has saved its model and ended (2)
@@ -33,12 +33,13 @@ PAUSE_S, VERDICT_S = 2.0, 5.0
 
 
 def all_report_s(nodes: list[GossipProcess], name: str, began: float, **fields: object) -> float:
-    """Seconds from `began` until each node has had an event of this name with these fields."""
+    """Return seconds from `began` until each node has had an event of this name with these fields."""
     events = [node.wait_for(name, 120, lambda e: e["t"] > began and fields.items() <= e.items()) for node in nodes]
     return max(event["t"] for event in events) - began
 
 
 def partition(nodes: list[GossipProcess], hosts: Machines, apart_s: float) -> dict[str, float]:
+    """Split the network in two for `duration_s` seconds, and return how long the swarm takes to reconnect."""
     half = len(nodes) // 2
     for host in hosts[:half]:
         cut_off(host, *hosts[half:])
@@ -52,6 +53,7 @@ def partition(nodes: list[GossipProcess], hosts: Machines, apart_s: float) -> di
 
 
 def deaths_by_pauses(nodes: list[GossipProcess]) -> int:
+    """Suspend two nodes briefly, and return how often a member was declared dead."""
     began = time.time()
     for node in nodes[-2:]:
         node.interrupt(signal.SIGSTOP)
@@ -62,7 +64,7 @@ def deaths_by_pauses(nodes: list[GossipProcess]) -> int:
 
 
 def known_after_s(nodes: list[GossipProcess], fail: Callable[[], object]) -> float:
-    """Until all others know that the last node has failed."""
+    """Call `fail`, and return the seconds until all other nodes have declared the last node dead."""
     failed_at = time.time()
     fail()
     return all_report_s(nodes[:-1], "member_dead", failed_at, peer=nodes[-1].key())

@@ -1,4 +1,4 @@
-"""What does one member's mistake do to the others, and what does the defence cost where nobody makes one?
+"""Measures how one misconfigured member affects the others, and what the defence costs when all are healthy.
 
     python analysis/bench/faults.py [--fault none rate ...] [--optimizer sgd adamw] [--data mnist cifar10-jpg]
         [--split skewed lone ...] [--condition equal late ...] [--members 3] [--steps 300] [--seed 1 2]
@@ -49,7 +49,7 @@ LINK_BITS, CONTROL_BYTES_PER_S = 0.025, 3000
 
 
 class Run(NamedTuple):
-    """One simulation. steps: of each member, on average."""
+    """The settings of one simulation. `steps` is the mean number of steps per member."""
 
     fault: str = "none"
     optimizer: str = "adamw"
@@ -74,7 +74,7 @@ def new_model(data: str) -> nn.Module:
 
 
 def owners_of(run: Run) -> np.ndarray:
-    """The member that holds each training sample."""
+    """Return the member that holds each training sample."""
     labels, rng = dataset_of(run.data).train_labels, np.random.default_rng(run.seed)
     if run.split == "lone":
         return np.where(labels >= 8, run.members - 1, rng.integers(run.members - 1, size=labels.size))
@@ -90,7 +90,10 @@ class Member:
         is_last = number == run.members - 1
         self._run, self._data, self._model = run, dataset_of(run.data), new_model(run.data)
         self._fault = run.fault if is_last else "none"
-        self._calls, self._calls_per_step = 0, SPEED_RATIO if run.condition == ("slow" if is_last else "fast") else 1
+        self._calls = 0
+        # A slow member skips most calls. The last member is made "fast" by slowing down all others.
+        is_slow = run.condition == ("slow" if is_last else "fast")
+        self._calls_per_step = SPEED_RATIO if is_slow else 1
         self._shard, self._rng = np.flatnonzero(owners_of(run) == number), np.random.default_rng([run.seed, number])
         kind = partial(torch.optim.SGD, momentum=0.9) if run.optimizer == "sgd" else torch.optim.AdamW
         self._optimizer = kind(self._model.parameters(), RATES[run.optimizer])
@@ -125,7 +128,7 @@ class Member:
 
 
 def figures(**fields: Any) -> dict[str, float]:
-    """One run of the benchmark, with accuracies in per cent. fields: of `Run`."""
+    """Measure one run for analysis/run.py, with accuracies in percent. `fields` are passed to `Run`."""
     torch.set_num_threads(1)
     run = Run(**fields)
     nodes = run.members - 1 if run.fault == "absent" else run.members
@@ -165,7 +168,7 @@ def main() -> None:
         split=Option(["skewed"], choices=SPLITS),
         condition=Option(["equal"], choices=CONDITIONS),
         members=[3],
-        steps=Option([300], "of each member"),
+        steps=Option([300], "steps per member"),
         seed=[1],
         streamed=Option(False, "with the parameter store of large models"),
         undefended=Option(False, "members follow every update"),

@@ -1,11 +1,11 @@
-"""Members fine-tune a language model on different texts, over slow connections: what does it cost, and gain?
+"""Measures the loss, traffic, memory and CPU time of members that fine-tune a language model over slow links.
 
     python analysis/bench/fine_tune.py [--lora] [--members 2] [--steps 40] [--lead 10] [--model 350m] [--bits 0.025]
 
-Each member is a process with one thread in a network namespace, so this needs root. It runs the plain loop before it
-joins and after it has left, at a learning rate of 0. With --lead, the first member makes so many steps before the
-others join, and waits for them. `python analysis/run.py large-models` compares the loss with other methods.
-The models 350m (GPT-2's shape) and 1b (bfloat16, stand-in steps) have random weights.
+Each member is a process with one thread in a network namespace, so this needs root. As a baseline, it times the plain
+training loop before it joins and after it has left, at a learning rate of 0. With --lead, the first member makes that
+many steps before the others join, and waits for them. `python analysis/run.py large-models` compares the loss with
+other methods. The models 350m (GPT-2's shape) and 1b (bfloat16, imitated steps) have random weights.
 
 CPU times are per step. cpu_s is of all threads in the swarm, and loop_cpu_s the part of it that is the loop's own work.
 Their ratio does not vary with the machine's speed, as that to plain_cpu_s does, but it leaves out cache misses.
@@ -35,6 +35,7 @@ PLAIN_STEPS = 5
 
 
 def member(fields: list[Any], number: int, ip: str) -> dict[str, Any]:
+    """Train as member `number` in this process, and return its metrics. `fields` are the values of a `Task`."""
     task, folder = Task(*fields), Path()
 
     def wait_for_all(stage: str) -> None:
@@ -54,9 +55,9 @@ def member(fields: list[Any], number: int, ip: str) -> dict[str, Any]:
     wait_for_all("loaded")
     plain_s, found["plain_gb"] = plain_cpu_s(), peak_mb() / 1e3
     for state in learner.optimizer.state.values():
-        for each in state.values():
-            each.zero_()
-    if number:
+        for tensor in state.values():
+            tensor.zero_()
+    if number > 0:
         wait_for_all("founded")
     began, run = time.monotonic(), folder / f"run{number}"
     given = learner.model, learner.optimizer, ticket.read_text() if number else ""
@@ -64,7 +65,7 @@ def member(fields: list[Any], number: int, ip: str) -> dict[str, Any]:
     options = {"listen": f"tcp://{ip}:7700", "folder": run, "upload": f"{cap:.0f} B/s" if cap else ""}
     with gossip.torch.join(*given, steps=task.steps * task.members, **options) as swarm:
         found |= {"join_s": time.monotonic() - began, "join_mb": psutil.net_io_counters().bytes_recv / 1e6}
-        if not number:
+        if number == 0:
             for _ in range(task.lead):
                 learner.step(swarm.progress)
             ticket.write_text(swarm.ticket)
@@ -75,7 +76,8 @@ def member(fields: list[Any], number: int, ip: str) -> dict[str, Any]:
         steps, began, learner.cpu_s = 0, time.process_time(), 0.0
         while not swarm.is_over:
             learner.step(swarm.progress)
-            if (steps := steps + 1) % 10 == 0 and not number:
+            steps += 1
+            if steps % 10 == 0 and number == 0:
                 print(f"{swarm.progress:.0%} of the run", file=sys.stderr, flush=True)
         found |= {"steps": steps, "cpu_s": (time.process_time() - began) / steps, "loop_cpu_s": learner.cpu_s / steps}
         began, found["mb_before_end"] = time.monotonic(), psutil.net_io_counters().bytes_sent / 1e6
@@ -83,8 +85,8 @@ def member(fields: list[Any], number: int, ip: str) -> dict[str, Any]:
     digest = hashlib.sha256()
     for each in learner.trained:
         digest.update(each.data.view(torch.uint8).numpy().data)
-    mixed = [each for each in read_events(run / "events.jsonl") if each["event"] == "exchange_mixed"]
-    found |= {key: sum(each[key] for each in mixed) for key in ("blocks", "blocks_failed")}
+    exchanges = [event for event in read_events(run / "events.jsonl") if event["event"] == "exchange_mixed"]
+    found |= {key: sum(event[key] for event in exchanges) for key in ("blocks", "blocks_failed")}
     return found | {
         "digest": digest.hexdigest()[:8],
         "loss": learner.loss(),
@@ -93,8 +95,8 @@ def member(fields: list[Any], number: int, ip: str) -> dict[str, Any]:
 
 
 def swarm_of(task: Task, line: str) -> list[dict[str, Any]]:
-    """What each member has found."""
-    Learner(Task() if task.model in ("350m", "1b") else task, [0])  # downloads, which members cannot
+    """Run each member in a network namespace with the given bandwidth, and return each member's metrics."""
+    Learner(Task() if task.model in ("350m", "1b") else task, [0])  # download the model; members are offline
     with machines(task.members) as hosts, Lab() as lab:
         hosts.slow_down(line, "30kb")
         started = [
@@ -102,17 +104,22 @@ def swarm_of(task: Task, line: str) -> list[dict[str, Any]]:
             for number, host in enumerate(hosts)
         ]
         progress = lab.enter_context(started[0].err.open())
-        # `result` fails at once for a member that has failed, for which the others would wait for ever.
-        while len(found := [each.result() for each in started if each.process.poll() is not None]) < task.members:
+        while True:
+            # `result` raises at once for a failed member. The others would wait for that member forever.
+            results = [child.result() for child in started if child.process.poll() is not None]
+            if len(results) == task.members:
+                return results
             sys.stderr.write(progress.read())
             time.sleep(0.5)
-        return found
 
 
 def figures(method: str, megabytes: float = 0.0, **fields: Any) -> dict[str, float]:
-    """One run of the benchmark; of a swarm, the figures of its worst member. fields: of `Task`.
+    """Measure one run for analysis/run.py. For a swarm, each metric is that of the worst member.
 
-    method: "gossip", "untrained", "alone" (the first member), "pooled", or one of `in_rounds`, with its megabytes.
+    Args:
+        method: "gossip", "untrained", "alone" (the first member only), "pooled", "local" or "diloco".
+        megabytes: Each member's traffic budget with "local" and "diloco".
+        **fields: Passed to `Task`.
     """
     task = Task(**fields)
     if method == "gossip":
@@ -136,13 +143,13 @@ def main() -> None:
         model=Option(DEFAULT_MODEL, "from the Hugging Face Hub, or 350m or 1b"),
         lora=False,
         members=Option(2, choices=[2, 3]),
-        steps=Option(40, "of each member"),
-        batch=Option(1, "pieces of 32 tokens"),
+        steps=Option(40, "steps per member"),
+        batch=Option(1, "sequences of 32 tokens in a step"),
         rate=Option(None, "[5e-5, or 1e-3 with --lora]", type=float),
         seed=1,
         lead=0,
-        bits=Option(0.0, "cap the upload at so many for each parameter and plain step"),
-        line="10mbit",
+        bits=Option(0.0, "cap the upload at this many bits per parameter and plain step"),
+        line=Option("10mbit", "bandwidth of each link"),
     ).parse_args()
     if Path(given.model).is_dir():  # members have another working directory
         given.model = str(Path(given.model).absolute())

@@ -1,7 +1,7 @@
-"""How long does a new volunteer take from a directory's address to its first exchange, and then to leave?
+"""Measures the time from starting `gossip volunteer` to its first exchange, and the time that it needs to stop.
 
 The volunteer has no compiled kernels and no prepared data. MNIST's files are read from $GOSSIP_DATA, so their download
-(12 MB) is not in the figure. It is asked to leave while other programs take all cores. All runs on loopback.
+(12 MB) is not timed. The volunteer is asked to leave while other programs take all cores. Everything runs on loopback.
 
     python analysis/bench/first_exchange.py [--priority normal]
 """
@@ -20,7 +20,7 @@ from harness import CHECKOUT
 from harness.cli import ArgumentParser, Option, main_of
 from harness.live.lab import BUSY, DIGITS, PATIENCE_S, Lab, printed
 
-COLD = ("PYTHONPATH", "NUMBA_CACHE_DIR", "GOSSIP_CACHE", "XDG_CACHE_HOME")  # each names a new folder
+COLD = ("PYTHONPATH", "NUMBA_CACHE_DIR", "GOSSIP_CACHE", "XDG_CACHE_HOME")  # each is set to a new folder
 SETTLE_S = 5.0
 
 

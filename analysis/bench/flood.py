@@ -1,11 +1,11 @@
-"""What does a member that floods a node cost that node's training, and how soon is it cut off?
+"""Measures how much a flooding member slows a node's training, and how soon the node disconnects it.
 
 A node trains on a core of its own, with one honest peer. Calm and flooded periods take turns; each flood begins with a
 new key and address, and comes back whenever it is cut off. A row compares the flood with the calm periods before and
 after it, as the median of some rounds: the node's steps per second, and the share of the core that its trainer gets.
-The other core is never idle, since two cores may be threads of one, and the flood's own work would then count as harm.
-On a shared machine the speed of a core drifts by a tenth, and only the second figure is free of that. All runs on
-loopback, between processes that this script starts. Needs Linux and two cores.
+The other core is never idle, since two cores may be hyperthreads of one physical core, and the flood's own work would
+then count as harm. On a shared machine the speed of a core drifts by a tenth, and only the second figure is free of
+that. Everything runs on loopback, between processes that this script starts. Needs Linux and two cores.
 
     python analysis/bench/flood.py [--json] [--kinds junk payloads parts links keys] [--seconds 20] [--rounds 3]
 """
@@ -31,7 +31,7 @@ CALM_S = 8.0
 
 
 def speed(node: GossipProcess, wait: Callable[[], object] = lambda: time.sleep(CALM_S)) -> np.ndarray:
-    """The node's steps per second while `wait` runs, and the share of the core that its busiest thread gets."""
+    """Return the node's steps per second while `wait` runs, and the share of the core that its busiest thread gets."""
     began, before_s = time.time(), max(thread_cpu_s(node.process.pid).values())
     wait()
     share = (max(thread_cpu_s(node.process.pid).values()) - before_s) / (time.time() - began)
@@ -39,7 +39,7 @@ def speed(node: GossipProcess, wait: Callable[[], object] = lambda: time.sleep(C
 
 
 def floods(lab: Lab, kinds: list[str], seconds: float) -> Iterator[dict[str, Any]]:
-    """The figures of each, in this order."""
+    """Flood a node with each kind of traffic in turn, and yield the metrics of each flood."""
     ours, theirs = (Loopback(("taskset", "--cpu-list", str(core))) for core in sorted(os.sched_getaffinity(0))[:2])
     node, _ = lab.swarm(DIGITS | {"train.samples": 10**10}, [ours, Loopback((*theirs.prefix, *PACED))])
     node.wait_for("status", PATIENCE_S, lambda status: status["exchanges"] > 0)
@@ -59,7 +59,7 @@ def floods(lab: Lab, kinds: list[str], seconds: float) -> Iterator[dict[str, Any
 
 
 def medians(rows: list[dict[str, Any]]) -> dict[str, Any]:
-    """None for a figure that some row lacks."""
+    """Return the median of each metric over the rows, or None for a metric that some row lacks."""
     columns = {name: [row[name] for row in rows] for name in rows[0]}
     return {name: None if None in column else statistics.median(column) for name, column in columns.items()}
 
@@ -68,8 +68,8 @@ def main() -> None:
     parser = ArgumentParser(
         __doc__,
         kinds=some_of(["junk", "payloads", "parts", "links", "keys"]),
-        seconds=Option(20.0, "of each flood"),
-        rounds=Option(3, "of all kinds", choices=range(1, 51), metavar="N"),
+        seconds=Option(20.0, "duration of each flood"),
+        rounds=Option(3, "repetitions of each kind", choices=range(1, 51), metavar="N"),
         json=False,
     )
     given = parser.parse_args()

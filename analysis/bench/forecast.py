@@ -1,4 +1,4 @@
-"""How far do forecasts of a final accuracy miss? Measured on finished runs, whose evaluations are in their events.
+"""Measures the error of gossip's forecasts of the final accuracy, on the evaluations of finished runs.
 
 FOLDER holds runs with several nodes each. --make first trains some small ones there, with different data, rates and
 models. For each point of progress, the script prints the factors of gossip/runs/forecast.py as these runs give them:
@@ -21,11 +21,11 @@ from harness.cli import Argument, ArgumentParser, main_of, report
 from harness.grid import Row
 from harness.workloads import experiment_of
 
-NEAR = 0.05  # of the run: evaluations this close to a progress count for it
+NEAR = 0.05  # an evaluation counts for a point of progress if it is within this fraction of the run
 
 
 def make(folder: Path) -> None:
-    """Twelve runs of half a minute."""
+    """Train twelve runs of half a minute each in `folder`, except those that exist already."""
     partitions = ("iid", "dirichlet(0.3)", "classes(4)")
     for partition, rate, preset in itertools.product(partitions, (0.02, 0.05), ("mlp", "lenet")):
         name = f"{partition.partition('(')[0]}-{rate}-{preset}"
@@ -36,7 +36,10 @@ def make(folder: Path) -> None:
 
 
 def factors(run: Path, progress: float) -> list[float]:
-    """Final share of wrong answers over the one at this progress, means over the nodes; [] where nobody evaluated."""
+    """Return the nodes' mean final error rate divided by their mean error rate at `progress`.
+
+    The list holds that one ratio, or is empty if no errors were recorded near `progress`.
+    """
     nodes = RunFolder(run).history().nodes.values()
     ended = [node for node in nodes if node.result and node.figures.get("accuracy", 0.0) < 1]
     then = [
@@ -51,6 +54,7 @@ def factors(run: Path, progress: float) -> list[float]:
 
 
 def rows_of(runs: list[Path]) -> Iterator[Row]:
+    """Yield the ratios for each point of progress. The output key "is_alike" is true for runs with IID data."""
     for is_iid in (True, False):
         own = [run for run in runs if (RunFolder(run).experiment().data.partition == "iid") == is_iid]
         for progress, *_ in FACTORS[is_iid][:-1]:

@@ -1,4 +1,4 @@
-"""What frozen layers save: bytes of a whole exchange, momentum included, and CPU time of a training step.
+"""Measures what freezing layers saves: bytes of a full exchange with momentum, and CPU time of a training step.
 
 Each network is built twice, with and without frozen layers. Both train in turns on random images; the time is the
 median of the thread's CPU time. Then two nodes of each kind, which differ only in trained parameters, exchange all
@@ -20,7 +20,7 @@ FROZEN = {"cifar": ["conv"], "cifar10-quick": ["conv"], "resnet20": ["conv", "ba
 
 
 def whole_exchange(model: str, freeze: list[str]) -> tuple[int, int]:
-    """The blocks that are offered, and the bytes of both messages."""
+    """Exchange all trainable blocks between two replicas, and return the number of blocks and the bytes sent."""
     replicas = []
     for seed in (1, 2):
         trainer, rng = random_trainer(model, freeze=freeze), np.random.default_rng(seed)

@@ -1,6 +1,6 @@
-"""How long does `make demo` take in a fresh clone? Installing, compiling, drawing the data and training, by the clock.
+"""Measures the wall time of `make demo` in a fresh clone: installing, compiling, generating the data and training.
 
-The files of the checkout whose package Python imports are copied to a new folder, and no kernel or data set is kept
+The checkout from which `gossip` is imported is copied to a new folder, and no kernel or data set is kept
 from before. pip keeps its own cache, so that downloads count as little as possible. Each line of output is shown with
 its time.
 
@@ -28,6 +28,7 @@ NOT_PASSED_ON = ("PYTHONPATH", "NUMBA_CACHE_DIR", "GOSSIP_DATA", "OMP_NUM_THREAD
 
 
 def not_in_a_clone(folder: str, names: list[str]) -> set[str]:
+    """Return the names that `shutil.copytree` should skip, because a fresh clone would not have them."""
     made = ("build", "runs") if Path(folder) == CHECKOUT else ()
     return shutil.ignore_patterns(".*", "__pycache__", "*-info", *made)(folder, names)
 

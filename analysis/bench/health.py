@@ -1,13 +1,16 @@
 """Does gossip detect a run that goes wrong, without false alarms? Injected faults, and more than fifty healthy runs.
 
-Some train one node by itself on MNIST or CIFAR-10 (GOSSIP_DATA), for so many steps. A fault is injected at step 500,
-where it does not begin with the run; *after* is how many steps later the first finding came. *Long*, *very short* and
-*slow* runs have schedules of their own, and are evaluated as a live node would be. The others are whole runs
-of swarms (health_scenarios.py): none of the healthy ones may have a finding, and where one node has a fault, only that one.
-*cost* is the share of the CPU time of the smallest preset's steps that the checks take. Exit status 1: a false alarm
+Some cases train a single node on MNIST or CIFAR-10 (GOSSIP_DATA) for --steps steps. A fault is either present from the
+start or injected at step 500; *after* is the number of steps until the first warning ("finding"). The *long*, *very
+short* and *slow* cases have their own schedules, and are evaluated as a live node would be.
+
+The other cases are complete runs of swarms (harness/tasks/health_scenarios.py). Healthy swarms must have no finding. If
+one node has a fault, only that node may report it.
+
+*cost* is the CPU time of the checks, relative to a step of the smallest model. The exit status is 1 after a false alarm
 or a missed fault.
 
---set changes a field of `HealthConfig`. It leaves out the runs that start other processes, which it cannot reach.
+--set changes a field of `HealthConfig`. It leaves out the runs that start other processes, where it has no effect.
 """
 
 import json
@@ -52,7 +55,7 @@ class Case(NamedTuple):
     inject: Callable[[Trainer], None] | None = None
     steps: int = 0  # 0 for --steps
     evaluate_every: int = 0  # 0 for never
-    run_steps: int = 0  # of the whole schedule, if only its start is played
+    run_steps: int = 0  # length of the learning-rate schedule, if only its beginning is run
 
 
 def node(model: str | list[str] = "mlp", **train: Any) -> Callable[[], Trainer]:
@@ -60,7 +63,7 @@ def node(model: str | list[str] = "mlp", **train: Any) -> Callable[[], Trainer]:
 
 
 def table_trainer(seed: int, gap: float) -> Trainer:
-    """The model that is suggested for tables, on two classes whose means are `gap` standard deviations apart."""
+    """Build a trainer of the default tabular model, on two classes whose means are `gap` standard deviations apart."""
     draw = np.random.default_rng(seed)
     labels = draw.integers(0, 2, 3_000).astype(np.uint16)
     values = draw.normal(gap * (labels[:, None] - 0.5), 1.0, (len(labels), 2))
@@ -73,13 +76,13 @@ def table_trainer(seed: int, gap: float) -> Trainer:
 
 
 def kill_units(made: Trainer) -> None:
-    """As one huge step leaves them: biases so low that no sample gets through."""
+    """Make the first layer's ReLUs dead by very negative biases, as one huge step would."""
     slot = made.model.layout["0.dense.bias"]
     made.x[slot.start : slot.end] = -100.0
 
 
 def cut_off(made: Trainer) -> None:
-    """Nothing depends on the second layer any more, and so on the first."""
+    """Zero the last layer's weights and stop the optimizer, so that no gradient reaches the earlier layers."""
     slot = made.model.layout["4.dense.weight"]
     made.x[slot.start : slot.end] = 0.0
     made.optimizer.step = lambda x, *_: None
@@ -122,7 +125,7 @@ HEALTHY = {
 
 
 def play(case: Case, steps: int) -> Row:
-    """The findings, each with its step."""
+    """Train one case, and return its findings, each with the step at which it appeared."""
     made, found, began = case.make(), [], time.perf_counter()
     made.set_progress(0.0, 1 / (case.run_steps or steps))
     for step in range(steps):
@@ -137,18 +140,23 @@ def play(case: Case, steps: int) -> Row:
             found.append((step, made.health.findings.get().kind))
         if not np.isfinite(loss):
             break
-    after = found[0][0] - (INJECTED_AT if case.inject else 0) if found else None
+    fault_step = INJECTED_AT if case.inject else 0
+    after = found[0][0] - fault_step if found else None
     return {"findings": found, "after": after, "ms_per_step": 1000 * (time.perf_counter() - began) / made.steps}
 
 
 def cost(steps: int = 20_000) -> float:
-    """The checks' share of a step of the smallest preset, timed separately: it is below a busy machine's noise."""
+    """Return the checks' CPU time relative to a step of the smallest model.
+
+    The checks are timed separately, because their cost is below the timing noise of a busy machine.
+    """
     made = trainer_of(experiment_of())
     step_s = np.median([seconds_of(made.step, 500, 1) for _ in range(10)])
     began = time.process_time()
     for step in range(steps):
         made.health.on_loss(step, 0.1)
-        if (before := made.health.before(step, made.x)) is not None:
+        before = made.health.before(step, made.x)
+        if before is not None:
             made.health.on_step(before, made.x, made.gradient)
             made.health.on_dead(made.model.dead_shares())
     return round((time.process_time() - began) / steps / step_s, 4)
@@ -178,7 +186,7 @@ def main() -> None:
         rows = print_rows(rows_of(given), given.json)
     if given.json:
         print(json.dumps(rows))
-    sys.exit(not all(row.get("is_right", True) for row in rows))
+    sys.exit(0 if all(row.get("is_right", True) for row in rows) else 1)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
 """Do twelve volunteers on home links, each online half of the time, learn as much as twelve undisturbed ones?
 
-Each runs in a network namespace. At home it has 1 to 10 mbit/s up and 200 ms round trips, every second one
-accepts no connections (as behind NAT), and its person types for drawn spells of 20 to 60 s, with as long ones between.
-Four have caps that are within reach. In both runs the owner's node leaves once all have joined. Steps are stretched
+Each volunteer runs in a network namespace. The run "calm" is undisturbed. In the run "home", uploads are limited to 1
+to 10 mbit/s, round trips take 200 ms, and every second volunteer accepts no connections (as behind NAT). Simulated
+users alternate between typing, which pauses training, and idling, for 20 to 60 s each. Four volunteers have traffic
+caps that are low enough to be reached. In both runs the owner's node leaves once all have joined. Steps are stretched
 to 10 ms and have the normal priority, so that two cores are enough. Needs root, nft and MNIST.
 
     python analysis/bench/home_lines.py [--seed 1] [--only calm|home] [--keep FOLDER]
@@ -33,13 +34,14 @@ from harness.cli import ArgumentParser, Option, main_of
 from harness.live.lab import DIGITS, PACED, PATIENCE_S, Lab, printed
 
 MEMBERS, SAMPLES, ROUND_TRIP_S, SPELL_S = 12, 2_000_000, 0.2, (20.0, 60.0)
-CAPS, AMPLE = {0: 5e6, 3: 8e6, 6: 11e6, 9: 14e6}, 5e9  # bytes, by member; of all others
+CAPS = {0: 5e6, 3: 8e6, 6: 11e6, 9: 14e6}  # traffic caps in bytes, by member
+AMPLE = 5e9  # the cap of all other members, which is never reached
 NO_WAY_IN = "add table inet home; add chain inet home input { type filter hook input priority 0; ct state new drop; }"
-LAST_S = 15.0  # after the first member has finished, for the others that are there
+LAST_S = 15.0  # how long the other online members get to finish after the first one
 
 
 def volunteer(folder: str, address: str, cap: float) -> None:
-    """`gossip volunteer --when idle --traffic CAP --json`, on a machine whose terminal is a file in this folder."""
+    """Run `gossip volunteer --when idle --traffic CAP --json`, with a file in `folder` as the machine's terminal."""
     home = Path(folder).absolute()
     for part in ("runs", "dev/pts"):
         (home / part).mkdir(parents=True)
@@ -51,16 +53,23 @@ def volunteer(folder: str, address: str, cap: float) -> None:
 
 
 def typist(terminal: Path, draw: random.Random, begins_typing: bool) -> Iterator[None]:
-    """Types in spells; to be advanced often. Deleting the terminal skips the five minutes that a volunteer waits."""
+    """Simulate a user who alternates between typing and idling. The caller must advance this generator often.
+
+    Typing touches the terminal file. Idling deletes it, which skips the five minutes that a volunteer normally waits.
+    """
     until = time.monotonic() + draw.random() * draw.uniform(*SPELL_S)
     for is_typing in itertools.cycle([begins_typing, not begins_typing]):
         while time.monotonic() < until:
-            yield terminal.touch() if is_typing else terminal.unlink(missing_ok=True)
+            if is_typing:
+                terminal.touch()
+            else:
+                terminal.unlink(missing_ok=True)
+            yield
         until += draw.uniform(*SPELL_S)
 
 
 def play(folder: Path | None, seed: int, at_home: bool) -> float:
-    """Prints what each member did. Returns the mean accuracy of those that were there at the end."""
+    """Run the volunteers, print a line for each, and return the mean accuracy of those that were online at the end."""
     with machines(MEMBERS + 2) as (router, owner, *hosts), Lab(folder) as lab:
         if at_home:
             delay(router, [owner, *hosts], ROUND_TRIP_S)
@@ -95,7 +104,7 @@ def play(folder: Path | None, seed: int, at_home: bool) -> float:
 
 
 def print_member(member: GossipProcess, host: Machine, cap: float) -> float | None:
-    """Returns its accuracy, if it was there at the end."""
+    """Print a member's traffic and outcome, and return its accuracy if it was online at the end."""
     ends = list(read_events(next(member.run.glob("runs/*/events.jsonl")), names=("finished",)))
     accuracy = next((end["accuracy"] for end in ends if end["outcome"] == "finished"), None)
     passed, last = host.ip_bytes(), printed(member)[-1]

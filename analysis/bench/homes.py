@@ -3,8 +3,8 @@
 For each kind of router, two such homes start a swarm with two commands: with --open-port where the router maps ports,
 else with --meet. A row has the route of their link, and the seconds to the joiner's first exchange: from its command,
 which includes starting Python, and from its event `started`, by which its first link is open. Then one reachable node
-trains with six homes. A node's share is the bytes that its sockets sent and received, of all bytes sent: 2/7 if all
-are equal, and 1 for a server.
+trains with six homes. A node's share is the bytes that its sockets sent and received, divided by the bytes that all
+nodes sent: 2/7 if all are equal, and 1 for a server.
 
 Routers are Linux in network namespaces, 40 ms apart. Needs root, nftables and miniupnpd.
 
@@ -31,7 +31,7 @@ SPEC = GLYPHS | {"data.shards": 7, "train.samples": 10**9, "train.steps_per_s": 
 
 
 def swarm(lab: Lab, hosts: list[Host], *options: str) -> list[GossipProcess]:
-    """Nodes as people start them, without --listen. options: of the first."""
+    """Start one node per host as a user would, without --listen. Only the first node gets `options`."""
     first = lab.start("first", "node", lab.spec(SPEC), "--run-dir", "first", *options, host=hosts[0])
     first.wait_for("training", PATIENCE_S)
     join = ("node", "--join", first.ticket(), "--run-dir")
@@ -44,7 +44,11 @@ def first_exchange_at(node: GossipProcess) -> float:
 
 
 def two_homes(case: str) -> tuple[str, float, float]:
-    """The route, and the seconds to the first exchange from the joiner's command and from its `started`."""
+    """Connect two nodes behind routers of one kind.
+
+    Returns:
+        The link's route, and the seconds to the first exchange from the joiner's launch and from its `started` event.
+    """
     kind, ip = ("masquerade", [6]) if case == "ipv6" else (case, [4])
     with internet() as net, Lab() as lab:
         options = ["--open-port"]
@@ -68,7 +72,7 @@ def row_of(case: str, tries: int) -> dict[str, Any]:
 
 
 def shares(seconds: float) -> dict[str, Any]:
-    """Of the bytes in the `seconds` after all have made their first exchange."""
+    """Return each of seven nodes' share of the traffic, during `seconds` after all have made their first exchange."""
     with internet() as net, Lab() as lab:
         nodes = swarm(lab, [net.public_host(), *(net.home(kind).machines[0] for kind in SIX_HOMES)])
         began = max(map(first_exchange_at, nodes))
@@ -83,8 +87,8 @@ def main() -> None:
     parser = ArgumentParser(
         __doc__,
         cases=Option(list(CASES), nargs="*", choices=CASES),
-        tries=Option(3, "of each case", choices=range(1, 101), metavar="N"),
-        seconds=Option(60.0, "for which the seven nodes' bytes are counted"),
+        tries=Option(3, "repetitions of each case", choices=range(1, 101), metavar="N"),
+        seconds=Option(60.0, "how long the seven nodes' bytes are counted"),
         json=False,
     )
     given = parser.parse_args()

@@ -1,9 +1,9 @@
-"""Does a swarm behind home routers do as well as one in which all can be dialed? In virtual time.
+"""Compares a simulated swarm behind home routers (NAT) with one in which every node accepts connections.
 
-seven   One reachable node and six homes, with three classes each. The largest share of all bytes that one node sends or
-        receives, and the accuracy, also where the reachable node is killed after 20 s.
-large   One reachable node; of the others every fifth has a router with random ports. The accuracy, and how often a node
-        took a member for dead, although none dies.
+seven   One reachable node and six homes, with three classes each. Reports the accuracy and the busiest node's share
+        of the traffic, with and without killing the reachable node after 20 s.
+large   One reachable node; every fifth other node has a router with random ports. Reports the accuracy, and how
+        often a living member was declared dead.
 
 Both train an MLP, with the connections of the preset `home`, equally fast and without churn. The accuracy is that of
 the mean model.
@@ -60,7 +60,7 @@ def main() -> None:
         cases=Argument(text="seven or large [both]", nargs="*"),
         seeds=[1],
         data=Option("glyphs", "the data set"),
-        longer=Option(1, "train on so many times the samples"),
+        longer=Option(1, "train on this multiple of the default samples"),
         nodes=Option(200, "of the large swarm"),
     )
     given, kills = parser.parse_args(), {"seven": [False, True], "large": [False]}

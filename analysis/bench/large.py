@@ -1,11 +1,11 @@
-"""Two nodes with a model of 125 million parameters on a link of 100 mbit/s: memory, exchanges, a join.
+"""Measures memory, exchange time and join time for two nodes with 125 million parameters on a 100 mbit/s link.
 
     python analysis/bench/large.py [--parameters 125000000] [--json]
 
-Starts `gossip node` twice in network namespaces; without root on this machine, each under an upload cap. The model only
+Starts `gossip node` twice in network namespaces. Without root, both run on loopback under an upload cap. The model only
 pulls noise towards 0, so a step costs little more than the optimizer's pass over all parameters. The second node joins
 the first one, which trains on. Then both exchange at their own rate for --seconds. Then the first node is told to
-average a tenth of the model, which is seven exchanges of one body each, as fast as four slots allow.
+average a tenth of the model, which is seven exchanges of the largest size, with up to four in flight.
 
     memory_most_mb   peak resident memory of the larger node; x, gradient, momentum and ref take four times the model
     state            time from the first fragment until all are compared and trusted, relative to its transfer time
@@ -45,15 +45,17 @@ from harness.cli import ArgumentParser, Option, main_of, progress, show
 from harness.live.lab import HERE, PATIENCE_S, Lab, calling, growth, since
 
 LINE_BYTES_PER_S = 12_500_000
-SHARE, ASKED = 0.1, 9  # share of the model that is averaged, and how often; the median counts
+SHARE = 0.1  # fraction of the model that one burst of exchanges averages
+ASKED = 9  # the median over these bursts is reported
 OFFERED_MAX = offer_blocks_max(4, False) - 3  # blocks in one exchange; below the limit, since shares are rounded up
-PARTS = 16  # of the gradient; each step computes one of them
-PULL, NOISE = 0.02, 1e-3  # towards 0, so that the nodes stay as near to each other as if they trained on the same data
+PARTS = 16  # each step computes only one of this many parts of the gradient
+PULL = 0.02  # keeps the models as close to each other as if they trained on the same data
+NOISE = 1e-3
 SPEC = {"model.preset": "mlp", "train.samples": 10**9, "node.threads": 1}
 
 
 class Large:
-    """A model without data, whose gradient is noise. A step costs what the optimizer needs for so many parameters."""
+    """A model without data, whose gradient is noise. A step costs little more than the optimizer's update."""
 
     def __init__(self, dim: int) -> None:
         self.dim = dim
@@ -79,22 +81,24 @@ class Large:
         return Evaluation(1.0, 0.5, labels)
 
     def use_threads(self, count: int) -> None:
-        """It always uses one."""
+        """Do nothing: this model always uses one thread."""
 
 
 class AskingEngine(Engine):
-    """The shipped engine, which begins exchanges without pacing when the file askPID appears, until SHARE is mixed.
+    """An engine that exchanges SHARE of the model as fast as possible whenever the file burstPID appears.
 
-    Pacing would spread these exchanges over time. What is timed is everything else.
+    This bypasses pacing, which would spread the exchanges over time, so that only their own duration is measured.
     """
 
-    _left, _begun_at = 0, 0.0  # blocks
+    _left = 0
+    _begun_at = 0.0
     _open: dict[int, int] = {}  # noqa: RUF012  exchange -> its blocks
     _bytes = 0
 
     def tick_if_due(self) -> None:
         super().tick_if_due()
-        if not self._left and (request := Path(f"ask{os.getpid()}")).exists():
+        request = Path(f"burst{os.getpid()}")
+        if not self._left and request.exists():
             request.unlink()
             self._left, self._begun_at, self._bytes = int(SHARE * self.node.settings.parameters / BLOCK), self._now, 0
         self._ask()
@@ -127,35 +131,35 @@ class AskingEngine(Engine):
 
 
 def gossip_with_large_model(parameters: int) -> None:
-    """The `gossip` command, with `Large` in place of the experiment's model."""
-    # The deadline follows the round trips of earlier, small exchanges, which those of 0.9 MB would miss.
-    object.__setattr__(DEFAULTS.deadlines, "min_s", 5.0)  # a live node takes no other thresholds
+    """Run the `gossip` command with `Large` in place of the experiment's model."""
+    # The timeout adapts to the earlier, small exchanges, so it would be too short for exchanges of 0.9 MB.
+    object.__setattr__(DEFAULTS.deadlines, "min_s", 5.0)  # a live node has no option for this
     node.model_of = lambda experiment, threads=1: Large(parameters)
     main_loop.Engine = AskingEngine
     gossip_main()
 
 
 def ask(member: GossipProcess) -> Event:
-    """Have it average SHARE of the model."""
+    """Make a node average SHARE of the model, and return the event with the time and the bytes that it took."""
     asked_at = time.time()
-    (member.cwd / f"ask{member.process.pid}").touch()
+    (member.cwd / f"burst{member.process.pid}").touch()
     return member.wait_for("asked", PATIENCE_S, lambda event: event["t"] > asked_at)
 
 
 def memory_mb(members: list[GossipProcess], field: str) -> int:
-    """Of the larger process. field: of /proc/PID/status."""
+    """Return the largest value of a memory field of /proc/PID/status among the members, in MB."""
     text = "".join(Path(f"/proc/{each.process.pid}/status").read_text() for each in members)
     return round(max(map(int, re.findall(rf"{field}:\s+(\d+) kB", text))) * 1024 / 1e6)
 
 
 def against_line(seconds: float, size: int) -> dict[str, float]:
-    """The time that `size` bytes took, compared with the time that the link needs for them."""
+    """Compare the time that `size` bytes took with their transfer time at the link's full rate."""
     ideal = size / LINE_BYTES_PER_S
     return {"bytes": size, "seconds": round(seconds, 2), "line_s": round(ideal, 2), "ratio": round(seconds / ideal, 2)}
 
 
 def measure(members: list[GossipProcess], parameters: int, seconds: float) -> dict[str, Any]:
-    """seconds: how long the nodes exchange at their own rate."""
+    """Let the nodes exchange at their own rate for `seconds`, then request the bursts, and return all metrics."""
     first, second = members
     time.sleep(seconds)
     began_at, joined_at = first.all("fragment_given")[0]["t"], second.all("state_received")[0]["t"]
@@ -167,7 +171,9 @@ def measure(members: list[GossipProcess], parameters: int, seconds: float) -> di
         "memory_most_mb": memory_mb(members, "VmHWM"),
         "memory_allowed_mb": round(4.5 * 4e-6 * parameters + 300),
         "state": against_line(joined_at - began_at, since(second, "status", joined_at)[0]["bytes_received"]),
-        "exchange": against_line(median(each["seconds"] for each in asked), median(each["bytes"] for each in asked)),
+        "exchange": against_line(
+            median(burst["seconds"] for burst in asked), median(burst["bytes"] for burst in asked)
+        ),
         "paced_share_of_line": round(growth(paced, "bytes_sent") / LINE_BYTES_PER_S, 4),
         "step_s": round(median(status["step_s"] for status in paced), 3),
         "longest_gap_s": max(each.all("status")[-1]["longest_gap_s"] for each in members),
@@ -175,7 +181,7 @@ def measure(members: list[GossipProcess], parameters: int, seconds: float) -> di
 
 
 def main() -> None:
-    seconds = Option(30.0, "at the nodes' own pace")
+    seconds = Option(30.0, "how long the nodes exchange at their own rate")
     given = ArgumentParser(__doc__, parameters=125_000_000, seconds=seconds, json=False).parse_args()
     with ExitStack() as stack, Lab() as lab:
         try:

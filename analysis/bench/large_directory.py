@@ -1,4 +1,7 @@
-"""How fast does a directory with many entries answer? Signed files, the real server, a new connection each time."""
+"""Measures the response time of `gossip directory`, the server that lists public runs, with many entries.
+
+The entries are signed files, and each request opens a new connection.
+"""
 
 import json
 import random
@@ -16,7 +19,9 @@ from gossip.spec import load
 from harness.cli import ArgumentParser, main_of
 from harness.live.lab import Lab
 
-REQUESTS, BETWEEN_S = 300, 0.03  # long enough to meet several of the server's rescans of its folder
+# Together, the requests last long enough to overlap several of the server's rescans of its folder.
+REQUESTS = 300
+BETWEEN_S = 0.03
 
 
 def fill(folder: Path, count: int, draw: random.Random) -> None:

@@ -1,9 +1,11 @@
-"""Does a network learn as much here as in PyTorch? The same start, samples, order and rates; only the rounding differs.
+"""Checks that a network reaches the same accuracy with the built-in trainer as with PyTorch.
+
+Both get the same initial weights, samples, order and learning rates, so only floating-point rounding differs.
 
 For each seed there is one run in PyTorch, and one of ours per Winograd transform: m of F(m x m, 3 x 3), where 0 is
-direct convolution. A network without 3 x 3 kernels has only that. Each side evaluates its own model on all held-out
-samples. PyTorch also runs in its other memory layout. The difference between its two runs is the effect of rounding
-alone, and a smaller difference of ours means nothing.
+direct convolution. A network without 3 x 3 kernels runs only with direct convolution. Each side evaluates its own model
+on all held-out samples. PyTorch also runs in its other memory layout. The difference between its two runs is the effect
+of rounding alone, and a smaller difference of ours means nothing.
 
     lenet      MNIST, 3 epochs of 60,000 samples, batch 32, rate 0.03
     cifar      CIFAR-10, 3 epochs of 10,000 samples, batch 32, rate 0.01
@@ -86,7 +88,7 @@ def runs_of(given: Namespace) -> Iterator[Row]:
 
 
 def summary(runs: list[Row]) -> Iterator[Row]:
-    """A row per network and side: accuracies by seed, their mean, and the difference from PyTorch's in points."""
+    """Yield a row per network and side: accuracies by seed, their mean, and the difference from PyTorch's in points."""
     by_side: dict[tuple[str, str], list[float]] = {}
     for run in runs:
         by_side.setdefault((run["model"], run["side"]), []).append(run["accuracy"])

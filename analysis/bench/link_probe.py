@@ -1,4 +1,4 @@
-"""How near does `gossip deploy measure` come to a link's true rate? Its probe between two namespaces. Needs root.
+"""Compares the bandwidth that `gossip deploy measure` reports with a link's true rate. Needs root for namespaces.
 
 The limits count packet headers, which are 4 % of the bytes; the probe does not.
 

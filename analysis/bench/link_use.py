@@ -1,8 +1,8 @@
-"""How fully do two nodes use an upload cap of 1 mbit/s, and a link of 1 mbit/s that nobody has told them of?
+"""Measures how fully two nodes use 1 mbit/s, both as a configured upload cap and as a link limit unknown to them.
 
-Figures are shares of the rate by the interfaces' counters: TCP payload for the cap, whole packets for the link. On an
-idle machine every ten seconds should have 0.95 to 1.05 of the cap, and the whole time at least 0.95 of the link. Needs
-Linux and root.
+Results are fractions of that rate, according to the interfaces' counters: TCP payload for the cap, whole packets for
+the link. On an idle machine every ten seconds should have 0.95 to 1.05 of the cap, and the whole time at least 0.95 of
+the link. Needs Linux and root.
 
     python analysis/bench/link_use.py [--warm-up 20] [--seconds 30]
 """
@@ -23,11 +23,13 @@ BYTES_PER_S, WINDOW_S = 125_000, 10
 
 
 def measure(is_capped: bool, warm_up_s: float, seconds: int) -> dict[str, float]:
-    words, counter = (("--upload", "1 mbit/s"), "sent") if is_capped else ((), "line")
+    options = ("--upload", "1 mbit/s") if is_capped else ()
+    counter = "sent" if is_capped else "line"  # TCP payload, or whole packets
     with machines(2) as hosts, Lab() as lab:
-        for host in () if is_capped else hosts:
-            host.slow_down("1mbit")
-        nodes, readings = lab.swarm(STEADY, hosts, *words), []
+        if not is_capped:
+            for host in hosts:
+                host.slow_down("1mbit")
+        nodes, readings = lab.swarm(STEADY, hosts, *options), []
         time.sleep(warm_up_s)
         for _ in range(seconds + 1):
             readings.append([time.monotonic(), *(host.tcp_bytes()[counter] for host in hosts)])

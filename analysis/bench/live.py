@@ -1,10 +1,10 @@
-"""Four machines on slow links learn to read digits: gossip and PyTorch over gloo, undisturbed and with a killed worker.
+"""Compares gossip with PyTorch over gloo on four machines with slow links, with and without a killed worker.
 
 Each machine is a network namespace whose link has a limited rate each way. The model is an MLP 784-256-128-10, the data
 MNIST. Batches have 32 samples, momentum is 0.9, and each worker has one thread. Both sides get the same shards, the
 same start and the same learning-rate schedule: a warm-up, then half a cosine over --samples. Each method is shown with
-the best peak of --rates and, on uneven data, the best length of a run. PyTorch averages all parameters every H steps
-(local SGD) or every gradient (DDP). Ours are four `gossip node`, as a person starts them. "gossip-H128-f0.25" offers a
+the best peak of --rates and, on non-IID data, the best length of a run. PyTorch averages all parameters every H steps
+(local SGD) or every gradient (DDP). Gossip runs as four ordinary `gossip node` processes. "gossip-H128-f0.25" offers a
 quarter of the model every 128 steps, "gossip-auto" as much and as often as each node decides.
 
     seconds      from the first training step until the own model of every worker reaches the target, on the same 1,000
@@ -16,7 +16,7 @@ quarter of the model every 128 steps, "gossip-auto" as much and as often as each
 With "iid", a quarter of the data each, the target is 97 %. With "classes(3)", three digits each, it is the best that
 any method of PyTorch reaches in --limit seconds. Then the same is run with the last worker killed (SIGKILL) after a
 third of the time, and each method gets 20 s more than undisturbed. With three digits each, what only that worker had
-seen is lost. Needs root, and PyTorch in the same environment. All of it takes long; for less: --rates 0.05 --samples
+seen is lost. Needs root, and PyTorch in the same environment. For a shorter comparison, use --rates 0.05 --samples
 480000.
 
     python analysis/bench/live.py [--lines 10mbit 100mbit] [--splits iid "classes(3)"] [--repeats 3] [--json]
@@ -53,7 +53,7 @@ from harness.live.lab import PATIENCE_S, Lab
 from harness.live.timed_run import TimedRun, timed_run, traffic
 
 WORKERS, TARGET = 4, 0.97
-MORE_S = 20.0  # that a method may take longer after a worker was killed: it may hang for ever
+MORE_S = 20.0  # additional time allowed after a worker is killed, since a method may then hang forever
 BURSTS_PER_S = 200  # how often a link sends what is queued
 METHODS = ("torch-ddp", "torch-H32", "torch-H128", "torch-H512", "gossip-auto", "gossip-H8-f0.5", "gossip-H128-f0.25")
 NAME = re.compile(r"torch-ddp|torch-H\d+|gossip-auto|gossip-H(?P<every>\d+)-f(?P<blocks>0?\.\d+|1)")
@@ -62,7 +62,7 @@ TORCH_WORKER = (sys.executable, str(Path(__file__).resolve().with_name("torch_wo
 
 
 class Setting(NamedTuple):
-    line: str
+    line: str  # the link's bandwidth, such as "10mbit"
     split: str
     method: str
     rate: float
@@ -70,13 +70,14 @@ class Setting(NamedTuple):
 
     def spec(self, recipe: str) -> dict[str, Any]:
         keys = SPEC | {"data.recipe": recipe, "data.partition": self.split}
-        if (name := NAME.fullmatch(self.method)) and name["every"]:
+        name = NAME.fullmatch(self.method)
+        if name and name["every"]:
             keys |= {"exchange.every_steps": int(name["every"]), "exchange.blocks": float(name["blocks"])}
         return keys | {"train.samples": self.samples, "train.learning_rate": self.rate}
 
 
 def start_torch(lab: Lab, hosts: Machines, setting: Setting, recipe: str) -> list[GossipProcess]:
-    """PyTorch workers with gossip's shards and initial parameters, once all train."""
+    """Start PyTorch workers with gossip's shards and initial parameters, and return them once all are training."""
     experiment = gossip.experiment(lab.spec(setting.spec(recipe)))
     data, x = load_dataset(experiment.recipe), model_of(experiment).init(experiment.seed)
     start = named_parameters(x, layout_of(experiment.layers)).values()
@@ -96,7 +97,7 @@ def start_torch(lab: Lab, hosts: Machines, setting: Setting, recipe: str) -> lis
 
 
 def play(setting: Setting, given: Namespace, target: float, calm_s: float = math.inf) -> TimedRun:
-    """One run. calm_s: its time with all workers alive; the last one is killed after a third of that."""
+    """Run one setting. If its duration `undisturbed_s` is given, kill the last worker after a third of that time."""
     with machines(WORKERS) as hosts, traffic(hosts) as sent, Lab() as lab:
         hosts.slow_down(setting.line, f"{max(bytes_per_s_of(f'{setting.line}/s') / BURSTS_PER_S, 5000):.0f}b")
         if setting.method.startswith("gossip"):
@@ -109,7 +110,10 @@ def play(setting: Setting, given: Namespace, target: float, calm_s: float = math
 
 
 def tuned(first: Setting, given: Namespace, target: float) -> tuple[Setting, TimedRun]:
-    """The method at its best rate and then its best length: the soonest at the target, else the most accurate."""
+    """Tune a method's learning rate and then its run length, and return the best setting and its run.
+
+    The best run reaches the target soonest. If no run reaches it, the most accurate run is the best.
+    """
 
     def rank(setting: Setting) -> tuple[float, float]:
         return runs[setting].seconds_to(target) or math.inf, -runs[setting].accuracy
@@ -125,7 +129,7 @@ def tuned(first: Setting, given: Namespace, target: float) -> tuple[Setting, Tim
 
 
 def compare(line: str, split: str, given: Namespace) -> dict[str, Any]:
-    """All methods on one link and one split. PyTorch comes first: on a non-IID split it sets the target."""
+    """Compare all methods at one bandwidth and split. PyTorch runs first, since it sets the target for non-IID data."""
     firsts = [Setting(line, split, method, given.rates[0], given.samples[0]) for method in given.methods]
     torch_target = TARGET if split == "iid" else math.inf
     theirs = dict(tuned(each, given, torch_target) for each in firsts if each.method.startswith("torch"))
@@ -147,7 +151,10 @@ def compare(line: str, split: str, given: Namespace) -> dict[str, Any]:
 
 
 def summary(runs: Sequence[TimedRun], target: float) -> dict[str, Any]:
-    """Medians. seconds: None where most missed the target; megabytes are then of the whole run."""
+    """Return the medians over repeated runs.
+
+    If most runs missed the target, "seconds" is None, and "megabytes" covers the whole run.
+    """
     seconds = median(run.seconds_to(target) or math.inf for run in runs)
     return {
         "seconds": seconds if math.isfinite(seconds) else None,
@@ -162,14 +169,14 @@ def summary(runs: Sequence[TimedRun], target: float) -> dict[str, Any]:
 def main() -> None:
     parser = ArgumentParser(
         __doc__,
-        lines=Option(["10mbit", "100mbit"], "in tc's notation"),
+        lines=Option(["10mbit", "100mbit"], "link bandwidths, in tc's notation"),
         splits=["iid", "classes(3)"],
         methods=METHODS,
         rates=Option([0.05, 0.1], "peaks of the learning rate"),
         samples=Option([480_000, 1_440_000], "lengths of a run; iid uses only the first"),
         data=Option("mnist", "another recipe of images of 28 x 28, such as glyphs"),
         limit=Option(60.0, "seconds per run"),
-        repeats=Option(1, "at the best rate; figures are medians"),
+        repeats=Option(1, "runs at the best rate; results are medians"),
         json=False,
     )
     given = parser.parse_args()

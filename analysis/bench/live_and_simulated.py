@@ -1,4 +1,4 @@
-"""Does the simulator tell the truth? The same experiment on four machines with slow links, and in virtual time.
+"""Validates the simulator, by running one experiment both on four machines with slow links and in virtual time.
 
 On an idle machine the bytes of an exchange and the exchanges per step should agree within 5 %, and the worst node's
 accuracy within 0.08: with three digits a node, eight simulated runs ranged from 0.82 to 0.89. Needs Linux and root.
@@ -24,7 +24,7 @@ SPEC = GLYPHS | {"exchange.every_steps": 100, "exchange.blocks": 0.25, "data.par
 
 
 def figures(events: list[Event]) -> dict[str, float]:
-    """Of a whole swarm. Exchanges count only while all nodes train."""
+    """Compute a swarm's metrics from its events. Exchanges count only while all nodes are training."""
     ends = [event for event in events if event["event"] == "finished"]
     assert [end["outcome"] for end in ends] == ["finished"] * 4, [(end["id"], end["why"]) for end in ends]
     begun_at = max(event["t"] for event in events if event["event"] == "training") + 5
@@ -43,7 +43,9 @@ def figures(events: list[Event]) -> dict[str, float]:
 
 
 def main() -> None:
-    seconds = ArgumentParser(__doc__, seconds=Option(90, "of the run; joining takes about 30")).parse_args().seconds
+    seconds = (
+        ArgumentParser(__doc__, seconds=Option(90, "duration of the run; joining takes about 30")).parse_args().seconds
+    )
     with machines(4) as hosts, Lab() as lab:
         for host in hosts:
             host.slow_down(RATE)

@@ -1,4 +1,4 @@
-"""Are live nodes as much sooner as simulated ones? Real processes whose steps are stretched, so that two cores suffice.
+"""Compares the speed-up of live nodes with that of simulated ones. Steps are stretched, so that two cores suffice.
 
     python analysis/bench/live_speedup.py SPEC --samples 170000 [--nodes 4] [--step 20ms] [--seeds 1 2 3]
 
@@ -28,7 +28,7 @@ from harness.tasks.time_to_accuracy import GOSSIP, Swarm, WholeRuns
 
 
 def stretch_steps(step_s: float) -> None:
-    """In this process, from now on."""
+    """Patch the trainer in this process, so that each step takes at least `step_s` seconds."""
     step, slept_s = trainer.Trainer.step, 0.0
 
     def stretched(self: trainer.Trainer) -> float:
@@ -44,7 +44,7 @@ def stretch_steps(step_s: float) -> None:
 
 
 def figures(given: Namespace, step_s: float, seed: int, kind: str) -> tuple[float, float, float]:
-    """(seconds, accuracy, MB that a node sends) of one run."""
+    """Run one "live" or "simulated" swarm, and return its seconds, its accuracy and the MB sent per node."""
     spec = gossip.experiment(given.spec, {"seed": seed, "train.samples": given.samples, "data.shards": given.nodes})
     with tempfile.TemporaryDirectory() as folder:
         swarm = {"nodes": given.nodes, "folder": Path(folder, "run")}
@@ -63,7 +63,7 @@ def main() -> None:
     given = ArgumentParser(
         __doc__,
         spec=Argument(type=Path),
-        samples=Option(None, "of the whole swarm", type=int, required=True),
+        samples=Option(None, "training samples of the whole swarm", type=int, required=True),
         nodes=4,
         step="20ms",
         seeds=[1, 2, 3],

@@ -1,9 +1,9 @@
-"""What does a meeting point cost? Memory with many waiting nodes, the time of a call, and the relay's speed and CPU.
+"""Measures a meeting point, the rendezvous server for nodes behind NAT: memory, call latency, relay speed and CPU.
 
 python analysis/bench/meeting_point.py [--nodes 1000]
 
 Runs `gossip meet` with its default limits on loopback. Needs Linux, where all of 127.0.0.0/8 is local: the nodes come
-from several addresses, because one may have only so many connections.
+from several addresses, because the server limits the connections per address.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ NODES_PER_ADDRESS, CALLS, RELAYED_BYTES = 100, 200, 12_500_000
 
 
 class Node:
-    """A node that waits at the point. It has no thread, so that thousands fit into this process."""
+    """A client that is registered at the meeting point. It has no thread, so that thousands fit into this process."""
 
     def __init__(self, lab: Lab, port: int, number: int) -> None:
         self.keys, source = KeyPair.new(), (f"127.0.1.{1 + number // NODES_PER_ADDRESS}", 0)
@@ -53,13 +53,13 @@ class Node:
         return frame
 
     def call(self, callee: Node) -> tuple[bytes, bytes]:
-        """Returns the tokens of both."""
+        """Ask the meeting point for an introduction to `callee`, and return the caller's and the callee's token."""
         ours = self.ask(frames.Call(1, self.keys.public, callee.keys.public), frames.Introduction)
         return ours.token, callee.receive(frames.Introduction).token
 
 
 def relay_seconds(port: int, caller: Node, callee: Node) -> float:
-    """How long RELAYED_BYTES take in one direction."""
+    """Return the time that relaying RELAYED_BYTES in one direction takes."""
     tokens = caller.call(callee)
     caller.ask(frames.RelayRequest(2, tokens[0]), frames.RelayOffer)
     with socket.create_connection(("127.0.0.1", port)) as one, socket.create_connection(("127.0.0.1", port)) as other:

@@ -1,4 +1,6 @@
-"""What does it cost that members have different classes? A small convnet on CIFAR-10, with both trainers.
+"""Measures the accuracy lost when members hold different classes, with the built-in trainer and with PyTorch.
+
+The task is a small convnet on CIFAR-10.
 
     python analysis/bench/non_iid.py [--trainers built-in torch] [--splits apart unusual dirichlet-8 dirichlet-16 iid]
         [--norms batch group none] [--steps 400 1600] [--seeds 11 12 13] [--data cifar10-jpg] [--no-federated] [--json]
@@ -34,7 +36,7 @@ from harness.rivals import rounds
 from harness.rivals.packing import INT4
 from harness.tasks.non_iid.setting import BATCH, NORMS, SPLITS, Setting, shards_of
 
-# Modules; the first one needs no PyTorch.
+# Each trainer's module. It is imported on demand, so that the built-in trainer works without PyTorch.
 TRAINERS = {
     "built-in": "harness.tasks.non_iid.built_in",
     "torch": "harness.tasks.non_iid.pytorch",
@@ -43,21 +45,22 @@ TRAINERS = {
 
 
 def without_gossip(row: Setting, method: str, sent: float = 0.0) -> float:
-    """The accuracy in % of "pooled", "fedavg" or "scaffold". sent: the bytes that a member may send."""
+    """Return the accuracy in percent of "pooled", "fedavg" or "scaffold". Each member may send `budget_bytes`."""
     learner_of, shards = importlib.import_module(TRAINERS[row.trainer]).Learner, shards_of(row)
     if method == "pooled":
         first = learner_of(row, 0, np.concatenate(shards), BATCH * len(shards))
         for step in range(row.steps):
             first.step(step / row.steps)
     else:
-        first, *_ = members = [learner_of(row, *each) for each in enumerate(shards)]
+        members = [learner_of(row, number, shard) for number, shard in enumerate(shards)]
+        first = members[0]
         is_scaffold = method == "scaffold"
         rounds.train(members, row.steps, sent, INT4, control_variates=is_scaffold, is_statistic=first.is_statistic())
     return 100 * first.accuracy()
 
 
 def measure(row: Setting, rule: Rule, with_pooled: bool = False, with_federated: bool = False) -> dict[str, float]:
-    """Accuracies in %, and megabytes that a member has sent."""
+    """Return the accuracy in percent of gossip and the requested baselines, and gossip's megabytes per member."""
     accuracy, sent = importlib.import_module(TRAINERS[row.trainer]).swarm(row, rule)
     found = {"gossip": 100 * accuracy, "MB": sent / 1e6}
     if with_pooled:
@@ -68,7 +71,7 @@ def measure(row: Setting, rule: Rule, with_pooled: bool = False, with_federated:
 
 
 def figures(method: str, megabytes: float = 0.0, **row: Any) -> dict[str, float]:
-    """One run of the benchmark. megabytes: that a member of a rival method may send. row: fields of `Setting`."""
+    """Measure one run for analysis/run.py. `megabytes` is a rival's budget per member; `fields` go to `Setting`."""
     if method != "gossip":
         return {"accuracy": without_gossip(Setting(**row), method, 1e6 * megabytes)}
     found = measure(Setting(**row), Rule())
@@ -81,7 +84,7 @@ def main() -> None:
         trainers=Option(["built-in", "torch"], choices=list(TRAINERS)),
         splits=some_of(SPLITS),
         norms=some_of(NORMS),
-        steps=Option([400, 1600], "of each member"),
+        steps=Option([400, 1600], "steps per member"),
         seeds=[11, 12, 13],
         data=Option("cifar10-jpg", choices=["cifar10-jpg", "mnist"]),
         no_federated=Option(False, "leave out FedAvg and SCAFFOLD: half the time"),

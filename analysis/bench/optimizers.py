@@ -4,7 +4,7 @@
     python analysis/bench/optimizers.py lenet --samples 240000 --nodes 8 --network home [--partition "classes(3)"]
 
 The task is lenet or batchnorm, both on CIFAR-10, or any experiment. Each optimizer's rate is tuned by doubling, on seed
-1 and the first length, unless `--rates` gives one for each. Runs are whole: their rate decays to 0. One node is timed
+1 and the first length, unless `--rates` gives one for each. In every run the rate decays to 0. One node is timed
 live, in CPU seconds of its steps. The last lines give the time that each optimizer needs for the first one's best
 accuracy: interpolated, or that of its shortest run if this is good enough.
 
@@ -72,7 +72,7 @@ def play(given: Namespace, optimizer: str, rate: float, samples: int, seed: int)
 
 
 def tuned_rate(given: Namespace, optimizer: str) -> float:
-    """Climbs from the experiment's rate to one that is better than its half and its double."""
+    """Return a learning rate that beats its half and its double, by hill climbing from the experiment's rate."""
     accuracy = cache(lambda rate: play(given, optimizer, rate, given.samples[0], 1)["accuracy"])
     best = experiment_of(given, {}).train.learning_rate
     while (better := max(best, best / 2, best * 2, key=accuracy)) != best:

@@ -1,10 +1,11 @@
-"""What gossip takes where it does not train: a state that is read, a queue that waits, and nodes that start.
+"""Measures gossip's overhead outside of training.
 
-status: of a run that is over, with --megabytes of events from four nodes: `gossip status` in a process of its own,
-the same without Python's start, and the board's page of the run. queue: one poll of the scheduler, which polls twice a
-second, while nothing changes, and after a change of one job. nodes: of the demo's swarm, until all are ready to train;
-their memory is the mean, and "own" is the part that a node shares with no other process.
-listing: the board's first list of --runs finished runs. --jobs and --nodes size the queue and the swarm.
+status    CPU time to read a finished run of four nodes with --megabytes of events: by `gossip status` in a new
+          process, by the same code without Python's start-up, and by the web board's page for the run
+queue     CPU time of the job scheduler with --jobs jobs, both idle (two polls a second) and after one job changed
+nodes     time until --nodes nodes of the demo are ready to train, and their mean memory; "own_mb" is the memory
+          that a node shares with no other process
+listing   CPU time of the web board's first listing of --runs finished runs
 """
 
 import os
@@ -38,14 +39,14 @@ POLLS = 20
 
 
 def cpu_s(work: Callable[[], object]) -> float:
-    """CPU seconds of this process and of those that have ended in it."""
+    """Call `work`, and return the CPU seconds of this process and of the child processes that ended meanwhile."""
     before = os.times()
     work()
     return sum(os.times()[:4]) - sum(before[:4])
 
 
 def long_run(folder: Path, size: int) -> RunFolder:
-    """A run whose log has `size` bytes: a status and an evaluation of each node, second after second."""
+    """Write a run folder whose log has `size` bytes of status and evaluation events."""
     experiment = from_table({"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}, "train": {"samples": 10**9}})
     run, began = RunFolder.create(experiment, folder / "run"), time.time() - 1e6
     common: dict[str, Any] = {"loss": 0.1, "accuracy": 0.9, "progress": 0.5, "bytes_sent": 10**9, "run_s": 1000.0}
@@ -108,7 +109,7 @@ def queue(folder: Path, jobs: int) -> Row:
         for _ in range(jobs):
             store.add(["true"], folder="/", cores=1)
         scheduler = Scheduler(store, Capacity(cores=1, memory=1 << 30, gpus=0), start)
-        for _ in range(3):  # the first one begins a job
+        for _ in range(3):  # the first poll starts a job
             scheduler.poll()
         idle = cpu_s(lambda: [scheduler.poll() for _ in range(POLLS)]) / POLLS
         store.set_priority(jobs, 1)

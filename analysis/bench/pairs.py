@@ -1,9 +1,9 @@
-"""Is this checkout better than an earlier commit? Runs a script of analysis/ with both in turn, and compares figures.
+"""Compares this checkout with an earlier commit, by running a script of analysis/ alternately with both.
 
-The script is given --json. Each commit runs its own version of it; one that has none runs ours with its package. Both
-use this Python and its libraries, and compile their kernels before the first round. Printed are the medians of the
-figures named by --keys, and ours over theirs; --by names the keys that say which row a figure is of. Relative paths
-among the script's arguments begin in each commit's own files.
+The script is called with --json. Each commit runs its own version of the script, or the current version if it has none.
+Both use this Python and its libraries, and compile their kernels before the first round. The output has the medians of
+the metrics named by --keys, and the ratio of current to earlier. --by names the JSON keys that identify a row. Relative
+paths in the script's arguments refer to each commit's own files.
 
     python analysis/bench/pairs.py 8b88276 --rounds 3 --keys events_per_s --by nodes -- bench/simulator.py --nodes 300
 """
@@ -23,11 +23,11 @@ from harness.cli import Argument, ArgumentParser, Option, main_of
 
 HERE = Path(__file__).resolve().parents[2]
 
-Figures = dict[str, list[float]]  # by row and key, a value of each round
+Figures = dict[str, list[float]]  # one value per round, by the metric's name
 
 
 def checkout_of(commit: str) -> Path:
-    """The commit's files, in build/. They stay there, with their compiled kernels."""
+    """Extract a commit into build/, and return its folder. The folder is kept, along with its compiled kernels."""
     found = subprocess.run(["git", "rev-parse", "--verify", "-q", commit], cwd=HERE, capture_output=True, text=True)
     if found.returncode:
         raise SystemExit(f"{commit}: expected a commit of this repository; git log lists them")
@@ -40,7 +40,7 @@ def checkout_of(commit: str) -> Path:
 
 
 def python_in(checkout: Path, *words: str) -> str:
-    """What Python prints for these arguments with the checkout's package. Raises SystemExit where it fails."""
+    """Run Python with the checkout's `gossip` package, and return its output. Raises SystemExit if it fails."""
     environment = os.environ | {"PYTHONPATH": str(checkout)}
     done = subprocess.run([sys.executable, *words], cwd=checkout, env=environment, stdout=subprocess.PIPE, text=True)
     if done.returncode:
@@ -49,7 +49,7 @@ def python_in(checkout: Path, *words: str) -> str:
 
 
 def measure(checkout: Path, script: str, words: Sequence[str]) -> object:
-    """The script's JSON, which may follow other lines."""
+    """Run the script in a checkout, and return the JSON at the end of its output."""
     own = checkout / "analysis" / script
     lines = python_in(checkout, str(own if own.exists() else HERE / "analysis" / script), *words, "--json").splitlines()
     first = next((number for number, line in enumerate(lines) if line.startswith(("{", "["))), 0)
@@ -57,7 +57,7 @@ def measure(checkout: Path, script: str, words: Sequence[str]) -> object:
 
 
 def figures_in(value: object, keys: Sequence[str], by: Sequence[str], row: str = "") -> Iterator[tuple[str, float]]:
-    """(name, figure) of all numbers under one of `keys`, at any depth."""
+    """Yield (name, number) for each of `keys` at any depth of a JSON value. The keys in `by` make up the names."""
     if isinstance(value, list):
         for item in value:
             yield from figures_in(item, keys, by, row)
@@ -71,7 +71,7 @@ def figures_in(value: object, keys: Sequence[str], by: Sequence[str], row: str =
 
 
 def table(ours: Figures, theirs: Figures, commit: str) -> str:
-    """In Markdown. Figures of the same name, such as those of several nodes, share a median."""
+    """Return a Markdown table of both commits' medians. Metrics of the same name, as from several nodes, are pooled."""
     lines = [f"| | now | {commit} | ratio |", "|---|---|---|---|"]
     for name in ours | theirs:
         now, before = (statistics.median(side[name]) if name in side else None for side in (ours, theirs))
@@ -81,7 +81,9 @@ def table(ours: Figures, theirs: Figures, commit: str) -> str:
 
 
 def _text(figure: float | None) -> str:
-    return "" if figure is None else f"{figure:,.0f}" if abs(figure) >= 1000 else f"{figure:.4g}"
+    if figure is None:
+        return ""
+    return f"{figure:,.0f}" if abs(figure) >= 1000 else f"{figure:.4g}"
 
 
 def main() -> None:

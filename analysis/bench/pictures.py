@@ -1,9 +1,9 @@
-"""How much does the suggested model learn from a few pictures, compared with a plain CNN?
+"""Compares the model that gossip suggests for small image data sets with a plain CNN.
 
 FOLDER has a subfolder of pictures for each class. For every seed, a set such as 6x20 takes six classes at random and 20
 pictures of each to train on, and holds out up to 50 others. `--change` tries another setting of the experiment.
 
-    plain    a CNN as tutorials have it, on one node: three convolutions, each with a pool, two dense layers, and AdamW
+    plain    a typical tutorial CNN, on one node: three convolutions, each with a pool, two dense layers, and AdamW
     alone    what `gossip train FOLDER --nodes 1 --backbone none` suggests
     iid      the same for four nodes that have a quarter of the pictures each; also called "dealt"
     non-iid  the same for four nodes that each have different classes; also called "unlike"
@@ -35,7 +35,7 @@ PLAIN = {
 
 
 def draw(pictures: Path, classes: int, each: int, seed: int, drawn: Path) -> None:
-    """Copy a small set, already divided into a folder for training and one for testing."""
+    """Copy a random subset of the pictures into the folders `train` and `test` of `destination`."""
     rng = random.Random(seed)
     for folder in rng.sample(sorted(path for path in pictures.iterdir() if path.is_dir()), classes):
         files = sorted(path for path in folder.iterdir() if path.is_file())
@@ -55,13 +55,14 @@ def play(given: Namespace, pictures: str, model: str, seed: int) -> Row:
         changes["data.partition"] = f"classes({-(-classes // NODES)})"
     nodes = 1 if model in ("plain", "alone") else NODES
     with scratch(as_cache=True) as folder:
-        draw(given.folder, classes, each, seed, drawn := folder / "drawn")
+        drawn = folder / "sample"
+        draw(given.folder, classes, each, seed, drawn)
         run = gossip.simulate(drawn, changes, nodes=nodes, together=True, folder=folder / "run", backbone="none")
     return {"accuracy": run.accuracy}
 
 
 def change(text: str) -> tuple[str, Any]:
-    """ "train.batch=32" as a key and its value; what is no TOML is a word."""
+    """Parse an override such as "train.batch=32". A value that is not valid TOML is taken as a string."""
     key, _, value = text.partition("=")
     try:
         return key, tomllib.loads(f"value = {value}")["value"]

@@ -1,9 +1,9 @@
-"""What accuracy each model preset reaches, and in what time: one node, one thread, its usual data set.
+"""Measures the accuracy and the training time of each model preset, on one thread and its usual data set.
 
-MNIST comes by its recipe, CIFAR-10 by that of its JPEG copies. These are lossy, and give a little less accuracy than
-the original. A recipe finds its files in $GOSSIP_DATA or in the cache, or downloads them. The learning rate warms up
-for 3 % of the steps and then follows half a cosine. Accuracy is that on all held-out samples at the end. Time is CPU
-time of the training thread, so other programs do not count, nor do compiling and evaluation.
+CIFAR-10 is read from JPEG copies, which are lossy and give slightly lower accuracy than the original. Data files are
+taken from $GOSSIP_DATA or the cache, or are downloaded. The learning rate warms up for 3 % of the steps and then
+follows half a cosine. Accuracy is that on all held-out samples at the end. Time is CPU time of the training thread, so
+other programs do not count, nor do compiling and evaluation.
 """
 
 import _paths  # noqa: F401

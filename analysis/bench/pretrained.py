@@ -1,10 +1,10 @@
-"""How accurate is a head on a pretrained network, alone and together, and what does it cost?
+"""Measures the accuracy and the cost of training a head on a pretrained backbone, on one node and in swarms.
 
     python analysis/bench/pretrained.py [--data FOLDER] [--only PART ...] [--seeds 3] [--backbones NAME ...]
 
     accuracy  Caltech-101, 24 photos a class to train on and 6 held out, drawn by the seed: logistic regression with the
-              best of three penalties, and the suggestion on 1, 4 and 10 simulated nodes with disjoint classes
-    departure three simulated members with classes of 14 photos, some of them alike. The one with three classes stays
+              best of three penalties, and gossip's default head on 1, 4 and 10 simulated nodes with disjoint classes
+    departure three simulated members with classes of 14 photos, some of them similar. One with three classes stays
               or leaves after 30 % of two minutes; a fourth brings two more classes after 45 %. Tested on new photos
     live      two `gossip node` processes with five classes of 20 photos each, and no cached features; tested on 100 new
               photos. The second begins when the first has printed its ticket
@@ -63,7 +63,7 @@ PREPARE = (
 
 
 def logistic_regression(data: Dataset, penalty: float, steps: int = 150) -> float:
-    """Accuracy on the held-out samples, after Nesterov's method on the full batch."""
+    """Fit a logistic regression with full-batch Nesterov steps, and return its held-out accuracy."""
     train, test = (
         np.pad(each[:, 0, :, 0], ((0, 0), (0, 1)), constant_values=0.3)
         for each in (data.train_images, data.test_images)
@@ -79,6 +79,7 @@ def logistic_regression(data: Dataset, penalty: float, steps: int = 150) -> floa
 
 
 def accuracy(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, float]:
+    """Compare logistic regression with swarms of several sizes, on the backbone's features of Caltech-101."""
     classes, drawn = shuffled(data, seed), folder / "caltech"
     copy(classes, slice(24), drawn / "train")
     copy(classes, slice(24, None), drawn / "test")
@@ -97,6 +98,7 @@ def accuracy(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, fl
 
 
 def departure(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, float]:
+    """Return the accuracy on each member's classes, both when one member stays and when it leaves early."""
     classes = [sorted((data / name).iterdir()) for names in MEMBERS.values() for name in names]
     prepared = preparation_of(copy(classes, slice(30), folder / "photos"), backbone=backbone).run()
     recipe, features = prepared.recipe, load_dataset(prepared.recipe, str(prepared.folder))
@@ -113,7 +115,7 @@ def departure(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, f
         return rows[picked], labels[picked]
 
     def play(leaves: bool) -> np.ndarray:
-        """The first member's final model."""
+        """Simulate the swarm, and return the first member's final parameters."""
         settings = SwarmSettings(time_s=DEPARTURE_RUN_S, holds_out_own=True, every_steps=every_steps, blocks=1.0)
         trainers = {}
         for number, name in enumerate(MEMBERS):
@@ -146,7 +148,7 @@ def departure(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, f
 
 
 def with_weights_only(backbone: str, cache: Path) -> dict[str, str]:
-    """The variables of a machine that has the weights, and no features."""
+    """Create a cache with the backbone's weights but no features, and return the environment variables to use it."""
     weights.fetch(BACKBONES[backbone])
     cache.mkdir()
     if (cache_folder() / "backbones").is_dir():  # else they are in Hugging Face's cache
@@ -155,6 +157,7 @@ def with_weights_only(backbone: str, cache: Path) -> dict[str, str]:
 
 
 def live(data: Path, seed: int, folder: Path) -> dict[str, float]:
+    """Train two real nodes on their own photos, and return the accuracy on unseen photos, the time and the traffic."""
     classes = [photos for photos in shuffled(data, seed) if photos[0].parent.name != "BACKGROUND_Google"][:10]
     homes = [copy(classes[n::2], slice(20), folder / str(n) / "photos") for n in range(2)]
     caches = [with_weights_only(BEST, home.with_name("cache")) for home in homes]
@@ -179,6 +182,7 @@ def live(data: Path, seed: int, folder: Path) -> dict[str, float]:
 
 
 def scale(data: Path, seed: int, folder: Path) -> dict[str, float]:
+    """Return the time and the peak memory of extracting features from 300 and from 3,000 photos."""
     found = {}
     for each in (10, 100):
         photos = copy(shuffled(data, seed)[:each], slice(30), folder / str(each))
@@ -190,7 +194,7 @@ def scale(data: Path, seed: int, folder: Path) -> dict[str, float]:
 
 
 def figures(seed: int, backbone: str) -> dict[str, float]:
-    """One run of the benchmark."""
+    """Measure one run for analysis/run.py."""
     with tempfile.TemporaryDirectory() as folder:
         return accuracy(caltech(Path(folder)), backbone, seed, Path(folder))
 
@@ -206,10 +210,14 @@ def main() -> None:
                 for seed in range(1, given.seeds + 1):
                     print(f"{part}, {backbone}, seed {seed}", file=sys.stderr)
                     folder = Path(tempfile.mkdtemp(dir=scratch))
-                    if part in ("accuracy", "departure"):
-                        runs.append((accuracy if part == "accuracy" else departure)(data, backbone, seed, folder))
+                    if part == "accuracy":
+                        runs.append(accuracy(data, backbone, seed, folder))
+                    elif part == "departure":
+                        runs.append(departure(data, backbone, seed, folder))
+                    elif part == "live":
+                        runs.append(live(data, seed, folder))
                     else:
-                        runs.append((live if part == "live" else scale)(data, seed, folder))
+                        runs.append(scale(data, seed, folder))
                 for key in runs[0]:
                     values = [run[key] for run in runs]
                     each = " ".join(f"{value:.1f}" for value in values)

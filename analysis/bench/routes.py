@@ -1,4 +1,4 @@
-"""Which route does a call at a meeting point take, and what does a punched or relayed link cost against a plain one?
+"""Measures how nodes behind NAT connect through a meeting point, and the cost of hole-punched and relayed links.
 
 python analysis/bench/routes.py [--calls 5] [--rounds 36]
 
@@ -26,12 +26,14 @@ from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, Link
 from harness.cli import ArgumentParser, Option, line_of, main_of, report
 from harness.live.lab import PATIENCE_S, Lab
 
-PAIRS = {  # of routers, by version of IP
+PAIRS = {  # the kinds of router at both ends, by IP version
     4: [("masquerade", "masquerade"), ("rst", "rst"), ("double", "double"), ("masquerade", "random")],
     6: [("masquerade", "masquerade"), ("rst", "rst")],
 }
 ROUTES = ("relayed", "punched", "dialed")
-MESSAGE_BYTES, MESSAGES, UNANSWERED_MAX = 62_500, 40, 6  # 2.5 MB a turn; enough under way to fill the connection
+MESSAGE_BYTES = 62_500
+MESSAGES = 40  # 2.5 MB per measurement
+UNANSWERED_MAX = 6  # enough messages in flight to saturate the link
 
 
 def new_transport() -> ZmqTransport:
@@ -41,7 +43,10 @@ def new_transport() -> ZmqTransport:
 
 
 def answer(point: str) -> None:
-    """Wait at a meeting point, or else listen. Prints key and address, and answers each message with our CPU time."""
+    """Print this node's key and address, and then answer each message with this process's CPU time.
+
+    The node waits at the meeting point `point`, or listens directly if that is empty.
+    """
     transport = new_transport()
     if point:
         transport.wait_at([point])
@@ -57,7 +62,7 @@ def answer(point: str) -> None:
 
 
 def dial(transport: ZmqTransport, callee: str) -> tuple[bytes, str]:
-    """callee: as `answer` prints it. Returns its key, and the route or why there is none."""
+    """Connect to `callee`, a line that `answer` printed. Return its key, and the route or the reason for failure."""
     key, address = callee.split()
     transport.dial(peer := bytes.fromhex(key), address)
     while True:
@@ -67,6 +72,7 @@ def dial(transport: ZmqTransport, callee: str) -> tuple[bytes, str]:
 
 
 def calls(callee: str, count: int) -> dict[str, Any]:
+    """Connect to `callee` `count` times, and return the connection times and how often each route was taken."""
     routes, seconds = Counter[str](), []
     with closing(new_transport()) as transport:
         for _ in range(count):
@@ -81,7 +87,9 @@ def calls(callee: str, count: int) -> dict[str, Any]:
 
 
 def send(transport: ZmqTransport, peer: bytes) -> tuple[float, float]:
-    """(mbit/s, ms of CPU per MB) over the last three quarters of MESSAGES, after TCP's slow start."""
+    """Send MESSAGES messages, and return (mbit/s, ms of CPU per MB). The first quarter, TCP's slow start, is
+    ignored.
+    """
     body, sent, answers = bytes(MESSAGE_BYTES), 0, []
     while len(answers) < MESSAGES:
         while sent < min(MESSAGES, len(answers) + UNANSWERED_MAX):
@@ -93,12 +101,15 @@ def send(transport: ZmqTransport, peer: bytes) -> tuple[float, float]:
             if isinstance(event, FramesReceived):
                 answers.append((time.monotonic(), time.process_time() + float(event.frames[0])))
     wall_s = np.diff(answers, axis=0)[MESSAGES // 4 :, 0].mean()
-    cpu_s = np.diff(answers, axis=0)[MESSAGES // 4 : -UNANSWERED_MAX, 1].mean()  # while each answer frees a message
+    cpu_s = np.diff(answers, axis=0)[MESSAGES // 4 : -UNANSWERED_MAX, 1].mean()  # only while still sending
     return 8e-6 * MESSAGE_BYTES / wall_s, 1e9 * cpu_s / MESSAGE_BYTES
 
 
 def costs(namespace: str, their_ip: str, callees: dict[str, str], rounds: int) -> list[dict[str, Any]]:
-    """A row for each route. more_cpu: than a dialed link's in the same round, in percent, with its standard error."""
+    """Return the throughput and the CPU cost of each route.
+
+    "more_cpu" is the extra CPU time over a direct link in the same round, in percent, with its standard error.
+    """
     here, links, turns = Host(namespace), {}, {route: [] for route in ROUTES}
     with ExitStack() as stack:
         here.configure(f"route add blackhole {their_ip}")  # so that the first punch fails
@@ -125,11 +136,12 @@ def costs(namespace: str, their_ip: str, callees: dict[str, str], rounds: int) -
 def main() -> None:
     given = ArgumentParser(
         __doc__,
-        calls=Option(5, "for each pair of routers; 0 leaves them out"),
-        rounds=Option(36, "of all three routes; fewer than 2 leaves them out"),
+        calls=Option(5, "calls for each pair of routers; 0 leaves them out"),
+        rounds=Option(36, "measurements of each route; fewer than 2 leaves them out"),
     ).parse_args()
     with internet() as net, Lab() as lab:
-        _, port = lab.meeting_point(host=(public := net.public_host(ip=(4, 6))))
+        public = net.public_host(ip=(4, 6))
+        _, port = lab.meeting_point(host=public)
         points = {4: f"{public.ip}:{port}", 6: f"[{public.ip6}]:{port}"}
         for version, pairs in PAIRS.items() if given.calls > 0 else ():
             for kinds in pairs:

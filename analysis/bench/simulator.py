@@ -1,4 +1,4 @@
-"""How fast the simulator is: events per second of a thousand nodes without training, and whole swarms that train.
+"""Measures the simulator's speed, both for a thousand nodes without training and for swarms that train.
 
 An event is one `Node.handle` with its effects carried out. Without training each node begins one exchange and one probe
 a second. The nodes know each other from the start, as they would after some minutes: what is timed is their normal
@@ -26,13 +26,13 @@ from harness.workloads import experiment_of
 
 
 def counts(swarm: SimSwarm) -> np.ndarray:
-    """Events handled, exchanges completed and probes sent, by all nodes."""
+    """Return the total numbers of events handled, exchanges completed and probes sent."""
     nodes = [node.node for node in swarm.nodes.values()]
     return np.sum([(node.handled, node.exchanges.completed, node.membership._probes._number) for node in nodes], 0)
 
 
 def talk(nodes: int, virtual_s: float, *, is_checked: bool, with_profile: bool) -> Row:
-    """Time `virtual_s` seconds of a swarm whose links are made."""
+    """Time `virtual_s` simulated seconds of a connected swarm that does not train. The JSON key for this is "talk"."""
     swarm = swarm_of(nodes)
     swarm.is_checked = is_checked
     before = counts(swarm)
@@ -50,7 +50,7 @@ def talk(nodes: int, virtual_s: float, *, is_checked: bool, with_profile: bool) 
 
 
 def learn(nodes: int, steps: int, hidden: int) -> Row:
-    """Train a network of one hidden layer on drawn digits. "seconds" is wall time, with set-up and final evaluation."""
+    """Simulate training an MLP on synthetic digits. "seconds" is wall time, with set-up and final evaluation."""
     changes = {"data.recipe": "glyphs", "exchange.every_steps": 8, "exchange.blocks": 0.5, "train.learning_rate": 0.05}
     experiment = experiment_of([f"dense {hidden}", "relu", "dense classes"], changes, samples=32 * nodes * steps)
     row = {"nodes": nodes, "steps": steps, "parameters": sum(layer.parameters for layer in experiment.layers)}
@@ -64,9 +64,9 @@ def main() -> None:
     given = ArgumentParser(
         __doc__,
         nodes=1_000,
-        seconds=Option(10.0, "virtual, of each measurement"),
-        quick=Option(False, "a hundred nodes, two seconds; eight learn"),
-        profile=Option(False, "say where the time goes"),
+        seconds=Option(10.0, "virtual duration of each measurement"),
+        quick=Option(False, "use 100 nodes for two seconds, and 8 nodes with --learn"),
+        profile=Option(False, "print a profile"),
         learn=Option(False, "also train: 64 nodes for 400 steps, 1,000 for 100"),
         json=False,
     ).parse_args()

@@ -1,8 +1,8 @@
-"""What do class weights and weight decay do for a rare class, on one node and in swarms whose members bring their own?
+"""Measures how class weights and weight decay help with imbalanced classes, on one node and in swarms.
 
-tables: the suggested experiment on made-up tables, without weights, with weights alone, and as suggested.
+tables: the suggested experiment on synthetic tables, without weights, with weights alone, and as suggested.
 members: a simulated swarm of three, each with rows of its own, with `class_weights` "none" and "auto".
-Each figure is a balanced accuracy on 2,000 fresh rows of each class, the mean over the seeds.
+Each result is the balanced accuracy on 2,000 test rows of each class, the mean over the seeds.
 """
 
 import os
@@ -47,7 +47,7 @@ SETTINGS = {
 
 
 def table_file(rows: Sequence[int], columns: int, telling: int, seed: int) -> Path:
-    """A table with overlapping normal classes, whose column `split` holds out the fresh rows."""
+    """Write a CSV file of overlapping Gaussian classes, and return its path. The column `split` marks the test rows."""
     labels = np.concatenate([np.repeat(np.arange(len(rows)), counts) for counts in (rows, FRESH)])
     values = np.random.default_rng(seed).normal(size=(len(labels), columns))
     values[:, :telling] += 0.9 * (labels[:, None] == np.arange(telling) % len(rows))

@@ -19,11 +19,11 @@ from harness.cli import ArgumentParser, main_of
 from harness.usage import repeat
 from harness.workloads import random_trainer
 
-KERNEL_BYTES_MAX = 1 << 18  # a kernel is taken to end where the next one begins, or after so many bytes
+KERNEL_BYTES_MAX = 1 << 18  # a kernel is taken to end where the next one begins, or after this many bytes
 
 
 def name_of(symbol: str) -> str:
-    """`module.function` of a kernel, from the name that Numba has made for it: each part follows its length."""
+    """Return `module.function` for a symbol that Numba has mangled, in which each part is prefixed by its length."""
     parts, rest = [], symbol.partition("_ZN")[2]
     while found := re.match(r"\d+", rest):
         end = found.end() + int(found[0])
@@ -33,7 +33,7 @@ def name_of(symbol: str) -> str:
 
 
 def map_of_kernels() -> str:
-    """A line for each loaded kernel, as perf reads them: address, size, name."""
+    """Return the symbol map that perf reads: one line with address, size and name for each loaded kernel."""
     engine = cpu_target.target_context.codegen()._engine
     names = {engine.get_function_address(symbol): name_of(symbol) for symbol in engine._defined_symbols}
     starts = sorted(start for start in names if start)
@@ -42,7 +42,7 @@ def map_of_kernels() -> str:
 
 
 def profile(preset: str, batch: int, seconds: float) -> Counter[str]:
-    """Per cent of a step's time, by kernel; what is no kernel counts by its library."""
+    """Return the percentage of a step's time spent in each kernel. Other code is grouped by its library."""
     trainer = random_trainer(preset, batch)
     for _ in range(5):
         trainer.step()

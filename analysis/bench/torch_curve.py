@@ -1,13 +1,13 @@
-"""How close to all-reduce's loss do methods come, and for how many bytes? Four copies of a transformer in one process.
+"""Compares the loss and the traffic of gossip and its rivals, on four copies of a transformer in one process.
 
     python analysis/bench/torch_curve.py [--json] [--text GOSSIP_DATA/text/tinyshakespeare.txt] [--steps 400]
         [--rates 0.001 0.002] [--split mixed parts] [--methods all-reduce-1 local-64 diloco-100 gossip-4-0.1 ...]
         [--beta2 0.999] [--nesterov 0]
 
-Copies step in turn, so there is no delay and no network: torch_swarm.py has those. A method ends with its period in
-steps: local-64 averages every 64. gossip-4-0.1 runs the shipped exchange with a random peer every 4, with a tenth of
-the blocks and with projections. The loss is the mean of the copies' own, on held-out text; MB are what a worker would
-send, without headers.
+Copies step in turn, so there is no delay and no network: torch_swarm.py has those. A method's name includes its period:
+local-64 averages every 64 steps. gossip-4-0.1 runs gossip's exchange with a random peer every 4 steps, with a tenth of
+the blocks and with low-rank projections. The loss is the mean over the copies, on held-out text; MB are what a worker
+would send, without headers.
 
 --nesterov tries an idea that gossip does not use: momentum on what a copy's own steps have moved between its exchanges.
 """
@@ -37,14 +37,14 @@ METHODS = ["all-reduce-1", "local-64", "diloco-100", "diloco4-100", "gossip-4-0.
 
 
 class Peer:
-    """A member that follows gossip's update rule for so many steps, and exchanges when it is told to."""
+    """A member that follows gossip's update rule in a run of `steps` steps. The caller triggers its exchanges."""
 
     def __init__(self, member: Member, number: int, steps: int) -> None:
         self.loop, self.key = LoopTrainer(user_model(member.model, member.optimizer), number), bytes([number])
         self.loop.begin(0)
         self.loop.set_progress(0.0, 1 / steps)
         hook_steps(member.model, member.optimizer, self.loop.step_controls, self.loop.sync.count)
-        self._since_moments = 0  # offers since one carried second moments
+        self._since_moments = 0  # offers since the last one that carried Adam's second moments
         self._velocity = np.zeros_like(self.loop.replica.store.x)
 
     def take_steps(self, momentum: float) -> None:
@@ -58,7 +58,7 @@ class Peer:
         self.loop.sync.sync_now()
 
     def exchange(self, partner: Peer, share: float) -> int:
-        """Returns the bytes of both messages."""
+        """Exchange the fraction `share` of the blocks with `partner`, and return the bytes of both messages."""
         ours = self.loop.replica
         with_moments = (self._since_moments + 1) * ours.policy.controls.second_moments >= 1.0
         self._since_moments = 0 if with_moments else self._since_moments + 1
@@ -76,7 +76,7 @@ class Peer:
 
 
 def gossip_round(peers: list[Peer], share: float, momentum: float, draw: random.Random) -> float:
-    """Each makes an offer to a random other one. Returns the bytes that a peer sends on average."""
+    """Let each peer exchange with a random other peer, and return the mean bytes sent per peer."""
     for peer in peers:
         peer.take_steps(momentum)
     return statistics.fmean(peer.exchange(draw.choice([p for p in peers if p is not peer]), share) for peer in peers)
@@ -106,11 +106,11 @@ def main() -> None:
         __doc__,
         json=False,
         text=SHAKESPEARE,
-        steps=Option(400, "of each copy"),
+        steps=Option(400, "steps per copy"),
         rates=[0.001],
         split=Option(["mixed"], choices=["mixed", "parts"]),
         methods=METHODS,
-        beta2=Option(0.999, "of AdamW"),
+        beta2=Option(0.999, "AdamW's beta2"),
         nesterov=Option(0.0, "coefficient of the momentum between exchanges"),
     ).parse_args()
     report(grid(partial(play, given), split=given.split, method=given.methods, rate=given.rates), given.json, key=None)

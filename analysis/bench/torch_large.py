@@ -1,9 +1,9 @@
-"""A PyTorch model of 125 million parameters on two machines with a link of 100 mbit/s: what does the swarm cost it?
+"""Measures gossip's overhead for a PyTorch model of 125 million parameters, on two machines with a 100 mbit/s link.
 
     python analysis/bench/torch_large.py [--json] [--line 100mbit] [--seconds 60]
 
-The model has the shape of GPT-2 small and trains on random letters, each machine with one thread. *join* is how long
-the second one waited for the model; *steps* are those of the first: alone, then with the other.
+The model has the shape of GPT-2 small and trains on random tokens, with one thread per machine. `join_s` is how long
+the second machine waited for the model. Step times are those of the first machine, before and after that join.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ LETTERS, WIDTH, LAYERS, HEADS, LENGTH = 50_257, 768, 12, 12, 32
 
 
 def train(ip: str, ticket: str) -> None:
-    """One machine's endless loop. Prints a line of JSON when it has joined, and one for each step."""
+    """Join the swarm and train until killed. Prints a line of JSON after joining, and one for each step."""
     import torch
     from torch import nn
 
@@ -30,7 +30,8 @@ def train(ip: str, ticket: str) -> None:
 
     torch.manual_seed(1 if ticket else 0)
     letters = nn.Embedding(LETTERS, WIDTH)
-    nn.init.normal_(letters.weight, std=0.02)  # larger ones make gradients so small that a CPU needs ten times as long
+    # Larger weights make the gradients so small that a CPU needs ten times as long.
+    nn.init.normal_(letters.weight, std=0.02)
     layer = nn.TransformerEncoderLayer(WIDTH, HEADS, 4 * WIDTH, dropout=0.0, batch_first=True, norm_first=True)
     model = nn.Sequential(letters, nn.TransformerEncoder(layer, LAYERS, enable_nested_tensor=False))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)  # without momentum, so that 24 GB are enough for two
@@ -47,7 +48,9 @@ def train(ip: str, ticket: str) -> None:
 
 
 def main() -> None:
-    given = ArgumentParser(__doc__, json=False, line="100mbit", seconds=60.0).parse_args()
+    given = ArgumentParser(
+        __doc__, json=False, line=Option("100mbit", "bandwidth of the link"), seconds=60.0
+    ).parse_args()
     with machines(2) as hosts, Lab() as lab:
         hosts.slow_down(given.line, "200kb")
         members, joined = [], {"ticket": ""}

@@ -1,11 +1,16 @@
-"""What a swarm costs the loop of a PyTorch user: steps per second compared with the same loop alone.
+"""Measures how much joining a swarm slows a PyTorch training loop.
 
     python analysis/bench/torch_loop.py [--json] [--models small text] [--rounds 5] [--seconds 4]
 
-Another process trains the same model all the time, each with one thread. In turn, again and again, this one trains
-alone, as the only member of a swarm (idle), with the other one (thread), and with the other one where a process of its
-own does the exchanges (process): there the loop only copies its model. *longest* is the longest step over the median
-one, in the median round. *copies* is what the process grows by when it joins, over the size of the parameters.
+A peer process trains the same model throughout. Both use one thread. The measured loop cycles through four modes:
+
+    alone     without gossip
+    idle      as the only member of a swarm
+    thread    in a swarm with the peer
+    process   the loop only copies its model, and a separate process exchanges with the peer
+
+*longest* is the longest step divided by the median step, in the median round. *copies* is the memory that joining
+takes, as a multiple of the size of the parameters.
 """
 
 from __future__ import annotations
@@ -34,7 +39,7 @@ WAYS = ("alone", "idle", "thread", "process")
 
 
 def member_of(kind: str) -> Member:
-    """With random data."""
+    """Build a member that trains the "small" MLP or the "text" transformer on random data."""
     torch.manual_seed(1)
     codes, samples = torch.randint(LETTERS, (100,)), (torch.rand(32, 784), torch.full((32,), 3))
     small = Task(lambda: nn.Sequential(nn.Linear(784, 128), nn.ReLU(), nn.Linear(128, 10)), [samples], samples, 32)
@@ -42,7 +47,10 @@ def member_of(kind: str) -> Member:
 
 
 def other_process(kind: str, ticket: str) -> None:
-    """Without a ticket, the peer that trains. With one, a member that only exchanges: its steps have no gradients."""
+    """Run a member until it is killed.
+
+    Without a ticket, it founds the swarm and trains. With a ticket, it only exchanges: its steps have no gradients.
+    """
     member = member_of(kind)
     with join(member.model, member.optimizer, ticket, folder="run") as swarm:
         print("joined", swarm.ticket, flush=True)
@@ -55,6 +63,7 @@ def other_process(kind: str, ticket: str) -> None:
 
 @contextlib.contextmanager
 def taking_part(way: str, kind: str, member: Member, ticket: str) -> Iterator[None]:
+    """Put the member's training loop into one of WAYS for the duration of the `with` block."""
     with Lab() as lab:
         if way == "idle":
             lab.enter_context(join(member.model, member.optimizer, folder=lab.folder))
@@ -86,7 +95,10 @@ def rows_of(kind: str, rounds: int, seconds: float) -> Iterator[dict[str, Any]]:
 
 
 def copies(millions: int) -> float:
-    """Memory that joining takes, over the parameters' own. What is loaded only once must be loaded already."""
+    """Return the memory that joining takes, relative to the size of a model with `millions` million parameters.
+
+    Call this after an earlier join, so that one-time imports do not count.
+    """
     model = nn.Linear(1000, 1000 * millions, bias=False)
     optimizer, before = torch.optim.SGD(model.parameters(), lr=0.1), psutil.Process().memory_info().rss
     with Lab() as lab, join(model, optimizer, folder=lab.folder):

@@ -1,4 +1,4 @@
-"""Four machines teach a small transformer to continue a text: gossip against local SGD and DiLoCo, over slow links.
+"""Compares gossip with local SGD and DiLoCo on four machines that train a small transformer over slow links.
 
     python analysis/bench/torch_swarm.py [--json] [--text GOSSIP_DATA/text/tinyshakespeare.txt] [--lines 10mbit 100mbit]
         [--methods gossip local-64 diloco-100 diloco4-100] [--rates 0.002] [--split mixed parts] [--steps 500]
@@ -7,18 +7,18 @@
 Each machine is a network namespace whose link has that rate each way, and a worker there has one thread. The model has
 about a million parameters and trains with AdamW; its moments stay on the machine with every method.
 
-    gossip       gossip.torch.join, as a person uses it; gossip-0.2 with a cap of 0.2 mbit/s on what it sends
+    gossip       gossip.torch.join, with default settings; gossip-0.2 with a cap of 0.2 mbit/s on what it sends
     local-H      all parameters are averaged every H steps (local SGD), over gloo
     diloco-H     the same, with Nesterov momentum on the averaged change (Douillard et al. 2023, arXiv:2311.08105)
-    diloco4-H    and with 4 bits per value on the link
+    diloco4-H    DiLoCo with 4 bits per value on the link
     sparse-H     SparseLoCo: the largest 3 % of what has changed, with error feedback (harness/rivals/sparse_loco.py)
 
 A method may name a learning rate of its own, in place of --rates: sparse-15@0.008.
 
-With "mixed" every worker draws pieces of the whole text, with "parts" of its own quarter. *seconds* are those from the
-first step until the own model of every worker has a loss of --target on held-out text, *MB* what a machine has sent by
-then, packet headers included. With --kill the last worker is killed after a third of its steps. With
---until-target a run ends as soon as both figures are known.
+With "mixed" every worker samples from the whole text, and with "parts" from its own quarter. *seconds* is the time from
+the first step until the own model of every worker has a loss of --target on held-out text, *MB* what a machine has sent
+by then, packet headers included. With --kill the last worker is killed after a third of its steps. With --until-target
+a run ends as soon as both figures are known.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ WORKERS, EVALUATIONS, LIMIT_S = 4, 40, 900.0
 
 
 def work(number: int, ips: list[str], method: str, rate: float, split: str, text: str, steps: int) -> None:
-    """One worker's process. Prints its held-out loss EVALUATIONS times."""
+    """Train as worker `number` in this process, and print the held-out loss EVALUATIONS times."""
     from torch import distributed
 
     from harness.live.torch_members import join_all
@@ -75,7 +75,7 @@ def work(number: int, ips: list[str], method: str, rate: float, split: str, text
 
 
 def figures(workers: list[GossipProcess], sent: Curve, target: float) -> dict[str, Any]:
-    """Of the run so far."""
+    """Return the run's metrics so far. "seconds" and "mb" are None until all workers have reached the target loss."""
     curves, row = [printed(worker) for worker in workers], {"loss": None, "seconds": None, "mb": None}
     if not all(curves):
         return row | {"errors": "\n".join(worker.err.read_text()[-600:] for worker in workers)}
@@ -108,18 +108,21 @@ def main() -> None:
         __doc__,
         json=False,
         text=SHAKESPEARE,
-        lines=["10mbit", "100mbit"],
+        lines=Option(["10mbit", "100mbit"], "link bandwidths"),
         methods=["gossip", "local-64", "diloco-100", "diloco4-100"],
         split=some_of(["mixed", "parts"]),
         rates=[0.002],
-        steps=Option(500, "of each worker"),
+        steps=Option(500, "steps per worker"),
         target=2.3,
         kill=False,
         until_target=False,
     ).parse_args()
-    named = [method.partition("@") for method in given.methods]
-    rated = [(method, rate) for method, _, own in named for rate in ([float(own)] if own else given.rates)]
-    runs = itertools.product(given.lines, given.split, rated)
+    methods_and_rates = []
+    for entry in given.methods:
+        method, _, fixed_rate = entry.partition("@")
+        rates = [float(fixed_rate)] if fixed_rate else given.rates
+        methods_and_rates += [(method, rate) for rate in rates]
+    runs = itertools.product(given.lines, given.split, methods_and_rates)
     report((play(line, split, method, rate, given) for line, split, (method, rate) in runs), given.json, key=None)
 
 

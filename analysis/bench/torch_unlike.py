@@ -4,11 +4,11 @@
         [--methods all-reduce gossip] [--share 0 0.01] [--seeds 1 2 3] [--steps 300] [--rates 1 2 4]
 
     digits   three members with MNIST's digits 0-3, 4-6 and 7-9 train non_iid.py's convnet; the score is % correct
-    text     four members with a play, Python's sources, its manual and sums train a small transformer; the score is
-             its loss on held-out pieces of all four
+    text     four members with Shakespeare, Python code, its manual and arithmetic train a transformer; the score is
+             its loss on held-out sequences of all four texts
 
 That is the split "non-iid" (also called "unlike"). With "iid" (or "random"), each member draws from all data. With
---share, the same small part of all data is added to everybody's own.
+--share, the same small part of all data is added to each member's data.
 
 All train with AdamW and make --steps steps, one process a member with one thread. all-reduce is one model on batches as
 large as those of all members together, so batch normalisation sees all classes. gossip-scaled joins with
@@ -45,7 +45,7 @@ IID, NON_IID = ("iid", "random"), ("non-iid", "unlike")  # two names for each sp
 
 
 def digits(run: Row, *numbers: int) -> Learner:
-    """A model that trains on the data of these members."""
+    """Build a convnet learner that trains on the MNIST data of the members `numbers`."""
     labels = dataset_of("mnist").train_labels
     order = np.random.default_rng(7).permutation(len(labels))
     common = order[: int(run["share"] * len(labels))]
@@ -56,6 +56,7 @@ def digits(run: Row, *numbers: int) -> Learner:
 
 
 def text(run: Row, *numbers: int) -> Member:
+    """Build a transformer learner that trains on the texts of the members `numbers`."""
     draw = random.Random(1)
     pairs = [(draw.randrange(10**4), draw.randrange(10**4)) for _ in range(LETTERS_MAX // 15)]
     kinds = (
@@ -74,12 +75,14 @@ def percent_correct(learner: Learner) -> float:
     return 100 * learner.accuracy()
 
 
-TASKS = {"digits": (3, digits, percent_correct), "text": (4, text, Member.loss)}  # members, a learner, and its score
+# For each task: the number of members, the function that builds a learner, and the function that scores it.
+TASKS = {"digits": (3, digits, percent_correct), "text": (4, text, Member.loss)}
 
 
 def play(**run: Any) -> Row:
     began, (members, make, score) = time.monotonic(), TASKS[run["task"]]
-    learner = make(run, *range(members if run["method"] == "all-reduce" else 1))  # also downloads for live members
+    # This also downloads the data before any live members start.
+    learner = make(run, *range(members if run["method"] == "all-reduce" else 1))
     if run["method"].startswith("gossip"):
         scaling = "none" if run["method"] == "gossip" else "members"
         scores, _ = live(members, partial(make, run), score, steps=run["steps"] * members, scaling=scaling)
@@ -100,7 +103,7 @@ def main() -> None:
         methods=Option(["all-reduce", "gossip"], choices=["all-reduce", "gossip", "gossip-scaled", "alone"]),
         share=Option([0.0], "part of all data that everybody has"),
         seeds=[1, 2, 3],
-        steps=Option(300, "of each member"),
+        steps=Option(300, "steps per member"),
         rates=Option([1.0], "multiples of the usual learning rate"),
     ).parse_args()
     axes = {"task": given.tasks, "split": given.splits, "share": given.share, "method": given.methods}

@@ -27,8 +27,9 @@ from torch.distributed.algorithms.model_averaging.utils import average_parameter
 
 from harness.cli import ArgumentParser, Option, main_of
 
-EVALUATIONS, EVALUATION_SAMPLES = 40, 1_000  # evaluations per run, and held-out samples in each
-TIMEOUT = timedelta(minutes=10)  # gloo's: longer than any run here
+EVALUATIONS = 40  # per run
+EVALUATION_SAMPLES = 1_000
+TIMEOUT = timedelta(minutes=10)  # for gloo's operations; longer than any run here
 
 
 def emit(event: str, **fields: object) -> None:
@@ -36,7 +37,7 @@ def emit(event: str, **fields: object) -> None:
 
 
 def load(path: str) -> tuple[nn.Module, dict[str, Tensor]]:
-    """The MLP whose weights and biases the file holds, and the file's arrays, with normalised images."""
+    """Return the MLP whose weights and biases the file holds, and the file's arrays, with normalised images."""
     data = {name: torch.from_numpy(array) for name, array in np.load(path).items()}
     for part in ("", "test_"):
         data[f"{part}images"] = ((data[f"{part}images"].flatten(1) / 255 - data["mean"]) / data["std"]).float()
@@ -50,14 +51,14 @@ def load(path: str) -> tuple[nn.Module, dict[str, Tensor]]:
 
 @torch.no_grad()
 def accuracy(model: nn.Module, data: dict[str, Tensor], samples: int) -> float:
-    """On so many held-out samples, the same each time."""
+    """Return the accuracy on a fixed subset of `samples` held-out samples."""
     stride = max(1, len(data["test_labels"]) // samples)
     images, labels = (data[name][::stride][:samples] for name in ("test_images", "test_labels"))
     return (model(images).argmax(1) == labels).float().mean().item()
 
 
 def schedule(progress: float, warmup: float) -> float:
-    """The share of the peak rate: a linear warm-up, then half a cosine, as in gossip's trainer."""
+    """Return the share of the peak rate: a linear warm-up, then half a cosine, as in gossip's trainer."""
     return progress / warmup if progress < warmup else (1 + math.cos(math.pi * (progress - warmup) / (1 - warmup))) / 2
 
 
@@ -66,12 +67,12 @@ def train(model: nn.Module, data: dict[str, Tensor], given: Namespace) -> None:
     order = torch.cat([torch.randperm(len(labels)) for _ in range(steps * given.batch // len(labels) + 1)])
     optimizer = torch.optim.SGD(model.parameters(), given.rate, given.momentum)
     called = model if given.every else nn.parallel.DistributedDataParallel(model)
-    # Models are evaluated right after an average, when they are at their best. Where averages are rarer than
-    # evaluations, each average has one in addition.
+    # Models are evaluated right after averaging, when they are at their best. If averaging is rarer than evaluation,
+    # an additional evaluation follows each averaging.
     evaluate_every = max(1, steps // EVALUATIONS)
     if 0 < given.every < evaluate_every:
         evaluate_every -= evaluate_every % given.every
-    nn.functional.cross_entropy(called(images[:1]), labels[:1]).backward()  # one-time work, before time is taken
+    nn.functional.cross_entropy(called(images[:1]), labels[:1]).backward()  # warm up before timing starts
     average_parameters(model.parameters(), None)
     emit("training")
     for step, batch in enumerate(order.split(given.batch)[:steps], 1):
@@ -79,9 +80,10 @@ def train(model: nn.Module, data: dict[str, Tensor], given: Namespace) -> None:
         optimizer.zero_grad()
         nn.functional.cross_entropy(called(images[batch]), labels[batch]).backward()
         optimizer.step()
-        if averages := given.every and step % given.every == 0:
+        is_averaging_step = given.every and step % given.every == 0
+        if is_averaging_step:
             average_parameters(model.parameters(), None)
-        if step % evaluate_every == 0 or (averages and given.every > evaluate_every):
+        if step % evaluate_every == 0 or (is_averaging_step and given.every > evaluate_every):
             emit("evaluated", accuracy=accuracy(model, data, EVALUATION_SAMPLES), step=step)
     average_parameters(model.parameters(), None)
 
@@ -95,7 +97,7 @@ def main() -> None:
         data=Option(None, "images, labels, test_images, test_labels, mean, std, start*", required=True),
         every=Option(None, "steps between two averages; 0: DDP, every gradient", type=int, required=True),
         rate=Option(None, "the learning rate's peak", type=float, required=True),
-        samples=Option(None, "of all workers together", type=int, required=True),
+        samples=Option(None, "training samples of all workers together", type=int, required=True),
         batch=32,
         momentum=0.9,
         warmup=0.03,
@@ -110,7 +112,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     held_out = len(data["test_labels"])
     emit("finished", accuracy=accuracy(model, data, held_out), looked_at=held_out)
-    os._exit(0)  # without gloo's goodbye: the others may have ended already
+    os._exit(0)  # skip gloo's shutdown, since the other workers may have ended already
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Times a training step here and in PyTorch, on the same cores: forward, backward, momentum and weight decay.
+"""Times a training step of the built-in trainer and of PyTorch: forward, backward, momentum and weight decay.
 
 Both take turns in one process, with denormals flushed on both sides. A ratio is PyTorch's time over ours in one turn,
 and the median over all turns counts. PyTorch runs eagerly, in the faster of two memory layouts (contiguous or channels
@@ -9,8 +9,8 @@ Before anything is timed, gradients are compared with PyTorch's in float64. A pa
 |exact|, and the largest one counts. It is measured twice. "gradient_error" is that of the network without kinks (no
 relu, average instead of max pooling): it shows the precision of the arithmetic, and has a tight limit. "kinked_error"
 is that of the network as it is, the median of some batches. There a value near 0 may be rounded to the other side, in
-PyTorch's float32 as in ours. Each such value costs more than all other rounding together; a wrong mask would cost
-everything.
+PyTorch's float32 as in ours. One such value causes a larger error than all other rounding together, but a wrong ReLU
+mask would still stand out.
 
 A machine's speed drifts between rows, so "samples_per_s" of two rows cannot be compared. "batch_speedup" can: it is the
 samples per second at the row's batch over those at a batch of 32, from turns that the two take in the same way.
@@ -67,7 +67,7 @@ REFERENCE_BATCH = 32
 SAMPLES = 2048
 
 
-# -- Ours -------------------------------------------------------------------------------------------------
+# -- Built-in trainer -------------------------------------------------------------------------------------
 
 
 class Ours:
@@ -137,7 +137,7 @@ def torch_step(ours: Ours, layout: str, fused: bool, is_compiled: bool = False) 
 
 
 def gradient_errors(ours: Ours, batches: int) -> tuple[float, float]:
-    """(ours, PyTorch's in float32): the largest relative error of a parameter, median over so many batches."""
+    """Return the largest relative gradient error of the built-in trainer and of float32 PyTorch, as batch medians."""
     found = [_gradient_errors(ours, picked) for picked in ours.batches[:batches]]
     return statistics.median(own for own, _ in found), statistics.median(theirs for _, theirs in found)
 
@@ -154,7 +154,7 @@ def _gradient_errors(ours: Ours, picked: np.ndarray) -> tuple[float, float]:
 
 
 def without_kinks(texts: Sequence[str]) -> tuple[str, ...]:
-    """The network with a derivative everywhere."""
+    """Make the layers differentiable everywhere: drop ReLUs, and replace max pooling by average pooling."""
     return tuple(text.replace("maxpool", "avgpool") for text in texts if text != "relu")
 
 
@@ -162,7 +162,7 @@ def without_kinks(texts: Sequence[str]) -> tuple[str, ...]:
 
 
 def products(layers: Sequence[Layer]) -> int:
-    """Products per sample and step: forward, for weight gradients, and for input gradients but the first layer's."""
+    """Count the multiplications per sample: forward, weight gradients, and input gradients except the first layer's."""
     counts = []
     for layer in layers:
         if layer.kind == "dense":
@@ -191,7 +191,7 @@ def _tiles(left, right, out, steps, times):
 
 @functools.cache
 def peak_gflops() -> float:
-    """What the micro-kernel reaches while its operands stay in the L1 cache; the best of several tries."""
+    """Return the micro-kernel's GFLOP/s with its operands in the L1 cache, as the best of several tries."""
     steps, times = 64, 20_000
     left, right = np.ones(ROWS * steps, np.float32), np.ones(VECTORS * steps * LANES, np.float32)
     out = np.empty(ROWS * VECTORS * LANES, np.float32)
@@ -201,13 +201,13 @@ def peak_gflops() -> float:
 
 
 def batch_speedup(ours: Ours, reference: Ours, threads: int, rounds: int) -> float:
-    """Samples per second of `ours` over those of `reference`, which has another batch size; the median of all turns."""
+    """Return the median throughput of `ours` relative to `reference`, which has another batch size."""
     times = paired(ours.trainer.step, reference.trainer.step, threads, rounds)
     return ours.trainer.batch / reference.trainer.batch * statistics.median(other / own for own, other in times)
 
 
 def fastest(steps: dict[str, Step], threads: int) -> str:
-    """The name of the fastest step, by the best of a few turns."""
+    """Return the name of the fastest step, by the best of a few turns."""
     for step in steps.values():
         seconds_of(step, 2, threads)
     best = {name: min(seconds_of(step, 5, threads) for _ in range(5)) for name, step in steps.items()}
@@ -215,7 +215,11 @@ def fastest(steps: dict[str, Step], threads: int) -> str:
 
 
 def measure(name: str, batch: int, threads: int, winograd: int, rounds: int, with_compile: bool) -> dict[str, Any]:
-    """Times are of one step. Raises SystemExit where our gradient is wrong: its speed would mean nothing."""
+    """Check one model's gradient, and then time its step with both trainers.
+
+    Raises:
+        SystemExit: If the built-in trainer's gradient is wrong, which would make its speed meaningless.
+    """
     flush_denormals()
     torch.set_flush_denormal(True)
     torch.set_num_threads(threads)
@@ -266,7 +270,7 @@ def measure(name: str, batch: int, threads: int, winograd: int, rounds: int, wit
 
 
 def compare_compiled(ours: Ours, threads: int, rounds: int) -> dict[str, float] | str:
-    """The comparison with torch.compile in its faster layout; a sentence where it does not run."""
+    """Compare with torch.compile in its faster memory layout. If it cannot run, return the reason instead."""
     if not any(shutil.which(compiler) for compiler in ("c++", "g++", "clang++")):
         return "torch.compile needs a C++ compiler, and there is none"
     try:
@@ -280,7 +284,7 @@ def compare_compiled(ours: Ours, threads: int, rounds: int) -> dict[str, float] 
 
 
 def figures(seed: int, model: str, batch: int) -> dict[str, float]:
-    """One run of the benchmark. Times do not depend on the data, so the seed only numbers the repetition."""
+    """Measure one run for analysis/run.py. Times do not depend on the data, so the seed only numbers the repetition."""
     found = measure(model, batch, threads=1, winograd=4, rounds=9, with_compile=False)
     return {name: found[name] for name in ("ratio", "ours_ms", "torch_ms")}
 

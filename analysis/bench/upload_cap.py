@@ -1,4 +1,4 @@
-"""Does an upload cap cost the trainer anything? CPU time of its thread per step, with and without the cap.
+"""Checks whether an upload cap slows the trainer, by its thread's CPU time per step with and without the cap.
 
 Runs with and without the cap alternate, and medians of CPU time are compared instead of seconds: cores may be shared,
 and their clock rates change.
@@ -18,11 +18,11 @@ import gossip
 from gossip.observe import read_events
 from harness.cli import Argument, ArgumentParser, main_of, show
 
-SETTLED = 5  # statuses of each node are left out at its start: kernels are loaded, caches are cold
+SETTLED = 5  # each node's first statuses are skipped, because kernels are loading and caches are cold
 
 
 def step_cpu_s(spec: Path, changes: dict[str, str]) -> float:
-    """The median over the statuses of both nodes of one run."""
+    """Train two nodes, and return the median CPU time per step over their status events."""
     with tempfile.TemporaryDirectory() as folder:
         gossip.train(spec, changes, nodes=2, folder=folder)
         logs = [list(read_events(log, names=("status",))) for log in Path(folder).glob("nodes/*/events.jsonl")]

@@ -41,7 +41,7 @@ def simulate(conditions: gossip.Conditions, changes: dict[str, object] | None = 
 
 
 def megabytes(run: gossip.Run) -> float:
-    """Sent by all nodes."""
+    """Return the megabytes that all nodes sent together."""
     return sum(node["bytes_sent"] for node in run.nodes) / 1e6
 
 
@@ -86,7 +86,7 @@ pyplot.show()
 # %% [markdown]
 # **What to see:** solid lines are the mean of all nodes, dashed ones the worst node. By samples and by seconds each
 # faster link learns faster than the one before. The step from 1 to 10 mbit/s is worth less than that from 0.1 to 1. By
-# bytes (right) it is the other way round: what is sent rarely counts for more. On the slowest link the run goes on
+# bytes (right) it is the other way round: rare exchanges gain more per byte. On the slowest link the run goes on
 # beyond the samples it was given, because the nodes hear late how far the others are.
 
 # %% [markdown]
@@ -147,7 +147,7 @@ ALONE = {
 nodes, caps = (2, ("10 mbit/s",)) if IS_SMALL else (8, ("0.3 mbit/s", "1 mbit/s", "3 mbit/s", "10 mbit/s"))
 figure, panel = pyplot.subplots(figsize=(6.5, 3.6))
 points = {}
-with contextlib.redirect_stderr(io.StringIO()):  # a line for each run
+with contextlib.redirect_stderr(io.StringIO()):  # hide the progress messages
     for cap in caps:
         runs = WholeRuns(
             ALONE | {"node": {"upload": cap}}, gossip.Conditions(), step_s=0.02, seeds=(1,) if IS_SMALL else (1, 2)
@@ -163,4 +163,4 @@ pyplot.show()
 
 # %% [markdown]
 # **What to see:** at 0.3 mbit/s the swarm is no faster than one node, and above 3 mbit/s it gains little more. Each
-# point is from two seeds, and uncertain by about a tenth. `upload` sets the price that a node is willing to pay.
+# point is from two seeds, and uncertain by about a tenth. The setting `upload` caps a node's bandwidth.

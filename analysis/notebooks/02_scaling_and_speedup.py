@@ -1,7 +1,7 @@
 # %% [markdown]
 # # Scaling and speedup
 #
-# Would more nodes help me? `analysis/speedup.py` answers that for any experiment. Here it does so for drawn digits
+# Would more nodes help me? `analysis/speedup.py` answers that for any experiment. Here it does so for synthetic digits
 # and a small network, in batches of 8. Every time is that of a whole run. The single node has its best learning
 # rate, which the swarms raise by themselves (`scaling = "members"`).
 
@@ -42,7 +42,7 @@ answer = json.loads(last)
 # %% [markdown]
 # ## What a node adds if it brings its own data
 #
-# Speed is half of the story. Where each node holds a part of the data that it cannot or may not give away, the swarm
+# Speed is not the only gain. Where each node holds a part of the data that it cannot or may not give away, the swarm
 # reaches what none of them can reach alone.
 
 # %%

@@ -83,9 +83,9 @@ pyplot.show()
 # %% [markdown]
 # ## 2. What is sent about them
 #
-# Not values but their place on a lattice, modulo 16: four bits per parameter. That is ambiguous, as the minute hand
-# of a clock is. The receiver resolves it by its own model, which is near. The distance between two steps of the lattice
-# is chosen per block, by how much nodes were seen to differ there.
+# Each value is rounded to a lattice, and only its index modulo 16 is sent: four bits per parameter. The receiver
+# resolves the ambiguity by taking the candidate nearest to its own value. The lattice spacing is chosen per block,
+# from how much the nodes have differed there.
 #
 # The offer also carries projections of each layer and of its momentum, on the few directions in which the layer moves
 # fastest. They cover the whole layer, whichever of its blocks are offered.
@@ -183,6 +183,6 @@ panel.legend()
 pyplot.show()
 
 # %% [markdown]
-# **What to see:** the symbols of the offer are most of it, and lz4 cannot shrink them. In the answer lz4 earns most on
+# **What to see:** the symbols of the offer are most of it, and lz4 cannot shrink them. In the answer lz4 saves most on
 # the plane that says which parameters move by four half steps or more: hardly any does. The projections add about an
 # eighth to the bytes, most of it in the offer, which carries their directions too.

@@ -37,7 +37,7 @@ folder = TemporaryDirectory()  # keeps the runs while this notebook is open
 
 
 def simulate(**fault: Any) -> gossip.Run:
-    """On links between continents; all nodes are as fast unless the fault says otherwise."""
+    """Simulate a run on intercontinental links. All nodes are equally fast unless the fault says otherwise."""
     conditions = {"speed_spread": 1.0} | fault
     return gossip.simulate(
         DIGITS, nodes=8, preset="wan", step_s=0.05, together=True, folder=mkdtemp(dir=folder.name), **conditions
@@ -45,7 +45,7 @@ def simulate(**fault: Any) -> gossip.Run:
 
 
 def exchanges_failed(run: gossip.Run) -> float:
-    """The share of all exchanges whose answer was lost or came too late."""
+    """Return the share of all exchanges whose answer was lost or came too late."""
     done, failed = (sum(node[key] for node in run.nodes) for key in ("exchanges", "exchanges_failed"))
     return failed / (done + failed)
 
@@ -79,8 +79,8 @@ pyplot.show()
 # %% [markdown]
 # ## Lost messages
 #
-# A lost offer changes nothing. A lost answer leaves one side moved alone, by a bounded amount. So what does more and
-# more loss do?
+# A lost offer changes nothing. A lost answer means that only one side has moved, by a bounded amount. The next runs
+# lose more and more messages.
 
 # %%
 losses = (0.0, 0.4) if IS_SMALL else (0.0, 0.1, 0.2, 0.4, 0.6)
