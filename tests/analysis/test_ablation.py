@@ -1,4 +1,4 @@
-"""The ablation keeps up with the settings, and explains names that are gone."""
+"""Tests that analysis/ablation.py matches the current settings, and handles removed names."""
 
 from __future__ import annotations
 

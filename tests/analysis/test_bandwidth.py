@@ -1,4 +1,4 @@
-"""The rivals of the bandwidth benchmark spend their budget, and are charged for all of it."""
+"""Tests that the rivals in the bandwidth benchmark use their budget, and that all their traffic is counted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The other training methods: each does what its paper says, in the simulator, and every byte counts."""
+"""Tests the simulated rival methods: they follow their papers, and all their traffic is counted."""
 
 from __future__ import annotations
 
@@ -50,12 +50,12 @@ def spec(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def digits(spec: Path) -> Task:
-    """Four shards of three drawn digits each."""
+    """Return a task with four shards, each of which has three classes of synthetic digits."""
     return task_of(load(spec))
 
 
 def swarm_of_quadratics(nodes: int, dim: int = 1, steps: int = 1, conditions: Conditions = FAST) -> BaselineSwarm:
-    """Nodes with a trivial model and a learning rate of 0, so that only the method moves a model."""
+    """Return nodes with a trivial model and a learning rate of 0, so that only the method moves a model."""
     data, train = quadratic_data(2), TrainSpec(learning_rate=0.0)
     everything = np.arange(len(data.train_labels))
     task = Task(train=train, seed=1, model=Quadratic(dim, 2), dataset=data, shards=(everything,), step_s=0.01)
@@ -63,13 +63,13 @@ def swarm_of_quadratics(nodes: int, dim: int = 1, steps: int = 1, conditions: Co
 
 
 def models(swarm: BaselineSwarm) -> np.ndarray:
-    """float32[nodes, dim]"""
+    """Return the parameters of all nodes, float32[nodes, dim]."""
     return np.array([node.learner.x for node in swarm.nodes])
 
 
 @given(nodes=st.integers(1, 7), length=st.integers(0, 20))
 def test_a_ring_averages_vectors_of_any_length(nodes: int, length: int) -> None:
-    """Also vectors shorter than the ring, some pieces of which are empty."""
+    """This includes vectors with fewer values than there are nodes, so that some segments are empty."""
     vectors = np.arange(nodes * length, dtype=np.float32).reshape(nodes, length) ** 2
     expected = vectors.sum(0) / np.float32(nodes)
     swarm_of_quadratics(nodes).play(lambda node: ring_mean(node, vectors[node.number]))
@@ -77,7 +77,7 @@ def test_a_ring_averages_vectors_of_any_length(nodes: int, length: int) -> None:
 
 
 def test_long_messages_and_many_arrive_whole_and_in_order() -> None:
-    """A link takes a mebibyte at once, and queues a limited number of messages. The rest is sent later."""
+    """A link limits the size of a payload and the length of its queue, so the mailbox must split and retry."""
     said = [bytes(range(256)) * (BODY_BYTES_MAX // 100), *(bytes([n]) * 9 for n in range(3 * QUEUE_MESSAGES)), b""]
     heard: list[bytes] = []
 
@@ -98,7 +98,7 @@ def test_long_messages_and_many_arrive_whole_and_in_order() -> None:
 @pytest.mark.parametrize(("packing", "smaller"), [(INT8, 3.8), (SIGNS, 25), (TOP, 45)])
 @pytest.mark.parametrize("length", [1_000, 25_601])
 def test_a_packed_vector_is_small_and_on_the_way_there(packing: Packing, smaller: float, length: int) -> None:
-    """CHOCO-SGD needs no more than that the result is nearer to the vector than 0 is."""
+    """CHOCO-SGD only requires that the compression error is smaller than the vector itself."""
     x = np.random.default_rng(length).normal(0, 1, length).astype(np.float32)
     x[:300] = 0
     body = packing.pack(x)
@@ -109,14 +109,14 @@ def test_a_packed_vector_is_small_and_on_the_way_there(packing: Packing, smaller
 
 
 def test_the_top_are_the_largest() -> None:
-    """Only some numbers are compared, and these must include all that are wanted."""
+    """The sampled threshold must not exclude any of the largest values."""
     x = np.random.default_rng(1).normal(0, 1, 50_000).astype(np.float32) ** 3
     found = TOP.unpack(TOP.pack(x), x.size)
     assert sorted(np.flatnonzero(found)) == sorted(np.argsort(np.abs(x))[-500:])
 
 
 def test_a_step_is_the_packages_own(digits: Task) -> None:
-    """Bit for bit, or the methods would be compared with other steps than ours."""
+    """The steps must be bitwise equal for the comparison of methods to be fair."""
     learner = Learner(digits, 0, order_seed=5, steps_total=20)
     trainer = Trainer(digits.train, digits.seed, digits.model, digits.dataset, digits.shards[0], order_seed=5)
     while not learner.is_done:
@@ -127,7 +127,7 @@ def test_a_step_is_the_packages_own(digits: Task) -> None:
 
 
 class Remembering:
-    """A model that remembers what it was shown."""
+    """Wraps a model, and records the batches that it trains on."""
 
     def __init__(self, model: Any) -> None:
         self.dim, self.segments, self.init, self.evaluate = model.dim, model.segments, model.init, model.evaluate
@@ -167,7 +167,7 @@ def test_a_mean_in_four_bits_is_the_same_for_all_and_rounded_twice() -> None:
 # Outer momentum and rounded means move the mean of the models.
 @pytest.mark.parametrize("method", sorted({*EVERY_STEP} - {"noloco-H1", "diloco4-H1", "local-sgd4-H1"}))
 def test_exchanges_bring_models_together_and_leave_their_mean(method: str) -> None:
-    """However late answers are, and however unequal the nodes. All models are set apart before the first step."""
+    """This holds despite late answers and unequal speeds. The models are randomised before the first step."""
     swarm = swarm_of_quadratics(5, dim=600, steps=200, conditions=PRESETS["wan"])
     scattered = np.random.default_rng(1).normal(0, 1, (5, 600)).astype(np.float32)
 
@@ -184,7 +184,7 @@ def test_exchanges_bring_models_together_and_leave_their_mean(method: str) -> No
 
 @pytest.mark.parametrize("nodes", [1, 4, 5])
 def test_partners_have_each_other(nodes: int) -> None:
-    """Else both would wait for ever."""
+    """Otherwise nodes would wait for their partners forever."""
     members = swarm_of_quadratics(nodes).nodes
     for round_number in range(20):
         partners = [partner_of(node, round_number) for node in members]
@@ -214,7 +214,7 @@ def test_who_waits_for_ever_is_named() -> None:
 
 
 def test_a_ring_sends_what_the_formula_says(digits: Task) -> None:
-    """2 (n - 1) / n of a gradient a step; framing, handshakes and heartbeats are less than a fiftieth."""
+    """Each node sends 2 (n - 1) / n gradients per step. Framing, handshakes and heartbeats add less than 2 %."""
     nodes, steps = 4, 30
     result = run("allreduce", digits, nodes=nodes, steps=steps)
     expected = steps * 2 * (nodes - 1) / nodes * 4 * digits.model.dim
@@ -223,7 +223,7 @@ def test_a_ring_sends_what_the_formula_says(digits: Task) -> None:
 
 @pytest.mark.parametrize("method", ["allreduce", *EVERY_STEP])
 def test_every_method_is_better_than_none(digits: Task, method: str) -> None:
-    """Alone a node knows three digits of ten."""
+    """An isolated node sees only three of the ten digits."""
     result = run(method, digits, nodes=4, steps=200, conditions=FAST)
     assert min(result.accuracy) > 0.4
 
@@ -235,7 +235,7 @@ def test_alone_a_node_reads_its_own_digits(digits: Task) -> None:
 
 
 def test_the_same_seed_gives_the_same_result(digits: Task) -> None:
-    """Evaluations included. They are due at every node after 10 and 20 steps."""
+    """This includes the evaluations, which each node makes after 10 and 20 steps."""
     one, again, other = (
         run("int8-pairs-H2", digits, nodes=3, steps=30, seed=seed, conditions=PRESETS["wan"], evaluate_every=10)
         for seed in (1, 1, 2)
@@ -247,7 +247,7 @@ def test_the_same_seed_gives_the_same_result(digits: Task) -> None:
 
 
 def test_what_is_trained_with_can_be_changed(digits: Task) -> None:
-    """Adam keeps no momentum that could be averaged: that is an error."""
+    """With AdamW, a method that averages SGD's momentum must raise an error."""
     untrained, trained = (run("none", digits, nodes=1, steps=50, learning_rate=rate) for rate in (0.0, 0.1))
     assert untrained.accuracy < trained.accuracy
     with pytest.raises(SpecError, match="keeps no momentum to average"):

@@ -1,4 +1,4 @@
-"""The scripts of analysis/: they start, their JSON has the keys that programs read, and PyTorch is optional."""
+"""Tests that the scripts of analysis/ start, print the expected JSON keys, and explain a missing PyTorch."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ BENCH = Path(__file__).parents[2] / "analysis" / "bench"
 SOURCES = {
     path: path.read_text(encoding="utf-8") for path in sorted(BENCH.parent.rglob("*.py")) if not path.is_symlink()
 }
-# Runs each script that is named, with --help, in a copy of a process that has imported what takes long.
+# Runs each given script with --help, in a fork of a process that has already done the slow imports.
 HELP = """
 import contextlib, os, runpy, sys
 import gossip, gossip.sim.simulation, gossip.deploy.local, gossip.ui.console
@@ -31,7 +31,7 @@ for script in sys.argv[1:]:
                 sys.stdout.flush()
                 os._exit(0)  # an orderly exit would take a second to unload PyTorch
             raise
-        sys.exit(f"{script} does not end where it has helped")
+        sys.exit(f"{script} did not exit after --help")
     if os.wait()[1]:
         sys.exit(1)
 """
@@ -41,7 +41,7 @@ KEYS = {"model", "batch", "threads", "ratio", "samples_per_s", "gflops", "peak_g
 @pytest.mark.slow
 @pytest.mark.parametrize("script", ["trainer.py", "learning.py", "live.py"])
 def test_without_pytorch_one_sentence_says_what_to_install(script: str) -> None:
-    """PyTorch is no requirement, so many users will not have it."""
+    """PyTorch is optional, so many users will not have it."""
     code = f"import runpy, sys; sys.modules['torch'] = None; runpy.run_path({str(BENCH / script)!r}, None, '__main__')"
     result = subprocess.run([sys.executable, "-c", code], cwd=BENCH, capture_output=True, text=True, check=False)
     assert result.returncode == 2
@@ -51,7 +51,7 @@ def test_without_pytorch_one_sentence_says_what_to_install(script: str) -> None:
 
 @pytest.mark.slow
 def test_every_script_still_finds_what_it_imports(tmp_path: Path) -> None:
-    """From any folder. Nothing else notices when a name it uses moves."""
+    """No other test notices when a name that a script imports has moved."""
     scripts = [path for path, source in SOURCES.items() if "ArgumentParser(" in source and "__main__" in source]
     assert len(scripts) > 40
     if importlib.util.find_spec("torch") is None:
@@ -64,7 +64,7 @@ def test_every_script_still_finds_what_it_imports(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_the_simulators_own_figures() -> None:
-    """With a small swarm, since a thousand nodes take minutes."""
+    """The test uses a small swarm, since a thousand nodes take minutes."""
     words = [sys.executable, BENCH / "simulator.py", "--quick", "--learn", "--json"]
     told = json.loads(subprocess.run(words, capture_output=True, text=True, check=True).stdout)
     assert [row["are_invariants_checked"] for row in told["talk"]] == [False, True]
@@ -75,7 +75,7 @@ def test_the_simulators_own_figures() -> None:
 
 @pytest.mark.slow
 def test_the_comparison_checks_the_gradient_and_fills_its_table() -> None:
-    """Needs PyTorch. The ratio itself is not checked: it means something on a quiet machine only."""
+    """The speed ratio is not checked, because it is meaningful only on an idle machine."""
     pytest.importorskip("torch")
     words = ["--json", "--quick", "--models", "mlp", "--batches", "32"]
     result = subprocess.run([sys.executable, BENCH / "trainer.py", *words], capture_output=True, text=True, check=True)

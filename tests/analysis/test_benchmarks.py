@@ -1,4 +1,4 @@
-"""The documents agree with the raw rows, and the runner tunes, resumes and notices changed code."""
+"""Tests that the documents match the stored results, and that run.py tunes, resumes and detects changed code."""
 
 from __future__ import annotations
 
@@ -55,7 +55,10 @@ def test_a_module_takes_the_arguments_of_its_table(table: Benchmark) -> None:
 
 @pytest.fixture
 def toy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Benchmark:
-    """Measured. Its accuracy is the seed, less the doublings between the rate and the best one."""
+    """Return a toy benchmark that has already been measured.
+
+    Its accuracy is the seed minus the number of doublings between the learning rate and the best rate.
+    """
 
     def figures(seed: int, rate: float, best: float) -> dict[str, float]:
         return {"accuracy": seed - abs(math.log2(rate / best))}
@@ -92,7 +95,7 @@ def test_only_an_exact_simulation_confirms_rows(
     toy: Benchmark, tmp_path: Path, kind: rows.Kind, confirmed: set[float]
 ) -> None:
     def figures(seed: int, rate: float, best: float) -> dict[str, float]:
-        return {"accuracy": seed - abs(math.log2(rate / best)) + 0.001 * (best == 8)}
+        return {"accuracy": seed - abs(math.log2(rate / best)) + (0.001 if best == 8 else 0.0)}
 
     sys.modules["toy"].figures = figures
     (tmp_path / "toy.py").write_text("RANK = 4")

@@ -1,4 +1,4 @@
-"""The benchmark of data sets that are larger than the memory."""
+"""Tests the benchmark of data sets that are larger than memory."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 @pytest.mark.slow
 @pytest.mark.posix("the peak memory")
 def test_it_trains_with_all_chunks_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It loads them through private parts of the sampler, which --help does not reach."""
+    """The benchmark uses private attributes of the sampler, which running it with --help does not exercise."""
     from harness.tasks.data import memory
 
     monkeypatch.chdir(tmp_path)

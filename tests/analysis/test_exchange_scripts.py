@@ -1,4 +1,4 @@
-"""The scripts that try other exchanges, partners and donors, on a few small nodes."""
+"""Tests the scripts that evaluate alternative exchanges, partner choices and donor checks, on a few small nodes."""
 
 import donor_comparison
 import exchange_convergence
@@ -26,7 +26,7 @@ def test_a_grid_has_a_row_for_each_setting_with_the_mean_of_its_seeds() -> None:
 
 
 def test_a_newcomer_compares_donors_again_and_again() -> None:
-    """A liar of an earlier join must leave nothing in the newcomer that gets honest donors refused later."""
+    """A lying donor in one join must not cause honest donors to be rejected in a later join."""
     held_out, _, *lies = donor_comparison.rows_of(donor_comparison.Swarm(SMALL, seed=1), joins=3)
     assert held_out["refused"] == 0
     assert lies[0] == {"lie": "x 1000", "caught": 1}
@@ -34,7 +34,7 @@ def test_a_newcomer_compares_donors_again_and_again() -> None:
 
 @pytest.mark.parametrize("name", ideas.IDEAS)
 def test_an_idea_moves_two_nodes_towards_each_other(name: str) -> None:
-    """Both move by the same amount, so their sum does not change. The idea returns the bytes it would send."""
+    """Both nodes move by the same amount, so their sum does not change. The scheme returns the bytes it would send."""
     i, j = nodes = [ideas.Node(shard_trainer(SMALL, dataset_of("glyphs"), n, n), n) for n in range(2)]
     for node in nodes * 8:
         node.trainer.step()
@@ -68,14 +68,14 @@ def test_a_delayed_exchange_frees_its_blocks_even_if_the_answer_is_lost(lost: fl
 
 @pytest.mark.parametrize(("near", "far"), [(7, 8), (3, 12)])
 def test_other_regions_are_chosen_as_seldom_as_asked(near: int, far: int) -> None:
-    """A quarter as often as by chance, however many nodes lie where. Who is alone in its region has no choice."""
+    """This holds for any sizes of the regions. A node that is alone in its region keeps the weight 1."""
     weight = regions.far_weight(0.25, near, far)
     assert far * weight / (near + far * weight) == pytest.approx(0.25 * far / (near + far))
     assert regions.far_weight(0.25, 0, far) == 1.0
 
 
 def exchanges_between_regions(rule: str) -> float:
-    """Their share in a swarm of eight that lie in two regions."""
+    """Return the fraction of exchanges that cross regions, for eight nodes in two regions."""
     swarm = SimSwarm(1)
     swarm.is_checked = False
     region_of = {swarm.key_of(f"n{number}"): number % 2 for number in range(8)}

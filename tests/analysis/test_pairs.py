@@ -1,4 +1,4 @@
-"""analysis/bench/pairs.py: which figures of two commits' runs are compared, and how."""
+"""Tests how bench/pairs.py compares the metrics of two commits, and how bench/step_profile.py names kernels."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The animated picture of a run: what it shows of the events, and that it plays by itself."""
+"""Tests analysis/record.py, which turns a run's events into a self-contained animated SVG."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def run(tmp_path: Path) -> Path:
 
 
 def test_the_notes_are_the_story() -> None:
-    """Starting with the run and leaving at its end get no note."""
+    """Nodes that start with the run, or leave at its end, get no note."""
     last = record.film(STORY, 10)[-1]
     assert last.notes == [
         "n2 joins: it holds a ticket, nothing else",
@@ -107,7 +107,7 @@ def test_the_picture_plays_by_itself(run: Path) -> None:
 
 
 def test_the_last_frame_says_what_it_was_for(run: Path) -> None:
-    """In the words of the run's own summary."""
+    """The lines are taken verbatim from the run's console summary."""
     alone, together, cost = record.last_words(RESULT)
     assert alone.startswith("alone    a node reaches at most 30.0%")
     assert together.startswith("together every survivor reaches at least 99.1%")

@@ -1,4 +1,4 @@
-"""Bytes against accuracy: the scripts, and one seed of the headline figure."""
+"""Tests bytes_to_accuracy.py and frontier.py, and reproduces one seed of the headline result."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_a_file_without_rows_is_refused_in_one_sentence(tmp_path: Path) -> None:
 
 
 def test_a_fifth_of_the_nodes_can_be_replaced_in_a_run_of_seconds() -> None:
-    """That is more than all of them in a minute, which the simulator refused."""
+    """Replacing a fifth of the nodes in a run of 8 s is a churn above 100 % per minute, which must be accepted."""
     setting = bytes_to_accuracy.Setting(method="gossip", split="iid", nodes=8, steps=400, replaced=0.2)
     assert setting.conditions().churn_per_min == pytest.approx(1.5)
 
@@ -43,7 +43,7 @@ def test_a_fifth_of_the_nodes_can_be_replaced_in_a_run_of_seconds() -> None:
 def test_what_nodes_decide_by_themselves_is_as_good_as_the_table_says(
     split: str, accuracy: float, megabytes: float
 ) -> None:
-    """One seed of the headline figures of RESULTS.md, with room for what another seed would give."""
+    """The limits are the headline results of RESULTS.md, with a margin for the variation between seeds."""
     try:
         load_dataset(find_recipe("mnist"))
     except DataError:

@@ -1,4 +1,4 @@
-"""Local SGD, DiLoCo, SCAFFOLD and SparseLoCo follow their papers, and spend the bytes that they are given."""
+"""Tests that local SGD, DiLoCo, SCAFFOLD and SparseLoCo follow their papers, and keep to their byte budgets."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from harness.rivals.packing import FP32, INT2, INT4, INT4_LZ4, SIGNS, Packing
 
 
 class Quadratic:
-    """Gradient descent on curvature (x - optimum)^2 / 2."""
+    """A member that minimises curvature * (x - optimum)^2 / 2 by gradient descent."""
 
     def __init__(self, curvature: float, optimum: float) -> None:
         self.x, self.curvature, self.optimum, self.writes = np.zeros(256, np.float32), curvature, optimum, 0
@@ -59,7 +59,7 @@ def noise(size: int, seed: int = 1) -> np.ndarray:
 
 
 def test_two_bits_are_near_the_best_quantizer() -> None:
-    """That of Lloyd and Max leaves 11.75 % of a Gaussian's variance."""
+    """The optimal 2-bit (Lloyd-Max) quantiser has a squared error of 11.75 % of a Gaussian's variance."""
     x = noise(10_001)
     assert len(INT2.pack(x)) == 2501 + 40 * 4
     assert np.mean((rounds.rounded(x, INT2) - x) ** 2) < 0.135
@@ -98,4 +98,5 @@ def test_coarse_rounds_find_the_optimum_and_keep_statistics_exact(packing: Packi
     options = {"is_statistic": is_statistic, "feedback": 0.95, "all_gather": all_gather}
     assert rounds.train(members, 300, sent, packing, **options) == 60
     assert np.allclose(members[0].x[:8], optimum[:8], atol=1e-5)
-    assert np.mean((members[0].x - optimum) ** 2) < 0.1  # from 1; members pull apart, so rounding never ends
+    # The error starts at 1. It does not reach 0, because the members' updates differ and are quantised in every round.
+    assert np.mean((members[0].x - optimum) ** 2) < 0.1

@@ -1,4 +1,4 @@
-"""The scripts that analyse runs, with events that can be added up by hand, or with a simulated run."""
+"""Tests the scripts that analyse finished runs, on short lists of events and on small simulated runs."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ learning_rate = 0.03
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_results_that_a_windows_shell_saved(tmp_path: Path, encoding: str) -> None:
-    """`bytes_to_accuracy.py --json > FILE` writes UTF-16 there, or UTF-8 with a byte-order mark."""
+    """On Windows, `bytes_to_accuracy.py --json > FILE` writes UTF-16, or UTF-8 with a byte-order mark."""
     row = {"method": "gossip", "every_steps": "auto", "blocks": "auto"}
     path = tmp_path / "rows.json"
     path.write_bytes(json.dumps({"rows": [row]}).encode(encoding))
@@ -49,7 +49,7 @@ def test_results_that_a_windows_shell_saved(tmp_path: Path, encoding: str) -> No
 
 
 def played(name: str, nodes: int = 3, **changes: Any) -> finished_runs.Run:
-    """A short simulated run of SPEC."""
+    """Return a short simulated run of SPEC."""
     with TemporaryDirectory() as folder:
         gossip.simulate(tomllib.loads(SPEC), changes, nodes=nodes, step_s=0.02, together=True, folder=folder)
         return finished_runs.read_run(folder, name)
@@ -81,7 +81,7 @@ def keep(folder: Path, result: dict[str, Any], events: list[dict[str, Any]]) -> 
 
 
 def test_a_killed_node_counts_no_more_but_what_it_sent_does() -> None:
-    """There is a moment each time all living nodes have been evaluated anew."""
+    """The curve gets a point (a "moment") each time all living nodes have been evaluated again."""
     story = [
         event(0, "a", "training"),
         evaluation(1, "a", 0.5, 10),
@@ -102,7 +102,7 @@ def test_a_killed_node_counts_no_more_but_what_it_sent_does() -> None:
 
 
 def test_milestones_are_the_worst_nodes(run: finished_runs.Run) -> None:
-    """The last moment is the result's."""
+    """The last point of the learning curve must equal the run's result."""
     last = run.moments[-1]
     assert (last.accuracy_min, last.accuracy_mean) == (run.result["accuracy_min"], run.result["accuracy_mean"])
     assert last.bytes_sent == sum(node["bytes_sent"] for node in run.result["nodes"])
@@ -113,7 +113,7 @@ def test_milestones_are_the_worst_nodes(run: finished_runs.Run) -> None:
 
 
 def test_a_notebook_gets_the_same_moments_as_records(run: finished_runs.Run, tmp_path: Path) -> None:
-    """One line to pandas or matplotlib."""
+    """A list of dicts can be passed directly to pandas or matplotlib."""
     folder = keep(tmp_path / "run", run.result, run.events)
     records = gossip.open_run(folder).moments()
     for record in records:
@@ -125,7 +125,7 @@ def test_a_notebook_gets_the_same_moments_as_records(run: finished_runs.Run, tmp
 
 
 def test_what_everybody_sent_to_everybody_is_all_there_was(run: finished_runs.Run) -> None:
-    """Except for handshakes and heartbeats. Every peer is called by its name."""
+    """Handshakes and heartbeats are not counted by peer. Every peer is identified by its name."""
     parcels = list(traffic.parcels(run))
     kinds = run.result["bytes_by_kind"]
     assert {to for _, to, _, _ in parcels} == {"n0", "n1", "n2"}
@@ -137,16 +137,16 @@ def test_what_everybody_sent_to_everybody_is_all_there_was(run: finished_runs.Ru
 
 
 def test_an_exchange_takes_a_few_bits_per_parameter(run: finished_runs.Run) -> None:
-    """Both ways together, with headers and projections, which weigh much in so small a model; float32 would take 64."""
+    """Float32 would take 64 bits for both directions. Headers and projections add a lot for such a small model."""
     bits = traffic.bits_per_parameter(run)
     assert bits is not None and 1 < bits < 24
     assert traffic.bits_per_parameter(played("one", nodes=1)) is None
 
 
 def test_tables_of_a_run_without_peers_say_so() -> None:
-    """Nothing was sent that could be divided by."""
+    """Nothing was sent, which must not cause a division by zero."""
     alone = played("one", nodes=1)
-    assert "there was one only" in traffic.by_pair(alone)
+    assert "had only one node" in traffic.by_pair(alone)
     assert "offers" not in traffic.by_kind(alone)
 
 
@@ -194,7 +194,7 @@ def test_only_what_differs_is_shown(run: finished_runs.Run) -> None:
 
 
 def test_a_real_run_differs_from_a_simulated_one_in_one_word(run: finished_runs.Run) -> None:
-    """Not in a dozen conditions, which are unknown for a real run."""
+    """The simulated network conditions are unknown for a live run, so they do not count as differences."""
     unknown = {"conditions", "step_s", "seed"}
     real = finished_runs.Run(
         "real", run.folder, run.spec, {k: v for k, v in run.result.items() if k not in unknown}, run.events
@@ -203,7 +203,7 @@ def test_a_real_run_differs_from_a_simulated_one_in_one_word(run: finished_runs.
 
 
 def test_one_nodes_own_folder_is_a_run_too(run: finished_runs.Run, tmp_path: Path) -> None:
-    """What `gossip node` leaves on a machine: its own result, and nothing of other nodes."""
+    """The folder that `gossip node` writes holds only that node's result and events."""
     outcome = run.outcomes[0]
     own = [event for event in run.events if event["node"] == outcome["node"]]
     node = finished_runs.read_run(keep(tmp_path / "nodes" / "n0", outcome, own))
@@ -248,11 +248,11 @@ def test_who_asks_for_more_nodes_gets_an_answer() -> None:
     )
 
 
-# -- What is there without the extra, and with it ----------------------------------------------------
+# -- Plots and notebooks ------------------------ ----------------------------------------------------
 
 
 def test_pictures_have_the_same_colours_whoever_draws_them() -> None:
-    """Those that matplotlib draws and those that gossip writes as SVG."""
+    """Plots from matplotlib should look like those that gossip writes as SVG."""
     style = files("gossip").joinpath("plots.mplstyle").read_text(encoding="utf-8")
     values = dict(line.split(": ") for line in style.splitlines() if line and not line.startswith("#"))
     assert re.findall(r"'(\w{6})'", values["axes.prop_cycle"]) == [colour[1:] for colour in svg.COLOURS]
@@ -263,7 +263,7 @@ def test_pictures_have_the_same_colours_whoever_draws_them() -> None:
 def test_without_matplotlib_one_sentence_says_what_to_install(
     run: finished_runs.Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is no requirement, and tables do without."""
+    """matplotlib is optional: the scripts print their tables without it."""
     for name in ("matplotlib", "matplotlib.figure"):
         monkeypatch.setitem(sys.modules, name, None)
     with pytest.raises(SystemExit) as raised:
@@ -280,7 +280,7 @@ def test_a_run_that_is_not_there_ends_in_one_line(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_scripts_draw_what_they_tell(tmp_path: Path) -> None:
-    """From a run's folder, on the command line."""
+    """The scripts are run from the command line, on the folder of a simulated run."""
     pytest.importorskip("matplotlib")
     (tmp_path / "small.toml").write_text(SPEC, encoding="utf-8")
     run = tmp_path / "run"
@@ -296,7 +296,7 @@ def test_scripts_draw_what_they_tell(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("source", sorted(NOTEBOOKS.glob("[0-9]*.py")), ids=lambda path: path.stem)
 def test_every_notebook_runs(source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On small swarms. The .ipynb must have the text of its source: run `make notebooks` after a change."""
+    """The notebooks run with small swarms. Each .ipynb must match its source: run `make notebooks` after a change."""
     for name in ("matplotlib", "jupytext", "nbclient", "ipykernel"):
         pytest.importorskip(name)
     from notebooks.build import build
