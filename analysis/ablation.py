@@ -55,7 +55,8 @@ SCENARIOS = {
     "four-nodes": Swarm("classes(3)", nodes=4),
     "32-nodes": Swarm(NON_IID, nodes=32),
 }
-HEALTHY, ATTACKED = ("iid", "non-iid"), ("labels", "pull", "dissensus")
+HEALTHY = ("iid", "non-iid")
+ATTACKED = ("labels", "pull", "dissensus")
 
 
 class Heuristic(NamedTuple):

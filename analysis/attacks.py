@@ -49,7 +49,8 @@ from harness.cli import ArgumentParser, Option, main_of, pool, progress, report
 from harness.simulation import mean_sent, simulation_of
 
 RATES = {"mnist-mlp": 0.1, "mnist-lenet": 0.05, "cifar": 0.03}
-NOBODY, NEEDS_CHURN = "none", "donor"
+NOBODY = "none"
+NEEDS_CHURN = "donor"
 DEFENCE = (
     (Replica, "_follow"),
     (Trainer, "_find_common_gradient"),
@@ -103,7 +104,8 @@ def with_own_data(swarm: Swarm) -> Callable[..., Trainer]:
         made = usual(workload, shard, order_seed, replace(dataset, is_own=True), *others)
         for other in set(range(swarm.nodes)) - {shard}:
             rows = workload._experiment.indices_of(other, workload.dataset.train_labels)
-            images, labels = workload.dataset.train_images[rows], workload.dataset.train_labels[rows]
+            images = workload.dataset.train_images[rows]
+            labels = workload.dataset.train_labels[rows]
             theirs = replace(workload.dataset, train_images=images, train_labels=labels)
             if other >= swarm.nodes - swarm.bad and swarm.attack in SPOILED_DATA:
                 theirs = SPOILED_DATA[swarm.attack](theirs)
@@ -141,7 +143,8 @@ def play(swarm: Swarm, seed: int) -> dict[str, float]:
         defence = Stopwatch()
         for owner, name in DEFENCE:
             changes.enter_context(patch.object(owner, name, defence.around(getattr(owner, name))))
-        began, began_cpu = time.perf_counter(), time.process_time()
+        began = time.perf_counter()
+        began_cpu = time.process_time()
         try:
             with simulation_of(experiment, seed=seed, together=True, **plan) as simulation:
                 result = simulation.run()
@@ -150,7 +153,8 @@ def play(swarm: Swarm, seed: int) -> dict[str, float]:
         except GossipError as error:
             progress(f"{swarm.attack}, {swarm.bad} of {swarm.nodes}, {swarm.split}: {error}")
             return {"accuracy_mean": 0.0}
-    took_s, cpu_s = time.perf_counter() - began, time.process_time() - began_cpu
+    took_s = time.perf_counter() - began
+    cpu_s = time.process_time() - began_cpu
     found = {
         "accuracy_mean": result["accuracy_mean"] or 0.0,
         "mb": mean_sent(result) / 1e6,

@@ -40,7 +40,9 @@ from harness.rivals import runner
 from harness.rivals.methods import method_of
 from harness.rivals.task import Task, task_of
 
-STEP_S, BATCH, EVALUATIONS = 0.02, 32, 40
+STEP_S = 0.02
+BATCH = 32
+EVALUATIONS = 40
 RATES = {"sgd": (0.03, 0.05, 0.1), "adamw": (0.0005, 0.001, 0.002)}
 TARGET = 0.97
 STD = (0.30811,)  # of MNIST, measured: with inputs of variance 1 the best rate of every method lies within RATES

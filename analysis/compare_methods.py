@@ -40,12 +40,14 @@ def main() -> None:
     task = task_of(gossip.experiment(options.spec))
     if options.step:
         task = replace(task, step_s=seconds_of(options.step))
-    results, conditions = [], PRESETS[options.preset]
+    results = []
+    conditions = PRESETS[options.preset]
     print(f"{'method':18} {'accuracy: least':>15} {'mean':>7} {'MB sent':>9} {'virtual s':>10}")
     for name in options.methods:
         result = run(name, task, nodes=options.nodes, steps=options.steps, seed=options.seed, conditions=conditions)
         results.append(result)
-        least, mean = min(result.accuracy), statistics.fmean(result.accuracy)
+        least = min(result.accuracy)
+        mean = statistics.fmean(result.accuracy)
         sent = statistics.fmean(result.bytes_sent) / 1e6
         print(f"{name:18} {least:15.1%} {mean:7.1%} {sent:9.2f} {result.seconds:10.2f}", flush=True)
     if options.json:

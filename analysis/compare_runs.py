@@ -20,7 +20,8 @@ IDENTITY = ("name", "owner", "node.listen")  # these keys do not change how a ru
 
 def settings_of(run: Run) -> dict[str, Any]:
     """Return all keys of the run's experiment, its simulated conditions if any, and its number of nodes."""
-    result, conditions = run.result, {}
+    result = run.result
+    conditions = {}
     if "conditions" in result:
         cuts = " ".join(f"{cut['seconds']:g}s@{cut['at_s']:g}s" for cut in result["conditions"]["partitions"])
         conditions = result["conditions"] | {key: result[key] for key in ("step_s", "seed")} | {"partitions": cuts}
@@ -50,7 +51,8 @@ def _differ(key: str, values: Sequence[Any]) -> bool:
 
 def outcome_of(run: Run) -> dict[str, Any]:
     """Return the run's final metrics. Shares are from 0 to 1, or None if no exchange was tried or no node finished."""
-    nodes, outcomes = run.result["nodes"], [event for event in run.outcomes if event["exchanges"]]
+    nodes = run.result["nodes"]
+    outcomes = [event for event in run.outcomes if event["exchanges"]]
     done, failed = (sum(node[key] for node in nodes) for key in ("exchanges", "exchanges_failed"))
     blocks = [event["blocks_failed_share"] for event in outcomes]
     return {

@@ -42,12 +42,15 @@ class Swarm:
     """One trainer per shard, and two newcomers: one judges donors on held-out samples, the other on its own shard."""
 
     def __init__(self, experiment: gossip.Experiment, seed: int) -> None:
-        self.experiment, self.draw, self.noise = experiment, random.Random(seed), np.random.default_rng(seed)
+        self.experiment = experiment
+        self.draw = random.Random(seed)
+        self.noise = np.random.default_rng(seed)
         data = load_dataset(experiment.recipe)
         self.nodes = [shard_trainer(experiment, data, n, 100 * seed + n) for n in range(experiment.data.shards)]
         usual, other = (shard_trainer(experiment, data, 0, 100 * seed + 99) for _ in range(2))
         own = experiment.indices_of(0, data.train_labels)[: len(usual._probe_labels)]
-        other._probe_images, other._probe_labels = data.train_images[own], data.train_labels[own]
+        other._probe_images = data.train_images[own]
+        other._probe_labels = data.train_labels[own]
         self.newcomers = {"held-out samples": usual, "own shard": other}
 
     @property
@@ -103,7 +106,8 @@ def strain(compared: DonorsCompared) -> float:
 
 def rows_of(swarm: Swarm, joins: int) -> Iterator[Row]:
     """Yield each newcomer's rejections of honest donors, and then the verdicts for each kind of lie."""
-    honest, verdicts = [], defaultdict(Counter)
+    honest = []
+    verdicts = defaultdict(Counter)
     for number in range(joins):
         while swarm.progress < join_at((number + 0.5) / joins):
             swarm.step()
@@ -121,16 +125,15 @@ def rows_of(swarm: Swarm, joins: int) -> Iterator[Row]:
                 verdict = "passed"
             verdicts[lie][verdict] += 1
     for name in swarm.newcomers:
-        strains, refused = [strain(each[name]) for each in honest], sum(bool(liars(each[name])) for each in honest)
+        strains = [strain(each[name]) for each in honest]
+        refused = sum(bool(liars(each[name])) for each in honest)
         yield {"judged on": name, "refused": refused, "strain_max": max(strains), "strain_median": np.median(strains)}
     yield from ({"lie": lie, **counts} for lie, counts in verdicts.items())
 
 
 def main() -> None:
-    files, joins = (
-        Argument(text="experiment files", nargs="+"),
-        Option(100, "number of joins with honest donors, over the whole run"),
-    )
+    files = Argument(text="experiment files", nargs="+")
+    joins = Option(100, "number of joins with honest donors, over the whole run")
     given = ArgumentParser(__doc__, experiment=files, joins=joins, seed=1).parse_args()
     for path in given.experiment:
         print(path)

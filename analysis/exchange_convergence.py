@@ -22,20 +22,25 @@ from harness.cli import ArgumentParser, Option, main_of, report
 from harness.grid import Row, grid
 from harness.workloads import dataset_of, experiment_of, plain_replica, shard_trainer, standardised
 
-NODES, FINAL_ROUNDS = 4, 12
+NODES = 4
+FINAL_ROUNDS = 12
 
 
 class DelayedExchanges:
     """Simulates exchanges whose messages each take `delay` steps. The fraction `lost` of the answers is dropped."""
 
     def __init__(self, replicas: list[Replica], delay: int, lost: float, seed: int) -> None:
-        self._replicas, self._delay, self._lost, self._rng = replicas, delay, lost, random.Random(seed)
+        self._replicas = replicas
+        self._delay = delay
+        self._lost = lost
+        self._rng = random.Random(seed)
         self._ids = itertools.count()
         self._due: dict[int, list[Callable[[], object]]] = defaultdict(list)
         self.seen: list[MixStatistics] = []
 
     def offer(self, i: Replica, share: float, step: int, skip_in_flight: bool) -> None:
-        j, exchange_id = self._rng.choice([other for other in self._replicas if other is not i]), next(self._ids)
+        j = self._rng.choice([other for other in self._replicas if other is not i])
+        exchange_id = next(self._ids)
         offer = i.offer(exchange_id, share, skip_in_flight=skip_in_flight, with_moments=True, with_projections=False)
 
         def arrive() -> None:
@@ -76,7 +81,8 @@ def play(given: Namespace, steps: int, every: int, blocks: float, rate: float, m
                 # high: exchanging all blocks every 4 steps, with a delay of 4, then gave an accuracy of 15 %.
                 exchanges.offer(replicas[node], blocks, step, skip_in_flight=2 * given.delay > every)
     exchanges.deliver(steps + 2 * given.delay)
-    late, row = exchanges.seen[len(exchanges.seen) // 4 :], {"distance": distance(replicas)}
+    late = exchanges.seen[len(exchanges.seen) // 4 :]
+    row = {"distance": distance(replicas)}
     for name in ("failed", "refused", "momentum_mixed"):
         row[name] = sum(getattr(each, name) for each in late) / sum(each.blocks for each in late)
     for replica in replicas * FINAL_ROUNDS:
@@ -89,7 +95,8 @@ def play(given: Namespace, steps: int, every: int, blocks: float, rate: float, m
 def main() -> None:
     axes = {"steps": [2000], "every": [8], "blocks": [0.25], "rate": [0.05], "seed": [1]}
     axes["momentum"] = Option(["off"], "whether momentum is averaged too", choices=["on", "off"])
-    delay, lost = Option(1, "one-way latency, in steps"), Option(0.0, "fraction of the answers that are lost")
+    delay = Option(1, "one-way latency, in steps")
+    lost = Option(0.0, "fraction of the answers that are lost")
     given = ArgumentParser(__doc__, **axes, delay=delay, lost=lost).parse_args()
     report(grid(partial(play, given), **{name: getattr(given, name) for name in axes}))
 

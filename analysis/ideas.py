@@ -34,14 +34,18 @@ from harness.cli import ArgumentParser, Option, main_of, report
 from harness.grid import Row, grid
 from harness.workloads import dataset_of, experiment_of, plain_replica, shard_trainer, standardised
 
-NODES, STEPS, SPEED_SPREAD = 8, 400, 4.0
+NODES = 8
+STEPS = 400
+SPEED_SPREAD = 4.0
 
 
 class Node:
     """Views of a trainer's arrays, float32[blocks, BLOCK]. `ref` has each block as it was last mixed."""
 
     def __init__(self, trainer: Trainer, number: int) -> None:
-        self.trainer, self.key, self.plain = trainer, bytes([number]), plain_replica(trainer, number)
+        self.trainer = trainer
+        self.key = bytes([number])
+        self.plain = plain_replica(trainer, number)
         vectors = trainer.x, self.plain.store.ref, trainer.optimizer.momentum
         self.x, self.ref, self.momentum = (vector.reshape(-1, BLOCK) for vector in vectors)
 
@@ -106,7 +110,8 @@ def corrected(i: Node, j: Node, share: float, bits: int, width: float, errors: i
 
 def _answer_bytes(levels: NDArray[np.int8]) -> float:
     """Return the size of an answer in gossip's encoding: two lz4-compressed bit planes, and the signs."""
-    planes, signs = np.empty((2, levels.size // 8), np.uint8), np.empty(levels.size // 8, np.uint8)
+    planes = np.empty((2, levels.size // 8), np.uint8)
+    signs = np.empty(levels.size // 8, np.uint8)
     moved = pack(levels.ravel(), planes, signs)
     packed = (min(len(lz4.block.compress(plane.tobytes(), store_size=False)), plane.size) for plane in planes)
     return sum(packed) + moved / 8 + levels.shape[0]
@@ -141,14 +146,17 @@ IDEAS: dict[str, Callable[[Node, Node, float], float]] = {
 
 def play(given: Namespace, split: str, idea: str, rate: float, seed: int) -> Row:
     changes = {"data.sample": 16_000, "data.partition": split, "data.shards": NODES}
-    experiment, data = standardised(experiment_of("mlp", changes, seed, learning_rate=rate)), dataset_of("mnist")
+    experiment = standardised(experiment_of("mlp", changes, seed, learning_rate=rate))
+    data = dataset_of("mnist")
     nodes = [Node(shard_trainer(experiment, data, number, number), number) for number in range(NODES)]
-    rng, sent = random.Random(seed), 0.0
+    rng = random.Random(seed)
+    sent = 0.0
     speeds = [SPEED_SPREAD ** rng.random() for _ in nodes]
     steps = [round(NODES * STEPS * speed / sum(speeds)) for speed in speeds]
     moments = sorted(((step + 0.5) / count, number) for number, count in enumerate(steps) for step in range(count))
     for _, number in moments:
-        node, trainer = nodes[number], nodes[number].trainer
+        node = nodes[number]
+        trainer = nodes[number].trainer
         trainer.step()
         trainer.progress = trainer.steps / steps[number]
         if (trainer.steps + number) % given.every == 0:

@@ -69,7 +69,8 @@ def figures_of(node: NodeHistory) -> str:
 def replay(event: Event, view: SwarmView) -> None:
     """Feed an event to the view, and add a note if a node joins or leaves."""
     view.on_event(event)
-    node, why = event["node"], event.get("why", "")
+    node = event["node"]
+    why = event.get("why", "")
     match event["event"]:
         case "started" if view.progress > LATE:
             view.note(f"{node} joins: it holds a ticket, nothing else")
@@ -88,7 +89,8 @@ def film(events: Iterable[Event], frames: int) -> list[Frame]:
         raise click.ClickException("no events in this run; was it started by `gossip train` or `gossip demo`?")
     end = ordered[-1]["t"]
     begin = min((event["t"] for event in ordered if event["event"] == "training"), default=ordered[0]["t"])
-    view, shown = SwarmView(""), []
+    view = SwarmView("")
+    shown = []
     for number in range(frames):
         now = begin + (end - begin) * number / max(1, frames - 1)
         while ordered and ordered[0]["t"] <= now:
@@ -131,7 +133,8 @@ def drawn(frame: Frame, rows: int) -> str:
 
 def svg(frames: list[Frame], title: str, command: str, seconds: float) -> str:
     """Return an SVG that shows two or more frames in turn, or only the last if the viewer prefers reduced motion."""
-    rows, last = len(frames[-1].rows), len(frames) - 1
+    rows = len(frames[-1].rows)
+    last = len(frames) - 1
     strip = round((rows + len(frames[-1].notes) + len(frames[-1].ending) + 3.2) * LINE)  # the height of one frame
     shifts = [f"transform:translateY({-number * strip}px)" for number in range(len(frames))]
     keyframes = "".join(f"{(1 - HOLD_SHARE) * n / last:.2%}{{{shift}}}" for n, shift in enumerate(shifts))

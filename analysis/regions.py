@@ -35,7 +35,9 @@ from harness.grid import Row, grid
 from harness.simulation import simulate
 from harness.workloads import experiment_of, standardised
 
-LAYERS, STEP_S, BATCH = ["dense 32", "relu", "dense classes"], 0.02, 32
+LAYERS = ["dense 32", "relu", "dense classes"]
+STEP_S = 0.02
+BATCH = 32
 EVALUATIONS = 4  # per run; nodes broadcast each result, and 40 in 8 s would dominate the traffic
 
 

@@ -43,7 +43,8 @@ def measure(
         keep_rates: Whether to reuse stored learning rates instead of tuning them again.
     """
     progress(f"{benchmark.name}: {len(cases)} of {len(benchmark.cases())} cases to measure")
-    live, left = [case for case in cases if benchmark.kind_of(case) == "live"], len(cases)
+    live = [case for case in cases if benchmark.kind_of(case) == "live"]
+    left = len(cases)
     measure_case = benchmark.measure_at_kept_rate if keep_rates else benchmark.measure
     if confirm:
         measure_case = partial(benchmark.confirm, keep_rate=keep_rates)

@@ -23,19 +23,26 @@ from gossip.sim.machine import Timing
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 from harness.cli import ArgumentParser, line_of, main_of
 
-CALM_S, MEASURED_S = 20.0, 10.0
-CRASHES, CRASH_KNOWN_TO, CRASH_S_MAX = 3, 0.99, 200.0
-PAUSE_S, PAUSE_EVERY_S = 2.0, 60.0
+CALM_S = 20.0
+MEASURED_S = 10.0
+CRASHES = 3
+CRASH_KNOWN_TO = 0.99
+CRASH_S_MAX = 200.0
+PAUSE_S = 2.0
+PAUSE_EVERY_S = 60.0
 # The pause test lasts PAUSED_S seconds divided by the number of nodes, but at least PAUSED_S_MIN,
 # which is twice the time needed to detect a crash.
-PAUSED_S, PAUSED_S_MIN = 6_000.0, 20.0
-MEMBERS, NEWCOMERS = 20, 100
+PAUSED_S = 6_000.0
+PAUSED_S_MIN = 20.0
+MEMBERS = 20
+NEWCOMERS = 100
 
 
 def swarm_of(nodes: int, seed: int = 1) -> SimSwarm:
     """Return a simulated swarm that has run for CALM_S seconds, so that its links are established."""
     swarm = SimSwarm(seed, SwarmSettings(every_steps=100, checkpoint_every_s=3600.0))
-    swarm.is_checked, swarm.events_kept = False, 0
+    swarm.is_checked = False
+    swarm.events_kept = 0
     for number in range(nodes):
         swarm.add(f"n{number}", pace=Timing(0.01))
     swarm.acquaint()
@@ -45,7 +52,8 @@ def swarm_of(nodes: int, seed: int = 1) -> SimSwarm:
 
 def figures(seed: int, nodes: int) -> dict[str, float]:
     """Measure one run for analysis/run.py. Times are in virtual seconds."""
-    swarm, rng = swarm_of(nodes, seed), random.Random(nodes * seed)
+    swarm = swarm_of(nodes, seed)
+    rng = random.Random(nodes * seed)
     before = _control_bytes(swarm)
     swarm.run(MEASURED_S)
     control = (_control_bytes(swarm) - before) / nodes / MEASURED_S
@@ -73,7 +81,8 @@ def _control_bytes(swarm: SimSwarm) -> int:
 
 
 def _crash_s(swarm: SimSwarm, rng: random.Random) -> float:
-    victim, began = rng.choice(swarm.alive()), swarm.world.now()
+    victim = rng.choice(swarm.alive())
+    began = swarm.world.now()
     swarm.kill(victim.name)
     living = swarm.alive()
 
@@ -92,7 +101,9 @@ def _paused_for_s(swarm: SimSwarm) -> float:
 
 def _false_deaths(swarm: SimSwarm, rng: random.Random) -> tuple[int, int]:
     """Pause random nodes, and return the number of pauses and how often a living node was declared dead."""
-    deaths, pauses, living = 0, 0, {node.key.hex()[:8] for node in swarm.alive()}
+    deaths = 0
+    pauses = 0
+    living = {node.key.hex()[:8] for node in swarm.alive()}
 
     def on_event(name: str, event: str, fields: dict[str, object]) -> None:
         nonlocal deaths
@@ -113,8 +124,10 @@ def _false_deaths(swarm: SimSwarm, rng: random.Random) -> tuple[int, int]:
 
 def storm() -> tuple[float, float]:
     """Let many newcomers join at once, and return the seconds until half of them, and all of them, are training."""
-    swarm, rng = swarm_of(MEMBERS), random.Random(1)
-    began, newcomers = swarm.world.now(), []
+    swarm = swarm_of(MEMBERS)
+    rng = random.Random(1)
+    began = swarm.world.now()
+    newcomers = []
     for number in range(NEWCOMERS):
         newcomers.append(swarm.add(f"j{number}", tuple(rng.sample([f"n{n}" for n in range(MEMBERS)], 2)), Timing(0.01)))
         swarm.run(1 / NEWCOMERS)

@@ -89,7 +89,8 @@ def draw(run: Run, path: Path) -> None:
     """Plot the traffic between nodes on the left, and the payload sizes before and after compression on the right."""
     picture, (pairs, parts) = sheet(2, height=3.8)
     names, sent = matrix(run)
-    senders, names = list(sent) or ["nobody"], names or ["nobody"]
+    senders = list(sent) or ["nobody"]
+    names = names or ["nobody"]
     image = pairs.imshow([[count / 1e6 for count in row] for row in sent.values()] or [[0]], cmap="Blues", vmin=0)
     picture.colorbar(image, ax=pairs, label="MB", shrink=0.8)
     pairs.grid(visible=False)

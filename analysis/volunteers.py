@@ -32,7 +32,9 @@ from harness.grid import Row
 from harness.plots import OUT, save, sheet
 from harness.workloads import experiment_of
 
-HOME, OWNER, BATCH = PRESETS["home"], "0", 32
+HOME = PRESETS["home"]
+OWNER = "0"
+BATCH = 32
 SILENT = 0.2  # share of visits that end as a crash does
 EVALUATIONS = 18  # per run
 EVALUATED_NODES = 6  # the number of training nodes that each evaluation samples
@@ -42,7 +44,9 @@ class Crowd:
     """Simulates the owner's node and the volunteers, which come and go unless `always_online` is set."""
 
     def __init__(self, given: argparse.Namespace, *, stays: bool) -> None:
-        self._given, self._stays, self._draw = given, stays, random.Random(given.seed)
+        self._given = given
+        self._stays = stays
+        self._draw = random.Random(given.seed)
         share = given.online / (given.online + given.away)
         usual = 1 + round(share * given.volunteers)
         machines = usual if stays else 1 + given.volunteers
@@ -51,7 +55,8 @@ class Crowd:
         self._experiment = experiment_of("mlp", data | {"name": "volunteers"}, given.seed, samples=samples, batch=BATCH)
         self._workload = workload = WORKLOADS["real"](self._experiment)
         self._swarm = SimSwarm(given.seed, run_settings(self._experiment, workload.fragments), HOME.network())
-        self._swarm.events_kept, self._swarm.is_checked = 0, False
+        self._swarm.events_kept = 0
+        self._swarm.is_checked = False
         self._trainers: dict[str, Trainer] = {}
         self._come(OWNER)
         for number in range(1, machines):
@@ -62,7 +67,9 @@ class Crowd:
         """Yield points of the learning curve, until the owner's node ends or three times the planned time has
         passed.
         """
-        swarm, given, owner = self._swarm, self._given, self._swarm.nodes[OWNER]
+        swarm = self._swarm
+        given = self._given
+        owner = self._swarm.nodes[OWNER]
         for _ in range(3 * EVALUATIONS):
             is_over = swarm.run(given.hours * given.hour_s / EVALUATIONS, lambda: not owner.alive)
             there = [node.name for node in swarm.alive() if node.node.phase in (Phase.TRAINING, Phase.SETTLING)]
@@ -99,7 +106,8 @@ class Crowd:
         self._swarm.world.after(self._given.hour_s + self._drawn_s(self._given.away - 1), self._come, name)
 
     def _workers(self, machine: Machine) -> Workers:
-        number, workload = int(machine.name), self._workload
+        number = int(machine.name)
+        workload = self._workload
         trainer = self._trainers[machine.name] = workload.new_trainer(machine, number, number, workload.dataset)
         return InlineWorkers(self._swarm.world, machine, trainer, self._experiment.exchange.every_steps_first)
 

@@ -58,8 +58,10 @@ def onnxruntime_features(graph: bytes, threads: int) -> Callable[[np.ndarray], n
 
 def measure(backbone: Backbone, turns: int) -> Iterator[Row]:
     """Yield the speed relative to onnxruntime for each threading mode, and then the agreement of the outputs."""
-    cores, graph = available_cores(), backbone_to_onnx(backbone).SerializeToString()
-    ours, theirs = Extractor(backbone).load().features, onnxruntime_features(graph, 1)
+    cores = available_cores()
+    graph = backbone_to_onnx(backbone).SerializeToString()
+    ours = Extractor(backbone).load().features
+    theirs = onnxruntime_features(graph, 1)
 
     def compare(on: str, first: Callable, second: Callable) -> Row:
         pictures = random_pictures(backbone, 1 if on == "one thread" else cores)

@@ -34,7 +34,8 @@ def row_of(attack: str, samples: int) -> dict[str, Any]:
             if node.wait(PATIENCE_S):
                 raise SystemExit(f"{attack}: an honest node has failed\n{node.story()}")
         live = statistics.fmean(node.all("finished")[-1]["accuracy"] for node in honest)
-        spec, bad = lab.folder / "spec.toml", "" if attack == "none" else f"1:{attack}"
+        spec = lab.folder / "spec.toml"
+        bad = "" if attack == "none" else f"1:{attack}"
         run = gossip.simulate(spec, nodes=HONEST + 1, bad=bad, folder=lab.folder / "simulated", **SIMULATED)
     return {"attack": attack, "live": live, "simulated": run.result["accuracy_mean"] or 0.0}
 

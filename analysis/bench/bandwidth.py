@@ -67,11 +67,13 @@ def main() -> None:
         parser.error("--task convnet: expected text, since only that has --live and gossip-streamed")
     if given.live and not all(method.startswith("gossip") for method in given.method):
         parser.error("--live: expected the method gossip or gossip-streamed")
-    rule, rival = with_overrides(Rule(), parse_overrides(given.rule)), parse_overrides(given.rival)
+    rule = with_overrides(Rule(), parse_overrides(given.rule))
+    rival = parse_overrides(given.rival)
 
     def run(**fields: Any) -> dict[str, Any]:
         usual = {name: value for name, value in USUAL[fields["task"]].items() if fields[name] is None}
-        setting, began = Setting(step_s=given.step_s, **fields | usual), time.process_time()
+        setting = Setting(step_s=given.step_s, **fields | usual)
+        began = time.process_time()
         if given.live:
             found = importlib.import_module("harness.tasks.bandwidth.text").live_swarm(setting, rule)
         else:

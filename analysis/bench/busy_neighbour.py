@@ -49,7 +49,11 @@ def communication(parameters: int) -> Iterator[Callable[[], None]]:
 
 
 def measure(rounds: int, model: str) -> Row:
-    trainer, quiet_ms, beside_ms, gaps, gaps_alone = random_trainer(model), [], [], [], []
+    trainer = random_trainer(model)
+    quiet_ms = []
+    beside_ms = []
+    gaps = []
+    gaps_alone = []
     with communication(trainer.model.dim) as turn, ThreadPoolExecutor(1) as thread:
         trainer.step()  # the first calls load kernels
         turn()

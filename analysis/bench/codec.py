@@ -42,18 +42,24 @@ class Offer:
     """The arrays for both messages of one exchange. All offers share `scratch`, a uint8 buffer for unpacked values."""
 
     def __init__(self, blocks: np.ndarray, scratch: np.ndarray) -> None:
-        self.blocks, self.size = blocks, blocks.size * BLOCK
-        self.symbols, self.moved = scratch[: self.size], scratch[: self.size].view(np.int8)
+        self.blocks = blocks
+        self.size = blocks.size * BLOCK
+        self.symbols = scratch[: self.size]
+        self.moved = scratch[: self.size].view(np.int8)
         self.codes, self.answer_codes = np.empty((2, blocks.size), np.uint8)
-        self.checks, self.failed = np.empty(blocks.size, np.uint16), np.empty(blocks.size, np.bool_)
-        self.packed, self.levels = np.empty(self.size // 2, np.uint8), np.empty(self.size, np.int8)
-        self.planes, self.signs = np.empty((BITS - 1, self.size // 8), np.uint8), np.empty(self.size // 8, np.uint8)
+        self.checks = np.empty(blocks.size, np.uint16)
+        self.failed = np.empty(blocks.size, np.bool_)
+        self.packed = np.empty(self.size // 2, np.uint8)
+        self.levels = np.empty(self.size, np.int8)
+        self.planes = np.empty((BITS - 1, self.size // 8), np.uint8)
+        self.signs = np.empty(self.size // 8, np.uint8)
 
 
 def stages(parameters: int) -> Iterator[dict[str, float]]:
     """Run exchanges endlessly, and yield the CPU seconds of each stage. Arrays are allocated once, as in a node."""
     i, j = (replica.store for replica in random_replicas(parameters))
-    every, most = np.arange(i.blocks, dtype=np.int32), offer_blocks_max(BITS, False)
+    every = np.arange(i.blocks, dtype=np.int32)
+    most = offer_blocks_max(BITS, False)
     median = float(RANGE_RMS * (i.x - j.x).std())
     x, x_ref, y, y_ref = np.empty((4, i.x.size), np.float32)
     x_ranges, y_ranges, drift = np.empty((3, every.size), np.float32)
@@ -92,7 +98,8 @@ def stages(parameters: int) -> Iterator[dict[str, float]]:
 
 def speeds(parameters: int) -> Row:
     """Return each stage's throughput in GB/s, and as a fraction of memcpy's."""
-    timed, memcpy = stages(parameters), partial(np.copyto, *np.ones((2, COPIED), np.float32))
+    timed = stages(parameters)
+    memcpy = partial(np.copyto, *np.ones((2, COPIED), np.float32))
     next(timed)  # loads the kernels
     repeats = max(1, COPIED // parameters // 5)  # so that what memcpy left in the caches hardly counts
     found = defaultdict(list)
@@ -120,7 +127,8 @@ def exchange_costs(i: Replica, j: Replica, fraction: float, compact: bool) -> tu
 
 def whole_exchange(fraction: float, compact: bool = False) -> Row:
     """Measure each side's CPU time for a complete exchange, including serialisation and Python overhead."""
-    (i, j), costs = random_replicas(EXCHANGE_PARAMETERS), []
+    i, j = random_replicas(EXCHANGE_PARAMETERS)
+    costs = []
     drift = 1e-3 * np.random.default_rng(2).standard_normal((2, i.store.x.size), np.float32)
     for number in range(350):
         i.store.x[:] += drift[number % 2]
@@ -137,7 +145,8 @@ def whole_exchange(fraction: float, compact: bool = False) -> Row:
 
 def main() -> None:
     given = ArgumentParser(__doc__, json=False).parse_args()
-    rows, exchanges = list(grid(speeds, parameters=SIZES)), list(grid(whole_exchange, fraction=FRACTIONS))
+    rows = list(grid(speeds, parameters=SIZES))
+    exchanges = list(grid(whole_exchange, fraction=FRACTIONS))
     compact = list(grid(whole_exchange, fraction=FRACTIONS, compact=[True]))
     show({"kernels": rows, "exchanges": exchanges, "compact": compact}, given.json, rows + exchanges + compact)
 

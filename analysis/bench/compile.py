@@ -40,7 +40,8 @@ def start(name: str, code: str, cache: Path, **more: str) -> Row:
     path = os.pathsep.join(map(str, [cache.parent, Path(__file__).resolve().parents[1]]))
     environment = os.environ | {"PYTHONPATH": path, "NUMBA_CACHE_DIR": str(cache)} | more
     command = [sys.executable, "-c", f"{code}; import os; print(sum(os.times()[:4]))"]
-    before, began = _written(cache), time.monotonic()
+    before = _written(cache)
+    began = time.monotonic()
     cpu_s = float(subprocess.check_output(command, env=environment, cwd=cache.parent))
     return {"start": name, "cpu_s": cpu_s, "wall_s": time.monotonic() - began, "files": len(_written(cache) - before)}
 
@@ -53,7 +54,8 @@ def _written(cache: Path) -> set[tuple[Path, int]]:
 def starts() -> Iterator[Row]:
     with scratch() as folder:
         shutil.copytree(Path(gossip.__file__).parent, folder / "gossip", ignore=shutil.ignore_patterns("__pycache__"))
-        source, cache = folder / "gossip" / "kernels" / "conv.py", folder / "cache"
+        source = folder / "gossip" / "kernels" / "conv.py"
+        cache = folder / "cache"
         yield start("cold", FIRST_STEP, cache)
         yield start("second start", FIRST_STEP, cache)
         source.touch()

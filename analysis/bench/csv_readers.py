@@ -39,7 +39,8 @@ def cost(reader: str, path: str, is_cold: bool) -> tuple[float, float]:
         from gossip.kernels.denormals import flush_denormals
 
         flush_denormals()  # any kernel starts Numba
-    opening.read_columns, opening.BYTES_LEAST = READERS[reader], 0
+    opening.read_columns = READERS[reader]
+    opening.BYTES_LEAST = 0
     began = time.process_time()
     opening.open_source(Path(path))
     return time.process_time() - began, peak_mb()
@@ -50,7 +51,8 @@ def main() -> None:
     values = np.random.default_rng(1).normal(size=(given.rows, 31))
     values[:, -1] = values[:, 0] > 0
     with scratch() as folder:
-        path, names = str(folder / "table.csv"), "".join(f"x{n}," for n in range(30)) + "label"
+        path = str(folder / "table.csv")
+        names = "".join(f"x{n}," for n in range(30)) + "label"
         np.savetxt(path, values, "%.5f," * 30 + "%d", header=names, comments="")
         commands = [calling(cost, reader, path, given.cold) for reader in READERS]
         turns = [[json.loads(subprocess.check_output(each)) for each in commands] for _ in range(1 + given.rounds)]

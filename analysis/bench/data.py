@@ -35,7 +35,8 @@ from harness.cli import ArgumentParser, Option, main_of, show
 from harness.grid import Row, scratch
 from harness.tasks.data import arrival, kills, memory
 
-SIDE, ROUNDS = 128, 3
+SIDE = 128
+ROUNDS = 3
 
 
 def pixels(content: bytes) -> np.ndarray:
@@ -45,7 +46,9 @@ def pixels(content: bytes) -> np.ndarray:
 
 def timed_prepare(source: Path) -> Row:
     """Compare the time of preparing a data set with the time that Pillow alone needs for its images."""
-    tree, options, rounds = open_tree(source), ImageOptions(size=(SIDE, SIDE)), []
+    tree = open_tree(source)
+    options = ImageOptions(size=(SIDE, SIDE))
+    rounds = []
     pictures = [tree.read(name) for name in tree.pictures]
     for _ in range(ROUNDS):
         with ThreadPoolExecutor(available_cores()) as pool, scratch() as folder:

@@ -61,7 +61,8 @@ def play(config: RetentionConfig, task: str, leaves_at: float, retained: bool, s
 
     def workers(machine: Machine) -> InlineWorkers:
         number = int(machine.name)
-        samples, every = replace(own[number], is_own=True), np.arange(len(own[number].train_labels))
+        samples = replace(own[number], is_own=True)
+        every = np.arange(len(own[number].train_labels))
         trainer = trainers[machine.name] = Trainer(spec, seed, model, samples, every, order_seed=number)
         trainer.retention.config = config
         if not retained:
@@ -87,7 +88,8 @@ def main() -> None:
         seeds=1,
         set=Option([], "NAME=VALUE, a field of RetentionConfig", action="extend"),
     ).parse_args()
-    measure, seeds = partial(play, with_overrides(RETENTION, parse_overrides(given.set))), range(1, given.seeds + 1)
+    measure = partial(play, with_overrides(RETENTION, parse_overrides(given.set)))
+    seeds = range(1, given.seeds + 1)
     for share in given.leaves_at:
         retained = [False, True] if share < 1 else [False]
         report(grid(measure, seeds, task=given.data, leaves_at=[share], retained=retained))

@@ -33,7 +33,8 @@ PARTS = ("loop", "sockets", "workers")
 def reading(node: Path) -> Event:
     """Return the node's latest status, with the CPU seconds of each of PARTS. The main thread is the network loop."""
     latest = {event["event"]: event for event in read_events(node / "events.jsonl", names=("started", "status"))}
-    pid, status = latest["started"]["pid"], latest["status"]
+    pid = latest["started"]["pid"]
+    status = latest["status"]
     cpu_s = thread_cpu_s(pid)
     sockets = sum(cpu_s[each] for each in cpu_s if Path(f"/proc/{each}/comm").read_text().startswith("ZMQbg"))
     return status | {"t": time.monotonic(), "loop": cpu_s[pid], "sockets": sockets, "workers": status["exchange_cpu_s"]}

@@ -29,7 +29,8 @@ from harness.cli import ArgumentParser, Option, main_of
 from harness.live.lab import PACED, STEADY, Lab, since
 
 SPEC = STEADY | {"exchange.every_steps": 32, "exchange.blocks": 0.25}
-PAUSE_S, VERDICT_S = 2.0, 5.0
+PAUSE_S = 2.0
+VERDICT_S = 5.0
 
 
 def all_report_s(nodes: list[GossipProcess], name: str, began: float, **fields: object) -> float:
@@ -44,7 +45,8 @@ def partition(nodes: list[GossipProcess], hosts: Machines, apart_s: float) -> di
     for host in hosts[:half]:
         cut_off(host, *hosts[half:])
     time.sleep(apart_s)
-    healed_at, far = time.time(), [node.key() for node in nodes[half:]]
+    healed_at = time.time()
+    far = [node.key() for node in nodes[half:]]
     for host in hosts[:half]:
         open_up(host)
     members_s = all_report_s(nodes, "status", healed_at, members=len(nodes))

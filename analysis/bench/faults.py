@@ -44,8 +44,11 @@ FAULTS = ("none", "absent", "rate", "raw", "fixed", "reset")
 SPLITS = ("skewed", "iid", "disjoint", "lone")
 CONDITIONS = ("equal", "late", "fast", "slow", "link")
 RATES = {"sgd": 0.03, "adamw": 0.001}
-BATCH, STEP_S, SPEED_RATIO = 32, 0.02, 10
-LINK_BITS, CONTROL_BYTES_PER_S = 0.025, 3000
+BATCH = 32
+STEP_S = 0.02
+SPEED_RATIO = 10
+LINK_BITS = 0.025
+CONTROL_BYTES_PER_S = 3000
 
 
 class Run(NamedTuple):
@@ -75,7 +78,8 @@ def new_model(data: str) -> nn.Module:
 
 def owners_of(run: Run) -> np.ndarray:
     """Return the member that holds each training sample."""
-    labels, rng = dataset_of(run.data).train_labels, np.random.default_rng(run.seed)
+    labels = dataset_of(run.data).train_labels
+    rng = np.random.default_rng(run.seed)
     if run.split == "lone":
         return np.where(labels >= 8, run.members - 1, rng.integers(run.members - 1, size=labels.size))
     is_by_class = rng.random(labels.size) < {"iid": 0.0, "skewed": 0.4, "disjoint": 1.0}[run.split]
@@ -88,13 +92,16 @@ class Member:
     def __init__(self, run: Run, number: int) -> None:
         torch.manual_seed(run.seed)
         is_last = number == run.members - 1
-        self._run, self._data, self._model = run, dataset_of(run.data), new_model(run.data)
+        self._run = run
+        self._data = dataset_of(run.data)
+        self._model = new_model(run.data)
         self._fault = run.fault if is_last else "none"
         self._calls = 0
         # A slow member skips most calls. The last member is made "fast" by slowing down all others.
         is_slow = run.condition == ("slow" if is_last else "fast")
         self._calls_per_step = SPEED_RATIO if is_slow else 1
-        self._shard, self._rng = np.flatnonzero(owners_of(run) == number), np.random.default_rng([run.seed, number])
+        self._shard = np.flatnonzero(owners_of(run) == number)
+        self._rng = np.random.default_rng([run.seed, number])
         kind = partial(torch.optim.SGD, momentum=0.9) if run.optimizer == "sgd" else torch.optim.AdamW
         self._optimizer = kind(self._model.parameters(), RATES[run.optimizer])
 

@@ -36,7 +36,8 @@ PLAIN_STEPS = 5
 
 def member(fields: list[Any], number: int, ip: str) -> dict[str, Any]:
     """Train as member `number` in this process, and return its metrics. `fields` are the values of a `Task`."""
-    task, folder = Task(*fields), Path()
+    task = Task(*fields)
+    folder = Path()
 
     def wait_for_all(stage: str) -> None:
         (folder / f"{stage}-{number}").touch()
@@ -49,17 +50,20 @@ def member(fields: list[Any], number: int, ip: str) -> dict[str, Any]:
             learner.step(1.0)
         return (time.process_time() - began) / PLAIN_STEPS
 
-    learner, ticket = (StandIn if task.model == "1b" else Learner)(task, [number]), folder / "ticket"
+    learner = (StandIn if task.model == "1b" else Learner)(task, [number])
+    ticket = folder / "ticket"
     learner.step(1.0)
     found: dict[str, Any] = {"loss_before": learner.loss()}
     wait_for_all("loaded")
-    plain_s, found["plain_gb"] = plain_cpu_s(), peak_mb() / 1e3
+    plain_s = plain_cpu_s()
+    found["plain_gb"] = peak_mb() / 1e3
     for state in learner.optimizer.state.values():
         for tensor in state.values():
             tensor.zero_()
     if number > 0:
         wait_for_all("founded")
-    began, run = time.monotonic(), folder / f"run{number}"
+    began = time.monotonic()
+    run = folder / f"run{number}"
     given = learner.model, learner.optimizer, ticket.read_text() if number else ""
     cap = task.bits / 8 * sum(each.numel() for each in learner.trained) / plain_s
     options = {"listen": f"tcp://{ip}:7700", "folder": run, "upload": f"{cap:.0f} B/s" if cap else ""}
@@ -73,14 +77,17 @@ def member(fields: list[Any], number: int, ip: str) -> dict[str, Any]:
         wait_for_all("joined")
         found["loss_joined"] = learner.loss()
         wait_for_all("evaluated")
-        steps, began, learner.cpu_s = 0, time.process_time(), 0.0
+        steps = 0
+        began = time.process_time()
+        learner.cpu_s = 0.0
         while not swarm.is_over:
             learner.step(swarm.progress)
             steps += 1
             if steps % 10 == 0 and number == 0:
                 print(f"{swarm.progress:.0%} of the run", file=sys.stderr, flush=True)
         found |= {"steps": steps, "cpu_s": (time.process_time() - began) / steps, "loop_cpu_s": learner.cpu_s / steps}
-        began, found["mb_before_end"] = time.monotonic(), psutil.net_io_counters().bytes_sent / 1e6
+        began = time.monotonic()
+        found["mb_before_end"] = psutil.net_io_counters().bytes_sent / 1e6
     found |= {"end_s": time.monotonic() - began, "gb": peak_mb() / 1e3, "mb": psutil.net_io_counters().bytes_sent / 1e6}
     digest = hashlib.sha256()
     for each in learner.trained:

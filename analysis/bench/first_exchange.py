@@ -35,13 +35,15 @@ def main() -> None:
         busy = psutil.cpu_percent(1.0)
         volunteer = lab.start("volunteer", "volunteer", address, *words, **cold)
         wait_until(lambda: any(report["exchanges"] for report in printed(volunteer)), PATIENCE_S, "an exchange")
-        took_s, process = time.time() - volunteer.began_at, psutil.Process(volunteer.process.pid)
+        took_s = time.time() - volunteer.began_at
+        process = psutil.Process(volunteer.process.pid)
         cpu_s = sum(sum(each.cpu_times()[:4]) for each in process.children(recursive=True))
         print(f"first exchange after {took_s:.1f} s and {cpu_s:.0f} s of CPU; the cores were {busy:.0f} % busy before")
         for number in range(available_cores()):
             lab.start(f"busy{number}", program=BUSY)
         time.sleep(SETTLE_S)
-        nodes, began = process.children(), time.monotonic()
+        nodes = process.children()
+        began = time.monotonic()
         process.terminate()
         psutil.wait_procs(nodes)
         print(f"on busy cores, its node was gone {time.monotonic() - began:.1f} s after it was told to stop")

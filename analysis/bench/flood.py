@@ -32,7 +32,8 @@ CALM_S = 8.0
 
 def speed(node: GossipProcess, wait: Callable[[], object] = lambda: time.sleep(CALM_S)) -> np.ndarray:
     """Return the node's steps per second while `wait` runs, and the share of the core that its busiest thread gets."""
-    began, before_s = time.time(), max(thread_cpu_s(node.process.pid).values())
+    began = time.time()
+    before_s = max(thread_cpu_s(node.process.pid).values())
     wait()
     share = (max(thread_cpu_s(node.process.pid).values()) - before_s) / (time.time() - began)
     return np.array([growth(since(node, "status", began), "step"), share])
@@ -47,7 +48,8 @@ def floods(lab: Lab, kinds: list[str], seconds: float) -> Iterator[dict[str, Any
     after = speed(node)
     for number, kind in enumerate(kinds, 2):
         flooder = lab.start(kind, node.ticket(), kind, seconds, f"127.0.0.{number}", host=theirs, program=FLOODER)
-        before, flooded = after, speed(node, flooder.process.wait)
+        before = after
+        flooded = speed(node, flooder.process.wait)
         linked, cut = (since(node, name, flooder.began_at) for name in ("link_up", "peer_cut_off"))
         assert linked, flooder.story()
         after = speed(node)

@@ -23,7 +23,8 @@ def whole_exchange(model: str, freeze: list[str]) -> tuple[int, int]:
     """Exchange all trainable blocks between two replicas, and return the number of blocks and the bytes sent."""
     replicas = []
     for seed in (1, 2):
-        trainer, rng = random_trainer(model, freeze=freeze), np.random.default_rng(seed)
+        trainer = random_trainer(model, freeze=freeze)
+        rng = np.random.default_rng(seed)
         replicas.append(plain_replica(trainer, seed, with_momentum=True))
         trainer.optimizer.momentum[:] = np.random.default_rng(3).standard_normal(trainer.x.size, np.float32)
         for row in trainer.model.segments:
@@ -33,7 +34,8 @@ def whole_exchange(model: str, freeze: list[str]) -> tuple[int, int]:
 
 
 def measure(rounds: int, model: str) -> Row:
-    whole, part = random_trainer(model), random_trainer(model, freeze=FROZEN[model])
+    whole = random_trainer(model)
+    part = random_trainer(model, freeze=FROZEN[model])
     row = {"freeze": FROZEN[model], "parameters": whole.model.dim}
     row["step_ms"], row["step_ms_frozen"] = 1e3 * np.median(paired(whole.step, part.step, 1, rounds), 0)
     row["blocks"], row["bytes"] = whole_exchange(model, [])

@@ -39,7 +39,8 @@ def main() -> None:
         clone = shutil.copytree(CHECKOUT, Path(folder, "clone"), symlinks=True, ignore=not_in_a_clone)
         variables = {name: value for name, value in os.environ.items() if name not in NOT_PASSED_ON}
         variables |= {"XDG_CACHE_HOME": f"{folder}/cache", "PIP_CACHE_DIR": str(Path.home() / ".cache" / "pip")}
-        words, began = ["make", "demo", f"PYTHON={Path(sys.executable).resolve()}"], time.monotonic()
+        words = ["make", "demo", f"PYTHON={Path(sys.executable).resolve()}"]
+        began = time.monotonic()
         with Popen(words, cwd=clone, env=variables, stdout=PIPE, stderr=STDOUT) as make:
             for line in make.stdout or ():
                 progress(f"{time.monotonic() - began:5.1f} s  {line.decode().rstrip()}")

@@ -126,7 +126,9 @@ HEALTHY = {
 
 def play(case: Case, steps: int) -> Row:
     """Train one case, and return its findings, each with the step at which it appeared."""
-    made, found, began = case.make(), [], time.perf_counter()
+    made = case.make()
+    found = []
+    began = time.perf_counter()
     made.set_progress(0.0, 1 / (case.run_steps or steps))
     for step in range(steps):
         if case.inject and step == INJECTED_AT:
@@ -165,7 +167,8 @@ def cost(steps: int = 20_000) -> float:
 def rows_of(given: Namespace) -> Iterator[Row]:
     for name, case in (FAULTS | HEALTHY).items():
         if given.only in name:
-            row, is_sick = play(case, case.steps or given.steps // (10 if "resnet" in name else 1)), name in FAULTS
+            row = play(case, case.steps or given.steps // (10 if "resnet" in name else 1))
+            is_sick = name in FAULTS
             yield {"run": name, "is_sick": is_sick, **row, "is_right": bool(row["findings"]) == is_sick}
     for name, whole in (health_scenarios.FAULTY_NODES | health_scenarios.HEALTHY).items():
         if given.only in name and not (given.set and whole in health_scenarios.IN_OTHER_PROCESSES):
@@ -179,7 +182,8 @@ def rows_of(given: Namespace) -> Iterator[Row]:
 
 
 def main() -> None:
-    only, changes = Option("", "runs whose name has these words in it"), Option([], "NAME=VALUE", action="extend")
+    only = Option("", "runs whose name has these words in it")
+    changes = Option([], "NAME=VALUE", action="extend")
     given = ArgumentParser(__doc__, steps=3_000, only=only, set=changes, json=False).parse_args()
     config = with_overrides(HealthConfig(), parse_overrides(given.set))
     with patch("gossip.training.trainer.Health", partial(Health, config=config)):

@@ -33,7 +33,10 @@ from gossip.observe import read_events
 from harness.cli import ArgumentParser, Option, main_of
 from harness.live.lab import DIGITS, PACED, PATIENCE_S, Lab, printed
 
-MEMBERS, SAMPLES, ROUND_TRIP_S, SPELL_S = 12, 2_000_000, 0.2, (20.0, 60.0)
+MEMBERS = 12
+SAMPLES = 2_000_000
+ROUND_TRIP_S = 0.2
+SPELL_S = (20.0, 60.0)
 CAPS = {0: 5e6, 3: 8e6, 6: 11e6, 9: 14e6}  # traffic caps in bytes, by member
 AMPLE = 5e9  # the cap of all other members, which is never reached
 NO_WAY_IN = "add table inet home; add chain inet home input { type filter hook input priority 0; ct state new drop; }"
@@ -45,7 +48,8 @@ def volunteer(folder: str, address: str, cap: float) -> None:
     home = Path(folder).absolute()
     for part in ("runs", "dev/pts"):
         (home / part).mkdir(parents=True)
-    console, traffic_log = StatusConsole(as_json=True), TrafficLog(home / "traffic.json")
+    console = StatusConsole(as_json=True)
+    traffic_log = TrafficLog(home / "traffic.json")
     limits = Limits(only_idle=True, traffic=Cap(cap, "month"))
     policy = PausePolicy(limits, traffic_log, home, home, (system_bus(), session_bus()), console.say)
     launch = Launch(has_lowest_priority=False, prefix=PACED)
@@ -94,7 +98,8 @@ def play(folder: Path | None, seed: int, at_home: bool) -> float:
         wait_until(lambda: all(have_reported("paused")), PATIENCE_S, "all join")
         lab.run("resume", "--run", "n0", host=owner)
         lab.run("stop", "n0", host=owner)
-        began, draw = time.monotonic(), random.Random(seed)
+        began = time.monotonic()
+        draw = random.Random(seed)
         busy = draw.sample(members, MEMBERS // 2)
         typists = [typist(m.run / "dev/pts/0", random.Random(draw.random()), m in busy) for m in members if at_home]
         wait_until(is_over, PATIENCE_S, "the run ends")
@@ -107,7 +112,8 @@ def print_member(member: GossipProcess, host: Machine, cap: float) -> float | No
     """Print a member's traffic and outcome, and return its accuracy if it was online at the end."""
     ends = list(read_events(next(member.run.glob("runs/*/events.jsonl")), names=("finished",)))
     accuracy = next((end["accuracy"] for end in ends if end["outcome"] == "finished"), None)
-    passed, last = host.ip_bytes(), printed(member)[-1]
+    passed = host.ip_bytes()
+    last = printed(member)[-1]
     print(
         f"  {member.name:<3} left {len(ends)} times, {passed / 1e6:5.2f} MB on the link ({passed / cap:6.1%} of "
         f"its cap), {(last['bytes_sent'] + last['bytes_received']) / 1e6:5.2f} counted: "

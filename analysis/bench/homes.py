@@ -94,7 +94,8 @@ def main() -> None:
     given = parser.parse_args()
     if given.seconds < 10:
         parser.error(f"--seconds {given.seconds:g}: expected at least 10, so that each node reports several times")
-    rows, seven = [row_of(case, given.tries) for case in given.cases], shares(given.seconds)
+    rows = [row_of(case, given.tries) for case in given.cases]
+    seven = shares(given.seconds)
     show({"rows": rows, "seven": seven}, given.json, [*rows, seven])
 
 

@@ -63,7 +63,8 @@ def main() -> None:
         longer=Option(1, "train on this multiple of the default samples"),
         nodes=Option(200, "of the large swarm"),
     )
-    given, kills = parser.parse_args(), {"seven": [False, True], "large": [False]}
+    given = parser.parse_args()
+    kills = {"seven": [False, True], "large": [False]}
     if unknown := set(given.cases) - kills.keys():
         parser.error(f"{min(unknown)}: expected seven or large")
     for case in given.cases or kills:

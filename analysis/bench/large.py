@@ -70,7 +70,8 @@ class Large:
         return x
 
     def loss_and_grad(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray) -> float:
-        size, shift = self.dim // PARTS, int(self._rng.integers(4096))
+        size = self.dim // PARTS
+        shift = int(self._rng.integers(4096))
         part = slice(self._steps % PARTS * size, (self._steps % PARTS + 1) * size)
         np.multiply(x[part], np.float32(PULL), out=gradient[part])
         gradient[part] += self._noise[shift : shift + size]
@@ -100,7 +101,9 @@ class AskingEngine(Engine):
         request = Path(f"burst{os.getpid()}")
         if not self._left and request.exists():
             request.unlink()
-            self._left, self._begun_at, self._bytes = int(SHARE * self.node.settings.parameters / BLOCK), self._now, 0
+            self._left = int(SHARE * self.node.settings.parameters / BLOCK)
+            self._begun_at = self._now
+            self._bytes = 0
         self._ask()
 
     def handle(self, event: ev.Input) -> None:
@@ -117,7 +120,8 @@ class AskingEngine(Engine):
         self._open = {number: size for number, size in self._open.items() if exchanges.share_of(number) is not None}
         while (rest := self._left - sum(self._open.values())) > 0:
             blocks = min(OFFERED_MAX, rest)
-            share, (peer, *_) = blocks * BLOCK / self.node.settings.parameters, self.node.links.up
+            share = blocks * BLOCK / self.node.settings.parameters
+            peer, *_ = self.node.links.up
             effects = exchanges.begin(peer, share, 0.0, self._now, slots=OPEN_MAX)
             picks = [effect for effect in effects if isinstance(effect, ev.PickBlocks)]
             if not picks:
@@ -162,7 +166,8 @@ def measure(members: list[GossipProcess], parameters: int, seconds: float) -> di
     """Let the nodes exchange at their own rate for `seconds`, then request the bursts, and return all metrics."""
     first, second = members
     time.sleep(seconds)
-    began_at, joined_at = first.all("fragment_given")[0]["t"], second.all("state_received")[0]["t"]
+    began_at = first.all("fragment_given")[0]["t"]
+    joined_at = second.all("state_received")[0]["t"]
     paced = since(first, "status", joined_at)
     asked = [ask(first) for _ in range(ASKED)]
     return {
@@ -185,11 +190,13 @@ def main() -> None:
     given = ArgumentParser(__doc__, parameters=125_000_000, seconds=seconds, json=False).parse_args()
     with ExitStack() as stack, Lab() as lab:
         try:
-            hosts, cap = stack.enter_context(machines(2)), ()
+            hosts = stack.enter_context(machines(2))
+            cap = ()
             hosts.slow_down("100mbit", "62500b")
         except NoMachinesError as error:
             progress(f"{error}: both nodes run here, under an upload cap")
-            hosts, cap = [HERE, HERE], ("--upload", "100 mbit/s")
+            hosts = [HERE, HERE]
+            cap = ("--upload", "100 mbit/s")
         members = lab.swarm(SPEC, hosts, *cap, program=calling(gossip_with_large_model, given.parameters))
         found = measure(members, given.parameters, given.seconds)
     show(found, given.json)

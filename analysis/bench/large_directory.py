@@ -26,7 +26,8 @@ BETWEEN_S = 0.03
 
 def fill(folder: Path, count: int, draw: random.Random) -> None:
     folder.mkdir()
-    experiment, now = json.loads(load("mnist-mlp").canonical()), time.time()
+    experiment = json.loads(load("mnist-mlp").canonical())
+    now = time.time()
     for number in range(count):
         entry = Entry(
             id="",

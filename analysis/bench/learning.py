@@ -42,7 +42,9 @@ LAYOUTS = {"torch": torch.contiguous_format, "torch, channels last": torch.chann
 
 
 def run_ours(winograd: int, experiment: Experiment, data: Dataset) -> float:
-    recipe, train, seed = experiment.recipe, experiment.train, experiment.seed
+    recipe = experiment.recipe
+    train = experiment.train
+    seed = experiment.seed
     model = build_model(experiment.layers, recipe.mean, recipe.std, batch=train.batch, winograd=winograd)
     trainer = Trainer(train, seed, model, data, all_of_the_sample(experiment, data), order_seed=seed)
     train_alone(trainer, train.samples)
@@ -50,7 +52,9 @@ def run_ours(winograd: int, experiment: Experiment, data: Dataset) -> float:
 
 
 def run_torch(layout: torch.memory_format, experiment: Experiment, data: Dataset) -> float:
-    recipe, train, twin = experiment.recipe, experiment.train, TorchTwin(experiment.layers).to(memory_format=layout)
+    recipe = experiment.recipe
+    train = experiment.train
+    twin = TorchTwin(experiment.layers).to(memory_format=layout)
     twin.load(model_of(experiment).init(experiment.seed))
     optimizer = torch.optim.SGD(twin.parameters(), train.learning_rate, train.momentum, weight_decay=train.weight_decay)
     sampler = Sampler(all_of_the_sample(experiment, data), train.batch, experiment.seed)
@@ -81,7 +85,8 @@ def runs_of(given: Namespace) -> Iterator[Row]:
         for m in given.transforms if has_3x3 else [0]:
             sides[f"ours, F({m}x{m})" if m else "ours, direct"] = partial(run_ours, m)
         for side, run in sides.items():
-            data, began = dataset_of(experiment.data.recipe), time.thread_time()
+            data = dataset_of(experiment.data.recipe)
+            began = time.thread_time()
             row = {"model": model, "side": side, "seed": seed, "accuracy": 100 * run(experiment, data)}
             progress(line_of(row))
             yield row | {"cpu_s": time.thread_time() - began}
@@ -99,7 +104,8 @@ def summary(runs: list[Row]) -> Iterator[Row]:
 
 
 def main() -> None:
-    models, transforms = some_of(BUDGETS), some_of([0, 2, 4])
+    models = some_of(BUDGETS)
+    transforms = some_of([0, 2, 4])
     given = ArgumentParser(__doc__, models=models, seeds=[1, 2, 3], transforms=transforms, json=False).parse_args()
     flush_denormals()
     torch.set_flush_denormal(True)

@@ -19,7 +19,8 @@ from netlab import machines
 from harness.cli import ArgumentParser, Option, main_of
 from harness.live.lab import STEADY, Lab
 
-BYTES_PER_S, WINDOW_S = 125_000, 10
+BYTES_PER_S = 125_000
+WINDOW_S = 10
 
 
 def measure(is_capped: bool, warm_up_s: float, seconds: int) -> dict[str, float]:
@@ -29,7 +30,8 @@ def measure(is_capped: bool, warm_up_s: float, seconds: int) -> dict[str, float]
         if not is_capped:
             for host in hosts:
                 host.slow_down("1mbit")
-        nodes, readings = lab.swarm(STEADY, hosts, *options), []
+        nodes = lab.swarm(STEADY, hosts, *options)
+        readings = []
         time.sleep(warm_up_s)
         for _ in range(seconds + 1):
             readings.append([time.monotonic(), *(host.tcp_bytes()[counter] for host in hosts)])

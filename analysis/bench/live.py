@@ -52,7 +52,8 @@ from harness.cli import ArgumentParser, Option, line_of, main_of, progress
 from harness.live.lab import PATIENCE_S, Lab
 from harness.live.timed_run import TimedRun, timed_run, traffic
 
-WORKERS, TARGET = 4, 0.97
+WORKERS = 4
+TARGET = 0.97
 MORE_S = 20.0  # additional time allowed after a worker is killed, since a method may then hang forever
 BURSTS_PER_S = 200  # how often a link sends what is queued
 METHODS = ("torch-ddp", "torch-H32", "torch-H128", "torch-H512", "gossip-auto", "gossip-H8-f0.5", "gossip-H128-f0.25")
@@ -79,7 +80,8 @@ class Setting(NamedTuple):
 def start_torch(lab: Lab, hosts: Machines, setting: Setting, recipe: str) -> list[GossipProcess]:
     """Start PyTorch workers with gossip's shards and initial parameters, and return them once all are training."""
     experiment = gossip.experiment(lab.spec(setting.spec(recipe)))
-    data, x = load_dataset(experiment.recipe), model_of(experiment).init(experiment.seed)
+    data = load_dataset(experiment.recipe)
+    x = model_of(experiment).init(experiment.seed)
     start = named_parameters(x, layout_of(experiment.layers)).values()
     shared: dict[str, Any] = {f"start{number:02}": value for number, value in enumerate(start)}
     shared |= {"test_images": data.test_images, "test_labels": data.test_labels}
@@ -88,7 +90,8 @@ def start_torch(lab: Lab, hosts: Machines, setting: Setting, recipe: str) -> lis
     words += ["--rate", setting.rate, "--samples", setting.samples]
     workers = []
     for rank, host in enumerate(hosts):
-        own, file = experiment.indices_of(rank, data.train_labels), lab.folder / f"{rank}.npz"
+        own = experiment.indices_of(rank, data.train_labels)
+        file = lab.folder / f"{rank}.npz"
         np.savez(file, images=data.train_images[own], labels=data.train_labels[own], **shared)
         workers.append(lab.start(f"w{rank}", "--rank", rank, "--data", file, *words, host=host, program=TORCH_WORKER))
     for worker in workers:
@@ -145,7 +148,8 @@ def compare(line: str, split: str, given: Namespace) -> dict[str, Any]:
         rows.append({**setting._asdict(), "start_s": median(run.start_s for run in calm), **ends})
     with Lab() as lab:
         experiment = gossip.experiment(lab.spec(firsts[0].spec(given.data)))
-    data, steps = load_dataset(experiment.recipe), given.samples[0] // (32 * WORKERS)
+    data = load_dataset(experiment.recipe)
+    steps = given.samples[0] // (32 * WORKERS)
     alone = max(train_alone(experiment, data, shard, steps) for shard in range(WORKERS))
     return {"line": line, "split": split, "target": target, "alone": alone, "rows": rows}
 
@@ -193,7 +197,8 @@ def main() -> None:
     for part in parts:
         print(f"{part['line']}, {part['split']}: target {part['target']:.1%}, one shard alone {part['alone']:.1%}")
         for row in part["rows"]:
-            calm, killed = row.pop("calm"), row.pop("killed")
+            calm = row.pop("calm")
+            killed = row.pop("killed")
             print(f"  {line_of(row)}\n    undisturbed: {line_of(calm)}\n    one killed: {line_of(killed)}")
 
 

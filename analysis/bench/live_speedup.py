@@ -29,11 +29,13 @@ from harness.tasks.time_to_accuracy import GOSSIP, Swarm, WholeRuns
 
 def stretch_steps(step_s: float) -> None:
     """Patch the trainer in this process, so that each step takes at least `step_s` seconds."""
-    step, slept_s = trainer.Trainer.step, 0.0
+    step = trainer.Trainer.step
+    slept_s = 0.0
 
     def stretched(self: trainer.Trainer) -> float:
         nonlocal slept_s
-        began, loss = time.monotonic(), step(self)
+        began = time.monotonic()
+        loss = step(self)
         left_s = max(0.0, began + step_s - time.monotonic())
         time.sleep(left_s)
         slept_s += left_s
@@ -69,7 +71,8 @@ def main() -> None:
         seeds=[1, 2, 3],
         keep=Option(None, "a file of finished runs, as for speedup.py", type=Path),
     ).parse_args()
-    step_s, rows = seconds_of(given.step), {}
+    step_s = seconds_of(given.step)
+    rows = {}
     alone = WholeRuns(given.spec, gossip.Conditions(), step_s=step_s, seeds=given.seeds, keep=given.keep)
     for kind in ("live", "simulated"):
         runs = [figures(given, step_s, seed, kind) for seed in given.seeds]

@@ -28,14 +28,17 @@ from gossip.net.security import KeyPair
 from harness.cli import ArgumentParser, main_of
 from harness.live.lab import Lab
 
-NODES_PER_ADDRESS, CALLS, RELAYED_BYTES = 100, 200, 12_500_000
+NODES_PER_ADDRESS = 100
+CALLS = 200
+RELAYED_BYTES = 12_500_000
 
 
 class Node:
     """A client that is registered at the meeting point. It has no thread, so that thousands fit into this process."""
 
     def __init__(self, lab: Lab, port: int, number: int) -> None:
-        self.keys, source = KeyPair.new(), (f"127.0.1.{1 + number // NODES_PER_ADDRESS}", 0)
+        self.keys = KeyPair.new()
+        source = (f"127.0.1.{1 + number // NODES_PER_ADDRESS}", 0)
         self._socket = lab.enter_context(socket.create_connection(("127.0.0.1", port), 30, source))
         self._file = lab.enter_context(self._socket.makefile("rb"))
         challenge = self.ask(frames.Hello(), frames.Challenge)

@@ -46,7 +46,8 @@ TRAINERS = {
 
 def without_gossip(row: Setting, method: str, sent: float = 0.0) -> float:
     """Return the accuracy in percent of "pooled", "fedavg" or "scaffold". Each member may send `budget_bytes`."""
-    learner_of, shards = importlib.import_module(TRAINERS[row.trainer]).Learner, shards_of(row)
+    learner_of = importlib.import_module(TRAINERS[row.trainer]).Learner
+    shards = shards_of(row)
     if method == "pooled":
         first = learner_of(row, 0, np.concatenate(shards), BATCH * len(shards))
         for step in range(row.steps):
@@ -92,10 +93,12 @@ def main() -> None:
         set=Option([], "fields of Rule", action="extend", metavar="NAME=VALUE"),
         json=False,
     )
-    given, runs = parser.parse_args(), []
+    given = parser.parse_args()
+    runs = []
     rule = with_overrides(Rule(), parse_overrides(given.set))
     for trainer, split, norm, steps in itertools.product(given.trainers, given.splits, given.norms, given.steps):
-        rows, found = [Setting(trainer, given.data, split, norm, steps, seed) for seed in given.seeds], []
+        rows = [Setting(trainer, given.data, split, norm, steps, seed) for seed in given.seeds]
+        found = []
         for row in rows:
             found.append(measure(row, rule, not given.no_pooled, not given.no_federated))
             runs.append(row._asdict() | found[-1])

@@ -48,7 +48,8 @@ def cpu_s(work: Callable[[], object]) -> float:
 def long_run(folder: Path, size: int) -> RunFolder:
     """Write a run folder whose log has `size` bytes of status and evaluation events."""
     experiment = from_table({"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}, "train": {"samples": 10**9}})
-    run, began = RunFolder.create(experiment, folder / "run"), time.time() - 1e6
+    run = RunFolder.create(experiment, folder / "run")
+    began = time.time() - 1e6
     common: dict[str, Any] = {"loss": 0.1, "accuracy": 0.9, "progress": 0.5, "bytes_sent": 10**9, "run_s": 1000.0}
     common |= {"samples_per_s": 1565.5, "phase": "training", "exchanges": 10**5, "distance": 0.01, "links": 3}
     with run.events.open("w", encoding="utf-8") as file:

@@ -25,7 +25,8 @@ import gossip
 from harness.cli import Argument, ArgumentParser, Option, main_of, report
 from harness.grid import Row, grid, scratch
 
-NODES, HELD_OUT = 4, 50
+NODES = 4
+HELD_OUT = 50
 MODELS = ("plain", "alone", "dealt", "unlike")
 CONVOLUTIONS = [text for width in (16, 32, 64) for text in (f"conv {width} 3x3 same", "relu", "maxpool 2")]
 PLAIN = {

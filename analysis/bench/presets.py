@@ -14,7 +14,8 @@ from harness.grid import Row, grid
 from harness.timing import seconds_of
 from harness.workloads import dataset_of, experiment_of, train_alone, trainer_of
 
-EPOCHS, SHIFTED = 5, ["flip", "crop 4"]
+EPOCHS = 5
+SHIFTED = ["flip", "crop 4"]
 TRAIN = {
     "mlp": {"learning_rate": 0.1, "weight_decay": 1e-4},
     "mlp2": {"learning_rate": 0.05, "weight_decay": 1e-4},
@@ -28,7 +29,8 @@ TRAIN = {
 
 def train(preset: str, seed: int) -> Row:
     experiment = experiment_of(preset, seed=seed, warmup=0.03, **TRAIN[preset])
-    trainer, data = trainer_of(experiment), experiment.data.recipe
+    trainer = trainer_of(experiment)
+    data = experiment.data.recipe
     cpu_s = seconds_of(lambda: train_alone(trainer, EPOCHS * len(dataset_of(data).train_labels)), 1, 1)
     row = {"data": data, "parameters": trainer.model.dim, "epochs": EPOCHS, "batch": trainer.batch, "cpu_s": cpu_s}
     return row | {"accuracy": 100 * trainer.evaluate(full=True).accuracy, "samples_per_s": trainer.samples / cpu_s}

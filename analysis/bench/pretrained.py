@@ -47,7 +47,9 @@ from harness.cli import ArgumentParser, Option, main_of, progress, some_of
 from harness.live.lab import PATIENCE_S, GossipProcess, Lab
 from harness.tasks.photos import BEST, FAST, caltech, copy, shuffled
 
-PARTS, NODES, PENALTIES = ("accuracy", "departure", "live", "scale"), (1, 4, 10), (1e-3, 1e-4, 1e-5)
+PARTS = ("accuracy", "departure", "live", "scale")
+NODES = (1, 4, 10)
+PENALTIES = (1e-3, 1e-4, 1e-5)
 MEMBERS = {
     "first": ("beaver", "crab", "electric_guitar"),
     "departing": ("lobster", "mandolin", "llama"),
@@ -74,13 +76,15 @@ def logistic_regression(data: Dataset, penalty: float, steps: int = 150) -> floa
         ahead = x + step / (step + 3) * (x - before)
         powers = np.exp(train @ ahead)
         gradient = train.T @ (powers / powers.sum(1, keepdims=True) - targets) / len(train) + penalty * ahead
-        before, x = x, ahead - min(30, targets.shape[1]) * gradient
+        before = x
+        x = ahead - min(30, targets.shape[1]) * gradient
     return float(np.mean((test @ x).argmax(1) == data.test_labels))
 
 
 def accuracy(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, float]:
     """Compare logistic regression with swarms of several sizes, on the backbone's features of Caltech-101."""
-    classes, drawn = shuffled(data, seed), folder / "caltech"
+    classes = shuffled(data, seed)
+    drawn = folder / "caltech"
     copy(classes, slice(24), drawn / "train")
     copy(classes, slice(24, None), drawn / "test")
     work = preparation_of(drawn, backbone=backbone)
@@ -101,13 +105,15 @@ def departure(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, f
     """Return the accuracy on each member's classes, both when one member stays and when it leaves early."""
     classes = [sorted((data / name).iterdir()) for names in MEMBERS.values() for name in names]
     prepared = preparation_of(copy(classes, slice(30), folder / "photos"), backbone=backbone).run()
-    recipe, features = prepared.recipe, load_dataset(prepared.recipe, str(prepared.folder))
+    recipe = prepared.recipe
+    features = load_dataset(prepared.recipe, str(prepared.folder))
     rows = np.concatenate([features.train_images, features.test_images])
     labels = np.concatenate([features.train_labels, features.test_labels])
     rng = np.random.default_rng(seed)
     drawn = {name: rng.permutation(np.flatnonzero(labels == label)) for label, name in enumerate(recipe.classes)}
     table = suggested_head(recipe, 1)
-    spec, every_steps = TrainSpec(**table["train"] | {"warmup": OWN_TIMING["warmup"]}), table["exchange"]["every_steps"]
+    spec = TrainSpec(**table["train"] | {"warmup": OWN_TIMING["warmup"]})
+    every_steps = table["exchange"]["every_steps"]
     model = build_model(resolve_layers(table["model"]["layers"], recipe.shape, len(drawn)), recipe.mean, recipe.std)
 
     def samples(part: slice, *members: str) -> tuple[np.ndarray, np.ndarray]:
@@ -174,7 +180,8 @@ def live(data: Path, seed: int, folder: Path) -> dict[str, float]:
                 raise SystemExit(member.story())
             progress(member.out.read_text()[-1500:])
     seconds = time.time() - first.began_at
-    model, new = gossip.load_model(second.run), [photo for photos in classes for photo in photos[20:]]
+    model = gossip.load_model(second.run)
+    new = [photo for photos in classes for photo in photos[20:]]
     labels = [model.classes.index(photo.parent.name) for photo in new]
     found = model.evaluate(np.stack([model.read(photo) for photo in new]), labels)
     sent = max(event.get("bytes_sent", 0) for event in second.events)
@@ -186,7 +193,8 @@ def scale(data: Path, seed: int, folder: Path) -> dict[str, float]:
     found = {}
     for each in (10, 100):
         photos = copy(shuffled(data, seed)[:each], slice(30), folder / str(each))
-        env, began = os.environ | with_weights_only(FAST, folder / f"cache{each}"), time.monotonic()
+        env = os.environ | with_weights_only(FAST, folder / f"cache{each}")
+        began = time.monotonic()
         peak_kb = subprocess.check_output([sys.executable, "-c", PREPARE, photos, FAST], env=env).split()[-1]
         found[f"{30 * each} photos, seconds"] = time.monotonic() - began
         found[f"{30 * each} photos, MB"] = int(peak_kb) / 1e3

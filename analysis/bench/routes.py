@@ -73,7 +73,8 @@ def dial(transport: ZmqTransport, callee: str) -> tuple[bytes, str]:
 
 def calls(callee: str, count: int) -> dict[str, Any]:
     """Connect to `callee` `count` times, and return the connection times and how often each route was taken."""
-    routes, seconds = Counter[str](), []
+    routes = Counter[str]()
+    seconds = []
     with closing(new_transport()) as transport:
         for _ in range(count):
             began = time.monotonic()
@@ -90,7 +91,9 @@ def send(transport: ZmqTransport, peer: bytes) -> tuple[float, float]:
     """Send MESSAGES messages, and return (mbit/s, ms of CPU per MB). The first quarter, TCP's slow start, is
     ignored.
     """
-    body, sent, answers = bytes(MESSAGE_BYTES), 0, []
+    body = bytes(MESSAGE_BYTES)
+    sent = 0
+    answers = []
     while len(answers) < MESSAGES:
         while sent < min(MESSAGES, len(answers) + UNANSWERED_MAX):
             transport.send(peer, [b"header", body], "exchange")
@@ -110,7 +113,9 @@ def costs(namespace: str, their_ip: str, callees: dict[str, str], rounds: int) -
 
     "more_cpu" is the extra CPU time over a direct link in the same round, in percent, with its standard error.
     """
-    here, links, turns = Host(namespace), {}, {route: [] for route in ROUTES}
+    here = Host(namespace)
+    links = {}
+    turns = {route: [] for route in ROUTES}
     with ExitStack() as stack:
         here.configure(f"route add blackhole {their_ip}")  # so that the first punch fails
         for route in ROUTES:
@@ -127,7 +132,8 @@ def costs(namespace: str, their_ip: str, callees: dict[str, str], rounds: int) -
                 turns[route].append(send(*links[route]))
     rows = []
     for route, own in turns.items():
-        (mbit, cpu_ms), more = np.median(own, axis=0), 100 * (np.divide(own, turns["dialed"])[:, 1] - 1)
+        mbit, cpu_ms = np.median(own, axis=0)
+        more = 100 * (np.divide(own, turns["dialed"])[:, 1] - 1)
         more_cpu = f"{more.mean():+.1f} % ± {more.std(ddof=1) / rounds**0.5:.1f}"
         rows.append({"route": route, "mbit_per_s": mbit, "cpu_ms_per_mb": cpu_ms, "more_cpu": more_cpu})
     return rows
@@ -150,7 +156,9 @@ def main() -> None:
                 row = lab.call("caller", calls, callee, given.calls, host=here).result(PATIENCE_S)
                 print(f"{kinds[0]} calls {kinds[1]} over IPv{version}: {line_of(row)}", flush=True)
         if given.rounds > 1:
-            here, there, callees = net.public_host(), net.public_host(), {}
+            here = net.public_host()
+            there = net.public_host()
+            callees = {}
             for route, point in zip(ROUTES, (points[4], points[4], ""), strict=True):
                 callees[route] = lab.call(route, answer, point, host=there).wait_for_text("")
             sender = lab.call("sender", costs, here.name, there.ip, callees, given.rounds, host=here)

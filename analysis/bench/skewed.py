@@ -69,7 +69,8 @@ def on_one_node(table: str, setting: str, seed: int) -> Row:
 
 def in_a_swarm(swarm: str, class_weights: str, seed: int) -> Row:
     changes = {"train.class_weights": class_weights, "train.weight_decay": WEIGHT_DECAY, "train.samples": 30_000}
-    members, experiment = MEMBERS[swarm], experiment_for(table_file([3_000] * 3, 6, 6, seed), nodes=3, changes=changes)
+    members = MEMBERS[swarm]
+    experiment = experiment_for(table_file([3_000] * 3, 6, 6, seed), nodes=3, changes=changes)
 
     def trainer(workload: Training, shard: int, order_seed: int, dataset: Dataset, *_: object) -> Trainer:
         by_class = [np.flatnonzero(dataset.train_labels == label) for label in range(3)]

@@ -24,7 +24,8 @@ KERNEL_BYTES_MAX = 1 << 18  # a kernel is taken to end where the next one begins
 
 def name_of(symbol: str) -> str:
     """Return `module.function` for a symbol that Numba has mangled, in which each part is prefixed by its length."""
-    parts, rest = [], symbol.partition("_ZN")[2]
+    parts = []
+    rest = symbol.partition("_ZN")[2]
     while found := re.match(r"\d+", rest):
         end = found.end() + int(found[0])
         parts.append(rest[found.end() : end])

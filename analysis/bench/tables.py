@@ -42,7 +42,8 @@ def tables() -> dict[str, Any]:
         table = pydataset.data(name).rename(columns={label: "label"})
         found[name] = table.drop(columns=[column for column in ("ID", "index") if column in table])
     rng = np.random.default_rng(1)
-    sex, smoker = rng.choice(["male", "female"], MADE_ROWS), rng.choice(["yes", "no"], MADE_ROWS)
+    sex = rng.choice(["male", "female"], MADE_ROWS)
+    smoker = rng.choice(["yes", "no"], MADE_ROWS)
     ill = np.where((sex == "male") == (smoker == "yes"), "sick", "healthy")
     found["words"] = pandas.DataFrame(
         {"age": rng.integers(20, 80, MADE_ROWS), "sex": sex, "smoker": smoker, "label": ill}
@@ -71,7 +72,8 @@ def accuracies(table: Any, seed: int) -> Row:
         (pipeline.make_pipeline(*numbers), compose.make_column_selector(dtype_include=np.number)),
         (pipeline.make_pipeline(*words), compose.make_column_selector(dtype_exclude=np.number)),
     )
-    x, x_test = columns.fit_transform(train.drop(columns="label")), columns.transform(test.drop(columns="label"))
+    x = columns.fit_transform(train.drop(columns="label"))
+    x_test = columns.transform(test.drop(columns="label"))
     models = linear_model.LogisticRegression(max_iter=2_000), ensemble.RandomForestClassifier(random_state=0)
     logistic, forest = (model.fit(x, train.label).score(x_test, test.label) for model in models)
     with scratch(as_cache=True) as folder:
@@ -83,7 +85,9 @@ def accuracies(table: Any, seed: int) -> Row:
 
 def main() -> None:
     parser = ArgumentParser(__doc__, seeds=5, only=Option([], "names of tables", nargs="*"))
-    given, found, points = parser.parse_args(), tables(), []
+    given = parser.parse_args()
+    found = tables()
+    points = []
     if unknown := set(given.only) - set(found):
         parser.error(f"no table {min(unknown)}; expected {', '.join(found)}")
     for row in grid(lambda table, seed: accuracies(found[table], seed), range(given.seeds), table=given.only or found):

@@ -40,7 +40,8 @@ class Peer:
     """A member that follows gossip's update rule in a run of `steps` steps. The caller triggers its exchanges."""
 
     def __init__(self, member: Member, number: int, steps: int) -> None:
-        self.loop, self.key = LoopTrainer(user_model(member.model, member.optimizer), number), bytes([number])
+        self.loop = LoopTrainer(user_model(member.model, member.optimizer), number)
+        self.key = bytes([number])
         self.loop.begin(0)
         self.loop.set_progress(0.0, 1 / steps)
         hook_steps(member.model, member.optimizer, self.loop.step_controls, self.loop.sync.count)
@@ -83,7 +84,8 @@ def gossip_round(peers: list[Peer], share: float, momentum: float, draw: random.
 
 
 def play(given: Namespace, split: str, method: str, rate: float) -> Row:
-    task, sent = one_text(given.text, split, WORKERS), 0.0
+    task = one_text(given.text, split, WORKERS)
+    sent = 0.0
     members = [Member(task, [number], rate, beta2=given.beta2) for number in range(WORKERS)]
     if method.startswith("gossip"):
         _, period, share = method.split("-")
@@ -91,7 +93,8 @@ def play(given: Namespace, split: str, method: str, rate: float) -> Row:
         communicate = partial(gossip_round, peers, float(share), given.nesterov, random.Random(1))
     else:
         rivals = [Rival(method, member.model) for member in members]
-        period, communicate = rivals[0].period, partial(round_in_process, rivals)
+        period = rivals[0].period
+        communicate = partial(round_in_process, rivals)
     for step in range(1, given.steps + 1):
         for member in members:
             member.step()

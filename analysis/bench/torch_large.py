@@ -18,7 +18,11 @@ from netlab import machines
 from harness.cli import ArgumentParser, main_of, show
 from harness.live.lab import PATIENCE_S, Lab, printed
 
-LETTERS, WIDTH, LAYERS, HEADS, LENGTH = 50_257, 768, 12, 12, 32
+LETTERS = 50_257
+WIDTH = 768
+LAYERS = 12
+HEADS = 12
+LENGTH = 32
 
 
 def train(ip: str, ticket: str) -> None:
@@ -35,11 +39,13 @@ def train(ip: str, ticket: str) -> None:
     layer = nn.TransformerEncoderLayer(WIDTH, HEADS, 4 * WIDTH, dropout=0.0, batch_first=True, norm_first=True)
     model = nn.Sequential(letters, nn.TransformerEncoder(layer, LAYERS, enable_nested_tensor=False))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)  # without momentum, so that 24 GB are enough for two
-    size, began = sum(each.numel() for each in model.parameters()), time.monotonic()
+    size = sum(each.numel() for each in model.parameters())
+    began = time.monotonic()
     with join(model, optimizer, ticket, ip, folder=ip) as swarm:
         print(json.dumps({"join_s": time.monotonic() - began, "parameters": size, "ticket": swarm.ticket}), flush=True)
         while True:
-            began, codes = time.monotonic(), torch.randint(LETTERS, (1, LENGTH))
+            began = time.monotonic()
+            codes = torch.randint(LETTERS, (1, LENGTH))
             logits = model(codes) @ letters.weight.T  # tied, as in GPT-2
             nn.functional.cross_entropy(logits[0], codes[0]).backward()
             optimizer.step()
@@ -53,12 +59,14 @@ def main() -> None:
     ).parse_args()
     with machines(2) as hosts, Lab() as lab:
         hosts.slow_down(given.line, "200kb")
-        members, joined = [], {"ticket": ""}
+        members = []
+        joined = {"ticket": ""}
         for host, seconds in zip(hosts, (given.seconds / 2, given.seconds), strict=True):
             members.append(lab.call(host.name, train, host.ip, joined["ticket"], host=host))
             joined = json.loads("{" + members[-1].wait_for_text("{", PATIENCE_S))
             time.sleep(seconds)
-        steps, sent = printed(members[0])[1:], hosts.bytes_sent()
+        steps = printed(members[0])[1:]
+        sent = hosts.bytes_sent()
     alone, together = ([step["step_s"] for step in steps if step["members"] == count] for count in (1, 2))
     row = {
         "parameters": joined["parameters"],

@@ -41,7 +41,8 @@ WAYS = ("alone", "idle", "thread", "process")
 def member_of(kind: str) -> Member:
     """Build a member that trains the "small" MLP or the "text" transformer on random data."""
     torch.manual_seed(1)
-    codes, samples = torch.randint(LETTERS, (100,)), (torch.rand(32, 784), torch.full((32,), 3))
+    codes = torch.randint(LETTERS, (100,))
+    samples = (torch.rand(32, 784), torch.full((32,), 3))
     small = Task(lambda: nn.Sequential(nn.Linear(784, 128), nn.ReLU(), nn.Linear(128, 10)), [samples], samples, 32)
     return Member(small if kind == "small" else text_task([codes], [codes], 1)._replace(batch=16), [0], 1e-4)
 
@@ -80,7 +81,8 @@ def taking_part(way: str, kind: str, member: Member, ticket: str) -> Iterator[No
 
 
 def rows_of(kind: str, rounds: int, seconds: float) -> Iterator[dict[str, Any]]:
-    member, found = member_of(kind), {way: [] for way in WAYS}
+    member = member_of(kind)
+    found = {way: [] for way in WAYS}
     with Lab() as lab:
         ticket = lab.call("peer", other_process, kind, "").wait_for_text("joined ", PATIENCE_S)
         for way in WAYS * rounds:
@@ -100,7 +102,8 @@ def copies(millions: int) -> float:
     Call this after an earlier join, so that one-time imports do not count.
     """
     model = nn.Linear(1000, 1000 * millions, bias=False)
-    optimizer, before = torch.optim.SGD(model.parameters(), lr=0.1), psutil.Process().memory_info().rss
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    before = psutil.Process().memory_info().rss
     with Lab() as lab, join(model, optimizer, folder=lab.folder):
         for _ in range(3):
             optimizer.step()

@@ -39,7 +39,9 @@ from harness.cli import ArgumentParser, Option, main_of, report, some_of
 from harness.live.lab import SHAKESPEARE, Lab, printed
 from harness.live.timed_run import Curve, bytes_between, traffic
 
-WORKERS, EVALUATIONS, LIMIT_S = 4, 40, 900.0
+WORKERS = 4
+EVALUATIONS = 40
+LIMIT_S = 900.0
 
 
 def work(number: int, ips: list[str], method: str, rate: float, split: str, text: str, steps: int) -> None:
@@ -57,9 +59,11 @@ def work(number: int, ips: list[str], method: str, rate: float, split: str, text
     if method.startswith("gossip"):
         cap = method.partition("-")[2]
         options = {"ip": ips[number], "steps": steps * len(ips), "upload": cap and f"{cap} mbit/s"}
-        rival, joined = None, join_all(member.model, member.optimizer, number, len(ips), Path(), **options)
+        rival = None
+        joined = join_all(member.model, member.optimizer, number, len(ips), Path(), **options)
     else:
-        rival, joined = Rival(method, member.model), contextlib.nullcontext()
+        rival = Rival(method, member.model)
+        joined = contextlib.nullcontext()
         distributed.init_process_group("gloo", f"tcp://{ips[0]}:29500", rank=number, world_size=len(ips))
     with joined as swarm:
         evaluate(0)
@@ -76,10 +80,12 @@ def work(number: int, ips: list[str], method: str, rate: float, split: str, text
 
 def figures(workers: list[GossipProcess], sent: Curve, target: float) -> dict[str, Any]:
     """Return the run's metrics so far. "seconds" and "mb" are None until all workers have reached the target loss."""
-    curves, row = [printed(worker) for worker in workers], {"loss": None, "seconds": None, "mb": None}
+    curves = [printed(worker) for worker in workers]
+    row = {"loss": None, "seconds": None, "mb": None}
     if not all(curves):
         return row | {"errors": "\n".join(worker.err.read_text()[-600:] for worker in workers)}
-    began, loss = min(curve[0]["t"] for curve in curves), max(curve[-1]["loss"] for curve in curves)
+    began = min(curve[0]["t"] for curve in curves)
+    loss = max(curve[-1]["loss"] for curve in curves)
     row |= {"loss": round(loss, 3), "mb_whole": round(bytes_between(sent, began, time.time()) / 1e6, 2)}
     reached = [next((point for point in curve if point["loss"] <= target), None) for curve in curves]
     if all(reached):
@@ -93,7 +99,8 @@ def play(line: str, split: str, method: str, rate: float, given: Namespace) -> d
         hosts.slow_down(line, "20kb")
         job = [host.ip for host in hosts], method, rate, split, str(given.text.absolute()), given.steps
         workers = [lab.call(f"w{number}", work, number, *job, host=host) for number, host in enumerate(hosts)]
-        victim, deadline = workers.pop() if given.kill else None, time.monotonic() + LIMIT_S
+        victim = workers.pop() if given.kill else None
+        deadline = time.monotonic() + LIMIT_S
         while any(worker.process.poll() is None for worker in workers) and time.monotonic() < deadline:
             if victim and any(point["step"] > given.steps / 3 for point in printed(victim)):
                 victim.close()

@@ -80,7 +80,8 @@ TASKS = {"digits": (3, digits, percent_correct), "text": (4, text, Member.loss)}
 
 
 def play(**run: Any) -> Row:
-    began, (members, make, score) = time.monotonic(), TASKS[run["task"]]
+    began = time.monotonic()
+    members, make, score = TASKS[run["task"]]
     # This also downloads the data before any live members start.
     learner = make(run, *range(members if run["method"] == "all-reduce" else 1))
     if run["method"].startswith("gossip"):
@@ -90,7 +91,8 @@ def play(**run: Any) -> Row:
         for _ in range(run["steps"]):
             learner.step()
         scores = [score(learner)]
-    mean, worst = statistics.fmean(scores), max(scores) if run["task"] == "text" else min(scores)
+    mean = statistics.fmean(scores)
+    worst = max(scores) if run["task"] == "text" else min(scores)
     return {"score": round(mean, 3), "worst": round(worst, 3), "seconds": round(time.monotonic() - began)}
 
 

@@ -63,7 +63,9 @@ def schedule(progress: float, warmup: float) -> float:
 
 
 def train(model: nn.Module, data: dict[str, Tensor], given: Namespace) -> None:
-    images, labels, steps = data["images"], data["labels"], given.samples // (given.batch * given.world)
+    images = data["images"]
+    labels = data["labels"]
+    steps = given.samples // (given.batch * given.world)
     order = torch.cat([torch.randperm(len(labels)) for _ in range(steps * given.batch // len(labels) + 1)])
     optimizer = torch.optim.SGD(model.parameters(), given.rate, given.momentum)
     called = model if given.every else nn.parallel.DistributedDataParallel(model)

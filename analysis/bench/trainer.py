@@ -47,7 +47,8 @@ from harness.cli import ArgumentParser, Option, main_of, report, some_of
 from harness.tasks.torch_reference import TorchTwin, normalised, torch
 from harness.timing import Step, paired, seconds_of
 
-GREY, COLOUR = (28, 28, 1), (32, 32, 3)
+GREY = (28, 28, 1)
+COLOUR = (32, 32, 3)
 SHAPES: dict[str, Shape] = {
     "mlp": GREY,
     "mlp2": GREY,
@@ -58,8 +59,12 @@ SHAPES: dict[str, Shape] = {
     "autograd-convnet": GREY,
 }
 COMPILED = ("resnet20",)  # also compared with torch.compile, which takes a minute each
-CLASSES, MEAN, STD = 10, 0.5, 0.25
-RATE, MOMENTUM, DECAY = 1e-3, 0.9, 1e-4
+CLASSES = 10
+MEAN = 0.5
+STD = 0.25
+RATE = 1e-3
+MOMENTUM = 0.9
+DECAY = 1e-4
 GRADIENT_ERROR_MAX = {0: 1e-5, 2: 1e-5, 4: 1e-4}  # by m of F(m x m, 3 x 3)
 KINKED_ERROR_MAX = 3e-2
 KINKED_BATCHES = 3
@@ -192,8 +197,10 @@ def _tiles(left, right, out, steps, times):
 @functools.cache
 def peak_gflops() -> float:
     """Return the micro-kernel's GFLOP/s with its operands in the L1 cache, as the best of several tries."""
-    steps, times = 64, 20_000
-    left, right = np.ones(ROWS * steps, np.float32), np.ones(VECTORS * steps * LANES, np.float32)
+    steps = 64
+    times = 20_000
+    left = np.ones(ROWS * steps, np.float32)
+    right = np.ones(VECTORS * steps * LANES, np.float32)
     out = np.empty(ROWS * VECTORS * LANES, np.float32)
     _tiles(left, right, out, steps, 1)
     seconds = min(seconds_of(lambda: _tiles(left, right, out, steps, times), 1, 1) for _ in range(10))
@@ -223,7 +230,8 @@ def measure(name: str, batch: int, threads: int, winograd: int, rounds: int, wit
     flush_denormals()
     torch.set_flush_denormal(True)
     torch.set_num_threads(threads)
-    texts, settings = preset_layers(name), (SHAPES[name], batch, threads, winograd)
+    texts = preset_layers(name)
+    settings = (SHAPES[name], batch, threads, winograd)
     error, torch_error = gradient_errors(Ours(without_kinks(texts), *settings), 1)
     ours = Ours(texts, *settings)
     kinked_error, torch_kinked_error = gradient_errors(ours, KINKED_BATCHES)

@@ -30,7 +30,9 @@ class Option:
     prefix = "--"
 
     def __init__(self, default: Any = None, text: str = "", **more: Any) -> None:
-        self.default, self.text, self.more = default, text, more
+        self.default = default
+        self.text = text
+        self.more = more
 
 
 class Argument(Option):

@@ -10,7 +10,8 @@ import numpy as np
 
 def repeat(work: Callable[[], object], seconds: float, clock: Callable[[], float] = time.perf_counter) -> np.ndarray:
     """Call `work` repeatedly for `seconds`, and return the duration of each call as measured by `clock`."""
-    until, ends = time.monotonic() + seconds, [clock()]
+    until = time.monotonic() + seconds
+    ends = [clock()]
     while time.monotonic() < until:
         work()
         ends.append(clock())

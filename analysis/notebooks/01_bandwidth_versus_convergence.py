@@ -102,7 +102,8 @@ for number, share in enumerate(shares):
     runs = [
         simulate(gossip.Conditions(), {"exchange.every_steps": period, "exchange.blocks": share}) for period in periods
     ]
-    x, y = [megabytes(run) for run in runs], [100 * run.result["accuracy_min"] for run in runs]
+    x = [megabytes(run) for run in runs]
+    y = [100 * run.result["accuracy_min"] for run in runs]
     panel.plot(x, y, "o-", label=f"{share:.0%} of the model each time")
     above = number == 0  # the labels of one curve stand above it, those of the other one below
     for period, *point in zip(periods, x, y, strict=True):

@@ -30,7 +30,8 @@ experiment = gossip.experiment(
         "train": {"learning_rate": 0.03},
     }
 )
-dataset, model = load_dataset(experiment.recipe), model_of(experiment)
+dataset = load_dataset(experiment.recipe)
+model = model_of(experiment)
 
 
 def node(shard: int) -> Trainer:
@@ -42,7 +43,8 @@ def accuracy(x: np.ndarray) -> str:
     return f"{model.evaluate(x, dataset.test_images, dataset.test_labels).accuracy:.1%}"
 
 
-a, b = node(0), node(1)
+a = node(0)
+b = node(1)
 for number in range(ROUNDS):
     for trainer in (a, b):
         trainer.progress = number / ROUNDS / 2  # up to the middle of a run: the learning rate is still high
@@ -52,7 +54,8 @@ for number in range(ROUNDS):
         exchange(a.replica, b.replica, 0.5, keys=(A, B))  # half of the blocks, and projections
         exchange(b.replica, a.replica, 0.5, keys=(B, A))
 
-before_a, before_b = a.x.copy(), b.x.copy()
+before_a = a.x.copy()
+before_b = b.x.copy()
 blocks_total = a.x.size // BLOCK
 print(f"{model.dim:,} parameters in {blocks_total} blocks of {BLOCK}")
 print(f"accuracy on all ten digits: {accuracy(a.x)} for the first node, {accuracy(b.x)} for the second one")
@@ -127,7 +130,8 @@ pyplot.show()
 encoded_answer = b.replica.encode_answer(answer)
 a.replica.apply(EXCHANGE, a.replica.decode_answer(EXCHANGE, encoded_answer.body), B)
 
-moved_a, moved_b = a.x - before_a, b.x - before_b
+moved_a = a.x - before_a
+moved_b = b.x - before_b
 gap = before_a - before_b
 in_offer = np.isin(np.arange(a.x.size) // BLOCK, offer.part.blocks)
 groups = {"offered blocks": in_offer, "other blocks: projections only": ~in_offer}

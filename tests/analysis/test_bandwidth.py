@@ -46,6 +46,7 @@ def test_dense_rivals_are_within_half_a_round_of_the_budget(method: str) -> None
 
 
 def test_seconds_include_the_rounds_at_the_speed_of_the_link() -> None:
-    found, link_bytes_per_s = costs_of("local", 0.025, 1200), 0.025 * SIZE / 8 / 0.02 + 3000
+    found = costs_of("local", 0.025, 1200)
+    link_bytes_per_s = 0.025 * SIZE / 8 / 0.02 + 3000
     assert found["seconds"] == pytest.approx(24 + 1e6 * found["MB"] / link_bytes_per_s, rel=0.01)
     assert found["seconds_overlapped"] - 24 == pytest.approx((found["seconds"] - 24) / found["rounds"])

@@ -56,7 +56,8 @@ def digits(spec: Path) -> Task:
 
 def swarm_of_quadratics(nodes: int, dim: int = 1, steps: int = 1, conditions: Conditions = FAST) -> BaselineSwarm:
     """Return nodes with a trivial model and a learning rate of 0, so that only the method moves a model."""
-    data, train = quadratic_data(2), TrainSpec(learning_rate=0.0)
+    data = quadratic_data(2)
+    train = TrainSpec(learning_rate=0.0)
     everything = np.arange(len(data.train_labels))
     task = Task(train=train, seed=1, model=Quadratic(dim, 2), dataset=data, shards=(everything,), step_s=0.01)
     return BaselineSwarm(task, conditions, nodes=nodes, steps=steps, seed=1)
@@ -130,7 +131,10 @@ class Remembering:
     """Wraps a model, and records the batches that it trains on."""
 
     def __init__(self, model: Any) -> None:
-        self.dim, self.segments, self.init, self.evaluate = model.dim, model.segments, model.init, model.evaluate
+        self.dim = model.dim
+        self.segments = model.segments
+        self.init = model.init
+        self.evaluate = model.evaluate
         self._model = model
         self.shown: list[tuple[np.ndarray, np.ndarray]] = []
 
@@ -215,7 +219,8 @@ def test_who_waits_for_ever_is_named() -> None:
 
 def test_a_ring_sends_what_the_formula_says(digits: Task) -> None:
     """Each node sends 2 (n - 1) / n gradients per step. Framing, handshakes and heartbeats add less than 2 %."""
-    nodes, steps = 4, 30
+    nodes = 4
+    steps = 30
     result = run("allreduce", digits, nodes=nodes, steps=steps)
     expected = steps * 2 * (nodes - 1) / nodes * 4 * digits.model.dim
     assert all(expected < sent < 1.02 * expected for sent in result.bytes_sent)

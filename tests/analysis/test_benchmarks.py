@@ -109,7 +109,8 @@ def test_only_an_exact_simulation_confirms_rows(
 
 
 def test_keep_rates_measures_only_the_reported_seeds(toy: Benchmark) -> None:
-    before, runs = rows.read("toy"), []
+    before = rows.read("toy")
+    runs = []
     sys.modules["toy"].figures = lambda seed, rate, best: runs.append((seed, rate)) or {"accuracy": 0.0}
     run.measure(toy, [{"best": 8, "rate": 1}], keep_rates=True)
     assert runs == [(41, 8), (42, 8), (43, 8)] and len(rows.read("toy")) == len(before)
@@ -170,7 +171,8 @@ def test_uncommitted_code_is_marked_but_new_rows_are_not(toy: Benchmark, tmp_pat
 
 def test_a_speed_up_is_interpolated_and_never_extrapolated() -> None:
     def row(nodes: int, seconds: float, accuracy: float) -> rows.Row:
-        case, figures = {"nodes": nodes, "samples": seconds}, {"seconds": seconds, "accuracy": accuracy}
+        case = {"nodes": nodes, "samples": seconds}
+        figures = {"seconds": seconds, "accuracy": accuracy}
         return rows.Row(case=case, tuned={}, seed=41, figures=figures, kind="simulated", commit="", code="", machine="")
 
     alone = [row(1, 40, 60), row(1, 10, 40)]
@@ -205,9 +207,11 @@ def test_a_case_that_measures_less_code_outlasts_other_changes(toy: Benchmark, t
 def test_a_table_with_gaps_is_drawn_at_the_bits_really_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("matplotlib")
     monkeypatch.setattr(rows, "FOLDER", tmp_path)
-    table, origin = catalog.BANDWIDTH, {"tuned": {}, "kind": "simulated", "commit": "", "code": "", "machine": ""}
+    table = catalog.BANDWIDTH
+    origin = {"tuned": {}, "kind": "simulated", "commit": "", "code": "", "machine": ""}
     assert documents.table(table).endswith("not measured yet.")
-    case, costs = table.case("text, 0.025: gossip", "IID, MB"), {"bits": 0.04, "MB": 1, "seconds": 30}
+    case = table.case("text, 0.025: gossip", "IID, MB")
+    costs = {"bits": 0.04, "MB": 1, "seconds": 30}
     rows.write(
         table.name, [rows.Row(case=case, seed=n, figures=costs | {"loss": n / 20}, **origin) for n in table.seeds]
     )

@@ -38,7 +38,8 @@ def test_an_idea_moves_two_nodes_towards_each_other(name: str) -> None:
     i, j = nodes = [ideas.Node(shard_trainer(SMALL, dataset_of("glyphs"), n, n), n) for n in range(2)]
     for node in nodes * 8:
         node.trainer.step()
-    total, apart = i.x + j.x, np.linalg.norm(i.x - j.x)
+    total = i.x + j.x
+    apart = np.linalg.norm(i.x - j.x)
     assert 0 < ideas.IDEAS[name](i, j, 0.5) < 20 * i.x.size
     assert np.abs(i.x + j.x - total).max() < 1e-5
     assert np.linalg.norm(i.x - j.x) < 0.9 * apart

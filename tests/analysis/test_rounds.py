@@ -13,7 +13,10 @@ class Quadratic:
     """A member that minimises curvature * (x - optimum)^2 / 2 by gradient descent."""
 
     def __init__(self, curvature: float, optimum: float) -> None:
-        self.x, self.curvature, self.optimum, self.writes = np.zeros(256, np.float32), curvature, optimum, 0
+        self.x = np.zeros(256, np.float32)
+        self.curvature = curvature
+        self.optimum = optimum
+        self.writes = 0
 
     def step(self, progress: float) -> float:
         self.x -= 0.05 * self.curvature * (self.x - self.optimum)
@@ -84,7 +87,8 @@ def test_sparse_loco_fills_its_bytes_and_never_exceeds_them(bytes_max: int) -> N
 
 @pytest.mark.parametrize("packing", [SIGNS, INT2, sparse_loco.SPARSE])
 def test_error_feedback_loses_nothing(packing: Packing) -> None:
-    updates, unsent = [noise(5000, seed) for seed in range(20)], np.zeros(5000, np.float32)
+    updates = [noise(5000, seed) for seed in range(20)]
+    unsent = np.zeros(5000, np.float32)
     received = sum(rounds.fed_back(update, unsent, packing, 1.0) for update in updates)
     assert np.allclose(received + unsent, sum(updates), atol=1e-4)
 
@@ -92,7 +96,8 @@ def test_error_feedback_loses_nothing(packing: Packing) -> None:
 @pytest.mark.parametrize(("packing", "all_gather"), [(INT2, False), (sparse_loco.largest(64), True)])
 def test_coarse_rounds_find_the_optimum_and_keep_statistics_exact(packing: Packing, all_gather: bool) -> None:
     """These packings have no code for 0, and their noise could make a running variance negative."""
-    is_statistic, optimum = np.arange(256) < 8, noise(256)
+    is_statistic = np.arange(256) < 8
+    optimum = noise(256)
     members = [Quadratic(1, optimum - 1), Quadratic(1, optimum + 1)]
     sent = 60 * rounds.round_bytes(256, 2, packing, all_gather)
     options = {"is_statistic": is_statistic, "feedback": 0.95, "all_gather": all_gather}

@@ -93,7 +93,8 @@ class Lab(contextlib.ExitStack):
 
     def spec(self, keys: Mapping[str, Any]) -> Path:
         """Write an experiment file from dotted keys, such as "train.samples", and return its path."""
-        keys, path = {"name": "live", "seed": 1, "train.batch": 32, **keys}, self.folder / "spec.toml"
+        keys = {"name": "live", "seed": 1, "train.batch": 32, **keys}
+        path = self.folder / "spec.toml"
         path.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items()), encoding="utf-8")
         return path
 
@@ -153,9 +154,11 @@ def calling(function: Callable[..., Any], *arguments: Any) -> tuple[str, ...]:
     """Return a command line that calls a module-level function, and prints the return value as JSON."""
     file = Path(inspect.getfile(function)).resolve()
     if function.__module__.startswith("harness."):
-        folder, module = ANALYSIS, function.__module__
+        folder = ANALYSIS
+        module = function.__module__
     else:  # a script, whose `__module__` may not be an importable name
-        folder, module = file.parent, file.stem
+        folder = file.parent
+        module = file.stem
     imports = f"import json, sys; sys.path[0] = {str(folder)!r}; import {module}"
     call = f"print(json.dumps({module}.{function.__name__}(*json.loads(sys.argv.pop(1)))))"
     return sys.executable, "-c", f"{imports}; {call}", json.dumps(arguments)

@@ -67,7 +67,8 @@ def worst_of(evaluations: Sequence[Curve]) -> Iterator[tuple[float, float]]:
 @contextlib.contextmanager
 def traffic(hosts: Machines) -> Iterator[Curve]:
     """Yield a list of (Unix time, mean bytes sent per machine), which a thread extends until the block ends."""
-    readings, is_over = [], threading.Event()
+    readings = []
+    is_over = threading.Event()
 
     def read() -> None:
         while not is_over.is_set():
@@ -94,7 +95,8 @@ def timed_run(workers: list[GossipProcess], sent: Curve, target: float, limit_s:
         kill_at_s: When to kill the last worker, or infinity for never.
     """
     first_step = "resumed" if workers[0].all("paused") else "training"
-    began_at, ending = min(event["t"] for worker in workers for event in _events(worker, first_step)), ""
+    began_at = min(event["t"] for worker in workers for event in _events(worker, first_step))
+    ending = ""
     while not ending:
         time.sleep(READ_EVERY_S)
         now_s = time.time() - began_at

@@ -33,7 +33,8 @@ def join_all(
 
     Member 0 founds the swarm. The processes share its ticket, and signal that they have joined, by files in `folder`.
     """
-    file, run = folder / "ticket", folder / f"run{number}"
+    file = folder / "ticket"
+    run = folder / f"run{number}"
     wait_until(lambda: number == 0 or file.exists(), PATIENCE_S, "a ticket")
     with join(model, optimizer, file.read_text() if number else "", folder=run, **options) as swarm:
         if number == 0:

@@ -21,7 +21,9 @@ def choco(node: Node, every_steps: int, packing: Packing, pull: float) -> Life:
         consensus_rate: The step size towards the mean of the public copies, from 0 to 1. Coarse compression is stable
             only with a small step size.
     """
-    learner, own, n = node.learner, node.number, len(node.learner.x)
+    learner = node.learner
+    own = node.number
+    n = len(node.learner.x)
     neighbours = sorted({(own - 1) % node.count, (own + 1) % node.count} - {own})
     public = {peer: learner.x.copy() for peer in (own, *neighbours)}  # all nodes begin with the same model
     while not learner.is_done:

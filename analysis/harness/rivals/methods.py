@@ -44,7 +44,8 @@ def method_of(name: str) -> Method:
     """Return the training method called `name`. Raises SpecError for an unknown name."""
     if name in METHODS:
         return METHODS[name]
-    life, period = PERIODIC.get(PERIOD.sub("*", name)), PERIOD.search(name)
+    life = PERIODIC.get(PERIOD.sub("*", name))
+    period = PERIOD.search(name)
     if life is None or period is None:
         known = ", ".join((*METHODS, *PERIODIC))
         raise SpecError(f"method {name!r}: expected one of {known}, with a number of steps for *")

@@ -15,13 +15,16 @@ import numpy as np
 from harness.rivals.swarm import Life, Node
 
 # A momentum of 0.3 reached 92.0 instead of 93.0 % accuracy (mnist-mlp.toml, 8 nodes, 400 steps, H = 8).
-OUTER_RATE, OUTER_MOMENTUM = 0.7, 0.5
+OUTER_RATE = 0.7
+OUTER_MOMENTUM = 0.5
 
 
 def noloco(node: Node, every_steps: int) -> Life:
     """Train one node with NoLoCo, with an outer step every `every_steps` local steps and after the last step."""
-    learner, rounds = node.learner, 0
-    slow, velocity = learner.x.copy(), np.zeros_like(learner.x)
+    learner = node.learner
+    rounds = 0
+    slow = learner.x.copy()
+    velocity = np.zeros_like(learner.x)
     while not learner.is_done:
         yield node.step_s
         learner.step()

@@ -30,7 +30,8 @@ def _pack_int8(x: Vector) -> bytes:
     """Encode each block's largest magnitude as float32, followed by one signed byte per value."""
     padded = np.zeros(-(-x.size // BLOCK) * BLOCK, np.float32)
     padded[: x.size] = x
-    peaks, levels = np.empty(padded.size // BLOCK, np.float32), np.empty(padded.size, np.int8)
+    peaks = np.empty(padded.size // BLOCK, np.float32)
+    levels = np.empty(padded.size, np.int8)
     absmax.quantise(padded, peaks, levels)
     return peaks.tobytes() + levels[: x.size].tobytes()
 
@@ -38,7 +39,8 @@ def _pack_int8(x: Vector) -> bytes:
 def _unpack_int8(body: bytes, n: int) -> Vector:
     # A copy, since the kernel would be compiled again for a read-only array.
     peaks = np.frombuffer(body, np.float32, -(-n // BLOCK)).copy()
-    levels, x = np.zeros(peaks.size * BLOCK, np.int8), np.empty(peaks.size * BLOCK, np.float32)
+    levels = np.zeros(peaks.size * BLOCK, np.int8)
+    x = np.empty(peaks.size * BLOCK, np.float32)
     levels[:n] = np.frombuffer(body, np.int8, offset=peaks.nbytes)
     absmax.dequantise(peaks, levels, x)
     return x[:n]
@@ -68,7 +70,8 @@ def _pack_int2(x: Vector) -> bytes:
     They are the means of the magnitudes below and above the block's mean. So the error is smaller than the vector,
     which error feedback needs.
     """
-    sizes, starts = np.abs(x), np.arange(0, x.size, BLOCK)
+    sizes = np.abs(x)
+    starts = np.arange(0, x.size, BLOCK)
 
     def mean(of: NDArray[np.bool_]) -> Vector:
         return np.add.reduceat(sizes * of, starts) / np.maximum(1, np.add.reduceat(of, starts, dtype=np.float32))

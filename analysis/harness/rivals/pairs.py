@@ -29,7 +29,8 @@ def pairs(node: Node, every_steps: int, packing: Packing, with_momentum: bool = 
     Raises:
         SpecError: If `with_momentum` is set, but the optimizer has no momentum.
     """
-    learner, side = node.learner, _Side(node, packing, with_momentum)
+    learner = node.learner
+    side = _Side(node, packing, with_momentum)
     while not learner.is_done:
         yield node.step_s
         learner.step()
@@ -43,7 +44,8 @@ class _Side:
     """Sends one node's offers, and handles its peers' offers and answers."""
 
     def __init__(self, node: Node, packing: Packing, with_momentum: bool) -> None:
-        self._node, self._packing = node, packing
+        self._node = node
+        self._packing = packing
         self._shared = [node.learner.x]
         if with_momentum:
             if node.learner.momentum is None:

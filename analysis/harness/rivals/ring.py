@@ -19,7 +19,8 @@ def ring_mean(node: Node, vector: Vector) -> Life:
 
     The vector is float32 of any length. All nodes get a bitwise identical result.
     """
-    right, left = (node.number + 1) % node.count, (node.number - 1) % node.count
+    right = (node.number + 1) % node.count
+    left = (node.number - 1) % node.count
     pieces = np.array_split(vector, node.count)
     for turn in range(2 * (node.count - 1)):
         node.mailbox.send(right, pieces[(node.number - turn) % node.count].tobytes())
@@ -38,7 +39,8 @@ def packed_mean(node: Node, vector: Vector, packing: Packing) -> Life:
     Each node averages one segment for all others, so a value is quantised only twice.
     """
     pieces = np.array_split(vector, node.count)
-    own, others = pieces[node.number], [peer for peer in range(node.count) if peer != node.number]
+    own = pieces[node.number]
+    others = [peer for peer in range(node.count) if peer != node.number]
     for peer in others:
         node.mailbox.send(peer, packing.pack(pieces[peer]))
     for peer in others:
@@ -72,7 +74,8 @@ def local_sgd(
         packing: The compression of the updates, or None for float32.
         outer: The learning rate and the momentum of the outer optimizer.
     """
-    learner, common = node.learner, Outer(node.learner.x, *outer)
+    learner = node.learner
+    common = Outer(node.learner.x, *outer)
     while not learner.is_done:
         yield node.step_s
         learner.step()

@@ -26,8 +26,10 @@ class Outer:
     """Nesterov SGD on the common model `x`, float32[dim]. A member's update is its own model minus `x`."""
 
     def __init__(self, x: Vector, rate: float = 1.0, momentum: float = 0.0) -> None:
-        self.x, self._velocity = x.copy(), np.zeros_like(x)
-        self._rate, self._momentum = rate, momentum
+        self.x = x.copy()
+        self._velocity = np.zeros_like(x)
+        self._rate = rate
+        self._momentum = momentum
 
     def step(self, mean_update: Vector) -> Vector:
         """Apply the members' mean update, and return the new common model."""
@@ -109,7 +111,8 @@ def train(
     exact = np.flatnonzero([] if is_statistic is None else is_statistic)
     rounds = max(1, min(steps, round(sent / round_bytes(common.x.size, len(members), packing, all_gather))))
     variates = np.zeros((len(members), common.x.size), np.float32)
-    unsent, unsent_mean = np.zeros_like(variates), np.zeros_like(common.x)
+    unsent = np.zeros_like(variates)
+    unsent_mean = np.zeros_like(common.x)
     for part in np.array_split(np.arange(steps), rounds):
         for member, variate in zip(members, variates, strict=True):
             rates = 0.0

@@ -38,7 +38,8 @@ def with_feedback(update: Vector, unsent: Vector) -> Vector:
 
 def _layout(count: int, n: int) -> tuple[int, int, int]:
     """Return the number of indices, the low bits per index, and the total bits of the unary-coded high parts."""
-    chunks, low_bits = -(-n // CHUNK), (CHUNK // count).bit_length() - 1
+    chunks = -(-n // CHUNK)
+    low_bits = (CHUNK // count).bit_length() - 1
     return chunks * count, low_bits, chunks * (count + (CHUNK >> low_bits))
 
 

@@ -33,8 +33,12 @@ class Node:
 
     def __init__(self, number: int, count: int, seed: int, learner: Learner, step_s: float, mailbox: Mailbox) -> None:
         """Create node `number` of `count`, whose steps take `step_s` seconds. All nodes get the same `seed`."""
-        self.number, self.count, self.seed = number, count, seed
-        self.learner, self.step_s, self.mailbox = learner, step_s, mailbox
+        self.number = number
+        self.count = count
+        self.seed = seed
+        self.learner = learner
+        self.step_s = step_s
+        self.mailbox = mailbox
         self.rng = random.Random(f"{seed} {number}")  # differs from node to node
 
 
@@ -60,7 +64,8 @@ class BaselineSwarm:
     ) -> None:
         """Create nodes that each make `steps` steps, and are evaluated every `evaluate_every` steps (0 for never)."""
         self.scores: list[Score] = []
-        self._task, self._evaluate_every = task, evaluate_every
+        self._task = task
+        self._evaluate_every = evaluate_every
         self._world = World(seed)
         self._network = Network(self._world, replace(conditions.network(), loss=0.0, link_life_s=math.inf))
         rng = random.Random(f"{seed} conditions")

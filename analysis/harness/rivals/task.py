@@ -38,13 +38,15 @@ class Task:
     def accuracy(self, x: Vector, samples: int | None = None) -> float:
         """Return the accuracy of the parameters `x` on about `samples` evenly spaced held-out samples, or on all."""
         stride = max(1, len(self.dataset.test_labels) // samples) if samples else 1
-        images, labels = self.dataset.test_images[::stride], self.dataset.test_labels[::stride]
+        images = self.dataset.test_images[::stride]
+        labels = self.dataset.test_labels[::stride]
         return self.model.evaluate(x, np.ascontiguousarray(images), np.ascontiguousarray(labels)).accuracy
 
 
 def task_of(experiment: Experiment, data_dir: str = "") -> Task:
     """Load an experiment's model and data as `gossip simulate` would. Raises DataError if the data cannot be loaded."""
-    dataset, model = load_dataset(experiment.recipe, data_dir or experiment.node.data_dir), model_of(experiment)
+    dataset = load_dataset(experiment.recipe, data_dir or experiment.node.data_dir)
+    model = model_of(experiment)
     shards = tuple(experiment.indices_of(shard, dataset.train_labels) for shard in range(experiment.data.shards))
     return Task(
         train=experiment.train,
@@ -63,7 +65,8 @@ class Learner:
         """Prepare `steps_total` steps on a shard. `order_seed`, from 0 to 2**32 - 1, sets the order of the samples."""
         self.x = task.model.init(task.seed)
         self.gradient = np.zeros_like(self.x)
-        self.steps, self.steps_total = 0, steps_total
+        self.steps = 0
+        self.steps_total = steps_total
         self._task = task
         self._optimizer = Optimizer(task.train, segments_of(task.model), len(self.x), hidden_weights_of(task.model))
         self._batches = Batches(

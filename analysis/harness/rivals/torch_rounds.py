@@ -32,7 +32,9 @@ class Rival:
         name, _, period = method.rpartition("-")
         if name not in PACKINGS or not period.isdigit() or int(period) == 0:
             raise SpecError(f"{method}: expected one of {', '.join(PACKINGS)} and a period in steps, such as local-64")
-        self.period, self.packing, self._parameters = int(period), PACKINGS[name], list(model.parameters())
+        self.period = int(period)
+        self.packing = PACKINGS[name]
+        self._parameters = list(model.parameters())
         self._outer = Outer(self._read(), *OUTER["diloco" if name.startswith("diloco") else "local"])
         self._unsent = np.zeros_like(self._outer.x)
 
@@ -51,7 +53,9 @@ class Rival:
         Float32 updates are all-reduced, and sparse updates are all-gathered. With 4 bits, each member averages one part
         of the vector, and sends that part to all others.
         """
-        update, members, (pack, unpack) = self.update(), distributed.get_world_size(), self.packing
+        update = self.update()
+        members = distributed.get_world_size()
+        pack, unpack = self.packing
         if self.packing is FP32:
             distributed.all_reduce(torch.from_numpy(update))
             self.apply(update / members)
@@ -69,7 +73,8 @@ class Rival:
 
 def round_in_process(rivals: Sequence[Rival]) -> float:
     """Run one round for all members without a network, and return the bytes that each would have sent."""
-    packing, members = rivals[0].packing, len(rivals)
+    packing = rivals[0].packing
+    members = len(rivals)
     mean = np.mean([rounded(rival.update(), packing) for rival in rivals], 0)
     for rival in rivals:
         rival.apply(mean if packing is SPARSE else rounded(mean, packing))

@@ -56,7 +56,8 @@ def _with_range(cells: list[list[float]]) -> tuple[np.ndarray, np.ndarray]:
 def _draw_methods(panel: Axes, task: str, split: str) -> None:
     for number, (method, label) in enumerate(ON_A_BUDGET.items()):
         if qualities := _cells(task, method, f"{split}, loss or %"):
-            (x, x_range), (y, y_range) = _with_range(_cells(task, method, f"{split}, bits")), _with_range(qualities)
+            x, x_range = _with_range(_cells(task, method, f"{split}, bits"))
+            y, y_range = _with_range(qualities)
             style = {"color": f"C{number}", "linewidth": 2.4 if method.startswith("gossip") else 1.2}
             panel.errorbar(x, y, y_range, x_range, marker="osD^v"[number], elinewidth=1, label=label, **style)
 

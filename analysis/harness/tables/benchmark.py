@@ -80,7 +80,8 @@ class Benchmark:
 
     def case(self, line: str, column: str) -> Case | None:
         """Return the arguments of a cell, or None if those of its line and its column conflict."""
-        ours, theirs = self.lines[line], self.columns[column].arguments
+        ours = self.lines[line]
+        theirs = self.columns[column].arguments
         merged = ours | theirs
         return merged if merged == theirs | ours else None
 

@@ -36,7 +36,8 @@ MNIST = SWARM + scripts("bytes_to_accuracy")
 PHOTOS = [*SWARM, "gossip/spec/head.py", *packages("backbones"), *scripts("bench/pretrained", "harness/tasks/photos")]
 PRIVACY = [*PHOTOS, "gossip/spec/own_data.py", *packages("privacy"), *scripts("harness/tasks/privacy")]
 
-IID, NON_IID = {"split": "iid"}, {"split": "dirichlet(0.3)"}
+IID = {"split": "iid"}
+NON_IID = {"split": "dirichlet(0.3)"}
 EIGHT = {"nodes": 8, "steps": 400, "rate": 0.1}
 ON_A_BUDGET = {
     "gossip": "gossip",

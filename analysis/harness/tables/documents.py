@@ -21,7 +21,8 @@ BLOCK = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 def values(benchmark: Benchmark, line: str, column: str) -> list[float]:
     """Return a cell's metric for each seed."""
-    kept, figure = rows.read(benchmark.name), benchmark.columns[column].figure
+    kept = rows.read(benchmark.name)
+    figure = benchmark.columns[column].figure
     runs = benchmark.runs_of(benchmark.case(line, column), kept)
     return [row.figures[figure] if isinstance(figure, str) else figure(row, kept) for row in runs]
 

@@ -75,7 +75,8 @@ def _draw(panel: Axes, rows: Sequence[Row]) -> None:
             megabytes, accuracies = zip(*own, strict=True)
             width = 2.4 if label == "gossip" else 1.2
             panel.plot(megabytes, accuracies, marker="o", color=f"C{number}", linewidth=width, label=label)
-    low, high = min(reached), max(reached)
+    low = min(reached)
+    high = max(reached)
     if alone and alone[0] > low - (high - low):
         low = min(low, alone[0])
         panel.axhline(alone[0], linestyle="--", linewidth=1, color="0.5", label="alone")

@@ -117,7 +117,8 @@ class StandIn(Learner):
         torch.manual_seed(task.seed)
         layer = (0.02 * torch.randn(4096, 4096)).bfloat16()
         self.model = torch.nn.ParameterList(layer.clone() for _ in range(60))
-        self.trained, self.optimizer = list(self.model), torch.optim.AdamW(self.model.parameters())
+        self.trained = list(self.model)
+        self.optimizer = torch.optim.AdamW(self.model.parameters())
         torch.manual_seed(own[0])
 
     def step(self, progress: float) -> float:

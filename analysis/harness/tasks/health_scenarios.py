@@ -82,8 +82,11 @@ def own_pictures(folder: Path) -> Path:
         (folder / "drawings" / kind).mkdir(parents=True)
         for number in range(60):
             image = Image.new("RGB", (48, 48), "white")
-            x, y, r = draw.randint(18, 30), draw.randint(18, 30), draw.randint(6, 16)
-            pen, corners = ImageDraw.Draw(image), (x - r, y - r, x + r, y + r)
+            x = draw.randint(18, 30)
+            y = draw.randint(18, 30)
+            r = draw.randint(6, 16)
+            pen = ImageDraw.Draw(image)
+            corners = (x - r, y - r, x + r, y + r)
             if kind == "line":
                 pen.line(corners, "navy", 4)
             else:
@@ -106,7 +109,8 @@ def own_table(folder: Path) -> Path:
 
 def pytorch_loop(folder: Path) -> Path:
     """Run a PyTorch training script as a job of `gossip queue`, which parses the script's output."""
-    queue, loop = folder / "queue", (sys.executable, DIGITS, "--steps", 1500)
+    queue = folder / "queue"
+    loop = (sys.executable, DIGITS, "--steps", 1500)
     with Lab(folder) as lab, Store(queue) as store:
         lab.run("queue", "add", "--name", "loop", "--", *loop, GOSSIP_QUEUE=str(queue))
         while (job := store.job(1)).state not in OVER:

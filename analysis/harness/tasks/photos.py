@@ -28,7 +28,8 @@ def caltech(folder: Path) -> Path:
 
 def shuffled(data: Path, seed: int) -> list[list[Path]]:
     """Return a list of photos for each class, with both the classes and their photos in random order."""
-    rng, classes = random.Random(seed), [sorted(each.iterdir()) for each in sorted(data.iterdir()) if each.is_dir()]
+    rng = random.Random(seed)
+    classes = [sorted(each.iterdir()) for each in sorted(data.iterdir()) if each.is_dir()]
     return [rng.sample(photos, len(photos)) for photos in rng.sample(classes, len(classes))]
 
 

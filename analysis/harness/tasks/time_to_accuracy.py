@@ -94,8 +94,12 @@ class WholeRuns:
             SpecError: If the experiment is invalid.
         """
         experiment = gossip.experiment(spec)
-        self._spec, self._conditions, self._seeds, self._keep = spec, conditions, seeds, keep
-        self._train, self._samples = experiment.train, samples or experiment.train.samples
+        self._spec = spec
+        self._conditions = conditions
+        self._seeds = seeds
+        self._keep = keep
+        self._train = experiment.train
+        self._samples = samples or experiment.train.samples
         parameters = sum(layer.parameters for layer in experiment.layers)
         self._step_s = step_s or modelled_step_s(experiment, parameters)
         lines = keep.read_text(encoding="utf-8").splitlines() if keep and keep.exists() else []
@@ -187,7 +191,9 @@ class WholeRuns:
         return self._played[key]
 
     def _play(self, swarm: Swarm, experiment: gossip.Experiment, conditions: Conditions) -> End:
-        nodes, seed, batch = swarm.nodes, experiment.seed, experiment.train.batch_first
+        nodes = swarm.nodes
+        seed = experiment.seed
+        batch = experiment.train.batch_first
         if swarm.method in (GOSSIP, UNSCALED):
             plan = {"nodes": nodes, "seed": seed, "conditions": conditions, "step_s": self._step_s}
             result = simulate(experiment, together=True, evaluates_nodes=False, **plan)

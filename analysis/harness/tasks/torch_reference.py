@@ -100,7 +100,8 @@ def _as_large_as_x(layer: Layer, marked: torch.Tensor) -> torch.Tensor:
 
 
 def _part(layer: Layer) -> nn.Module | None:
-    channels, filters = layer.input[2], layer.output[2]
+    channels = layer.input[2]
+    filters = layer.output[2]
     match layer.kind:
         case "dense":
             return nn.Linear(int(np.prod(layer.input)), filters)

@@ -65,7 +65,8 @@ class Member:
         """Create a member that takes a batch of each of `shards` per step. Using all shards equals all-reduce."""
         torch.set_num_threads(1)
         torch.manual_seed(seed)
-        self.task, self.model = task, task.model()
+        self.task = task
+        self.model = task.model()
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=rate, betas=(0.9, beta2))
         self._shards = [(*task.shards[n], torch.Generator().manual_seed(100 * seed + n)) for n in shards]
 

@@ -59,8 +59,11 @@ def in_rounds(setting: Setting, members: Sequence[Any], rival: Rival) -> dict[st
     The metric "seconds" includes waiting for each round's messages. "seconds_overlapped" includes only the last round's
     wait: it is a lower bound for a variant that overlaps communication with training.
     """
-    size, steps, is_sparse = members[0].read().size, setting.steps, setting.method == "sparse"
-    budget, packing = min(setting.bits, RIVAL_BITS_MAX) * size * steps / 8, PACKINGS[rival.width]
+    size = members[0].read().size
+    steps = setting.steps
+    is_sparse = setting.method == "sparse"
+    budget = min(setting.bits, RIVAL_BITS_MAX) * size * steps / 8
+    packing = PACKINGS[rival.width]
     is_statistic = members[0].is_statistic()
     # Running statistics do not change the steps, so only the last round has to carry them.
     statistics_bytes = 0 if is_statistic is None else rounds.round_bytes(is_statistic.sum(), len(members), FP32)
@@ -96,7 +99,8 @@ def measure(setting: Setting, rule: Rule, rival: Mapping[str, Any]) -> dict[str,
     learner = task.Learner(setting if batches == 1 else setting._replace(split="iid"), 0, batches)
     for step in range(setting.steps):
         learner.step(step / setting.steps)
-    size, steps = learner.read().size, setting.steps
+    size = learner.read().size
+    steps = setting.steps
     return learner.quality() | setting.costs(
         size, steps, steps * rounds.round_bytes(size, batches, FP32), steps * setting.step_s
     )

@@ -30,9 +30,16 @@ from harness.rivals.task import Vector
 from harness.simulation import mean_sent
 from harness.tasks.bandwidth.setting import DELAY_S, Setting
 
-LETTERS, WIDTH, HEADS, LAYERS, CONTEXT = 96, 96, 3, 2, 32
-BATCH, WARMUP_STEPS, RATE_SHARE_MIN = 8, 50, 0.02
-TEXT_LETTERS_MAX, PAGE_LETTERS = 700_000, 1000
+LETTERS = 96
+WIDTH = 96
+HEADS = 3
+LAYERS = 2
+CONTEXT = 32
+BATCH = 8
+WARMUP_STEPS = 50
+RATE_SHARE_MIN = 0.02
+TEXT_LETTERS_MAX = 700_000
+PAGE_LETTERS = 1000
 HELD_OUT_EVERY = 20  # one page in 20 is held out
 PIECES_PER_PAGE = 3  # the loss is evaluated on the first sequences of each held-out page
 
@@ -95,7 +102,10 @@ class Learner:
     def __init__(self, setting: Setting, number: int, batches: int = 1) -> None:
         torch.set_num_threads(1)
         torch.manual_seed(setting.seed)
-        self.model, self.steps, self._setting, self._batch = Transformer(), 0, setting, batches * BATCH
+        self.model = Transformer()
+        self.steps = 0
+        self._setting = setting
+        self._batch = batches * BATCH
         self.optimizer = torch.optim.AdamW(self.model.parameters(), setting.rate, (0.9, 0.99), fused=True)
         own = texts() if setting.split == "iid" else [texts()[number % len(texts())]]
         self._pieces = torch.cat([train for train, _ in own])[:-1].unfold(0, CONTEXT + 1, 1)
@@ -164,7 +174,8 @@ def swarm(setting: Setting, rule: Rule) -> dict[str, float]:
             upload_bytes_per_s=setting.upload_bytes_per_s(_parameters()),
             delay_s=DELAY_S,
         )
-    loss, steps = fmean(each.loss() for each in learners.values()), fmean(each.steps for each in learners.values())
+    loss = fmean(each.loss() for each in learners.values())
+    steps = fmean(each.steps for each in learners.values())
     return {"loss": loss} | setting.costs(_parameters(), steps, mean_sent(run.result), run.result["virtual_s"])
 
 
@@ -174,11 +185,13 @@ class LiveLearner(Learner):
     def __init__(self, setting: Setting, number: int) -> None:
         super().__init__(setting, number)
         _store_of(setting).start()
-        self._number, self._began_at = number, math.inf
+        self._number = number
+        self._began_at = math.inf
 
     def step(self, progress: float = 0.0) -> float:
         now = time.monotonic()
-        self._began_at, rate = min(self._began_at, now), super().step()
+        self._began_at = min(self._began_at, now)
+        rate = super().step()
         time.sleep(max(0.0, now + self._setting.step_s - time.monotonic()))
         return rate
 
@@ -198,7 +211,8 @@ def live_swarm(setting: Setting, rule: Rule) -> dict[str, float]:
         "upload": f"{cap:.0f} B/s" if cap < math.inf else "",
     }
     with scratch() as folder:
-        make, finish = partial(LiveLearner, setting), partial(LiveLearner.finish, folder=folder)
+        make = partial(LiveLearner, setting)
+        finish = partial(LiveLearner.finish, folder=folder)
         losses, sent = live(setting.members, make, finish, **options)
         steps, seconds = zip(*(json.loads(path.read_text()) for path in folder.glob("*.json")), strict=True)
     return {"loss": fmean(losses)} | setting.costs(_parameters(), fmean(steps), fmean(sent), max(seconds))

@@ -14,9 +14,12 @@ from gossip.spec.experiment import recipe_to_toml
 from harness.grid import Row
 from harness.live.lab import DIGITS, PATIENCE_S, Lab
 
-LINK, LINK_BYTES_PER_S = "10mbit", 1_250_000
-SWARM, SWARM_LINK = 8, "50mbit"
-SAMPLES, PORT = 5_000_000, 8000
+LINK = "10mbit"
+LINK_BYTES_PER_S = 1_250_000
+SWARM = 8
+SWARM_LINK = "50mbit"
+SAMPLES = 5_000_000
+PORT = 8000
 KEYS = DIGITS | {"data.recipe": "web.toml", "data.shards": 1, "train.learning_rate": 0.02, "node.threads": 1}
 
 
@@ -74,12 +77,14 @@ def swarm(source: Path) -> Row:
 
     with machines(SWARM + 1) as hosts, Lab() as lab:
         hosts.slow_down(SWARM_LINK, "20kb")
-        chunks, server = publish(source, lab.folder, f"{hosts[-1].ip}:{PORT}"), _serve(lab, hosts[-1])
+        chunks = publish(source, lab.folder, f"{hosts[-1].ip}:{PORT}")
+        server = _serve(lab, hosts[-1])
         ticket = _node(lab, "n0", hosts[0], lab.spec(KEYS)).wait_for_text("gossip node --join ", PATIENCE_S)
         for number in range(1, SWARM):
             _node(lab, f"n{number}", hosts[number], "--join", ticket)
         wait_until(lambda: len(set.union(*held())) == len(chunks), PATIENCE_S, "every chunk has reached a node")
-        copies, began = hosts[-1].tcp_bytes()["sent"] / sum(chunks), time.monotonic()
+        copies = hosts[-1].tcp_bytes()["sent"] / sum(chunks)
+        began = time.monotonic()
         server.close()
         complete = wait_until(lambda: min(map(len, held())) == len(chunks), PATIENCE_S, "all nodes have all chunks")
         return {"origin_copies": copies, "all_have_all": complete, "without_origin_s": time.monotonic() - began}

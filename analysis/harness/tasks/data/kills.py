@@ -31,7 +31,8 @@ def despite_kills(start: Callable[[int], GossipProcess], kills: int, life_s: tup
     Returns:
         The number of completed jobs.
     """
-    draw, job = random.Random(1), 0
+    draw = random.Random(1)
+    job = 0
     while True:
         with contextlib.closing(start(job)) as running:
             try:
@@ -108,7 +109,8 @@ def downloading(source: Path, kills: int) -> Row:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         lab.callback(server.shutdown)
         chunks = publish(source, lab.folder, f"127.0.0.1:{server.server_port}")
-        jobs, served = despite_kills(start, kills, (0.0, 1.0)), digests(lab.folder / "data", "*.bin")
+        jobs = despite_kills(start, kills, (0.0, 1.0))
+        served = digests(lab.folder / "data", "*.bin")
         is_whole = all(digests(lab.folder / str(job), "*.bin") == served for job in range(jobs))
     again = (server.sent - jobs * sum(chunks)) / max(chunks)
     return {"download_kills": kills, "chunks_again_per_kill": again / kills, "whole": is_whole}

@@ -22,12 +22,14 @@ from harness.live.lab import calling
 from harness.usage import repeat
 from harness.workloads import experiment_of
 
-LIMIT_BYTES, TIMED_S = 600 << 20, 10.0
+LIMIT_BYTES = 600 << 20
+TIMED_S = 10.0
 
 
 def _write_large(folder: Path, size: int) -> None:
     """Write a prepared data set of random greyscale images, with at least `size` bytes."""
-    rng, (side, samples) = np.random.default_rng(1), (28, 5_000)
+    rng = np.random.default_rng(1)
+    side, samples = (28, 5_000)
     (folder / "chunks").mkdir()
     chunks = []
     for number in range(size // (samples * side * side) + 2):
@@ -47,10 +49,12 @@ def _write_large(folder: Path, size: int) -> None:
 
 def steps_per_s(seconds: float, memory_bytes: float) -> float:
     """Return an MLP's training speed on the data set in the working directory, with `memory_bytes` for its chunks."""
-    experiment, content = experiment_of("mlp", {"data.recipe": RECIPE}), Path(MANIFEST).read_bytes()
+    experiment = experiment_of("mlp", {"data.recipe": RECIPE})
+    content = Path(MANIFEST).read_bytes()
     manifest = parse_manifest(content, MANIFEST)
     files = ChunkFiles(experiment.recipe, manifest, content, [Path()])
-    data, (*train, test) = ArrivingData(manifest, experiment.recipe.mean, memory_bytes), range(len(manifest.chunks))
+    data = ArrivingData(manifest, experiment.recipe.mean, memory_bytes)
+    *train, test = range(len(manifest.chunks))
     data.add_tests(test, files.read(test))
     sampler = ChunkSampler(data, train, files.read, 32, 1)
     trainer = Trainer(experiment.train, 1, model_of(experiment), data, sampler, order_seed=1)
@@ -64,7 +68,8 @@ def steps_per_s(seconds: float, memory_bytes: float) -> float:
 
 def _limited(command: tuple[str, ...], folder: Path) -> bytes:
     """Run the command in a control group (version 1 or 2) with LIMIT_BYTES of memory, and return its output."""
-    root, old = Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/memory")
+    root = Path("/sys/fs/cgroup")
+    old = Path("/sys/fs/cgroup/memory")
     group = (old if old.is_dir() else root) / f"gossip-bench-{os.getpid()}"
     group.mkdir()
     try:

@@ -57,8 +57,11 @@ class Learner:
 
     def __init__(self, row: Setting, number: int, shard: Shard, batch: int = BATCH) -> None:
         experiment = experiment_of(row, batch)
-        self._shard, self._batch, self._train = shard, batch, experiment.train
-        self._data, self._model = dataset_of(row.data), model_of(experiment)
+        self._shard = shard
+        self._batch = batch
+        self._train = experiment.train
+        self._data = dataset_of(row.data)
+        self._model = model_of(experiment)
         self._x = self._model.init(row.seed)
         self._gradient = np.zeros_like(self._x)
         hidden = hidden_weights_of(self._model)
@@ -66,7 +69,8 @@ class Learner:
         self._draw = np.random.default_rng([row.seed, number])
 
     def step(self, progress: float) -> float:
-        chosen, data = self._draw.choice(self._shard, self._batch), self._data
+        chosen = self._draw.choice(self._shard, self._batch)
+        data = self._data
         self._model.loss_and_grad(self._x, data.train_images[chosen], data.train_labels[chosen], self._gradient)
         rate = learning_rate_at(progress, self._train.learning_rate, self._train.warmup)
         self._optimizer.step(self._x, self._gradient, rate)

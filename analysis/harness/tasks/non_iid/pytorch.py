@@ -46,7 +46,9 @@ class Learner:
     def __init__(self, row: Setting, number: int, shard: Shard, batch: int = BATCH) -> None:
         torch.set_num_threads(1)
         torch.manual_seed(row.seed)
-        self._data, self._shard, self._batch = dataset_of(row.data), shard, batch
+        self._data = dataset_of(row.data)
+        self._shard = shard
+        self._batch = batch
         _, height, width, channels = self._data.train_images.shape
         norms = {"batch": nn.BatchNorm2d, "group": lambda size: nn.GroupNorm(GROUPS, size), "none": nn.Identity}
         norm = norms[row.norm]
@@ -68,7 +70,8 @@ class Learner:
         group = self.optimizer.param_groups[0]
         if progress is not None:
             group["lr"] = self._rate * min(1, (1 - progress) / Rule().annealing)
-        chosen, data = self._draw.choice(self._shard, self._batch), self._data
+        chosen = self._draw.choice(self._shard, self._batch)
+        data = self._data
         self.optimizer.zero_grad()
         labels = torch.tensor(data.train_labels[chosen].astype(np.int64))
         nn.functional.cross_entropy(self.model(_inputs(data.train_images[chosen])), labels).backward()
@@ -104,7 +107,8 @@ def _simulated(row: Setting, rule: Rule) -> tuple[float, float]:
         model = user_model(learner.model, learner.optimizer)
         return UserLoop(model, hook, lambda progress: learner.step(), lambda: Score(accuracy=learner.accuracy()))
 
-    shards, tuning = shards_of(row), Tuning(policy=PolicyConfig(rule=rule))
+    shards = shards_of(row)
+    tuning = Tuning(policy=PolicyConfig(rule=rule))
     loops = UserLoops(loop_of, tuning.policy)
     experiment = loop_experiment(loops.model, row.steps * len(shards), "non-iid")
     plan = {"nodes": len(shards), "seed": row.seed, "conditions": PRESETS["lan"], "step_s": STEP_S, "tuning": tuning}

@@ -19,7 +19,9 @@ APART = ((0, 1, 3, 4), (2, 5, 9), (6, 7, 8))
 UNUSUAL = (3, 9)  # classes that only one of five members has
 SPLITS = {"apart": 3, "unusual": 5, "dirichlet-8": 8, "dirichlet-16": 16, "iid": 3}  # member counts
 NORMS = ("batch", "group", "none")
-FILTERS, GROUPS, HIDDEN = (8, 16), 4, 64
+FILTERS = (8, 16)
+GROUPS = 4
+HIDDEN = 64
 BATCH = 64
 STEP_S = 0.02  # in simulated runs
 
@@ -38,7 +40,8 @@ class Setting(NamedTuple):
 
 def shards_of(row: Setting) -> list[Shard]:
     """Return the indices of each member's training samples. No sample is on two members."""
-    labels, members = dataset_of(row.data).train_labels, SPLITS[row.split]
+    labels = dataset_of(row.data).train_labels
+    members = SPLITS[row.split]
     if row.split == "apart":
         return [np.flatnonzero(np.isin(labels, classes)) for classes in APART]
     if row.split == "unusual":
