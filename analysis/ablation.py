@@ -25,35 +25,35 @@ from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from attacks import Swarm, play
+from attacks import Scenario, simulate_attack
 from bytes_to_accuracy import MODELS
 
 from gossip.errors import GossipError
 from gossip.sim.tuning import SHIPPED
 from gossip.util.overrides import parse_overrides, with_overrides
-from harness.cli import ArgumentParser, Option, main_of, pool
+from harness.cli import ArgumentParser, Option, process_pool, run_script
 
 NON_IID = "dirichlet(0.3)"
 DELETED = "no longer exists"
 SCENARIOS = {
-    "iid": Swarm("iid"),
-    "non-iid": Swarm(NON_IID),
-    "labels": Swarm(NON_IID, "labels", 3),
-    "pull": Swarm(NON_IID, "pull", 3),
-    "dissensus": Swarm("iid", "dissensus", 3),
-    "flood": Swarm(NON_IID, "flood", 3),
-    "random": Swarm(NON_IID, "random", 3),
-    "flip": Swarm("iid", "flip", 3),
-    "fail": Swarm(NON_IID, "fail", 3),
-    "alie": Swarm(NON_IID, "alie", 3),
-    "ipm": Swarm(NON_IID, "ipm", 3),
-    "pull-of-four": Swarm("iid", "pull", 1, nodes=4),
-    "random-of-four": Swarm("iid", "random", 1, nodes=4),
-    "new-keys": Swarm(NON_IID, "flip", 1, new_keys=10, step_s=0.1),
-    "own-data": Swarm(NON_IID, own=0.0),
-    "one-class": Swarm("classes(1)"),
-    "four-nodes": Swarm("classes(3)", nodes=4),
-    "32-nodes": Swarm(NON_IID, nodes=32),
+    "iid": Scenario("iid"),
+    "non-iid": Scenario(NON_IID),
+    "labels": Scenario(NON_IID, "labels", 3),
+    "pull": Scenario(NON_IID, "pull", 3),
+    "dissensus": Scenario("iid", "dissensus", 3),
+    "flood": Scenario(NON_IID, "flood", 3),
+    "random": Scenario(NON_IID, "random", 3),
+    "flip": Scenario("iid", "flip", 3),
+    "fail": Scenario(NON_IID, "fail", 3),
+    "alie": Scenario(NON_IID, "alie", 3),
+    "ipm": Scenario(NON_IID, "ipm", 3),
+    "pull-of-four": Scenario("iid", "pull", 1, nodes=4),
+    "random-of-four": Scenario("iid", "random", 1, nodes=4),
+    "new-keys": Scenario(NON_IID, "flip", 1, new_keys=10, step_s=0.1),
+    "own-data": Scenario(NON_IID, own=0.0),
+    "one-class": Scenario("classes(1)"),
+    "four-nodes": Scenario("classes(3)", nodes=4),
+    "32-nodes": Scenario(NON_IID, nodes=32),
 }
 HEALTHY = ("iid", "non-iid")
 ATTACKED = ("labels", "pull", "dissensus")
@@ -108,36 +108,38 @@ class Run(NamedTuple):
     model: str
 
 
-def figures_of(run: Run) -> dict[str, float]:
+def simulate_run(run: Run) -> dict[str, float]:
     """Simulate one run, and return the metrics of `attacks.simulate_attack`."""
     overrides = {name: tuple(v) if isinstance(v, list) else v for name, v in json.loads(run.overrides).items()}
     tuning = with_overrides(SHIPPED, overrides)
-    return play(replace(SCENARIOS[run.scenario], steps=run.steps, model=run.model, tuning=tuning), run.seed)
+    return simulate_attack(replace(SCENARIOS[run.scenario], steps=run.steps, model=run.model, tuning=tuning), run.seed)
 
 
 def figures(seed: int, off: str, scenario: str) -> dict[str, float]:
     """Measure one run for analysis/run.py. `off` names the heuristic to switch off, or is "nothing"."""
     overrides = {} if off == "nothing" else HEURISTICS[off].off
-    return {"accuracy": 100 * figures_of(Run(json.dumps(overrides), scenario, seed, 400, "mnist-mlp"))["accuracy_mean"]}
+    return {
+        "accuracy": 100 * simulate_run(Run(json.dumps(overrides), scenario, seed, 400, "mnist-mlp"))["accuracy_mean"]
+    }
 
 
-def run_all(runs: Sequence[Run], keep: Path | None) -> dict[Run, dict[str, float]]:
+def run_all(runs: Sequence[Run], cache_file: Path | None) -> dict[Run, dict[str, float]]:
     """Simulate the runs on all cores, and return their metrics. Runs in `cache_file` are not repeated."""
-    lines = keep.read_text().splitlines() if keep and keep.exists() else []
-    found = {Run(*run): figures for run, figures in map(json.loads, lines)}
-    with pool() as workers:
-        futures = {workers.submit(figures_of, run): run for run in dict.fromkeys(runs) if run not in found}
+    lines = cache_file.read_text().splitlines() if cache_file and cache_file.exists() else []
+    results = {Run(*run): figures for run, figures in map(json.loads, lines)}
+    with process_pool() as workers:
+        futures = {workers.submit(simulate_run, run): run for run in dict.fromkeys(runs) if run not in results}
         for done, future in enumerate(as_completed(futures), 1):
             run = futures[future]
-            found[run] = future.result()
+            results[run] = future.result()
             print(f"{done} of {len(futures)}: {run.scenario}, seed {run.seed}, {run.overrides}", file=sys.stderr)
-            if keep:
-                with keep.open("a") as file:
-                    print(json.dumps([run, found[run]]), file=file)
-    return found
+            if cache_file:
+                with cache_file.open("a") as file:
+                    print(json.dumps([run, results[run]]), file=file)
+    return results
 
 
-def compared(pairs: Sequence[tuple[dict[str, float], dict[str, float]]]) -> dict[str, Any]:
+def summarise_pairs(pairs: Sequence[tuple[dict[str, float], dict[str, float]]]) -> dict[str, Any]:
     """Summarise the effect of an override, from one pair of (default, overridden) metrics per seed."""
     points = [100 * (other["accuracy_mean"] - shipped["accuracy_mean"]) for shipped, other in pairs]
     ratios = [other.get("mb", 0.0) / shipped["mb"] for shipped, other in pairs]
@@ -150,14 +152,16 @@ def compared(pairs: Sequence[tuple[dict[str, float], dict[str, float]]]) -> dict
     }
 
 
-def line_of(row: Mapping[str, Any]) -> str:
-    seeds = " ".join(f"{each:+.2f}" for each in row["points_by_seed"])
+def format_comparison(row: Mapping[str, Any]) -> str:
+    seeds = " ".join(f"{points:+.2f}" for points in row["points_by_seed"])
     change = "=" if row["is_same"] else f"{row['points']:+6.2f} points, {row['bytes_ratio'] - 1:+4.0%} bytes ({seeds})"
     return f"{row['heuristic']:18} {row['scenario']:11} {row['shipped_accuracy']:.2%}  {change}"
 
 
 def main() -> None:
-    switches = "\n".join(f"  {name:18} {dict(each.off) if each else DELETED}" for name, each in HEURISTICS.items())
+    switches = "\n".join(
+        f"  {name:18} {dict(heuristic.off) if heuristic else DELETED}" for name, heuristic in HEURISTICS.items()
+    )
     parser = ArgumentParser(
         f"{__doc__}\nheuristics, and what switches each off:\n{switches}\n\nscenarios: {', '.join(SCENARIOS)}",
         heuristics=Option(list(HEURISTICS), choices=HEURISTICS, metavar="NAME"),
@@ -172,29 +176,36 @@ def main() -> None:
         json=False,
     )
     options = parser.parse_args()
-    chosen = {name: HEURISTICS[name] for name in options.heuristics if HEURISTICS[name]}
+    selected = {name: HEURISTICS[name] for name in options.heuristics if HEURISTICS[name]}
     if options.set:
         try:
-            chosen = {"--set": Heuristic(parse_overrides(options.set), ATTACKED)}
-            with_overrides(SHIPPED, chosen["--set"].off)
+            selected = {"--set": Heuristic(parse_overrides(options.set), ATTACKED)}
+            with_overrides(SHIPPED, selected["--set"].off)
         except GossipError as error:
             parser.error(str(error))
     else:
         for name in options.heuristics:
-            if name not in chosen:
+            if name not in selected:
                 print(f"{name:18} {DELETED}", file=sys.stderr if options.json else sys.stdout)
 
     def pair(name: str, scenario: str, seed: int) -> list[Run]:
-        return [Run(json.dumps(each), scenario, seed, options.steps, options.model) for each in ({}, chosen[name].off)]
+        return [
+            Run(json.dumps(overrides), scenario, seed, options.steps, options.model)
+            for overrides in ({}, selected[name].off)
+        ]
 
-    cells = [(name, one) for name in chosen for one in options.scenarios or (*HEALTHY, *chosen[name].scenarios)]
-    found = run_all([run for seed in options.seeds for cell in cells for run in pair(*cell, seed)], options.keep)
+    cells = [
+        (name, scenario_name)
+        for name in selected
+        for scenario_name in options.scenarios or (*HEALTHY, *selected[name].scenarios)
+    ]
+    results = run_all([run for seed in options.seeds for cell in cells for run in pair(*cell, seed)], options.keep)
     rows = []
     for name, scenario in cells:
-        pairs = [[found[run] for run in pair(name, scenario, seed)] for seed in options.seeds]
-        rows.append({"heuristic": name, "scenario": scenario, **compared(pairs)})
-    print(json.dumps({"rows": rows}, indent=2) if options.json else "\n".join(map(line_of, rows)))
+        pairs = [[results[run] for run in pair(name, scenario, seed)] for seed in options.seeds]
+        rows.append({"heuristic": name, "scenario": scenario, **summarise_pairs(pairs)})
+    print(json.dumps({"rows": rows}, indent=2) if options.json else "\n".join(map(format_comparison, rows)))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

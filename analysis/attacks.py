@@ -32,7 +32,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 from unittest.mock import patch
 
-from bytes_to_accuracy import MODELS, STEP_S, Setting, experiment_of
+from bytes_to_accuracy import MODELS, STEP_S, Setting, build_experiment
 
 from gossip.data.store import Dataset
 from gossip.errors import GossipError, SpecError
@@ -45,13 +45,13 @@ from gossip.sim.workloads import Training
 from gossip.spec.members_data import parcel
 from gossip.training.trainer import Trainer
 from gossip.util.overrides import parse_overrides, with_overrides
-from harness.cli import ArgumentParser, Option, main_of, pool, progress, report
-from harness.simulation import mean_sent, simulation_of
+from harness.cli import ArgumentParser, Option, log_progress, process_pool, report, run_script
+from harness.simulation import mean_bytes_sent, open_simulation
 
 RATES = {"mnist-mlp": 0.1, "mnist-lenet": 0.05, "cifar": 0.03}
-NOBODY = "none"
+NO_ATTACK = "none"
 NEEDS_CHURN = "donor"
-DEFENCE = (
+DEFENCE_METHODS = (
     (Replica, "_follow"),
     (Trainer, "_find_common_gradient"),
     (Trust, "on_own_loss"),
@@ -60,14 +60,14 @@ DEFENCE = (
 
 
 @dataclass(frozen=True, slots=True)
-class Swarm:
+class Scenario:
     """The settings of a swarm in which `bad` of `nodes` members attack.
 
     `steps` is per member, and `churn` is the fraction of the members that crash per minute.
     """
 
     split: str
-    attack: str = NOBODY
+    attack: str = NO_ATTACK
     bad: int = 0
     nodes: int = 10
     steps: int = 400
@@ -85,43 +85,43 @@ class Stopwatch:
     def __init__(self) -> None:
         self.seconds = 0.0
 
-    def around(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        def timed(*given: Any) -> Any:
-            began = time.perf_counter()
+    def wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        def timed(*args: Any) -> Any:
+            start_time = time.perf_counter()
             try:
-                return function(*given)
+                return function(*args)
             finally:
-                self.seconds += time.perf_counter() - began
+                self.seconds += time.perf_counter() - start_time
 
         return timed
 
 
-def with_own_data(swarm: Swarm) -> Callable[..., Trainer]:
+def own_data_trainer_factory(scenario: Scenario) -> Callable[..., Trainer]:
     """Return a replacement for `Training._trainer` in which members have only their shard and what peers share."""
-    usual = Training._trainer
+    original = Training._trainer
 
-    def trainer(workload: Training, shard: int, order_seed: int, dataset: Dataset, *others: Any) -> Trainer:
-        made = usual(workload, shard, order_seed, replace(dataset, is_own=True), *others)
-        for other in set(range(swarm.nodes)) - {shard}:
-            rows = workload._experiment.indices_of(other, workload.dataset.train_labels)
+    def make_trainer(workload: Training, shard: int, order_seed: int, dataset: Dataset, *args: Any) -> Trainer:
+        trainer = original(workload, shard, order_seed, replace(dataset, is_own=True), *args)
+        for peer in set(range(scenario.nodes)) - {shard}:
+            rows = workload._experiment.indices_of(peer, workload.dataset.train_labels)
             images = workload.dataset.train_images[rows]
             labels = workload.dataset.train_labels[rows]
-            theirs = replace(workload.dataset, train_images=images, train_labels=labels)
-            if other >= swarm.nodes - swarm.bad and swarm.attack in SPOILED_DATA:
-                theirs = SPOILED_DATA[swarm.attack](theirs)
-            made.take_shared(parcel(theirs, swarm.own or 0.0)[0])
-        return made
+            peer_data = replace(workload.dataset, train_images=images, train_labels=labels)
+            if peer >= scenario.nodes - scenario.bad and scenario.attack in SPOILED_DATA:
+                peer_data = SPOILED_DATA[scenario.attack](peer_data)
+            trainer.take_shared(parcel(peer_data, scenario.own or 0.0)[0])
+        return trainer
 
-    return trainer
+    return make_trainer
 
 
 def figures(seed: int, attack: str, bad: int, nodes: int, split: str, own: float | None = None) -> dict[str, float]:
     """Measure one run for analysis/run.py. Both metrics are percentages."""
-    found = play(Swarm(split, attack, 0 if attack == NOBODY else bad, nodes, own=own), seed)
-    return {"accuracy": 100 * found["accuracy_mean"], "backdoor": 100 * found.get("backdoor_share", 0.0)}
+    metrics = simulate_attack(Scenario(split, attack, 0 if attack == NO_ATTACK else bad, nodes, own=own), seed)
+    return {"accuracy": 100 * metrics["accuracy_mean"], "backdoor": 100 * metrics.get("backdoor_share", 0.0)}
 
 
-def play(swarm: Swarm, seed: int) -> dict[str, float]:
+def simulate_attack(scenario: Scenario, seed: int) -> dict[str, float]:
     """Simulate one run, and return its metrics.
 
     Returns:
@@ -132,55 +132,64 @@ def play(swarm: Swarm, seed: int) -> dict[str, float]:
         defence_cpu_share: The time spent in the defence, relative to all other time.
         backdoor_share: For that attack only, the fraction of marked samples that are misclassified.
     """
-    setting = Setting(method="gossip", split=swarm.split, nodes=swarm.nodes, steps=swarm.steps, model=swarm.model)
-    experiment = experiment_of(setting, seed, RATES[swarm.model])
-    conditions = replace(setting.conditions(), churn_per_min=swarm.churn)
-    bad = BadMembers(swarm.bad, swarm.attack, swarm.new_keys) if swarm.bad else None
-    plan = {"nodes": swarm.nodes, "conditions": conditions, "step_s": swarm.step_s, "bad": bad, "tuning": swarm.tuning}
-    with ExitStack() as changes:
-        if swarm.own is not None:
-            changes.enter_context(patch.object(Training, "_trainer", with_own_data(swarm)))
+    setting = Setting(
+        method="gossip", split=scenario.split, nodes=scenario.nodes, steps=scenario.steps, model=scenario.model
+    )
+    experiment = build_experiment(setting, seed, RATES[scenario.model])
+    conditions = replace(setting.conditions(), churn_per_min=scenario.churn)
+    bad = BadMembers(scenario.bad, scenario.attack, scenario.new_keys) if scenario.bad else None
+    plan = {
+        "nodes": scenario.nodes,
+        "conditions": conditions,
+        "step_s": scenario.step_s,
+        "bad": bad,
+        "tuning": scenario.tuning,
+    }
+    with ExitStack() as patches:
+        if scenario.own is not None:
+            patches.enter_context(patch.object(Training, "_trainer", own_data_trainer_factory(scenario)))
         defence = Stopwatch()
-        for owner, name in DEFENCE:
-            changes.enter_context(patch.object(owner, name, defence.around(getattr(owner, name))))
-        began = time.perf_counter()
-        began_cpu = time.process_time()
+        for owner, name in DEFENCE_METHODS:
+            patches.enter_context(patch.object(owner, name, defence.wrap(getattr(owner, name))))
+        start_time = time.perf_counter()
+        start_cpu_s = time.process_time()
         try:
-            with simulation_of(experiment, seed=seed, together=True, **plan) as simulation:
+            with open_simulation(experiment, seed=seed, together=True, **plan) as simulation:
                 result = simulation.run()
         except SpecError:  # such as more bad members than nodes
             raise
         except GossipError as error:
-            progress(f"{swarm.attack}, {swarm.bad} of {swarm.nodes}, {swarm.split}: {error}")
+            log_progress(f"{scenario.attack}, {scenario.bad} of {scenario.nodes}, {scenario.split}: {error}")
             return {"accuracy_mean": 0.0}
-    took_s = time.perf_counter() - began
-    cpu_s = time.process_time() - began_cpu
-    found = {
+    elapsed_s = time.perf_counter() - start_time
+    cpu_s = time.process_time() - start_cpu_s
+    metrics = {
         "accuracy_mean": result["accuracy_mean"] or 0.0,
-        "mb": mean_sent(result) / 1e6,
+        "mb": mean_bytes_sent(result) / 1e6,
         "cpu_s": cpu_s,
         "one_sided_share": simulation.workload.one_sided / max(1, simulation.workload.exchanges),
-        "defence_cpu_share": defence.seconds / (took_s - defence.seconds),
+        "defence_cpu_share": defence.seconds / (elapsed_s - defence.seconds),
     }
-    return found | ({"backdoor_share": result["backdoor_share"]} if swarm.attack == "backdoor" else {})
+    return metrics | ({"backdoor_share": result["backdoor_share"]} if scenario.attack == "backdoor" else {})
 
 
-def rows(swarms: Sequence[Swarm], seeds: Sequence[int]) -> Iterator[dict[str, object]]:
+def rows(scenarios: Sequence[Scenario], seeds: Sequence[int]) -> Iterator[dict[str, object]]:
     """Simulate the scenarios on all cores, and yield one row for each, averaged over the seeds."""
-    with pool() as workers:
-        runs = [[workers.submit(play, swarm, seed) for seed in seeds] for swarm in swarms]
-        for swarm, futures in zip(swarms, runs, strict=True):
-            found = [future.result() for future in futures]
+    with process_pool() as workers:
+        runs = [[workers.submit(simulate_attack, scenario, seed) for seed in seeds] for scenario in scenarios]
+        for scenario, futures in zip(scenarios, runs, strict=True):
+            results = [future.result() for future in futures]
             means = {
-                name: statistics.fmean(each[name] for each in found if name in each) for name in max(found, key=len)
+                name: statistics.fmean(result[name] for result in results if name in result)
+                for name in max(results, key=len)
             }
-            yield {"attack": swarm.attack, "bad": swarm.bad, "split": swarm.split, **means}
+            yield {"attack": scenario.attack, "bad": scenario.bad, "split": scenario.split, **means}
 
 
 def main() -> None:
     parser = ArgumentParser(
         __doc__,
-        attacks=Option(nargs="+", choices=[NOBODY, *ATTACKS]),
+        attacks=Option(nargs="+", choices=[NO_ATTACK, *ATTACKS]),
         splits=["iid", "dirichlet(0.3)"],
         bad=Option([1, 3], "number of attackers"),
         nodes=Option(10, "members, with the bad ones"),
@@ -196,7 +205,7 @@ def main() -> None:
         json=False,
     )
     options = parser.parse_args()
-    attacks = options.attacks or [name for name in (NOBODY, *ATTACKS) if options.churn or name != NEEDS_CHURN]
+    attacks = options.attacks or [name for name in (NO_ATTACK, *ATTACKS) if options.churn or name != NEEDS_CHURN]
     if NEEDS_CHURN in attacks and not options.churn:
         parser.error(f"{NEEDS_CHURN} affects only members that join in mid-run: add --churn 0.3 --step-s 0.5")
     try:
@@ -205,10 +214,12 @@ def main() -> None:
     except GossipError as error:
         parser.error(str(error))
     common = {key: getattr(options, key) for key in ("nodes", "steps", "churn", "step_s", "new_keys", "own", "model")}
-    attackers = [(attack, bad) for attack in attacks for bad in ([0] if attack == NOBODY else options.bad)]
-    swarms = [Swarm(split, *each, tuning=tuning, **common) for split in options.splits for each in attackers]
-    report(rows(swarms, options.seeds), options.json)
+    attackers = [(attack, bad) for attack in attacks for bad in ([0] if attack == NO_ATTACK else options.bad)]
+    scenarios = [
+        Scenario(split, *attacker, tuning=tuning, **common) for split in options.splits for attacker in attackers
+    ]
+    report(rows(scenarios, options.seeds), options.json)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

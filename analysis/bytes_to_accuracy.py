@@ -35,10 +35,10 @@ import msgspec
 import gossip
 from gossip.errors import SpecError
 from gossip.observe import read_events
-from harness.cli import ArgumentParser, Option, main_of, pool, report
+from harness.cli import ArgumentParser, Option, process_pool, report, run_script
 from harness.rivals import runner
-from harness.rivals.methods import method_of
-from harness.rivals.task import Task, task_of
+from harness.rivals.methods import find_method
+from harness.rivals.task import Task, load_task
 
 STEP_S = 0.02
 BATCH = 32
@@ -56,16 +56,16 @@ METHODS = (
     *GOSSIP,
     "none",
     "allreduce",
-    *(f"fp32-pairs-H{every}{momentum}" for every in (1, 8, 32, 128) for momentum in ("", "-m")),
-    *(f"local-sgd-H{every}" for every in (8, 32, 128, 512)),
-    *(f"{name}-H{every}" for name in ("local-sgd4", "diloco4") for every in (8, 32)),
+    *(f"fp32-pairs-H{every_steps}{momentum}" for every_steps in (1, 8, 32, 128) for momentum in ("", "-m")),
+    *(f"local-sgd-H{every_steps}" for every_steps in (8, 32, 128, 512)),
+    *(f"{name}-H{every_steps}" for name in ("local-sgd4", "diloco4") for every_steps in (8, 32)),
     "int8-pairs-H8",
     "choco-sign-H8",
     "choco-topk-H8",
     "noloco-H8",
 )
 QUICK = ("gossip", "none", "allreduce", "fp32-pairs-H8")
-SETTINGS = re.compile(r"gossip-H([1-9]\d*)-f([01](?:\.\d+)?)")
+FIXED_GOSSIP_PATTERN = re.compile(r"gossip-H([1-9]\d*)-f([01](?:\.\d+)?)")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,7 +95,7 @@ class Setting:
 
 
 @dataclass(frozen=True, slots=True)
-class Played:
+class RunResult:
     """The result of one run.
 
     `steps_to_target` is the mean number of steps until a node reached TARGET, or None if some node never did.
@@ -109,8 +109,8 @@ class Played:
     seconds: float
 
 
-def experiment_of(setting: Setting, seed: int, rate: float) -> gossip.Experiment:
-    every, blocks = _exchange_of(setting.method)
+def build_experiment(setting: Setting, seed: int, rate: float) -> gossip.Experiment:
+    every_steps, blocks = _exchange_settings(setting.method)
     recipe, preset, std = MODELS[setting.model]
     samples = setting.nodes * setting.steps * BATCH
     experiment = gossip.experiment(
@@ -120,34 +120,34 @@ def experiment_of(setting: Setting, seed: int, rate: float) -> gossip.Experiment
             "data": {"recipe": recipe, "sample": 16_000, "partition": setting.split, "shards": setting.nodes},
             "model": {"preset": preset},
             "train": {"samples": samples, "optimizer": setting.optimizer, "learning_rate": rate},
-            "exchange": {"every_steps": every, "blocks": blocks},
+            "exchange": {"every_steps": every_steps, "blocks": blocks},
         }
     )
     return msgspec.structs.replace(experiment, recipe=msgspec.structs.replace(experiment.recipe, std=std))
 
 
-def _exchange_of(method: str) -> tuple[int | str, float | str]:
+def _exchange_settings(method: str) -> tuple[int | str, float | str]:
     """Parse the steps between exchanges, and the fraction of the model per exchange, from a method's name."""
-    found = SETTINGS.fullmatch(method)
-    return (int(found[1]), float(found[2])) if found else ("auto", "auto")
+    match = FIXED_GOSSIP_PATTERN.fullmatch(method)
+    return (int(match[1]), float(match[2])) if match else ("auto", "auto")
 
 
 @cache
 def _task(model: str, split: str, nodes: int, seed: int) -> Task:
     setting = Setting(method="none", split=split, nodes=nodes, steps=1, model=model)
-    return replace(task_of(experiment_of(setting, seed, RATES["sgd"][0])), step_s=STEP_S)
+    return replace(load_task(build_experiment(setting, seed, RATES["sgd"][0])), step_s=STEP_S)
 
 
 def figures(seed: int, rate: float, **setting: Any) -> dict[str, float]:
     """Measure one run for analysis/run.py. `setting` holds the fields of `Setting`."""
-    played = play(Setting(**setting), seed, rate, evaluations=1)
-    return {"accuracy": 100 * _mean(played), "MB": played.bytes_per_node / 1e6, "seconds": played.seconds}
+    result = simulate_method(Setting(**setting), seed, rate, evaluations=1)
+    return {"accuracy": 100 * _mean_accuracy(result), "MB": result.bytes_per_node / 1e6, "seconds": result.seconds}
 
 
-def play(setting: Setting, seed: int, rate: float, evaluations: int = EVALUATIONS) -> Played:
+def simulate_method(setting: Setting, seed: int, rate: float, evaluations: int = EVALUATIONS) -> RunResult:
     """Run one method once, in this process."""
     if setting.method.startswith("gossip"):
-        return _play_gossip(setting, seed, rate)
+        return _simulate_gossip(setting, seed, rate)
     if setting.model == "cifar":  # no node reaches TARGET, and an evaluation takes seconds
         evaluations = 1
     result = runner.run(
@@ -163,13 +163,13 @@ def play(setting: Setting, seed: int, rate: float, evaluations: int = EVALUATION
     )
     scores = [(score.node, score.steps, score.accuracy) for score in result.scores]
     sent = statistics.fmean(result.bytes_sent)
-    return Played(setting, rate, result.accuracy, sent, _steps_to_target(scores, setting), result.seconds)
+    return RunResult(setting, rate, result.accuracy, sent, _steps_to_target(scores, setting), result.seconds)
 
 
-def _play_gossip(setting: Setting, seed: int, rate: float) -> Played:
+def _simulate_gossip(setting: Setting, seed: int, rate: float) -> RunResult:
     with tempfile.TemporaryDirectory() as folder:
         run = gossip.simulate(
-            experiment_of(setting, seed, rate),
+            build_experiment(setting, seed, rate),
             nodes=setting.nodes,
             preset=setting.conditions(),
             seed=seed,
@@ -183,49 +183,52 @@ def _play_gossip(setting: Setting, seed: int, rate: float) -> Played:
         ]
     accuracies = tuple(node["accuracy"] for node in run.nodes if node["id"] in run.result["survivors"])
     sent = sum(node["bytes_sent"] for node in run.nodes) / setting.nodes
-    return Played(setting, rate, accuracies, sent, _steps_to_target(scores, setting), run.result["seconds"])
+    return RunResult(setting, rate, accuracies, sent, _steps_to_target(scores, setting), run.result["seconds"])
 
 
 def _steps_to_target(scores: list[tuple[int, int, float]], setting: Setting) -> float | None:
-    first: dict[int, int] = {}
+    first_step_at_target: dict[int, int] = {}
     for node, steps, accuracy in scores:
         if accuracy >= TARGET:
-            first[node] = min(steps, first.get(node, steps))
-    return statistics.fmean(first.values()) if len(first) == setting.nodes else None
+            first_step_at_target[node] = min(steps, first_step_at_target.get(node, steps))
+    return statistics.fmean(first_step_at_target.values()) if len(first_step_at_target) == setting.nodes else None
 
 
-def row_of(runs: list[Played]) -> dict[str, object]:
+def summarise_seeds(runs: list[RunResult]) -> dict[str, object]:
     """Combine the runs of all seeds, for one setting and learning rate, into one output row."""
     setting = runs[0].setting
     to_target = [run.steps_to_target for run in runs if run.steps_to_target is not None]
-    every, blocks = _exchange_of(setting.method)
+    every_steps, blocks = _exchange_settings(setting.method)
     is_gossip = setting.method.startswith("gossip")
     return {
         **asdict(setting),
         "method": "gossip" if is_gossip else setting.method,
         "seed_count": len(runs),
-        "accuracy_mean": statistics.fmean(map(_mean, runs)),
+        "accuracy_mean": statistics.fmean(map(_mean_accuracy, runs)),
         "accuracy_min": min(min(run.accuracies) for run in runs),
-        "accuracy_spread": max(map(_mean, runs)) - min(map(_mean, runs)),
+        "accuracy_spread": max(map(_mean_accuracy, runs)) - min(map(_mean_accuracy, runs)),
         "bytes_per_node": statistics.fmean(run.bytes_per_node for run in runs),
         "steps_to_97": statistics.fmean(to_target) if len(to_target) == len(runs) else None,
         "learning_rate": runs[0].rate,
-        "every_steps": every if is_gossip else None,
+        "every_steps": every_steps if is_gossip else None,
         "blocks": blocks if is_gossip else None,
     }
 
 
-def _mean(run: Played) -> float:
+def _mean_accuracy(run: RunResult) -> float:
     return statistics.fmean(run.accuracies)
 
 
 def rows(settings: list[Setting], seeds: list[int], rates: Sequence[float]) -> Iterator[dict[str, object]]:
     """Simulate the settings on all cores, and yield one row for each, at its best learning rate."""
-    with pool() as workers:
-        grids = [[[workers.submit(play, one, seed, rate) for seed in seeds] for rate in rates] for one in settings]
+    with process_pool() as workers:
+        grids = [
+            [[workers.submit(simulate_method, setting, seed, rate) for seed in seeds] for rate in rates]
+            for setting in settings
+        ]
         for grid in grids:
-            played = [[future.result() for future in at_one_rate] for at_one_rate in grid]
-            yield row_of(max(played, key=lambda runs: statistics.fmean(map(_mean, runs))))
+            results = [[future.result() for future in futures] for futures in grid]
+            yield summarise_seeds(max(results, key=lambda runs: statistics.fmean(map(_mean_accuracy, runs))))
 
 
 def main() -> None:
@@ -250,11 +253,11 @@ def main() -> None:
         parser.set_defaults(splits=["iid"], seeds=[1], steps=100)
     options = parser.parse_args()
     lacks_momentum = options.optimizer != "sgd"
-    named = QUICK if options.quick else METHODS
-    methods = options.methods or [name for name in named if not (lacks_momentum and name.endswith("-m"))]
+    default_methods = QUICK if options.quick else METHODS
+    methods = options.methods or [name for name in default_methods if not (lacks_momentum and name.endswith("-m"))]
     for name in methods:  # validate all names before the long runs start
-        if name != "gossip" and not SETTINGS.fullmatch(name):
-            method_of(name)
+        if name != "gossip" and not FIXED_GOSSIP_PATTERN.fullmatch(name):
+            find_method(name)
             if options.loss or options.replaced:
                 raise SpecError(f"{name}: --loss and --replaced are simulated only for gossip; leave this method out")
         if lacks_momentum and name.endswith("-m"):
@@ -268,4 +271,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -23,18 +23,18 @@ from gossip.data.sources.preparing import ImageOptions
 from gossip.models.portable import read
 from gossip.runs.trained_model import model_file
 from gossip.spec.own_data import Prepared, like, preparation_of, suggested
-from harness.cli import ArgumentParser, Option, main_of, report, some_of
-from harness.grid import Row, grid, scratch
+from harness.cli import ArgumentParser, Option, report, run_script, subset_option
+from harness.grid import Row, grid, temporary_folder
 
 NODES = 4
 CLASSES = 26  # the most that one node holds, of 102
-SIDE = 128
-TRAINED = ("conv", "dense", "batchnorm", "groupnorm")  # layers with parameters
+IMAGE_SIZE = 128
+TRAINABLE_LAYERS = ("conv", "dense", "batchnorm", "groupnorm")  # layers with parameters
 
 
-def prepared(source: Path, options: ImageOptions) -> Prepared:
-    work = preparation_of(source, options=options)
-    return work.finished() or work.run()
+def prepare_images(source: Path, options: ImageOptions) -> Prepared:
+    preparation = preparation_of(source, options=options)
+    return preparation.finished() or preparation.run()
 
 
 def experiment(name: str, source: Path, init: Path | None) -> dict[str, Any]:
@@ -42,37 +42,37 @@ def experiment(name: str, source: Path, init: Path | None) -> dict[str, Any]:
     if name == "retrained":
         if init is None:
             raise SystemExit("retrained needs --init: a run of gossip train cifar10, or its model")
-        table = suggested(prepared(source, like(read(init))), "caltech101", NODES, init)
-        layers = table["model"]["layers"][:-1]
-        table["model"]["freeze"] = [f"{n}.*" for n, text in enumerate(layers) if text.split()[0] in TRAINED]
-        return table
-    table = suggested(prepared(source, ImageOptions(size=(SIDE, SIDE))), "caltech101", NODES)
+        spec = suggested(prepare_images(source, like(read(init))), "caltech101", NODES, init)
+        layers = spec["model"]["layers"][:-1]
+        spec["model"]["freeze"] = [f"{n}.*" for n, text in enumerate(layers) if text.split()[0] in TRAINABLE_LAYERS]
+        return spec
+    spec = suggested(prepare_images(source, ImageOptions(size=(IMAGE_SIZE, IMAGE_SIZE))), "caltech101", NODES)
     if name == "autograd":
-        table["model"] = {"preset": "autograd-convnet"}
-        table["train"]["learning_rate"] = 0.003  # it has no normalisation: at 0.02 the loss overflows
-    return table
+        spec["model"] = {"preset": "autograd-convnet"}
+        spec["train"]["learning_rate"] = 0.003  # it has no normalisation: at 0.02 the loss overflows
+    return spec
 
 
-def play(given: Namespace, model: str, share: str) -> Row:
-    table = experiment(model, given.data, model_file(given.init) if given.init else None)
-    changes = {"data.partition": f"classes({CLASSES})", "data.share": share, "train.samples": given.samples}
-    began = time.monotonic()
-    with scratch() as folder:
-        run = gossip.train(table, changes, nodes=NODES, folder=folder / "run")
-    cost = {"seconds": time.monotonic() - began, "mb": sum(node["bytes_sent"] for node in run.nodes) / 1e6}
+def measure(args: Namespace, model: str, share: str) -> Row:
+    spec = experiment(model, args.data, model_file(args.init) if args.init else None)
+    changes = {"data.partition": f"classes({CLASSES})", "data.share": share, "train.samples": args.samples}
+    start_time = time.monotonic()
+    with temporary_folder() as folder:
+        run = gossip.train(spec, changes, nodes=NODES, folder=folder / "run")
+    cost = {"seconds": time.monotonic() - start_time, "mb": sum(node["bytes_sent"] for node in run.nodes) / 1e6}
     return {"mean": run.result["accuracy_mean"], "worst": run.result["accuracy_min"], **cost}
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         data=Path(os.environ.get("GOSSIP_DATA", "."), "caltech101-subset"),
         init=Option("", "a run of `gossip train cifar10`, or its model"),
         samples=80_000,
-        only=some_of(["autograd", "modern", "retrained"]),
+        only=subset_option(["autograd", "modern", "retrained"]),
     ).parse_args()
-    report(grid(partial(play, given), model=given.only, share=["", "10%"]))
+    report(grid(partial(measure, args), model=args.only, share=["", "10%"]))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

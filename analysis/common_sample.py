@@ -10,7 +10,7 @@ from functools import partial
 
 import gossip
 from gossip.sim.conditions import PRESETS
-from harness.cli import ArgumentParser, main_of, report
+from harness.cli import ArgumentParser, report, run_script
 from harness.grid import Row, grid
 from harness.simulation import simulate
 
@@ -18,19 +18,19 @@ NODES = 10
 SPLITS = ["dirichlet(0.3)", "classes(3)", "classes(1)"]
 
 
-def play(given: Namespace, split: str, share: str, seed: int) -> Row:
+def measure(args: Namespace, split: str, share: str, seed: int) -> Row:
     """Simulate one run, and return the mean and the worst accuracy of its nodes."""
-    changes = {"data.partition": split, "data.shards": NODES, "data.share": share, "train.samples": given.samples}
-    experiment = gossip.experiment("mnist-mlp", changes | {"seed": seed}).on_this_machine(data_dir=given.data_dir)
+    changes = {"data.partition": split, "data.shards": NODES, "data.share": share, "train.samples": args.samples}
+    experiment = gossip.experiment("mnist-mlp", changes | {"seed": seed}).on_this_machine(data_dir=args.data_dir)
     result = simulate(experiment, nodes=NODES, seed=seed, conditions=PRESETS["lan"], together=True)
     return {"mean": result["accuracy_mean"], "worst": result["accuracy_min"]}
 
 
 def main() -> None:
     parser = ArgumentParser(__doc__, splits=SPLITS, shares=["1%", "5%"], seeds=[1, 2, 3], samples=300_000, data_dir="")
-    given = parser.parse_args()
-    report(grid(partial(play, given), given.seeds, split=given.splits, share=["", *given.shares]))
+    args = parser.parse_args()
+    report(grid(partial(measure, args), args.seeds, split=args.splits, share=["", *args.shares]))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -17,10 +17,10 @@ import gossip
 from gossip.observe import strict_json
 from gossip.sim.conditions import PRESETS
 from gossip.spec.units import seconds_of
-from harness.cli import Argument, ArgumentParser, Option, main_of
-from harness.rivals.methods import METHODS, PERIODIC, method_of
+from harness.cli import Argument, ArgumentParser, Option, run_script
+from harness.rivals.methods import METHODS, PERIODIC, find_method
 from harness.rivals.runner import run
-from harness.rivals.task import task_of
+from harness.rivals.task import load_task
 
 
 def main() -> None:
@@ -36,8 +36,8 @@ def main() -> None:
         json=False,
     ).parse_args()
     for name in options.methods:
-        method_of(name)  # refuses an unknown name before any method runs
-    task = task_of(gossip.experiment(options.spec))
+        find_method(name)  # refuses an unknown name before any method runs
+    task = load_task(gossip.experiment(options.spec))
     if options.step:
         task = replace(task, step_s=seconds_of(options.step))
     results = []
@@ -46,13 +46,13 @@ def main() -> None:
     for name in options.methods:
         result = run(name, task, nodes=options.nodes, steps=options.steps, seed=options.seed, conditions=conditions)
         results.append(result)
-        least = min(result.accuracy)
+        worst = min(result.accuracy)
         mean = statistics.fmean(result.accuracy)
         sent = statistics.fmean(result.bytes_sent) / 1e6
-        print(f"{name:18} {least:15.1%} {mean:7.1%} {sent:9.2f} {result.seconds:10.2f}", flush=True)
+        print(f"{name:18} {worst:15.1%} {mean:7.1%} {sent:9.2f} {result.seconds:10.2f}", flush=True)
     if options.json:
         print(strict_json({"rows": [asdict(result) for result in results]}))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -12,24 +12,32 @@ from typing import Any
 from gossip.data.recipes import read_recipe
 from gossip.observe import strict_json
 from gossip.spec.experiment import by_dotted_key
-from harness.cli import ArgumentParser, main_of, table
-from harness.finished_runs import RUNS, Run, read_runs
+from harness.cli import ArgumentParser, run_script, text_table
+from harness.finished_runs import RUNS_ARGUMENT, Run, read_runs
 
-IDENTITY = ("name", "owner", "node.listen")  # these keys do not change how a run goes
+IGNORED_KEYS = ("name", "owner", "node.listen")  # these keys do not change how a run goes
 
 
-def settings_of(run: Run) -> dict[str, Any]:
+def run_settings(run: Run) -> dict[str, Any]:
     """Return all keys of the run's experiment, its simulated conditions if any, and its number of nodes."""
     result = run.result
     conditions = {}
     if "conditions" in result:
-        cuts = " ".join(f"{cut['seconds']:g}s@{cut['at_s']:g}s" for cut in result["conditions"]["partitions"])
-        conditions = result["conditions"] | {key: result[key] for key in ("step_s", "seed")} | {"partitions": cuts}
-    own = {"world": "simulated" if conditions else "real", "nodes": len(result["nodes"])}
+        partitions = " ".join(
+            f"{partition['seconds']:g}s@{partition['at_s']:g}s" for partition in result["conditions"]["partitions"]
+        )
+        conditions = (
+            result["conditions"] | {key: result[key] for key in ("step_s", "seed")} | {"partitions": partitions}
+        )
+    extra_settings = {"world": "simulated" if conditions else "real", "nodes": len(result["nodes"])}
     if str(run.spec["data"]["recipe"]).endswith(".toml"):  # a run's own copy, which has the same name in every folder
         recipe = read_recipe(run.folder / "recipe.toml")
-        own["data.recipe"] = f"{recipe.name} {sha256(repr(recipe).encode()).hexdigest()[:6]}"
-    return dict(by_dotted_key(run.spec)) | own | {f"simulated.{key}": value for key, value in conditions.items()}
+        extra_settings["data.recipe"] = f"{recipe.name} {sha256(repr(recipe).encode()).hexdigest()[:6]}"
+    return (
+        dict(by_dotted_key(run.spec))
+        | extra_settings
+        | {f"simulated.{key}": value for key, value in conditions.items()}
+    )
 
 
 def differences(runs: Sequence[Run]) -> dict[str, list[Any]]:
@@ -38,18 +46,18 @@ def differences(runs: Sequence[Run]) -> dict[str, list[Any]]:
     The conditions of a real run are unknown. They do not count as different from those of a simulation: "world" says
     that one run is real and the other simulated.
     """
-    found = [settings_of(run) for run in runs]
-    keys = dict.fromkeys(key for settings in found for key in settings if key not in IDENTITY)
-    values = {key: [settings.get(key) for settings in found] for key in keys}
+    settings_by_run = [run_settings(run) for run in runs]
+    keys = dict.fromkeys(key for settings in settings_by_run for key in settings if key not in IGNORED_KEYS)
+    values = {key: [settings.get(key) for settings in settings_by_run] for key in keys}
     return {key: row for key, row in values.items() if _differ(key, row)}
 
 
 def _differ(key: str, values: Sequence[Any]) -> bool:
-    known = [value for value in values if value is not None or not key.startswith("simulated.")]
-    return any(value != known[0] for value in known)
+    comparable_values = [value for value in values if value is not None or not key.startswith("simulated.")]
+    return any(value != comparable_values[0] for value in comparable_values)
 
 
-def outcome_of(run: Run) -> dict[str, Any]:
+def final_metrics(run: Run) -> dict[str, Any]:
     """Return the run's final metrics. Shares are from 0 to 1, or None if no exchange was tried or no node finished."""
     nodes = run.result["nodes"]
     outcomes = [event for event in run.outcomes if event["exchanges"]]
@@ -66,27 +74,29 @@ def outcome_of(run: Run) -> dict[str, Any]:
     }
 
 
-def comparison(runs: Sequence[Run]) -> str:
+def comparison_table(runs: Sequence[Run]) -> str:
     """Return a text table of the settings that differ, followed by the final metrics."""
 
-    def shown(value: Any) -> str:
+    def format_value(value: Any) -> str:
         if value in (None, ""):
             return "-"
         return f"{value:g}" if isinstance(value, float) else str(value)
 
-    outcomes = [outcome_of(run) for run in runs]
+    outcomes = [final_metrics(run) for run in runs]
     rows = differences(runs) | {key: [outcome[key] for outcome in outcomes] for key in outcomes[0]}
-    return table(("", *(run.name for run in runs)), [(key, *map(shown, values)) for key, values in rows.items()])
+    return text_table(
+        ("", *(run.name for run in runs)), [(key, *map(format_value, values)) for key, values in rows.items()]
+    )
 
 
 def main() -> None:
-    options = ArgumentParser(__doc__, runs=RUNS, json=False).parse_args()
+    options = ArgumentParser(__doc__, runs=RUNS_ARGUMENT, json=False).parse_args()
     runs = read_runs(options.runs)
-    print(comparison(runs))
+    print(comparison_table(runs))
     if options.json:
-        rows = [{"run": str(run.folder)} | outcome_of(run) for run in runs]
+        rows = [{"run": str(run.folder)} | final_metrics(run) for run in runs]
         print(strict_json({"differences": differences(runs), "runs": rows}))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -10,7 +10,7 @@ import click
 from gossip.data.recipes import find_recipe
 from gossip.data.store import load_dataset
 from gossip.ui.contact_sheet import contact_sheet, legible
-from harness.cli import main_of
+from harness.cli import run_script
 
 
 @click.command()
@@ -20,13 +20,13 @@ from harness.cli import main_of
 @click.option("--data-dir", default="", help="A folder that holds the data files.")
 def main(out: Path, recipe: str, columns: int, data_dir: str) -> None:
     """Write the first training images of every class to OUT."""
-    found = find_recipe(recipe)
-    dataset = load_dataset(found, data_dir)
-    names, legend = legible(found.classes)
+    data_recipe = find_recipe(recipe)
+    dataset = load_dataset(data_recipe, data_dir)
+    names, legend = legible(data_recipe.classes)
     contact_sheet(dataset.train_images, dataset.train_labels, names, columns).save(out)
     if legend:
         print(legend)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

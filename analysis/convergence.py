@@ -10,15 +10,15 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gossip.observe import strict_json
-from harness.cli import ArgumentParser, main_of, table
-from harness.finished_runs import RUNS, Moment, Run, read_runs
-from harness.plots import OUT, save, sheet
+from harness.cli import ArgumentParser, run_script, text_table
+from harness.finished_runs import RUNS_ARGUMENT, Moment, Run, read_runs
+from harness.plots import PLOT_OPTION, new_figure, save_figure
 
 LEVELS = (0.5, 0.8, 0.9, 0.95, 0.97, 0.98, 0.99)
 AXES = (("million samples", "samples", 1e6), ("seconds", "seconds", 1), ("MB sent", "bytes_sent", 1e6))
 
 
-def reached(moments: Sequence[Moment], accuracy: float) -> Moment | None:
+def first_reaching(moments: Sequence[Moment], accuracy: float) -> Moment | None:
     """Return the first point of a learning curve at which the worst node had `accuracy`, or None if there is none."""
     return next((moment for moment in moments if moment.accuracy_min >= accuracy), None)
 
@@ -28,16 +28,16 @@ def milestones(runs: Sequence[Run]) -> str:
     rows = []
     for level in LEVELS:
         for run in runs:
-            if moment := reached(run.moments, level):
+            if moment := first_reaching(run.moments, level):
                 costs = f"{moment.samples:,}", f"{moment.seconds:.1f}", f"{moment.bytes_sent / 1e6:.1f}"
                 rows.append((f"{run.name}: {level:.0%}", *costs))
     best = max((moment.accuracy_min for run in runs for moment in run.moments), default=0.0)
-    missed = f"no worst node reached {LEVELS[0]:.0%}; the best of them reached {best:.1%}"
-    return table(("worst node at", "samples", "seconds", "MB sent"), rows) if rows else missed
+    no_rows_message = f"no worst node reached {LEVELS[0]:.0%}; the best of them reached {best:.1%}"
+    return text_table(("worst node at", "samples", "seconds", "MB sent"), rows) if rows else no_rows_message
 
 
 def draw(runs: Sequence[Run], path: Path) -> None:
-    picture, panels = sheet(3, width=11)
+    figure, panels = new_figure(3, width=11)
     for panel, (label, name, unit) in zip(panels, AXES, strict=True):
         for number, run in enumerate(runs):
             moments = run.moments
@@ -49,19 +49,19 @@ def draw(runs: Sequence[Run], path: Path) -> None:
         panel.set(xlabel=label, xlim=(0, None), ylim=(0, 101))
     panels[0].set_ylabel("test accuracy, %")
     panels[0].legend(loc="lower right")
-    save(picture, path)
+    save_figure(figure, path)
 
 
 def main() -> None:
-    options = ArgumentParser(__doc__, runs=RUNS, out=OUT, json=False).parse_args()
+    options = ArgumentParser(__doc__, runs=RUNS_ARGUMENT, out=PLOT_OPTION, json=False).parse_args()
     runs = read_runs(options.runs)
     print(milestones(runs))
     if options.out:
         draw(runs, options.out)
     if options.json:
-        told = [{"run": str(run.folder), "moments": [moment._asdict() for moment in run.moments]} for run in runs]
-        print(strict_json({"runs": told}))
+        curves = [{"run": str(run.folder), "moments": [moment._asdict() for moment in run.moments]} for run in runs]
+        print(strict_json({"runs": curves}))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -18,7 +18,7 @@ from gossip.data.store import load_dataset
 from gossip.mixing.replica import exchange
 from gossip.protocol.interface.events import DonorsCompared
 from gossip.protocol.newcomers.donor_check import WORSE_FACTOR, WORSE_LOSS, liars
-from harness.cli import Argument, ArgumentParser, Option, main_of, report
+from harness.cli import Argument, ArgumentParser, Option, report, run_script
 from harness.grid import Row
 from harness.workloads import shard_trainer
 
@@ -43,15 +43,15 @@ class Swarm:
 
     def __init__(self, experiment: gossip.Experiment, seed: int) -> None:
         self.experiment = experiment
-        self.draw = random.Random(seed)
-        self.noise = np.random.default_rng(seed)
+        self.rng = random.Random(seed)
+        self.noise_rng = np.random.default_rng(seed)
         data = load_dataset(experiment.recipe)
         self.nodes = [shard_trainer(experiment, data, n, 100 * seed + n) for n in range(experiment.data.shards)]
-        usual, other = (shard_trainer(experiment, data, 0, 100 * seed + 99) for _ in range(2))
-        own = experiment.indices_of(0, data.train_labels)[: len(usual._probe_labels)]
-        other._probe_images = data.train_images[own]
-        other._probe_labels = data.train_labels[own]
-        self.newcomers = {"held-out samples": usual, "own shard": other}
+        held_out_judge, shard_judge = (shard_trainer(experiment, data, 0, 100 * seed + 99) for _ in range(2))
+        shard_indices = experiment.indices_of(0, data.train_labels)[: len(held_out_judge._probe_labels)]
+        shard_judge._probe_images = data.train_images[shard_indices]
+        shard_judge._probe_labels = data.train_labels[shard_indices]
+        self.newcomers = {"held-out samples": held_out_judge, "own shard": shard_judge}
 
     @property
     def progress(self) -> float:
@@ -62,7 +62,7 @@ class Swarm:
             node.progress = self.progress
             node.step()
             if (node.steps + 2 * number) % self.experiment.exchange.every_steps_first == 0:
-                peer = self.draw.choice([other for other in range(len(self.nodes)) if other != number])
+                peer = self.rng.choice([other for other in range(len(self.nodes)) if other != number])
                 keys = b"%d" % number, b"%d" % peer
                 exchange(node.replica, self.nodes[peer].replica, self.experiment.exchange.blocks_first, keys)
 
@@ -72,26 +72,26 @@ class Swarm:
         Returns:
             Each newcomer's comparison of the donors, and the lying donor's key (b"" if both are honest).
         """
-        donors = dict(zip((b"a", b"b"), self.draw.sample(self.nodes, 2), strict=True))
-        liar = self.draw.choice(list(donors)) if lie else b""
+        donors = dict(zip((b"a", b"b"), self.rng.sample(self.nodes, 2), strict=True))
+        liar = self.rng.choice(list(donors)) if lie else b""
         count = self.nodes[0].replica.fragments
-        audited = self.draw.sample(range(count), min(AUDITED, count))
+        audited = self.rng.sample(range(count), min(AUDITED, count))
         for index in range(count):
-            for peer in donors if index in audited else [self.draw.choice(list(donors))]:
+            for peer in donors if index in audited else [self.rng.choice(list(donors))]:
                 fragment = donors[peer].replica.fragment(index)
                 if peer == liar:
-                    falsify(fragment, lie, self.noise)
+                    falsify(fragment, lie, self.noise_rng)
                 body = encode_fragment(fragment).body
                 for newcomer in self.newcomers.values():
                     newcomer.transfer.keep(peer, index, body, index in audited)
                 self.step()
-        compared = {name: newcomer.compare_donors(tuple(donors)) for name, newcomer in self.newcomers.items()}
+        comparisons = {name: newcomer.compare_donors(tuple(donors)) for name, newcomer in self.newcomers.items()}
         for newcomer in self.newcomers.values():
             newcomer.transfer.begin()  # for the next join
-        return compared, liar
+        return comparisons, liar
 
 
-def join_at(share: float) -> float:
+def join_progress(share: float) -> float:
     """Map a join's position among all joins (0 to 1) to the run's progress at which it happens.
 
     Half of all joins fall into the first fifth of the run, where honest nodes differ most.
@@ -99,46 +99,46 @@ def join_at(share: float) -> float:
     return 0.4 * share if share < 0.5 else 0.2 + 1.6 * (share - 0.5)
 
 
-def strain(compared: DonorsCompared) -> float:
+def rejection_ratio(comparison: DonorsCompared) -> float:
     """Return the worse donor's loss relative to the threshold for rejecting it. The output calls this "strain"."""
-    return max(entry.loss / (WORSE_FACTOR * entry.loss_without + WORSE_LOSS) for entry in compared.losses)
+    return max(entry.loss / (WORSE_FACTOR * entry.loss_without + WORSE_LOSS) for entry in comparison.losses)
 
 
-def rows_of(swarm: Swarm, joins: int) -> Iterator[Row]:
+def measure_joins(swarm: Swarm, joins: int) -> Iterator[Row]:
     """Yield each newcomer's rejections of honest donors, and then the verdicts for each kind of lie."""
-    honest = []
+    honest_joins = []
     verdicts = defaultdict(Counter)
     for number in range(joins):
-        while swarm.progress < join_at((number + 0.5) / joins):
+        while swarm.progress < join_progress((number + 0.5) / joins):
             swarm.step()
-        honest.append(swarm.join()[0])
+        honest_joins.append(swarm.join()[0])
         for lie in LIES if number % 2 else ():
-            compared, liar = swarm.join(lie)
-            found = liars(compared["held-out samples"])
-            if found == [liar]:
+            comparisons, liar = swarm.join(lie)
+            rejected_donors = liars(comparisons["held-out samples"])
+            if rejected_donors == [liar]:
                 verdict = "caught"
-            elif liar in found:
+            elif liar in rejected_donors:
                 verdict = "both"
-            elif found:
+            elif rejected_donors:
                 verdict = "other"
             else:
                 verdict = "passed"
             verdicts[lie][verdict] += 1
     for name in swarm.newcomers:
-        strains = [strain(each[name]) for each in honest]
-        refused = sum(bool(liars(each[name])) for each in honest)
-        yield {"judged on": name, "refused": refused, "strain_max": max(strains), "strain_median": np.median(strains)}
+        ratios = [rejection_ratio(by_newcomer[name]) for by_newcomer in honest_joins]
+        refused = sum(bool(liars(by_newcomer[name])) for by_newcomer in honest_joins)
+        yield {"judged on": name, "refused": refused, "strain_max": max(ratios), "strain_median": np.median(ratios)}
     yield from ({"lie": lie, **counts} for lie, counts in verdicts.items())
 
 
 def main() -> None:
     files = Argument(text="experiment files", nargs="+")
     joins = Option(100, "number of joins with honest donors, over the whole run")
-    given = ArgumentParser(__doc__, experiment=files, joins=joins, seed=1).parse_args()
-    for path in given.experiment:
+    args = ArgumentParser(__doc__, experiment=files, joins=joins, seed=1).parse_args()
+    for path in args.experiment:
         print(path)
-        report(rows_of(Swarm(gossip.experiment(path), given.seed), given.joins))
+        report(measure_joins(Swarm(gossip.experiment(path), args.seed), args.joins))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -18,9 +18,9 @@ import numpy as np
 
 from gossip.mixing.replica import Replica
 from gossip.mixing.statistics import MixStatistics
-from harness.cli import ArgumentParser, Option, main_of, report
+from harness.cli import ArgumentParser, Option, report, run_script
 from harness.grid import Row, grid
-from harness.workloads import dataset_of, experiment_of, plain_replica, shard_trainer, standardised
+from harness.workloads import cached_dataset, make_experiment, plain_replica, shard_trainer, with_unit_variance
 
 NODES = 4
 FINAL_ROUNDS = 12
@@ -36,18 +36,22 @@ class DelayedExchanges:
         self._rng = random.Random(seed)
         self._ids = itertools.count()
         self._due: dict[int, list[Callable[[], object]]] = defaultdict(list)
-        self.seen: list[MixStatistics] = []
+        self.statistics: list[MixStatistics] = []
 
-    def offer(self, i: Replica, share: float, step: int, skip_in_flight: bool) -> None:
-        j = self._rng.choice([other for other in self._replicas if other is not i])
+    def offer(self, offerer: Replica, share: float, step: int, skip_in_flight: bool) -> None:
+        responder = self._rng.choice([other for other in self._replicas if other is not offerer])
         exchange_id = next(self._ids)
-        offer = i.offer(exchange_id, share, skip_in_flight=skip_in_flight, with_moments=True, with_projections=False)
+        offer = offerer.offer(
+            exchange_id, share, skip_in_flight=skip_in_flight, with_moments=True, with_projections=False
+        )
 
         def arrive() -> None:
-            answer, statistics = j.respond(j.decode_offer(i.encode_offer(offer).body))
-            self.seen.append(statistics)
-            apply = partial(i.apply, exchange_id, i.decode_answer(exchange_id, j.encode_answer(answer).body))
-            forget = partial(i.forget, exchange_id)
+            answer, statistics = responder.respond(responder.decode_offer(offerer.encode_offer(offer).body))
+            self.statistics.append(statistics)
+            apply = partial(
+                offerer.apply, exchange_id, offerer.decode_answer(exchange_id, responder.encode_answer(answer).body)
+            )
+            forget = partial(offerer.forget, exchange_id)
             self._due[step + 2 * self._delay].append(forget if self._rng.random() < self._lost else apply)
 
         if offer is not None:
@@ -55,8 +59,8 @@ class DelayedExchanges:
 
     def deliver(self, step: int) -> None:
         while self._due and min(self._due) <= step:
-            for act in self._due.pop(min(self._due)):
-                act()
+            for callback in self._due.pop(min(self._due)):
+                callback()
 
 
 def distance(replicas: list[Replica]) -> float:
@@ -65,12 +69,12 @@ def distance(replicas: list[Replica]) -> float:
     return max(float(np.linalg.norm(replica.store.x - mean) / np.linalg.norm(mean)) for replica in replicas)
 
 
-def play(given: Namespace, steps: int, every: int, blocks: float, rate: float, momentum: str, seed: int) -> Row:
+def measure(args: Namespace, steps: int, every: int, blocks: float, rate: float, momentum: str, seed: int) -> Row:
     changes = {"data.partition": "classes(3)", "data.shards": NODES}
-    experiment = standardised(experiment_of("mlp", changes, seed, learning_rate=rate, warmup=0.03))
-    trainers = [shard_trainer(experiment, dataset_of("mnist"), node, NODES * seed + node) for node in range(NODES)]
+    experiment = with_unit_variance(make_experiment("mlp", changes, seed, learning_rate=rate, warmup=0.03))
+    trainers = [shard_trainer(experiment, cached_dataset("mnist"), node, NODES * seed + node) for node in range(NODES)]
     replicas = [plain_replica(trainer, node, momentum == "on") for node, trainer in enumerate(trainers)]
-    exchanges = DelayedExchanges(replicas, given.delay, given.lost, seed)
+    exchanges = DelayedExchanges(replicas, args.delay, args.lost, seed)
     for step in range(steps):
         exchanges.deliver(step)
         for node, trainer in enumerate(trainers):
@@ -79,15 +83,17 @@ def play(given: Namespace, steps: int, every: int, blocks: float, rate: float, m
             if (step + every * node // NODES) % every == 0:
                 # Skip blocks in flight once the round trip exceeds one exchange period. A limit of two periods is too
                 # high: exchanging all blocks every 4 steps, with a delay of 4, then gave an accuracy of 15 %.
-                exchanges.offer(replicas[node], blocks, step, skip_in_flight=2 * given.delay > every)
-    exchanges.deliver(steps + 2 * given.delay)
-    late = exchanges.seen[len(exchanges.seen) // 4 :]
+                exchanges.offer(replicas[node], blocks, step, skip_in_flight=2 * args.delay > every)
+    exchanges.deliver(steps + 2 * args.delay)
+    late_exchanges = exchanges.statistics[len(exchanges.statistics) // 4 :]
     row = {"distance": distance(replicas)}
     for name in ("failed", "refused", "momentum_mixed"):
-        row[name] = sum(getattr(each, name) for each in late) / sum(each.blocks for each in late)
+        row[name] = sum(getattr(exchange, name) for exchange in late_exchanges) / sum(
+            exchange.blocks for exchange in late_exchanges
+        )
     for replica in replicas * FINAL_ROUNDS:
         exchanges.offer(replica, 1.0, 0, skip_in_flight=False)
-        exchanges.deliver(2 * given.delay)
+        exchanges.deliver(2 * args.delay)
     accuracies = [trainer.evaluate(full=True).accuracy for trainer in trainers]
     return {"worst": min(accuracies), "mean": np.mean(accuracies), **row, "distance_after": distance(replicas)}
 
@@ -97,9 +103,9 @@ def main() -> None:
     axes["momentum"] = Option(["off"], "whether momentum is averaged too", choices=["on", "off"])
     delay = Option(1, "one-way latency, in steps")
     lost = Option(0.0, "fraction of the answers that are lost")
-    given = ArgumentParser(__doc__, **axes, delay=delay, lost=lost).parse_args()
-    report(grid(partial(play, given), **{name: getattr(given, name) for name in axes}))
+    args = ArgumentParser(__doc__, **axes, delay=delay, lost=lost).parse_args()
+    report(grid(partial(measure, args), **{name: getattr(args, name) for name in axes}))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

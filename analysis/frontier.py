@@ -16,11 +16,11 @@ from pathlib import Path
 
 from gossip.errors import SpecError
 from gossip.util.text import decode
-from harness.cli import Argument, ArgumentParser, Option, main_of, markdown, table
-from harness.plots import OUT, save
-from harness.tables.frontier_plot import Row, figure, name_of
+from harness.cli import Argument, ArgumentParser, Option, markdown_table, run_script, text_table
+from harness.plots import PLOT_OPTION, save_figure
+from harness.tables.frontier_plot import Row, figure, method_label
 
-USUAL = {"delay_steps": 1.0, "loss": 0.0, "replaced": 0.0, "speed_spread": 4.0, "optimizer": "sgd"}
+DEFAULT_CONDITIONS = {"delay_steps": 1.0, "loss": 0.0, "replaced": 0.0, "speed_spread": 4.0, "optimizer": "sgd"}
 
 
 def read_rows(paths: Sequence[Path]) -> list[Row]:
@@ -28,36 +28,40 @@ def read_rows(paths: Sequence[Path]) -> list[Row]:
     rows: list[Row] = []
     for path in paths:
         try:
-            found = json.loads(decode(path.read_bytes()))["rows"]
-            rows += [row for row in found if name_of(row) and row not in rows]  # files may have rows in common
+            file_rows = json.loads(decode(path.read_bytes()))["rows"]
+            rows += [row for row in file_rows if method_label(row) and row not in rows]  # files may have rows in common
         except (OSError, ValueError, KeyError, TypeError) as error:
-            what = f"{type(error).__name__}: {error}"
-            raise SpecError(f"{path}: expected what bench/bytes_to_accuracy.py --json prints ({what})") from error
+            reason = f"{type(error).__name__}: {error}"
+            raise SpecError(f"{path}: expected what bench/bytes_to_accuracy.py --json prints ({reason})") from error
     return rows
 
 
-def worlds(rows: Sequence[Row]) -> dict[str, list[Row]]:
+def group_by_setup(rows: Sequence[Row]) -> dict[str, list[Row]]:
     """Group the rows by a description of their model, data split, size and non-default conditions."""
-    found: dict[str, list[Row]] = {}
+    rows_by_setup: dict[str, list[Row]] = {}
     for row in rows:
-        unusual = [f"{name.replace('_', ' ')} {row[name]}" for name, usual in USUAL.items() if row[name] != usual]
-        world = [row["model"], row["split"], f"{row['nodes']} nodes", f"{row['steps']:,} steps", *unusual]
-        found.setdefault(", ".join(world), []).append(row)
-    return found
+        non_defaults = [
+            f"{name.replace('_', ' ')} {row[name]}"
+            for name, default in DEFAULT_CONDITIONS.items()
+            if row[name] != default
+        ]
+        setup = [row["model"], row["split"], f"{row['nodes']} nodes", f"{row['steps']:,} steps", *non_defaults]
+        rows_by_setup.setdefault(", ".join(setup), []).append(row)
+    return rows_by_setup
 
 
-def lines(rows: Sequence[Row]) -> Iterator[tuple[str, ...]]:
+def table_rows(rows: Sequence[Row]) -> Iterator[tuple[str, ...]]:
     """Yield the formatted table rows of one setup, starting with the method that sends most."""
-    most = max(row["bytes_per_node"] for row in rows)
+    bytes_max = max(row["bytes_per_node"] for row in rows)
     for row in sorted(rows, key=lambda row: -row["bytes_per_node"]):
         sent = row["bytes_per_node"]
         yield (
-            name_of(row),
+            method_label(row),
             f"{row['accuracy_mean']:.2%}",
             f"{row['accuracy_min']:.2%}",
             f"{row['accuracy_spread']:.2%}",
             f"{sent / 1e6:,.2f}",
-            f"{most / sent:,.0f}" if sent else "-",
+            f"{bytes_max / sent:,.0f}" if sent else "-",
             str(row["learning_rate"]),
         )
 
@@ -66,17 +70,17 @@ def main() -> None:
     options = ArgumentParser(
         __doc__,
         rows=Argument(nargs="+", type=Path, metavar="ROWS.json"),
-        out=OUT,
+        out=PLOT_OPTION,
         markdown=Option(False, "print the tables as Markdown"),
     ).parse_args()
-    found = worlds(read_rows(options.rows))
+    rows_by_setup = group_by_setup(read_rows(options.rows))
     columns = ("method", "accuracy", "worst node", "spread", "MB per node", "times", "rate")
-    for world, own in found.items():
-        format_table = markdown if options.markdown else table
-        print(f"\n{world}\n\n{format_table(columns, lines(own))}")
+    for setup, setup_rows in rows_by_setup.items():
+        format_table = markdown_table if options.markdown else text_table
+        print(f"\n{setup}\n\n{format_table(columns, table_rows(setup_rows))}")
     if options.out:
-        save(figure(found), options.out)
+        save_figure(figure(rows_by_setup), options.out)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -30,9 +30,9 @@ from gossip.kernels.bit_packing import pack
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.replica import Exchanged, exchange
 from gossip.training.trainer import Trainer, learning_rate_at
-from harness.cli import ArgumentParser, Option, main_of, report
+from harness.cli import ArgumentParser, Option, report, run_script
 from harness.grid import Row, grid
-from harness.workloads import dataset_of, experiment_of, plain_replica, shard_trainer, standardised
+from harness.workloads import cached_dataset, make_experiment, plain_replica, shard_trainer, with_unit_variance
 
 NODES = 8
 STEPS = 400
@@ -54,24 +54,24 @@ class Node:
         return np.argsort(((self.x - self.ref) ** 2).sum(1))[-math.ceil(share * len(self.x)) :]
 
 
-def as_shipped(i: Node, j: Node, share: float) -> float:
-    return _bytes_of(exchange(i.trainer.replica, j.trainer.replica, share, (i.key, j.key)))
+def default_exchange(i: Node, j: Node, share: float) -> float:
+    return _exchange_bytes(exchange(i.trainer.replica, j.trainer.replica, share, (i.key, j.key)))
 
 
 def blocks_alone(i: Node, j: Node, share: float) -> float:
-    return _bytes_of(exchange(i.plain, j.plain, share, with_projections=False))
+    return _exchange_bytes(exchange(i.plain, j.plain, share, with_projections=False))
 
 
-def _bytes_of(done: Exchanged | None) -> int:
-    return 0 if done is None else len(done.offer) + len(done.answer)
+def _exchange_bytes(result: Exchanged | None) -> int:
+    return 0 if result is None else len(result.offer) + len(result.answer)
 
 
-def move(i: Node, j: Node, where: np.ndarray | tuple[np.ndarray, ...], displacement: np.ndarray) -> None:
-    i.ref[where] = i.x[where] = i.x[where] - displacement
-    j.ref[where] = j.x[where] = j.x[where] + displacement
+def move(i: Node, j: Node, indices: np.ndarray | tuple[np.ndarray, ...], displacement: np.ndarray) -> None:
+    i.ref[indices] = i.x[indices] = i.x[indices] - displacement
+    j.ref[indices] = j.x[indices] = j.x[indices] + displacement
 
 
-def exact(i: Node, j: Node, share: float, with_momentum: bool = False) -> float:
+def exact_exchange(i: Node, j: Node, share: float, with_momentum: bool = False) -> float:
     """Average the blocks that moved most, without quantisation."""
     blocks = i.most_moved(share)
     move(i, j, blocks, (i.x[blocks] - j.x[blocks]) / 2)
@@ -81,29 +81,29 @@ def exact(i: Node, j: Node, share: float, with_momentum: bool = False) -> float:
     return 8.0 * blocks.size * BLOCK * vectors
 
 
-def coordinates(i: Node, j: Node, share: float) -> float:
+def coordinate_exchange(i: Node, j: Node, share: float) -> float:
     """Average the individual parameters that moved most, instead of whole blocks."""
     share /= 5
     count = int(share * i.x.size)
-    chosen = np.unravel_index(np.argpartition(np.abs(i.x - i.ref), -count, axis=None)[-count:], i.x.shape)
-    move(i, j, chosen, (i.x[chosen] - j.x[chosen]) / 2)
-    place_bits = -math.log2(share) - (1 - share) / share * math.log2(1 - share)
-    return count * (place_bits + 4 + 1.3) / 8
+    selected = np.unravel_index(np.argpartition(np.abs(i.x - i.ref), -count, axis=None)[-count:], i.x.shape)
+    move(i, j, selected, (i.x[selected] - j.x[selected]) / 2)
+    index_bits = -math.log2(share) - (1 - share) / share * math.log2(1 - share)
+    return count * (index_bits + 4 + 1.3) / 8
 
 
-def corrected(i: Node, j: Node, share: float, bits: int, width: float, errors: int = 0) -> float:
+def error_corrected_exchange(i: Node, j: Node, share: float, bits: int, width: float, errors: int = 0) -> float:
     """Average blocks with a lattice code of `bits` bits that corrects up to `errors` decoding errors per block.
 
     `width` is the range that a block's code covers, in standard deviations of the difference between the two models.
     Both nodes are assumed to know that deviation.
     """
     blocks = i.most_moved(share)
-    apart = i.x[blocks] - j.x[blocks]
-    size = width * np.sqrt((apart**2).mean(1, keepdims=True)) + 1e-12
-    is_read = (np.abs(apart) > size).sum(1, keepdims=True) <= errors
-    step = size / 2 ** (bits - 1)
-    read = np.floor(i.x[blocks] / step + 0.5) * step - j.x[blocks]
-    levels = (np.clip(np.rint(read / 2 / step), -3, 3) * is_read).astype(np.int8)
+    difference = i.x[blocks] - j.x[blocks]
+    code_range = width * np.sqrt((difference**2).mean(1, keepdims=True)) + 1e-12
+    is_decodable = (np.abs(difference) > code_range).sum(1, keepdims=True) <= errors
+    step = code_range / 2 ** (bits - 1)
+    decoded_difference = np.floor(i.x[blocks] / step + 0.5) * step - j.x[blocks]
+    levels = (np.clip(np.rint(decoded_difference / 2 / step), -3, 3) * is_decodable).astype(np.int8)
     move(i, j, blocks, levels * step)
     return blocks.size * (BLOCK * bits / 8 + 3 + errors) + len(i.x) / 8 + _answer_bytes(levels)
 
@@ -112,9 +112,9 @@ def _answer_bytes(levels: NDArray[np.int8]) -> float:
     """Return the size of an answer in gossip's encoding: two lz4-compressed bit planes, and the signs."""
     planes = np.empty((2, levels.size // 8), np.uint8)
     signs = np.empty(levels.size // 8, np.uint8)
-    moved = pack(levels.ravel(), planes, signs)
+    nonzero_count = pack(levels.ravel(), planes, signs)
     packed = (min(len(lz4.block.compress(plane.tobytes(), store_size=False)), plane.size) for plane in planes)
-    return sum(packed) + moved / 8 + levels.shape[0]
+    return sum(packed) + nonzero_count / 8 + levels.shape[0]
 
 
 def free_momentum(i: Node, j: Node, share: float) -> float:
@@ -131,42 +131,42 @@ def free_momentum(i: Node, j: Node, share: float) -> float:
 
 # Each function moves a share of both nodes' blocks, and returns the bytes of offer and answer.
 IDEAS: dict[str, Callable[[Node, Node, float], float]] = {
-    "as shipped": as_shipped,
+    "as shipped": default_exchange,
     "blocks alone": blocks_alone,
-    "exact": exact,
-    "exact, momentum": partial(exact, with_momentum=True),
-    "coordinates": coordinates,
-    "8 bits": partial(corrected, bits=8, width=12),
-    "4 bits": partial(corrected, bits=4, width=8),
-    "3 bits, 2 mended": partial(corrected, bits=3, width=5, errors=2),
-    "2 bits, 8 mended": partial(corrected, bits=2, width=3, errors=8),
+    "exact": exact_exchange,
+    "exact, momentum": partial(exact_exchange, with_momentum=True),
+    "coordinates": coordinate_exchange,
+    "8 bits": partial(error_corrected_exchange, bits=8, width=12),
+    "4 bits": partial(error_corrected_exchange, bits=4, width=8),
+    "3 bits, 2 mended": partial(error_corrected_exchange, bits=3, width=5, errors=2),
+    "2 bits, 8 mended": partial(error_corrected_exchange, bits=2, width=3, errors=8),
     "momentum, free": free_momentum,
 }
 
 
-def play(given: Namespace, split: str, idea: str, rate: float, seed: int) -> Row:
+def measure(args: Namespace, split: str, idea: str, rate: float, seed: int) -> Row:
     changes = {"data.sample": 16_000, "data.partition": split, "data.shards": NODES}
-    experiment = standardised(experiment_of("mlp", changes, seed, learning_rate=rate))
-    data = dataset_of("mnist")
+    experiment = with_unit_variance(make_experiment("mlp", changes, seed, learning_rate=rate))
+    data = cached_dataset("mnist")
     nodes = [Node(shard_trainer(experiment, data, number, number), number) for number in range(NODES)]
     rng = random.Random(seed)
     sent = 0.0
     speeds = [SPEED_SPREAD ** rng.random() for _ in nodes]
     steps = [round(NODES * STEPS * speed / sum(speeds)) for speed in speeds]
-    moments = sorted(((step + 0.5) / count, number) for number, count in enumerate(steps) for step in range(count))
-    for _, number in moments:
+    schedule = sorted(((step + 0.5) / count, number) for number, count in enumerate(steps) for step in range(count))
+    for _, number in schedule:
         node = nodes[number]
         trainer = nodes[number].trainer
         trainer.step()
         trainer.progress = trainer.steps / steps[number]
-        if (trainer.steps + number) % given.every == 0:
-            sent += IDEAS[idea](node, rng.choice([other for other in nodes if other is not node]), given.share)
+        if (trainer.steps + number) % args.every == 0:
+            sent += IDEAS[idea](node, rng.choice([other for other in nodes if other is not node]), args.share)
     nodes[0].x[:] = np.mean([node.x for node in nodes], 0)
     return {"accuracy": nodes[0].trainer.evaluate(full=True).accuracy, "kb_per_node": sent / NODES / 1e3}
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         ideas=Option([name for name in IDEAS if name != "blocks alone"], choices=list(IDEAS)),
         splits=["iid", "dirichlet(0.3)"],
@@ -175,8 +175,8 @@ def main() -> None:
         share=Option(0.5, "fraction of the blocks in one exchange"),
         every=Option(8, "steps from one exchange to the next"),
     ).parse_args()
-    report(grid(partial(play, given), given.seeds, split=given.splits, idea=given.ideas, rate=given.rates))
+    report(grid(partial(measure, args), args.seeds, split=args.splits, idea=args.ideas, rate=args.rates))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -30,10 +30,10 @@ from gossip.protocol.exchanging.pacing import Pacing
 from gossip.protocol.exchanging.rate_scale import RateScale
 from gossip.protocol.settings import NodeSettings
 from gossip.sim.swarm import SimSwarm
-from harness.cli import ArgumentParser, Option, main_of, report, some_of
+from harness.cli import ArgumentParser, Option, report, run_script, subset_option
 from harness.grid import Row, grid
 from harness.simulation import simulate
-from harness.workloads import experiment_of, standardised
+from harness.workloads import make_experiment, with_unit_variance
 
 LAYERS = ["dense 32", "relu", "dense classes"]
 STEP_S = 0.02
@@ -52,7 +52,7 @@ def far_weight(how_often: float, near: int, far: int) -> float:
     return how_often * near / (near + (1 - how_often) * far) if near else 1.0
 
 
-def rule(name: str, regions: Mapping[bytes, int], how_often: float) -> AbstractContextManager[object]:
+def partner_rule(name: str, regions: Mapping[bytes, int], how_often: float) -> AbstractContextManager[object]:
     """Return a context in which new nodes choose partners by the rule `name`. `regions` maps node keys to regions."""
 
     class NearPacing(Pacing):
@@ -67,39 +67,39 @@ def rule(name: str, regions: Mapping[bytes, int], how_often: float) -> AbstractC
     return patch.object(node, "Pacing", NearPacing if name == "near" else Pacing)
 
 
-def play(given: Namespace, regions: int, split: str, partners: str, seed: int) -> Row:
+def measure(args: Namespace, regions: int, split: str, partners: str, seed: int) -> Row:
     # Node n holds shard n modulo `shards`, and lies in region n modulo `regions`.
-    partition, shards = ("iid", given.nodes) if split == "iid" else (f"classes({math.ceil(10 / regions)})", regions)
-    places = {SimSwarm(seed).key_of(f"n{number}"): number % regions for number in range(given.nodes)}
+    partition, shards = ("iid", args.nodes) if split == "iid" else (f"classes({math.ceil(10 / regions)})", regions)
+    region_by_key = {SimSwarm(seed).key_of(f"n{number}"): number % regions for number in range(args.nodes)}
     changes = {"name": "regions", "data.sample": 16_000, "data.partition": partition, "data.shards": shards}
     changes |= {"exchange.every_steps": 8, "exchange.blocks": 0.2 if partners == "half" else 0.4}
-    experiment = experiment_of(LAYERS, changes, seed, samples=given.nodes * given.steps * BATCH, learning_rate=0.05)
-    experiment = standardised(experiment).on_this_machine(data_dir=given.data_dir)
+    experiment = make_experiment(LAYERS, changes, seed, samples=args.nodes * args.steps * BATCH, learning_rate=0.05)
+    experiment = with_unit_variance(experiment).on_this_machine(data_dir=args.data_dir)
     conditions = gossip.Conditions(speed_spread=2.0, regions=regions)
-    with rule(partners, places, given.how_often), patch.object(progress, "EVALUATIONS", EVALUATIONS):
-        result = simulate(experiment, nodes=given.nodes, seed=seed, conditions=conditions, step_s=STEP_S, together=True)
+    with partner_rule(partners, region_by_key, args.how_often), patch.object(progress, "EVALUATIONS", EVALUATIONS):
+        result = simulate(experiment, nodes=args.nodes, seed=seed, conditions=conditions, step_s=STEP_S, together=True)
     return {
         "accuracy": result["accuracy_mean"],
         "worst": result["accuracy_min"],
         "mb_between_regions": sum(result["bytes_between_regions"].values()) / 1e6,
-        "mb": sum(each["bytes_sent"] for each in result["nodes"]) / 1e6,
+        "mb": sum(member["bytes_sent"] for member in result["nodes"]) / 1e6,
     }
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         regions=[2, 4],
         splits=Option(["iid", "unlike regions"], choices=["iid", "unlike regions", "non-iid"]),
-        rules=some_of(["any", "near", "half"]),
+        rules=subset_option(["any", "near", "half"]),
         how_often=0.25,
         seeds=[1, 2, 3],
         nodes=16,
         steps=Option(300, "steps per node"),
         data_dir="",
     ).parse_args()
-    report(grid(partial(play, given), given.seeds, regions=given.regions, split=given.splits, partners=given.rules))
+    report(grid(partial(measure, args), args.seeds, regions=args.regions, split=args.splits, partners=args.rules))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

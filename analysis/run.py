@@ -21,8 +21,8 @@ from concurrent.futures import as_completed
 from functools import partial
 from pathlib import Path
 
-from harness.cli import Argument, ArgumentParser, Option, line_of, main_of, pool, progress
-from harness.plots import save
+from harness.cli import Argument, ArgumentParser, Option, format_row, log_progress, process_pool, run_script
+from harness.plots import save_figure
 from harness.tables import bandwidth_plot, documents, rows
 from harness.tables.benchmark import Benchmark, Case, matches
 from harness.tables.catalog import BANDWIDTH, BENCHMARKS, BYTES
@@ -42,39 +42,43 @@ def measure(
         processes: The number of parallel simulations, or 0 for one per core.
         keep_rates: Whether to reuse stored learning rates instead of tuning them again.
     """
-    progress(f"{benchmark.name}: {len(cases)} of {len(benchmark.cases())} cases to measure")
-    live = [case for case in cases if benchmark.kind_of(case) == "live"]
-    left = len(cases)
-    measure_case = benchmark.measure_at_kept_rate if keep_rates else benchmark.measure
+    log_progress(f"{benchmark.name}: {len(cases)} of {len(benchmark.cases())} cases to measure")
+    live_cases = [case for case in cases if benchmark.case_kind(case) == "live"]
+    remaining = len(cases)
+    measure_case = benchmark.measure_at_stored_rate if keep_rates else benchmark.measure
     if confirm:
         measure_case = partial(benchmark.confirm, keep_rate=keep_rates)
-    parallel_cases = [case for case in cases if case not in live]
-    for group, size in ((parallel_cases, processes), (live, 1)):
-        workers = pool(size)
+    parallel_cases = [case for case in cases if case not in live_cases]
+    for group, pool_size in ((parallel_cases, processes), (live_cases, 1)):
+        workers = process_pool(pool_size)
         try:
             for future in as_completed([workers.submit(measure_case, case) for case in group]):
-                new = future.result()
-                last = new[-1]
-                others = [case for case in benchmark.cases() if case != last.case]
-                rows.write(benchmark.name, [row for row in rows.read(benchmark.name) if row.case in others] + new)
-                left -= 1
-                progress(f"{left} left; {line_of(last.case | last.tuned)}: {line_of(last.figures)}")
+                new_rows = future.result()
+                last = new_rows[-1]
+                other_cases = [case for case in benchmark.cases() if case != last.case]
+                rows.write(
+                    benchmark.name, [row for row in rows.read(benchmark.name) if row.case in other_cases] + new_rows
+                )
+                remaining -= 1
+                log_progress(f"{remaining} left; {format_row(last.case | last.tuned)}: {format_row(last.figures)}")
         finally:
             workers.shutdown(cancel_futures=True)
 
 
 def repeat(benchmarks: Sequence[Benchmark], count: int, only: Sequence[str] = ()) -> bool:
     """Rerun `count` random rows, and return whether each metric is reproduced to within its spread over the seeds."""
-    kept = [(each, row) for each in benchmarks for row in rows.read(each.name) if row.seed in each.seeds]
-    kept = [(each, row) for each, row in kept if matches(row.case, only)]
+    candidates = [(table, row) for table in benchmarks for row in rows.read(table.name) if row.seed in table.seeds]
+    candidates = [(table, row) for table, row in candidates if matches(row.case, only)]
     verdicts = []
-    for benchmark, row in random.sample(kept, min(count, len(kept))):
-        print(f"{benchmark.name}, seed {row.seed}: {line_of(row.case | row.tuned)}", flush=True)
-        for name, now in benchmark.run(row.case, row.seed, row.tuned).figures.items():
-            seen = [run.figures[name] for run in benchmark.runs_of(row.case, rows.read(benchmark.name))]
-            verdicts.append(abs(now - row.figures[name]) <= max(seen) - min(seen))
+    for benchmark, row in random.sample(candidates, min(count, len(candidates))):
+        print(f"{benchmark.name}, seed {row.seed}: {format_row(row.case | row.tuned)}", flush=True)
+        for name, value in benchmark.run(row.case, row.seed, row.tuned).figures.items():
+            stored_values = [run.figures[name] for run in benchmark.reported_rows(row.case, rows.read(benchmark.name))]
+            verdicts.append(abs(value - row.figures[name]) <= max(stored_values) - min(stored_values))
             verdict = "agrees" if verdicts[-1] else "DIFFERS"
-            print(f"  {name}: {now:g} {verdict}; kept {row.figures[name]:g}, seeds {min(seen):g} to {max(seen):g}")
+            print(
+                f"  {name}: {value:g} {verdict}; kept {row.figures[name]:g}, seeds {min(stored_values):g} to {max(stored_values):g}"
+            )
     return bool(verdicts) and all(verdicts)
 
 
@@ -99,32 +103,32 @@ def main() -> None:
         parser.error(f"--processes {options.processes}: expected a number from 0")
     if options.again and not options.names:
         parser.error("--again: expected the names of the benchmarks to measure")
-    chosen = [BENCHMARKS[name] for name in options.names or BENCHMARKS]
+    benchmarks_to_run = [BENCHMARKS[name] for name in options.names or BENCHMARKS]
 
     def selected(cases: Sequence[Case]) -> list[Case]:
         return [case for case in cases if matches(case, options.only)]
 
-    cases = [case for each in chosen for case in each.cases()]
+    cases = [case for table in benchmarks_to_run for case in table.cases()]
     if not selected(cases):
         example = " ".join(f"{name}={value}" for name, value in cases[-1].items())
         parser.error(f"--only {' '.join(options.only)}: no cell has that; expected arguments such as {example}")
     if options.stale:
-        stale = [each.name + "\n" for each in chosen if selected(each.stale_cases())]
+        stale = [table.name + "\n" for table in benchmarks_to_run if selected(table.stale_cases())]
         sys.stdout.writelines(stale)
         sys.exit(1 if stale else 0)
     if options.repeat:
-        sys.exit(0 if repeat(chosen, options.repeat, options.only) else 1)
-    for benchmark in chosen if options.names or options.confirm else ():
+        sys.exit(0 if repeat(benchmarks_to_run, options.repeat, options.only) else 1)
+    for benchmark in benchmarks_to_run if options.names or options.confirm else ():
         cases = selected(benchmark.cases() if options.again else benchmark.stale_cases())
         measure(benchmark, cases, options.confirm, options.processes, options.keep_rates)
         print(documents.table(benchmark), end="\n\n", flush=True)
     for path in documents.DOCUMENTS:
-        path.write_text(documents.generated(path), encoding="utf-8", newline="\n")
-    if BYTES in chosen:
-        save(documents.plot(), rows.FOLDER / "frontier.png")
-    if BANDWIDTH in chosen:
-        save(bandwidth_plot.figure(), rows.FOLDER / "bandwidth.png")
+        path.write_text(documents.regenerate(path), encoding="utf-8", newline="\n")
+    if BYTES in benchmarks_to_run:
+        save_figure(documents.plot(), rows.FOLDER / "frontier.png")
+    if BANDWIDTH in benchmarks_to_run:
+        save_figure(bandwidth_plot.figure(), rows.FOLDER / "bandwidth.png")
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

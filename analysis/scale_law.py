@@ -21,47 +21,47 @@ import sys
 from gossip.protocol.interface.messages import Phase, State
 from gossip.sim.machine import Timing
 from gossip.sim.swarm import SimSwarm, SwarmSettings
-from harness.cli import ArgumentParser, line_of, main_of
+from harness.cli import ArgumentParser, format_row, run_script
 
-CALM_S = 20.0
+WARMUP_S = 20.0
 MEASURED_S = 10.0
 CRASHES = 3
-CRASH_KNOWN_TO = 0.99
+DETECTED_FRACTION = 0.99
 CRASH_S_MAX = 200.0
 PAUSE_S = 2.0
 PAUSE_EVERY_S = 60.0
-# The pause test lasts PAUSED_S seconds divided by the number of nodes, but at least PAUSED_S_MIN,
+# The pause test lasts PAUSE_TEST_NODE_S seconds divided by the number of nodes, but at least PAUSE_TEST_S_MIN,
 # which is twice the time needed to detect a crash.
-PAUSED_S = 6_000.0
-PAUSED_S_MIN = 20.0
+PAUSE_TEST_NODE_S = 6_000.0
+PAUSE_TEST_S_MIN = 20.0
 MEMBERS = 20
 NEWCOMERS = 100
 
 
-def swarm_of(nodes: int, seed: int = 1) -> SimSwarm:
-    """Return a simulated swarm that has run for CALM_S seconds, so that its links are established."""
+def connected_swarm(nodes: int, seed: int = 1) -> SimSwarm:
+    """Return a simulated swarm that has run for WARMUP_S seconds, so that its links are established."""
     swarm = SimSwarm(seed, SwarmSettings(every_steps=100, checkpoint_every_s=3600.0))
     swarm.is_checked = False
     swarm.events_kept = 0
     for number in range(nodes):
         swarm.add(f"n{number}", pace=Timing(0.01))
     swarm.acquaint()
-    swarm.run(CALM_S)
+    swarm.run(WARMUP_S)
     return swarm
 
 
 def figures(seed: int, nodes: int) -> dict[str, float]:
     """Measure one run for analysis/run.py. Times are in virtual seconds."""
-    swarm = swarm_of(nodes, seed)
+    swarm = connected_swarm(nodes, seed)
     rng = random.Random(nodes * seed)
     before = _control_bytes(swarm)
     swarm.run(MEASURED_S)
     control = (_control_bytes(swarm) - before) / nodes / MEASURED_S
     print(f"{nodes} nodes: {control:.0f} control bytes a second", file=sys.stderr)
-    crashes = [_crash_s(swarm, rng) for _ in range(CRASHES)]
+    crashes = [_crash_detection_s(swarm, rng) for _ in range(CRASHES)]
     print(f"{nodes} nodes: crashes known after {crashes} s", file=sys.stderr)
     pauses, deaths = _false_deaths(swarm, rng)
-    days = len(swarm.alive()) * _paused_for_s(swarm) / 86_400
+    days = len(swarm.alive()) * _pause_test_s(swarm) / 86_400
     return {
         "control_bytes_per_s": control,
         "crash_known_s": statistics.median(crashes),
@@ -80,23 +80,23 @@ def _control_bytes(swarm: SimSwarm) -> int:
     )
 
 
-def _crash_s(swarm: SimSwarm, rng: random.Random) -> float:
+def _crash_detection_s(swarm: SimSwarm, rng: random.Random) -> float:
     victim = rng.choice(swarm.alive())
-    began = swarm.world.now()
+    start_time = swarm.world.now()
     swarm.kill(victim.name)
     living = swarm.alive()
 
-    def is_known() -> bool:
-        held = [node.node.membership.members[victim.key].state for node in living]
-        return held.count(State.DEAD) >= CRASH_KNOWN_TO * len(living)
+    def is_detected() -> bool:
+        victim_states = [node.node.membership.members[victim.key].state for node in living]
+        return victim_states.count(State.DEAD) >= DETECTED_FRACTION * len(living)
 
-    while not is_known() and swarm.world.now() < began + CRASH_S_MAX:
+    while not is_detected() and swarm.world.now() < start_time + CRASH_S_MAX:
         swarm.run(0.25)
-    return round(swarm.world.now() - began, 2)
+    return round(swarm.world.now() - start_time, 2)
 
 
-def _paused_for_s(swarm: SimSwarm) -> float:
-    return max(PAUSED_S_MIN, PAUSED_S / len(swarm.alive()))
+def _pause_test_s(swarm: SimSwarm) -> float:
+    return max(PAUSE_TEST_S_MIN, PAUSE_TEST_NODE_S / len(swarm.alive()))
 
 
 def _false_deaths(swarm: SimSwarm, rng: random.Random) -> tuple[int, int]:
@@ -112,8 +112,8 @@ def _false_deaths(swarm: SimSwarm, rng: random.Random) -> tuple[int, int]:
             deaths += 1
 
     swarm.on_event = on_event
-    until = swarm.world.now() + _paused_for_s(swarm)
-    while swarm.world.now() < until:
+    deadline = swarm.world.now() + _pause_test_s(swarm)
+    while swarm.world.now() < deadline:
         swarm.run(rng.expovariate(len(swarm.alive()) / PAUSE_EVERY_S))
         if awake := [node.name for node in swarm.alive() if not node.paused]:
             swarm.pause(rng.choice(awake), PAUSE_S)
@@ -122,31 +122,35 @@ def _false_deaths(swarm: SimSwarm, rng: random.Random) -> tuple[int, int]:
     return pauses, deaths
 
 
-def storm() -> tuple[float, float]:
+def join_storm() -> tuple[float, float]:
     """Let many newcomers join at once, and return the seconds until half of them, and all of them, are training."""
-    swarm = swarm_of(MEMBERS)
+    swarm = connected_swarm(MEMBERS)
     rng = random.Random(1)
-    began = swarm.world.now()
+    start_time = swarm.world.now()
     newcomers = []
     for number in range(NEWCOMERS):
         newcomers.append(swarm.add(f"j{number}", tuple(rng.sample([f"n{n}" for n in range(MEMBERS)], 2)), Timing(0.01)))
         swarm.run(1 / NEWCOMERS)
-    trained: dict[str, float] = {}
-    while len(trained) < NEWCOMERS and swarm.world.now() < began + CRASH_S_MAX:
+    join_seconds: dict[str, float] = {}
+    while len(join_seconds) < NEWCOMERS and swarm.world.now() < start_time + CRASH_S_MAX:
         swarm.run(0.1)
         for node in newcomers:
             if node.node.phase == Phase.TRAINING:
-                trained.setdefault(node.name, swarm.world.now() - began)
-    times = sorted(trained.values())
+                join_seconds.setdefault(node.name, swarm.world.now() - start_time)
+    times = sorted(join_seconds.values())
     return round(times[len(times) // 2], 1), round(times[-1], 1)
 
 
 def main() -> None:
     options = ArgumentParser(__doc__, nodes=[10, 100, 1_000], json=False).parse_args()
-    laws = [{"nodes": nodes} | figures(1, nodes) for nodes in options.nodes]
-    joining = dict(zip(("storm_half_s", "storm_all_s"), storm(), strict=True))
-    print(json.dumps({"laws": laws} | joining) if options.json else "\n".join(map(line_of, [*laws, joining])))
+    rows = [{"nodes": nodes} | figures(1, nodes) for nodes in options.nodes]
+    storm_metrics = dict(zip(("storm_half_s", "storm_all_s"), join_storm(), strict=True))
+    print(
+        json.dumps({"laws": rows} | storm_metrics)
+        if options.json
+        else "\n".join(map(format_row, [*rows, storm_metrics]))
+    )
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

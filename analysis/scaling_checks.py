@@ -13,12 +13,12 @@ from functools import partial
 import gossip
 from gossip.sim.bad_members import BadMembers
 from gossip.sim.conditions import PRESETS
-from harness.cli import Argument, ArgumentParser, Option, main_of, report, some_of
+from harness.cli import Argument, ArgumentParser, Option, report, run_script, subset_option
 from harness.grid import Row, grid
 from harness.simulation import simulate
 
 LAN = PRESETS["lan"]
-USUAL = {"nodes": 8, "step_s": 0.02, "conditions": LAN, "together": False, "evaluates_nodes": False}
+DEFAULT_PLAN = {"nodes": 8, "step_s": 0.02, "conditions": LAN, "together": False, "evaluates_nodes": False}
 CASES = {  # each case's overrides of the default plan
     "fast-steps": {"step_s": 0.001, "together": True},  # or the run would end before all nodes have joined
     "non-iid": {},
@@ -28,27 +28,27 @@ CASES = {  # each case's overrides of the default plan
 }
 
 
-def play(given: Namespace, case: str, scaling: str, seed: int) -> Row:
+def measure(args: Namespace, case: str, scaling: str, seed: int) -> Row:
     """Return the accuracy of the honest nodes' mean model, the seconds, and the MB that a node sends."""
-    plan = USUAL | CASES[case]
+    plan = DEFAULT_PLAN | CASES[case]
     changes = {"data.partition": "dirichlet(0.3)" if case == "non-iid" else "iid", "data.shards": plan["nodes"]}
-    changes |= {"seed": seed, "train.samples": given.samples, "train.scaling": scaling}
-    result = simulate(gossip.experiment(given.spec, changes), seed=seed, **plan)
+    changes |= {"seed": seed, "train.samples": args.samples, "train.scaling": scaling}
+    result = simulate(gossip.experiment(args.spec, changes), seed=seed, **plan)
     mb = sum(node.get("bytes_sent", 0) for node in result["nodes"]) / plan["nodes"] / 1e6
     return {"accuracy": result["accuracy_of_mean_model"], "seconds": result["seconds"], "mb": mb}
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         spec=Argument(text="an experiment file"),
         samples=Option(240_000, "training samples of the whole swarm"),
         seeds=[1, 2],
-        cases=some_of(CASES),
+        cases=subset_option(CASES),
         json=False,
     ).parse_args()
-    report(grid(partial(play, given), given.seeds, case=given.cases, scaling=["none", "members"]), given.json)
+    report(grid(partial(measure, args), args.seeds, case=args.cases, scaling=["none", "members"]), args.json)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

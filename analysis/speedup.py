@@ -34,9 +34,9 @@ from typing import TYPE_CHECKING, Any
 from gossip.observe import strict_json
 from gossip.sim.conditions import PRESETS
 from gossip.spec.units import seconds_of
-from harness.cli import Argument, ArgumentParser, Option, main_of, table
-from harness.plots import OUT, save, sheet
-from harness.tasks.time_to_accuracy import GOSSIP, Swarm, WholeRuns, check_method
+from harness.cli import Argument, ArgumentParser, Option, run_script, text_table
+from harness.plots import PLOT_OPTION, new_figure, save_figure
+from harness.tasks.time_to_accuracy import GOSSIP, RunSearch, Swarm, check_method
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -67,15 +67,15 @@ class Point:
         return None if self.seconds is None else self.seconds_alone / self.seconds
 
 
-def point(runs: WholeRuns, swarm: Swarm) -> Point:
+def measure_point(runs: RunSearch, swarm: Swarm) -> Point:
     """Compare the swarm's time to an accuracy with that of a single node that has the same data."""
-    longest = runs.alone(swarm.data)
-    alone = runs.first_at(longest.accuracy, Swarm(GOSSIP, 1, swarm.data)) or longest
-    known = swarm.nodes, swarm.data, longest.accuracy, alone.seconds
-    end = runs.first_at(longest.accuracy, swarm)
-    if end is None:
-        return Point(*known, None)
-    return Point(*known, end.seconds, end.samples, end.bytes_sent, runs.rate_of(swarm))
+    full_run = runs.single_node_result(swarm.data)
+    single_node = runs.shortest_run(full_run.accuracy, Swarm(GOSSIP, 1, swarm.data)) or full_run
+    common_fields = swarm.nodes, swarm.data, full_run.accuracy, single_node.seconds
+    result = runs.shortest_run(full_run.accuracy, swarm)
+    if result is None:
+        return Point(*common_fields, None)
+    return Point(*common_fields, result.seconds, result.samples, result.bytes_sent, runs.learning_rate_for(swarm))
 
 
 # -- The laws ----------------------------------------------------------------------------------------
@@ -91,15 +91,15 @@ def gustafson(serial: float, nodes: float) -> float:
 
 def fit_amdahl(points: Sequence[Point]) -> float | None:
     """Fit the serial fraction by least squares on 1 / speedup, in which the law is linear. None without points."""
-    return _grad([(1 - 1 / p.nodes, 1 / p.speedup - 1 / p.nodes) for p in points if p.nodes > 1 and p.speedup])
+    return _fit_slope([(1 - 1 / p.nodes, 1 / p.speedup - 1 / p.nodes) for p in points if p.nodes > 1 and p.speedup])
 
 
 def fit_gustafson(points: Sequence[Point]) -> float | None:
     """Fit the serial fraction by least squares on the speedup itself. Returns None without points."""
-    return _grad([(p.nodes - 1, p.nodes - p.speedup) for p in points if p.nodes > 1 and p.speedup])
+    return _fit_slope([(p.nodes - 1, p.nodes - p.speedup) for p in points if p.nodes > 1 and p.speedup])
 
 
-def _grad(points: Sequence[tuple[float, float]]) -> float | None:
+def _fit_slope(points: Sequence[tuple[float, float]]) -> float | None:
     """Return the least-squares slope of a line through the origin, clipped to [0, 1], or None without points."""
     if not points:
         return None
@@ -107,7 +107,7 @@ def _grad(points: Sequence[tuple[float, float]]) -> float | None:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Scaling:
     """The measured points for each number of nodes, and the serial fractions fitted to them."""
 
     same_data: list[Point]
@@ -117,7 +117,9 @@ class Answer:
     compared: dict[str, list[Point]] = field(default_factory=dict)  # other methods, with the same data
 
 
-def answer_of(runs: WholeRuns, nodes: Sequence[int], methods: Sequence[str] = (), same_data: bool = False) -> Answer:
+def measure_scaling(
+    runs: RunSearch, nodes: Sequence[int], methods: Sequence[str] = (), same_data: bool = False
+) -> Scaling:
     """Measure the speed-up for each number of nodes.
 
     Args:
@@ -126,27 +128,35 @@ def answer_of(runs: WholeRuns, nodes: Sequence[int], methods: Sequence[str] = ()
         methods: Other methods to measure on the whole data set.
         same_data: Whether to skip the series in which the data grows with the swarm, up to the whole data set.
     """
-    same = [point(runs, Swarm(GOSSIP, count)) for count in nodes]
-    more = [] if same_data else [point(runs, Swarm(GOSSIP, count, count / max(nodes))) for count in nodes]
-    compared = {name: [point(runs, Swarm(name, count)) for count in nodes if count > 1] for name in methods}
-    return Answer(same, more, fit_amdahl(same), fit_gustafson(more), compared)
+    fixed_data_points = [measure_point(runs, Swarm(GOSSIP, count)) for count in nodes]
+    growing_data_points = (
+        [] if same_data else [measure_point(runs, Swarm(GOSSIP, count, count / max(nodes))) for count in nodes]
+    )
+    rival_points = {name: [measure_point(runs, Swarm(name, count)) for count in nodes if count > 1] for name in methods}
+    return Scaling(
+        fixed_data_points,
+        growing_data_points,
+        fit_amdahl(fixed_data_points),
+        fit_gustafson(growing_data_points),
+        rival_points,
+    )
 
 
 # -- Output ------------------------------------------------------------------------------------------
 
 
-def verdict(answer: Answer) -> str:
+def verdict(scaling: Scaling) -> str:
     """Summarise in one sentence whether more nodes help."""
-    last = answer.same_data[-1]
+    last = scaling.same_data[-1]
     if last.nodes == 1:
         return "nothing to compare with one node: give several numbers to --nodes"
-    if answer.serial_same is None or last.speedup is None or last.speedup <= 1:
+    if scaling.serial_same is None or last.speedup is None or last.speedup <= 1:
         return f"no: with the same data {last.nodes} nodes take longer than one"
-    now, twice = (amdahl(answer.serial_same, count) for count in (last.nodes, 2 * last.nodes))
-    limit = f"about {1 / answer.serial_same:.1f} times" if answer.serial_same > 0 else "not in sight"
+    current_speedup, doubled_speedup = (amdahl(scaling.serial_same, count) for count in (last.nodes, 2 * last.nodes))
+    limit = f"about {1 / scaling.serial_same:.1f} times" if scaling.serial_same > 0 else "not in sight"
     return (
         f"with the same data {last.nodes} nodes are {last.speedup:.1f} times as fast as one; by Amdahl's law, with a "
-        f"serial share of {answer.serial_same:.0%},\ntwice as many would be {twice / now - 1:.0%} faster than that, "
+        f"serial share of {scaling.serial_same:.0%},\ntwice as many would be {doubled_speedup / current_speedup - 1:.0%} faster than that, "
         f"and the limit is {limit}"
     )
 
@@ -171,30 +181,36 @@ def rows(points: Sequence[Point]) -> list[tuple[str, ...]]:
     ]
 
 
-def figure(answer: Answer) -> Figure:
+def figure(scaling: Scaling) -> Figure:
     """Plot the time to accuracy against the data size, and both speed-ups beside their fitted laws."""
-    picture, (seconds, same, more) = sheet(3, width=11)
-    known = [p for p in answer.more_data if p.seconds]
-    alone = [p.seconds_alone for p in answer.more_data]
-    seconds.plot([100 * p.data for p in answer.more_data], alone, "o-", label="one node")
-    seconds.plot([100 * p.data for p in known], [p.seconds for p in known], "o-", label="a node for each part")
-    seconds.set(title="time to accuracy", xlabel="size of the data, % of all", ylabel="seconds", ylim=(0, None))
-    seconds.legend()
+    fig, (time_panel, amdahl_panel, gustafson_panel) = new_figure(3, width=11)
+    valid_points = [p for p in scaling.more_data if p.seconds]
+    single_node_seconds = [p.seconds_alone for p in scaling.more_data]
+    time_panel.plot([100 * p.data for p in scaling.more_data], single_node_seconds, "o-", label="one node")
+    time_panel.plot(
+        [100 * p.data for p in valid_points], [p.seconds for p in valid_points], "o-", label="a node for each part"
+    )
+    time_panel.set(title="time to accuracy", xlabel="size of the data, % of all", ylabel="seconds", ylim=(0, None))
+    time_panel.legend()
     laws: tuple[tuple[Any, str, list[Point], float | None, Callable[[float, float], float], str], ...] = (
-        (same, "same data", answer.same_data, answer.serial_same, amdahl, "Amdahl"),
-        (more, "data grows with the nodes", answer.more_data, answer.serial_more, gustafson, "Gustafson"),
+        (amdahl_panel, "same data", scaling.same_data, scaling.serial_same, amdahl, "Amdahl"),
+        (gustafson_panel, "data grows with the nodes", scaling.more_data, scaling.serial_more, gustafson, "Gustafson"),
     )
     for panel, title, points, serial, law, name in laws:
-        top = max(p.nodes for p in answer.same_data)
-        line = [1 + (top - 1) * step / 50 for step in range(51)]
-        panel.plot(line, line, color="C7", linewidth=0.8, linestyle=":", label="as many times as nodes")
+        nodes_max = max(p.nodes for p in scaling.same_data)
+        node_counts = [1 + (nodes_max - 1) * step / 50 for step in range(51)]
+        panel.plot(node_counts, node_counts, color="C7", linewidth=0.8, linestyle=":", label="as many times as nodes")
         if serial is not None:
-            panel.plot(line, [law(serial, n) for n in line], color="C2", label=f"{name}, s = {serial:.1%}")
-        known = [p for p in points if p.speedup]
-        panel.plot([p.nodes for p in known], [p.speedup for p in known], "o", color="C1", label="simulated")
+            panel.plot(
+                node_counts, [law(serial, n) for n in node_counts], color="C2", label=f"{name}, s = {serial:.1%}"
+            )
+        valid_points = [p for p in points if p.speedup]
+        panel.plot(
+            [p.nodes for p in valid_points], [p.speedup for p in valid_points], "o", color="C1", label="simulated"
+        )
         panel.set(title=title, xlabel="nodes", ylabel="speedup", ylim=(0, None))
         panel.legend()
-    return picture
+    return fig
 
 
 def main() -> None:
@@ -210,7 +226,7 @@ def main() -> None:
         same_data=Option(False, "leave out the question of more data"),
         compare=Option([], "other methods to run on the same data", metavar="METHOD"),
         keep=Option(None, "cache of finished runs; delete it when the code changes", type=Path, metavar="FILE"),
-        out=OUT,
+        out=PLOT_OPTION,
         json=False,
     )
     options = parser.parse_args()
@@ -220,25 +236,25 @@ def main() -> None:
         check_method(method)
     default_step_s = None if options.spec else DIGITS_STEP_S
     step_s = seconds_of(options.step) if options.step else default_step_s
-    runs = WholeRuns(
+    runs = RunSearch(
         options.spec or DIGITS,
         PRESETS[options.preset],
         step_s=step_s,
         samples=options.samples,
         seeds=options.seeds or [options.seed],
-        keep=options.keep,
+        cache_file=options.keep,
     )
-    answer = answer_of(runs, sorted({1, *options.nodes}), options.compare, options.same_data)
-    tables = {"same data": answer.same_data, **answer.compared, "data grows with the nodes": answer.more_data}
+    scaling = measure_scaling(runs, sorted({1, *options.nodes}), options.compare, options.same_data)
+    tables = {"same data": scaling.same_data, **scaling.compared, "data grows with the nodes": scaling.more_data}
     for title, points in tables.items():
         if points:
-            print(f"{title}\n{table(COLUMNS, rows(points))}\n")
-    print(verdict(answer))
+            print(f"{title}\n{text_table(COLUMNS, rows(points))}\n")
+    print(verdict(scaling))
     if options.out:
-        save(figure(answer), options.out)
+        save_figure(figure(scaling), options.out)
     if options.json:
-        print(strict_json(asdict(answer)))
+        print(strict_json(asdict(scaling)))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -15,17 +15,17 @@ from pathlib import Path
 
 from gossip.kernels.blocks import BLOCK
 from gossip.observe import strict_json
-from harness.cli import Argument, ArgumentParser, main_of, table
-from harness.finished_runs import RUNS, Run, read_run
-from harness.plots import OUT, save, sheet
+from harness.cli import Argument, ArgumentParser, run_script, text_table
+from harness.finished_runs import RUNS_ARGUMENT, Run, read_run
+from harness.plots import PLOT_OPTION, new_figure, save_figure
 
 NODES_SHOWN = 12  # a table with more columns is hard to read
 # Kind in the events -> name in the tables.
-WORDS = {"offer": "offers", "answer": "answers", "exchange": "refusals", "fragment": "states", "state": "states"}
-EXCHANGED = ("offers", "answers", "refusals")
+KIND_LABELS = {"offer": "offers", "answer": "answers", "exchange": "refusals", "fragment": "states", "state": "states"}
+EXCHANGE_LABELS = ("offers", "answers", "refusals")
 
 
-def parcels(run: Run) -> Iterator[tuple[str, str, str, int]]:
+def transfers(run: Run) -> Iterator[tuple[str, str, str, int]]:
     """Yield (sender, receiver, kind, bytes) as the senders reported them. Unnamed peers are identified by their
     keys.
     """
@@ -33,48 +33,48 @@ def parcels(run: Run) -> Iterator[tuple[str, str, str, int]]:
     for outcome in run.outcomes:
         for peer, sent in outcome.get("bytes_sent_by_peer", {}).items():
             for kind, count in sent.items():
-                yield outcome["node"], names.get(peer, peer or "others"), WORDS.get(kind, kind), count
+                yield outcome["node"], names.get(peer, peer or "others"), KIND_LABELS.get(kind, kind), count
 
 
 def bits_per_parameter(run: Run) -> float | None:
     """Return the bits of all exchange messages, projections included, per offered parameter. None if unknown."""
     blocks = sum(outcome.get("blocks_offered", 0) for outcome in run.outcomes)
-    sent = sum(count for _, _, what, count in parcels(run) if what in EXCHANGED)
+    sent = sum(count for _, _, label, count in transfers(run) if label in EXCHANGE_LABELS)
     return 8 * sent / (blocks * BLOCK) if blocks else None
 
 
-def matrix(run: Run) -> tuple[list[str], dict[str, list[int]]]:
+def traffic_matrix(run: Run) -> tuple[list[str], dict[str, list[int]]]:
     """Return all node names (n2 before n10), and for each reporting node the bytes that it sent to each of them."""
     sent: dict[str, Counter[str]] = {}
-    for sender, receiver, _, count in parcels(run):
+    for sender, receiver, _, count in transfers(run):
         sent.setdefault(sender, Counter())[receiver] += count
     names = sorted(set(sent).union(*sent.values()), key=lambda name: (len(name), name))
     return names, {sender: [sent[sender][name] for name in names] for sender in names if sender in sent}
 
 
-def by_kind(run: Run) -> str:
+def kind_table(run: Run) -> str:
     """Return a table of the MB sent per kind of message, with exchanges split into offers, answers and refusals."""
-    sent = Counter({kind: ways["sent"] for kind, ways in run.result["bytes_by_kind"].items()})
+    sent = Counter({kind: directions["sent"] for kind, directions in run.result["bytes_by_kind"].items()})
     total = sent.total() or 1
-    for _, _, what, count in parcels(run):
-        if what in EXCHANGED:
-            sent[f"exchange, of which {what}"] += count
+    for _, _, label, count in transfers(run):
+        if label in EXCHANGE_LABELS:
+            sent[f"exchange, of which {label}"] += count
     rows = [(kind, f"{count / 1e6:,.3f}", f"{count / total:.2%}") for kind, count in sorted(sent.items())]
-    return table(("kind", "MB sent", "share"), rows)
+    return text_table(("kind", "MB sent", "share"), rows)
 
 
-def by_pair(run: Run) -> str:
+def pair_table(run: Run) -> str:
     """Return a table of the kB that each row's node sent to each column's node."""
-    names, sent = matrix(run)
+    names, sent = traffic_matrix(run)
     if not names:
         return "no traffic by peer was recorded: the run had only one node, or is from an old version"
     if len(names) > NODES_SHOWN:
         return f"{len(names)} nodes: too many for a table of all pairs; --out draws it, --json has the numbers"
     rows = [(name, *(f"{count / 1e3:,.0f}" if count else "-" for count in row)) for name, row in sent.items()]
-    return table(("kB from, to", *names), rows)
+    return text_table(("kB from, to", *names), rows)
 
 
-def by_part(run: Run) -> str:
+def compression_table(run: Run) -> str:
     """Return a table of the bytes that lz4 saved on each part of the payloads."""
     gains = run.result["lz4_gain_by_kind"]
     rows = [
@@ -82,21 +82,21 @@ def by_part(run: Run) -> str:
         for part, gain in sorted(gains.items(), key=lambda item: -item[1]["stored"])
         if gain["raw"]
     ]
-    return table(("part of payloads", "MB raw", "MB sent", "lz4 saved"), rows)
+    return text_table(("part of payloads", "MB raw", "MB sent", "lz4 saved"), rows)
 
 
 def draw(run: Run, path: Path) -> None:
     """Plot the traffic between nodes on the left, and the payload sizes before and after compression on the right."""
-    picture, (pairs, parts) = sheet(2, height=3.8)
-    names, sent = matrix(run)
+    figure, (pairs, parts) = new_figure(2, height=3.8)
+    names, sent = traffic_matrix(run)
     senders = list(sent) or ["nobody"]
     names = names or ["nobody"]
     image = pairs.imshow([[count / 1e6 for count in row] for row in sent.values()] or [[0]], cmap="Blues", vmin=0)
-    picture.colorbar(image, ax=pairs, label="MB", shrink=0.8)
+    figure.colorbar(image, ax=pairs, label="MB", shrink=0.8)
     pairs.grid(visible=False)
-    every = -(-len(names) // NODES_SHOWN)
-    pairs.set_xticks(range(0, len(names), every), names[::every])
-    pairs.set_yticks(range(0, len(senders), every), senders[::every])
+    tick_stride = -(-len(names) // NODES_SHOWN)
+    pairs.set_xticks(range(0, len(names), tick_stride), names[::tick_stride])
+    pairs.set_yticks(range(0, len(senders), tick_stride), senders[::tick_stride])
     pairs.set(title="sent from (row) to (column)")
     gains = sorted(run.result["lz4_gain_by_kind"].items(), key=lambda item: item[1]["raw"])
     labels = [part.replace("_", " ") for part, _ in gains]
@@ -104,22 +104,22 @@ def draw(run: Run, path: Path) -> None:
     parts.barh(labels, [gain["stored"] / 1e6 for _, gain in gains], color="C0", height=0.45, label="as sent")
     parts.set(title="parts of payloads", xlabel="MB" if len(senders) == 1 else "MB, all nodes")
     parts.legend(loc="lower right")
-    save(picture, path)
+    save_figure(figure, path)
 
 
 def main() -> None:
-    options = ArgumentParser(__doc__, run=Argument(text=RUNS.text), out=OUT, json=False).parse_args()
+    options = ArgumentParser(__doc__, run=Argument(text=RUNS_ARGUMENT.text), out=PLOT_OPTION, json=False).parse_args()
     run = read_run(options.run)
     bits = bits_per_parameter(run)
-    print(by_kind(run), by_pair(run), by_part(run), sep="\n\n")
+    print(kind_table(run), pair_table(run), compression_table(run), sep="\n\n")
     print(f"\n{bits:.2f} bits per parameter exchanged" if bits else "\nno exchange")
     if options.out:
         draw(run, options.out)
     if options.json:
-        sent = [dict(zip(("from", "to", "what", "bytes"), parcel, strict=True)) for parcel in parcels(run)]
+        sent = [dict(zip(("from", "to", "what", "bytes"), transfer, strict=True)) for transfer in transfers(run)]
         totals = {name: run.result[name] for name in ("bytes_by_kind", "lz4_gain_by_kind")}
         print(strict_json({"run": str(run.folder), **totals, "sent": sent, "bits_per_parameter": bits}))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -27,83 +27,89 @@ from gossip.sim.workloads import ANSWER_BYTES, OFFER_BYTES, WORKLOADS
 from gossip.spec.run_settings import run_settings
 from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
-from harness.cli import ArgumentParser, Option, line_of, main_of, progress, show
+from harness.cli import ArgumentParser, Option, format_row, log_progress, print_result, run_script
 from harness.grid import Row
-from harness.plots import OUT, save, sheet
-from harness.workloads import experiment_of
+from harness.plots import PLOT_OPTION, new_figure, save_figure
+from harness.workloads import make_experiment
 
 HOME = PRESETS["home"]
 OWNER = "0"
 BATCH = 32
-SILENT = 0.2  # share of visits that end as a crash does
+CRASH_PROBABILITY = 0.2  # share of visits that end as a crash does
 EVALUATIONS = 18  # per run
 EVALUATED_NODES = 6  # the number of training nodes that each evaluation samples
 
 
-class Crowd:
+class VolunteerSwarm:
     """Simulates the owner's node and the volunteers, which come and go unless `always_online` is set."""
 
-    def __init__(self, given: argparse.Namespace, *, stays: bool) -> None:
-        self._given = given
-        self._stays = stays
-        self._draw = random.Random(given.seed)
-        share = given.online / (given.online + given.away)
-        usual = 1 + round(share * given.volunteers)
-        machines = usual if stays else 1 + given.volunteers
-        data = {"data.recipe": given.recipe, "data.partition": "dirichlet(0.3)", "data.shards": machines}
-        samples = round(usual * given.hours * given.steps * BATCH)
-        self._experiment = experiment_of("mlp", data | {"name": "volunteers"}, given.seed, samples=samples, batch=BATCH)
+    def __init__(self, args: argparse.Namespace, *, always_online: bool) -> None:
+        self._args = args
+        self._always_online = always_online
+        self._rng = random.Random(args.seed)
+        share = args.online / (args.online + args.away)
+        mean_online = 1 + round(share * args.volunteers)
+        machines = mean_online if always_online else 1 + args.volunteers
+        data = {"data.recipe": args.recipe, "data.partition": "dirichlet(0.3)", "data.shards": machines}
+        samples = round(mean_online * args.hours * args.steps * BATCH)
+        self._experiment = make_experiment(
+            "mlp", data | {"name": "volunteers"}, args.seed, samples=samples, batch=BATCH
+        )
         self._workload = workload = WORKLOADS["real"](self._experiment)
-        self._swarm = SimSwarm(given.seed, run_settings(self._experiment, workload.fragments), HOME.network())
+        self._swarm = SimSwarm(args.seed, run_settings(self._experiment, workload.fragments), HOME.network())
         self._swarm.events_kept = 0
         self._swarm.is_checked = False
         self._trainers: dict[str, Trainer] = {}
-        self._come(OWNER)
+        self._join(OWNER)
         for number in range(1, machines):
-            is_there = stays or self._draw.random() < share
-            self._swarm.world.after(self._drawn_s(0.1 if is_there else given.away), self._come, str(number))
+            is_online = always_online or self._rng.random() < share
+            self._swarm.world.after(self._random_duration_s(0.1 if is_online else args.away), self._join, str(number))
 
-    def play(self) -> Iterator[Row]:
+    def run(self) -> Iterator[Row]:
         """Yield points of the learning curve, until the owner's node ends or three times the planned time has
         passed.
         """
         swarm = self._swarm
-        given = self._given
+        args = self._args
         owner = self._swarm.nodes[OWNER]
         for _ in range(3 * EVALUATIONS):
-            is_over = swarm.run(given.hours * given.hour_s / EVALUATIONS, lambda: not owner.alive)
-            there = [node.name for node in swarm.alive() if node.node.phase in (Phase.TRAINING, Phase.SETTLING)]
-            some = [OWNER] if is_over else self._draw.sample(there, min(len(there), EVALUATED_NODES))
-            accuracy = statistics.fmean(self._trainers[name].evaluate(full=True).accuracy for name in some)
+            is_over = swarm.run(args.hours * args.hour_s / EVALUATIONS, lambda: not owner.alive)
+            online_nodes = [node.name for node in swarm.alive() if node.node.phase in (Phase.TRAINING, Phase.SETTLING)]
+            evaluated_nodes = (
+                [OWNER] if is_over else self._rng.sample(online_nodes, min(len(online_nodes), EVALUATED_NODES))
+            )
+            accuracy = statistics.fmean(self._trainers[name].evaluate(full=True).accuracy for name in evaluated_nodes)
             sent = sum(node.ledger.total_bytes("sent") for node in swarm.nodes.values())
-            point = {"hours": swarm.world.now() / given.hour_s, "training": len(there), "seen": len(swarm.nodes)}
+            point = {"hours": swarm.world.now() / args.hour_s, "training": len(online_nodes), "seen": len(swarm.nodes)}
             point |= {"accuracy": accuracy, "mb": sent / 1e6}
-            progress(line_of(point))
+            log_progress(format_row(point))
             yield point
             if is_over:
                 return
 
-    def _drawn_s(self, hours: float) -> float:
-        return self._draw.expovariate(1 / (hours * self._given.hour_s))
+    def _random_duration_s(self, hours: float) -> float:
+        return self._rng.expovariate(1 / (hours * self._args.hour_s))
 
-    def _come(self, name: str) -> None:
+    def _join(self, name: str) -> None:
         swarm = self._swarm
-        if before := swarm.nodes.get(name):
-            swarm.restart(name, pace=before.machine.pace, make_workers=self._workers, spent=before.ledger.notes())
+        if previous_node := swarm.nodes.get(name):
+            swarm.restart(
+                name, pace=previous_node.machine.pace, make_workers=self._workers, spent=previous_node.ledger.notes()
+            )
         else:
-            swarm.network.places[swarm.key_of(name)] = HOME.place(self._draw)
-            if name != OWNER and self._draw.random() < HOME.unreachable:
+            swarm.network.places[swarm.key_of(name)] = HOME.place(self._rng)
+            if name != OWNER and self._rng.random() < HOME.unreachable:
                 swarm.network.shut(swarm.key_of(name), swarm.address_of(name))
-            step_s = self._given.hour_s / self._given.steps * HOME.slowness(self._draw)
-            offer, answer = (round(each * self._workload.parameters) for each in (OFFER_BYTES, ANSWER_BYTES))
+            step_s = self._args.hour_s / self._args.steps * HOME.slowness(self._rng)
+            offer, answer = (round(size * self._workload.parameters) for size in (OFFER_BYTES, ANSWER_BYTES))
             pace = Timing(step_s, offer_bytes=offer, answer_bytes=answer)
             swarm.add(name, () if name == OWNER else (OWNER,), pace, self._workers)
-        if name != OWNER and not self._stays:
-            swarm.world.after(self._drawn_s(self._given.online), self._go, name)
+        if name != OWNER and not self._always_online:
+            swarm.world.after(self._random_duration_s(self._args.online), self._leave, name)
 
-    def _go(self, name: str) -> None:
-        (self._swarm.kill if self._draw.random() < SILENT else self._swarm.stop)(name)
-        self._swarm.world.after(self._given.hour_s + self._drawn_s(self._given.away - 1), self._come, name)
+    def _leave(self, name: str) -> None:
+        (self._swarm.kill if self._rng.random() < CRASH_PROBABILITY else self._swarm.stop)(name)
+        self._swarm.world.after(self._args.hour_s + self._random_duration_s(self._args.away - 1), self._join, name)
 
     def _workers(self, machine: Machine) -> Workers:
         number = int(machine.name)
@@ -113,7 +119,7 @@ class Crowd:
 
 
 def draw(curves: Mapping[str, Sequence[Row]], path: Path) -> None:
-    figure, (by_hours, by_bytes) = sheet(2)
+    figure, (by_hours, by_bytes) = new_figure(2)
     for label, points in curves.items():
         accuracies = [100 * point["accuracy"] for point in points]
         by_hours.plot([point["hours"] for point in points], accuracies, label=label)
@@ -121,7 +127,7 @@ def draw(curves: Mapping[str, Sequence[Row]], path: Path) -> None:
     by_hours.set(xlabel="hours", ylabel="accuracy of the nodes' own models, %")
     by_bytes.set(xlabel="MB that all nodes have sent")
     by_hours.legend()
-    save(figure, path)
+    save_figure(figure, path)
 
 
 def main() -> None:
@@ -135,19 +141,21 @@ def main() -> None:
         steps=15.0,
         recipe=Option("mnist", choices=["mnist", "glyphs"]),
         seed=1,
-        out=OUT,
+        out=PLOT_OPTION,
         json=False,
     )
-    given = parser.parse_args()
-    if given.away <= 1 or min(given.volunteers, given.hours, given.online, given.hour_s, given.steps) <= 0:
+    args = parser.parse_args()
+    if args.away <= 1 or min(args.volunteers, args.hours, args.online, args.hour_s, args.steps) <= 0:
         parser.error("expected numbers above 0, and --away above 1")
     warm_up()
-    crowds = {"volunteers come and go": False, "machines stay": True}
-    curves = {label: list(Crowd(given, stays=stays).play()) for label, stays in crowds.items()}
-    show(curves, given.json, [{"swarm": label, **points[-1]} for label, points in curves.items()])
-    if given.out:
-        draw(curves, given.out)
+    swarms = {"volunteers come and go": False, "machines stay": True}
+    curves = {
+        label: list(VolunteerSwarm(args, always_online=always_online).run()) for label, always_online in swarms.items()
+    }
+    print_result(curves, args.json, [{"swarm": label, **points[-1]} for label, points in curves.items()])
+    if args.out:
+        draw(curves, args.out)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

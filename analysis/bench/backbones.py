@@ -27,9 +27,9 @@ from gossip.backbones.extractor import Extractor
 from gossip.backbones.onnx_graph import backbone_to_onnx
 from gossip.platforms.limits import available_cores
 from gossip.spec.photos import gflops
-from harness.cli import Argument, ArgumentParser, main_of, report
+from harness.cli import Argument, ArgumentParser, report, run_script
 from harness.grid import Row
-from harness.timing import paired
+from harness.timing import time_alternately
 from harness.usage import peak_mb
 
 TURN_GFLOP = 20  # work per core in one timed turn: about 0.2 s
@@ -60,38 +60,44 @@ def measure(backbone: Backbone, turns: int) -> Iterator[Row]:
     """Yield the speed relative to onnxruntime for each threading mode, and then the agreement of the outputs."""
     cores = available_cores()
     graph = backbone_to_onnx(backbone).SerializeToString()
-    ours = Extractor(backbone).load().features
-    theirs = onnxruntime_features(graph, 1)
+    gossip_features = Extractor(backbone).load().features
+    onnx_features = onnxruntime_features(graph, 1)
 
-    def compare(on: str, first: Callable, second: Callable) -> Row:
-        pictures = random_pictures(backbone, 1 if on == "one thread" else cores)
-        threads = 1 if on == "one thread" else 1 + cores  # the calling thread and the pool's threads
-        seconds = np.array(paired(lambda: list(first(pictures)), lambda: list(second(pictures)), threads, turns))
-        least, ratio, largest = np.quantile(seconds[:, 1] / seconds[:, 0], [0, 0.5, 1])
+    def compare(mode: str, first: Callable, second: Callable) -> Row:
+        pictures = random_pictures(backbone, 1 if mode == "one thread" else cores)
+        threads = 1 if mode == "one thread" else 1 + cores  # the calling thread and the pool's threads
+        seconds = np.array(
+            time_alternately(lambda: list(first(pictures)), lambda: list(second(pictures)), threads, turns)
+        )
+        ratio_min, ratio, ratio_max = np.quantile(seconds[:, 1] / seconds[:, 0], [0, 0.5, 1])
         per_s = len(pictures) / np.median(seconds[:, 0])
-        return {"on": on, "pictures_per_s": per_s, "ratio": ratio, "least": least, "largest": largest}
+        return {"on": mode, "pictures_per_s": per_s, "ratio": ratio, "least": ratio_min, "largest": ratio_max}
 
-    row = compare("one thread", partial(map, ours), partial(map, theirs))
+    row = compare("one thread", partial(map, gossip_features), partial(map, onnx_features))
     yield row | {"gflop": gflops() / row["pictures_per_s"], "in the catalog": backbone.gflop}
     with ThreadPoolExecutor(cores) as pool:
-        yield compare("all cores", partial(pool.map, ours), partial(pool.map, theirs))
-        yield compare("all cores, split", partial(pool.map, ours), partial(map, onnxruntime_features(graph, cores)))
+        yield compare("all cores", partial(pool.map, gossip_features), partial(pool.map, onnx_features))
+        yield compare(
+            "all cores, split", partial(pool.map, gossip_features), partial(map, onnxruntime_features(graph, cores))
+        )
     picture = random_pictures(backbone, 1)[0]
-    yield {"cosine of both results": f"{ours(picture) @ theirs(picture) / np.linalg.norm(ours(picture)):.6f}"}
+    yield {
+        "cosine of both results": f"{gossip_features(picture) @ onnx_features(picture) / np.linalg.norm(gossip_features(picture)):.6f}"
+    }
 
 
 def main() -> None:
     parser = ArgumentParser(__doc__, names=Argument(text=f"of {', '.join(BACKBONES)} [all]", nargs="*"), turns=9)
-    given = parser.parse_args()
-    names = given.names or list(BACKBONES)
+    args = parser.parse_args()
+    names = args.names or list(BACKBONES)
     if unknown := set(names) - set(BACKBONES):
         parser.error(f"no backbone {', '.join(sorted(unknown))}; expected {', '.join(BACKBONES)}")
     with ProcessPoolExecutor(1, get_context("spawn"), max_tasks_per_child=1) as children:
         peaks = {name: children.submit(memory_mb, name).result() for name in names}
     for name in names:
         print(f"{name}, {available_cores()} cores: memory {peaks[name]:.0f} MB")
-        report(measure(BACKBONES[name], given.turns))
+        report(measure(BACKBONES[name], args.turns))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

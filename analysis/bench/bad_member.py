@@ -17,37 +17,43 @@ import _paths  # noqa: F401
 
 import gossip
 from gossip.sim.bad_members import ATTACKS
-from harness.cli import ArgumentParser, Option, main_of, report
-from harness.live.lab import DIGITS, HERE, PATIENCE_S, SYSTEM_TESTS, Lab, Loopback
+from harness.cli import ArgumentParser, Option, report, run_script
+from harness.live.lab import LOCALHOST, MNIST_SPEC, SYSTEM_TESTS, TIMEOUT_S, Lab, Loopback
 
 NOT_LIVE = ("flood", "projections", "donor")  # the first two are only simulated; the last needs newcomers
-HONEST = 4
-SIMULATED = {"step_s": 0.002, "preset": gossip.Conditions(delay_s=0.001, jitter_s=0.0005), "together": True}
+HONEST_NODES = 4
+SIMULATION_OPTIONS = {"step_s": 0.002, "preset": gossip.Conditions(delay_s=0.001, jitter_s=0.0005), "together": True}
 
 
-def row_of(attack: str, samples: int) -> dict[str, Any]:
+def measure(attack: str, samples: int) -> dict[str, Any]:
     """Return the honest members' accuracy under an attack, both live and simulated."""
-    last = HERE if attack == "none" else Loopback((sys.executable, str(SYSTEM_TESTS / "bad_node.py"), attack))
+    attacker_host = (
+        LOCALHOST if attack == "none" else Loopback((sys.executable, str(SYSTEM_TESTS / "bad_node.py"), attack))
+    )
     with Lab() as lab:
-        *honest, _ = lab.swarm(DIGITS | {"train.samples": samples}, [HERE] * HONEST + [last], together=True)
-        for node in honest:
-            if node.wait(PATIENCE_S):
+        *honest_nodes, _ = lab.swarm(
+            MNIST_SPEC | {"train.samples": samples}, [LOCALHOST] * HONEST_NODES + [attacker_host], together=True
+        )
+        for node in honest_nodes:
+            if node.wait(TIMEOUT_S):
                 raise SystemExit(f"{attack}: an honest node has failed\n{node.story()}")
-        live = statistics.fmean(node.all("finished")[-1]["accuracy"] for node in honest)
+        live_accuracy = statistics.fmean(node.all("finished")[-1]["accuracy"] for node in honest_nodes)
         spec = lab.folder / "spec.toml"
         bad = "" if attack == "none" else f"1:{attack}"
-        run = gossip.simulate(spec, nodes=HONEST + 1, bad=bad, folder=lab.folder / "simulated", **SIMULATED)
-    return {"attack": attack, "live": live, "simulated": run.result["accuracy_mean"] or 0.0}
+        run = gossip.simulate(
+            spec, nodes=HONEST_NODES + 1, bad=bad, folder=lab.folder / "simulated", **SIMULATION_OPTIONS
+        )
+    return {"attack": attack, "live": live_accuracy, "simulated": run.result["accuracy_mean"] or 0.0}
 
 
 def main() -> None:
-    known = ["none", *(name for name in ATTACKS if name not in NOT_LIVE)]
-    attacks = Option(["none", "random", "flip", "labels"], choices=known)
-    given = ArgumentParser(
+    live_attacks = ["none", *(name for name in ATTACKS if name not in NOT_LIVE)]
+    attacks = Option(["none", "random", "flip", "labels"], choices=live_attacks)
+    args = ArgumentParser(
         __doc__, attacks=attacks, samples=Option(320_000, "training samples of all members"), json=False
     ).parse_args()
-    report((row_of(attack, given.samples) for attack in given.attacks), given.json)
+    report((measure(attack, args.samples) for attack in args.attacks), args.json)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -28,25 +28,25 @@ import _paths  # noqa: F401
 
 from gossip.rule import Rule
 from gossip.util.overrides import parse_overrides, with_overrides
-from harness.cli import ArgumentParser, Option, main_of, report
+from harness.cli import ArgumentParser, Option, report, run_script
 from harness.grid import grid
 from harness.tasks.bandwidth.comparison import (
-    budget_of,
     measure,
+    parse_budget,
 )
 from harness.tasks.bandwidth.setting import Setting
 
 METHODS = ("gossip", "gossip-streamed", "alone", "all-reduce", "local", "diloco", "sparse")
-USUAL = {"text": {"steps": 1200, "rate": 3e-3}, "convnet": {"steps": 1600, "rate": 0.04}}
+TASK_DEFAULTS = {"text": {"steps": 1200, "rate": 3e-3}, "convnet": {"steps": 1600, "rate": 0.04}}
 
 
 def main() -> None:
     parser = ArgumentParser(
         __doc__,
-        task=Option(["text"], choices=list(USUAL)),
+        task=Option(["text"], choices=list(TASK_DEFAULTS)),
         split=Option(["iid"], "for text: mixed texts, or one for each member", choices=["iid", "non-iid"]),
         method=Option(["gossip"], choices=METHODS),
-        bits=Option([0.025], "for each parameter and step, or unlimited", type=budget_of),
+        bits=Option([0.025], "for each parameter and step, or unlimited", type=parse_budget),
         steps=Option([None], "steps per member [1200, or 1600 for the convnet]", type=int),
         rate=Option([None], "the learning rate [0.003, or 0.04 for the convnet]", type=float),
         seed=[1],
@@ -57,31 +57,31 @@ def main() -> None:
         step_s=0.02,
         json=False,
     )
-    given = parser.parse_args()
-    for name, least in (("bits", 0), ("steps", 0), ("rate", 0), ("members", 1), ("seed", -1)):
-        if wrong := [value for value in getattr(given, name) if value is not None and not value > least]:
-            parser.error(f"--{name} {wrong[0]}: expected a number above {least}")
-    if not given.step_s > 0:
-        parser.error(f"--step-s {given.step_s}: expected a number above 0")
-    if "convnet" in given.task and (given.live or "gossip-streamed" in given.method):
+    args = parser.parse_args()
+    for name, lower_bound in (("bits", 0), ("steps", 0), ("rate", 0), ("members", 1), ("seed", -1)):
+        if invalid_values := [value for value in getattr(args, name) if value is not None and not value > lower_bound]:
+            parser.error(f"--{name} {invalid_values[0]}: expected a number above {lower_bound}")
+    if not args.step_s > 0:
+        parser.error(f"--step-s {args.step_s}: expected a number above 0")
+    if "convnet" in args.task and (args.live or "gossip-streamed" in args.method):
         parser.error("--task convnet: expected text, since only that has --live and gossip-streamed")
-    if given.live and not all(method.startswith("gossip") for method in given.method):
+    if args.live and not all(method.startswith("gossip") for method in args.method):
         parser.error("--live: expected the method gossip or gossip-streamed")
-    rule = with_overrides(Rule(), parse_overrides(given.rule))
-    rival = parse_overrides(given.rival)
+    rule = with_overrides(Rule(), parse_overrides(args.rule))
+    rival = parse_overrides(args.rival)
 
     def run(**fields: Any) -> dict[str, Any]:
-        usual = {name: value for name, value in USUAL[fields["task"]].items() if fields[name] is None}
-        setting = Setting(step_s=given.step_s, **fields | usual)
-        began = time.process_time()
-        if given.live:
-            found = importlib.import_module("harness.tasks.bandwidth.text").live_swarm(setting, rule)
+        defaults = {name: value for name, value in TASK_DEFAULTS[fields["task"]].items() if fields[name] is None}
+        setting = Setting(step_s=args.step_s, **fields | defaults)
+        start_time = time.process_time()
+        if args.live:
+            metrics = importlib.import_module("harness.tasks.bandwidth.text").live_swarm(setting, rule)
         else:
-            found = measure(setting, rule, rival) | {"cpu_s": time.process_time() - began}
-        return usual | {"bits_sent" if name == "bits" else name: value for name, value in found.items()}
+            metrics = measure(setting, rule, rival) | {"cpu_s": time.process_time() - start_time}
+        return defaults | {"bits_sent" if name == "bits" else name: value for name, value in metrics.items()}
 
-    report(grid(run, **{name: getattr(given, name) for name in Setting._fields if name != "step_s"}), given.json)
+    report(grid(run, **{name: getattr(args, name) for name in Setting._fields if name != "step_s"}), args.json)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

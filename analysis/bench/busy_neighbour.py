@@ -20,9 +20,9 @@ import _paths  # noqa: F401
 import numpy as np
 import zmq
 
-from harness.cli import ArgumentParser, main_of, report, some_of
+from harness.cli import ArgumentParser, report, run_script, subset_option
 from harness.grid import Row, grid
-from harness.usage import repeat
+from harness.usage import repeat_for
 from harness.workloads import random_replicas, random_trainer
 
 PERIOD_S = 0.3
@@ -33,49 +33,49 @@ EXCHANGE_ID = 1
 @contextmanager
 def communication(parameters: int) -> Iterator[Callable[[], None]]:
     """Yield a function that does one turn of the busy thread: encode, send and decode an offer and its answer."""
-    i, j = random_replicas(parameters)
-    offer = i.offer(EXCHANGE_ID, SHARE, with_projections=False)
-    answer, _ = j.respond(j.decode_offer(i.encode_offer(offer).body))
-    with zmq.Context() as context, context.socket(zmq.PAIR) as here, context.socket(zmq.PAIR) as there:
-        there.connect(f"tcp://127.0.0.1:{here.bind_to_random_port('tcp://127.0.0.1')}")
+    offerer, responder = random_replicas(parameters)
+    offer = offerer.offer(EXCHANGE_ID, SHARE, with_projections=False)
+    answer, _ = responder.respond(responder.decode_offer(offerer.encode_offer(offer).body))
+    with zmq.Context() as context, context.socket(zmq.PAIR) as sender, context.socket(zmq.PAIR) as receiver:
+        receiver.connect(f"tcp://127.0.0.1:{sender.bind_to_random_port('tcp://127.0.0.1')}")
 
         def turn() -> None:
-            here.send(i.encode_offer(offer).body)
-            j.decode_offer(there.recv())
-            here.send(j.encode_answer(answer).body)
-            i.decode_answer(EXCHANGE_ID, there.recv())
+            sender.send(offerer.encode_offer(offer).body)
+            responder.decode_offer(receiver.recv())
+            sender.send(responder.encode_answer(answer).body)
+            offerer.decode_answer(EXCHANGE_ID, receiver.recv())
 
         yield turn
 
 
 def measure(rounds: int, model: str) -> Row:
     trainer = random_trainer(model)
-    quiet_ms = []
-    beside_ms = []
+    baseline_ms = []
+    contended_ms = []
     gaps = []
     gaps_alone = []
     with communication(trainer.model.dim) as turn, ThreadPoolExecutor(1) as thread:
         trainer.step()  # the first calls load kernels
         turn()
         for _ in range(rounds):
-            quiet_ms.append(1e3 * repeat(trainer.step, PERIOD_S, time.thread_time).mean())
-            busy = thread.submit(repeat, turn, PERIOD_S)
-            beside_ms.append(1e3 * repeat(trainer.step, PERIOD_S, time.thread_time).mean())
+            baseline_ms.append(1e3 * repeat_for(trainer.step, PERIOD_S, time.thread_time).mean())
+            busy = thread.submit(repeat_for, turn, PERIOD_S)
+            contended_ms.append(1e3 * repeat_for(trainer.step, PERIOD_S, time.thread_time).mean())
             gaps.extend(busy.result())
-            gaps_alone.extend(thread.submit(repeat, turn, PERIOD_S).result())
-    low, cost, high = np.quantile(np.divide(beside_ms, quiet_ms), [0.25, 0.5, 0.75]).tolist()
+            gaps_alone.extend(thread.submit(repeat_for, turn, PERIOD_S).result())
+    low, cost, high = np.quantile(np.divide(contended_ms, baseline_ms), [0.25, 0.5, 0.75]).tolist()
     row = {"cost": cost, "spread": (low, high), "turns_per_s": len(gaps) / (rounds * PERIOD_S)}
-    row |= {"step_cpu_ms": np.median(quiet_ms), "step_cpu_ms_beside": np.median(beside_ms)}
-    for name, found in (("gap_ms", gaps), ("alone_gap_ms", gaps_alone)):
-        row[f"{name}_p99"], row[f"{name}_longest"] = 1e3 * np.quantile(found, [0.99, 1.0])
+    row |= {"step_cpu_ms": np.median(baseline_ms), "step_cpu_ms_beside": np.median(contended_ms)}
+    for name, durations in (("gap_ms", gaps), ("alone_gap_ms", gaps_alone)):
+        row[f"{name}_p99"], row[f"{name}_longest"] = 1e3 * np.quantile(durations, [0.99, 1.0])
     return row
 
 
 def main() -> None:
-    models = some_of(["mlp", "lenet", "cifar", "resnet20"])
-    given = ArgumentParser(__doc__, models=models, rounds=15, json=False).parse_args()
-    report(grid(partial(measure, given.rounds), model=given.models), given.json)
+    models = subset_option(["mlp", "lenet", "cifar", "resnet20"])
+    args = ArgumentParser(__doc__, models=models, rounds=15, json=False).parse_args()
+    report(grid(partial(measure, args.rounds), model=args.models), args.json)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

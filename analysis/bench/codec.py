@@ -24,15 +24,15 @@ from gossip.kernels import bit_packing
 from gossip.kernels import exchange as kernels
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.replica import Replica
-from harness.cli import ArgumentParser, main_of, show
+from harness.cli import ArgumentParser, print_result, run_script
 from harness.grid import Row, grid
-from harness.timing import seconds_of
+from harness.timing import time_calls
 from harness.workloads import random_replicas
 
 SIZES = (100_000, 1_000_000, 10_000_000)
 EXCHANGE_PARAMETERS = 101_770  # the MNIST MLP 784-128-10
 FRACTIONS = (1.0, 0.5, 0.1)
-COPIED = 10_000_000  # values per memcpy, more than the caches hold
+MEMCPY_VALUES = 10_000_000  # values per memcpy, more than the caches hold
 ROUNDS = 15
 BITS = 4  # per parameter, the default of exchanges
 RANGE_RMS = 8.0  # in runs a block's range is about this many times the rms difference of two nodes
@@ -55,16 +55,16 @@ class Offer:
         self.signs = np.empty(self.size // 8, np.uint8)
 
 
-def stages(parameters: int) -> Iterator[dict[str, float]]:
+def time_stages(parameters: int) -> Iterator[dict[str, float]]:
     """Run exchanges endlessly, and yield the CPU seconds of each stage. Arrays are allocated once, as in a node."""
-    i, j = (replica.store for replica in random_replicas(parameters))
-    every = np.arange(i.blocks, dtype=np.int32)
-    most = offer_blocks_max(BITS, False)
-    median = float(RANGE_RMS * (i.x - j.x).std())
-    x, x_ref, y, y_ref = np.empty((4, i.x.size), np.float32)
-    x_ranges, y_ranges, drift = np.empty((3, every.size), np.float32)
-    scratch = np.empty(most * BLOCK, np.uint8)
-    offers = [Offer(every[first : first + most], scratch) for first in range(0, every.size, most)]
+    offerer, responder = (replica.store for replica in random_replicas(parameters))
+    all_blocks = np.arange(offerer.blocks, dtype=np.int32)
+    blocks_max = offer_blocks_max(BITS, False)
+    median = float(RANGE_RMS * (offerer.x - responder.x).std())
+    x, x_ref, y, y_ref = np.empty((4, offerer.x.size), np.float32)
+    x_ranges, y_ranges, drift = np.empty((3, all_blocks.size), np.float32)
+    scratch = np.empty(blocks_max * BLOCK, np.uint8)
+    offers = [Offer(all_blocks[first : first + blocks_max], scratch) for first in range(0, all_blocks.size, blocks_max)]
 
     def encode(offer: Offer) -> None:
         kernels.measure(x, x_ref, offer.blocks, x_ranges, drift, offer.blocks)
@@ -73,83 +73,87 @@ def stages(parameters: int) -> Iterator[dict[str, float]]:
 
     def decode(offer: Offer) -> None:
         bit_packing.unpack_nibbles(offer.packed, offer.symbols)
-        asked = offer.blocks, offer.codes, offer.checks, offer.symbols, np.zeros_like(offer.failed)
-        answered = offer.levels, offer.answer_codes, offer.failed
-        kernels.answer(y, y_ref, offer.blocks, y_ranges, median, BITS, *asked, *answered)
+        offer_arrays = offer.blocks, offer.codes, offer.checks, offer.symbols, np.zeros_like(offer.failed)
+        answer_arrays = offer.levels, offer.answer_codes, offer.failed
+        kernels.answer(y, y_ref, offer.blocks, y_ranges, median, BITS, *offer_arrays, *answer_arrays)
 
     def encode_answer(offer: Offer) -> None:
         bit_packing.pack(offer.levels, offer.planes, offer.signs)
 
     def apply(offer: Offer) -> None:
         bit_packing.unpack(offer.planes, offer.signs, offer.moved)
-        answered = offer.moved, offer.answer_codes, offer.failed
-        kernels.apply(x, x_ref, offer.blocks, x_ranges, median, BITS, offer.blocks, offer.codes, *answered)
+        answer_arrays = offer.moved, offer.answer_codes, offer.failed
+        kernels.apply(x, x_ref, offer.blocks, x_ranges, median, BITS, offer.blocks, offer.codes, *answer_arrays)
 
     while True:
-        seconds = {"copy": seconds_of(partial(np.copyto, x, i.x), 1, 1)}
+        seconds = {"copy": time_calls(partial(np.copyto, x, offerer.x), 1, 1)}
         # Reset the models, so that they differ again.
         x_ref[:] = x - 1e-4
-        y[:] = y_ref[:] = j.x
+        y[:] = y_ref[:] = responder.x
         x_ranges[:] = y_ranges[:] = median
         for stage in (encode, decode, encode_answer, apply):
-            seconds[stage.__name__] = sum(seconds_of(partial(stage, offer), 1, 1) for offer in offers)
+            seconds[stage.__name__] = sum(time_calls(partial(stage, offer), 1, 1) for offer in offers)
         yield seconds
 
 
 def speeds(parameters: int) -> Row:
     """Return each stage's throughput in GB/s, and as a fraction of memcpy's."""
-    timed = stages(parameters)
-    memcpy = partial(np.copyto, *np.ones((2, COPIED), np.float32))
-    next(timed)  # loads the kernels
-    repeats = max(1, COPIED // parameters // 5)  # so that what memcpy left in the caches hardly counts
-    found = defaultdict(list)
+    timings = time_stages(parameters)
+    memcpy = partial(np.copyto, *np.ones((2, MEMCPY_VALUES), np.float32))
+    next(timings)  # loads the kernels
+    repeats = max(1, MEMCPY_VALUES // parameters // 5)  # so that what memcpy left in the caches hardly counts
+    samples = defaultdict(list)
     for _ in range(ROUNDS):
-        memcpy_speed = 4e-9 * COPIED / seconds_of(memcpy, 1, 1)
-        found["memcpy_gb_s"].append(memcpy_speed)
+        memcpy_speed = 4e-9 * MEMCPY_VALUES / time_calls(memcpy, 1, 1)
+        samples["memcpy_gb_s"].append(memcpy_speed)
         for _ in range(repeats):
-            for name, seconds in next(timed).items():
+            for name, seconds in next(timings).items():
                 speed = 4e-9 * parameters / seconds
-                found[f"{name}_gb_s"].append(speed)
-                found[f"{name}_ratio"].append(speed / memcpy_speed)
-    return {name: np.median(values) for name, values in found.items()}
+                samples[f"{name}_gb_s"].append(speed)
+                samples[f"{name}_ratio"].append(speed / memcpy_speed)
+    return {name: np.median(values) for name, values in samples.items()}
 
 
-def exchange_costs(i: Replica, j: Replica, fraction: float, compact: bool) -> tuple[float, float, float]:
+def exchange_costs(offerer: Replica, responder: Replica, fraction: float, compact: bool) -> tuple[float, float, float]:
     """Run one exchange, and return the offerer's and the responder's CPU seconds, and the bits sent per value."""
-    began = thread_time()
-    offer = i.encode_offer(i.offer(1, fraction, with_projections=False, is_compact=compact)).body
-    offered = thread_time()
-    answer = j.encode_answer(j.respond(j.decode_offer(offer))[0]).body
-    answering_s = thread_time() - offered
-    done = i.apply(1, i.decode_answer(1, answer))
-    return thread_time() - began - answering_s, answering_s, 8 * (len(offer) + len(answer)) / (done.blocks * BLOCK)
+    start_time = thread_time()
+    offer = offerer.encode_offer(offerer.offer(1, fraction, with_projections=False, is_compact=compact)).body
+    offered_at = thread_time()
+    answer = responder.encode_answer(responder.respond(responder.decode_offer(offer))[0]).body
+    answering_s = thread_time() - offered_at
+    statistics = offerer.apply(1, offerer.decode_answer(1, answer))
+    return (
+        thread_time() - start_time - answering_s,
+        answering_s,
+        8 * (len(offer) + len(answer)) / (statistics.blocks * BLOCK),
+    )
 
 
 def whole_exchange(fraction: float, compact: bool = False) -> Row:
     """Measure each side's CPU time for a complete exchange, including serialisation and Python overhead."""
-    i, j = random_replicas(EXCHANGE_PARAMETERS)
+    offerer, responder = random_replicas(EXCHANGE_PARAMETERS)
     costs = []
-    drift = 1e-3 * np.random.default_rng(2).standard_normal((2, i.store.x.size), np.float32)
+    drift = 1e-3 * np.random.default_rng(2).standard_normal((2, offerer.store.x.size), np.float32)
     for number in range(350):
-        i.store.x[:] += drift[number % 2]
-        j.store.x[:] -= drift[number % 2]
-        costs.append(exchange_costs(i, j, fraction, compact))
-    asking_s, answering_s, bits = np.median(costs[50:], 0)  # skip the quantiser's adaptation
+        offerer.store.x[:] += drift[number % 2]
+        responder.store.x[:] -= drift[number % 2]
+        costs.append(exchange_costs(offerer, responder, fraction, compact))
+    offering_s, answering_s, bits = np.median(costs[50:], 0)  # skip the quantiser's adaptation
     return {
-        "asking_ms": 1e3 * asking_s,
+        "asking_ms": 1e3 * offering_s,
         "answering_ms": 1e3 * answering_s,
         "bits": bits,
-        "failed_share": i.counts.failed_share,
+        "failed_share": offerer.counts.failed_share,
     }
 
 
 def main() -> None:
-    given = ArgumentParser(__doc__, json=False).parse_args()
+    args = ArgumentParser(__doc__, json=False).parse_args()
     rows = list(grid(speeds, parameters=SIZES))
     exchanges = list(grid(whole_exchange, fraction=FRACTIONS))
     compact = list(grid(whole_exchange, fraction=FRACTIONS, compact=[True]))
-    show({"kernels": rows, "exchanges": exchanges, "compact": compact}, given.json, rows + exchanges + compact)
+    print_result({"kernels": rows, "exchanges": exchanges, "compact": compact}, args.json, rows + exchanges + compact)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

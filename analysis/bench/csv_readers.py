@@ -16,9 +16,9 @@ import _paths  # noqa: F401
 import numpy as np
 
 from gossip.data.sources import opening
-from harness.cli import ArgumentParser, main_of, report
-from harness.grid import scratch
-from harness.live.lab import calling
+from harness.cli import ArgumentParser, report, run_script
+from harness.grid import temporary_folder
+from harness.live.lab import function_command
 from harness.usage import peak_mb
 
 
@@ -27,13 +27,13 @@ def with_pyarrow(data: bytes) -> tuple[list[str], list[Any]]:
 
     table = csv.read_csv(io.BytesIO(data))
     parts = [[np.from_dlpack(part) for part in column.chunks] for column in table.columns]  # to_numpy imports pandas
-    return table.column_names, [np.concatenate(each, dtype=np.float64) for each in parts]
+    return table.column_names, [np.concatenate(arrays, dtype=np.float64) for arrays in parts]
 
 
 READERS = {"quick_table": opening.read_columns, "pyarrow.csv": with_pyarrow, "text_table": lambda data: None}
 
 
-def cost(reader: str, path: str, is_cold: bool) -> tuple[float, float]:
+def measure_reader(reader: str, path: str, is_cold: bool) -> tuple[float, float]:
     """Open the table with one reader, and return the CPU seconds and the peak memory in MB."""
     if not is_cold:
         from gossip.kernels.denormals import flush_denormals
@@ -41,24 +41,24 @@ def cost(reader: str, path: str, is_cold: bool) -> tuple[float, float]:
         flush_denormals()  # any kernel starts Numba
     opening.read_columns = READERS[reader]
     opening.BYTES_LEAST = 0
-    began = time.process_time()
+    start_time = time.process_time()
     opening.open_source(Path(path))
-    return time.process_time() - began, peak_mb()
+    return time.process_time() - start_time, peak_mb()
 
 
 def main() -> None:
-    given = ArgumentParser(__doc__, rows=100_000, rounds=5, cold=False, json=False).parse_args()
-    values = np.random.default_rng(1).normal(size=(given.rows, 31))
+    args = ArgumentParser(__doc__, rows=100_000, rounds=5, cold=False, json=False).parse_args()
+    values = np.random.default_rng(1).normal(size=(args.rows, 31))
     values[:, -1] = values[:, 0] > 0
-    with scratch() as folder:
+    with temporary_folder() as folder:
         path = str(folder / "table.csv")
         names = "".join(f"x{n}," for n in range(30)) + "label"
         np.savetxt(path, values, "%.5f," * 30 + "%d", header=names, comments="")
-        commands = [calling(cost, reader, path, given.cold) for reader in READERS]
-        turns = [[json.loads(subprocess.check_output(each)) for each in commands] for _ in range(1 + given.rounds)]
+        commands = [function_command(measure_reader, reader, path, args.cold) for reader in READERS]
+        turns = [[json.loads(subprocess.check_output(command)) for command in commands] for _ in range(1 + args.rounds)]
     medians = zip(READERS, np.median(turns[1:], 0), strict=True)  # the first turn may compile the kernel
-    report(({"reader": reader, "cpu_s": cpu_s, "memory_mb": mb} for reader, (cpu_s, mb) in medians), given.json)
+    report(({"reader": reader, "cpu_s": cpu_s, "memory_mb": mb} for reader, (cpu_s, mb) in medians), args.json)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

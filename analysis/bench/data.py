@@ -31,35 +31,35 @@ from gossip.data.sources.opening import open_source
 from gossip.data.sources.preparing import ImageOptions, plan, prepare
 from gossip.data.sources.trees import open_tree
 from gossip.platforms.limits import available_cores
-from harness.cli import ArgumentParser, Option, main_of, show
-from harness.grid import Row, scratch
+from harness.cli import ArgumentParser, Option, print_result, run_script
+from harness.grid import Row, temporary_folder
 from harness.tasks.data import arrival, kills, memory
 
-SIDE = 128
+IMAGE_SIZE = 128
 ROUNDS = 3
 
 
-def pixels(content: bytes) -> np.ndarray:
+def decode_and_resize(content: bytes) -> np.ndarray:
     with Image.open(io.BytesIO(content)) as picture:
-        return np.asarray(picture.convert("RGB").resize((SIDE, SIDE), Image.Resampling.LANCZOS))
+        return np.asarray(picture.convert("RGB").resize((IMAGE_SIZE, IMAGE_SIZE), Image.Resampling.LANCZOS))
 
 
-def timed_prepare(source: Path) -> Row:
+def measure_prepare(source: Path) -> Row:
     """Compare the time of preparing a data set with the time that Pillow alone needs for its images."""
     tree = open_tree(source)
-    options = ImageOptions(size=(SIDE, SIDE))
+    options = ImageOptions(size=(IMAGE_SIZE, IMAGE_SIZE))
     rounds = []
     pictures = [tree.read(name) for name in tree.pictures]
     for _ in range(ROUNDS):
-        with ThreadPoolExecutor(available_cores()) as pool, scratch() as folder:
-            bare_s = timeit(lambda: list(pool.map(pixels, pictures)), number=1)
+        with ThreadPoolExecutor(available_cores()) as pool, temporary_folder() as folder:
+            pillow_s = timeit(lambda: list(pool.map(decode_and_resize, pictures)), number=1)
             prepare_s = timeit(lambda: prepare(plan(open_source(source), options), folder, "bench"), number=1)
-        rounds.append((bare_s, prepare_s, bare_s / prepare_s))
-    bare_s, prepare_s, ratio = np.median(rounds, 0)
-    return {"pictures": len(pictures), "bare_s": bare_s, "prepare_s": prepare_s, "prepare": ratio}
+        rounds.append((pillow_s, prepare_s, pillow_s / prepare_s))
+    pillow_s, prepare_s, ratio = np.median(rounds, 0)
+    return {"pictures": len(pictures), "bare_s": pillow_s, "prepare_s": prepare_s, "prepare": ratio}
 
 
-def source_of(name: str) -> Path:
+def dataset_folder(name: str) -> Path:
     folder = Path(os.environ.get("GOSSIP_DATA", ""), name)
     if not folder.is_dir():
         raise SystemExit(f"GOSSIP_DATA names no folder with {name} in it")
@@ -67,22 +67,22 @@ def source_of(name: str) -> Path:
 
 
 PARTS = {
-    "prepare": lambda: timed_prepare(source_of("caltech101-subset")),
-    "arrival": lambda: arrival.one_node(source_of("mnist")),
-    "swarm": lambda: arrival.swarm(source_of("mnist")),
+    "prepare": lambda: measure_prepare(dataset_folder("caltech101-subset")),
+    "arrival": lambda: arrival.measure_one_node(dataset_folder("mnist")),
+    "swarm": lambda: arrival.measure_swarm(dataset_folder("mnist")),
     "memory": memory.measure,
 }
 
 
 def main() -> None:
     only = Option(list(PARTS), choices=list(PARTS), nargs="*")
-    given = ArgumentParser(__doc__, only=only, kills=0, json=False).parse_args()
-    found = {key: value for part in given.only for key, value in PARTS[part]().items()}
-    if given.kills:
-        found |= kills.preparing(source_of("caltech101-subset"), SIDE, given.kills)
-        found |= kills.downloading(source_of("mnist"), given.kills)
-    show(found, given.json)
+    args = ArgumentParser(__doc__, only=only, kills=0, json=False).parse_args()
+    metrics = {key: value for part in args.only for key, value in PARTS[part]().items()}
+    if args.kills:
+        metrics |= kills.measure_preparation(dataset_folder("caltech101-subset"), IMAGE_SIZE, args.kills)
+        metrics |= kills.measure_download(dataset_folder("mnist"), args.kills)
+    print_result(metrics, args.json)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

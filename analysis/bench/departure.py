@@ -21,9 +21,9 @@ from gossip.spec.sections import TrainSpec
 from gossip.training.config import RETENTION, RetentionConfig
 from gossip.training.trainer import Trainer
 from gossip.util.overrides import parse_overrides, with_overrides
-from harness.cli import ArgumentParser, Option, main_of, report, some_of
+from harness.cli import ArgumentParser, Option, report, run_script, subset_option
 from harness.grid import Row, grid
-from harness.workloads import TABLE_LAYERS, dataset_of
+from harness.workloads import TABLE_LAYERS, cached_dataset
 
 TIME_S = 40.0  # duration of the run
 SAMPLES = 600  # training samples per class
@@ -36,23 +36,28 @@ TASKS = {  # the recipe, each member's classes, the layers, and the seconds of a
 }
 
 
-def halved(images: np.ndarray, labels: np.ndarray, classes: tuple[int, ...]) -> tuple[np.ndarray, np.ndarray]:
+def downscaled_subset(
+    images: np.ndarray, labels: np.ndarray, classes: tuple[int, ...]
+) -> tuple[np.ndarray, np.ndarray]:
     """Return SAMPLES images of each of these classes at half the resolution, and their labels."""
-    picked = np.concatenate([np.flatnonzero(labels == label)[:SAMPLES] for label in classes])
+    selected = np.concatenate([np.flatnonzero(labels == label)[:SAMPLES] for label in classes])
     _, height, width, channels = images.shape
-    blocks = images[picked].reshape(-1, height // 2, 2, width // 2, 2, channels)
-    return blocks.mean((2, 4)).astype(np.uint8), labels[picked]
+    blocks = images[selected].reshape(-1, height // 2, 2, width // 2, 2, channels)
+    return blocks.mean((2, 4)).astype(np.uint8), labels[selected]
 
 
-def play(config: RetentionConfig, task: str, leaves_at: float, retained: bool, seed: int) -> Row:
+def measure(config: RetentionConfig, task: str, leaves_at: float, retained: bool, seed: int) -> Row:
     """Simulate one run, with or without class retention. The third member crashes at the progress `leaves_at`."""
     recipe, members, layers, step_s = TASKS[task]
-    data = dataset_of(recipe)
-    own = [
-        Dataset(*halved(data.train_images, data.train_labels, each), *halved(data.test_images, data.test_labels, each))
-        for each in members
+    data = cached_dataset(recipe)
+    datasets = [
+        Dataset(
+            *downscaled_subset(data.train_images, data.train_labels, classes),
+            *downscaled_subset(data.test_images, data.test_labels, classes),
+        )
+        for classes in members
     ]
-    pixels = own[0].train_images / 255
+    pixels = datasets[0].train_images / 255
     model = build_model(resolve_layers(layers, pixels.shape[1:], 10), pixels.mean((0, 1, 2)), pixels.std((0, 1, 2)))
     spec = TrainSpec(learning_rate=0.02, weight_decay=0.003)
     swarm = SimSwarm(seed, SwarmSettings(time_s=TIME_S, holds_out_own=True, every_steps=3, blocks=1.0, last_bits=8))
@@ -61,9 +66,9 @@ def play(config: RetentionConfig, task: str, leaves_at: float, retained: bool, s
 
     def workers(machine: Machine) -> InlineWorkers:
         number = int(machine.name)
-        samples = replace(own[number], is_own=True)
-        every = np.arange(len(own[number].train_labels))
-        trainer = trainers[machine.name] = Trainer(spec, seed, model, samples, every, order_seed=number)
+        samples = replace(datasets[number], is_own=True)
+        indices = np.arange(len(datasets[number].train_labels))
+        trainer = trainers[machine.name] = Trainer(spec, seed, model, samples, indices, order_seed=number)
         trainer.retention.config = config
         if not retained:
             trainer.retention.retain = lambda labels, x: False
@@ -76,24 +81,27 @@ def play(config: RetentionConfig, task: str, leaves_at: float, retained: bool, s
         swarm.run(leaves_at * TIME_S)
         swarm.kill("2")
     swarm.run(10 * TIME_S, lambda: not swarm.alive())
-    first, second, absent = (model.evaluate(trainers["0"].x, d.test_images, d.test_labels).accuracy for d in own)
-    return {"remaining": np.average([first, second], weights=[len(each) for each in members[:2]]), "absent": absent}
+    first, second, absent = (model.evaluate(trainers["0"].x, d.test_images, d.test_labels).accuracy for d in datasets)
+    return {
+        "remaining": np.average([first, second], weights=[len(classes) for classes in members[:2]]),
+        "absent": absent,
+    }
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
-        data=some_of(TASKS),
+        data=subset_option(TASKS),
         leaves_at=Option([0.2, 0.5, 1.0], "1 for never"),
         seeds=1,
         set=Option([], "NAME=VALUE, a field of RetentionConfig", action="extend"),
     ).parse_args()
-    measure = partial(play, with_overrides(RETENTION, parse_overrides(given.set)))
-    seeds = range(1, given.seeds + 1)
-    for share in given.leaves_at:
+    measure_run = partial(measure, with_overrides(RETENTION, parse_overrides(args.set)))
+    seeds = range(1, args.seeds + 1)
+    for share in args.leaves_at:
         retained = [False, True] if share < 1 else [False]
-        report(grid(measure, seeds, task=given.data, leaves_at=[share], retained=retained))
+        report(grid(measure_run, seeds, task=args.data, leaves_at=[share], retained=retained))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -22,59 +22,65 @@ import _paths  # noqa: F401
 import gossip
 from gossip.errors import GossipError
 from gossip.observe import Event, read_events
-from harness.cli import Argument, ArgumentParser, Option, main_of, progress, show
-from harness.live.lab import growth, thread_cpu_s
+from harness.cli import Argument, ArgumentParser, Option, log_progress, print_result, run_script
+from harness.live.lab import counter_rate, thread_cpu_s
 
-SETTLED = 0.25  # the progress by which a node's exchange rate has stabilised
+WARMUP_PROGRESS = 0.25  # the progress by which a node's exchange rate has stabilised
 DENSE = {"train.batch": 512, "exchange.every_steps": 2, "exchange.blocks": 0.5, "exchange.momentum": "on"}
 PARTS = ("loop", "sockets", "workers")
 
 
-def reading(node: Path) -> Event:
+def read_status(node: Path) -> Event:
     """Return the node's latest status, with the CPU seconds of each of PARTS. The main thread is the network loop."""
     latest = {event["event"]: event for event in read_events(node / "events.jsonl", names=("started", "status"))}
     pid = latest["started"]["pid"]
     status = latest["status"]
     cpu_s = thread_cpu_s(pid)
-    sockets = sum(cpu_s[each] for each in cpu_s if Path(f"/proc/{each}/comm").read_text().startswith("ZMQbg"))
+    sockets = sum(
+        cpu_s[thread_id] for thread_id in cpu_s if Path(f"/proc/{thread_id}/comm").read_text().startswith("ZMQbg")
+    )
     return status | {"t": time.monotonic(), "loop": cpu_s[pid], "sockets": sockets, "workers": status["exchange_cpu_s"]}
 
 
-def row_of(readings: list[Event]) -> dict[str, float]:
+def summarise_readings(readings: list[Event]) -> dict[str, float]:
     """Compute one node's CPU cost of exchanges from its first and last status."""
-    grown = {key: readings[-1][key] - readings[0][key] for key in (*PARTS, "step", "exchanges", "exchanges_answered")}
-    sides = max(1, grown["exchanges"] + grown["exchanges_answered"])
+    deltas = {key: readings[-1][key] - readings[0][key] for key in (*PARTS, "step", "exchanges", "exchanges_answered")}
+    sides = max(1, deltas["exchanges"] + deltas["exchanges_answered"])
     return {
-        "core_share": sum(growth(readings, part) for part in PARTS),
-        "workers_share": growth(readings, "workers"),
-        "ms_per_side": 1e3 * sum(grown[part] for part in PARTS) / sides,
-        **{f"{part}_ms_per_side": 1e3 * grown[part] / sides for part in PARTS},
-        "steps_per_exchange": grown["step"] / max(1, grown["exchanges"]),
+        "core_share": sum(counter_rate(readings, part) for part in PARTS),
+        "workers_share": counter_rate(readings, "workers"),
+        "ms_per_side": 1e3 * sum(deltas[part] for part in PARTS) / sides,
+        **{f"{part}_ms_per_side": 1e3 * deltas[part] / sides for part in PARTS},
+        "steps_per_exchange": deltas["step"] / max(1, deltas["exchanges"]),
         "step_cpu_ms": 1e3 * readings[-1]["step_cpu_s"],
     }
 
 
 def main() -> None:
     samples = Option(None, "samples of the whole run, instead of the experiment's", type=int)
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__, spec=Argument(type=Path), nodes=2, data_dir="", dense=False, samples=samples, json=False
     ).parse_args()
-    changes = (DENSE if given.dense else {}) | ({"train.samples": given.samples} if given.samples else {})
+    changes = (DENSE if args.dense else {}) | ({"train.samples": args.samples} if args.samples else {})
     readings: dict[str, list[Event]] = defaultdict(list)
 
-    def poll(line: gossip.Progress) -> None:
-        progress(line)
+    def poll(update: gossip.Progress) -> None:
+        log_progress(update)
         for node in Path(folder).glob("nodes/*"):
             with contextlib.suppress(GossipError, LookupError, OSError):  # no status yet, or no process any more
-                now = reading(node)
-                if now["phase"] == "training" and SETTLED <= now["progress"] < 1:
-                    readings[node.name].append(now)
+                node_status = read_status(node)
+                if node_status["phase"] == "training" and WARMUP_PROGRESS <= node_status["progress"] < 1:
+                    readings[node.name].append(node_status)
 
     with tempfile.TemporaryDirectory() as folder:
-        gossip.train(given.spec, changes, nodes=given.nodes, folder=folder, data_dir=given.data_dir, on_progress=poll)
-    rows = {name: row_of(own) for name, own in sorted(readings.items()) if len(own) > 1}
-    show({"nodes": rows}, given.json, [{"node": name} | row for name, row in rows.items()])
+        gossip.train(args.spec, changes, nodes=args.nodes, folder=folder, data_dir=args.data_dir, on_progress=poll)
+    rows = {
+        name: summarise_readings(node_readings)
+        for name, node_readings in sorted(readings.items())
+        if len(node_readings) > 1
+    }
+    print_result({"nodes": rows}, args.json, [{"node": name} | row for name, row in rows.items()])
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

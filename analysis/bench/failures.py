@@ -25,73 +25,78 @@ from namespaces import cut_off, open_up
 from netlab import Machines, machines
 from processes import GossipProcess
 
-from harness.cli import ArgumentParser, Option, main_of
-from harness.live.lab import PACED, STEADY, Lab, since
+from harness.cli import ArgumentParser, Option, run_script
+from harness.live.lab import NO_WARMUP_SPEC, PACED, Lab, events_since
 
-SPEC = STEADY | {"exchange.every_steps": 32, "exchange.blocks": 0.25}
+SPEC = NO_WARMUP_SPEC | {"exchange.every_steps": 32, "exchange.blocks": 0.25}
 PAUSE_S = 2.0
-VERDICT_S = 5.0
+DETECTION_S = 5.0
 
 
-def all_report_s(nodes: list[GossipProcess], name: str, began: float, **fields: object) -> float:
-    """Return seconds from `began` until each node has had an event of this name with these fields."""
-    events = [node.wait_for(name, 120, lambda e: e["t"] > began and fields.items() <= e.items()) for node in nodes]
-    return max(event["t"] for event in events) - began
+def seconds_until_all_report(nodes: list[GossipProcess], name: str, start_time: float, **fields: object) -> float:
+    """Return seconds from `start_time` until each node has had an event of this name with these fields."""
+    events = [node.wait_for(name, 120, lambda e: e["t"] > start_time and fields.items() <= e.items()) for node in nodes]
+    return max(event["t"] for event in events) - start_time
 
 
-def partition(nodes: list[GossipProcess], hosts: Machines, apart_s: float) -> dict[str, float]:
+def partition(nodes: list[GossipProcess], hosts: Machines, duration_s: float) -> dict[str, float]:
     """Split the network in two for `duration_s` seconds, and return how long the swarm takes to reconnect."""
     half = len(nodes) // 2
     for host in hosts[:half]:
         cut_off(host, *hosts[half:])
-    time.sleep(apart_s)
+    time.sleep(duration_s)
     healed_at = time.time()
-    far = [node.key() for node in nodes[half:]]
+    other_half_keys = [node.key() for node in nodes[half:]]
     for host in hosts[:half]:
         open_up(host)
-    members_s = all_report_s(nodes, "status", healed_at, members=len(nodes))
-    links = [each["t"] for node in nodes[:half] for each in since(node, "link_up", healed_at) if each["peer"] in far]
+    members_s = seconds_until_all_report(nodes, "status", healed_at, members=len(nodes))
+    links = [
+        link_event["t"]
+        for node in nodes[:half]
+        for link_event in events_since(node, "link_up", healed_at)
+        if link_event["peer"] in other_half_keys
+    ]
     return {"heal_link_s": min(links, default=float("inf")) - healed_at, "heal_members_s": members_s}
 
 
-def deaths_by_pauses(nodes: list[GossipProcess]) -> int:
+def count_false_deaths(nodes: list[GossipProcess]) -> int:
     """Suspend two nodes briefly, and return how often a member was declared dead."""
-    began = time.time()
+    start_time = time.time()
     for node in nodes[-2:]:
         node.interrupt(signal.SIGSTOP)
         time.sleep(PAUSE_S)
         node.interrupt(signal.SIGCONT)
-    time.sleep(VERDICT_S)
-    return sum(len(since(node, "member_dead", began)) for node in nodes)
+    time.sleep(DETECTION_S)
+    return sum(len(events_since(node, "member_dead", start_time)) for node in nodes)
 
 
-def known_after_s(nodes: list[GossipProcess], fail: Callable[[], object]) -> float:
+def detection_seconds(nodes: list[GossipProcess], fail: Callable[[], object]) -> float:
     """Call `fail`, and return the seconds until all other nodes have declared the last node dead."""
     failed_at = time.time()
     fail()
-    return all_report_s(nodes[:-1], "member_dead", failed_at, peer=nodes[-1].key())
+    return seconds_until_all_report(nodes[:-1], "member_dead", failed_at, peer=nodes[-1].key())
 
 
-def stop_s(node: GossipProcess) -> float:
-    began = node.interrupt()
+def shutdown_seconds(node: GossipProcess) -> float:
+    start_time = node.interrupt()
     node.wait()
-    return time.perf_counter() - began
+    return time.perf_counter() - start_time
 
 
 def main() -> None:
     apart = Option(20.0, "seconds that the partition lasts; at least 8")
-    given = ArgumentParser(__doc__, nodes=Option(8, "at least 4"), apart=apart).parse_args()
-    with machines(given.nodes) as hosts, Lab() as lab:
+    args = ArgumentParser(__doc__, nodes=Option(8, "at least 4"), apart=apart).parse_args()
+    with machines(args.nodes) as hosts, Lab() as lab:
         nodes = lab.swarm(SPEC, hosts, via=PACED)
-        all_report_s(nodes, "status", time.time(), members=len(nodes))
-        found = partition(nodes, hosts, given.apart)
-        found["deaths_by_pauses"] = deaths_by_pauses(nodes)
-        found["killed_s"] = known_after_s(nodes, nodes[-1].process.kill)
-        found["silent_s"] = known_after_s(nodes[:-1], lambda: cut_off(hosts[-2]))
-        found["stop_s"] = max(map(stop_s, nodes[:-2]))
-        found["longest_gap_s"] = max(node.all("finished")[-1]["longest_gap_s"] for node in nodes[:-2])
-    print(json.dumps({name: round(value, 2) for name, value in found.items()}))
+        seconds_until_all_report(nodes, "status", time.time(), members=len(nodes))
+        metrics = partition(nodes, hosts, args.apart)
+        metrics["deaths_by_pauses"] = count_false_deaths(nodes)
+        metrics["killed_s"] = detection_seconds(nodes, nodes[-1].process.kill)
+        metrics["silent_s"] = detection_seconds(nodes[:-1], lambda: cut_off(hosts[-2]))
+        metrics["stop_s"] = max(map(shutdown_seconds, nodes[:-2]))
+        metrics["longest_gap_s"] = max(node.all("finished")[-1]["longest_gap_s"] for node in nodes[:-2])
+    print(json.dumps({name: round(value, 2) for name, value in metrics.items()}))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -35,10 +35,10 @@ from gossip.sim.tuning import Tuning
 from gossip.sim.user_loops import Score, UserLoop, UserLoops
 from gossip.torch.parameters import user_model
 from gossip.torch.swarm import hook_steps
-from harness.cli import ArgumentParser, Option, main_of, report
+from harness.cli import ArgumentParser, Option, report, run_script
 from harness.grid import grid
-from harness.simulation import simulation_of
-from harness.workloads import dataset_of
+from harness.simulation import open_simulation
+from harness.workloads import cached_dataset
 
 FAULTS = ("none", "absent", "rate", "raw", "fixed", "reset")
 SPLITS = ("skewed", "iid", "disjoint", "lone")
@@ -76,9 +76,9 @@ def new_model(data: str) -> nn.Module:
     )  # fmt: skip
 
 
-def owners_of(run: Run) -> np.ndarray:
+def sample_owners(run: Run) -> np.ndarray:
     """Return the member that holds each training sample."""
-    labels = dataset_of(run.data).train_labels
+    labels = cached_dataset(run.data).train_labels
     rng = np.random.default_rng(run.seed)
     if run.split == "lone":
         return np.where(labels >= 8, run.members - 1, rng.integers(run.members - 1, size=labels.size))
@@ -93,17 +93,17 @@ class Member:
         torch.manual_seed(run.seed)
         is_last = number == run.members - 1
         self._run = run
-        self._data = dataset_of(run.data)
+        self._data = cached_dataset(run.data)
         self._model = new_model(run.data)
         self._fault = run.fault if is_last else "none"
         self._calls = 0
         # A slow member skips most calls. The last member is made "fast" by slowing down all others.
         is_slow = run.condition == ("slow" if is_last else "fast")
         self._calls_per_step = SPEED_RATIO if is_slow else 1
-        self._shard = np.flatnonzero(owners_of(run) == number)
+        self._shard = np.flatnonzero(sample_owners(run) == number)
         self._rng = np.random.default_rng([run.seed, number])
-        kind = partial(torch.optim.SGD, momentum=0.9) if run.optimizer == "sgd" else torch.optim.AdamW
-        self._optimizer = kind(self._model.parameters(), RATES[run.optimizer])
+        make_optimizer = partial(torch.optim.SGD, momentum=0.9) if run.optimizer == "sgd" else torch.optim.AdamW
+        self._optimizer = make_optimizer(self._model.parameters(), RATES[run.optimizer])
 
     def loop(self) -> UserLoop:
         hook = partial(hook_steps, self._model, self._optimizer, announces=False)
@@ -130,8 +130,8 @@ class Member:
     def _evaluate(self) -> Score:
         self._model.eval()
         with torch.no_grad():
-            predicted = [self._logits(part).argmax(1) for part in np.array_split(self._data.test_images, 20)]
-        return Score(accuracy=float(np.mean(torch.cat(predicted).numpy() == self._data.test_labels)))
+            predictions = [self._logits(part).argmax(1) for part in np.array_split(self._data.test_images, 20)]
+        return Score(accuracy=float(np.mean(torch.cat(predictions).numpy() == self._data.test_labels)))
 
 
 def figures(**fields: Any) -> dict[str, float]:
@@ -143,7 +143,7 @@ def figures(**fields: Any) -> dict[str, float]:
     with mock.patch.object(limits, "STREAMED_ABOVE", 0 if run.streamed else limits.STREAMED_ABOVE):
         loops = UserLoops(lambda number: Member(run, number).loop(), policy)
         slow_link = Conditions(upload_bytes_per_s=LINK_BITS / 8 * loops.parameters / STEP_S + CONTROL_BYTES_PER_S)
-        with simulation_of(
+        with open_simulation(
             loop_experiment(loops.model, run.steps * nodes, "faults"),
             loops,
             nodes=nodes,
@@ -157,11 +157,13 @@ def figures(**fields: Any) -> dict[str, float]:
             result = simulation.run()
             events = list(read_events(simulation.run_folder.events))
     accuracies = [100 * (node.get("accuracy") or 0.0) for node in result["nodes"]]
-    warned = {each["node"] for each in events if each["event"] == "finding" and each["kind"] != "link too slow"}
+    warned_nodes = {
+        event["node"] for event in events if event["event"] == "finding" and event["kind"] != "link too slow"
+    }
     return {
         "accuracy": min(accuracies[: run.members - 1]),
         "last_accuracy": accuracies[-1],
-        "warned": len(warned),
+        "warned": len(warned_nodes),
         "seconds": result["virtual_s"],
     }
 
@@ -188,4 +190,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

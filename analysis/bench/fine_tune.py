@@ -26,15 +26,22 @@ from netlab import machines
 
 import gossip.torch
 from gossip.observe import read_events
-from harness.cli import ArgumentParser, Option, main_of, report
-from harness.live.lab import Lab, calling
-from harness.tasks.fine_tuning import DEFAULT_MODEL, Learner, StandIn, Task, in_rounds, on_one_machine
+from harness.cli import ArgumentParser, Option, report, run_script
+from harness.live.lab import Lab, function_command
+from harness.tasks.fine_tuning import (
+    DEFAULT_MODEL,
+    Learner,
+    SyntheticLearner,
+    Task,
+    train_in_rounds,
+    train_on_one_machine,
+)
 from harness.usage import peak_mb
 
 PLAIN_STEPS = 5
 
 
-def member(fields: list[Any], number: int, ip: str) -> dict[str, Any]:
+def run_member(fields: list[Any], number: int, ip: str) -> dict[str, Any]:
     """Train as member `number` in this process, and return its metrics. `fields` are the values of a `Task`."""
     task = Task(*fields)
     folder = Path()
@@ -45,75 +52,85 @@ def member(fields: list[Any], number: int, ip: str) -> dict[str, Any]:
             time.sleep(0.05)
 
     def plain_cpu_s() -> float:
-        began = time.process_time()
+        start_time = time.process_time()
         for _ in range(PLAIN_STEPS):
             learner.step(1.0)
-        return (time.process_time() - began) / PLAIN_STEPS
+        return (time.process_time() - start_time) / PLAIN_STEPS
 
-    learner = (StandIn if task.model == "1b" else Learner)(task, [number])
+    learner = (SyntheticLearner if task.model == "1b" else Learner)(task, [number])
     ticket = folder / "ticket"
     learner.step(1.0)
-    found: dict[str, Any] = {"loss_before": learner.loss()}
+    metrics: dict[str, Any] = {"loss_before": learner.loss()}
     wait_for_all("loaded")
     plain_s = plain_cpu_s()
-    found["plain_gb"] = peak_mb() / 1e3
+    metrics["plain_gb"] = peak_mb() / 1e3
     for state in learner.optimizer.state.values():
         for tensor in state.values():
             tensor.zero_()
     if number > 0:
         wait_for_all("founded")
-    began = time.monotonic()
+    start_time = time.monotonic()
     run = folder / f"run{number}"
-    given = learner.model, learner.optimizer, ticket.read_text() if number else ""
-    cap = task.bits / 8 * sum(each.numel() for each in learner.trained) / plain_s
+    join_args = learner.model, learner.optimizer, ticket.read_text() if number else ""
+    cap = task.bits / 8 * sum(parameter.numel() for parameter in learner.trainable_parameters) / plain_s
     options = {"listen": f"tcp://{ip}:7700", "folder": run, "upload": f"{cap:.0f} B/s" if cap else ""}
-    with gossip.torch.join(*given, steps=task.steps * task.members, **options) as swarm:
-        found |= {"join_s": time.monotonic() - began, "join_mb": psutil.net_io_counters().bytes_recv / 1e6}
+    with gossip.torch.join(*join_args, steps=task.steps * task.members, **options) as swarm:
+        metrics |= {"join_s": time.monotonic() - start_time, "join_mb": psutil.net_io_counters().bytes_recv / 1e6}
         if number == 0:
             for _ in range(task.lead):
                 learner.step(swarm.progress)
             ticket.write_text(swarm.ticket)
             wait_for_all("founded")
         wait_for_all("joined")
-        found["loss_joined"] = learner.loss()
+        metrics["loss_joined"] = learner.loss()
         wait_for_all("evaluated")
         steps = 0
-        began = time.process_time()
+        start_time = time.process_time()
         learner.cpu_s = 0.0
         while not swarm.is_over:
             learner.step(swarm.progress)
             steps += 1
             if steps % 10 == 0 and number == 0:
                 print(f"{swarm.progress:.0%} of the run", file=sys.stderr, flush=True)
-        found |= {"steps": steps, "cpu_s": (time.process_time() - began) / steps, "loop_cpu_s": learner.cpu_s / steps}
-        began = time.monotonic()
-        found["mb_before_end"] = psutil.net_io_counters().bytes_sent / 1e6
-    found |= {"end_s": time.monotonic() - began, "gb": peak_mb() / 1e3, "mb": psutil.net_io_counters().bytes_sent / 1e6}
+        metrics |= {
+            "steps": steps,
+            "cpu_s": (time.process_time() - start_time) / steps,
+            "loop_cpu_s": learner.cpu_s / steps,
+        }
+        start_time = time.monotonic()
+        metrics["mb_before_end"] = psutil.net_io_counters().bytes_sent / 1e6
+    metrics |= {
+        "end_s": time.monotonic() - start_time,
+        "gb": peak_mb() / 1e3,
+        "mb": psutil.net_io_counters().bytes_sent / 1e6,
+    }
     digest = hashlib.sha256()
-    for each in learner.trained:
-        digest.update(each.data.view(torch.uint8).numpy().data)
+    for parameter in learner.trainable_parameters:
+        digest.update(parameter.data.view(torch.uint8).numpy().data)
     exchanges = [event for event in read_events(run / "events.jsonl") if event["event"] == "exchange_mixed"]
-    found |= {key: sum(event[key] for event in exchanges) for key in ("blocks", "blocks_failed")}
-    return found | {
+    metrics |= {key: sum(event[key] for event in exchanges) for key in ("blocks", "blocks_failed")}
+    return metrics | {
         "digest": digest.hexdigest()[:8],
         "loss": learner.loss(),
         "plain_cpu_s": (plain_s + plain_cpu_s()) / 2,
     }
 
 
-def swarm_of(task: Task, line: str) -> list[dict[str, Any]]:
+def run_swarm(task: Task, bandwidth: str) -> list[dict[str, Any]]:
     """Run each member in a network namespace with the given bandwidth, and return each member's metrics."""
     Learner(Task() if task.model in ("350m", "1b") else task, [0])  # download the model; members are offline
     with machines(task.members) as hosts, Lab() as lab:
-        hosts.slow_down(line, "30kb")
-        started = [
-            lab.start(f"m{number}", host=host, program=calling(member, task, number, host.ip), HF_HUB_OFFLINE="1")
+        hosts.slow_down(bandwidth, "30kb")
+        children = [
+            lab.start(
+                f"m{number}", host=host, program=function_command(run_member, task, number, host.ip), HF_HUB_OFFLINE="1"
+            )
             for number, host in enumerate(hosts)
         ]
-        progress = lab.enter_context(started[0].err.open())
+        progress = lab.enter_context(children[0].err.open())
         while True:
             # `result` raises at once for a failed member. The others would wait for that member forever.
-            results = [child.result() for child in started if child.process.poll() is not None]
+            results = [child.result() for child in children if child.process.poll() is not None]
             if len(results) == task.members:
                 return results
             sys.stderr.write(progress.read())
@@ -130,22 +147,22 @@ def figures(method: str, megabytes: float = 0.0, **fields: Any) -> dict[str, flo
     """
     task = Task(**fields)
     if method == "gossip":
-        members = swarm_of(task, "10mbit")
-        for each in members:
-            each |= {"memory": each["gb"] / each["plain_gb"], "cpu": each["cpu_s"] / each["plain_cpu_s"]}
+        members = run_swarm(task, "10mbit")
+        for metrics in members:
+            metrics |= {"memory": metrics["gb"] / metrics["plain_gb"], "cpu": metrics["cpu_s"] / metrics["plain_cpu_s"]}
         return {
-            name: max(each[name] for each in members)
+            name: max(metrics[name] for metrics in members)
             for name in ("loss", "mb", "mb_before_end", "memory", "cpu", "end_s")
         }
     if method == "untrained":
         return {"loss": Learner(task, [0]).loss()}
     if method in ("alone", "pooled"):
-        return {"loss": on_one_machine(task, [0] if method == "alone" else range(task.members))}
-    return {"loss": in_rounds(task, method, 1e6 * megabytes)}
+        return {"loss": train_on_one_machine(task, [0] if method == "alone" else range(task.members))}
+    return {"loss": train_in_rounds(task, method, 1e6 * megabytes)}
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         model=Option(DEFAULT_MODEL, "from the Hugging Face Hub, or 350m or 1b"),
         lora=False,
@@ -158,11 +175,11 @@ def main() -> None:
         bits=Option(0.0, "cap the upload at this many bits per parameter and plain step"),
         line=Option("10mbit", "bandwidth of each link"),
     ).parse_args()
-    if Path(given.model).is_dir():  # members have another working directory
-        given.model = str(Path(given.model).absolute())
-    given.rate = given.rate or (1e-3 if given.lora else 5e-5)
-    report(swarm_of(Task(*(getattr(given, name) for name in Task._fields)), given.line))
+    if Path(args.model).is_dir():  # members have another working directory
+        args.model = str(Path(args.model).absolute())
+    args.rate = args.rate or (1e-3 if args.lora else 5e-5)
+    report(run_swarm(Task(*(getattr(args, name) for name in Task._fields)), args.line))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -17,37 +17,39 @@ from processes import wait_until
 
 from gossip.platforms.limits import available_cores
 from harness import CHECKOUT
-from harness.cli import ArgumentParser, Option, main_of
-from harness.live.lab import BUSY, DIGITS, PATIENCE_S, Lab, printed
+from harness.cli import ArgumentParser, Option, run_script
+from harness.live.lab import BUSY_LOOP, MNIST_SPEC, TIMEOUT_S, Lab, printed_json
 
-COLD = ("PYTHONPATH", "NUMBA_CACHE_DIR", "GOSSIP_CACHE", "XDG_CACHE_HOME")  # each is set to a new folder
+CACHE_VARIABLES = ("PYTHONPATH", "NUMBA_CACHE_DIR", "GOSSIP_CACHE", "XDG_CACHE_HOME")  # each is set to a new folder
 SETTLE_S = 5.0
 
 
 def main() -> None:
-    given = ArgumentParser(__doc__, priority=Option("lowest", choices=("lowest", "normal"))).parse_args()
+    args = ArgumentParser(__doc__, priority=Option("lowest", choices=("lowest", "normal"))).parse_args()
     with Lab() as lab:
-        address = lab.publish(DIGITS | {"data.shards": 2, "train.samples": 10**8})
-        cold = {name: str(lab.folder / name) for name in COLD}
+        address = lab.publish(MNIST_SPEC | {"data.shards": 2, "train.samples": 10**8})
+        cold_env = {name: str(lab.folder / name) for name in CACHE_VARIABLES}
         for name in ("gossip", "datasets"):  # kernels beside the source are used whatever NUMBA_CACHE_DIR says
-            shutil.copytree(CHECKOUT / name, f"{cold['PYTHONPATH']}/{name}", ignore=lambda *_: ["__pycache__"])
-        words = ("--json", "--listen", "tcp://127.0.0.1:0", "--priority", given.priority)
-        busy = psutil.cpu_percent(1.0)
-        volunteer = lab.start("volunteer", "volunteer", address, *words, **cold)
-        wait_until(lambda: any(report["exchanges"] for report in printed(volunteer)), PATIENCE_S, "an exchange")
-        took_s = time.time() - volunteer.began_at
+            shutil.copytree(CHECKOUT / name, f"{cold_env['PYTHONPATH']}/{name}", ignore=lambda *_: ["__pycache__"])
+        options = ("--json", "--listen", "tcp://127.0.0.1:0", "--priority", args.priority)
+        cpu_percent = psutil.cpu_percent(1.0)
+        volunteer = lab.start("volunteer", "volunteer", address, *options, **cold_env)
+        wait_until(lambda: any(report["exchanges"] for report in printed_json(volunteer)), TIMEOUT_S, "an exchange")
+        elapsed_s = time.time() - volunteer.began_at
         process = psutil.Process(volunteer.process.pid)
-        cpu_s = sum(sum(each.cpu_times()[:4]) for each in process.children(recursive=True))
-        print(f"first exchange after {took_s:.1f} s and {cpu_s:.0f} s of CPU; the cores were {busy:.0f} % busy before")
+        cpu_s = sum(sum(child.cpu_times()[:4]) for child in process.children(recursive=True))
+        print(
+            f"first exchange after {elapsed_s:.1f} s and {cpu_s:.0f} s of CPU; the cores were {cpu_percent:.0f} % busy before"
+        )
         for number in range(available_cores()):
-            lab.start(f"busy{number}", program=BUSY)
+            lab.start(f"busy{number}", program=BUSY_LOOP)
         time.sleep(SETTLE_S)
         nodes = process.children()
-        began = time.monotonic()
+        start_time = time.monotonic()
         process.terminate()
         psutil.wait_procs(nodes)
-        print(f"on busy cores, its node was gone {time.monotonic() - began:.1f} s after it was told to stop")
+        print(f"on busy cores, its node was gone {time.monotonic() - start_time:.1f} s after it was told to stop")
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

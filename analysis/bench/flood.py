@@ -23,40 +23,55 @@ import _paths  # noqa: F401
 import numpy as np
 from processes import GossipProcess
 
-from harness.cli import ArgumentParser, Option, line_of, main_of, progress, report, some_of
-from harness.live.lab import BUSY, DIGITS, PACED, PATIENCE_S, SYSTEM_TESTS, Lab, Loopback, growth, since, thread_cpu_s
+from harness.cli import ArgumentParser, Option, format_row, log_progress, report, run_script, subset_option
+from harness.live.lab import (
+    BUSY_LOOP,
+    MNIST_SPEC,
+    PACED,
+    SYSTEM_TESTS,
+    TIMEOUT_S,
+    Lab,
+    Loopback,
+    counter_rate,
+    events_since,
+    thread_cpu_s,
+)
 
 FLOODER = (sys.executable, str(SYSTEM_TESTS / "flooding_member.py"))
 CALM_S = 8.0
 
 
-def speed(node: GossipProcess, wait: Callable[[], object] = lambda: time.sleep(CALM_S)) -> np.ndarray:
+def measure_speed(node: GossipProcess, wait: Callable[[], object] = lambda: time.sleep(CALM_S)) -> np.ndarray:
     """Return the node's steps per second while `wait` runs, and the share of the core that its busiest thread gets."""
-    began = time.time()
+    start_time = time.time()
     before_s = max(thread_cpu_s(node.process.pid).values())
     wait()
-    share = (max(thread_cpu_s(node.process.pid).values()) - before_s) / (time.time() - began)
-    return np.array([growth(since(node, "status", began), "step"), share])
+    share = (max(thread_cpu_s(node.process.pid).values()) - before_s) / (time.time() - start_time)
+    return np.array([counter_rate(events_since(node, "status", start_time), "step"), share])
 
 
-def floods(lab: Lab, kinds: list[str], seconds: float) -> Iterator[dict[str, Any]]:
+def measure_floods(lab: Lab, kinds: list[str], seconds: float) -> Iterator[dict[str, Any]]:
     """Flood a node with each kind of traffic in turn, and yield the metrics of each flood."""
-    ours, theirs = (Loopback(("taskset", "--cpu-list", str(core))) for core in sorted(os.sched_getaffinity(0))[:2])
-    node, _ = lab.swarm(DIGITS | {"train.samples": 10**10}, [ours, Loopback((*theirs.prefix, *PACED))])
-    node.wait_for("status", PATIENCE_S, lambda status: status["exchanges"] > 0)
-    lab.start("busy", host=theirs, via=("nice", "-n", "19"), program=BUSY)
-    after = speed(node)
+    node_core, other_core = (
+        Loopback(("taskset", "--cpu-list", str(core))) for core in sorted(os.sched_getaffinity(0))[:2]
+    )
+    node, _ = lab.swarm(MNIST_SPEC | {"train.samples": 10**10}, [node_core, Loopback((*other_core.prefix, *PACED))])
+    node.wait_for("status", TIMEOUT_S, lambda status: status["exchanges"] > 0)
+    lab.start("busy", host=other_core, via=("nice", "-n", "19"), program=BUSY_LOOP)
+    after = measure_speed(node)
     for number, kind in enumerate(kinds, 2):
-        flooder = lab.start(kind, node.ticket(), kind, seconds, f"127.0.0.{number}", host=theirs, program=FLOODER)
+        flooder = lab.start(kind, node.ticket(), kind, seconds, f"127.0.0.{number}", host=other_core, program=FLOODER)
         before = after
-        flooded = speed(node, flooder.process.wait)
-        linked, cut = (since(node, name, flooder.began_at) for name in ("link_up", "peer_cut_off"))
-        assert linked, flooder.story()
-        after = speed(node)
+        flooded = measure_speed(node, flooder.process.wait)
+        link_events, cut_off_events = (
+            events_since(node, name, flooder.began_at) for name in ("link_up", "peer_cut_off")
+        )
+        assert link_events, flooder.story()
+        after = measure_speed(node)
         steps, core = np.round(2 * flooded / (before + after), 3)
-        cut_s = round(cut[0]["t"] - linked[0]["t"], 1) if cut else None
-        row = {"steps_share": steps, "core_share": core, "cut_after_s": cut_s}
-        progress(f"{kind}: {line_of(row)}")
+        cut_off_s = round(cut_off_events[0]["t"] - link_events[0]["t"], 1) if cut_off_events else None
+        row = {"steps_share": steps, "core_share": core, "cut_after_s": cut_off_s}
+        log_progress(f"{kind}: {format_row(row)}")
         yield row
 
 
@@ -69,18 +84,18 @@ def medians(rows: list[dict[str, Any]]) -> dict[str, Any]:
 def main() -> None:
     parser = ArgumentParser(
         __doc__,
-        kinds=some_of(["junk", "payloads", "parts", "links", "keys"]),
+        kinds=subset_option(["junk", "payloads", "parts", "links", "keys"]),
         seconds=Option(20.0, "duration of each flood"),
         rounds=Option(3, "repetitions of each kind", choices=range(1, 51), metavar="N"),
         json=False,
     )
-    given = parser.parse_args()
+    args = parser.parse_args()
     if len(os.sched_getaffinity(0)) < 2:
         parser.error("this machine has one core, expected two: the flood must not take the node's own")
     with Lab() as lab:
-        rows = list(floods(lab, given.kinds * given.rounds, given.seconds))
-    report(({"kind": kind} | medians(rows[n :: len(given.kinds)]) for n, kind in enumerate(given.kinds)), given.json)
+        rows = list(measure_floods(lab, args.kinds * args.rounds, args.seconds))
+    report(({"kind": kind} | medians(rows[n :: len(args.kinds)]) for n, kind in enumerate(args.kinds)), args.json)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -17,62 +17,68 @@ import _paths  # noqa: F401
 import gossip
 from gossip.runs import RunFolder
 from gossip.runs.forecast import FACTORS, factors_at
-from harness.cli import Argument, ArgumentParser, main_of, report
+from harness.cli import Argument, ArgumentParser, report, run_script
 from harness.grid import Row
-from harness.workloads import experiment_of
+from harness.workloads import make_experiment
 
-NEAR = 0.05  # an evaluation counts for a point of progress if it is within this fraction of the run
+PROGRESS_TOLERANCE = 0.05  # an evaluation counts for a point of progress if it is within this fraction of the run
 
 
-def make(folder: Path) -> None:
+def train_example_runs(folder: Path) -> None:
     """Train twelve runs of half a minute each in `folder`, except those that exist already."""
     partitions = ("iid", "dirichlet(0.3)", "classes(4)")
     for partition, rate, preset in itertools.product(partitions, (0.02, 0.05), ("mlp", "lenet")):
         name = f"{partition.partition('(')[0]}-{rate}-{preset}"
         if not (folder / name).exists():
             changes = {"name": name, "data.partition": partition, "data.shards": 3, "train.learning_rate": rate}
-            experiment = experiment_of(preset, changes, samples=1_000_000 if preset == "mlp" else 300_000)
+            experiment = make_experiment(preset, changes, samples=1_000_000 if preset == "mlp" else 300_000)
             gossip.train(experiment, nodes=3, folder=folder / name)
 
 
-def factors(run: Path, progress: float) -> list[float]:
+def error_ratios(run: Path, progress: float) -> list[float]:
     """Return the nodes' mean final error rate divided by their mean error rate at `progress`.
 
     The list holds that one ratio, or is empty if no errors were recorded near `progress`.
     """
     nodes = RunFolder(run).history().nodes.values()
-    ended = [node for node in nodes if node.result and node.figures.get("accuracy", 0.0) < 1]
-    then = [
+    finished_nodes = [node for node in nodes if node.result and node.figures.get("accuracy", 0.0) < 1]
+    error_rates = [
         1 - event["accuracy"]
-        for node in ended
+        for node in finished_nodes
         for event in node.points
-        if abs(event["swarm_samples"] / node.figures["swarm_samples"] - progress) < NEAR
+        if abs(event["swarm_samples"] / node.figures["swarm_samples"] - progress) < PROGRESS_TOLERANCE
     ]
-    if not then or not sum(then):
+    if not error_rates or not sum(error_rates):
         return []
-    return [statistics.mean(1 - node.figures["accuracy"] for node in ended) / statistics.mean(then)]
+    return [statistics.mean(1 - node.figures["accuracy"] for node in finished_nodes) / statistics.mean(error_rates)]
 
 
-def rows_of(runs: list[Path]) -> Iterator[Row]:
+def summarise_runs(runs: list[Path]) -> Iterator[Row]:
     """Yield the ratios for each point of progress. The output key "is_alike" is true for runs with IID data."""
     for is_iid in (True, False):
-        own = [run for run in runs if (RunFolder(run).experiment().data.partition == "iid") == is_iid]
+        matching_runs = [run for run in runs if (RunFolder(run).experiment().data.partition == "iid") == is_iid]
         for progress, *_ in FACTORS[is_iid][:-1]:
-            if near := [factor for run in own for factor in factors(run, progress)]:
+            if ratios := [factor for run in matching_runs for factor in error_ratios(run, progress)]:
                 low, _, high = factors_at(progress, is_iid)
-                found = [round(of(near), 2) for of in (min, statistics.median, max)]
-                share = round(sum(low <= factor <= high for factor in near) / len(near), 2)
-                yield {"is_alike": is_iid, "progress": progress, "factors": found, "in_range": share, "runs": len(near)}
+                summary = [round(statistic(ratios), 2) for statistic in (min, statistics.median, max)]
+                share = round(sum(low <= factor <= high for factor in ratios) / len(ratios), 2)
+                yield {
+                    "is_alike": is_iid,
+                    "progress": progress,
+                    "factors": summary,
+                    "in_range": share,
+                    "runs": len(ratios),
+                }
 
 
 def main() -> None:
-    given = ArgumentParser(__doc__, folder=Argument(type=Path), make=False, json=False).parse_args()
-    if given.make:
-        make(given.folder)
-    runs = sorted(path.parent for path in given.folder.glob("*/events.jsonl"))
+    args = ArgumentParser(__doc__, folder=Argument(type=Path), make=False, json=False).parse_args()
+    if args.make:
+        train_example_runs(args.folder)
+    runs = sorted(path.parent for path in args.folder.glob("*/events.jsonl"))
     print(len(runs), "runs", file=sys.stderr)
-    report(rows_of(runs), given.json, runs=len(runs))
+    report(summarise_runs(runs), args.json, runs=len(runs))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -11,9 +11,9 @@ import _paths  # noqa: F401
 import numpy as np
 
 from gossip.mixing.replica import exchange
-from harness.cli import ArgumentParser, main_of, report
+from harness.cli import ArgumentParser, report, run_script
 from harness.grid import Row, grid
-from harness.timing import paired
+from harness.timing import time_alternately
 from harness.workloads import plain_replica, random_trainer
 
 FROZEN = {"cifar": ["conv"], "cifar10-quick": ["conv"], "resnet20": ["conv", "batchnorm"]}
@@ -29,24 +29,26 @@ def whole_exchange(model: str, freeze: list[str]) -> tuple[int, int]:
         trainer.optimizer.momentum[:] = np.random.default_rng(3).standard_normal(trainer.x.size, np.float32)
         for row in trainer.model.segments:
             trainer.x[row["start"] : row["end"]] += 1e-3 * rng.standard_normal(row["end"] - row["start"], np.float32)
-    done = exchange(*replicas, 1.0, with_moments=True, with_projections=False)
-    return done.offerer.blocks, len(done.offer) + len(done.answer)
+    result = exchange(*replicas, 1.0, with_moments=True, with_projections=False)
+    return result.offerer.blocks, len(result.offer) + len(result.answer)
 
 
 def measure(rounds: int, model: str) -> Row:
-    whole = random_trainer(model)
-    part = random_trainer(model, freeze=FROZEN[model])
-    row = {"freeze": FROZEN[model], "parameters": whole.model.dim}
-    row["step_ms"], row["step_ms_frozen"] = 1e3 * np.median(paired(whole.step, part.step, 1, rounds), 0)
+    full_trainer = random_trainer(model)
+    frozen_trainer = random_trainer(model, freeze=FROZEN[model])
+    row = {"freeze": FROZEN[model], "parameters": full_trainer.model.dim}
+    row["step_ms"], row["step_ms_frozen"] = 1e3 * np.median(
+        time_alternately(full_trainer.step, frozen_trainer.step, 1, rounds), 0
+    )
     row["blocks"], row["bytes"] = whole_exchange(model, [])
     row["blocks_frozen"], row["bytes_frozen"] = whole_exchange(model, FROZEN[model])
     return row
 
 
 def main() -> None:
-    given = ArgumentParser(__doc__, rounds=15, json=False).parse_args()
-    report(grid(partial(measure, given.rounds), model=FROZEN), given.json)
+    args = ArgumentParser(__doc__, rounds=15, json=False).parse_args()
+    report(grid(partial(measure, args.rounds), model=FROZEN), args.json)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

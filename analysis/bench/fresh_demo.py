@@ -21,34 +21,34 @@ from subprocess import PIPE, STDOUT, Popen
 import _paths  # noqa: F401
 
 import gossip
-from harness.cli import ArgumentParser, main_of, progress
+from harness.cli import ArgumentParser, log_progress, run_script
 
 CHECKOUT = Path(gossip.__file__).parents[1]
-NOT_PASSED_ON = ("PYTHONPATH", "NUMBA_CACHE_DIR", "GOSSIP_DATA", "OMP_NUM_THREADS")
+UNSET_VARIABLES = ("PYTHONPATH", "NUMBA_CACHE_DIR", "GOSSIP_DATA", "OMP_NUM_THREADS")
 
 
-def not_in_a_clone(folder: str, names: list[str]) -> set[str]:
+def ignored_files(folder: str, names: list[str]) -> set[str]:
     """Return the names that `shutil.copytree` should skip, because a fresh clone would not have them."""
-    made = ("build", "runs") if Path(folder) == CHECKOUT else ()
-    return shutil.ignore_patterns(".*", "__pycache__", "*-info", *made)(folder, names)
+    output_folders = ("build", "runs") if Path(folder) == CHECKOUT else ()
+    return shutil.ignore_patterns(".*", "__pycache__", "*-info", *output_folders)(folder, names)
 
 
 def main() -> None:
-    given = ArgumentParser(__doc__, json=False).parse_args()
+    args = ArgumentParser(__doc__, json=False).parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        clone = shutil.copytree(CHECKOUT, Path(folder, "clone"), symlinks=True, ignore=not_in_a_clone)
-        variables = {name: value for name, value in os.environ.items() if name not in NOT_PASSED_ON}
+        clone = shutil.copytree(CHECKOUT, Path(folder, "clone"), symlinks=True, ignore=ignored_files)
+        variables = {name: value for name, value in os.environ.items() if name not in UNSET_VARIABLES}
         variables |= {"XDG_CACHE_HOME": f"{folder}/cache", "PIP_CACHE_DIR": str(Path.home() / ".cache" / "pip")}
-        words = ["make", "demo", f"PYTHON={Path(sys.executable).resolve()}"]
-        began = time.monotonic()
-        with Popen(words, cwd=clone, env=variables, stdout=PIPE, stderr=STDOUT) as make:
+        command = ["make", "demo", f"PYTHON={Path(sys.executable).resolve()}"]
+        start_time = time.monotonic()
+        with Popen(command, cwd=clone, env=variables, stdout=PIPE, stderr=STDOUT) as make:
             for line in make.stdout or ():
-                progress(f"{time.monotonic() - began:5.1f} s  {line.decode().rstrip()}")
-        seconds = time.monotonic() - began
+                log_progress(f"{time.monotonic() - start_time:5.1f} s  {line.decode().rstrip()}")
+        seconds = time.monotonic() - start_time
     if make.returncode:
         raise SystemExit("make demo failed")
-    print(json.dumps({"seconds": seconds}) if given.json else f"make demo took {seconds:.0f} s")
+    print(json.dumps({"seconds": seconds}) if args.json else f"make demo took {seconds:.0f} s")
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

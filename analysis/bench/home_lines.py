@@ -30,17 +30,19 @@ from gossip.apps.volunteer.runs import RunStore
 from gossip.apps.volunteer.supervisor import Supervisor
 from gossip.apps.volunteer.traffic import Cap, TrafficLog
 from gossip.observe import read_events
-from harness.cli import ArgumentParser, Option, main_of
-from harness.live.lab import DIGITS, PACED, PATIENCE_S, Lab, printed
+from harness.cli import ArgumentParser, Option, run_script
+from harness.live.lab import MNIST_SPEC, PACED, TIMEOUT_S, Lab, printed_json
 
 MEMBERS = 12
 SAMPLES = 2_000_000
 ROUND_TRIP_S = 0.2
-SPELL_S = (20.0, 60.0)
+TYPING_PERIOD_S = (20.0, 60.0)
 CAPS = {0: 5e6, 3: 8e6, 6: 11e6, 9: 14e6}  # traffic caps in bytes, by member
-AMPLE = 5e9  # the cap of all other members, which is never reached
-NO_WAY_IN = "add table inet home; add chain inet home input { type filter hook input priority 0; ct state new drop; }"
-LAST_S = 15.0  # how long the other online members get to finish after the first one
+DEFAULT_CAP = 5e9  # the cap of all other members, which is never reached
+DROP_INCOMING = (
+    "add table inet home; add chain inet home input { type filter hook input priority 0; ct state new drop; }"
+)
+GRACE_S = 15.0  # how long the other online members get to finish after the first one
 
 
 def volunteer(folder: str, address: str, cap: float) -> None:
@@ -56,12 +58,12 @@ def volunteer(folder: str, address: str, cap: float) -> None:
     Supervisor(address, RunStore(home / "runs"), policy, traffic_log, console, launch=launch).run()
 
 
-def typist(terminal: Path, draw: random.Random, begins_typing: bool) -> Iterator[None]:
+def simulate_typing(terminal: Path, rng: random.Random, begins_typing: bool) -> Iterator[None]:
     """Simulate a user who alternates between typing and idling. The caller must advance this generator often.
 
     Typing touches the terminal file. Idling deletes it, which skips the five minutes that a volunteer normally waits.
     """
-    until = time.monotonic() + draw.random() * draw.uniform(*SPELL_S)
+    until = time.monotonic() + rng.random() * rng.uniform(*TYPING_PERIOD_S)
     for is_typing in itertools.cycle([begins_typing, not begins_typing]):
         while time.monotonic() < until:
             if is_typing:
@@ -69,10 +71,10 @@ def typist(terminal: Path, draw: random.Random, begins_typing: bool) -> Iterator
             else:
                 terminal.unlink(missing_ok=True)
             yield
-        until += draw.uniform(*SPELL_S)
+        until += rng.uniform(*TYPING_PERIOD_S)
 
 
-def play(folder: Path | None, seed: int, at_home: bool) -> float:
+def run_swarm(folder: Path | None, seed: int, at_home: bool) -> float:
     """Run the volunteers, print a line for each, and return the mean accuracy of those that were online at the end."""
     with machines(MEMBERS + 2) as (router, owner, *hosts), Lab(folder) as lab:
         if at_home:
@@ -80,42 +82,48 @@ def play(folder: Path | None, seed: int, at_home: bool) -> float:
             for number, host in enumerate(hosts):
                 host.slow_down(f"{1000 * 10 ** (number / (MEMBERS - 1)):.0f}kbit")
             for host in hosts[1::2]:
-                host.run("nft", NO_WAY_IN)
-        address = lab.publish(DIGITS | {"seed": seed, "data.shards": MEMBERS, "train.samples": SAMPLES}, owner)
+                host.run("nft", DROP_INCOMING)
+        address = lab.publish(MNIST_SPEC | {"seed": seed, "data.shards": MEMBERS, "train.samples": SAMPLES}, owner)
         lab.run("pause", "--run", "n0", host=owner)
-        caps = [CAPS.get(number, AMPLE) if at_home else AMPLE for number in range(MEMBERS)]
+        caps = [CAPS.get(number, DEFAULT_CAP) if at_home else DEFAULT_CAP for number in range(MEMBERS)]
         members = [lab.call(f"m{n}", volunteer, f"m{n}", address, caps[n], host=hosts[n]) for n in range(MEMBERS)]
 
         def have_reported(event: str) -> Iterator[bool]:
-            return (any(report["event"] == event for report in printed(member)) for member in members)
+            return (any(report["event"] == event for report in printed_json(member)) for member in members)
 
         def is_over() -> bool:
             time.sleep(0.5)  # reading all reports takes CPU time from the members
-            for each in typists:
-                next(each)
+            for user in users:
+                next(user)
             return any(have_reported("over"))
 
-        wait_until(lambda: all(have_reported("paused")), PATIENCE_S, "all join")
+        wait_until(lambda: all(have_reported("paused")), TIMEOUT_S, "all join")
         lab.run("resume", "--run", "n0", host=owner)
         lab.run("stop", "n0", host=owner)
-        began = time.monotonic()
-        draw = random.Random(seed)
-        busy = draw.sample(members, MEMBERS // 2)
-        typists = [typist(m.run / "dev/pts/0", random.Random(draw.random()), m in busy) for m in members if at_home]
-        wait_until(is_over, PATIENCE_S, "the run ends")
-        print(f"over after {time.monotonic() - began:.0f} s")
-        time.sleep(LAST_S)
-        return statistics.fmean(each for each in map(print_member, members, hosts, caps) if each is not None)
+        start_time = time.monotonic()
+        rng = random.Random(seed)
+        typing_first = rng.sample(members, MEMBERS // 2)
+        users = [
+            simulate_typing(m.run / "dev/pts/0", random.Random(rng.random()), m in typing_first)
+            for m in members
+            if at_home
+        ]
+        wait_until(is_over, TIMEOUT_S, "the run ends")
+        print(f"over after {time.monotonic() - start_time:.0f} s")
+        time.sleep(GRACE_S)
+        return statistics.fmean(
+            accuracy for accuracy in map(print_member, members, hosts, caps) if accuracy is not None
+        )
 
 
 def print_member(member: GossipProcess, host: Machine, cap: float) -> float | None:
     """Print a member's traffic and outcome, and return its accuracy if it was online at the end."""
-    ends = list(read_events(next(member.run.glob("runs/*/events.jsonl")), names=("finished",)))
-    accuracy = next((end["accuracy"] for end in ends if end["outcome"] == "finished"), None)
-    passed = host.ip_bytes()
-    last = printed(member)[-1]
+    exits = list(read_events(next(member.run.glob("runs/*/events.jsonl")), names=("finished",)))
+    accuracy = next((event["accuracy"] for event in exits if event["outcome"] == "finished"), None)
+    ip_bytes = host.ip_bytes()
+    last = printed_json(member)[-1]
     print(
-        f"  {member.name:<3} left {len(ends)} times, {passed / 1e6:5.2f} MB on the link ({passed / cap:6.1%} of "
+        f"  {member.name:<3} left {len(exits)} times, {ip_bytes / 1e6:5.2f} MB on the link ({ip_bytes / cap:6.1%} of "
         f"its cap), {(last['bytes_sent'] + last['bytes_received']) / 1e6:5.2f} counted: "
         + (f"{last['event']} {last['why']}" if accuracy is None else f"{accuracy:.2%}")
     )
@@ -124,10 +132,10 @@ def print_member(member: GossipProcess, host: Machine, cap: float) -> float | No
 
 def main() -> None:
     keep = Option(None, "keep the members' files there", type=Path, metavar="FOLDER")
-    given = ArgumentParser(__doc__, seed=1, only=Option(choices=("calm", "home")), keep=keep).parse_args()
-    for name in [given.only] if given.only else ["calm", "home"]:
-        print(f"{name}: {play(given.keep and given.keep.absolute() / name, given.seed, name == 'home'):.2%}")
+    args = ArgumentParser(__doc__, seed=1, only=Option(choices=("calm", "home")), keep=keep).parse_args()
+    for name in [args.only] if args.only else ["calm", "home"]:
+        print(f"{name}: {run_swarm(args.keep and args.keep.absolute() / name, args.seed, name == 'home'):.2%}")
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -22,18 +22,18 @@ import _paths  # noqa: F401
 from homelab import Host, internet
 from processes import GossipProcess, wait_until
 
-from harness.cli import ArgumentParser, Option, main_of, show
-from harness.live.lab import GLYPHS, PATIENCE_S, Lab, growth, since
+from harness.cli import ArgumentParser, Option, print_result, run_script
+from harness.live.lab import GLYPHS_SPEC, TIMEOUT_S, Lab, counter_rate, events_since
 
 CASES = ("upnp", "masquerade", "rst", "double", "random", "ipv6")
 SIX_HOMES = ("masquerade", "rst", "double") * 2
-SPEC = GLYPHS | {"data.shards": 7, "train.samples": 10**9, "train.steps_per_s": 20}
+SPEC = GLYPHS_SPEC | {"data.shards": 7, "train.samples": 10**9, "train.steps_per_s": 20}
 
 
-def swarm(lab: Lab, hosts: list[Host], *options: str) -> list[GossipProcess]:
+def start_swarm(lab: Lab, hosts: list[Host], *options: str) -> list[GossipProcess]:
     """Start one node per host as a user would, without --listen. Only the first node gets `options`."""
     first = lab.start("first", "node", lab.spec(SPEC), "--run-dir", "first", *options, host=hosts[0])
-    first.wait_for("training", PATIENCE_S)
+    first.wait_for("training", TIMEOUT_S)
     join = ("node", "--join", first.ticket(), "--run-dir")
     return [first, *(lab.start(host.name, *join, host.name, host=host) for host in hosts[1:])]
 
@@ -43,7 +43,7 @@ def first_exchange_at(node: GossipProcess) -> float:
     return min(event["t"] for event in events)
 
 
-def two_homes(case: str) -> tuple[str, float, float]:
+def connect_two_homes(case: str) -> tuple[str, float, float]:
     """Connect two nodes behind routers of one kind.
 
     Returns:
@@ -53,15 +53,22 @@ def two_homes(case: str) -> tuple[str, float, float]:
     with internet() as net, Lab() as lab:
         options = ["--open-port"]
         if kind != "upnp":
-            point = net.public_host(ip)
-            options = ["--meet", f"{point.ip or f'[{point.ip6}]'}:{lab.meeting_point(host=point)[1]}"]
-        _, joiner = swarm(lab, [net.home(kind, ip=ip).machines[0] for _ in range(2)], *options)
-        at = first_exchange_at(joiner)
-        return joiner.all("link_up")[-1]["route"], at - joiner.began_at, at - joiner.all("started")[0]["t"]
+            meeting_host = net.public_host(ip)
+            options = [
+                "--meet",
+                f"{meeting_host.ip or f'[{meeting_host.ip6}]'}:{lab.meeting_point(host=meeting_host)[1]}",
+            ]
+        _, joiner = start_swarm(lab, [net.home(kind, ip=ip).machines[0] for _ in range(2)], *options)
+        exchanged_at = first_exchange_at(joiner)
+        return (
+            joiner.all("link_up")[-1]["route"],
+            exchanged_at - joiner.began_at,
+            exchanged_at - joiner.all("started")[0]["t"],
+        )
 
 
-def row_of(case: str, tries: int) -> dict[str, Any]:
-    routes, from_command, from_started = zip(*(two_homes(case) for _ in range(tries)), strict=True)
+def measure_case(case: str, tries: int) -> dict[str, Any]:
+    routes, from_command, from_started = zip(*(connect_two_homes(case) for _ in range(tries)), strict=True)
     return {
         "case": case,
         "routes": dict(Counter(routes)),
@@ -71,16 +78,23 @@ def row_of(case: str, tries: int) -> dict[str, Any]:
     }
 
 
-def shares(seconds: float) -> dict[str, Any]:
+def measure_traffic_shares(seconds: float) -> dict[str, Any]:
     """Return each of seven nodes' share of the traffic, during `seconds` after all have made their first exchange."""
     with internet() as net, Lab() as lab:
-        nodes = swarm(lab, [net.public_host(), *(net.home(kind).machines[0] for kind in SIX_HOMES)])
-        began = max(map(first_exchange_at, nodes))
+        nodes = start_swarm(lab, [net.public_host(), *(net.home(kind).machines[0] for kind in SIX_HOMES)])
+        start_time = max(map(first_exchange_at, nodes))
         time.sleep(seconds)
-        statuses = [since(node, "status", began) for node in nodes]
-    total = sum(growth(own, "bytes_sent") for own in statuses)
-    each = [round((growth(own, "bytes_sent") + growth(own, "bytes_received")) / total, 3) for own in statuses]
-    return {"share_max": max(each), "shares_reachable_first": each, "links": [own[-1]["links"] for own in statuses]}
+        statuses = [events_since(node, "status", start_time) for node in nodes]
+    total = sum(counter_rate(node_statuses, "bytes_sent") for node_statuses in statuses)
+    node_shares = [
+        round((counter_rate(node_statuses, "bytes_sent") + counter_rate(node_statuses, "bytes_received")) / total, 3)
+        for node_statuses in statuses
+    ]
+    return {
+        "share_max": max(node_shares),
+        "shares_reachable_first": node_shares,
+        "links": [node_statuses[-1]["links"] for node_statuses in statuses],
+    }
 
 
 def main() -> None:
@@ -91,13 +105,13 @@ def main() -> None:
         seconds=Option(60.0, "how long the seven nodes' bytes are counted"),
         json=False,
     )
-    given = parser.parse_args()
-    if given.seconds < 10:
-        parser.error(f"--seconds {given.seconds:g}: expected at least 10, so that each node reports several times")
-    rows = [row_of(case, given.tries) for case in given.cases]
-    seven = shares(given.seconds)
-    show({"rows": rows, "seven": seven}, given.json, [*rows, seven])
+    args = parser.parse_args()
+    if args.seconds < 10:
+        parser.error(f"--seconds {args.seconds:g}: expected at least 10, so that each node reports several times")
+    rows = [measure_case(case, args.tries) for case in args.cases]
+    traffic_shares = measure_traffic_shares(args.seconds)
+    print_result({"rows": rows, "seven": traffic_shares}, args.json, [*rows, traffic_shares])
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -18,29 +18,29 @@ import _paths  # noqa: F401
 from gossip.observe import read_events
 from gossip.sim.conditions import PRESETS
 from gossip.sim.routers import Router
-from harness.cli import Argument, ArgumentParser, Option, main_of, report
+from harness.cli import Argument, ArgumentParser, Option, report, run_script
 from harness.grid import Row, grid
-from harness.simulation import simulation_of
-from harness.workloads import experiment_of
+from harness.simulation import open_simulation
+from harness.workloads import make_experiment
 
 CONDITIONS = replace(PRESETS["home"], unreachable=0.0, churn_per_min=0.0, speed_spread=1.0)
 KILLED_AT_S = 20.0
-PRIVATE = "192.168.1.10:7700"  # the address of every node at home
+PRIVATE_ADDRESS = "192.168.1.10:7700"  # the address of every node at home
 
 
-def play(given: Namespace, case: str, killed: bool, seed: int, reachable: str) -> Row:
-    sizes = {"seven": (7, 0.05, 300_000, "classes(3)"), "large": (given.nodes, 0.5, 4_000 * given.nodes, "iid")}
+def measure(args: Namespace, case: str, killed: bool, seed: int, reachable: str) -> Row:
+    sizes = {"seven": (7, 0.05, 300_000, "classes(3)"), "large": (args.nodes, 0.5, 4_000 * args.nodes, "iid")}
     nodes, step_s, samples, partition = sizes[case]
-    data = {"data.recipe": given.data, "data.partition": partition, "data.shards": nodes}
-    experiment = experiment_of("mlp", data, samples=samples * given.longer)
+    data = {"data.recipe": args.data, "data.partition": partition, "data.shards": nodes}
+    experiment = make_experiment("mlp", data, samples=samples * args.longer)
     plan = {"nodes": nodes, "seed": seed, "conditions": CONDITIONS, "step_s": step_s, "evaluates_nodes": False}
-    with simulation_of(experiment, **plan) as simulation:
+    with open_simulation(experiment, **plan) as simulation:
         swarm = simulation.swarm
         swarm.is_checked = False
         for number in range(1, nodes) if reachable == "one" else ():
             is_random = case == "large" and number % 5 == 0
             simulation.put_behind(f"n{number}", Router.RANDOM_PORTS if is_random else Router.KEEPS_PORTS)
-            swarm.addresses[f"n{number}"] = PRIVATE
+            swarm.addresses[f"n{number}"] = PRIVATE_ADDRESS
         if killed:
             swarm.world.after(KILLED_AT_S, simulation.kill, "n0")
         result = simulation.run()
@@ -48,8 +48,8 @@ def play(given: Namespace, case: str, killed: bool, seed: int, reachable: str) -
     ended_at = {swarm.key_of(e["node"]).hex()[:8]: e["t"] for e in events if e["event"] == "finished"}
     deaths = sum(e["event"] == "member_dead" and e["t"] < ended_at.get(e["peer"], 0.0) for e in events)
     ledgers = [node.ledger for node in swarm.nodes.values()]
-    largest = max(ledger.total_bytes("sent") + ledger.total_bytes("received") for ledger in ledgers)
-    share = largest / sum(ledger.total_bytes("sent") for ledger in ledgers)
+    busiest_bytes = max(ledger.total_bytes("sent") + ledger.total_bytes("received") for ledger in ledgers)
+    share = busiest_bytes / sum(ledger.total_bytes("sent") for ledger in ledgers)
     accuracy = result["accuracy_of_mean_model"]
     return {"accuracy": accuracy, "largest_share": share, "false_deaths": deaths, "seconds": result["virtual_s"]}
 
@@ -63,13 +63,13 @@ def main() -> None:
         longer=Option(1, "train on this multiple of the default samples"),
         nodes=Option(200, "of the large swarm"),
     )
-    given = parser.parse_args()
+    args = parser.parse_args()
     kills = {"seven": [False, True], "large": [False]}
-    if unknown := set(given.cases) - kills.keys():
+    if unknown := set(args.cases) - kills.keys():
         parser.error(f"{min(unknown)}: expected seven or large")
-    for case in given.cases or kills:
-        report(grid(partial(play, given), case=[case], killed=kills[case], seed=given.seeds, reachable=["one", "all"]))
+    for case in args.cases or kills:
+        report(grid(partial(measure, args), case=[case], killed=kills[case], seed=args.seeds, reachable=["one", "all"]))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -41,20 +41,20 @@ from gossip.observe import Event
 from gossip.protocol.exchanging.config import DEFAULTS
 from gossip.protocol.exchanging.exchange import OPEN_MAX
 from gossip.protocol.interface import events as ev
-from harness.cli import ArgumentParser, Option, main_of, progress, show
-from harness.live.lab import HERE, PATIENCE_S, Lab, calling, growth, since
+from harness.cli import ArgumentParser, Option, log_progress, print_result, run_script
+from harness.live.lab import LOCALHOST, TIMEOUT_S, Lab, counter_rate, events_since, function_command
 
-LINE_BYTES_PER_S = 12_500_000
+LINK_BYTES_PER_S = 12_500_000
 SHARE = 0.1  # fraction of the model that one burst of exchanges averages
-ASKED = 9  # the median over these bursts is reported
+BURSTS = 9  # the median over these bursts is reported
 OFFERED_MAX = offer_blocks_max(4, False) - 3  # blocks in one exchange; below the limit, since shares are rounded up
 PARTS = 16  # each step computes only one of this many parts of the gradient
-PULL = 0.02  # keeps the models as close to each other as if they trained on the same data
+WEIGHT_DECAY = 0.02  # keeps the models as close to each other as if they trained on the same data
 NOISE = 1e-3
 SPEC = {"model.preset": "mlp", "train.samples": 10**9, "node.threads": 1}
 
 
-class Large:
+class NoiseModel:
     """A model without data, whose gradient is noise. A step costs little more than the optimizer's update."""
 
     def __init__(self, dim: int) -> None:
@@ -73,7 +73,7 @@ class Large:
         size = self.dim // PARTS
         shift = int(self._rng.integers(4096))
         part = slice(self._steps % PARTS * size, (self._steps % PARTS + 1) * size)
-        np.multiply(x[part], np.float32(PULL), out=gradient[part])
+        np.multiply(x[part], np.float32(WEIGHT_DECAY), out=gradient[part])
         gradient[part] += self._noise[shift : shift + size]
         self._steps += 1
         return 1.0
@@ -85,13 +85,13 @@ class Large:
         """Do nothing: this model always uses one thread."""
 
 
-class AskingEngine(Engine):
+class BurstEngine(Engine):
     """An engine that exchanges SHARE of the model as fast as possible whenever the file burstPID appears.
 
     This bypasses pacing, which would spread the exchanges over time, so that only their own duration is measured.
     """
 
-    _left = 0
+    _blocks_left = 0
     _begun_at = 0.0
     _open: dict[int, int] = {}  # noqa: RUF012  exchange -> its blocks
     _bytes = 0
@@ -99,27 +99,27 @@ class AskingEngine(Engine):
     def tick_if_due(self) -> None:
         super().tick_if_due()
         request = Path(f"burst{os.getpid()}")
-        if not self._left and request.exists():
+        if not self._blocks_left and request.exists():
             request.unlink()
-            self._left = int(SHARE * self.node.settings.parameters / BLOCK)
+            self._blocks_left = int(SHARE * self.node.settings.parameters / BLOCK)
             self._begun_at = self._now
             self._bytes = 0
-        self._ask()
+        self._begin_exchanges()
 
     def handle(self, event: ev.Input) -> None:
         super().handle(event)
         if isinstance(event, ev.OfferReady) and event.exchange_id in self._open:
             self._bytes += len(event.body or b"")
         elif isinstance(event, ev.Mixed) and self._open.pop(event.exchange_id, 0):
-            self._left = max(0, self._left - event.blocks)
-            if not self._left:
+            self._blocks_left = max(0, self._blocks_left - event.blocks)
+            if not self._blocks_left:
                 self._observe("asked", {"seconds": self._now - self._begun_at, "bytes": self._bytes})
 
-    def _ask(self) -> None:
+    def _begin_exchanges(self) -> None:
         exchanges = self.node.exchanges
         self._open = {number: size for number, size in self._open.items() if exchanges.share_of(number) is not None}
-        while (rest := self._left - sum(self._open.values())) > 0:
-            blocks = min(OFFERED_MAX, rest)
+        while (unoffered_blocks := self._blocks_left - sum(self._open.values())) > 0:
+            blocks = min(OFFERED_MAX, unoffered_blocks)
             share = blocks * BLOCK / self.node.settings.parameters
             peer, *_ = self.node.links.up
             effects = exchanges.begin(peer, share, 0.0, self._now, slots=OPEN_MAX)
@@ -135,30 +135,30 @@ class AskingEngine(Engine):
 
 
 def gossip_with_large_model(parameters: int) -> None:
-    """Run the `gossip` command with `Large` in place of the experiment's model."""
+    """Run the `gossip` command with `NoiseModel` in place of the experiment's model."""
     # The timeout adapts to the earlier, small exchanges, so it would be too short for exchanges of 0.9 MB.
     object.__setattr__(DEFAULTS.deadlines, "min_s", 5.0)  # a live node has no option for this
-    node.model_of = lambda experiment, threads=1: Large(parameters)
-    main_loop.Engine = AskingEngine
+    node.model_of = lambda experiment, threads=1: NoiseModel(parameters)
+    main_loop.Engine = BurstEngine
     gossip_main()
 
 
-def ask(member: GossipProcess) -> Event:
+def request_burst(member: GossipProcess) -> Event:
     """Make a node average SHARE of the model, and return the event with the time and the bytes that it took."""
-    asked_at = time.time()
+    requested_at = time.time()
     (member.cwd / f"burst{member.process.pid}").touch()
-    return member.wait_for("asked", PATIENCE_S, lambda event: event["t"] > asked_at)
+    return member.wait_for("asked", TIMEOUT_S, lambda event: event["t"] > requested_at)
 
 
 def memory_mb(members: list[GossipProcess], field: str) -> int:
     """Return the largest value of a memory field of /proc/PID/status among the members, in MB."""
-    text = "".join(Path(f"/proc/{each.process.pid}/status").read_text() for each in members)
+    text = "".join(Path(f"/proc/{member.process.pid}/status").read_text() for member in members)
     return round(max(map(int, re.findall(rf"{field}:\s+(\d+) kB", text))) * 1024 / 1e6)
 
 
-def against_line(seconds: float, size: int) -> dict[str, float]:
+def compare_with_link(seconds: float, size: int) -> dict[str, float]:
     """Compare the time that `size` bytes took with their transfer time at the link's full rate."""
-    ideal = size / LINE_BYTES_PER_S
+    ideal = size / LINK_BYTES_PER_S
     return {"bytes": size, "seconds": round(seconds, 2), "line_s": round(ideal, 2), "ratio": round(seconds / ideal, 2)}
 
 
@@ -168,39 +168,41 @@ def measure(members: list[GossipProcess], parameters: int, seconds: float) -> di
     time.sleep(seconds)
     began_at = first.all("fragment_given")[0]["t"]
     joined_at = second.all("state_received")[0]["t"]
-    paced = since(first, "status", joined_at)
-    asked = [ask(first) for _ in range(ASKED)]
+    statuses = events_since(first, "status", joined_at)
+    bursts = [request_burst(first) for _ in range(BURSTS)]
     return {
         "parameters": parameters,
         "memory_mb": memory_mb(members, "VmRSS"),
         "memory_most_mb": memory_mb(members, "VmHWM"),
         "memory_allowed_mb": round(4.5 * 4e-6 * parameters + 300),
-        "state": against_line(joined_at - began_at, since(second, "status", joined_at)[0]["bytes_received"]),
-        "exchange": against_line(
-            median(burst["seconds"] for burst in asked), median(burst["bytes"] for burst in asked)
+        "state": compare_with_link(
+            joined_at - began_at, events_since(second, "status", joined_at)[0]["bytes_received"]
         ),
-        "paced_share_of_line": round(growth(paced, "bytes_sent") / LINE_BYTES_PER_S, 4),
-        "step_s": round(median(status["step_s"] for status in paced), 3),
-        "longest_gap_s": max(each.all("status")[-1]["longest_gap_s"] for each in members),
+        "exchange": compare_with_link(
+            median(burst["seconds"] for burst in bursts), median(burst["bytes"] for burst in bursts)
+        ),
+        "paced_share_of_line": round(counter_rate(statuses, "bytes_sent") / LINK_BYTES_PER_S, 4),
+        "step_s": round(median(status["step_s"] for status in statuses), 3),
+        "longest_gap_s": max(member.all("status")[-1]["longest_gap_s"] for member in members),
     }
 
 
 def main() -> None:
     seconds = Option(30.0, "how long the nodes exchange at their own rate")
-    given = ArgumentParser(__doc__, parameters=125_000_000, seconds=seconds, json=False).parse_args()
+    args = ArgumentParser(__doc__, parameters=125_000_000, seconds=seconds, json=False).parse_args()
     with ExitStack() as stack, Lab() as lab:
         try:
             hosts = stack.enter_context(machines(2))
             cap = ()
             hosts.slow_down("100mbit", "62500b")
         except NoMachinesError as error:
-            progress(f"{error}: both nodes run here, under an upload cap")
-            hosts = [HERE, HERE]
+            log_progress(f"{error}: both nodes run here, under an upload cap")
+            hosts = [LOCALHOST, LOCALHOST]
             cap = ("--upload", "100 mbit/s")
-        members = lab.swarm(SPEC, hosts, *cap, program=calling(gossip_with_large_model, given.parameters))
-        found = measure(members, given.parameters, given.seconds)
-    show(found, given.json)
+        members = lab.swarm(SPEC, hosts, *cap, program=function_command(gossip_with_large_model, args.parameters))
+        metrics = measure(members, args.parameters, args.seconds)
+    print_result(metrics, args.json)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

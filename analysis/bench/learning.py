@@ -31,17 +31,17 @@ from gossip.models.model import build_model
 from gossip.spec import Experiment
 from gossip.training.building import all_of_the_sample, model_of
 from gossip.training.trainer import Trainer, learning_rate_at
-from harness.cli import ArgumentParser, line_of, main_of, progress, report, some_of
+from harness.cli import ArgumentParser, format_row, log_progress, report, run_script, subset_option
 from harness.grid import Row
-from harness.tasks.torch_reference import TorchTwin, normalised, torch
-from harness.workloads import dataset_of, experiment_of, train_alone
+from harness.tasks.torch_reference import TorchReference, normalise_images, torch
+from harness.workloads import cached_dataset, make_experiment, train_alone
 
 # Samples of an epoch, batch and rate. With 10,000 and a rate of 0.1, resnet20 differed by 2.5 points between layouts.
 BUDGETS = {"lenet": (60_000, 32, 0.03), "cifar": (10_000, 32, 0.01), "resnet20": (30_000, 64, 0.05)}
 LAYOUTS = {"torch": torch.contiguous_format, "torch, channels last": torch.channels_last}
 
 
-def run_ours(winograd: int, experiment: Experiment, data: Dataset) -> float:
+def run_built_in(winograd: int, experiment: Experiment, data: Dataset) -> float:
     recipe = experiment.recipe
     train = experiment.train
     seed = experiment.seed
@@ -54,42 +54,44 @@ def run_ours(winograd: int, experiment: Experiment, data: Dataset) -> float:
 def run_torch(layout: torch.memory_format, experiment: Experiment, data: Dataset) -> float:
     recipe = experiment.recipe
     train = experiment.train
-    twin = TorchTwin(experiment.layers).to(memory_format=layout)
-    twin.load(model_of(experiment).init(experiment.seed))
-    optimizer = torch.optim.SGD(twin.parameters(), train.learning_rate, train.momentum, weight_decay=train.weight_decay)
+    model = TorchReference(experiment.layers).to(memory_format=layout)
+    model.load(model_of(experiment).init(experiment.seed))
+    optimizer = torch.optim.SGD(
+        model.parameters(), train.learning_rate, train.momentum, weight_decay=train.weight_decay
+    )
     sampler = Sampler(all_of_the_sample(experiment, data), train.batch, experiment.seed)
 
-    def scores(images: np.ndarray) -> torch.Tensor:
-        return twin(normalised(images, recipe.mean, recipe.std).float().contiguous(memory_format=layout))
+    def logits(images: np.ndarray) -> torch.Tensor:
+        return model(normalise_images(images, recipe.mean, recipe.std).float().contiguous(memory_format=layout))
 
     for samples in range(0, train.samples, train.batch):
-        picked = sampler.next_batch()
-        labels = torch.from_numpy(data.train_labels[picked].astype(np.int64))
+        indices = sampler.next_batch()
+        labels = torch.from_numpy(data.train_labels[indices].astype(np.int64))
         optimizer.param_groups[0]["lr"] = learning_rate_at(samples / train.samples, train.learning_rate, train.warmup)
         optimizer.zero_grad()
-        torch.nn.functional.cross_entropy(scores(data.train_images[picked]), labels).backward()
+        torch.nn.functional.cross_entropy(logits(data.train_images[indices]), labels).backward()
         optimizer.step()
-    twin.eval()
+    model.eval()
     with torch.no_grad():
-        found = torch.cat([scores(part).argmax(1) for part in np.array_split(data.test_images, 20)])
-    return float(np.mean(found.numpy() == data.test_labels))
+        predictions = torch.cat([logits(part).argmax(1) for part in np.array_split(data.test_images, 20)])
+    return float(np.mean(predictions.numpy() == data.test_labels))
 
 
-def runs_of(given: Namespace) -> Iterator[Row]:
-    for model, seed in itertools.product(given.models, given.seeds):
+def run_all(args: Namespace) -> Iterator[Row]:
+    for model, seed in itertools.product(args.models, args.seeds):
         epoch, batch, rate = BUDGETS[model]
         train = {"samples": 3 * epoch, "batch": batch, "learning_rate": rate, "weight_decay": 1e-4, "warmup": 0.03}
-        experiment = experiment_of(model, {"data.sample": epoch}, seed, **train)
+        experiment = make_experiment(model, {"data.sample": epoch}, seed, **train)
         sides = {side: partial(run_torch, layout) for side, layout in LAYOUTS.items()}
         has_3x3 = any(layer.kind == "conv" and layer.kernel == 3 for layer in experiment.layers)
-        for m in given.transforms if has_3x3 else [0]:
-            sides[f"ours, F({m}x{m})" if m else "ours, direct"] = partial(run_ours, m)
+        for m in args.transforms if has_3x3 else [0]:
+            sides[f"ours, F({m}x{m})" if m else "ours, direct"] = partial(run_built_in, m)
         for side, run in sides.items():
-            data = dataset_of(experiment.data.recipe)
-            began = time.thread_time()
+            data = cached_dataset(experiment.data.recipe)
+            start_time = time.thread_time()
             row = {"model": model, "side": side, "seed": seed, "accuracy": 100 * run(experiment, data)}
-            progress(line_of(row))
-            yield row | {"cpu_s": time.thread_time() - began}
+            log_progress(format_row(row))
+            yield row | {"cpu_s": time.thread_time() - start_time}
 
 
 def summary(runs: list[Row]) -> Iterator[Row]:
@@ -97,22 +99,28 @@ def summary(runs: list[Row]) -> Iterator[Row]:
     by_side: dict[tuple[str, str], list[float]] = {}
     for run in runs:
         by_side.setdefault((run["model"], run["side"]), []).append(run["accuracy"])
-    for (model, side), found in by_side.items():
-        gaps = np.subtract(found, by_side[model, "torch"]).round(2).tolist()
-        row = {"model": model, "side": side, "accuracies": found, "mean": fmean(found), "spread": np.ptp(found)}
+    for (model, side), accuracies in by_side.items():
+        gaps = np.subtract(accuracies, by_side[model, "torch"]).round(2).tolist()
+        row = {
+            "model": model,
+            "side": side,
+            "accuracies": accuracies,
+            "mean": fmean(accuracies),
+            "spread": np.ptp(accuracies),
+        }
         yield row | {"points_from_torch": fmean(gaps), "gaps": gaps}
 
 
 def main() -> None:
-    models = some_of(BUDGETS)
-    transforms = some_of([0, 2, 4])
-    given = ArgumentParser(__doc__, models=models, seeds=[1, 2, 3], transforms=transforms, json=False).parse_args()
+    models = subset_option(BUDGETS)
+    transforms = subset_option([0, 2, 4])
+    args = ArgumentParser(__doc__, models=models, seeds=[1, 2, 3], transforms=transforms, json=False).parse_args()
     flush_denormals()
     torch.set_flush_denormal(True)
     torch.set_num_threads(1)
-    runs = list(runs_of(given))
-    report(summary(runs), given.json, runs=runs)
+    runs = list(run_all(args))
+    report(summary(runs), args.json, runs=runs)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -12,8 +12,8 @@ from netlab import machines
 
 from gossip.deploy.ssh.measuring import FLOW_S
 from gossip.deploy.ssh.remote import measuring
-from harness.cli import ArgumentParser, Option, main_of
-from harness.live.lab import PATIENCE_S, Lab
+from harness.cli import ArgumentParser, Option, run_script
+from harness.live.lab import TIMEOUT_S, Lab
 
 BYTES = 4_000_000  # the default of `gossip deploy measure`
 
@@ -33,9 +33,9 @@ def main() -> None:
         with machines(2) as (sender, receiver), Lab() as lab:
             sender.slow_down(f"{limit}mbit", burst="20kb")
             lab.call("receiver", receive, host=receiver).wait_for_text("listening")
-            found = lab.call("sender", send, receiver.ip, host=sender).result(PATIENCE_S)
-        print(f"limit {limit:g} mbit/s: measured {8e-6 * found['sent_per_s']:.1f}")
+            result = lab.call("sender", send, receiver.ip, host=sender).result(TIMEOUT_S)
+        print(f"limit {limit:g} mbit/s: measured {8e-6 * result['sent_per_s']:.1f}")
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

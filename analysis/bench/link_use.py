@@ -16,8 +16,8 @@ import _paths  # noqa: F401
 import numpy as np
 from netlab import machines
 
-from harness.cli import ArgumentParser, Option, main_of
-from harness.live.lab import STEADY, Lab
+from harness.cli import ArgumentParser, Option, run_script
+from harness.live.lab import NO_WARMUP_SPEC, Lab
 
 BYTES_PER_S = 125_000
 WINDOW_S = 10
@@ -30,7 +30,7 @@ def measure(is_capped: bool, warm_up_s: float, seconds: int) -> dict[str, float]
         if not is_capped:
             for host in hosts:
                 host.slow_down("1mbit")
-        nodes = lab.swarm(STEADY, hosts, *options)
+        nodes = lab.swarm(NO_WARMUP_SPEC, hosts, *options)
         readings = []
         time.sleep(warm_up_s)
         for _ in range(seconds + 1):
@@ -38,14 +38,14 @@ def measure(is_capped: bool, warm_up_s: float, seconds: int) -> dict[str, float]
             time.sleep(1)
         deaths = sum(len(node.all("member_dead")) for node in nodes)
     spans = (np.subtract(readings[length:], readings[:-length]) for length in (min(WINDOW_S, seconds), seconds))
-    windows, whole = (np.round(span[:, 1:] / span[:, :1] / BYTES_PER_S, 3) for span in spans)
-    return {"window_min": windows.min(), "window_max": windows.max(), "whole_min": whole.min(), "deaths": deaths}
+    windows, overall = (np.round(span[:, 1:] / span[:, :1] / BYTES_PER_S, 3) for span in spans)
+    return {"window_min": windows.min(), "window_max": windows.max(), "whole_min": overall.min(), "deaths": deaths}
 
 
 def main() -> None:
-    given = ArgumentParser(__doc__, warm_up=Option(20.0, "seconds before the first reading"), seconds=30).parse_args()
-    print(json.dumps({name: measure(name == "cap", given.warm_up, given.seconds) for name in ("cap", "link")}))
+    args = ArgumentParser(__doc__, warm_up=Option(20.0, "seconds before the first reading"), seconds=30).parse_args()
+    print(json.dumps({name: measure(name == "cap", args.warm_up, args.seconds) for name in ("cap", "link")}))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

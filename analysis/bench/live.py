@@ -48,16 +48,16 @@ from gossip.runs.result import train_alone
 from gossip.spec.units import bytes_per_s_of
 from gossip.training.building import model_of
 from gossip.training.warmup import warm_up
-from harness.cli import ArgumentParser, Option, line_of, main_of, progress
-from harness.live.lab import PATIENCE_S, Lab
-from harness.live.timed_run import TimedRun, timed_run, traffic
+from harness.cli import ArgumentParser, Option, format_row, log_progress, run_script
+from harness.live.lab import TIMEOUT_S, Lab
+from harness.live.timed_run import TimedRun, record_traffic, timed_run
 
 WORKERS = 4
 TARGET = 0.97
-MORE_S = 20.0  # additional time allowed after a worker is killed, since a method may then hang forever
+EXTRA_TIME_S = 20.0  # additional time allowed after a worker is killed, since a method may then hang forever
 BURSTS_PER_S = 200  # how often a link sends what is queued
 METHODS = ("torch-ddp", "torch-H32", "torch-H128", "torch-H512", "gossip-auto", "gossip-H8-f0.5", "gossip-H128-f0.25")
-NAME = re.compile(r"torch-ddp|torch-H\d+|gossip-auto|gossip-H(?P<every>\d+)-f(?P<blocks>0?\.\d+|1)")
+METHOD_PATTERN = re.compile(r"torch-ddp|torch-H\d+|gossip-auto|gossip-H(?P<every>\d+)-f(?P<blocks>0?\.\d+|1)")
 SPEC = {"model.preset": "mlp2", "data.shards": WORKERS, "train.momentum": 0.9, "train.warmup": 0.03, "node.threads": 1}
 TORCH_WORKER = (sys.executable, str(Path(__file__).resolve().with_name("torch_worker.py")))
 
@@ -71,9 +71,9 @@ class Setting(NamedTuple):
 
     def spec(self, recipe: str) -> dict[str, Any]:
         keys = SPEC | {"data.recipe": recipe, "data.partition": self.split}
-        name = NAME.fullmatch(self.method)
-        if name and name["every"]:
-            keys |= {"exchange.every_steps": int(name["every"]), "exchange.blocks": float(name["blocks"])}
+        match = METHOD_PATTERN.fullmatch(self.method)
+        if match and match["every"]:
+            keys |= {"exchange.every_steps": int(match["every"]), "exchange.blocks": float(match["blocks"])}
         return keys | {"train.samples": self.samples, "train.learning_rate": self.rate}
 
 
@@ -82,37 +82,37 @@ def start_torch(lab: Lab, hosts: Machines, setting: Setting, recipe: str) -> lis
     experiment = gossip.experiment(lab.spec(setting.spec(recipe)))
     data = load_dataset(experiment.recipe)
     x = model_of(experiment).init(experiment.seed)
-    start = named_parameters(x, layout_of(experiment.layers)).values()
-    shared: dict[str, Any] = {f"start{number:02}": value for number, value in enumerate(start)}
+    initial_parameters = named_parameters(x, layout_of(experiment.layers)).values()
+    shared: dict[str, Any] = {f"start{number:02}": value for number, value in enumerate(initial_parameters)}
     shared |= {"test_images": data.test_images, "test_labels": data.test_labels}
     shared |= {"mean": experiment.recipe.mean[0], "std": experiment.recipe.std[0]}
-    words = ["--world", WORKERS, "--master", f"{hosts[0].ip}:29500", "--every", setting.method.partition("H")[2] or 0]
-    words += ["--rate", setting.rate, "--samples", setting.samples]
+    options = ["--world", WORKERS, "--master", f"{hosts[0].ip}:29500", "--every", setting.method.partition("H")[2] or 0]
+    options += ["--rate", setting.rate, "--samples", setting.samples]
     workers = []
     for rank, host in enumerate(hosts):
-        own = experiment.indices_of(rank, data.train_labels)
+        indices = experiment.indices_of(rank, data.train_labels)
         file = lab.folder / f"{rank}.npz"
-        np.savez(file, images=data.train_images[own], labels=data.train_labels[own], **shared)
-        workers.append(lab.start(f"w{rank}", "--rank", rank, "--data", file, *words, host=host, program=TORCH_WORKER))
+        np.savez(file, images=data.train_images[indices], labels=data.train_labels[indices], **shared)
+        workers.append(lab.start(f"w{rank}", "--rank", rank, "--data", file, *options, host=host, program=TORCH_WORKER))
     for worker in workers:
-        worker.wait_for_text("{", PATIENCE_S)
+        worker.wait_for_text("{", TIMEOUT_S)
     return workers
 
 
-def play(setting: Setting, given: Namespace, target: float, calm_s: float = math.inf) -> TimedRun:
+def run_once(setting: Setting, args: Namespace, target: float, undisturbed_s: float = math.inf) -> TimedRun:
     """Run one setting. If its duration `undisturbed_s` is given, kill the last worker after a third of that time."""
-    with machines(WORKERS) as hosts, traffic(hosts) as sent, Lab() as lab:
+    with machines(WORKERS) as hosts, record_traffic(hosts) as sent, Lab() as lab:
         hosts.slow_down(setting.line, f"{max(bytes_per_s_of(f'{setting.line}/s') / BURSTS_PER_S, 5000):.0f}b")
         if setting.method.startswith("gossip"):
-            workers = lab.swarm(setting.spec(given.data), hosts, together=True)
+            workers = lab.swarm(setting.spec(args.data), hosts, together=True)
         else:
-            workers = start_torch(lab, hosts, setting, given.data)
-        run = timed_run(workers, sent, target, min(given.limit, calm_s + MORE_S), calm_s / 3)
-    progress(line_of(setting._asdict() | summary([run], target)))
+            workers = start_torch(lab, hosts, setting, args.data)
+        run = timed_run(workers, sent, target, min(args.limit, undisturbed_s + EXTRA_TIME_S), undisturbed_s / 3)
+    log_progress(format_row(setting._asdict() | summary([run], target)))
     return run
 
 
-def tuned(first: Setting, given: Namespace, target: float) -> tuple[Setting, TimedRun]:
+def tune(first: Setting, args: Namespace, target: float) -> tuple[Setting, TimedRun]:
     """Tune a method's learning rate and then its run length, and return the best setting and its run.
 
     The best run reaches the target soonest. If no run reaches it, the most accurate run is the best.
@@ -121,37 +121,43 @@ def tuned(first: Setting, given: Namespace, target: float) -> tuple[Setting, Tim
     def rank(setting: Setting) -> tuple[float, float]:
         return runs[setting].seconds_to(target) or math.inf, -runs[setting].accuracy
 
-    runs = {each: play(each, given, target) for each in (first._replace(rate=rate) for rate in given.rates)}
+    runs = {
+        candidate: run_once(candidate, args, target) for candidate in (first._replace(rate=rate) for rate in args.rates)
+    }
     best = min(runs, key=rank)
-    for samples in [] if first.split == "iid" else given.samples[1:]:
+    for samples in [] if first.split == "iid" else args.samples[1:]:
         if runs[best].ending != "out of time" or samples < best.samples:
             other = best._replace(samples=samples)
-            runs[other] = play(other, given, target)
+            runs[other] = run_once(other, args, target)
             best = min(runs, key=rank)
     return best, runs[best]
 
 
-def compare(line: str, split: str, given: Namespace) -> dict[str, Any]:
+def compare(bandwidth: str, split: str, args: Namespace) -> dict[str, Any]:
     """Compare all methods at one bandwidth and split. PyTorch runs first, since it sets the target for non-IID data."""
-    firsts = [Setting(line, split, method, given.rates[0], given.samples[0]) for method in given.methods]
+    initial_settings = [Setting(bandwidth, split, method, args.rates[0], args.samples[0]) for method in args.methods]
     torch_target = TARGET if split == "iid" else math.inf
-    theirs = dict(tuned(each, given, torch_target) for each in firsts if each.method.startswith("torch"))
-    target = TARGET if split == "iid" else max((run.accuracy for run in theirs.values()), default=TARGET)
-    ours = dict(tuned(each, given, target) for each in firsts if each.method.startswith("gossip"))
+    torch_runs = dict(
+        tune(candidate, args, torch_target) for candidate in initial_settings if candidate.method.startswith("torch")
+    )
+    target = TARGET if split == "iid" else max((run.accuracy for run in torch_runs.values()), default=TARGET)
+    gossip_runs = dict(
+        tune(candidate, args, target) for candidate in initial_settings if candidate.method.startswith("gossip")
+    )
     rows = []
-    for setting, best in (theirs | ours).items():
-        own_target = target if setting in ours else torch_target
-        calm = [best, *(play(setting, given, own_target) for _ in range(given.repeats - 1))]
-        calm_s = median(run.seconds_to(target) or run.end_s for run in calm)
-        killed = [play(setting, given, target, calm_s) for _ in range(given.repeats)]
-        ends = {"calm": summary(calm, target), "killed": summary(killed, target)}
-        rows.append({**setting._asdict(), "start_s": median(run.start_s for run in calm), **ends})
+    for setting, best in (torch_runs | gossip_runs).items():
+        method_target = target if setting in gossip_runs else torch_target
+        undisturbed = [best, *(run_once(setting, args, method_target) for _ in range(args.repeats - 1))]
+        undisturbed_s = median(run.seconds_to(target) or run.end_s for run in undisturbed)
+        killed = [run_once(setting, args, target, undisturbed_s) for _ in range(args.repeats)]
+        summaries = {"calm": summary(undisturbed, target), "killed": summary(killed, target)}
+        rows.append({**setting._asdict(), "start_s": median(run.start_s for run in undisturbed), **summaries})
     with Lab() as lab:
-        experiment = gossip.experiment(lab.spec(firsts[0].spec(given.data)))
+        experiment = gossip.experiment(lab.spec(initial_settings[0].spec(args.data)))
     data = load_dataset(experiment.recipe)
-    steps = given.samples[0] // (32 * WORKERS)
-    alone = max(train_alone(experiment, data, shard, steps) for shard in range(WORKERS))
-    return {"line": line, "split": split, "target": target, "alone": alone, "rows": rows}
+    steps = args.samples[0] // (32 * WORKERS)
+    single_shard_accuracy = max(train_alone(experiment, data, shard, steps) for shard in range(WORKERS))
+    return {"line": bandwidth, "split": split, "target": target, "alone": single_shard_accuracy, "rows": rows}
 
 
 def summary(runs: Sequence[TimedRun], target: float) -> dict[str, Any]:
@@ -183,24 +189,26 @@ def main() -> None:
         repeats=Option(1, "runs at the best rate; results are medians"),
         json=False,
     )
-    given = parser.parse_args()
-    for method in given.methods:
-        if not NAME.fullmatch(method):
+    args = parser.parse_args()
+    for method in args.methods:
+        if not METHOD_PATTERN.fullmatch(method):
             parser.error(f"{method}: expected torch-ddp, torch-H128, gossip-auto, gossip-H64-f0.25 or the like")
         if method.startswith("torch") and importlib.util.find_spec("torch") is None:
             parser.exit(2, "this compares with PyTorch, which is not installed: pip install torch\n")
     warm_up()
-    parts = [compare(line, split, given) for split in given.splits for line in given.lines]
-    if given.json:
+    parts = [compare(line, split, args) for split in args.splits for line in args.lines]
+    if args.json:
         print(json.dumps({"cores": os.cpu_count(), "load": os.getloadavg()[0], "parts": parts}, indent=2))
         return
     for part in parts:
         print(f"{part['line']}, {part['split']}: target {part['target']:.1%}, one shard alone {part['alone']:.1%}")
         for row in part["rows"]:
-            calm = row.pop("calm")
+            undisturbed = row.pop("calm")
             killed = row.pop("killed")
-            print(f"  {line_of(row)}\n    undisturbed: {line_of(calm)}\n    one killed: {line_of(killed)}")
+            print(
+                f"  {format_row(row)}\n    undisturbed: {format_row(undisturbed)}\n    one killed: {format_row(killed)}"
+            )
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

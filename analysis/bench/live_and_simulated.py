@@ -15,15 +15,15 @@ import _paths  # noqa: F401
 from netlab import machines
 
 from gossip.observe import Event, read_events
-from harness.cli import ArgumentParser, Option, main_of
-from harness.live.lab import GLYPHS, PACED, Lab
+from harness.cli import ArgumentParser, Option, run_script
+from harness.live.lab import GLYPHS_SPEC, PACED, Lab
 
 RATE = "256kbit"
 NETWORK = ("--nodes", "4", "--bandwidth", f"{RATE},1gbit", "--delay", "0.1ms")
-SPEC = GLYPHS | {"exchange.every_steps": 100, "exchange.blocks": 0.25, "data.partition": "classes(3)"}
+SPEC = GLYPHS_SPEC | {"exchange.every_steps": 100, "exchange.blocks": 0.25, "data.partition": "classes(3)"}
 
 
-def figures(events: list[Event]) -> dict[str, float]:
+def swarm_metrics(events: list[Event]) -> dict[str, float]:
     """Compute a swarm's metrics from its events. Exchanges count only while all nodes are training."""
     ends = [event for event in events if event["event"] == "finished"]
     assert [end["outcome"] for end in ends] == ["finished"] * 4, [(end["id"], end["why"]) for end in ends]
@@ -53,11 +53,13 @@ def main() -> None:
         for node in lab.swarm(SPEC | {"train.time": f"{seconds} s"}, hosts, via=PACED):
             node.wait(seconds + 60)
             events += node.events
-        step_s = statistics.median(each["step_s"] for each in events if each["event"] == "status" and each["step_s"])
+        step_s = statistics.median(
+            status["step_s"] for status in events if status["event"] == "status" and status["step_s"]
+        )
         lab.run("simulate", "spec.toml", *NETWORK, "--step", f"{1e6 * step_s:.0f}us", "--run-dir", "sim")
         simulated = list(read_events(lab.folder / "sim/events.jsonl"))
-        print(json.dumps({"step_s": step_s, "live": figures(events), "simulated": figures(simulated)}))
+        print(json.dumps({"step_s": step_s, "live": swarm_metrics(events), "simulated": swarm_metrics(simulated)}))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -23,8 +23,8 @@ import _paths  # noqa: F401
 import gossip
 from gossip.spec.units import seconds_of
 from gossip.training import trainer
-from harness.cli import Argument, ArgumentParser, Option, main_of, progress
-from harness.tasks.time_to_accuracy import GOSSIP, Swarm, WholeRuns
+from harness.cli import Argument, ArgumentParser, Option, log_progress, run_script
+from harness.tasks.time_to_accuracy import GOSSIP, RunSearch, Swarm
 
 
 def stretch_steps(step_s: float) -> None:
@@ -32,37 +32,37 @@ def stretch_steps(step_s: float) -> None:
     step = trainer.Trainer.step
     slept_s = 0.0
 
-    def stretched(self: trainer.Trainer) -> float:
+    def stretched_step(self: trainer.Trainer) -> float:
         nonlocal slept_s
-        began = time.monotonic()
+        start_time = time.monotonic()
         loss = step(self)
-        left_s = max(0.0, began + step_s - time.monotonic())
-        time.sleep(left_s)
-        slept_s += left_s
+        remaining_s = max(0.0, start_time + step_s - time.monotonic())
+        time.sleep(remaining_s)
+        slept_s += remaining_s
         return loss
 
-    mock.patch.object(trainer.Trainer, "step", stretched).start()
+    mock.patch.object(trainer.Trainer, "step", stretched_step).start()
     mock.patch.object(trainer, "thread_time", lambda: time.thread_time() + slept_s).start()
 
 
-def figures(given: Namespace, step_s: float, seed: int, kind: str) -> tuple[float, float, float]:
+def measure(args: Namespace, step_s: float, seed: int, kind: str) -> tuple[float, float, float]:
     """Run one "live" or "simulated" swarm, and return its seconds, its accuracy and the MB sent per node."""
-    spec = gossip.experiment(given.spec, {"seed": seed, "train.samples": given.samples, "data.shards": given.nodes})
+    spec = gossip.experiment(args.spec, {"seed": seed, "train.samples": args.samples, "data.shards": args.nodes})
     with tempfile.TemporaryDirectory() as folder:
-        swarm = {"nodes": given.nodes, "folder": Path(folder, "run")}
+        swarm = {"nodes": args.nodes, "folder": Path(folder, "run")}
         if kind == "live":  # Python imports sitecustomize at the start of each node
             Path(folder, "sitecustomize.py").write_text(f"import live_speedup\nlive_speedup.stretch_steps({step_s})\n")
             with mock.patch.dict(os.environ, PYTHONPATH=f"{folder}{os.pathsep}{Path(__file__).parent.resolve()}"):
                 run = gossip.train(spec, **swarm)
         else:
             run = gossip.simulate(spec, seed=seed, step_s=step_s, together=True, speed_spread=1.0, **swarm)
-    progress(f"seed {seed}, {kind}: {run.result['seconds']:.1f} s")
+    log_progress(f"seed {seed}, {kind}: {run.result['seconds']:.1f} s")
     sent = statistics.fmean(node["bytes_sent"] for node in run.nodes)
     return run.result["seconds"], run.result["accuracy_of_mean_model"], sent / 1e6
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         spec=Argument(type=Path),
         samples=Option(None, "training samples of the whole swarm", type=int, required=True),
@@ -71,17 +71,17 @@ def main() -> None:
         seeds=[1, 2, 3],
         keep=Option(None, "a file of finished runs, as for speedup.py", type=Path),
     ).parse_args()
-    step_s = seconds_of(given.step)
+    step_s = seconds_of(args.step)
     rows = {}
-    alone = WholeRuns(given.spec, gossip.Conditions(), step_s=step_s, seeds=given.seeds, keep=given.keep)
+    search = RunSearch(args.spec, gossip.Conditions(), step_s=step_s, seeds=args.seeds, cache_file=args.keep)
     for kind in ("live", "simulated"):
-        runs = [figures(given, step_s, seed, kind) for seed in given.seeds]
+        runs = [measure(args, step_s, seed, kind) for seed in args.seeds]
         seconds, accuracy, megabytes = map(statistics.fmean, zip(*runs, strict=True))
-        single = alone.first_at(accuracy, Swarm(GOSSIP, 1))
-        speedup = single and single.seconds / seconds
+        single_node = search.shortest_run(accuracy, Swarm(GOSSIP, 1))
+        speedup = single_node and single_node.seconds / seconds
         rows[kind] = {"seconds": seconds, "accuracy": accuracy, "mb_per_node": megabytes, "speedup": speedup}
     print(json.dumps(rows))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

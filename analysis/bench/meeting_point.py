@@ -25,7 +25,7 @@ from gossip.net.meeting.opening import relay_opening
 from gossip.net.meeting.proof import prove
 from gossip.net.meeting.server import allow_open_files
 from gossip.net.security import KeyPair
-from harness.cli import ArgumentParser, main_of
+from harness.cli import ArgumentParser, run_script
 from harness.live.lab import Lab
 
 NODES_PER_ADDRESS = 100
@@ -41,10 +41,10 @@ class Node:
         source = (f"127.0.1.{1 + number // NODES_PER_ADDRESS}", 0)
         self._socket = lab.enter_context(socket.create_connection(("127.0.0.1", port), 30, source))
         self._file = lab.enter_context(self._socket.makefile("rb"))
-        challenge = self.ask(frames.Hello(), frames.Challenge)
-        self.ask(frames.Register(self.keys.public, prove(self.keys.secret, challenge.key)), frames.Accepted)
+        challenge = self.request(frames.Hello(), frames.Challenge)
+        self.request(frames.Register(self.keys.public, prove(self.keys.secret, challenge.key)), frames.Accepted)
 
-    def ask(self, frame: frames.Frame, expected: type) -> Any:
+    def request(self, frame: frames.Frame, expected: type) -> Any:
         self._socket.sendall(frames.encode(frame))
         return self.receive(expected)
 
@@ -57,21 +57,24 @@ class Node:
 
     def call(self, callee: Node) -> tuple[bytes, bytes]:
         """Ask the meeting point for an introduction to `callee`, and return the caller's and the callee's token."""
-        ours = self.ask(frames.Call(1, self.keys.public, callee.keys.public), frames.Introduction)
-        return ours.token, callee.receive(frames.Introduction).token
+        introduction = self.request(frames.Call(1, self.keys.public, callee.keys.public), frames.Introduction)
+        return introduction.token, callee.receive(frames.Introduction).token
 
 
 def relay_seconds(port: int, caller: Node, callee: Node) -> float:
     """Return the time that relaying RELAYED_BYTES in one direction takes."""
     tokens = caller.call(callee)
-    caller.ask(frames.RelayRequest(2, tokens[0]), frames.RelayOffer)
-    with socket.create_connection(("127.0.0.1", port)) as one, socket.create_connection(("127.0.0.1", port)) as other:
-        one.sendall(relay_opening(tokens[0].hex()))
-        other.sendall(relay_opening(tokens[1].hex()) + b"!")
-        one.recv(1)
+    caller.request(frames.RelayRequest(2, tokens[0]), frames.RelayOffer)
+    with (
+        socket.create_connection(("127.0.0.1", port)) as sender,
+        socket.create_connection(("127.0.0.1", port)) as receiver,
+    ):
+        sender.sendall(relay_opening(tokens[0].hex()))
+        receiver.sendall(relay_opening(tokens[1].hex()) + b"!")
+        sender.recv(1)
         began_at = time.monotonic()
-        threading.Thread(target=one.sendall, args=(bytes(RELAYED_BYTES),)).start()
-        received = other.recv(RELAYED_BYTES, socket.MSG_WAITALL)
+        threading.Thread(target=sender.sendall, args=(bytes(RELAYED_BYTES),)).start()
+        received = receiver.recv(RELAYED_BYTES, socket.MSG_WAITALL)
         assert len(received) == RELAYED_BYTES, "the point has closed the connection"
         return time.monotonic() - began_at
 
@@ -82,8 +85,8 @@ def main() -> None:
     if not 2 <= count <= 9_990 or allow_open_files(count + 100) < count + 100:
         parser.error(f"--nodes {count}: expected 2 to 9990, and 100 fewer than the limit on open files")
     with Lab() as lab:
-        point, port = lab.meeting_point("--host", "127.0.0.1")
-        process = psutil.Process(point.process.pid)
+        server, port = lab.meeting_point("--host", "127.0.0.1")
+        process = psutil.Process(server.process.pid)
         print(f"memory without nodes: {process.memory_info().rss / 1e6:.0f} MB")
         nodes = [Node(lab, port, number) for number in range(count)]
         print(f"memory with {count} waiting nodes: {process.memory_info().rss / 1e6:.0f} MB")
@@ -96,4 +99,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

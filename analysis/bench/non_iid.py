@@ -31,10 +31,10 @@ import numpy as np
 
 from gossip.rule import Rule
 from gossip.util.overrides import parse_overrides, with_overrides
-from harness.cli import ArgumentParser, Option, main_of, some_of
+from harness.cli import ArgumentParser, Option, run_script, subset_option
 from harness.rivals import rounds
 from harness.rivals.packing import INT4
-from harness.tasks.non_iid.setting import BATCH, NORMS, SPLITS, Setting, shards_of
+from harness.tasks.non_iid.setting import BATCH, NORMS, SPLITS, Setting, make_shards
 
 # Each trainer's module. It is imported on demand, so that the built-in trainer works without PyTorch.
 TRAINERS = {
@@ -44,47 +44,54 @@ TRAINERS = {
 }
 
 
-def without_gossip(row: Setting, method: str, sent: float = 0.0) -> float:
+def baseline_accuracy(setting: Setting, method: str, budget_bytes: float = 0.0) -> float:
     """Return the accuracy in percent of "pooled", "fedavg" or "scaffold". Each member may send `budget_bytes`."""
-    learner_of = importlib.import_module(TRAINERS[row.trainer]).Learner
-    shards = shards_of(row)
+    learner_class = importlib.import_module(TRAINERS[setting.trainer]).Learner
+    shards = make_shards(setting)
     if method == "pooled":
-        first = learner_of(row, 0, np.concatenate(shards), BATCH * len(shards))
-        for step in range(row.steps):
-            first.step(step / row.steps)
+        learner = learner_class(setting, 0, np.concatenate(shards), BATCH * len(shards))
+        for step in range(setting.steps):
+            learner.step(step / setting.steps)
     else:
-        members = [learner_of(row, number, shard) for number, shard in enumerate(shards)]
-        first = members[0]
+        members = [learner_class(setting, number, shard) for number, shard in enumerate(shards)]
+        learner = members[0]
         is_scaffold = method == "scaffold"
-        rounds.train(members, row.steps, sent, INT4, control_variates=is_scaffold, is_statistic=first.is_statistic())
-    return 100 * first.accuracy()
+        rounds.train(
+            members,
+            setting.steps,
+            budget_bytes,
+            INT4,
+            control_variates=is_scaffold,
+            is_statistic=learner.is_statistic(),
+        )
+    return 100 * learner.accuracy()
 
 
-def measure(row: Setting, rule: Rule, with_pooled: bool = False, with_federated: bool = False) -> dict[str, float]:
+def measure(setting: Setting, rule: Rule, with_pooled: bool = False, with_federated: bool = False) -> dict[str, float]:
     """Return the accuracy in percent of gossip and the requested baselines, and gossip's megabytes per member."""
-    accuracy, sent = importlib.import_module(TRAINERS[row.trainer]).swarm(row, rule)
-    found = {"gossip": 100 * accuracy, "MB": sent / 1e6}
+    accuracy, sent = importlib.import_module(TRAINERS[setting.trainer]).train_swarm(setting, rule)
+    metrics = {"gossip": 100 * accuracy, "MB": sent / 1e6}
     if with_pooled:
-        found = {"all data": without_gossip(row, "pooled")} | found
+        metrics = {"all data": baseline_accuracy(setting, "pooled")} | metrics
     if with_federated:
-        found["federated"] = max(without_gossip(row, method, sent) for method in ("fedavg", "scaffold"))
-    return found
+        metrics["federated"] = max(baseline_accuracy(setting, method, sent) for method in ("fedavg", "scaffold"))
+    return metrics
 
 
-def figures(method: str, megabytes: float = 0.0, **row: Any) -> dict[str, float]:
+def figures(method: str, megabytes: float = 0.0, **fields: Any) -> dict[str, float]:
     """Measure one run for analysis/run.py. `megabytes` is a rival's budget per member; `fields` go to `Setting`."""
     if method != "gossip":
-        return {"accuracy": without_gossip(Setting(**row), method, 1e6 * megabytes)}
-    found = measure(Setting(**row), Rule())
-    return {"accuracy": found["gossip"], "MB": found["MB"]}
+        return {"accuracy": baseline_accuracy(Setting(**fields), method, 1e6 * megabytes)}
+    metrics = measure(Setting(**fields), Rule())
+    return {"accuracy": metrics["gossip"], "MB": metrics["MB"]}
 
 
 def main() -> None:
     parser = ArgumentParser(
         __doc__,
         trainers=Option(["built-in", "torch"], choices=list(TRAINERS)),
-        splits=some_of(SPLITS),
-        norms=some_of(NORMS),
+        splits=subset_option(SPLITS),
+        norms=subset_option(NORMS),
         steps=Option([400, 1600], "steps per member"),
         seeds=[11, 12, 13],
         data=Option("cifar10-jpg", choices=["cifar10-jpg", "mnist"]),
@@ -93,21 +100,21 @@ def main() -> None:
         set=Option([], "fields of Rule", action="extend", metavar="NAME=VALUE"),
         json=False,
     )
-    given = parser.parse_args()
+    args = parser.parse_args()
     runs = []
-    rule = with_overrides(Rule(), parse_overrides(given.set))
-    for trainer, split, norm, steps in itertools.product(given.trainers, given.splits, given.norms, given.steps):
-        rows = [Setting(trainer, given.data, split, norm, steps, seed) for seed in given.seeds]
-        found = []
-        for row in rows:
-            found.append(measure(row, rule, not given.no_pooled, not given.no_federated))
-            runs.append(row._asdict() | found[-1])
-            print(f"  seed {row.seed}: {found[-1]['gossip']:.1f} %", file=sys.stderr, flush=True)
-        means = "  ".join(f"{key} {statistics.fmean(each[key] for each in found):5.1f}" for key in found[0])
+    rule = with_overrides(Rule(), parse_overrides(args.set))
+    for trainer, split, norm, steps in itertools.product(args.trainers, args.splits, args.norms, args.steps):
+        settings = [Setting(trainer, args.data, split, norm, steps, seed) for seed in args.seeds]
+        results = []
+        for setting in settings:
+            results.append(measure(setting, rule, not args.no_pooled, not args.no_federated))
+            runs.append(setting._asdict() | results[-1])
+            print(f"  seed {setting.seed}: {results[-1]['gossip']:.1f} %", file=sys.stderr, flush=True)
+        means = "  ".join(f"{key} {statistics.fmean(result[key] for result in results):5.1f}" for key in results[0])
         print(f"{trainer:8}  {split:12}  {norm:5}  {steps:5} steps  {means}", flush=True)
-    if given.json:
+    if args.json:
         print(json.dumps(runs))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -24,10 +24,10 @@ from gossip.data.store import load_dataset
 from gossip.kernels.denormals import flush_denormals
 from gossip.sim.conditions import PRESETS
 from gossip.training.building import all_of_the_sample, lone_trainer
-from harness.cli import Argument, ArgumentParser, Option, line_of, main_of, print_rows, progress
+from harness.cli import Argument, ArgumentParser, Option, format_row, log_progress, print_rows, run_script
 from harness.grid import Row, grid
-from harness.simulation import mean_sent, simulate
-from harness.tasks.time_to_accuracy import End, interpolated
+from harness.simulation import mean_bytes_sent, simulate
+from harness.tasks.time_to_accuracy import RunResult, interpolate_run
 
 LENET = Path(__file__).parents[1] / "experiments" / "lenet-cifar10.toml"
 CONVOLUTIONS = ["conv 8 5x5 same stride 2", "batchnorm", "relu", "conv 16 3x3 same stride 2", "batchnorm", "relu"]
@@ -38,45 +38,45 @@ TASKS: dict[str, tuple[Path, dict[str, Any]]] = {
 STEP_S = 0.02
 
 
-def alone(experiment: gossip.Experiment) -> Row:
+def train_single_node(experiment: gossip.Experiment) -> Row:
     dataset = load_dataset(experiment.recipe, experiment.node.data_dir)
     trainer = lone_trainer(experiment, dataset, all_of_the_sample(experiment, dataset))
     steps = experiment.train.samples // trainer.batch
     trainer.set_progress(0.0, 1 / steps)
     trainer.step()  # loads the kernels
-    began = time.process_time()
+    start_time = time.process_time()
     for _ in range(steps - 1):
         trainer.step()
-    seconds = time.process_time() - began
+    seconds = time.process_time() - start_time
     return {"accuracy": 100 * trainer.evaluate(full=True).accuracy, "seconds": seconds}
 
 
-def together(experiment: gossip.Experiment, nodes: int, network: str) -> Row:
+def simulate_swarm(experiment: gossip.Experiment, nodes: int, network: str) -> Row:
     plan = {"nodes": nodes, "seed": experiment.seed, "conditions": PRESETS[network], "step_s": STEP_S}
     result = simulate(experiment, together=True, evaluates_nodes=False, **plan)
     accuracy = result["accuracy_of_mean_model"] or 0.0
-    return {"accuracy": 100 * accuracy, "seconds": result["seconds"], "MB": mean_sent(result) / 1e6}
+    return {"accuracy": 100 * accuracy, "seconds": result["seconds"], "MB": mean_bytes_sent(result) / 1e6}
 
 
-def experiment_of(given: Namespace, more: dict[str, Any]) -> gossip.Experiment:
-    spec, changes = TASKS.get(given.task, (given.task, {}))
-    return gossip.experiment(spec, changes | {"data.shards": given.nodes, "data.partition": given.partition} | more)
+def build_experiment(args: Namespace, overrides: dict[str, Any]) -> gossip.Experiment:
+    spec, changes = TASKS.get(args.task, (args.task, {}))
+    return gossip.experiment(spec, changes | {"data.shards": args.nodes, "data.partition": args.partition} | overrides)
 
 
-def play(given: Namespace, optimizer: str, rate: float, samples: int, seed: int) -> Row:
+def measure(args: Namespace, optimizer: str, rate: float, samples: int, seed: int) -> Row:
     train = {"optimizer": optimizer, "learning_rate": rate, "samples": samples}
-    experiment = experiment_of(given, {"seed": seed, "train": train})
-    found = alone(experiment) if given.nodes == 1 else together(experiment, given.nodes, given.network)
-    progress("   ", line_of(train | {"seed": seed} | found))
-    return found
+    experiment = build_experiment(args, {"seed": seed, "train": train})
+    metrics = train_single_node(experiment) if args.nodes == 1 else simulate_swarm(experiment, args.nodes, args.network)
+    log_progress("   ", format_row(train | {"seed": seed} | metrics))
+    return metrics
 
 
-def tuned_rate(given: Namespace, optimizer: str) -> float:
+def tuned_rate(args: Namespace, optimizer: str) -> float:
     """Return a learning rate that beats its half and its double, by hill climbing from the experiment's rate."""
-    accuracy = cache(lambda rate: play(given, optimizer, rate, given.samples[0], 1)["accuracy"])
-    best = experiment_of(given, {}).train.learning_rate
-    while (better := max(best, best / 2, best * 2, key=accuracy)) != best:
-        best = better
+    accuracy = cache(lambda rate: measure(args, optimizer, rate, args.samples[0], 1)["accuracy"])
+    best = build_experiment(args, {}).train.learning_rate
+    while (candidate := max(best, best / 2, best * 2, key=accuracy)) != best:
+        best = candidate
     return best
 
 
@@ -92,21 +92,23 @@ def main() -> None:
         network=Option("home", choices=list(PRESETS)),
         partition="iid",
     )
-    given = parser.parse_args()
-    if given.rates and len(given.rates) != len(given.only):
-        parser.error(f"{len(given.rates)} rates: expected one for each of {', '.join(given.only)}")
+    args = parser.parse_args()
+    if args.rates and len(args.rates) != len(args.only):
+        parser.error(f"{len(args.rates)} rates: expected one for each of {', '.join(args.only)}")
     flush_denormals()
-    ends = {}
-    for optimizer, rate in zip(given.only, given.rates or map(partial(tuned_rate, given), given.only), strict=True):
+    results = {}
+    for optimizer, rate in zip(args.only, args.rates or map(partial(tuned_rate, args), args.only), strict=True):
         rows = grid(
-            partial(play, given), given.seeds, optimizer=[optimizer], rate=[rate], samples=sorted(given.samples)
+            partial(measure, args), args.seeds, optimizer=[optimizer], rate=[rate], samples=sorted(args.samples)
         )
-        ends[optimizer] = [End(row["seconds"], row["accuracy"], row["samples"]) for row in print_rows(rows, False)]
-    target = max(end.accuracy for end in ends[given.only[0]])
-    for optimizer, runs in ends.items():
-        end = interpolated(target, runs)
-        print(f"{optimizer}: {target:.1f} %", f"after {end.seconds:.2f} s" if end else "not reached")
+        results[optimizer] = [
+            RunResult(row["seconds"], row["accuracy"], row["samples"]) for row in print_rows(rows, False)
+        ]
+    target = max(result.accuracy for result in results[args.only[0]])
+    for optimizer, runs in results.items():
+        result = interpolate_run(target, runs)
+        print(f"{optimizer}: {target:.1f} %", f"after {result.seconds:.2f} s" if result else "not reached")
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -31,8 +31,8 @@ from gossip.process.processes import mark_of
 from gossip.runs import RunFolder
 from gossip.runs.listing import Listing
 from gossip.spec import from_table, load
-from harness.cli import Argument, ArgumentParser, main_of, show
-from harness.grid import Row, scratch
+from harness.cli import Argument, ArgumentParser, print_result, run_script
+from harness.grid import Row, temporary_folder
 
 NODES = 4
 POLLS = 20
@@ -45,18 +45,18 @@ def cpu_s(work: Callable[[], object]) -> float:
     return sum(os.times()[:4]) - sum(before[:4])
 
 
-def long_run(folder: Path, size: int) -> RunFolder:
+def write_fake_run(folder: Path, size: int) -> RunFolder:
     """Write a run folder whose log has `size` bytes of status and evaluation events."""
     experiment = from_table({"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}, "train": {"samples": 10**9}})
     run = RunFolder.create(experiment, folder / "run")
-    began = time.time() - 1e6
+    start_time = time.time() - 1e6
     common: dict[str, Any] = {"loss": 0.1, "accuracy": 0.9, "progress": 0.5, "bytes_sent": 10**9, "run_s": 1000.0}
     common |= {"samples_per_s": 1565.5, "phase": "training", "exchanges": 10**5, "distance": 0.01, "links": 3}
     with run.events.open("w", encoding="utf-8") as file:
         second = 0
         while file.tell() < size:
             for node in range(NODES):
-                event = {"t": began + second, "node": f"n{node}", "event": "status" if second else "started"}
+                event = {"t": start_time + second, "node": f"n{node}", "event": "status" if second else "started"}
                 counts = {"step": 50 * second, "samples": 1600 * second, "swarm_samples": 6400 * second}
                 file.write(strict_json(event | counts | common) + "\n")
                 if second % 3 == 1:
@@ -65,42 +65,42 @@ def long_run(folder: Path, size: int) -> RunFolder:
     return run
 
 
-def status(folder: Path, megabytes: float) -> Row:
-    run = long_run(folder, int(megabytes * 1e6))
-    words = [sys.executable, "-m", "gossip", "status", str(run.path), "--json"]
+def measure_status(folder: Path, megabytes: float) -> Row:
+    run = write_fake_run(folder, int(megabytes * 1e6))
+    command = [sys.executable, "-m", "gossip", "status", str(run.path), "--json"]
     return {
-        "status_cpu_s": cpu_s(lambda: subprocess.run(words, stdout=subprocess.DEVNULL, check=True)),
+        "status_cpu_s": cpu_s(lambda: subprocess.run(command, stdout=subprocess.DEVNULL, check=True)),
         "report_cpu_s": cpu_s(lambda: report_past(run)),
         "page_cpu_s": cpu_s(lambda: OpenRuns().refresh(run.path)),
     }
 
 
-def listing(folder: Path, runs: int) -> Row:
+def measure_listing(folder: Path, runs: int) -> Row:
     for number in range(runs):
-        long_run(Path(folder, str(number)), 8_000).note(result={"outcome": "finished"})
+        write_fake_run(Path(folder, str(number)), 8_000).note(result={"outcome": "finished"})
     rows: list[Any] = []
     return {"listing_cpu_s": cpu_s(lambda: rows.extend(Listing(folder).rows())), "runs": len(rows)}
 
 
-def nodes(folder: Path, count: int) -> Row:
+def measure_nodes(folder: Path, count: int) -> Row:
     (folder / "demo.toml").write_text(SPEC, encoding="utf-8")
     launcher = Launcher(load(folder / "demo.toml"), nodes=count, run_dir=folder / "run")
     launcher.prepare()
-    began = time.monotonic()
+    start_time = time.monotonic()
     try:
         launcher.start()
-        seconds = time.monotonic() - began
+        seconds = time.monotonic() - start_time
         pids = [child.process.pid for child in launcher.children.values() if child.is_ready]
         memory = [psutil.Process(pid).memory_full_info() for pid in pids]
     finally:
         for name in launcher.children:
             launcher.kill(name)
         launcher.end_all()
-    resident, own = np.mean([(each.rss, each.uss) for each in memory], 0) / 1e6
-    return {"ready": len(pids), "ready_after_s": seconds, "resident_mb": resident, "own_mb": own}
+    resident, unshared = np.mean([(usage.rss, usage.uss) for usage in memory], 0) / 1e6
+    return {"ready": len(pids), "ready_after_s": seconds, "resident_mb": resident, "own_mb": unshared}
 
 
-def queue(folder: Path, jobs: int) -> Row:
+def measure_queue(folder: Path, jobs: int) -> Row:
     with Store(folder / "queue.sqlite") as store:
 
         def start(job: Job) -> int:
@@ -118,20 +118,20 @@ def queue(folder: Path, jobs: int) -> Row:
 
 
 def main() -> None:
-    what = Argument(choices=["status", "queue", "nodes", "listing"])
-    given = ArgumentParser(
-        __doc__, what=what, megabytes=100.0, jobs=10_000, nodes=40, runs=1_000, json=False
+    measurement = Argument(choices=["status", "queue", "nodes", "listing"])
+    args = ArgumentParser(
+        __doc__, what=measurement, megabytes=100.0, jobs=10_000, nodes=40, runs=1_000, json=False
     ).parse_args()
     measure, size = {
-        "status": (status, given.megabytes),
-        "queue": (queue, given.jobs),
-        "nodes": (nodes, given.nodes),
-        "listing": (listing, given.runs),
-    }[given.what]
-    with scratch() as folder:
-        found = measure(folder, size)
-    show(found, given.json)
+        "status": (measure_status, args.megabytes),
+        "queue": (measure_queue, args.jobs),
+        "nodes": (measure_nodes, args.nodes),
+        "listing": (measure_listing, args.runs),
+    }[args.what]
+    with temporary_folder() as folder:
+        metrics = measure(folder, size)
+    print_result(metrics, args.json)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -19,71 +19,79 @@ from pathlib import Path
 
 import _paths  # noqa: F401
 
-from harness.cli import Argument, ArgumentParser, Option, main_of
+from harness.cli import Argument, ArgumentParser, Option, run_script
 
-HERE = Path(__file__).resolve().parents[2]
+CHECKOUT = Path(__file__).resolve().parents[2]
 
-Figures = dict[str, list[float]]  # one value per round, by the metric's name
+Metrics = dict[str, list[float]]  # one value per round, by the metric's name
 
 
-def checkout_of(commit: str) -> Path:
+def extract_commit(commit: str) -> Path:
     """Extract a commit into build/, and return its folder. The folder is kept, along with its compiled kernels."""
-    found = subprocess.run(["git", "rev-parse", "--verify", "-q", commit], cwd=HERE, capture_output=True, text=True)
-    if found.returncode:
+    revision = subprocess.run(
+        ["git", "rev-parse", "--verify", "-q", commit], cwd=CHECKOUT, capture_output=True, text=True
+    )
+    if revision.returncode:
         raise SystemExit(f"{commit}: expected a commit of this repository; git log lists them")
-    folder = HERE / "build" / "commits" / found.stdout[:12]
+    folder = CHECKOUT / "build" / "commits" / revision.stdout[:12]
     if not (folder / "gossip").is_dir():
         folder.mkdir(parents=True, exist_ok=True)
-        archive = subprocess.run(["git", "archive", commit], cwd=HERE, capture_output=True, check=True)
+        archive = subprocess.run(["git", "archive", commit], cwd=CHECKOUT, capture_output=True, check=True)
         subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
     return folder
 
 
-def python_in(checkout: Path, *words: str) -> str:
+def run_python(checkout: Path, *arguments: str) -> str:
     """Run Python with the checkout's `gossip` package, and return its output. Raises SystemExit if it fails."""
     environment = os.environ | {"PYTHONPATH": str(checkout)}
-    done = subprocess.run([sys.executable, *words], cwd=checkout, env=environment, stdout=subprocess.PIPE, text=True)
-    if done.returncode:
-        raise SystemExit(f"{' '.join(words)} failed in {checkout}")
-    return done.stdout
+    process = subprocess.run(
+        [sys.executable, *arguments], cwd=checkout, env=environment, stdout=subprocess.PIPE, text=True
+    )
+    if process.returncode:
+        raise SystemExit(f"{' '.join(arguments)} failed in {checkout}")
+    return process.stdout
 
 
-def measure(checkout: Path, script: str, words: Sequence[str]) -> object:
+def measure(checkout: Path, script: str, arguments: Sequence[str]) -> object:
     """Run the script in a checkout, and return the JSON at the end of its output."""
-    own = checkout / "analysis" / script
-    lines = python_in(checkout, str(own if own.exists() else HERE / "analysis" / script), *words, "--json").splitlines()
+    script_path = checkout / "analysis" / script
+    lines = run_python(
+        checkout, str(script_path if script_path.exists() else CHECKOUT / "analysis" / script), *arguments, "--json"
+    ).splitlines()
     first = next((number for number, line in enumerate(lines) if line.startswith(("{", "["))), 0)
     return json.loads("\n".join(lines[first:]))
 
 
-def figures_in(value: object, keys: Sequence[str], by: Sequence[str], row: str = "") -> Iterator[tuple[str, float]]:
+def extract_metrics(
+    value: object, keys: Sequence[str], by: Sequence[str], row: str = ""
+) -> Iterator[tuple[str, float]]:
     """Yield (name, number) for each of `keys` at any depth of a JSON value. The keys in `by` make up the names."""
     if isinstance(value, list):
         for item in value:
-            yield from figures_in(item, keys, by, row)
+            yield from extract_metrics(item, keys, by, row)
     elif isinstance(value, dict):
         row += "".join(f"{key} {value[key]}, " for key in by if isinstance(value.get(key), str | int | float))
         for key, item in value.items():
             if key in keys and isinstance(item, int | float):
                 yield row + key, item
             else:
-                yield from figures_in(item, keys, by, f"{row}{key}, " if key in by else row)
+                yield from extract_metrics(item, keys, by, f"{row}{key}, " if key in by else row)
 
 
-def table(ours: Figures, theirs: Figures, commit: str) -> str:
+def table(current: Metrics, earlier: Metrics, commit: str) -> str:
     """Return a Markdown table of both commits' medians. Metrics of the same name, as from several nodes, are pooled."""
     lines = [f"| | now | {commit} | ratio |", "|---|---|---|---|"]
-    for name in ours | theirs:
-        now, before = (statistics.median(side[name]) if name in side else None for side in (ours, theirs))
+    for name in current | earlier:
+        now, before = (statistics.median(side[name]) if name in side else None for side in (current, earlier))
         ratio = f"{now / before:.2f}" if now is not None and before else ""
-        lines.append(f"| {name} | {_text(now)} | {_text(before)} | {ratio} |")
+        lines.append(f"| {name} | {_format_value(now)} | {_format_value(before)} | {ratio} |")
     return "\n".join(lines)
 
 
-def _text(figure: float | None) -> str:
-    if figure is None:
+def _format_value(metric: float | None) -> str:
+    if metric is None:
         return ""
-    return f"{figure:,.0f}" if abs(figure) >= 1000 else f"{figure:.4g}"
+    return f"{metric:,.0f}" if abs(metric) >= 1000 else f"{metric:.4g}"
 
 
 def main() -> None:
@@ -96,19 +104,22 @@ def main() -> None:
         by=[],
         rounds=3,
     ).parse_args()
-    sides: list[tuple[Path, Figures]] = [(HERE, defaultdict(list)), (checkout_of(options.commit), defaultdict(list))]
+    sides: list[tuple[Path, Metrics]] = [
+        (CHECKOUT, defaultdict(list)),
+        (extract_commit(options.commit), defaultdict(list)),
+    ]
     for checkout, _ in sides:
-        python_in(checkout, "-m", "gossip", "warmup")
+        run_python(checkout, "-m", "gossip", "warmup")
     for number in range(options.rounds):
-        for checkout, figures in sides[:: -1 if number % 2 else 1]:
+        for checkout, metrics in sides[:: -1 if number % 2 else 1]:
             print(f"round {number + 1} of {options.rounds}: {checkout}", file=sys.stderr, flush=True)
-            found = measure(checkout, options.script[0], options.script[1:])
-            for name, figure in figures_in(found, options.keys, options.by):
-                figures[name].append(figure)
-    if not any(figures for _, figures in sides):
+            output = measure(checkout, options.script[0], options.script[1:])
+            for name, metric in extract_metrics(output, options.keys, options.by):
+                metrics[name].append(metric)
+    if not any(metrics for _, metrics in sides):
         raise SystemExit(f"the script's JSON has no number under {', '.join(options.keys)}: run it with --json to see")
     print(table(sides[0][1], sides[1][1], options.commit))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

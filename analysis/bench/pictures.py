@@ -22,47 +22,47 @@ from typing import Any
 import _paths  # noqa: F401
 
 import gossip
-from harness.cli import Argument, ArgumentParser, Option, main_of, report
-from harness.grid import Row, grid, scratch
+from harness.cli import Argument, ArgumentParser, Option, report, run_script
+from harness.grid import Row, grid, temporary_folder
 
 NODES = 4
 HELD_OUT = 50
 MODELS = ("plain", "alone", "dealt", "unlike")
 CONVOLUTIONS = [text for width in (16, 32, 64) for text in (f"conv {width} 3x3 same", "relu", "maxpool 2")]
-PLAIN = {
+PLAIN_CNN = {
     "model.layers": [*CONVOLUTIONS, "dense 128", "relu", "dense classes"],
     "train": {"optimizer": "adamw", "learning_rate": 0.001, "batch": 32, "weight_decay": 0.0, "augment": []},
 }
 
 
-def draw(pictures: Path, classes: int, each: int, seed: int, drawn: Path) -> None:
+def sample_dataset(pictures: Path, classes: int, per_class: int, seed: int, destination: Path) -> None:
     """Copy a random subset of the pictures into the folders `train` and `test` of `destination`."""
     rng = random.Random(seed)
     for folder in rng.sample(sorted(path for path in pictures.iterdir() if path.is_dir()), classes):
         files = sorted(path for path in folder.iterdir() if path.is_file())
-        if len(files) <= each:
-            raise SystemExit(f"{folder}: {len(files)} pictures; expected more than {each}, to hold some out")
+        if len(files) <= per_class:
+            raise SystemExit(f"{folder}: {len(files)} pictures; expected more than {per_class}, to hold some out")
         rng.shuffle(files)
-        for part, chosen in (("train", files[:each]), ("test", files[each : each + HELD_OUT])):
-            (drawn / part / folder.name).mkdir(parents=True)
-            for file in chosen:
-                shutil.copyfile(file, drawn / part / folder.name / file.name)
+        for part, part_files in (("train", files[:per_class]), ("test", files[per_class : per_class + HELD_OUT])):
+            (destination / part / folder.name).mkdir(parents=True)
+            for file in part_files:
+                shutil.copyfile(file, destination / part / folder.name / file.name)
 
 
-def play(given: Namespace, pictures: str, model: str, seed: int) -> Row:
-    classes, each = map(int, pictures.split("x"))
-    changes = {"seed": seed, **(PLAIN if model == "plain" else dict(given.change))}
+def measure(args: Namespace, pictures: str, model: str, seed: int) -> Row:
+    classes, per_class = map(int, pictures.split("x"))
+    changes = {"seed": seed, **(PLAIN_CNN if model == "plain" else dict(args.change))}
     if model in ("non-iid", "unlike"):
         changes["data.partition"] = f"classes({-(-classes // NODES)})"
     nodes = 1 if model in ("plain", "alone") else NODES
-    with scratch(as_cache=True) as folder:
-        drawn = folder / "sample"
-        draw(given.folder, classes, each, seed, drawn)
-        run = gossip.simulate(drawn, changes, nodes=nodes, together=True, folder=folder / "run", backbone="none")
+    with temporary_folder(as_cache=True) as folder:
+        dataset = folder / "sample"
+        sample_dataset(args.folder, classes, per_class, seed, dataset)
+        run = gossip.simulate(dataset, changes, nodes=nodes, together=True, folder=folder / "run", backbone="none")
     return {"accuracy": run.accuracy}
 
 
-def change(text: str) -> tuple[str, Any]:
+def parse_override(text: str) -> tuple[str, Any]:
     """Parse an override such as "train.batch=32". A value that is not valid TOML is taken as a string."""
     key, _, value = text.partition("=")
     try:
@@ -72,16 +72,16 @@ def change(text: str) -> tuple[str, Any]:
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         folder=Argument(type=Path),
         sets=["6x20", "10x100"],
         seeds=3,
         only=Option(MODELS, choices=[*MODELS, "iid", "non-iid"]),
-        change=Option([], "KEY=VALUE", type=change),
+        change=Option([], "KEY=VALUE", type=parse_override),
     ).parse_args()
-    report(grid(partial(play, given), range(1, given.seeds + 1), pictures=given.sets, model=given.only))
+    report(grid(partial(measure, args), range(1, args.seeds + 1), pictures=args.sets, model=args.only))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

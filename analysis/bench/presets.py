@@ -9,38 +9,38 @@ other programs do not count, nor do compiling and evaluation.
 import _paths  # noqa: F401
 
 from gossip.training.warmup import warm_up
-from harness.cli import ArgumentParser, main_of, report, some_of
+from harness.cli import ArgumentParser, report, run_script, subset_option
 from harness.grid import Row, grid
-from harness.timing import seconds_of
-from harness.workloads import dataset_of, experiment_of, train_alone, trainer_of
+from harness.timing import time_calls
+from harness.workloads import cached_dataset, make_experiment, single_trainer, train_alone
 
 EPOCHS = 5
-SHIFTED = ["flip", "crop 4"]
+AUGMENT = ["flip", "crop 4"]
 TRAIN = {
     "mlp": {"learning_rate": 0.1, "weight_decay": 1e-4},
     "mlp2": {"learning_rate": 0.05, "weight_decay": 1e-4},
     "lenet": {"learning_rate": 0.05, "weight_decay": 1e-4},
     "autograd-convnet": {"learning_rate": 0.02, "weight_decay": 1e-4},
-    "cifar10-quick": {"learning_rate": 0.01, "weight_decay": 5e-4, "augment": SHIFTED},
-    "cifar": {"learning_rate": 0.02, "weight_decay": 5e-4, "augment": SHIFTED},
-    "resnet20": {"learning_rate": 0.1, "weight_decay": 1e-4, "augment": SHIFTED, "batch": 64, "optimizer": "nesterov"},
+    "cifar10-quick": {"learning_rate": 0.01, "weight_decay": 5e-4, "augment": AUGMENT},
+    "cifar": {"learning_rate": 0.02, "weight_decay": 5e-4, "augment": AUGMENT},
+    "resnet20": {"learning_rate": 0.1, "weight_decay": 1e-4, "augment": AUGMENT, "batch": 64, "optimizer": "nesterov"},
 }
 
 
 def train(preset: str, seed: int) -> Row:
-    experiment = experiment_of(preset, seed=seed, warmup=0.03, **TRAIN[preset])
-    trainer = trainer_of(experiment)
+    experiment = make_experiment(preset, seed=seed, warmup=0.03, **TRAIN[preset])
+    trainer = single_trainer(experiment)
     data = experiment.data.recipe
-    cpu_s = seconds_of(lambda: train_alone(trainer, EPOCHS * len(dataset_of(data).train_labels)), 1, 1)
+    cpu_s = time_calls(lambda: train_alone(trainer, EPOCHS * len(cached_dataset(data).train_labels)), 1, 1)
     row = {"data": data, "parameters": trainer.model.dim, "epochs": EPOCHS, "batch": trainer.batch, "cpu_s": cpu_s}
     return row | {"accuracy": 100 * trainer.evaluate(full=True).accuracy, "samples_per_s": trainer.samples / cpu_s}
 
 
 def main() -> None:
-    given = ArgumentParser(__doc__, presets=some_of(TRAIN), seeds=[1], json=False).parse_args()
+    args = ArgumentParser(__doc__, presets=subset_option(TRAIN), seeds=[1], json=False).parse_args()
     warm_up()
-    report(grid(train, preset=given.presets, seed=given.seeds), given.json)
+    report(grid(train, preset=args.presets, seed=args.seeds), args.json)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -43,9 +43,9 @@ from gossip.spec.head import OWN_STEPS_PER_S, OWN_TIMING, suggested_head
 from gossip.spec.own_data import preparation_of
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
-from harness.cli import ArgumentParser, Option, main_of, progress, some_of
-from harness.live.lab import PATIENCE_S, GossipProcess, Lab
-from harness.tasks.photos import BEST, FAST, caltech, copy, shuffled
+from harness.cli import ArgumentParser, Option, log_progress, run_script, subset_option
+from harness.live.lab import TIMEOUT_S, GossipProcess, Lab
+from harness.tasks.photos import BEST_BACKBONE, FAST_BACKBONE, copy_photos, shuffled_classes, unpack_caltech
 
 PARTS = ("accuracy", "departure", "live", "scale")
 NODES = (1, 4, 10)
@@ -67,66 +67,74 @@ PREPARE = (
 def logistic_regression(data: Dataset, penalty: float, steps: int = 150) -> float:
     """Fit a logistic regression with full-batch Nesterov steps, and return its held-out accuracy."""
     train, test = (
-        np.pad(each[:, 0, :, 0], ((0, 0), (0, 1)), constant_values=0.3)
-        for each in (data.train_images, data.test_images)
+        np.pad(features[:, 0, :, 0], ((0, 0), (0, 1)), constant_values=0.3)
+        for features in (data.train_images, data.test_images)
     )
     targets = np.eye(data.train_labels.max() + 1, dtype=np.float32)[data.train_labels]
-    x = before = np.zeros((train.shape[1], targets.shape[1]), np.float32)
+    x = previous = np.zeros((train.shape[1], targets.shape[1]), np.float32)
     for step in range(steps):
-        ahead = x + step / (step + 3) * (x - before)
-        powers = np.exp(train @ ahead)
-        gradient = train.T @ (powers / powers.sum(1, keepdims=True) - targets) / len(train) + penalty * ahead
-        before = x
-        x = ahead - min(30, targets.shape[1]) * gradient
+        lookahead = x + step / (step + 3) * (x - previous)
+        exp_logits = np.exp(train @ lookahead)
+        gradient = (
+            train.T @ (exp_logits / exp_logits.sum(1, keepdims=True) - targets) / len(train) + penalty * lookahead
+        )
+        previous = x
+        x = lookahead - min(30, targets.shape[1]) * gradient
     return float(np.mean((test @ x).argmax(1) == data.test_labels))
 
 
-def accuracy(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, float]:
+def measure_accuracy(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, float]:
     """Compare logistic regression with swarms of several sizes, on the backbone's features of Caltech-101."""
-    classes = shuffled(data, seed)
-    drawn = folder / "caltech"
-    copy(classes, slice(24), drawn / "train")
-    copy(classes, slice(24, None), drawn / "test")
-    work = preparation_of(drawn, backbone=backbone)
-    prepared = work.run(lambda done, total: print(f"features: {done} of {total}", end="\r", file=sys.stderr))
+    classes = shuffled_classes(data, seed)
+    dataset = folder / "caltech"
+    copy_photos(classes, slice(24), dataset / "train")
+    copy_photos(classes, slice(24, None), dataset / "test")
+    preparation = preparation_of(dataset, backbone=backbone)
+    prepared = preparation.run(lambda done, total: print(f"features: {done} of {total}", end="\r", file=sys.stderr))
     features = load_dataset(prepared.recipe, str(prepared.folder))
-    found = {"logistic regression, %": 100 * max(logistic_regression(features, each) for each in PENALTIES)}
+    metrics = {"logistic regression, %": 100 * max(logistic_regression(features, penalty) for penalty in PENALTIES)}
     for nodes in NODES:
         changes = {"seed": seed, "data.partition": f"classes({-(-len(classes) // nodes)})" if nodes > 1 else "iid"}
         experiment = gossip.experiment(prepared.folder, changes, nodes=nodes)
         run = gossip.simulate(experiment, nodes=nodes, seed=seed, folder=folder / str(nodes))
-        found[f"{nodes} nodes, %"] = 100 * statistics.fmean(node["accuracy"] for node in run.nodes)
-        found[f"{nodes} nodes, most MB"] = max(node["bytes_sent"] for node in run.nodes) / 1e6
+        metrics[f"{nodes} nodes, %"] = 100 * statistics.fmean(node["accuracy"] for node in run.nodes)
+        metrics[f"{nodes} nodes, most MB"] = max(node["bytes_sent"] for node in run.nodes) / 1e6
     shutil.rmtree(prepared.folder)
-    return found
+    return metrics
 
 
-def departure(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, float]:
+def measure_departure(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, float]:
     """Return the accuracy on each member's classes, both when one member stays and when it leaves early."""
     classes = [sorted((data / name).iterdir()) for names in MEMBERS.values() for name in names]
-    prepared = preparation_of(copy(classes, slice(30), folder / "photos"), backbone=backbone).run()
+    prepared = preparation_of(copy_photos(classes, slice(30), folder / "photos"), backbone=backbone).run()
     recipe = prepared.recipe
     features = load_dataset(prepared.recipe, str(prepared.folder))
     rows = np.concatenate([features.train_images, features.test_images])
     labels = np.concatenate([features.train_labels, features.test_labels])
     rng = np.random.default_rng(seed)
-    drawn = {name: rng.permutation(np.flatnonzero(labels == label)) for label, name in enumerate(recipe.classes)}
-    table = suggested_head(recipe, 1)
-    spec = TrainSpec(**table["train"] | {"warmup": OWN_TIMING["warmup"]})
-    every_steps = table["exchange"]["every_steps"]
-    model = build_model(resolve_layers(table["model"]["layers"], recipe.shape, len(drawn)), recipe.mean, recipe.std)
+    indices_by_class = {
+        name: rng.permutation(np.flatnonzero(labels == label)) for label, name in enumerate(recipe.classes)
+    }
+    head_spec = suggested_head(recipe, 1)
+    spec = TrainSpec(**head_spec["train"] | {"warmup": OWN_TIMING["warmup"]})
+    every_steps = head_spec["exchange"]["every_steps"]
+    model = build_model(
+        resolve_layers(head_spec["model"]["layers"], recipe.shape, len(indices_by_class)), recipe.mean, recipe.std
+    )
 
     def samples(part: slice, *members: str) -> tuple[np.ndarray, np.ndarray]:
-        picked = np.concatenate([drawn[name][part] for member in members for name in MEMBERS[member]])
-        return rows[picked], labels[picked]
+        indices = np.concatenate([indices_by_class[name][part] for member in members for name in MEMBERS[member]])
+        return rows[indices], labels[indices]
 
-    def play(leaves: bool) -> np.ndarray:
+    def simulate(leaves: bool) -> np.ndarray:
         """Simulate the swarm, and return the first member's final parameters."""
         settings = SwarmSettings(time_s=DEPARTURE_RUN_S, holds_out_own=True, every_steps=every_steps, blocks=1.0)
         trainers = {}
         for number, name in enumerate(MEMBERS):
-            own = Dataset(*samples(slice(14), name), *samples(slice(14, 16), name), is_own=True)
-            trainers[name] = Trainer(spec, seed, model, own, np.arange(len(own.train_labels)), order_seed=number)
+            dataset = Dataset(*samples(slice(14), name), *samples(slice(14, 16), name), is_own=True)
+            trainers[name] = Trainer(
+                spec, seed, model, dataset, np.arange(len(dataset.train_labels)), order_seed=number
+            )
         swarm = SimSwarm(
             seed, replace(settings, fragments=trainers["first"].replica.fragments, average_momentum="auto")
         )
@@ -148,7 +156,7 @@ def departure(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, f
     groups = {"its classes": ("departing",), "the others'": ("first", "third"), "the newcomer's": ("newcomer",)}
     return {
         f"{case}: {group}, %": 100 * model.evaluate(x, *samples(slice(16, None), *members)).accuracy
-        for case, x in (("stays", play(False)), ("leaves", play(True)))
+        for case, x in (("stays", simulate(False)), ("leaves", simulate(True)))
         for group, members in groups.items()
     }
 
@@ -162,75 +170,77 @@ def with_weights_only(backbone: str, cache: Path) -> dict[str, str]:
     return {"GOSSIP_CACHE": str(cache), "PYTHONUNBUFFERED": "1"}
 
 
-def live(data: Path, seed: int, folder: Path) -> dict[str, float]:
+def measure_live(data: Path, seed: int, folder: Path) -> dict[str, float]:
     """Train two real nodes on their own photos, and return the accuracy on unseen photos, the time and the traffic."""
-    classes = [photos for photos in shuffled(data, seed) if photos[0].parent.name != "BACKGROUND_Google"][:10]
-    homes = [copy(classes[n::2], slice(20), folder / str(n) / "photos") for n in range(2)]
-    caches = [with_weights_only(BEST, home.with_name("cache")) for home in homes]
+    classes = [photos for photos in shuffled_classes(data, seed) if photos[0].parent.name != "BACKGROUND_Google"][:10]
+    photo_folders = [copy_photos(classes[n::2], slice(20), folder / str(n) / "photos") for n in range(2)]
+    caches = [with_weights_only(BEST_BACKBONE, photo_folder.with_name("cache")) for photo_folder in photo_folders]
 
-    def start(number: int, *words: str) -> GossipProcess:
-        own = "--run-dir", f"n{number}", "--listen", "tcp://127.0.0.1:0"
-        return lab.start(f"n{number}", "node", homes[number], *words, *own, **caches[number])
+    def start(number: int, *args: str) -> GossipProcess:
+        node_args = "--run-dir", f"n{number}", "--listen", "tcp://127.0.0.1:0"
+        return lab.start(f"n{number}", "node", photo_folders[number], *args, *node_args, **caches[number])
 
     with Lab(folder) as lab:
         first = start(0, "--classes", ",".join(photos[0].parent.name for photos in classes))
-        second = start(1, "--join", first.wait_for_text("gossip node --join ", PATIENCE_S).split()[0])
+        second = start(1, "--join", first.wait_for_text("gossip node --join ", TIMEOUT_S).split()[0])
         for member in (second, first):
             if member.wait(math.inf):
                 raise SystemExit(member.story())
-            progress(member.out.read_text()[-1500:])
+            log_progress(member.out.read_text()[-1500:])
     seconds = time.time() - first.began_at
     model = gossip.load_model(second.run)
-    new = [photo for photos in classes for photo in photos[20:]]
-    labels = [model.classes.index(photo.parent.name) for photo in new]
-    found = model.evaluate(np.stack([model.read(photo) for photo in new]), labels)
+    test_photos = [photo for photos in classes for photo in photos[20:]]
+    labels = [model.classes.index(photo.parent.name) for photo in test_photos]
+    evaluation = model.evaluate(np.stack([model.read(photo) for photo in test_photos]), labels)
     sent = max(event.get("bytes_sent", 0) for event in second.events)
-    return {"new photos, %": 100 * found.accuracy, "seconds": seconds, "MB of the second member": sent / 1e6}
+    return {"new photos, %": 100 * evaluation.accuracy, "seconds": seconds, "MB of the second member": sent / 1e6}
 
 
-def scale(data: Path, seed: int, folder: Path) -> dict[str, float]:
+def measure_scale(data: Path, seed: int, folder: Path) -> dict[str, float]:
     """Return the time and the peak memory of extracting features from 300 and from 3,000 photos."""
-    found = {}
-    for each in (10, 100):
-        photos = copy(shuffled(data, seed)[:each], slice(30), folder / str(each))
-        env = os.environ | with_weights_only(FAST, folder / f"cache{each}")
-        began = time.monotonic()
-        peak_kb = subprocess.check_output([sys.executable, "-c", PREPARE, photos, FAST], env=env).split()[-1]
-        found[f"{30 * each} photos, seconds"] = time.monotonic() - began
-        found[f"{30 * each} photos, MB"] = int(peak_kb) / 1e3
-    return found
+    metrics = {}
+    for class_count in (10, 100):
+        photos = copy_photos(shuffled_classes(data, seed)[:class_count], slice(30), folder / str(class_count))
+        env = os.environ | with_weights_only(FAST_BACKBONE, folder / f"cache{class_count}")
+        start_time = time.monotonic()
+        peak_kb = subprocess.check_output([sys.executable, "-c", PREPARE, photos, FAST_BACKBONE], env=env).split()[-1]
+        metrics[f"{30 * class_count} photos, seconds"] = time.monotonic() - start_time
+        metrics[f"{30 * class_count} photos, MB"] = int(peak_kb) / 1e3
+    return metrics
 
 
 def figures(seed: int, backbone: str) -> dict[str, float]:
     """Measure one run for analysis/run.py."""
     with tempfile.TemporaryDirectory() as folder:
-        return accuracy(caltech(Path(folder)), backbone, seed, Path(folder))
+        return measure_accuracy(unpack_caltech(Path(folder)), backbone, seed, Path(folder))
 
 
 def main() -> None:
-    parser = ArgumentParser(__doc__, data=Option(type=Path), only=some_of(PARTS), seeds=3, backbones=some_of(BACKBONES))
-    given = parser.parse_args()
+    parser = ArgumentParser(
+        __doc__, data=Option(type=Path), only=subset_option(PARTS), seeds=3, backbones=subset_option(BACKBONES)
+    )
+    args = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
-        data = given.data or caltech(Path(scratch))
-        for part in given.only:
-            for backbone in {"live": [BEST], "scale": [FAST]}.get(part, given.backbones):
+        data = args.data or unpack_caltech(Path(scratch))
+        for part in args.only:
+            for backbone in {"live": [BEST_BACKBONE], "scale": [FAST_BACKBONE]}.get(part, args.backbones):
                 runs = []
-                for seed in range(1, given.seeds + 1):
+                for seed in range(1, args.seeds + 1):
                     print(f"{part}, {backbone}, seed {seed}", file=sys.stderr)
                     folder = Path(tempfile.mkdtemp(dir=scratch))
                     if part == "accuracy":
-                        runs.append(accuracy(data, backbone, seed, folder))
+                        runs.append(measure_accuracy(data, backbone, seed, folder))
                     elif part == "departure":
-                        runs.append(departure(data, backbone, seed, folder))
+                        runs.append(measure_departure(data, backbone, seed, folder))
                     elif part == "live":
-                        runs.append(live(data, seed, folder))
+                        runs.append(measure_live(data, seed, folder))
                     else:
-                        runs.append(scale(data, seed, folder))
+                        runs.append(measure_scale(data, seed, folder))
                 for key in runs[0]:
                     values = [run[key] for run in runs]
-                    each = " ".join(f"{value:.1f}" for value in values)
-                    print(f"{part:10}{backbone:19}{key:26}{statistics.fmean(values):8.2f}   ({each})", flush=True)
+                    by_seed = " ".join(f"{value:.1f}" for value in values)
+                    print(f"{part:10}{backbone:19}{key:26}{statistics.fmean(values):8.2f}   ({by_seed})", flush=True)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -23,8 +23,8 @@ from gossip.net.ledger import Ledger
 from gossip.net.security import KeyPair
 from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkRefused, LinkUp
-from harness.cli import ArgumentParser, Option, line_of, main_of, report
-from harness.live.lab import PATIENCE_S, Lab
+from harness.cli import ArgumentParser, Option, format_row, report, run_script
+from harness.live.lab import TIMEOUT_S, Lab
 
 PAIRS = {  # the kinds of router at both ends, by IP version
     4: [("masquerade", "masquerade"), ("rst", "rst"), ("double", "double"), ("masquerade", "random")],
@@ -42,7 +42,7 @@ def new_transport() -> ZmqTransport:
     return transport
 
 
-def answer(point: str) -> None:
+def serve(point: str) -> None:
     """Print this node's key and address, and then answer each message with this process's CPU time.
 
     The node waits at the meeting point `point`, or listens directly if that is empty.
@@ -62,7 +62,7 @@ def answer(point: str) -> None:
 
 
 def dial(transport: ZmqTransport, callee: str) -> tuple[bytes, str]:
-    """Connect to `callee`, a line that `answer` printed. Return its key, and the route or the reason for failure."""
+    """Connect to `callee`, a line that `serve` printed. Return its key, and the route or the reason for failure."""
     key, address = callee.split()
     transport.dial(peer := bytes.fromhex(key), address)
     while True:
@@ -71,15 +71,15 @@ def dial(transport: ZmqTransport, callee: str) -> tuple[bytes, str]:
                 return peer, event.route if isinstance(event, LinkUp) else event.reason
 
 
-def calls(callee: str, count: int) -> dict[str, Any]:
+def measure_calls(callee: str, count: int) -> dict[str, Any]:
     """Connect to `callee` `count` times, and return the connection times and how often each route was taken."""
     routes = Counter[str]()
     seconds = []
     with closing(new_transport()) as transport:
         for _ in range(count):
-            began = time.monotonic()
+            start_time = time.monotonic()
             peer, route = dial(transport, callee)
-            seconds.append(time.monotonic() - began)
+            seconds.append(time.monotonic() - start_time)
             routes[route] += 1
             transport.hang_up(peer)
             time.sleep(0.3)
@@ -108,39 +108,41 @@ def send(transport: ZmqTransport, peer: bytes) -> tuple[float, float]:
     return 8e-6 * MESSAGE_BYTES / wall_s, 1e9 * cpu_s / MESSAGE_BYTES
 
 
-def costs(namespace: str, their_ip: str, callees: dict[str, str], rounds: int) -> list[dict[str, Any]]:
+def measure_costs(namespace: str, callee_ip: str, callees: dict[str, str], rounds: int) -> list[dict[str, Any]]:
     """Return the throughput and the CPU cost of each route.
 
     "more_cpu" is the extra CPU time over a direct link in the same round, in percent, with its standard error.
     """
-    here = Host(namespace)
+    caller_host = Host(namespace)
     links = {}
-    turns = {route: [] for route in ROUTES}
+    measurements = {route: [] for route in ROUTES}
     with ExitStack() as stack:
-        here.configure(f"route add blackhole {their_ip}")  # so that the first punch fails
+        caller_host.configure(f"route add blackhole {callee_ip}")  # so that the first punch fails
         for route in ROUTES:
             transport = stack.enter_context(closing(new_transport()))
-            peer, taken = dial(transport, callees[route])
-            if taken != route:
-                raise SystemExit(f"expected a {route} link, got: {taken}")
+            peer, actual_route = dial(transport, callees[route])
+            if actual_route != route:
+                raise SystemExit(f"expected a {route} link, got: {actual_route}")
             if route == "relayed":
-                here.configure(f"route delete blackhole {their_ip}")
+                caller_host.configure(f"route delete blackhole {callee_ip}")
             links[route] = transport, peer
-        here.run("tc", "qdisc", "add", "dev", "wan", "root", "tbf", "rate", "10mbit", "burst", "15k", "latency", "1s")
+        caller_host.run(
+            "tc", "qdisc", "add", "dev", "wan", "root", "tbf", "rate", "10mbit", "burst", "15k", "latency", "1s"
+        )
         for turn in range(rounds):
             for route in np.roll(ROUTES, turn):
-                turns[route].append(send(*links[route]))
+                measurements[route].append(send(*links[route]))
     rows = []
-    for route, own in turns.items():
-        mbit, cpu_ms = np.median(own, axis=0)
-        more = 100 * (np.divide(own, turns["dialed"])[:, 1] - 1)
-        more_cpu = f"{more.mean():+.1f} % ± {more.std(ddof=1) / rounds**0.5:.1f}"
+    for route, samples in measurements.items():
+        mbit, cpu_ms = np.median(samples, axis=0)
+        extra_percent = 100 * (np.divide(samples, measurements["dialed"])[:, 1] - 1)
+        more_cpu = f"{extra_percent.mean():+.1f} % ± {extra_percent.std(ddof=1) / rounds**0.5:.1f}"
         rows.append({"route": route, "mbit_per_s": mbit, "cpu_ms_per_mb": cpu_ms, "more_cpu": more_cpu})
     return rows
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         calls=Option(5, "calls for each pair of routers; 0 leaves them out"),
         rounds=Option(36, "measurements of each route; fewer than 2 leaves them out"),
@@ -149,21 +151,23 @@ def main() -> None:
         public = net.public_host(ip=(4, 6))
         _, port = lab.meeting_point(host=public)
         points = {4: f"{public.ip}:{port}", 6: f"[{public.ip6}]:{port}"}
-        for version, pairs in PAIRS.items() if given.calls > 0 else ():
+        for version, pairs in PAIRS.items() if args.calls > 0 else ():
             for kinds in pairs:
-                here, there = (net.home(kind, ip=[version]).machines[0] for kind in kinds)
-                callee = lab.call(there.name, answer, points[version], host=there).wait_for_text("")
-                row = lab.call("caller", calls, callee, given.calls, host=here).result(PATIENCE_S)
-                print(f"{kinds[0]} calls {kinds[1]} over IPv{version}: {line_of(row)}", flush=True)
-        if given.rounds > 1:
-            here = net.public_host()
-            there = net.public_host()
+                caller_host, callee_host = (net.home(kind, ip=[version]).machines[0] for kind in kinds)
+                callee = lab.call(callee_host.name, serve, points[version], host=callee_host).wait_for_text("")
+                row = lab.call("caller", measure_calls, callee, args.calls, host=caller_host).result(TIMEOUT_S)
+                print(f"{kinds[0]} calls {kinds[1]} over IPv{version}: {format_row(row)}", flush=True)
+        if args.rounds > 1:
+            caller_host = net.public_host()
+            callee_host = net.public_host()
             callees = {}
             for route, point in zip(ROUTES, (points[4], points[4], ""), strict=True):
-                callees[route] = lab.call(route, answer, point, host=there).wait_for_text("")
-            sender = lab.call("sender", costs, here.name, there.ip, callees, given.rounds, host=here)
-            report(sender.result(60 * given.rounds))
+                callees[route] = lab.call(route, serve, point, host=callee_host).wait_for_text("")
+            sender = lab.call(
+                "sender", measure_costs, caller_host.name, callee_host.ip, callees, args.rounds, host=caller_host
+            )
+            report(sender.result(60 * args.rounds))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -13,16 +13,16 @@ from contextlib import nullcontext
 
 import _paths  # noqa: F401
 import numpy as np
-from scale_law import swarm_of
+from scale_law import connected_swarm
 
 from gossip.sim.conditions import PRESETS
 from gossip.sim.swarm import SimSwarm
-from harness.cli import ArgumentParser, Option, main_of, show
+from harness.cli import ArgumentParser, Option, print_result, run_script
 from harness.grid import Row
 from harness.simulation import simulate
-from harness.timing import seconds_of
+from harness.timing import time_calls
 from harness.usage import peak_mb
-from harness.workloads import experiment_of
+from harness.workloads import make_experiment
 
 
 def counts(swarm: SimSwarm) -> np.ndarray:
@@ -31,15 +31,15 @@ def counts(swarm: SimSwarm) -> np.ndarray:
     return np.sum([(node.handled, node.exchanges.completed, node.membership._probes._number) for node in nodes], 0)
 
 
-def talk(nodes: int, virtual_s: float, *, is_checked: bool, with_profile: bool) -> Row:
+def measure_protocol(nodes: int, virtual_s: float, *, is_checked: bool, with_profile: bool) -> Row:
     """Time `virtual_s` simulated seconds of a connected swarm that does not train. The JSON key for this is "talk"."""
-    swarm = swarm_of(nodes)
+    swarm = connected_swarm(nodes)
     swarm.is_checked = is_checked
     before = counts(swarm)
     gc.collect()
     gc.disable()
     with cProfile.Profile() if with_profile else nullcontext() as profile:
-        seconds = seconds_of(lambda: swarm.run(virtual_s), 1, 1)
+        seconds = time_calls(lambda: swarm.run(virtual_s), 1, 1)
     gc.enable()
     if profile:
         pstats.Stats(profile).sort_stats("tottime").print_stats(30)
@@ -49,19 +49,19 @@ def talk(nodes: int, virtual_s: float, *, is_checked: bool, with_profile: bool) 
     return row | rates | {"memory_mb": peak_mb()}
 
 
-def learn(nodes: int, steps: int, hidden: int) -> Row:
+def measure_training(nodes: int, steps: int, hidden: int) -> Row:
     """Simulate training an MLP on synthetic digits. "seconds" is wall time, with set-up and final evaluation."""
     changes = {"data.recipe": "glyphs", "exchange.every_steps": 8, "exchange.blocks": 0.5, "train.learning_rate": 0.05}
-    experiment = experiment_of([f"dense {hidden}", "relu", "dense classes"], changes, samples=32 * nodes * steps)
+    experiment = make_experiment([f"dense {hidden}", "relu", "dense classes"], changes, samples=32 * nodes * steps)
     row = {"nodes": nodes, "steps": steps, "parameters": sum(layer.parameters for layer in experiment.layers)}
-    began = time.monotonic()
+    start_time = time.monotonic()
     result = simulate(experiment, nodes=nodes, seed=1, conditions=PRESETS["lan"], step_s=0.05, together=True)
-    row |= {"seconds": time.monotonic() - began, "memory_mb": peak_mb()}
+    row |= {"seconds": time.monotonic() - start_time, "memory_mb": peak_mb()}
     return row | {name: result[name] for name in ("virtual_s", "accuracy_min")}
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         nodes=1_000,
         seconds=Option(10.0, "virtual duration of each measurement"),
@@ -70,12 +70,14 @@ def main() -> None:
         learn=Option(False, "also train: 64 nodes for 400 steps, 1,000 for 100"),
         json=False,
     ).parse_args()
-    nodes, seconds = (100, 2.0) if given.quick else (given.nodes, given.seconds)
-    rows = [talk(nodes, seconds, is_checked=checked, with_profile=given.profile) for checked in (False, True)]
-    sizes = [(8, 50, 32)] if given.quick else [(64, 400, 128), (1_000, 100, 32)]
-    trained = [learn(*size) for size in sizes if given.learn]
-    show({"talk": rows, "learn": trained}, given.json, rows + trained)
+    nodes, seconds = (100, 2.0) if args.quick else (args.nodes, args.seconds)
+    rows = [
+        measure_protocol(nodes, seconds, is_checked=checked, with_profile=args.profile) for checked in (False, True)
+    ]
+    sizes = [(8, 50, 32)] if args.quick else [(64, 400, 128), (1_000, 100, 32)]
+    training_rows = [measure_training(*size) for size in sizes if args.learn]
+    print_result({"talk": rows, "learn": training_rows}, args.json, rows + training_rows)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

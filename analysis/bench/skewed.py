@@ -19,12 +19,12 @@ from gossip.sim.conditions import PRESETS
 from gossip.sim.workloads import Training
 from gossip.spec.own_data import WEIGHT_DECAY, experiment_for
 from gossip.training.trainer import Trainer
-from harness.cli import ArgumentParser, main_of, report, some_of
-from harness.grid import Row, grid, scratch
+from harness.cli import ArgumentParser, report, run_script, subset_option
+from harness.grid import Row, grid, temporary_folder
 from harness.simulation import simulate
-from harness.workloads import train_alone, trainer_of
+from harness.workloads import single_trainer, train_alone
 
-FRESH = 2_000
+TEST_ROWS = 2_000
 # Rows of each class, columns, and how many of the columns tell the classes apart.
 TABLES = {
     "5 %, 2 columns": ((2_850, 150), 2, 2),
@@ -46,11 +46,11 @@ SETTINGS = {
 }
 
 
-def table_file(rows: Sequence[int], columns: int, telling: int, seed: int) -> Path:
+def write_table(rows: Sequence[int], columns: int, informative_columns: int, seed: int) -> Path:
     """Write a CSV file of overlapping Gaussian classes, and return its path. The column `split` marks the test rows."""
-    labels = np.concatenate([np.repeat(np.arange(len(rows)), counts) for counts in (rows, FRESH)])
+    labels = np.concatenate([np.repeat(np.arange(len(rows)), counts) for counts in (rows, TEST_ROWS)])
     values = np.random.default_rng(seed).normal(size=(len(labels), columns))
-    values[:, :telling] += 0.9 * (labels[:, None] == np.arange(telling) % len(rows))
+    values[:, :informative_columns] += 0.9 * (labels[:, None] == np.arange(informative_columns) % len(rows))
     lines = [",".join([*(f"c{column}" for column in range(columns)), "split", "label"])]
     for number, (row, label) in enumerate(zip(values, labels, strict=True)):
         part = "train" if number < sum(rows) else "test"
@@ -60,41 +60,45 @@ def table_file(rows: Sequence[int], columns: int, telling: int, seed: int) -> Pa
     return path
 
 
-def on_one_node(table: str, setting: str, seed: int) -> Row:
-    experiment = experiment_for(table_file(*TABLES[table], seed), nodes=1, changes=SETTINGS[setting])
-    trainer = trainer_of(experiment, load_dataset(experiment.recipe))
+def train_single_node(table: str, setting: str, seed: int) -> Row:
+    experiment = experiment_for(write_table(*TABLES[table], seed), nodes=1, changes=SETTINGS[setting])
+    trainer = single_trainer(experiment, load_dataset(experiment.recipe))
     train_alone(trainer, experiment.train.samples)
     return {"accuracy": trainer.evaluate(full=True).accuracy}
 
 
-def in_a_swarm(swarm: str, class_weights: str, seed: int) -> Row:
+def simulate_swarm(swarm: str, class_weights: str, seed: int) -> Row:
     changes = {"train.class_weights": class_weights, "train.weight_decay": WEIGHT_DECAY, "train.samples": 30_000}
     members = MEMBERS[swarm]
-    experiment = experiment_for(table_file([3_000] * 3, 6, 6, seed), nodes=3, changes=changes)
+    experiment = experiment_for(write_table([3_000] * 3, 6, 6, seed), nodes=3, changes=changes)
 
-    def trainer(workload: Training, shard: int, order_seed: int, dataset: Dataset, *_: object) -> Trainer:
+    def make_trainer(workload: Training, shard: int, order_seed: int, dataset: Dataset, *_: object) -> Trainer:
         by_class = [np.flatnonzero(dataset.train_labels == label) for label in range(3)]
-        rows = np.concatenate([each[1_000 * shard :][:n] for each, n in zip(by_class, members[shard], strict=True)])
-        own = replace(dataset, train_images=dataset.train_images[rows], train_labels=dataset.train_labels[rows])
-        own = replace(own, is_own=True)
-        made = Trainer(experiment.train, seed, workload.model, own, np.arange(len(rows)), order_seed=order_seed)
-        made.batches.on_swarm_classes(dict(enumerate(np.sum(members, axis=0).tolist())))  # as a live node does
-        return made
+        rows = np.concatenate(
+            [indices[1_000 * shard :][:n] for indices, n in zip(by_class, members[shard], strict=True)]
+        )
+        member_data = replace(dataset, train_images=dataset.train_images[rows], train_labels=dataset.train_labels[rows])
+        member_data = replace(member_data, is_own=True)
+        trainer = Trainer(
+            experiment.train, seed, workload.model, member_data, np.arange(len(rows)), order_seed=order_seed
+        )
+        trainer.batches.on_swarm_classes(dict(enumerate(np.sum(members, axis=0).tolist())))  # as a live node does
+        return trainer
 
-    with patch.object(Training, "_trainer", trainer):
+    with patch.object(Training, "_trainer", make_trainer):
         result = simulate(experiment, nodes=3, seed=seed, conditions=PRESETS["lan"], together=True, step_s=0.002)
     return {"accuracy": result["balanced_accuracy"]}
 
 
 def main() -> None:
-    given = ArgumentParser(__doc__, seeds=3, only=some_of(["tables", "members"])).parse_args()
-    seeds = range(1, given.seeds + 1)
-    with scratch(as_cache=True):
-        if "tables" in given.only:
-            report(grid(on_one_node, seeds, table=TABLES, setting=SETTINGS))
-        if "members" in given.only:
-            report(grid(in_a_swarm, seeds, swarm=MEMBERS, class_weights=["none", "auto"]))
+    args = ArgumentParser(__doc__, seeds=3, only=subset_option(["tables", "members"])).parse_args()
+    seeds = range(1, args.seeds + 1)
+    with temporary_folder(as_cache=True):
+        if "tables" in args.only:
+            report(grid(train_single_node, seeds, table=TABLES, setting=SETTINGS))
+        if "members" in args.only:
+            report(grid(simulate_swarm, seeds, swarm=MEMBERS, class_weights=["none", "auto"]))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

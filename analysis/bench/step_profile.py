@@ -15,28 +15,28 @@ from pathlib import Path
 import _paths  # noqa: F401
 from numba.core.registry import cpu_target
 
-from harness.cli import ArgumentParser, main_of
-from harness.usage import repeat
+from harness.cli import ArgumentParser, run_script
+from harness.usage import repeat_for
 from harness.workloads import random_trainer
 
 KERNEL_BYTES_MAX = 1 << 18  # a kernel is taken to end where the next one begins, or after this many bytes
 
 
-def name_of(symbol: str) -> str:
+def demangle(symbol: str) -> str:
     """Return `module.function` for a symbol that Numba has mangled, in which each part is prefixed by its length."""
     parts = []
     rest = symbol.partition("_ZN")[2]
-    while found := re.match(r"\d+", rest):
-        end = found.end() + int(found[0])
-        parts.append(rest[found.end() : end])
+    while match := re.match(r"\d+", rest):
+        end = match.end() + int(match[0])
+        parts.append(rest[match.end() : end])
         rest = rest[end:]
     return ".".join(parts[-2:]) or symbol
 
 
-def map_of_kernels() -> str:
+def perf_map() -> str:
     """Return the symbol map that perf reads: one line with address, size and name for each loaded kernel."""
     engine = cpu_target.target_context.codegen()._engine
-    names = {engine.get_function_address(symbol): name_of(symbol) for symbol in engine._defined_symbols}
+    names = {engine.get_function_address(symbol): demangle(symbol) for symbol in engine._defined_symbols}
     starts = sorted(start for start in names if start)
     sizes = [min(KERNEL_BYTES_MAX, end - start) for start, end in zip(starts, [*starts[1:], 2**64], strict=True)]
     return "".join(f"{start:x} {size:x} {names[start]}\n" for start, size in zip(starts, sizes, strict=True))
@@ -53,10 +53,10 @@ def profile(preset: str, batch: int, seconds: float) -> Counter[str]:
         record = ["perf", "record", "-q", "-e", "cpu-clock", "-o", samples, "-p", str(os.getpid())]
         with subprocess.Popen([*record, "--", "sleep", str(seconds)]) as perf:
             while perf.poll() is None:
-                repeat(trainer.step, 0.1)
+                repeat_for(trainer.step, 0.1)
         if perf.returncode:
             raise SystemExit("perf could not sample this process: run as root, or lower kernel.perf_event_paranoid")
-        kernels.write_text(map_of_kernels(), encoding="utf-8")
+        kernels.write_text(perf_map(), encoding="utf-8")
         try:
             report = ["perf", "report", "-i", samples, "--stdio", "--sort", "dso,symbol", "-t", ";"]
             lines = subprocess.run(report, capture_output=True, text=True, check=True).stdout.splitlines()
@@ -80,4 +80,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -26,11 +26,11 @@ from gossip.loop.trainer import LoopTrainer
 from gossip.mixing.replica import exchange
 from gossip.torch.parameters import user_model
 from gossip.torch.swarm import hook_steps
-from harness.cli import ArgumentParser, Option, main_of, report
+from harness.cli import ArgumentParser, Option, report, run_script
 from harness.grid import Row, grid
 from harness.live.lab import SHAKESPEARE
 from harness.rivals.torch_rounds import Rival, round_in_process
-from harness.tasks.torch_text import Member, one_text
+from harness.tasks.torch_text import Member, single_text_task
 
 WORKERS = 4
 METHODS = ["all-reduce-1", "local-64", "diloco-100", "diloco4-100", "gossip-4-0.2", "gossip-8-0.1", "gossip-16-0.05"]
@@ -60,42 +60,42 @@ class Peer:
 
     def exchange(self, partner: Peer, share: float) -> int:
         """Exchange the fraction `share` of the blocks with `partner`, and return the bytes of both messages."""
-        ours = self.loop.replica
-        with_moments = (self._since_moments + 1) * ours.policy.controls.second_moments >= 1.0
+        replica = self.loop.replica
+        with_moments = (self._since_moments + 1) * replica.policy.controls.second_moments >= 1.0
         self._since_moments = 0 if with_moments else self._since_moments + 1
-        done = exchange(
-            ours,
+        result = exchange(
+            replica,
             partner.loop.replica,
             share,
             (self.key, partner.key),
             with_moments=with_moments,
             with_square_means=True,
         )
-        for each in (self, partner):
-            each.loop.sync.sync_now()
-        return 0 if done is None else len(done.offer) + len(done.answer)
+        for peer in (self, partner):
+            peer.loop.sync.sync_now()
+        return 0 if result is None else len(result.offer) + len(result.answer)
 
 
-def gossip_round(peers: list[Peer], share: float, momentum: float, draw: random.Random) -> float:
+def gossip_round(peers: list[Peer], share: float, momentum: float, rng: random.Random) -> float:
     """Let each peer exchange with a random other peer, and return the mean bytes sent per peer."""
     for peer in peers:
         peer.take_steps(momentum)
-    return statistics.fmean(peer.exchange(draw.choice([p for p in peers if p is not peer]), share) for peer in peers)
+    return statistics.fmean(peer.exchange(rng.choice([p for p in peers if p is not peer]), share) for peer in peers)
 
 
-def play(given: Namespace, split: str, method: str, rate: float) -> Row:
-    task = one_text(given.text, split, WORKERS)
+def measure(args: Namespace, split: str, method: str, rate: float) -> Row:
+    task = single_text_task(args.text, split, WORKERS)
     sent = 0.0
-    members = [Member(task, [number], rate, beta2=given.beta2) for number in range(WORKERS)]
+    members = [Member(task, [number], rate, beta2=args.beta2) for number in range(WORKERS)]
     if method.startswith("gossip"):
         _, period, share = method.split("-")
-        peers = [Peer(member, number, given.steps) for number, member in enumerate(members)]
-        communicate = partial(gossip_round, peers, float(share), given.nesterov, random.Random(1))
+        peers = [Peer(member, number, args.steps) for number, member in enumerate(members)]
+        communicate = partial(gossip_round, peers, float(share), args.nesterov, random.Random(1))
     else:
         rivals = [Rival(method, member.model) for member in members]
         period = rivals[0].period
         communicate = partial(round_in_process, rivals)
-    for step in range(1, given.steps + 1):
+    for step in range(1, args.steps + 1):
         for member in members:
             member.step()
         if step % int(period) == 0:
@@ -105,7 +105,7 @@ def play(given: Namespace, split: str, method: str, rate: float) -> Row:
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         json=False,
         text=SHAKESPEARE,
@@ -116,8 +116,8 @@ def main() -> None:
         beta2=Option(0.999, "AdamW's beta2"),
         nesterov=Option(0.0, "coefficient of the momentum between exchanges"),
     ).parse_args()
-    report(grid(partial(play, given), split=given.split, method=given.methods, rate=given.rates), given.json, key=None)
+    report(grid(partial(measure, args), split=args.split, method=args.methods, rate=args.rates), args.json, key=None)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -15,14 +15,14 @@ from statistics import median
 import _paths  # noqa: F401
 from netlab import machines
 
-from harness.cli import ArgumentParser, main_of, show
-from harness.live.lab import PATIENCE_S, Lab, printed
+from harness.cli import ArgumentParser, Option, print_result, run_script
+from harness.live.lab import TIMEOUT_S, Lab, printed_json
 
-LETTERS = 50_257
+VOCAB_SIZE = 50_257
 WIDTH = 768
 LAYERS = 12
 HEADS = 12
-LENGTH = 32
+SEQUENCE_LENGTH = 32
 
 
 def train(ip: str, ticket: str) -> None:
@@ -33,51 +33,56 @@ def train(ip: str, ticket: str) -> None:
     from harness.live.torch_members import join
 
     torch.manual_seed(1 if ticket else 0)
-    letters = nn.Embedding(LETTERS, WIDTH)
+    embedding = nn.Embedding(VOCAB_SIZE, WIDTH)
     # Larger weights make the gradients so small that a CPU needs ten times as long.
-    nn.init.normal_(letters.weight, std=0.02)
+    nn.init.normal_(embedding.weight, std=0.02)
     layer = nn.TransformerEncoderLayer(WIDTH, HEADS, 4 * WIDTH, dropout=0.0, batch_first=True, norm_first=True)
-    model = nn.Sequential(letters, nn.TransformerEncoder(layer, LAYERS, enable_nested_tensor=False))
+    model = nn.Sequential(embedding, nn.TransformerEncoder(layer, LAYERS, enable_nested_tensor=False))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)  # without momentum, so that 24 GB are enough for two
-    size = sum(each.numel() for each in model.parameters())
-    began = time.monotonic()
+    size = sum(parameter.numel() for parameter in model.parameters())
+    start_time = time.monotonic()
     with join(model, optimizer, ticket, ip, folder=ip) as swarm:
-        print(json.dumps({"join_s": time.monotonic() - began, "parameters": size, "ticket": swarm.ticket}), flush=True)
+        print(
+            json.dumps({"join_s": time.monotonic() - start_time, "parameters": size, "ticket": swarm.ticket}),
+            flush=True,
+        )
         while True:
-            began = time.monotonic()
-            codes = torch.randint(LETTERS, (1, LENGTH))
-            logits = model(codes) @ letters.weight.T  # tied, as in GPT-2
-            nn.functional.cross_entropy(logits[0], codes[0]).backward()
+            start_time = time.monotonic()
+            tokens = torch.randint(VOCAB_SIZE, (1, SEQUENCE_LENGTH))
+            logits = model(tokens) @ embedding.weight.T  # tied, as in GPT-2
+            nn.functional.cross_entropy(logits[0], tokens[0]).backward()
             optimizer.step()
             optimizer.zero_grad()
-            print(json.dumps({"members": swarm.members, "step_s": time.monotonic() - began}), flush=True)
+            print(json.dumps({"members": swarm.members, "step_s": time.monotonic() - start_time}), flush=True)
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__, json=False, line=Option("100mbit", "bandwidth of the link"), seconds=60.0
     ).parse_args()
     with machines(2) as hosts, Lab() as lab:
-        hosts.slow_down(given.line, "200kb")
+        hosts.slow_down(args.line, "200kb")
         members = []
-        joined = {"ticket": ""}
-        for host, seconds in zip(hosts, (given.seconds / 2, given.seconds), strict=True):
-            members.append(lab.call(host.name, train, host.ip, joined["ticket"], host=host))
-            joined = json.loads("{" + members[-1].wait_for_text("{", PATIENCE_S))
+        join_report = {"ticket": ""}
+        for host, seconds in zip(hosts, (args.seconds / 2, args.seconds), strict=True):
+            members.append(lab.call(host.name, train, host.ip, join_report["ticket"], host=host))
+            join_report = json.loads("{" + members[-1].wait_for_text("{", TIMEOUT_S))
             time.sleep(seconds)
-        steps = printed(members[0])[1:]
+        steps = printed_json(members[0])[1:]
         sent = hosts.bytes_sent()
-    alone, together = ([step["step_s"] for step in steps if step["members"] == count] for count in (1, 2))
+    steps_alone_s, steps_together_s = (
+        [step["step_s"] for step in steps if step["members"] == count] for count in (1, 2)
+    )
     row = {
-        "parameters": joined["parameters"],
-        "join_s": round(joined["join_s"], 1),
-        "step_alone_s": round(median(alone), 3),
-        "step_together_s": round(median(together), 3),
-        "longest": round(max(together) / median(together), 2),
-        "mb_sent": [round(each / 1e6, 1) for each in sent],
+        "parameters": join_report["parameters"],
+        "join_s": round(join_report["join_s"], 1),
+        "step_alone_s": round(median(steps_alone_s), 3),
+        "step_together_s": round(median(steps_together_s), 3),
+        "longest": round(max(steps_together_s) / median(steps_together_s), 2),
+        "mb_sent": [round(byte_count / 1e6, 1) for byte_count in sent],
     }
-    show(row, given.json)
+    print_result(row, args.json)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

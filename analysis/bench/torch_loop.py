@@ -29,30 +29,30 @@ from torch import nn
 
 from gossip.loop.trainer import LoopTrainer
 from gossip.torch.parameters import user_model
-from harness.cli import ArgumentParser, main_of, report, some_of
-from harness.live.lab import PATIENCE_S, Lab
+from harness.cli import ArgumentParser, report, run_script, subset_option
+from harness.live.lab import TIMEOUT_S, Lab
 from harness.live.torch_members import join
 from harness.tasks.torch_text import LETTERS, Member, Task, text_task
-from harness.usage import repeat
+from harness.usage import repeat_for
 
-WAYS = ("alone", "idle", "thread", "process")
+MODES = ("alone", "idle", "thread", "process")
 
 
-def member_of(kind: str) -> Member:
+def make_member(kind: str) -> Member:
     """Build a member that trains the "small" MLP or the "text" transformer on random data."""
     torch.manual_seed(1)
-    codes = torch.randint(LETTERS, (100,))
+    tokens = torch.randint(LETTERS, (100,))
     samples = (torch.rand(32, 784), torch.full((32,), 3))
     small = Task(lambda: nn.Sequential(nn.Linear(784, 128), nn.ReLU(), nn.Linear(128, 10)), [samples], samples, 32)
-    return Member(small if kind == "small" else text_task([codes], [codes], 1)._replace(batch=16), [0], 1e-4)
+    return Member(small if kind == "small" else text_task([tokens], [tokens], 1)._replace(batch=16), [0], 1e-4)
 
 
-def other_process(kind: str, ticket: str) -> None:
+def run_helper_member(kind: str, ticket: str) -> None:
     """Run a member until it is killed.
 
     Without a ticket, it founds the swarm and trains. With a ticket, it only exchanges: its steps have no gradients.
     """
-    member = member_of(kind)
+    member = make_member(kind)
     with join(member.model, member.optimizer, ticket, folder="run") as swarm:
         print("joined", swarm.ticket, flush=True)
         while ticket:
@@ -63,40 +63,40 @@ def other_process(kind: str, ticket: str) -> None:
 
 
 @contextlib.contextmanager
-def taking_part(way: str, kind: str, member: Member, ticket: str) -> Iterator[None]:
-    """Put the member's training loop into one of WAYS for the duration of the `with` block."""
+def in_mode(mode: str, kind: str, member: Member, ticket: str) -> Iterator[None]:
+    """Put the member's training loop into one of MODES for the duration of the `with` block."""
     with Lab() as lab:
-        if way == "idle":
+        if mode == "idle":
             lab.enter_context(join(member.model, member.optimizer, folder=lab.folder))
-        elif way == "thread":
+        elif mode == "thread":
             swarm = lab.enter_context(join(member.model, member.optimizer, ticket, folder=lab.folder))
-            wait_until(lambda: swarm.members > 1, PATIENCE_S, "the peer")
-        elif way == "process":
+            wait_until(lambda: swarm.members > 1, TIMEOUT_S, "the peer")
+        elif mode == "process":
             sync = LoopTrainer(user_model(member.model, member.optimizer), 1).sync
             sync.is_alone = False
             sync.may_step.set()
-            lab.call("node", other_process, kind, ticket).wait_for_text("joined ", PATIENCE_S)
+            lab.call("node", run_helper_member, kind, ticket).wait_for_text("joined ", TIMEOUT_S)
             lab.enter_context(member.optimizer.register_step_post_hook(lambda *_: sync.on_step()))
         yield
 
 
-def rows_of(kind: str, rounds: int, seconds: float) -> Iterator[dict[str, Any]]:
-    member = member_of(kind)
-    found = {way: [] for way in WAYS}
+def measure_modes(kind: str, rounds: int, seconds: float) -> Iterator[dict[str, Any]]:
+    member = make_member(kind)
+    timings = {mode: [] for mode in MODES}
     with Lab() as lab:
-        ticket = lab.call("peer", other_process, kind, "").wait_for_text("joined ", PATIENCE_S)
-        for way in WAYS * rounds:
-            with taking_part(way, kind, member, ticket):
-                repeat(member.step, 1.0)
-                steps_s = repeat(member.step, seconds)
-                found[way].append((1 / steps_s.mean(), steps_s.max() / np.median(steps_s)))
-    for way, own in found.items():
-        speed, longest = np.median(own, axis=0).round(1)
-        of_alone = np.median(np.divide(own, found["alone"])[:, 0]).round(3)
-        yield {"model": kind, "way": way, "steps_per_s": speed, "of_alone": of_alone, "longest": longest}
+        ticket = lab.call("peer", run_helper_member, kind, "").wait_for_text("joined ", TIMEOUT_S)
+        for mode in MODES * rounds:
+            with in_mode(mode, kind, member, ticket):
+                repeat_for(member.step, 1.0)
+                steps_s = repeat_for(member.step, seconds)
+                timings[mode].append((1 / steps_s.mean(), steps_s.max() / np.median(steps_s)))
+    for mode, mode_timings in timings.items():
+        speed, longest = np.median(mode_timings, axis=0).round(1)
+        relative_speed = np.median(np.divide(mode_timings, timings["alone"])[:, 0]).round(3)
+        yield {"model": kind, "way": mode, "steps_per_s": speed, "of_alone": relative_speed, "longest": longest}
 
 
-def copies(millions: int) -> float:
+def memory_overhead(millions: int) -> float:
     """Return the memory that joining takes, relative to the size of a model with `millions` million parameters.
 
     Call this after an earlier join, so that one-time imports do not count.
@@ -111,10 +111,12 @@ def copies(millions: int) -> float:
 
 
 def main() -> None:
-    given = ArgumentParser(__doc__, json=False, models=some_of(["small", "text"]), rounds=5, seconds=4.0).parse_args()
-    rows = [row for kind in given.models for row in rows_of(kind, given.rounds, given.seconds)]
-    report([*rows, {"copies": copies(50)}], given.json, key=None)
+    args = ArgumentParser(
+        __doc__, json=False, models=subset_option(["small", "text"]), rounds=5, seconds=4.0
+    ).parse_args()
+    rows = [row for kind in args.models for row in measure_modes(kind, args.rounds, args.seconds)]
+    report([*rows, {"copies": memory_overhead(50)}], args.json, key=None)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

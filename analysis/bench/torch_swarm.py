@@ -35,37 +35,37 @@ import _paths  # noqa: F401
 from netlab import machines
 from processes import GossipProcess
 
-from harness.cli import ArgumentParser, Option, main_of, report, some_of
-from harness.live.lab import SHAKESPEARE, Lab, printed
-from harness.live.timed_run import Curve, bytes_between, traffic
+from harness.cli import ArgumentParser, Option, report, run_script, subset_option
+from harness.live.lab import SHAKESPEARE, Lab, printed_json
+from harness.live.timed_run import Curve, bytes_between, record_traffic
 
 WORKERS = 4
 EVALUATIONS = 40
 LIMIT_S = 900.0
 
 
-def work(number: int, ips: list[str], method: str, rate: float, split: str, text: str, steps: int) -> None:
+def run_worker(number: int, ips: list[str], method: str, rate: float, split: str, text: str, steps: int) -> None:
     """Train as worker `number` in this process, and print the held-out loss EVALUATIONS times."""
     from torch import distributed
 
     from harness.live.torch_members import join_all
     from harness.rivals.torch_rounds import Rival
-    from harness.tasks.torch_text import Member, one_text
+    from harness.tasks.torch_text import Member, single_text_task
 
     def evaluate(step: int) -> None:
         print(json.dumps({"t": time.time(), "step": step, "loss": member.loss()}), flush=True)
 
-    member = Member(one_text(Path(text), split, len(ips)), [number], rate)
+    member = Member(single_text_task(Path(text), split, len(ips)), [number], rate)
     if method.startswith("gossip"):
         cap = method.partition("-")[2]
         options = {"ip": ips[number], "steps": steps * len(ips), "upload": cap and f"{cap} mbit/s"}
         rival = None
-        joined = join_all(member.model, member.optimizer, number, len(ips), Path(), **options)
+        swarm_context = join_all(member.model, member.optimizer, number, len(ips), Path(), **options)
     else:
         rival = Rival(method, member.model)
-        joined = contextlib.nullcontext()
+        swarm_context = contextlib.nullcontext()
         distributed.init_process_group("gloo", f"tcp://{ips[0]}:29500", rank=number, world_size=len(ips))
-    with joined as swarm:
+    with swarm_context as swarm:
         evaluate(0)
         for step in range(1, steps + 1):
             member.step()
@@ -78,46 +78,52 @@ def work(number: int, ips: list[str], method: str, rate: float, split: str, text
     evaluate(steps)
 
 
-def figures(workers: list[GossipProcess], sent: Curve, target: float) -> dict[str, Any]:
+def current_metrics(workers: list[GossipProcess], sent: Curve, target: float) -> dict[str, Any]:
     """Return the run's metrics so far. "seconds" and "mb" are None until all workers have reached the target loss."""
-    curves = [printed(worker) for worker in workers]
+    curves = [printed_json(worker) for worker in workers]
     row = {"loss": None, "seconds": None, "mb": None}
     if not all(curves):
         return row | {"errors": "\n".join(worker.err.read_text()[-600:] for worker in workers)}
-    began = min(curve[0]["t"] for curve in curves)
+    start_time = min(curve[0]["t"] for curve in curves)
     loss = max(curve[-1]["loss"] for curve in curves)
-    row |= {"loss": round(loss, 3), "mb_whole": round(bytes_between(sent, began, time.time()) / 1e6, 2)}
-    reached = [next((point for point in curve if point["loss"] <= target), None) for curve in curves]
-    if all(reached):
-        end, steps = (max(point[key] for point in reached) for key in ("t", "step"))
-        row |= {"seconds": round(end - began, 1), "steps": steps, "mb": round(bytes_between(sent, began, end) / 1e6, 2)}
+    row |= {"loss": round(loss, 3), "mb_whole": round(bytes_between(sent, start_time, time.time()) / 1e6, 2)}
+    target_points = [next((point for point in curve if point["loss"] <= target), None) for curve in curves]
+    if all(target_points):
+        end, steps = (max(point[key] for point in target_points) for key in ("t", "step"))
+        row |= {
+            "seconds": round(end - start_time, 1),
+            "steps": steps,
+            "mb": round(bytes_between(sent, start_time, end) / 1e6, 2),
+        }
     return row
 
 
-def play(line: str, split: str, method: str, rate: float, given: Namespace) -> dict[str, Any]:
-    with machines(WORKERS) as hosts, traffic(hosts) as sent, Lab() as lab:
-        hosts.slow_down(line, "20kb")
-        job = [host.ip for host in hosts], method, rate, split, str(given.text.absolute()), given.steps
-        workers = [lab.call(f"w{number}", work, number, *job, host=host) for number, host in enumerate(hosts)]
-        victim = workers.pop() if given.kill else None
+def measure(bandwidth: str, split: str, method: str, rate: float, args: Namespace) -> dict[str, Any]:
+    with machines(WORKERS) as hosts, record_traffic(hosts) as sent, Lab() as lab:
+        hosts.slow_down(bandwidth, "20kb")
+        job = [host.ip for host in hosts], method, rate, split, str(args.text.absolute()), args.steps
+        workers = [lab.call(f"w{number}", run_worker, number, *job, host=host) for number, host in enumerate(hosts)]
+        victim = workers.pop() if args.kill else None
         deadline = time.monotonic() + LIMIT_S
         while any(worker.process.poll() is None for worker in workers) and time.monotonic() < deadline:
-            if victim and any(point["step"] > given.steps / 3 for point in printed(victim)):
+            if victim and any(point["step"] > args.steps / 3 for point in printed_json(victim)):
                 victim.close()
-            if given.until_target and figures(workers, sent, given.target)["seconds"] is not None:
+            if args.until_target and current_metrics(workers, sent, args.target)["seconds"] is not None:
                 break
             time.sleep(0.2)
-        return {"method": method, "rate": rate, "split": split, "line": line} | figures(workers, sent, given.target)
+        return {"method": method, "rate": rate, "split": split, "line": bandwidth} | current_metrics(
+            workers, sent, args.target
+        )
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         json=False,
         text=SHAKESPEARE,
         lines=Option(["10mbit", "100mbit"], "link bandwidths"),
         methods=["gossip", "local-64", "diloco-100", "diloco4-100"],
-        split=some_of(["mixed", "parts"]),
+        split=subset_option(["mixed", "parts"]),
         rates=[0.002],
         steps=Option(500, "steps per worker"),
         target=2.3,
@@ -125,13 +131,17 @@ def main() -> None:
         until_target=False,
     ).parse_args()
     methods_and_rates = []
-    for entry in given.methods:
+    for entry in args.methods:
         method, _, fixed_rate = entry.partition("@")
-        rates = [float(fixed_rate)] if fixed_rate else given.rates
+        rates = [float(fixed_rate)] if fixed_rate else args.rates
         methods_and_rates += [(method, rate) for rate in rates]
-    runs = itertools.product(given.lines, given.split, methods_and_rates)
-    report((play(line, split, method, rate, given) for line, split, (method, rate) in runs), given.json, key=None)
+    runs = itertools.product(args.lines, args.split, methods_and_rates)
+    report(
+        (measure(bandwidth, split, method, rate, args) for bandwidth, split, (method, rate) in runs),
+        args.json,
+        key=None,
+    )
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -30,44 +30,44 @@ import _paths  # noqa: F401
 import numpy as np
 import torch
 
-from harness.cli import ArgumentParser, Option, main_of, report, some_of
+from harness.cli import ArgumentParser, Option, report, run_script, subset_option
 from harness.grid import Row, grid
 from harness.live.lab import SHAKESPEARE
-from harness.live.torch_members import live
+from harness.live.torch_members import train_live_members
 from harness.tasks.non_iid.pytorch import Learner
 from harness.tasks.non_iid.setting import BATCH, Setting
-from harness.tasks.torch_text import Member, letters_of, text_task
-from harness.workloads import dataset_of
+from harness.tasks.torch_text import Member, text_task, tokenise_and_split
+from harness.workloads import cached_dataset
 
 DIGITS = ((0, 1, 2, 3), (4, 5, 6), (7, 8, 9))
-LETTERS_MAX = 700_000  # of each kind of text
+TEXT_CHARS_MAX = 700_000  # of each kind of text
 IID, NON_IID = ("iid", "random"), ("non-iid", "unlike")  # two names for each split
 
 
-def digits(run: Row, *numbers: int) -> Learner:
+def digits_learner(run: Row, *numbers: int) -> Learner:
     """Build a convnet learner that trains on the MNIST data of the members `numbers`."""
-    labels = dataset_of("mnist").train_labels
+    labels = cached_dataset("mnist").train_labels
     order = np.random.default_rng(7).permutation(len(labels))
     common = order[: int(run["share"] * len(labels))]
-    own = [np.append(np.flatnonzero(np.isin(labels, DIGITS[number])), common) for number in numbers]
-    row = Setting("torch", "mnist", run["split"], "batch", run["steps"], run["seed"], run["rate"])
-    shard = order if run["split"] in IID else np.concatenate(own)
-    return Learner(row, numbers[0], shard, BATCH * len(numbers))
+    shards = [np.append(np.flatnonzero(np.isin(labels, DIGITS[number])), common) for number in numbers]
+    setting = Setting("torch", "mnist", run["split"], "batch", run["steps"], run["seed"], run["rate"])
+    shard = order if run["split"] in IID else np.concatenate(shards)
+    return Learner(setting, numbers[0], shard, BATCH * len(numbers))
 
 
-def text(run: Row, *numbers: int) -> Member:
+def text_learner(run: Row, *numbers: int) -> Member:
     """Build a transformer learner that trains on the texts of the members `numbers`."""
-    draw = random.Random(1)
-    pairs = [(draw.randrange(10**4), draw.randrange(10**4)) for _ in range(LETTERS_MAX // 15)]
-    kinds = (
+    rng = random.Random(1)
+    pairs = [(rng.randrange(10**4), rng.randrange(10**4)) for _ in range(TEXT_CHARS_MAX // 15)]
+    corpora = (
         SHAKESPEARE.read_text(encoding="utf-8"),
         "".join(path.read_text(encoding="utf-8") for path in sorted(Path(random.__file__).parent.glob("*.py"))[:60]),
         "".join(pydoc_data.topics.topics.values()),
         "".join(f"{a} + {b} = {a + b}\n" for a, b in pairs),
     )
-    train, held_out = zip(*(letters_of(kind[:LETTERS_MAX]) for kind in kinds), strict=True)
-    common = [each[: int(run["share"] * len(each))] for each in train]
-    shards = [torch.cat(train if run["split"] in IID else [own, *common]) for own in train]
+    train, held_out = zip(*(tokenise_and_split(corpus[:TEXT_CHARS_MAX]) for corpus in corpora), strict=True)
+    common = [tokens[: int(run["share"] * len(tokens))] for tokens in train]
+    shards = [torch.cat(train if run["split"] in IID else [member_tokens, *common]) for member_tokens in train]
     return Member(text_task(shards, held_out, 50), numbers, 0.002 * run["rate"], run["seed"])
 
 
@@ -76,31 +76,33 @@ def percent_correct(learner: Learner) -> float:
 
 
 # For each task: the number of members, the function that builds a learner, and the function that scores it.
-TASKS = {"digits": (3, digits, percent_correct), "text": (4, text, Member.loss)}
+TASKS = {"digits": (3, digits_learner, percent_correct), "text": (4, text_learner, Member.loss)}
 
 
-def play(**run: Any) -> Row:
-    began = time.monotonic()
+def measure(**run: Any) -> Row:
+    start_time = time.monotonic()
     members, make, score = TASKS[run["task"]]
     # This also downloads the data before any live members start.
     learner = make(run, *range(members if run["method"] == "all-reduce" else 1))
     if run["method"].startswith("gossip"):
         scaling = "none" if run["method"] == "gossip" else "members"
-        scores, _ = live(members, partial(make, run), score, steps=run["steps"] * members, scaling=scaling)
+        scores, _ = train_live_members(
+            members, partial(make, run), score, steps=run["steps"] * members, scaling=scaling
+        )
     else:
         for _ in range(run["steps"]):
             learner.step()
         scores = [score(learner)]
     mean = statistics.fmean(scores)
     worst = max(scores) if run["task"] == "text" else min(scores)
-    return {"score": round(mean, 3), "worst": round(worst, 3), "seconds": round(time.monotonic() - began)}
+    return {"score": round(mean, 3), "worst": round(worst, 3), "seconds": round(time.monotonic() - start_time)}
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         json=False,
-        tasks=some_of(TASKS),
+        tasks=subset_option(TASKS),
         splits=Option(["unlike", "random"], choices=[*NON_IID, *IID]),
         methods=Option(["all-reduce", "gossip"], choices=["all-reduce", "gossip", "gossip-scaled", "alone"]),
         share=Option([0.0], "part of all data that everybody has"),
@@ -108,9 +110,9 @@ def main() -> None:
         steps=Option(300, "steps per member"),
         rates=Option([1.0], "multiples of the usual learning rate"),
     ).parse_args()
-    axes = {"task": given.tasks, "split": given.splits, "share": given.share, "method": given.methods}
-    report(grid(partial(play, steps=given.steps), **axes, rate=given.rates, seed=given.seeds), given.json, key=None)
+    axes = {"task": args.tasks, "split": args.splits, "share": args.share, "method": args.methods}
+    report(grid(partial(measure, steps=args.steps), **axes, rate=args.rates, seed=args.seeds), args.json, key=None)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

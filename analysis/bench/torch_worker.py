@@ -25,7 +25,7 @@ import torch
 from torch import Tensor, distributed, nn
 from torch.distributed.algorithms.model_averaging.utils import average_parameters
 
-from harness.cli import ArgumentParser, Option, main_of
+from harness.cli import ArgumentParser, Option, run_script
 
 EVALUATIONS = 40  # per run
 EVALUATION_SAMPLES = 1_000
@@ -42,10 +42,10 @@ def load(path: str) -> tuple[nn.Module, dict[str, Tensor]]:
     for part in ("", "test_"):
         data[f"{part}images"] = ((data[f"{part}images"].flatten(1) / 255 - data["mean"]) / data["std"]).float()
         data[f"{part}labels"] = data[f"{part}labels"].long()
-    start = [data[name] for name in data if name.startswith("start")]
-    layers = [layer for weight in start[::2] for layer in (nn.Linear(*weight.T.shape), nn.ReLU())]
+    initial_parameters = [data[name] for name in data if name.startswith("start")]
+    layers = [layer for weight in initial_parameters[::2] for layer in (nn.Linear(*weight.T.shape), nn.ReLU())]
     model = nn.Sequential(*layers[:-1])
-    model.load_state_dict(dict(zip(model.state_dict(), start, strict=True)))
+    model.load_state_dict(dict(zip(model.state_dict(), initial_parameters, strict=True)))
     return model, data
 
 
@@ -62,36 +62,36 @@ def schedule(progress: float, warmup: float) -> float:
     return progress / warmup if progress < warmup else (1 + math.cos(math.pi * (progress - warmup) / (1 - warmup))) / 2
 
 
-def train(model: nn.Module, data: dict[str, Tensor], given: Namespace) -> None:
+def train(model: nn.Module, data: dict[str, Tensor], args: Namespace) -> None:
     images = data["images"]
     labels = data["labels"]
-    steps = given.samples // (given.batch * given.world)
-    order = torch.cat([torch.randperm(len(labels)) for _ in range(steps * given.batch // len(labels) + 1)])
-    optimizer = torch.optim.SGD(model.parameters(), given.rate, given.momentum)
-    called = model if given.every else nn.parallel.DistributedDataParallel(model)
+    steps = args.samples // (args.batch * args.world)
+    order = torch.cat([torch.randperm(len(labels)) for _ in range(steps * args.batch // len(labels) + 1)])
+    optimizer = torch.optim.SGD(model.parameters(), args.rate, args.momentum)
+    wrapped_model = model if args.every else nn.parallel.DistributedDataParallel(model)
     # Models are evaluated right after averaging, when they are at their best. If averaging is rarer than evaluation,
     # an additional evaluation follows each averaging.
     evaluate_every = max(1, steps // EVALUATIONS)
-    if 0 < given.every < evaluate_every:
-        evaluate_every -= evaluate_every % given.every
-    nn.functional.cross_entropy(called(images[:1]), labels[:1]).backward()  # warm up before timing starts
+    if 0 < args.every < evaluate_every:
+        evaluate_every -= evaluate_every % args.every
+    nn.functional.cross_entropy(wrapped_model(images[:1]), labels[:1]).backward()  # warm up before timing starts
     average_parameters(model.parameters(), None)
     emit("training")
-    for step, batch in enumerate(order.split(given.batch)[:steps], 1):
-        optimizer.param_groups[0]["lr"] = given.rate * schedule((step - 1) / steps, given.warmup)
+    for step, batch in enumerate(order.split(args.batch)[:steps], 1):
+        optimizer.param_groups[0]["lr"] = args.rate * schedule((step - 1) / steps, args.warmup)
         optimizer.zero_grad()
-        nn.functional.cross_entropy(called(images[batch]), labels[batch]).backward()
+        nn.functional.cross_entropy(wrapped_model(images[batch]), labels[batch]).backward()
         optimizer.step()
-        is_averaging_step = given.every and step % given.every == 0
+        is_averaging_step = args.every and step % args.every == 0
         if is_averaging_step:
             average_parameters(model.parameters(), None)
-        if step % evaluate_every == 0 or (is_averaging_step and given.every > evaluate_every):
+        if step % evaluate_every == 0 or (is_averaging_step and args.every > evaluate_every):
             emit("evaluated", accuracy=accuracy(model, data, EVALUATION_SAMPLES), step=step)
     average_parameters(model.parameters(), None)
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         rank=Option(type=int, required=True),
         world=Option(type=int, required=True),
@@ -106,11 +106,11 @@ def main() -> None:
     ).parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     torch.set_num_threads(1)
-    torch.manual_seed(given.rank)
-    model, data = load(given.data)
-    distributed.init_process_group("gloo", f"tcp://{given.master}", TIMEOUT, world_size=given.world, rank=given.rank)
+    torch.manual_seed(args.rank)
+    model, data = load(args.data)
+    distributed.init_process_group("gloo", f"tcp://{args.master}", TIMEOUT, world_size=args.world, rank=args.rank)
     with contextlib.suppress(SystemExit):
-        train(model, data, given)
+        train(model, data, args)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     held_out = len(data["test_labels"])
     emit("finished", accuracy=accuracy(model, data, held_out), looked_at=held_out)
@@ -118,4 +118,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

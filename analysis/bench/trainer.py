@@ -43,9 +43,9 @@ from gossip.models.layers import Layer, Shape, preset_layers, resolve_layers
 from gossip.models.model import Model, build_model
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
-from harness.cli import ArgumentParser, Option, main_of, report, some_of
-from harness.tasks.torch_reference import TorchTwin, normalised, torch
-from harness.timing import Step, paired, seconds_of
+from harness.cli import ArgumentParser, Option, report, run_script, subset_option
+from harness.tasks.torch_reference import TorchReference, normalise_images, torch
+from harness.timing import Step, time_alternately, time_calls
 
 GREY = (28, 28, 1)
 COLOUR = (32, 32, 3)
@@ -58,7 +58,7 @@ SHAPES: dict[str, Shape] = {
     "resnet20": COLOUR,
     "autograd-convnet": GREY,
 }
-COMPILED = ("resnet20",)  # also compared with torch.compile, which takes a minute each
+COMPILED_MODELS = ("resnet20",)  # also compared with torch.compile, which takes a minute each
 CLASSES = 10
 MEAN = 0.5
 STD = 0.25
@@ -75,13 +75,13 @@ SAMPLES = 2048
 # -- Built-in trainer -------------------------------------------------------------------------------------
 
 
-class Ours:
+class BuiltIn:
     """A node's trainer with its model, on random images."""
 
-    def __init__(self, texts: Sequence[str], shape: Shape, batch: int, threads: int, winograd: int) -> None:
-        self.layers = resolve_layers(list(texts), shape, CLASSES)
-        normal = [MEAN] * shape[2], [STD] * shape[2]
-        self.model: Model = build_model(self.layers, *normal, batch=batch, winograd=winograd, threads=threads)
+    def __init__(self, layer_specs: Sequence[str], shape: Shape, batch: int, threads: int, winograd: int) -> None:
+        self.layers = resolve_layers(list(layer_specs), shape, CLASSES)
+        mean_and_std = [MEAN] * shape[2], [STD] * shape[2]
+        self.model: Model = build_model(self.layers, *mean_and_std, batch=batch, winograd=winograd, threads=threads)
         rng = np.random.default_rng(1)
         self.images = rng.integers(0, 256, (SAMPLES, *shape), np.uint8)
         self.labels = rng.integers(0, CLASSES, SAMPLES, np.uint8)
@@ -91,9 +91,9 @@ class Ours:
         self.trainer = Trainer(spec, 1, self.model, dataset, np.arange(SAMPLES), order_seed=1)
         self.x = self.trainer.x[: self.model.dim]
 
-    def gradient_of(self, picked: np.ndarray) -> np.ndarray:
+    def batch_gradient(self, indices: np.ndarray) -> np.ndarray:
         gradient = np.empty(self.model.dim, np.float32)
-        self.model.loss_and_grad(self.x, self.images[picked], self.labels[picked], gradient)
+        self.model.loss_and_grad(self.x, self.images[indices], self.labels[indices], gradient)
         return gradient.astype(np.float64)
 
 
@@ -102,37 +102,39 @@ class Ours:
 LAYOUTS = {"contiguous": torch.contiguous_format, "channels_last": torch.channels_last}
 
 
-def torch_batch(ours: Ours, picked: np.ndarray, dtype: torch.dtype, layout: str) -> tuple[torch.Tensor, torch.Tensor]:
-    channels = ours.images.shape[3]
-    seen = normalised(ours.images[picked], [MEAN] * channels, [STD] * channels)
-    labels = torch.from_numpy(ours.labels[picked].astype(np.int64))
-    return seen.to(dtype).contiguous(memory_format=LAYOUTS[layout]), labels
+def torch_batch(
+    built_in: BuiltIn, indices: np.ndarray, dtype: torch.dtype, layout: str
+) -> tuple[torch.Tensor, torch.Tensor]:
+    channels = built_in.images.shape[3]
+    inputs = normalise_images(built_in.images[indices], [MEAN] * channels, [STD] * channels)
+    labels = torch.from_numpy(built_in.labels[indices].astype(np.int64))
+    return inputs.to(dtype).contiguous(memory_format=LAYOUTS[layout]), labels
 
 
-def torch_model(ours: Ours, dtype: torch.dtype, layout: str) -> TorchTwin:
-    twin = TorchTwin(ours.layers).to(dtype=dtype, memory_format=LAYOUTS[layout])
-    twin.load(ours.x)
-    return twin
+def torch_model(built_in: BuiltIn, dtype: torch.dtype, layout: str) -> TorchReference:
+    module = TorchReference(built_in.layers).to(dtype=dtype, memory_format=LAYOUTS[layout])
+    module.load(built_in.x)
+    return module
 
 
-def torch_gradient(ours: Ours, picked: np.ndarray, dtype: torch.dtype, layout: str) -> np.ndarray:
-    twin = torch_model(ours, dtype, layout)
-    seen, labels = torch_batch(ours, picked, dtype, layout)
-    torch.nn.functional.cross_entropy(twin(seen), labels).backward()
-    return twin.gradient()
+def torch_gradient(built_in: BuiltIn, indices: np.ndarray, dtype: torch.dtype, layout: str) -> np.ndarray:
+    module = torch_model(built_in, dtype, layout)
+    inputs, labels = torch_batch(built_in, indices, dtype, layout)
+    torch.nn.functional.cross_entropy(module(inputs), labels).backward()
+    return module.gradient()
 
 
-def torch_step(ours: Ours, layout: str, fused: bool, is_compiled: bool = False) -> Step:
-    twin = torch_model(ours, torch.float32, layout)
-    optimizer = torch.optim.SGD(twin.parameters(), RATE, MOMENTUM, weight_decay=DECAY, fused=fused or None)
-    forward = torch.compile(twin) if is_compiled else twin
-    prepared = [torch_batch(ours, picked, torch.float32, layout) for picked in ours.batches]
-    batches = itertools.cycle(prepared)
+def torch_step(built_in: BuiltIn, layout: str, fused: bool, is_compiled: bool = False) -> Step:
+    module = torch_model(built_in, torch.float32, layout)
+    optimizer = torch.optim.SGD(module.parameters(), RATE, MOMENTUM, weight_decay=DECAY, fused=fused or None)
+    forward = torch.compile(module) if is_compiled else module
+    torch_batches = [torch_batch(built_in, indices, torch.float32, layout) for indices in built_in.batches]
+    batches = itertools.cycle(torch_batches)
 
     def step() -> None:
-        seen, labels = next(batches)
+        inputs, labels = next(batches)
         optimizer.zero_grad()
-        torch.nn.functional.cross_entropy(forward(seen), labels).backward()
+        torch.nn.functional.cross_entropy(forward(inputs), labels).backward()
         optimizer.step()
 
     return step
@@ -141,32 +143,34 @@ def torch_step(ours: Ours, layout: str, fused: bool, is_compiled: bool = False) 
 # -- Comparing gradients --------------------------------------------------------------------------------------
 
 
-def gradient_errors(ours: Ours, batches: int) -> tuple[float, float]:
+def gradient_errors(built_in: BuiltIn, batches: int) -> tuple[float, float]:
     """Return the largest relative gradient error of the built-in trainer and of float32 PyTorch, as batch medians."""
-    found = [_gradient_errors(ours, picked) for picked in ours.batches[:batches]]
-    return statistics.median(own for own, _ in found), statistics.median(theirs for _, theirs in found)
+    errors = [_gradient_errors(built_in, indices) for indices in built_in.batches[:batches]]
+    return statistics.median(error for error, _ in errors), statistics.median(torch_error for _, torch_error in errors)
 
 
-def _gradient_errors(ours: Ours, picked: np.ndarray) -> tuple[float, float]:
-    exact = torch_gradient(ours, picked, torch.float64, "contiguous")
+def _gradient_errors(built_in: BuiltIn, indices: np.ndarray) -> tuple[float, float]:
+    exact = torch_gradient(built_in, indices, torch.float64, "contiguous")
 
-    def largest(found: np.ndarray) -> float:
-        slots = [slot for slot in ours.model.layout.values() if not slot.is_statistic]
-        parts = [(found[slot.start : slot.end], exact[slot.start : slot.end]) for slot in slots]
+    def largest_error(gradient: np.ndarray) -> float:
+        slots = [slot for slot in built_in.model.layout.values() if not slot.is_statistic]
+        parts = [(gradient[slot.start : slot.end], exact[slot.start : slot.end]) for slot in slots]
         return max(float(np.linalg.norm(a - b) / np.linalg.norm(b)) for a, b in parts)
 
-    return largest(ours.gradient_of(picked)), largest(torch_gradient(ours, picked, torch.float32, "contiguous"))
+    return largest_error(built_in.batch_gradient(indices)), largest_error(
+        torch_gradient(built_in, indices, torch.float32, "contiguous")
+    )
 
 
-def without_kinks(texts: Sequence[str]) -> tuple[str, ...]:
+def without_kinks(layer_specs: Sequence[str]) -> tuple[str, ...]:
     """Make the layers differentiable everywhere: drop ReLUs, and replace max pooling by average pooling."""
-    return tuple(text.replace("maxpool", "avgpool") for text in texts if text != "relu")
+    return tuple(text.replace("maxpool", "avgpool") for text in layer_specs if text != "relu")
 
 
 # -- Timing ---------------------------------------------------------------------------------------------------
 
 
-def products(layers: Sequence[Layer]) -> int:
+def count_multiplications(layers: Sequence[Layer]) -> int:
     """Count the multiplications per sample: forward, weight gradients, and input gradients except the first layer's."""
     counts = []
     for layer in layers:
@@ -186,7 +190,7 @@ def products(layers: Sequence[Layer]) -> int:
 
 
 @njit(nogil=True)
-def _tiles(left, right, out, steps, times):
+def _multiply_tiles(left, right, out, steps, times):
     for _ in range(times):
         multiply(
             ROWS, VECTORS, ZEROS, PLAIN, at(out, 0), VECTORS * LANES, LANES, at(out, 0), at(out, 0),
@@ -202,22 +206,26 @@ def peak_gflops() -> float:
     left = np.ones(ROWS * steps, np.float32)
     right = np.ones(VECTORS * steps * LANES, np.float32)
     out = np.empty(ROWS * VECTORS * LANES, np.float32)
-    _tiles(left, right, out, steps, 1)
-    seconds = min(seconds_of(lambda: _tiles(left, right, out, steps, times), 1, 1) for _ in range(10))
+    _multiply_tiles(left, right, out, steps, 1)
+    seconds = min(time_calls(lambda: _multiply_tiles(left, right, out, steps, times), 1, 1) for _ in range(10))
     return 2e-9 * ROWS * VECTORS * LANES * steps * times / seconds
 
 
-def batch_speedup(ours: Ours, reference: Ours, threads: int, rounds: int) -> float:
-    """Return the median throughput of `ours` relative to `reference`, which has another batch size."""
-    times = paired(ours.trainer.step, reference.trainer.step, threads, rounds)
-    return ours.trainer.batch / reference.trainer.batch * statistics.median(other / own for own, other in times)
+def batch_speedup(built_in: BuiltIn, reference: BuiltIn, threads: int, rounds: int) -> float:
+    """Return the median throughput of `built_in` relative to `reference`, which has another batch size."""
+    times = time_alternately(built_in.trainer.step, reference.trainer.step, threads, rounds)
+    return (
+        built_in.trainer.batch
+        / reference.trainer.batch
+        * statistics.median(reference_s / built_in_s for built_in_s, reference_s in times)
+    )
 
 
 def fastest(steps: dict[str, Step], threads: int) -> str:
     """Return the name of the fastest step, by the best of a few turns."""
     for step in steps.values():
-        seconds_of(step, 2, threads)
-    best = {name: min(seconds_of(step, 5, threads) for _ in range(5)) for name, step in steps.items()}
+        time_calls(step, 2, threads)
+    best = {name: min(time_calls(step, 5, threads) for _ in range(5)) for name, step in steps.items()}
     return min(best, key=lambda name: best[name])
 
 
@@ -230,31 +238,33 @@ def measure(name: str, batch: int, threads: int, winograd: int, rounds: int, wit
     flush_denormals()
     torch.set_flush_denormal(True)
     torch.set_num_threads(threads)
-    texts = preset_layers(name)
+    layer_specs = preset_layers(name)
     settings = (SHAPES[name], batch, threads, winograd)
-    error, torch_error = gradient_errors(Ours(without_kinks(texts), *settings), 1)
-    ours = Ours(texts, *settings)
-    kinked_error, torch_kinked_error = gradient_errors(ours, KINKED_BATCHES)
+    error, torch_error = gradient_errors(BuiltIn(without_kinks(layer_specs), *settings), 1)
+    built_in = BuiltIn(layer_specs, *settings)
+    kinked_error, torch_kinked_error = gradient_errors(built_in, KINKED_BATCHES)
     # The gradient of a bias between two batch normalisations almost cancels. There PyTorch's own error is the measure.
     if not (error <= max(GRADIENT_ERROR_MAX[winograd], 2 * torch_error) and kinked_error <= KINKED_ERROR_MAX):
         raise SystemExit(
             f"{name}, batch {batch}: the gradient is wrong by {error:.1e} without kinks, {kinked_error:.1e} with them; "
             "nothing was timed"
         )
-    layouts = LAYOUTS if any(layer.kind == "conv" for layer in ours.layers) else ["contiguous"]
+    layouts = LAYOUTS if any(layer.kind == "conv" for layer in built_in.layers) else ["contiguous"]
     rivals = {
-        layout + (", fused SGD" if fused else ""): torch_step(ours, layout, fused)
+        layout + (", fused SGD" if fused else ""): torch_step(built_in, layout, fused)
         for layout in layouts
         for fused in (False, True)
     }
     layout = fastest(rivals, threads)
-    times = paired(ours.trainer.step, rivals[layout], threads, rounds)
-    ratios = [theirs / own for own, theirs in times]
-    seconds = statistics.median(own for own, _ in times)
+    times = time_alternately(built_in.trainer.step, rivals[layout], threads, rounds)
+    ratios = [torch_s / built_in_s for built_in_s, torch_s in times]
+    seconds = statistics.median(built_in_s for built_in_s, _ in times)
     quartiles = statistics.quantiles(ratios, n=4)
     speedup = 1.0
     if batch != REFERENCE_BATCH:
-        speedup = batch_speedup(ours, Ours(texts, SHAPES[name], REFERENCE_BATCH, threads, winograd), threads, rounds)
+        speedup = batch_speedup(
+            built_in, BuiltIn(layer_specs, SHAPES[name], REFERENCE_BATCH, threads, winograd), threads, rounds
+        )
     return {
         "model": name,
         "batch": batch,
@@ -262,45 +272,45 @@ def measure(name: str, batch: int, threads: int, winograd: int, rounds: int, wit
         "ratio": statistics.median(ratios),
         "samples_per_s": batch / seconds,
         "batch_speedup": speedup,
-        "gflops": 2e-9 * products(ours.layers) * batch / seconds,
+        "gflops": 2e-9 * count_multiplications(built_in.layers) * batch / seconds,
         "peak_gflops": threads * peak_gflops(),
         "gradient_error": error,
         "torch_gradient_error": torch_error,
         "kinked_error": kinked_error,
         "torch_kinked_error": torch_kinked_error,
         "ours_ms": 1e3 * seconds,
-        "torch_ms": 1e3 * statistics.median(theirs for _, theirs in times),
+        "torch_ms": 1e3 * statistics.median(torch_s for _, torch_s in times),
         "spread": (quartiles[0], quartiles[2]),
         "layout": layout,
         "winograd": winograd,
-        "compiled": compare_compiled(ours, threads, rounds) if with_compile and name in COMPILED else None,
+        "compiled": compare_compiled(built_in, threads, rounds) if with_compile and name in COMPILED_MODELS else None,
     }
 
 
-def compare_compiled(ours: Ours, threads: int, rounds: int) -> dict[str, float] | str:
+def compare_compiled(built_in: BuiltIn, threads: int, rounds: int) -> dict[str, float] | str:
     """Compare with torch.compile in its faster memory layout. If it cannot run, return the reason instead."""
     if not any(shutil.which(compiler) for compiler in ("c++", "g++", "clang++")):
         return "torch.compile needs a C++ compiler, and there is none"
     try:
-        rivals = {layout: torch_step(ours, layout, False, is_compiled=True) for layout in LAYOUTS}
+        rivals = {layout: torch_step(built_in, layout, False, is_compiled=True) for layout in LAYOUTS}
         layout = fastest(rivals, threads)
     except Exception as error:  # of any kind: a failure of torch.compile must not end the comparison
         return f"torch.compile failed: {str(error).splitlines()[0]}"
-    times = paired(ours.trainer.step, rivals[layout], threads, rounds)
-    ratio = statistics.median(theirs / own for own, theirs in times)
-    return {"ratio": ratio, "torch_ms": 1e3 * statistics.median(theirs for _, theirs in times), "layout": layout}
+    times = time_alternately(built_in.trainer.step, rivals[layout], threads, rounds)
+    ratio = statistics.median(torch_s / built_in_s for built_in_s, torch_s in times)
+    return {"ratio": ratio, "torch_ms": 1e3 * statistics.median(torch_s for _, torch_s in times), "layout": layout}
 
 
 def figures(seed: int, model: str, batch: int) -> dict[str, float]:
     """Measure one run for analysis/run.py. Times do not depend on the data, so the seed only numbers the repetition."""
-    found = measure(model, batch, threads=1, winograd=4, rounds=9, with_compile=False)
-    return {name: found[name] for name in ("ratio", "ours_ms", "torch_ms")}
+    metrics = measure(model, batch, threads=1, winograd=4, rounds=9, with_compile=False)
+    return {name: metrics[name] for name in ("ratio", "ours_ms", "torch_ms")}
 
 
 def main() -> None:
     options = ArgumentParser(
         __doc__,
-        models=some_of(SHAPES),
+        models=subset_option(SHAPES),
         batches=[32, 128],
         threads=[1],
         winograd=Option(4, "m of F(m x m, 3 x 3)", choices=(0, 2, 4)),
@@ -314,4 +324,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

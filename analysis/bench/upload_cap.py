@@ -16,9 +16,9 @@ import _paths  # noqa: F401
 
 import gossip
 from gossip.observe import read_events
-from harness.cli import Argument, ArgumentParser, main_of, show
+from harness.cli import Argument, ArgumentParser, print_result, run_script
 
-SETTLED = 5  # each node's first statuses are skipped, because kernels are loading and caches are cold
+WARMUP_STATUSES = 5  # each node's first statuses are skipped, because kernels are loading and caches are cold
 
 
 def step_cpu_s(spec: Path, changes: dict[str, str]) -> float:
@@ -26,16 +26,18 @@ def step_cpu_s(spec: Path, changes: dict[str, str]) -> float:
     with tempfile.TemporaryDirectory() as folder:
         gossip.train(spec, changes, nodes=2, folder=folder)
         logs = [list(read_events(log, names=("status",))) for log in Path(folder).glob("nodes/*/events.jsonl")]
-    return statistics.median(each["step_cpu_s"] for log in logs for each in log[SETTLED:] if each["step_cpu_s"])
+    return statistics.median(
+        status["step_cpu_s"] for log in logs for status in log[WARMUP_STATUSES:] if status["step_cpu_s"]
+    )
 
 
 def main() -> None:
-    given = ArgumentParser(__doc__, spec=Argument(type=Path), upload="1 mbit/s", rounds=3, json=False).parse_args()
-    cap = {"node.upload": given.upload}
-    ratios = [round(step_cpu_s(given.spec, cap) / step_cpu_s(given.spec, {}), 4) for _ in range(given.rounds)]
-    result = {"upload": given.upload, "ratios": ratios, "ratio": statistics.median(ratios)}
-    show(result, given.json)
+    args = ArgumentParser(__doc__, spec=Argument(type=Path), upload="1 mbit/s", rounds=3, json=False).parse_args()
+    cap = {"node.upload": args.upload}
+    ratios = [round(step_cpu_s(args.spec, cap) / step_cpu_s(args.spec, {}), 4) for _ in range(args.rounds)]
+    result = {"upload": args.upload, "ratios": ratios, "ratio": statistics.median(ratios)}
+    print_result(result, args.json)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

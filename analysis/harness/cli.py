@@ -15,7 +15,7 @@ from gossip.observe import strict_json
 from gossip.platforms.limits import available_cores
 from gossip.ui import streams
 
-HELP = {"json": "print the results as JSON", "data_dir": "the folder with the data set's files"}
+DEFAULT_HELP = {"json": "print the results as JSON", "data_dir": "the folder with the data set's files"}
 
 
 class Option:
@@ -29,10 +29,10 @@ class Option:
 
     prefix = "--"
 
-    def __init__(self, default: Any = None, text: str = "", **more: Any) -> None:
+    def __init__(self, default: Any = None, text: str = "", **kwargs: Any) -> None:
         self.default = default
         self.text = text
-        self.more = more
+        self.kwargs = kwargs
 
 
 class Argument(Option):
@@ -41,7 +41,7 @@ class Argument(Option):
     prefix = ""
 
 
-def some_of(choices: Iterable[Any], text: str = "") -> Option:
+def subset_option(choices: Iterable[Any], text: str = "") -> Option:
     """Return an option that accepts any subset of `choices`, and defaults to all of them."""
     return Option(list(choices), text, choices=list(choices))
 
@@ -54,11 +54,11 @@ class ArgumentParser(argparse.ArgumentParser):
 
     def __init__(self, description: str | None, /, **options: Any) -> None:
         super().__init__(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-        for name, given in options.items():
-            option = given if isinstance(given, Option) else Option(given)
+        for name, declared in options.items():
+            option = declared if isinstance(declared, Option) else Option(declared)
             is_list = isinstance(option.default, list | tuple)
-            values = [each for each in (option.default if is_list else [option.default]) if each is not None]
-            keywords = {"default": option.default, "help": option.text or HELP.get(name, "")}
+            values = [value for value in (option.default if is_list else [option.default]) if value is not None]
+            keywords = {"default": option.default, "help": option.text or DEFAULT_HELP.get(name, "")}
             if option.default is False:
                 keywords["action"] = "store_true"
             elif values:
@@ -67,10 +67,10 @@ class ArgumentParser(argparse.ArgumentParser):
             if is_list:
                 keywords["nargs"] = "+"
             flag = option.prefix + name.replace("_", "-") if option.prefix else name
-            self.add_argument(flag, **keywords | option.more)
+            self.add_argument(flag, **keywords | option.kwargs)
 
 
-def main_of(command: Callable[[], object]) -> None:
+def run_script(command: Callable[[], object]) -> None:
     """Run a script's command. Errors that the user can correct end it with one line instead of a traceback."""
     streams.prepare()
     try:
@@ -84,7 +84,7 @@ def main_of(command: Callable[[], object]) -> None:
         sys.exit("a worker process was killed or crashed, perhaps for lack of memory; free some, and run this again")
 
 
-def pool(workers: int = 0) -> ProcessPoolExecutor:
+def process_pool(workers: int = 0) -> ProcessPoolExecutor:
     """Return a pool of `workers` processes, or of one process per core if `workers` is 0.
 
     The Numba kernels are compiled first, so that the workers do not each compile them.
@@ -95,12 +95,12 @@ def pool(workers: int = 0) -> ProcessPoolExecutor:
     return ProcessPoolExecutor(workers or available_cores(), get_context("spawn"), warm_up)
 
 
-def progress(*words: object) -> None:
+def log_progress(*values: object) -> None:
     """Print a progress message to standard error."""
-    print(*words, file=sys.stderr, flush=True)
+    print(*values, file=sys.stderr, flush=True)
 
 
-def line_of(row: Mapping[str, Any]) -> str:
+def format_row(row: Mapping[str, Any]) -> str:
     """Format a row's names and values as one line, with four significant digits."""
     return ", ".join(f"{name} {float(f'{v:.4g}') if isinstance(v, float) else v}" for name, v in row.items())
 
@@ -110,14 +110,16 @@ def print_rows(rows: Iterable[Mapping[str, Any]], as_json: bool) -> list[Mapping
 
     With `as_json`, the rows go to standard error, which leaves standard output free for the caller's JSON.
     """
-    found = []
+    printed_rows = []
     for row in rows:
-        found.append(row)
-        print(line_of(row), file=sys.stderr if as_json else sys.stdout, flush=True)
-    return found
+        printed_rows.append(row)
+        print(format_row(row), file=sys.stderr if as_json else sys.stdout, flush=True)
+    return printed_rows
 
 
-def report(rows: Iterable[Mapping[str, Any]], as_json: bool = False, key: str | None = "rows", **more: Any) -> None:
+def report(
+    rows: Iterable[Mapping[str, Any]], as_json: bool = False, key: str | None = "rows", **extra_fields: Any
+) -> None:
     """Print each row as soon as it is computed, and optionally all rows as JSON at the end.
 
     Args:
@@ -126,17 +128,17 @@ def report(rows: Iterable[Mapping[str, Any]], as_json: bool = False, key: str | 
         key: The JSON key of the list of rows. With None, the bare list is printed.
         **extra_fields: Further entries of the JSON object.
     """
-    found = print_rows(rows, as_json)
+    printed_rows = print_rows(rows, as_json)
     if as_json:
-        print(strict_json({key: found, **more} if key else found))
+        print(strict_json({key: printed_rows, **extra_fields} if key else printed_rows))
 
 
-def show(result: Mapping[str, Any], as_json: bool, rows: Iterable[Mapping[str, Any]] = ()) -> None:
+def print_result(result: Mapping[str, Any], as_json: bool, rows: Iterable[Mapping[str, Any]] = ()) -> None:
     """Print a result as JSON or as text. The text lists `rows` if there are any, and otherwise `result` itself."""
-    print(strict_json(result) if as_json else "\n".join(map(line_of, rows or [result])))
+    print(strict_json(result) if as_json else "\n".join(map(format_row, rows or [result])))
 
 
-def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+def text_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     """Format a plain-text table. The first column is left-aligned, and the others are right-aligned."""
     lines = [list(columns), *([str(cell) for cell in row] for row in rows)]
     widths = [max(map(len, cells)) for cells in zip(*lines, strict=True)]
@@ -146,6 +148,6 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     )
 
 
-def markdown(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+def markdown_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Format a Markdown table."""
     return "\n".join(f"| {' | '.join(line)} |" for line in [columns, ["---"] * len(columns), *rows])

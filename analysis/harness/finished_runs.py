@@ -54,9 +54,15 @@ def read_run(path: str | Path, name: str = "") -> Run:
     spec = parse_toml(decode((folder.path / "spec.toml").read_bytes()))
     events = list(read_events(folder.events))
     if "nodes" not in result:
-        result = _as_of_a_swarm(result, events)
-    own = folder.path.resolve().name  # such as "n0", for one node's subfolder of a run
-    return Run(name or (own if own == folder.name else f"{folder.name}/{own}"), folder.path, spec, result, events)
+        result = _to_swarm_result(result, events)
+    leaf_name = folder.path.resolve().name  # such as "n0", for one node's subfolder of a run
+    return Run(
+        name or (leaf_name if leaf_name == folder.name else f"{folder.name}/{leaf_name}"),
+        folder.path,
+        spec,
+        result,
+        events,
+    )
 
 
 def read_runs(paths: Sequence[str]) -> list[Run]:
@@ -68,12 +74,12 @@ def read_runs(paths: Sequence[str]) -> list[Run]:
     ]
 
 
-def _as_of_a_swarm(result: dict[str, Any], events: Iterable[Event]) -> dict[str, Any]:
+def _to_swarm_result(result: dict[str, Any], events: Iterable[Event]) -> dict[str, Any]:
     """Convert the single-node result of `gossip node` to the format of a whole swarm's result."""
     accuracy = accuracy_of(result)
     moments = moments_of(events)
-    whole = {"accuracy_min": accuracy, "accuracy_mean": accuracy, "accuracy_of_mean_model": None}
-    return result | whole | {"nodes": [result], "seconds": moments[-1].seconds if moments else 0.0}
+    accuracies = {"accuracy_min": accuracy, "accuracy_mean": accuracy, "accuracy_of_mean_model": None}
+    return result | accuracies | {"nodes": [result], "seconds": moments[-1].seconds if moments else 0.0}
 
 
-RUNS = Argument(text="a run's folder, or its name under runs/", nargs="+", metavar="RUN")
+RUNS_ARGUMENT = Argument(text="a run's folder, or its name under runs/", nargs="+", metavar="RUN")

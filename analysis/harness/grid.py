@@ -36,7 +36,7 @@ def grid(measure: Callable[..., Row], seeds: Sequence[int] | None = None, **axes
 
 
 @contextmanager
-def scratch(*, as_cache: bool = False) -> Iterator[Path]:
+def temporary_folder(*, as_cache: bool = False) -> Iterator[Path]:
     """Yield a temporary folder. With `as_cache`, gossip uses it in place of the user's data cache."""
     with tempfile.TemporaryDirectory() as folder, patch.dict(os.environ, {"GOSSIP_CACHE": folder} if as_cache else {}):
         yield Path(folder)

@@ -14,7 +14,9 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-def sheet(columns: int = 1, rows: int = 1, *, width: float = 9.0, height: float = 3.4) -> tuple[Figure, list[Axes]]:
+def new_figure(
+    columns: int = 1, rows: int = 1, *, width: float = 9.0, height: float = 3.4
+) -> tuple[Figure, list[Axes]]:
     """Create an empty figure of `width` x `height` inches in gossip's plot style.
 
     Returns:
@@ -35,18 +37,18 @@ def sheet(columns: int = 1, rows: int = 1, *, width: float = 9.0, height: float 
     return figure, list(figure.subplots(rows, columns, squeeze=False).flat)
 
 
-def picture_file(text: str) -> Path:
+def parse_plot_path(text: str) -> Path:
     """Parse the value of --out. Raises ArgumentTypeError unless it names a PNG, SVG or PDF file."""
     if Path(text).suffix not in (".png", ".svg", ".pdf"):
         raise ArgumentTypeError(f"{text!r}: expected the name of a .png, .svg or .pdf")
     return Path(text)
 
 
-def save(figure: Figure, path: Path) -> None:
+def save_figure(figure: Figure, path: Path) -> None:
     """Save the figure in the format that the file's suffix names, and print the path."""
     path.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(path, dpi=150)
     print(path)
 
 
-OUT = Option(text="save a plot to this .png, .svg or .pdf file", type=picture_file)
+PLOT_OPTION = Option(text="save a plot to this .png, .svg or .pdf file", type=parse_plot_path)

@@ -16,7 +16,7 @@ from gossip.ui.listener import SimulationListener
 
 
 @contextmanager
-def simulation_of(experiment: Experiment, loops: UserLoops | None = None, **plan: Any) -> Iterator[Simulation]:
+def open_simulation(experiment: Experiment, loops: UserLoops | None = None, **plan: Any) -> Iterator[Simulation]:
     """Yield a simulation that has not run yet. Its files are deleted at the end of the `with` block.
 
     Args:
@@ -31,10 +31,10 @@ def simulation_of(experiment: Experiment, loops: UserLoops | None = None, **plan
 
 def simulate(experiment: Experiment, loops: UserLoops | None = None, **plan: Any) -> dict[str, Any]:
     """Run a simulation, and return the result that `gossip simulate --json` would print."""
-    with simulation_of(experiment, loops, **plan) as simulation:
+    with open_simulation(experiment, loops, **plan) as simulation:
         return simulation.run()
 
 
-def mean_sent(result: dict[str, Any]) -> float:
+def mean_bytes_sent(result: dict[str, Any]) -> float:
     """Return the mean number of bytes that a node sent in a simulation."""
     return statistics.fmean(node.get("bytes_sent", 0) for node in result["nodes"])

@@ -8,14 +8,16 @@ from pathlib import Path
 import numpy as np
 
 
-def repeat(work: Callable[[], object], seconds: float, clock: Callable[[], float] = time.perf_counter) -> np.ndarray:
+def repeat_for(
+    work: Callable[[], object], seconds: float, clock: Callable[[], float] = time.perf_counter
+) -> np.ndarray:
     """Call `work` repeatedly for `seconds`, and return the duration of each call as measured by `clock`."""
-    until = time.monotonic() + seconds
-    ends = [clock()]
-    while time.monotonic() < until:
+    deadline = time.monotonic() + seconds
+    timestamps = [clock()]
+    while time.monotonic() < deadline:
         work()
-        ends.append(clock())
-    return np.diff(ends)
+        timestamps.append(clock())
+    return np.diff(timestamps)
 
 
 def peak_mb() -> float:

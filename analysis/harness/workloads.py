@@ -24,7 +24,7 @@ TABLE_LAYERS = ["dense 64", "relu", "dense 64", "relu", "dense classes"]  # goss
 UNDEFENDED = PolicyConfig(trust=TrustConfig(enabled=False))
 
 
-def experiment_of(
+def make_experiment(
     model: str | Sequence[str] = "mlp", changes: Mapping[str, Any] | None = None, seed: int = 1, **train: Any
 ) -> Experiment:
     """Build an experiment on MNIST, or on CIFAR-10 if the model preset is meant for that.
@@ -41,21 +41,21 @@ def experiment_of(
     return from_table({"seed": seed, "data": {"recipe": recipe}, "model": network, "train": train}, changes)
 
 
-def standardised(mnist: Experiment) -> Experiment:
+def with_unit_variance(mnist: Experiment) -> Experiment:
     """Return the same experiment with inputs of variance 1."""
     return replace(mnist, recipe=replace(mnist.recipe, std=(MNIST_STD,)))
 
 
 @cache
-def dataset_of(recipe: str) -> Dataset:
+def cached_dataset(recipe: str) -> Dataset:
     """Load a built-in data set by the name of its recipe. All callers share the returned arrays."""
     return load_dataset(find_recipe(recipe))
 
 
-def trainer_of(experiment: Experiment, dataset: Dataset | None = None) -> Trainer:
+def single_trainer(experiment: Experiment, dataset: Dataset | None = None) -> Trainer:
     """Build one trainer that has all shards, and flush denormals on this thread as a real node does."""
     flush_denormals()
-    dataset = dataset or dataset_of(experiment.data.recipe)
+    dataset = dataset or cached_dataset(experiment.data.recipe)
     return lone_trainer(experiment, dataset, all_of_the_sample(experiment, dataset))
 
 
@@ -68,11 +68,11 @@ def shard_trainer(experiment: Experiment, dataset: Dataset, shard: int, order_se
 def random_trainer(preset: str, batch: int = 32, freeze: Sequence[str] = ()) -> Trainer:
     """Return a trainer on random images, for timing. It needs no data files."""
     changes = {"model.freeze": list(freeze)}
-    experiment = experiment_of(preset, changes, batch=batch, learning_rate=1e-3, weight_decay=1e-4, warmup=0.0)
+    experiment = make_experiment(preset, changes, batch=batch, learning_rate=1e-3, weight_decay=1e-4, warmup=0.0)
     rng = np.random.default_rng(1)
     images = rng.integers(0, 256, (RANDOM_SAMPLES, *experiment.recipe.shape), np.uint8)
     labels = rng.integers(0, 10, RANDOM_SAMPLES, np.uint8)
-    return trainer_of(experiment, Dataset(images, labels, images[:1], labels[:1]))
+    return single_trainer(experiment, Dataset(images, labels, images[:1], labels[:1]))
 
 
 def plain_replica(trainer: Trainer, seed: int, with_momentum: bool = False) -> Replica:

@@ -19,7 +19,7 @@ import gossip
 
 sys.path.insert(0, "..")
 from harness.tables.documents import plot
-from harness.tasks.time_to_accuracy import GOSSIP, Swarm, WholeRuns
+from harness.tasks.time_to_accuracy import GOSSIP, RunSearch, Swarm
 
 pyplot.style.use("gossip.plots")
 IS_SMALL = os.environ.get("GOSSIP_NOTEBOOKS") == "small"  # the tests run this notebook with small swarms
@@ -140,7 +140,7 @@ display(plot())
 # the shortest run that ends at the single node's accuracy, under an upload cap.
 
 # %%
-ALONE = {
+IID_DIGITS = {
     "name": "digits",
     "model": {"preset": "mlp"},
     "train": {"samples": 3_000 if IS_SMALL else 24_000, "batch": 8, "learning_rate": 0.01, "scaling": "members"},
@@ -150,12 +150,12 @@ figure, panel = pyplot.subplots(figsize=(6.5, 3.6))
 points = {}
 with contextlib.redirect_stderr(io.StringIO()):  # hide the progress messages
     for cap in caps:
-        runs = WholeRuns(
-            ALONE | {"node": {"upload": cap}}, gossip.Conditions(), step_s=0.02, seeds=(1,) if IS_SMALL else (1, 2)
+        runs = RunSearch(
+            IID_DIGITS | {"node": {"upload": cap}}, gossip.Conditions(), step_s=0.02, seeds=(1,) if IS_SMALL else (1, 2)
         )
-        alone = runs.alone(1.0)
-        if end := runs.first_at(alone.accuracy, Swarm(GOSSIP, nodes)):
-            points[cap] = end.bytes_sent / 1e6, alone.seconds / end.seconds
+        single_node = runs.single_node_result(1.0)
+        if result := runs.shortest_run(single_node.accuracy, Swarm(GOSSIP, nodes)):
+            points[cap] = result.bytes_sent / 1e6, single_node.seconds / result.seconds
 panel.plot(*zip(*points.values(), strict=True), "o-")
 for cap, point in points.items():
     panel.annotate(cap, point, (6, -12), textcoords="offset points", fontsize=8)

@@ -23,11 +23,11 @@ if os.environ.get("GOSSIP_NOTEBOOKS") == "small":  # the tests run this notebook
 with TemporaryDirectory() as folder:
     picture = Path(folder, "speedup.png")
     command += ["--out", str(picture)]
-    told = subprocess.run(command, check=True, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True).stdout
-    *tables, _, last = told.splitlines()  # the last two lines are the picture's name and the JSON
+    output = subprocess.run(command, check=True, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True).stdout
+    *tables, _, json_line = output.splitlines()  # the last two lines are the picture's name and the JSON
     print("\n".join(tables))
     display(Image(picture.read_bytes(), width=1100))
-answer = json.loads(last)
+answer = json.loads(json_line)
 
 # %% [markdown]
 # **What to see:** on the left, the time that one node takes grows with the data. With a node for each part of the data

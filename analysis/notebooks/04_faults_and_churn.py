@@ -25,12 +25,12 @@ DIGITS = {
     "train": {"samples": 30_000 if IS_SMALL else 200_000, "learning_rate": 0.03},
     "exchange": {"every_steps": 8, "blocks": 0.5},
 }
-CUT = Partition(seconds=1, at_s=1) if IS_SMALL else Partition(seconds=10, at_s=10)
+PARTITION = Partition(seconds=1, at_s=1) if IS_SMALL else Partition(seconds=10, at_s=10)
 FAULTS: dict[str, dict[str, Any]] = {
     "calm": {},
     "20% lost": {"loss": 0.2},
     "churn 60%/min": {"churn_per_min": 0.6},
-    "cut in two": {"partitions": (CUT,)},
+    "cut in two": {"partitions": (PARTITION,)},
     "speeds 1 to 10": {"speed_spread": 10.0},
 }
 folder = TemporaryDirectory()  # keeps the runs while this notebook is open
@@ -60,13 +60,13 @@ for name, run in runs.items():
 # %%
 figure, panels = pyplot.subplots(1, 4, figsize=(11, 3), sharey=True)
 for number, (panel, name) in enumerate(zip(panels, list(runs)[1:], strict=True), 1):
-    for shown, colour in (("calm", "C7"), (name, f"C{number}")):
-        moments = runs[shown].moments()
+    for run_name, colour in (("calm", "C7"), (name, f"C{number}")):
+        moments = runs[run_name].moments()
         seconds = [moment["seconds"] for moment in moments]
         panel.plot(seconds, [100 * moment["accuracy_mean"] for moment in moments], color=colour)
         panel.plot(seconds, [100 * moment["accuracy_min"] for moment in moments], "--", color=colour, linewidth=0.7)
     if name == "cut in two":
-        panel.axvspan(CUT.at_s, CUT.at_s + CUT.seconds, color=f"C{number}", alpha=0.12, linewidth=0)
+        panel.axvspan(PARTITION.at_s, PARTITION.at_s + PARTITION.seconds, color=f"C{number}", alpha=0.12, linewidth=0)
     panel.set(title=name, xlabel="seconds", xlim=(0, None), ylim=(0, 101))
 panels[0].set_ylabel("test accuracy, %")
 pyplot.show()

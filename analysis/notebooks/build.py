@@ -49,11 +49,11 @@ def main() -> None:
         import nbclient  # noqa: F401
     except ModuleNotFoundError as error:
         sys.exit(f"notebooks need {error.name}, which is not installed: pip install 'gossip-sgd[analysis]'")
-    wanted = sys.argv[1:]
+    selected_names = sys.argv[1:]
     for source in SOURCES:
-        if not wanted or source.stem in wanted or source.name in wanted:
-            began = time.monotonic()
-            print(f"{build(source)}: {time.monotonic() - began:.0f} s", flush=True)
+        if not selected_names or source.stem in selected_names or source.name in selected_names:
+            start_time = time.monotonic()
+            print(f"{build(source)}: {time.monotonic() - start_time:.0f} s", flush=True)
 
 
 if __name__ == "__main__":

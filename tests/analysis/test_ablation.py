@@ -10,7 +10,9 @@ from gossip.util.overrides import with_overrides
 
 
 def test_every_heuristic_changes_a_setting_that_exists() -> None:
-    assert all(with_overrides(SHIPPED, each.off) != SHIPPED for each in ablation.HEURISTICS.values() if each)
+    assert all(
+        with_overrides(SHIPPED, heuristic.off) != SHIPPED for heuristic in ablation.HEURISTICS.values() if heuristic
+    )
 
 
 def test_a_deleted_heuristic_is_accepted(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

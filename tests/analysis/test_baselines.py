@@ -21,13 +21,13 @@ from gossip.sim.quadratic import Quadratic, quadratic_data
 from gossip.spec import load
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
-from harness.rivals.methods import METHODS, PERIODIC, method_of
-from harness.rivals.noloco import partner_of
-from harness.rivals.packing import INT4, INT8, SIGNS, TOP, Packing
+from harness.rivals.methods import METHODS, PERIODIC, find_method
+from harness.rivals.noloco import round_partner
+from harness.rivals.packing import INT4, INT8, SIGNS, TOP_K, Packing
 from harness.rivals.ring import packed_mean, ring_mean
 from harness.rivals.runner import run
-from harness.rivals.swarm import BaselineSwarm, Life, Node
-from harness.rivals.task import Learner, Task, task_of
+from harness.rivals.swarm import BaselineSwarm, Node, NodeCoroutine
+from harness.rivals.task import Learner, Task, load_task
 
 SPEC = """
 [data]
@@ -51,15 +51,15 @@ def spec(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def digits(spec: Path) -> Task:
     """Return a task with four shards, each of which has three classes of synthetic digits."""
-    return task_of(load(spec))
+    return load_task(load(spec))
 
 
 def swarm_of_quadratics(nodes: int, dim: int = 1, steps: int = 1, conditions: Conditions = FAST) -> BaselineSwarm:
     """Return nodes with a trivial model and a learning rate of 0, so that only the method moves a model."""
     data = quadratic_data(2)
     train = TrainSpec(learning_rate=0.0)
-    everything = np.arange(len(data.train_labels))
-    task = Task(train=train, seed=1, model=Quadratic(dim, 2), dataset=data, shards=(everything,), step_s=0.01)
+    all_indices = np.arange(len(data.train_labels))
+    task = Task(train=train, seed=1, model=Quadratic(dim, 2), dataset=data, shards=(all_indices,), step_s=0.01)
     return BaselineSwarm(task, conditions, nodes=nodes, steps=steps, seed=1)
 
 
@@ -69,54 +69,54 @@ def models(swarm: BaselineSwarm) -> np.ndarray:
 
 
 @given(nodes=st.integers(1, 7), length=st.integers(0, 20))
-def test_a_ring_averages_vectors_of_any_length(nodes: int, length: int) -> None:
+def test_ring_mean_averages_vectors_of_any_length(nodes: int, length: int) -> None:
     """This includes vectors with fewer values than there are nodes, so that some segments are empty."""
     vectors = np.arange(nodes * length, dtype=np.float32).reshape(nodes, length) ** 2
     expected = vectors.sum(0) / np.float32(nodes)
-    swarm_of_quadratics(nodes).play(lambda node: ring_mean(node, vectors[node.number]))
+    swarm_of_quadratics(nodes).run(lambda node: ring_mean(node, vectors[node.number]))
     assert (vectors == expected).all()
 
 
-def test_long_messages_and_many_arrive_whole_and_in_order() -> None:
+def test_mailbox_delivers_long_and_many_messages_in_order() -> None:
     """A link limits the size of a payload and the length of its queue, so the mailbox must split and retry."""
-    said = [bytes(range(256)) * (BODY_BYTES_MAX // 100), *(bytes([n]) * 9 for n in range(3 * QUEUE_MESSAGES)), b""]
-    heard: list[bytes] = []
+    messages = [bytes(range(256)) * (BODY_BYTES_MAX // 100), *(bytes([n]) * 9 for n in range(3 * QUEUE_MESSAGES)), b""]
+    received: list[bytes] = []
 
-    def life(node: Node) -> Life:
+    def coroutine(node: Node) -> NodeCoroutine:
         if node.number == 0:
-            for body in said:
+            for body in messages:
                 node.mailbox.send(1, body)
         else:
-            while len(heard) < len(said):
-                heard.append((yield from node.mailbox.receive(0)))
+            while len(received) < len(messages):
+                received.append((yield from node.mailbox.receive(0)))
 
     swarm = swarm_of_quadratics(2, conditions=replace(FAST, upload_bytes_per_s=1e6))
-    swarm.play(life)
-    assert heard == said
-    assert swarm.nodes[0].mailbox.ledger.totals()["sent"]["exchange"].messages == len(said) + 2
+    swarm.run(coroutine)
+    assert received == messages
+    assert swarm.nodes[0].mailbox.ledger.totals()["sent"]["exchange"].messages == len(messages) + 2
 
 
-@pytest.mark.parametrize(("packing", "smaller"), [(INT8, 3.8), (SIGNS, 25), (TOP, 45)])
+@pytest.mark.parametrize(("packing", "compression_ratio"), [(INT8, 3.8), (SIGNS, 25), (TOP_K, 45)])
 @pytest.mark.parametrize("length", [1_000, 25_601])
-def test_a_packed_vector_is_small_and_on_the_way_there(packing: Packing, smaller: float, length: int) -> None:
+def test_packing_compresses_and_is_a_contraction(packing: Packing, compression_ratio: float, length: int) -> None:
     """CHOCO-SGD only requires that the compression error is smaller than the vector itself."""
     x = np.random.default_rng(length).normal(0, 1, length).astype(np.float32)
     x[:300] = 0
     body = packing.pack(x)
-    found = packing.unpack(body, length)
-    assert found.dtype == np.float32 and not found[:256].any()
-    assert np.linalg.norm(found - x) < 0.97 * np.linalg.norm(x)
-    assert len(body) < x.nbytes / smaller
+    decoded = packing.unpack(body, length)
+    assert decoded.dtype == np.float32 and not decoded[:256].any()
+    assert np.linalg.norm(decoded - x) < 0.97 * np.linalg.norm(x)
+    assert len(body) < x.nbytes / compression_ratio
 
 
-def test_the_top_are_the_largest() -> None:
+def test_top_k_keeps_the_largest_magnitudes() -> None:
     """The sampled threshold must not exclude any of the largest values."""
     x = np.random.default_rng(1).normal(0, 1, 50_000).astype(np.float32) ** 3
-    found = TOP.unpack(TOP.pack(x), x.size)
-    assert sorted(np.flatnonzero(found)) == sorted(np.argsort(np.abs(x))[-500:])
+    decoded = TOP_K.unpack(TOP_K.pack(x), x.size)
+    assert sorted(np.flatnonzero(decoded)) == sorted(np.argsort(np.abs(x))[-500:])
 
 
-def test_a_step_is_the_packages_own(digits: Task) -> None:
+def test_learner_step_equals_the_built_in_trainer_step(digits: Task) -> None:
     """The steps must be bitwise equal for the comparison of methods to be fair."""
     learner = Learner(digits, 0, order_seed=5, steps_total=20)
     trainer = Trainer(digits.train, digits.seed, digits.model, digits.dataset, digits.shards[0], order_seed=5)
@@ -127,7 +127,7 @@ def test_a_step_is_the_packages_own(digits: Task) -> None:
     assert (learner.x == trainer.x[: len(learner.x)]).all()
 
 
-class Remembering:
+class RecordingModel:
     """Wraps a model, and records the batches that it trains on."""
 
     def __init__(self, model: Any) -> None:
@@ -136,67 +136,67 @@ class Remembering:
         self.init = model.init
         self.evaluate = model.evaluate
         self._model = model
-        self.shown: list[tuple[np.ndarray, np.ndarray]] = []
+        self.batches: list[tuple[np.ndarray, np.ndarray]] = []
 
     def loss_and_grad(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray) -> float:
-        self.shown.append((images.copy(), labels.copy()))
+        self.batches.append((images.copy(), labels.copy()))
         return self._model.loss_and_grad(x, images, labels, gradient)
 
 
-def test_all_reduce_is_one_node_that_sees_all_batches(digits: Task) -> None:
-    model = Remembering(digits.model)
+def test_allreduce_equals_one_node_with_all_batches(digits: Task) -> None:
+    model = RecordingModel(digits.model)
     swarm = BaselineSwarm(replace(digits, model=model), FAST, nodes=4, steps=30, seed=1)
-    swarm.play(method_of("allreduce"))
-    one = Learner(digits, 0, order_seed=0, steps_total=30)
-    while not one.is_done:
-        images, labels = zip(*model.shown[4 * one.steps : 4 * one.steps + 4], strict=True)
-        digits.model.loss_and_grad(one.x, np.concatenate(images), np.concatenate(labels), one.gradient)
-        one.apply_gradient()
-    assert np.allclose(models(swarm), one.x, atol=1e-5)
+    swarm.run(find_method("allreduce"))
+    single = Learner(digits, 0, order_seed=0, steps_total=30)
+    while not single.is_done:
+        images, labels = zip(*model.batches[4 * single.steps : 4 * single.steps + 4], strict=True)
+        digits.model.loss_and_grad(single.x, np.concatenate(images), np.concatenate(labels), single.gradient)
+        single.apply_gradient()
+    assert np.allclose(models(swarm), single.x, atol=1e-5)
 
 
-def test_averaging_after_every_step_keeps_all_the_same(digits: Task) -> None:
+def test_local_sgd_with_period_one_keeps_models_identical(digits: Task) -> None:
     swarm = BaselineSwarm(digits, PRESETS["wan"], nodes=3, steps=10, seed=1)
-    swarm.play(method_of("local-sgd-H1"))
+    swarm.run(find_method("local-sgd-H1"))
     assert (models(swarm) == swarm.nodes[0].learner.x).all()
 
 
-def test_a_mean_in_four_bits_is_the_same_for_all_and_rounded_twice() -> None:
+def test_packed_mean_is_identical_on_all_nodes_and_within_two_roundings() -> None:
     vectors = np.random.default_rng(1).uniform(-7, 7, (5, 3_001)).astype(np.float32)
     expected = vectors.mean(0)
-    swarm_of_quadratics(5).play(lambda node: packed_mean(node, vectors[node.number], INT4))
+    swarm_of_quadratics(5).run(lambda node: packed_mean(node, vectors[node.number], INT4))
     assert (vectors == vectors[0]).all() and np.abs(vectors - expected).max() <= 2 * 0.5
 
 
 # Outer momentum and rounded means move the mean of the models.
 @pytest.mark.parametrize("method", sorted({*EVERY_STEP} - {"noloco-H1", "diloco4-H1", "local-sgd4-H1"}))
-def test_exchanges_bring_models_together_and_leave_their_mean(method: str) -> None:
+def test_exchanges_reduce_model_spread_and_preserve_the_mean(method: str) -> None:
     """This holds despite late answers and unequal speeds. The models are randomised before the first step."""
     swarm = swarm_of_quadratics(5, dim=600, steps=200, conditions=PRESETS["wan"])
-    scattered = np.random.default_rng(1).normal(0, 1, (5, 600)).astype(np.float32)
+    initial_models = np.random.default_rng(1).normal(0, 1, (5, 600)).astype(np.float32)
 
-    def life(node: Node) -> Life:
-        ordinary = method_of(method)(node)
-        yield next(ordinary)
-        node.learner.x[:] = scattered[node.number]
-        yield from ordinary
+    def coroutine(node: Node) -> NodeCoroutine:
+        training = find_method(method)(node)
+        yield next(training)
+        node.learner.x[:] = initial_models[node.number]
+        yield from training
 
-    swarm.play(life)
-    assert np.abs(models(swarm).mean(0) - scattered.mean(0)).max() < 1e-4
-    assert models(swarm).std(0).mean() < 0.5 * scattered.std(0).mean()
+    swarm.run(coroutine)
+    assert np.abs(models(swarm).mean(0) - initial_models.mean(0)).max() < 1e-4
+    assert models(swarm).std(0).mean() < 0.5 * initial_models.std(0).mean()
 
 
 @pytest.mark.parametrize("nodes", [1, 4, 5])
-def test_partners_have_each_other(nodes: int) -> None:
+def test_noloco_pairing_is_symmetric(nodes: int) -> None:
     """Otherwise nodes would wait for their partners forever."""
     members = swarm_of_quadratics(nodes).nodes
     for round_number in range(20):
-        partners = [partner_of(node, round_number) for node in members]
+        partners = [round_partner(node, round_number) for node in members]
         assert [partners[partner] for partner in partners] == list(range(nodes))
         assert sum(partner == number for number, partner in enumerate(partners)) == nodes % 2
 
 
-def test_who_waits_and_who_does_not(digits: Task) -> None:
+def test_slow_link_delays_local_sgd_but_not_pairwise_averaging(digits: Task) -> None:
     """On a slow link pairs exchange less often, while a ring makes all nodes wait."""
     slow = replace(FAST, upload_bytes_per_s=1e6)
     alone, pairs, ring = (
@@ -206,18 +206,18 @@ def test_who_waits_and_who_does_not(digits: Task) -> None:
     assert alone == pairs < ring / 10
 
 
-def test_who_waits_for_ever_is_named() -> None:
+def test_deadlock_error_names_the_waiting_nodes() -> None:
     """An error in a method must not look like a slow method."""
 
-    def life(node: Node) -> Life:
+    def coroutine(node: Node) -> NodeCoroutine:
         if node.number == 1:
             yield from node.mailbox.receive(0)
 
     with pytest.raises(InvariantError, match=r"nodes \[1\] wait for ever"):
-        swarm_of_quadratics(2).play(life)
+        swarm_of_quadratics(2).run(coroutine)
 
 
-def test_a_ring_sends_what_the_formula_says(digits: Task) -> None:
+def test_allreduce_traffic_matches_the_ring_formula(digits: Task) -> None:
     """Each node sends 2 (n - 1) / n gradients per step. Framing, handshakes and heartbeats add less than 2 %."""
     nodes = 4
     steps = 30
@@ -227,31 +227,31 @@ def test_a_ring_sends_what_the_formula_says(digits: Task) -> None:
 
 
 @pytest.mark.parametrize("method", ["allreduce", *EVERY_STEP])
-def test_every_method_is_better_than_none(digits: Task, method: str) -> None:
+def test_every_method_beats_training_alone(digits: Task, method: str) -> None:
     """An isolated node sees only three of the ten digits."""
     result = run(method, digits, nodes=4, steps=200, conditions=FAST)
     assert min(result.accuracy) > 0.4
 
 
-def test_alone_a_node_reads_its_own_digits(digits: Task) -> None:
+def test_isolated_node_learns_only_its_own_classes(digits: Task) -> None:
     result = run("none", digits, nodes=4, steps=200)
     assert 0.2 < min(result.accuracy) and max(result.accuracy) < 0.35
     assert result.bytes_sent == (0, 0, 0, 0)
 
 
-def test_the_same_seed_gives_the_same_result(digits: Task) -> None:
+def test_run_is_deterministic_for_a_seed(digits: Task) -> None:
     """This includes the evaluations, which each node makes after 10 and 20 steps."""
-    one, again, other = (
+    first, repeated, other_seed = (
         run("int8-pairs-H2", digits, nodes=3, steps=30, seed=seed, conditions=PRESETS["wan"], evaluate_every=10)
         for seed in (1, 1, 2)
     )
-    assert one == again != other
-    assert sorted((score.node, score.steps) for score in one.scores) == [
+    assert first == repeated != other_seed
+    assert sorted((score.node, score.steps) for score in first.scores) == [
         (n, steps) for n in range(3) for steps in (10, 20)
     ]
 
 
-def test_what_is_trained_with_can_be_changed(digits: Task) -> None:
+def test_run_applies_training_overrides(digits: Task) -> None:
     """With AdamW, a method that averages SGD's momentum must raise an error."""
     untrained, trained = (run("none", digits, nodes=1, steps=50, learning_rate=rate) for rate in (0.0, 0.1))
     assert untrained.accuracy < trained.accuracy
@@ -262,14 +262,14 @@ def test_what_is_trained_with_can_be_changed(digits: Task) -> None:
 @pytest.mark.parametrize("name", ["", "fp32-pairs", "fp32-pairs-H0", "fp32-pairs-H*", "allreduce-H8", "noloco-H8-m"])
 def test_an_unknown_method_is_refused_in_one_line(name: str) -> None:
     with pytest.raises(SpecError, match=r"expected one of none, allreduce, .* with a number of steps for \*$"):
-        method_of(name)
+        find_method(name)
 
 
 def test_the_table_has_a_row_for_each_method(
     spec: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    words = ["--methods", *METHODS, "--nodes", "2", "--steps", "5", "--step", "10ms", "--json"]
-    monkeypatch.setattr(sys, "argv", ["compare.py", str(spec), *words])
+    options = ["--methods", *METHODS, "--nodes", "2", "--steps", "5", "--step", "10ms", "--json"]
+    monkeypatch.setattr(sys, "argv", ["compare.py", str(spec), *options])
     compare_methods.main()
     *_, none, ring, last = capsys.readouterr().out.splitlines()
     assert none.startswith("none") and ring.startswith("allreduce")

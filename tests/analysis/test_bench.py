@@ -40,7 +40,7 @@ KEYS = {"model", "batch", "threads", "ratio", "samples_per_s", "gflops", "peak_g
 
 @pytest.mark.slow
 @pytest.mark.parametrize("script", ["trainer.py", "learning.py", "live.py"])
-def test_without_pytorch_one_sentence_says_what_to_install(script: str) -> None:
+def test_missing_pytorch_prints_an_install_hint(script: str) -> None:
     """PyTorch is optional, so many users will not have it."""
     code = f"import runpy, sys; sys.modules['torch'] = None; runpy.run_path({str(BENCH / script)!r}, None, '__main__')"
     result = subprocess.run([sys.executable, "-c", code], cwd=BENCH, capture_output=True, text=True, check=False)
@@ -50,35 +50,35 @@ def test_without_pytorch_one_sentence_says_what_to_install(script: str) -> None:
 
 
 @pytest.mark.slow
-def test_every_script_still_finds_what_it_imports(tmp_path: Path) -> None:
+def test_every_script_prints_help_from_any_folder(tmp_path: Path) -> None:
     """No other test notices when a name that a script imports has moved."""
     scripts = [path for path, source in SOURCES.items() if "ArgumentParser(" in source and "__main__" in source]
     assert len(scripts) > 40
     if importlib.util.find_spec("torch") is None:
         scripts = [path for path in scripts if "torch" not in SOURCES[path]]
-    words = [sys.executable, "-c", HELP, *scripts]
-    result = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
+    args = [sys.executable, "-c", HELP, *scripts]
+    result = subprocess.run(args, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
     assert all(f"usage: {script.name} " in result.stdout.lower() for script in scripts)
 
 
 @pytest.mark.slow
-def test_the_simulators_own_figures() -> None:
+def test_simulator_benchmark_reports_speed_and_accuracy() -> None:
     """The test uses a small swarm, since a thousand nodes take minutes."""
-    words = [sys.executable, BENCH / "simulator.py", "--quick", "--learn", "--json"]
-    told = json.loads(subprocess.run(words, capture_output=True, text=True, check=True).stdout)
-    assert [row["are_invariants_checked"] for row in told["talk"]] == [False, True]
-    assert all(row["events_per_s"] > 100 and row["exchanges_per_virtual_s"] > 50 for row in told["talk"])
-    (lesson,) = told["learn"]
-    assert lesson["nodes"] == 8 and lesson["accuracy_min"] > 0.2
+    args = [sys.executable, BENCH / "simulator.py", "--quick", "--learn", "--json"]
+    output = json.loads(subprocess.run(args, capture_output=True, text=True, check=True).stdout)
+    assert [row["are_invariants_checked"] for row in output["talk"]] == [False, True]
+    assert all(row["events_per_s"] > 100 and row["exchanges_per_virtual_s"] > 50 for row in output["talk"])
+    (training,) = output["learn"]
+    assert training["nodes"] == 8 and training["accuracy_min"] > 0.2
 
 
 @pytest.mark.slow
-def test_the_comparison_checks_the_gradient_and_fills_its_table() -> None:
+def test_trainer_benchmark_checks_the_gradient_and_reports_all_keys() -> None:
     """The speed ratio is not checked, because it is meaningful only on an idle machine."""
     pytest.importorskip("torch")
-    words = ["--json", "--quick", "--models", "mlp", "--batches", "32"]
-    result = subprocess.run([sys.executable, BENCH / "trainer.py", *words], capture_output=True, text=True, check=True)
+    args = ["--json", "--quick", "--models", "mlp", "--batches", "32"]
+    result = subprocess.run([sys.executable, BENCH / "trainer.py", *args], capture_output=True, text=True, check=True)
     (row,) = json.loads(result.stdout)["rows"]
     assert row.keys() >= KEYS
     assert (row["model"], row["batch"], row["threads"]) == ("mlp", 32, 1)
@@ -89,20 +89,20 @@ def test_the_comparison_checks_the_gradient_and_fills_its_table() -> None:
 @pytest.mark.posix("the peak memory")
 def test_all_three_csv_readers_open_the_table() -> None:
     pytest.importorskip("pyarrow")
-    words = [sys.executable, BENCH / "csv_readers.py", "--rows", "200", "--rounds", "1", "--json"]
-    rows = json.loads(subprocess.check_output(words))["rows"]
+    args = [sys.executable, BENCH / "csv_readers.py", "--rows", "200", "--rounds", "1", "--json"]
+    rows = json.loads(subprocess.check_output(args))["rows"]
     assert [row["reader"] for row in rows] == ["quick_table", "pyarrow.csv", "text_table"]
 
 
 @pytest.mark.slow
-def test_a_contact_sheet_of_an_unknown_recipe_ends_in_one_line(tmp_path: Path) -> None:
-    words = [sys.executable, BENCH.parent / "contact_sheet.py", tmp_path / "sheet.png", "--recipe", "nonesuch"]
-    result = subprocess.run(words, capture_output=True, text=True, check=False)
+def test_contact_sheet_reports_an_unknown_recipe_in_one_line(tmp_path: Path) -> None:
+    args = [sys.executable, BENCH.parent / "contact_sheet.py", tmp_path / "sheet.png", "--recipe", "nonesuch"]
+    result = subprocess.run(args, capture_output=True, text=True, check=False)
     assert result.returncode == 1 and len(result.stderr.splitlines()) == 1 and "no such recipe" in result.stderr
 
 
 @pytest.mark.posix("the peak memory")
-def test_a_members_peak_memory_is_not_that_of_the_script_that_started_it() -> None:
+def test_peak_memory_excludes_the_parent_process() -> None:
     ballast = b"x" * 150_000_000
     peak_mb = subprocess.check_output(
         [sys.executable, "-c", "from harness import usage; print(usage.peak_mb())"], cwd=BENCH.parent

@@ -23,31 +23,33 @@ from gossip.errors import DataError
 from harness.tables import bandwidth_plot, catalog, documents, rows
 from harness.tables.benchmark import TUNING_SEED, Benchmark, Column, matches
 
-EACH = pytest.mark.parametrize("table", catalog.BENCHMARKS.values(), ids=catalog.BENCHMARKS)
+FOR_EACH_TABLE = pytest.mark.parametrize("table", catalog.BENCHMARKS.values(), ids=catalog.BENCHMARKS)
 
 
 @pytest.mark.parametrize("path", documents.DOCUMENTS, ids=lambda path: path.name)
 def test_a_document_agrees_with_the_rows(path: Path) -> None:
     text = path.read_text(encoding="utf-8")
-    assert text == documents.generated(path), "run `python analysis/run.py`"
+    assert text == documents.regenerate(path), "run `python analysis/run.py`"
     blocks = {name for _, name, _ in documents.BLOCK.findall(text)}
     assert blocks == ({"headlines"} if path.name == "README.md" else set(catalog.BENCHMARKS))
 
 
-@EACH
+@FOR_EACH_TABLE
 def test_every_cell_has_all_its_seeds_from_committed_code(table: Benchmark) -> None:
-    kept = rows.read(table.name)
+    stored_rows = rows.read(table.name)
     for case in table.cases():
-        seeds = sorted(row.seed for row in table.runs_of(case, kept))
+        seeds = sorted(row.seed for row in table.reported_rows(case, stored_rows))
         assert seeds == list(table.seeds) or (table.may_have_gaps and not seeds), case
-    assert all(re.fullmatch("[0-9a-f]{8}", row.commit) and re.fullmatch("[0-9a-f]*", row.confirmed) for row in kept)
-    for code in {table.code_of(case) for case in table.cases()}:
-        assert any(path.match(table.module.replace(".", "/") + ".py") for path in rows.files_of(code))
+    assert all(
+        re.fullmatch("[0-9a-f]{8}", row.commit) and re.fullmatch("[0-9a-f]*", row.confirmed) for row in stored_rows
+    )
+    for code in {table.source_patterns(case) for case in table.cases()}:
+        assert any(path.match(table.module.replace(".", "/") + ".py") for path in rows.matching_files(code))
 
 
 @pytest.mark.slow
-@EACH
-def test_a_module_takes_the_arguments_of_its_table(table: Benchmark) -> None:
+@FOR_EACH_TABLE
+def test_benchmark_module_accepts_the_arguments_of_its_cases(table: Benchmark) -> None:
     pytest.importorskip("peft")
     signature = inspect.signature(importlib.import_module(table.module).figures)
     assert all(signature.bind(seed=1, **case) for case in table.cases())
@@ -70,14 +72,16 @@ def toy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Benchmark:
     (tmp_path / "toy.py").write_text("RANK = 3")
     lines = {"high": {"best": 8}, "low": {"best": 0.25}}
     columns = {"all": Column({"rate": 1}), "some": Column({"rate": 1, "best": 8}, has_range=False)}
-    made = Benchmark(name="toy", module="toy", code=["*.py"], heading="", lines=lines, columns=columns, tunes="rate")
-    run.measure(made, made.stale_cases())
-    return made
+    benchmark = Benchmark(
+        name="toy", module="toy", code=["*.py"], heading="", lines=lines, columns=columns, tunes="rate"
+    )
+    run.measure(benchmark, benchmark.stale_cases())
+    return benchmark
 
 
 def test_the_rate_is_tuned_on_a_seed_that_is_not_reported(toy: Benchmark) -> None:
-    tried = [row.tuned["rate"] for row in rows.read("toy") if (row.seed, row.case["best"]) == (TUNING_SEED, 8)]
-    assert sorted(tried) == [0.5, 1, 2, 4, 8, 16]
+    tuning_rates = [row.tuned["rate"] for row in rows.read("toy") if (row.seed, row.case["best"]) == (TUNING_SEED, 8)]
+    assert sorted(tuning_rates) == [0.5, 1, 2, 4, 8, 16]
     assert "| high | 42.0 (41.0 to 43.0) | 42.0 |\n| low | 42.0 (41.0 to 43.0) |  |" in documents.table(toy)
 
 
@@ -86,12 +90,12 @@ def test_the_rate_is_tuned_on_a_seed_that_is_not_reported(toy: Benchmark) -> Non
 )
 def test_only_changed_code_makes_a_table_stale(toy: Benchmark, tmp_path: Path, code: str, stale: int) -> None:
     (tmp_path / "toy.py").write_text(code)
-    rows._code_of.cache_clear()
+    rows._normalised_source.cache_clear()
     assert len(toy.stale_cases()) == stale
 
 
 @pytest.mark.parametrize(("kind", "confirmed"), [("simulated", {0.25}), ("live", set())])
-def test_only_an_exact_simulation_confirms_rows(
+def test_confirm_keeps_only_exactly_reproduced_simulated_rows(
     toy: Benchmark, tmp_path: Path, kind: rows.Kind, confirmed: set[float]
 ) -> None:
     def figures(seed: int, rate: float, best: float) -> dict[str, float]:
@@ -99,12 +103,12 @@ def test_only_an_exact_simulation_confirms_rows(
 
     sys.modules["toy"].figures = figures
     (tmp_path / "toy.py").write_text("RANK = 4")
-    rows._code_of.cache_clear()
+    rows._normalised_source.cache_clear()
     run.measure(replace(toy, kind=kind), toy.stale_cases(), confirm=True)
-    kept = rows.read("toy")
+    stored_rows = rows.read("toy")
     assert not toy.stale_cases()
-    assert {row.case["best"] for row in kept if row.confirmed} == confirmed
-    assert documents.values(toy, "high", "all") == [41.001, 42.001, 43.001]
+    assert {row.case["best"] for row in stored_rows if row.confirmed} == confirmed
+    assert documents.cell_values(toy, "high", "all") == [41.001, 42.001, 43.001]
     assert ("one seed reproduced" in documents.table(toy)) is bool(confirmed)
 
 
@@ -126,32 +130,34 @@ def test_confirm_with_keep_rates_remeasures_a_changed_cell_without_tuning(toy: B
     sys.modules["toy"].figures = figures
     run.measure(toy, [{"best": 8, "rate": 1}], confirm=True, keep_rates=True)
     assert set(calls) == {(41, 8), (42, 8), (43, 8)}
-    assert documents.values(toy, "high", "all") == [0.0, 0.0, 0.0]
+    assert documents.cell_values(toy, "high", "all") == [0.0, 0.0, 0.0]
 
 
 def test_a_missing_seed_is_measured_again(toy: Benchmark) -> None:
-    whole = rows.read("toy")
-    rows.write("toy", [row for row in whole if (row.seed, row.case["best"]) != (42, 8)])
+    original_rows = rows.read("toy")
+    rows.write("toy", [row for row in original_rows if (row.seed, row.case["best"]) != (42, 8)])
     assert toy.stale_cases() == [{"best": 8, "rate": 1}]
     run.measure(toy, toy.stale_cases())
-    assert rows.read("toy") == whole
+    assert rows.read("toy") == original_rows
 
 
-def test_a_dead_worker_ends_in_one_line_and_keeps_the_rows(toy: Benchmark, monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = rows.read("toy")
+def test_crashed_worker_gives_a_short_error_and_keeps_stored_rows(
+    toy: Benchmark, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original_rows = rows.read("toy")
     monkeypatch.setattr(run, "pool", lambda _: ProcessPoolExecutor(1, get_context("spawn"), os._exit, (9,)))
     with pytest.raises(SystemExit, match=r"^a worker process was killed .* run this again$"):
         run.main_of(lambda: run.measure(toy, toy.cases()))
-    assert rows.read("toy") == whole
+    assert rows.read("toy") == original_rows
 
 
-def test_a_repetition_exposes_edited_rows(toy: Benchmark) -> None:
+def test_repeat_detects_edited_rows(toy: Benchmark) -> None:
     assert run.repeat([toy], 6)
     rows.write("toy", [msgspec.structs.replace(row, figures={"accuracy": row.seed + 3}) for row in rows.read("toy")])
     assert not run.repeat([toy], 6)
 
 
-def test_code_that_has_moved_and_damaged_rows_are_errors(toy: Benchmark, tmp_path: Path) -> None:
+def test_missing_source_files_and_damaged_rows_raise_data_error(toy: Benchmark, tmp_path: Path) -> None:
     (tmp_path / "toy.py").replace(tmp_path / "toy.jsonl")
     with pytest.raises(DataError, match="expected measured code"):
         toy.stale_cases()
@@ -160,13 +166,13 @@ def test_code_that_has_moved_and_damaged_rows_are_errors(toy: Benchmark, tmp_pat
 
 
 @pytest.mark.not_under_wine("has no git")
-def test_uncommitted_code_is_marked_but_new_rows_are_not(toy: Benchmark, tmp_path: Path) -> None:
-    assert rows.commit_of(toy.code) == "unknown"
-    for words in ("init", "add .", "-c user.name=a -c user.email=a@example.org commit --no-gpg-sign -m first"):
-        subprocess.run(["git", *words.split()], cwd=tmp_path, check=True, capture_output=True)
+def test_commit_is_dirty_for_changed_code_but_not_for_new_rows(toy: Benchmark, tmp_path: Path) -> None:
+    assert rows.current_commit(toy.code) == "unknown"
+    for git_args in ("init", "add .", "-c user.name=a -c user.email=a@example.org commit --no-gpg-sign -m first"):
+        subprocess.run(["git", *git_args.split()], cwd=tmp_path, check=True, capture_output=True)
     for name, is_dirty in (("toy.jsonl", False), ("toy.py", True)):
         (tmp_path / name).write_text("1")
-        assert rows.commit_of(toy.code).endswith("-dirty") is is_dirty
+        assert rows.current_commit(toy.code).endswith("-dirty") is is_dirty
 
 
 def test_a_speed_up_is_interpolated_and_never_extrapolated() -> None:
@@ -175,10 +181,10 @@ def test_a_speed_up_is_interpolated_and_never_extrapolated() -> None:
         figures = {"seconds": seconds, "accuracy": accuracy}
         return rows.Row(case=case, tuned={}, seed=41, figures=figures, kind="simulated", commit="", code="", machine="")
 
-    alone = [row(1, 40, 60), row(1, 10, 40)]
-    assert catalog.sooner(row(8, 5, 50), alone) == pytest.approx(4)
+    single_node_rows = [row(1, 40, 60), row(1, 10, 40)]
+    assert catalog.speedup(row(8, 5, 50), single_node_rows) == pytest.approx(4)
     with pytest.raises(ValueError, match="outside"):
-        catalog.sooner(row(8, 5, 61), alone)
+        catalog.speedup(row(8, 5, 61), single_node_rows)
 
 
 @pytest.mark.parametrize(
@@ -195,16 +201,18 @@ def test_cells_are_chosen_by_their_arguments(only: str, count: int) -> None:
     assert sum(matches(case, only.split()) for case in catalog.BANDWIDTH.cases()) == count
 
 
-def test_a_case_that_measures_less_code_outlasts_other_changes(toy: Benchmark, tmp_path: Path) -> None:
+def test_case_with_narrower_code_stays_current_when_other_files_change(toy: Benchmark, tmp_path: Path) -> None:
     (tmp_path / "rival.py").write_text("WIDTH = 2")
     toy = replace(toy, narrower_code=lambda case: ["rival.py"] if case["best"] == 8 else [])
     run.measure(toy, toy.cases())
     (tmp_path / "toy.py").write_text("RANK = 4")
-    rows._code_of.cache_clear()
+    rows._normalised_source.cache_clear()
     assert toy.stale_cases() == [{"best": 0.25, "rate": 1}]
 
 
-def test_a_table_with_gaps_is_drawn_at_the_bits_really_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partly_measured_table_is_plotted_at_the_bits_actually_sent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pytest.importorskip("matplotlib")
     monkeypatch.setattr(rows, "FOLDER", tmp_path)
     table = catalog.BANDWIDTH

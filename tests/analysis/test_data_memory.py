@@ -10,10 +10,10 @@ import pytest
 
 @pytest.mark.slow
 @pytest.mark.posix("the peak memory")
-def test_it_trains_with_all_chunks_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_benchmark_trains_with_all_chunks_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The benchmark uses private attributes of the sampler, which running it with --help does not exercise."""
     from harness.tasks.data import memory
 
     monkeypatch.chdir(tmp_path)
-    memory._write_large(tmp_path, 80 << 20)
+    memory._write_noise_dataset(tmp_path, 80 << 20)
     assert memory.steps_per_s(0.05, math.inf) > 0

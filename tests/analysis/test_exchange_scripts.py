@@ -9,9 +9,9 @@ import regions
 
 from gossip.sim.swarm import SimSwarm
 from harness.grid import grid
-from harness.workloads import dataset_of, experiment_of, random_replicas, shard_trainer
+from harness.workloads import cached_dataset, make_experiment, random_replicas, shard_trainer
 
-SMALL = experiment_of(
+SMALL = make_experiment(
     ["dense 32", "relu", "dense classes"],
     {"data.recipe": "glyphs", "data.shards": 2},
     learning_rate=0.05,
@@ -25,30 +25,30 @@ def test_a_grid_has_a_row_for_each_setting_with_the_mean_of_its_seeds() -> None:
     assert list(rows) == [{"a": 10, "b": 100, "sum": 112}, {"a": 20, "b": 100, "sum": 122}]
 
 
-def test_a_newcomer_compares_donors_again_and_again() -> None:
+def test_donor_comparison_keeps_no_state_between_joins() -> None:
     """A lying donor in one join must not cause honest donors to be rejected in a later join."""
-    held_out, _, *lies = donor_comparison.rows_of(donor_comparison.Swarm(SMALL, seed=1), joins=3)
+    held_out, _, *lies = donor_comparison.measure_joins(donor_comparison.Swarm(SMALL, seed=1), joins=3)
     assert held_out["refused"] == 0
     assert lies[0] == {"lie": "x 1000", "caught": 1}
 
 
 @pytest.mark.parametrize("name", ideas.IDEAS)
-def test_an_idea_moves_two_nodes_towards_each_other(name: str) -> None:
+def test_each_exchange_scheme_moves_two_nodes_towards_each_other(name: str) -> None:
     """Both nodes move by the same amount, so their sum does not change. The scheme returns the bytes it would send."""
-    i, j = nodes = [ideas.Node(shard_trainer(SMALL, dataset_of("glyphs"), n, n), n) for n in range(2)]
+    i, j = nodes = [ideas.Node(shard_trainer(SMALL, cached_dataset("glyphs"), n, n), n) for n in range(2)]
     for node in nodes * 8:
         node.trainer.step()
     total = i.x + j.x
-    apart = np.linalg.norm(i.x - j.x)
+    distance = np.linalg.norm(i.x - j.x)
     assert 0 < ideas.IDEAS[name](i, j, 0.5) < 20 * i.x.size
     assert np.abs(i.x + j.x - total).max() < 1e-5
-    assert np.linalg.norm(i.x - j.x) < 0.9 * apart
+    assert np.linalg.norm(i.x - j.x) < 0.9 * distance
 
 
 @pytest.mark.parametrize(("name", "moves_others"), [("as shipped", True), ("blocks alone", False)])
 def test_only_the_shipped_exchange_sends_projections(name: str, moves_others: bool) -> None:
     """Projections move parameters outside the offered blocks too."""
-    i, j = nodes = [ideas.Node(shard_trainer(SMALL, dataset_of("glyphs"), n, n), n) for n in range(2)]
+    i, j = nodes = [ideas.Node(shard_trainer(SMALL, cached_dataset("glyphs"), n, n), n) for n in range(2)]
     for node in nodes * 8:
         node.trainer.step()
     before = i.x.copy()
@@ -68,31 +68,33 @@ def test_a_delayed_exchange_frees_its_blocks_even_if_the_answer_is_lost(lost: fl
 
 
 @pytest.mark.parametrize(("near", "far"), [(7, 8), (3, 12)])
-def test_other_regions_are_chosen_as_seldom_as_asked(near: int, far: int) -> None:
+def test_far_weight_gives_the_requested_frequency_of_remote_partners(near: int, far: int) -> None:
     """This holds for any sizes of the regions. A node that is alone in its region keeps the weight 1."""
     weight = regions.far_weight(0.25, near, far)
     assert far * weight / (near + far * weight) == pytest.approx(0.25 * far / (near + far))
     assert regions.far_weight(0.25, 0, far) == 1.0
 
 
-def exchanges_between_regions(rule: str) -> float:
+def cross_region_fraction(rule: str) -> float:
     """Return the fraction of exchanges that cross regions, for eight nodes in two regions."""
     swarm = SimSwarm(1)
     swarm.is_checked = False
-    region_of = {swarm.key_of(f"n{number}"): number % 2 for number in range(8)}
-    names = {key.hex()[:8]: region for key, region in region_of.items()}
-    with regions.rule(rule, region_of, 0.25):
+    region_by_key = {swarm.key_of(f"n{number}"): number % 2 for number in range(8)}
+    region_by_short_key = {key.hex()[:8]: region for key, region in region_by_key.items()}
+    with regions.partner_rule(rule, region_by_key, 0.25):
         for number in range(8):
             swarm.add(f"n{number}")
     swarm.acquaint()
     swarm.run(6.0)
-    partners = [
-        names[fields["peer"]] != region_of[node.key] for node in swarm.alive() for fields in node.said("exchange_mixed")
+    is_remote = [
+        region_by_short_key[fields["peer"]] != region_by_key[node.key]
+        for node in swarm.alive()
+        for fields in node.said("exchange_mixed")
     ]
-    return sum(partners) / len(partners)
+    return sum(is_remote) / len(is_remote)
 
 
-def test_a_rule_for_partners_changes_who_exchanges_with_whom() -> None:
+def test_near_rule_reduces_exchanges_between_regions() -> None:
     """Of seven partners four lie in the other region; "near" chooses them a quarter as often."""
-    assert exchanges_between_regions("any") == pytest.approx(4 / 7, abs=0.06)
-    assert exchanges_between_regions("near") == pytest.approx(1 / 7, abs=0.06)
+    assert cross_region_fraction("any") == pytest.approx(4 / 7, abs=0.06)
+    assert cross_region_fraction("near") == pytest.approx(1 / 7, abs=0.06)

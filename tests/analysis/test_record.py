@@ -30,7 +30,7 @@ def event(t: float, node: str, name: str, **fields: object) -> dict[str, object]
     return {"t": 1000.0 + t, "node": node, "event": name, **fields}
 
 
-STORY = [
+EVENTS = [
     event(0, "n0", "started"),
     event(0, "n1", "started"),
     event(1, "n0", "training", progress=0.0),
@@ -62,14 +62,14 @@ RESULT = {
 
 @pytest.fixture
 def run(tmp_path: Path) -> Path:
-    (tmp_path / "events.jsonl").write_text("".join(json.dumps(line) + "\n" for line in STORY), encoding="utf-8")
+    (tmp_path / "events.jsonl").write_text("".join(json.dumps(line) + "\n" for line in EVENTS), encoding="utf-8")
     (tmp_path / "run.json").write_text(json.dumps({"result": RESULT}), encoding="utf-8")
     return tmp_path
 
 
-def test_the_notes_are_the_story() -> None:
+def test_notes_report_joins_kills_and_departures() -> None:
     """Nodes that start with the run, or leave at its end, get no note."""
-    last = record.film(STORY, 10)[-1]
+    last = record.make_frames(EVENTS, 10)[-1]
     assert last.notes == [
         "n2 joins: it holds a ticket, nothing else",
         "n<3> joins: it holds a ticket, nothing else",
@@ -78,21 +78,21 @@ def test_the_notes_are_the_story() -> None:
     ]
 
 
-def test_a_film_begins_with_training_and_ends_with_the_run() -> None:
+def test_frames_span_from_training_start_to_run_end() -> None:
     """The time in which processes start is left out."""
-    first, *_, last = record.film(STORY, 10)
+    first, *_, last = record.make_frames(EVENTS, 10)
     assert (first.progress, last.progress) == (0.0, 1.0)
     assert (first.seconds, last.seconds) == (0, 8)
     assert [state for _, state, _ in last.rows] == ["killed", "training", "training", "started"]
 
 
-def test_a_node_that_is_gone_has_no_rates() -> None:
+def test_killed_node_shows_no_rates() -> None:
     """The killed first node keeps its last step and accuracy, but shows no speed."""
-    (*_, figures), *_ = record.film(STORY, 10)[-1].rows
+    (*_, figures), *_ = record.make_frames(EVENTS, 10)[-1].rows
     assert figures.split() == ["100", "0.500", "70.0%", "7"]
 
 
-def test_the_picture_plays_by_itself(run: Path) -> None:
+def test_svg_is_animated_and_self_contained(run: Path) -> None:
     """An image in a page may run no script and load nothing. Names of nodes are escaped."""
     out = run / "docs" / "film.svg"
     result = CliRunner().invoke(record.main, [str(run), str(out), "--frames", "12"])
@@ -106,15 +106,15 @@ def test_the_picture_plays_by_itself(run: Path) -> None:
     assert "animation:film 20s step-end infinite" in text and "prefers-reduced-motion" in text
 
 
-def test_the_last_frame_says_what_it_was_for(run: Path) -> None:
+def test_summary_lines_give_accuracies_and_costs(run: Path) -> None:
     """The lines are taken verbatim from the run's console summary."""
-    alone, together, cost = record.last_words(RESULT)
+    alone, together, cost = record.summary_lines(RESULT)
     assert alone.startswith("alone    a node reaches at most 30.0%")
     assert together.startswith("together every survivor reaches at least 99.1%")
     assert cost == "9.0 s of training, 2.00 MB sent in all"
 
 
-def test_an_empty_run_is_an_error_for_a_person(tmp_path: Path) -> None:
+def test_run_without_events_gives_a_readable_error(tmp_path: Path) -> None:
     (tmp_path / "events.jsonl").touch()
     result = CliRunner().invoke(record.main, [str(tmp_path), str(tmp_path / "out.svg")])
     assert result.exit_code == 1 and "no events in this run" in result.output

@@ -16,13 +16,15 @@ from gossip.errors import DataError, SpecError
 
 
 def test_printed_rows_become_a_table_with_the_most_expensive_first(tmp_path: Path) -> None:
-    found = []
+    printed_rows = []
     for method, sent in (("gossip-H8-f0.5", 2e6), ("allreduce", 1e8)):
         setting = bytes_to_accuracy.Setting(method=method, split="iid", nodes=2, steps=400)
-        found.append(bytes_to_accuracy.row_of([bytes_to_accuracy.Played(setting, 0.1, (0.9, 0.8), sent, None, 8.0)]))
-    (tmp_path / "rows.json").write_text(json.dumps({"rows": found}), encoding="utf-8")
-    (rows,) = frontier.worlds(frontier.read_rows([tmp_path / "rows.json"])).values()
-    assert list(frontier.lines(rows))[1] == ("gossip H8 f0.5", "85.00%", "80.00%", "0.00%", "2.00", "50", "0.1")
+        printed_rows.append(
+            bytes_to_accuracy.summarise_seeds([bytes_to_accuracy.RunResult(setting, 0.1, (0.9, 0.8), sent, None, 8.0)])
+        )
+    (tmp_path / "rows.json").write_text(json.dumps({"rows": printed_rows}), encoding="utf-8")
+    (rows,) = frontier.group_by_setup(frontier.read_rows([tmp_path / "rows.json"])).values()
+    assert list(frontier.table_rows(rows))[1] == ("gossip H8 f0.5", "85.00%", "80.00%", "0.00%", "2.00", "50", "0.1")
 
 
 def test_a_file_without_rows_is_refused_in_one_sentence(tmp_path: Path) -> None:
@@ -32,7 +34,7 @@ def test_a_file_without_rows_is_refused_in_one_sentence(tmp_path: Path) -> None:
         frontier.read_rows([path])
 
 
-def test_a_fifth_of_the_nodes_can_be_replaced_in_a_run_of_seconds() -> None:
+def test_replaced_fraction_converts_to_churn_per_minute() -> None:
     """Replacing a fifth of the nodes in a run of 8 s is a churn above 100 % per minute, which must be accepted."""
     setting = bytes_to_accuracy.Setting(method="gossip", split="iid", nodes=8, steps=400, replaced=0.2)
     assert setting.conditions().churn_per_min == pytest.approx(1.5)
@@ -40,7 +42,7 @@ def test_a_fifth_of_the_nodes_can_be_replaced_in_a_run_of_seconds() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("split", "accuracy", "megabytes"), [("iid", 0.952, 1.4), ("dirichlet(0.3)", 0.95, 2.5)])
-def test_what_nodes_decide_by_themselves_is_as_good_as_the_table_says(
+def test_default_settings_reach_the_published_accuracy_and_traffic(
     split: str, accuracy: float, megabytes: float
 ) -> None:
     """The limits are the headline results of RESULTS.md, with a margin for the variation between seeds."""
@@ -49,6 +51,6 @@ def test_what_nodes_decide_by_themselves_is_as_good_as_the_table_says(
     except DataError:
         pytest.skip("needs the MNIST files: set GOSSIP_DATA to the folder that holds them")
     setting = bytes_to_accuracy.Setting(method="gossip", split=split, nodes=8, steps=400)
-    played = bytes_to_accuracy.play(setting, seed=1, rate=0.1)
-    assert np.mean(played.accuracies) > accuracy
-    assert played.bytes_per_node < megabytes * 1e6
+    result = bytes_to_accuracy.simulate_method(setting, seed=1, rate=0.1)
+    assert np.mean(result.accuracies) > accuracy
+    assert result.bytes_per_node < megabytes * 1e6

@@ -31,11 +31,11 @@ class Quadratic:
 
 
 @pytest.mark.parametrize("packing", [INT4, INT4_LZ4])
-def test_four_bits_are_within_half_a_step(packing: Packing) -> None:
+def test_int4_error_is_within_half_a_quantisation_step(packing: Packing) -> None:
     x = np.random.default_rng(1).uniform(-7, 7, 1_001).astype(np.float32)
     x[:256] = 0
     assert len(packing.pack(x)) <= 4 * (128 + 4)
-    assert np.abs(rounds.rounded(x, packing) - x).max() <= 0.5
+    assert np.abs(rounds.round_trip(x, packing) - x).max() <= 0.5
 
 
 @pytest.mark.parametrize("control_variates", [False, True])
@@ -46,14 +46,14 @@ def test_only_scaffold_finds_the_common_optimum(control_variates: bool) -> None:
 
 
 @pytest.mark.parametrize(("packing", "count"), [(FP32, 4), (INT4, 31)])
-def test_fewer_bits_buy_more_rounds(packing: Packing, count: int) -> None:
+def test_coarser_packing_allows_more_rounds(packing: Packing, count: int) -> None:
     members = [Quadratic(1, 0), Quadratic(1, 4)]
     rounds.train(members, 100, 4096, packing)
     assert members[0].writes == count
 
 
 def test_the_outer_optimizer_of_diloco_is_nesterovs() -> None:
-    outer = rounds.Outer(np.zeros(1, np.float32), *rounds.OUTER["diloco"])
+    outer = rounds.OuterOptimizer(np.zeros(1, np.float32), *rounds.OUTER_SETTINGS["diloco"])
     assert [outer.step(np.ones(1, np.float32))[0] for _ in range(2)] == pytest.approx([0.7 * 1.9, 0.7 * (1.9 + 2.71)])
 
 
@@ -61,26 +61,26 @@ def noise(size: int, seed: int = 1) -> np.ndarray:
     return np.random.default_rng(seed).standard_normal(size, np.float32)
 
 
-def test_two_bits_are_near_the_best_quantizer() -> None:
+def test_int2_error_is_near_the_optimal_quantiser() -> None:
     """The optimal 2-bit (Lloyd-Max) quantiser has a squared error of 11.75 % of a Gaussian's variance."""
     x = noise(10_001)
     assert len(INT2.pack(x)) == 2501 + 40 * 4
-    assert np.mean((rounds.rounded(x, INT2) - x) ** 2) < 0.135
-    assert not rounds.rounded(np.zeros_like(x), INT2).any()
+    assert np.mean((rounds.round_trip(x, INT2) - x) ** 2) < 0.135
+    assert not rounds.round_trip(np.zeros_like(x), INT2).any()
 
 
 @pytest.mark.parametrize("count", [1, 100, 128, 4096])
 def test_sparse_loco_sends_the_largest_of_each_chunk(count: int) -> None:
     chunks = noise(2 * sparse_loco.CHUNK).reshape(2, -1)
     is_largest = np.abs(chunks) >= np.sort(np.abs(chunks))[:, [-count]]
-    received = rounds.rounded(chunks.ravel(), sparse_loco.largest(count)).reshape(2, -1)
+    received = rounds.round_trip(chunks.ravel(), sparse_loco.top_k_packing(count)).reshape(2, -1)
     assert np.array_equal(np.sign(received), np.sign(chunks) * is_largest)
 
 
 @pytest.mark.parametrize("bytes_max", [150, 1000, 5000])
 def test_sparse_loco_fills_its_bytes_and_never_exceeds_them(bytes_max: int) -> None:
     """Rounds are charged by the length of a packed vector of zeros, so it must not depend on the values."""
-    packing = sparse_loco.within(20_000, bytes_max)
+    packing = sparse_loco.packing_for_budget(20_000, bytes_max)
     (length,) = {len(packing.pack(x)) for x in (noise(20_000), np.sort(noise(20_000)), np.zeros(20_000, np.float32))}
     assert 0.9 * bytes_max < length <= bytes_max
 
@@ -88,20 +88,20 @@ def test_sparse_loco_fills_its_bytes_and_never_exceeds_them(bytes_max: int) -> N
 @pytest.mark.parametrize("packing", [SIGNS, INT2, sparse_loco.SPARSE])
 def test_error_feedback_loses_nothing(packing: Packing) -> None:
     updates = [noise(5000, seed) for seed in range(20)]
-    unsent = np.zeros(5000, np.float32)
-    received = sum(rounds.fed_back(update, unsent, packing, 1.0) for update in updates)
-    assert np.allclose(received + unsent, sum(updates), atol=1e-4)
+    residual = np.zeros(5000, np.float32)
+    received = sum(rounds.compress_with_feedback(update, residual, packing, 1.0) for update in updates)
+    assert np.allclose(received + residual, sum(updates), atol=1e-4)
 
 
-@pytest.mark.parametrize(("packing", "all_gather"), [(INT2, False), (sparse_loco.largest(64), True)])
+@pytest.mark.parametrize(("packing", "all_gather"), [(INT2, False), (sparse_loco.top_k_packing(64), True)])
 def test_coarse_rounds_find_the_optimum_and_keep_statistics_exact(packing: Packing, all_gather: bool) -> None:
     """These packings have no code for 0, and their noise could make a running variance negative."""
     is_statistic = np.arange(256) < 8
     optimum = noise(256)
     members = [Quadratic(1, optimum - 1), Quadratic(1, optimum + 1)]
-    sent = 60 * rounds.round_bytes(256, 2, packing, all_gather)
+    budget_bytes = 60 * rounds.round_bytes(256, 2, packing, all_gather)
     options = {"is_statistic": is_statistic, "feedback": 0.95, "all_gather": all_gather}
-    assert rounds.train(members, 300, sent, packing, **options) == 60
+    assert rounds.train(members, 300, budget_bytes, packing, **options) == 60
     assert np.allclose(members[0].x[:8], optimum[:8], atol=1e-5)
     # The error starts at 1. It does not reach 0, because the members' updates differ and are quantised in every round.
     assert np.mean((members[0].x - optimum) ** 2) < 0.1

@@ -24,8 +24,8 @@ import gossip
 from gossip.runs.timeline import moments_of
 from gossip.ui import svg
 from harness import ANALYSIS, finished_runs
-from harness.cli import main_of
-from harness.tasks.time_to_accuracy import End, interpolated
+from harness.cli import run_script
+from harness.tasks.time_to_accuracy import RunResult, interpolate_run
 
 NOTEBOOKS = ANALYSIS / "notebooks"
 SPEC = """
@@ -40,7 +40,7 @@ learning_rate = 0.03
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_results_that_a_windows_shell_saved(tmp_path: Path, encoding: str) -> None:
+def test_frontier_reads_files_saved_by_a_windows_shell(tmp_path: Path, encoding: str) -> None:
     """On Windows, `bytes_to_accuracy.py --json > FILE` writes UTF-16, or UTF-8 with a byte-order mark."""
     row = {"method": "gossip", "every_steps": "auto", "blocks": "auto"}
     path = tmp_path / "rows.json"
@@ -48,7 +48,7 @@ def test_results_that_a_windows_shell_saved(tmp_path: Path, encoding: str) -> No
     assert frontier.read_rows([path]) == [row]
 
 
-def played(name: str, nodes: int = 3, **changes: Any) -> finished_runs.Run:
+def simulate_run(name: str, nodes: int = 3, **changes: Any) -> finished_runs.Run:
     """Return a short simulated run of SPEC."""
     with TemporaryDirectory() as folder:
         gossip.simulate(tomllib.loads(SPEC), changes, nodes=nodes, step_s=0.02, together=True, folder=folder)
@@ -57,7 +57,7 @@ def played(name: str, nodes: int = 3, **changes: Any) -> finished_runs.Run:
 
 @pytest.fixture(scope="module")
 def run() -> finished_runs.Run:
-    return played("three")
+    return simulate_run("three")
 
 
 def event(t: float, node: str, name: str, **fields: Any) -> dict[str, Any]:
@@ -68,7 +68,7 @@ def evaluation(t: float, node: str, accuracy: float, sent: int) -> dict[str, Any
     return event(t, node, "evaluated", accuracy=accuracy, bytes_sent=sent, samples=int(1000 * t))
 
 
-def keep(folder: Path, result: dict[str, Any], events: list[dict[str, Any]]) -> Path:
+def write_run(folder: Path, result: dict[str, Any], events: list[dict[str, Any]]) -> Path:
     """Write a run's folder."""
     folder.mkdir(parents=True)
     (folder / "run.json").write_text(json.dumps({"result": result}), encoding="utf-8")
@@ -80,9 +80,9 @@ def keep(folder: Path, result: dict[str, Any], events: list[dict[str, Any]]) -> 
 # -- Convergence -------------------------------------------------------------------------------------
 
 
-def test_a_killed_node_counts_no_more_but_what_it_sent_does() -> None:
+def test_learning_curve_drops_a_killed_nodes_accuracy_but_keeps_its_bytes() -> None:
     """The curve gets a point (a "moment") each time all living nodes have been evaluated again."""
-    story = [
+    events = [
         event(0, "a", "training"),
         evaluation(1, "a", 0.5, 10),
         evaluation(2, "a", 0.6, 20),
@@ -92,7 +92,7 @@ def test_a_killed_node_counts_no_more_but_what_it_sent_does() -> None:
         evaluation(4, "a", 0.8, 40),
         event(5, "a", "finished", outcome="finished", accuracy=0.75, bytes_sent=50, samples=5000),
     ]
-    assert moments_of(story) == [
+    assert moments_of(events) == [
         (1, 1000, 10, 0.5, 0.5),
         (2, 2000, 20, 0.6, 0.6),
         (3, 5000, 35, pytest.approx(0.45), 0.2),
@@ -101,20 +101,20 @@ def test_a_killed_node_counts_no_more_but_what_it_sent_does() -> None:
     ]
 
 
-def test_milestones_are_the_worst_nodes(run: finished_runs.Run) -> None:
+def test_milestones_use_the_worst_nodes_accuracy(run: finished_runs.Run) -> None:
     """The last point of the learning curve must equal the run's result."""
     last = run.moments[-1]
     assert (last.accuracy_min, last.accuracy_mean) == (run.result["accuracy_min"], run.result["accuracy_mean"])
     assert last.bytes_sent == sum(node["bytes_sent"] for node in run.result["nodes"])
     assert last.samples == run.result["samples"]
-    moment = convergence.reached(run.moments, last.accuracy_min)
+    moment = convergence.first_reaching(run.moments, last.accuracy_min)
     assert moment is not None and moment.accuracy_min >= last.accuracy_min
-    assert convergence.reached(run.moments, 1.1) is None
+    assert convergence.first_reaching(run.moments, 1.1) is None
 
 
-def test_a_notebook_gets_the_same_moments_as_records(run: finished_runs.Run, tmp_path: Path) -> None:
+def test_open_run_returns_the_same_learning_curve_as_dicts(run: finished_runs.Run, tmp_path: Path) -> None:
     """A list of dicts can be passed directly to pandas or matplotlib."""
-    folder = keep(tmp_path / "run", run.result, run.events)
+    folder = write_run(tmp_path / "run", run.result, run.events)
     records = gossip.open_run(folder).moments()
     for record in records:
         del record["loss_mean"]  # a script's moments have no loss
@@ -124,45 +124,45 @@ def test_a_notebook_gets_the_same_moments_as_records(run: finished_runs.Run, tmp
 # -- Traffic -----------------------------------------------------------------------------------------
 
 
-def test_what_everybody_sent_to_everybody_is_all_there_was(run: finished_runs.Run) -> None:
+def test_traffic_by_peer_adds_up_to_the_total(run: finished_runs.Run) -> None:
     """Handshakes and heartbeats are not counted by peer. Every peer is identified by its name."""
-    parcels = list(traffic.parcels(run))
+    transfers = list(traffic.transfers(run))
     kinds = run.result["bytes_by_kind"]
-    assert {to for _, to, _, _ in parcels} == {"n0", "n1", "n2"}
-    assert all(sender != to for sender, to, _, _ in parcels)
-    whole = sum(ways["sent"] for kind, ways in kinds.items() if kind not in ("handshake", "heartbeat"))
-    assert sum(count for *_, count in parcels) == whole
-    exchanges = sum(count for _, _, what, count in parcels if what in ("offers", "answers", "refusals"))
+    assert {receiver for _, receiver, _, _ in transfers} == {"n0", "n1", "n2"}
+    assert all(sender != receiver for sender, receiver, _, _ in transfers)
+    total = sum(directions["sent"] for kind, directions in kinds.items() if kind not in ("handshake", "heartbeat"))
+    assert sum(count for *_, count in transfers) == total
+    exchanges = sum(count for _, _, label, count in transfers if label in ("offers", "answers", "refusals"))
     assert exchanges == kinds["exchange"]["sent"]
 
 
-def test_an_exchange_takes_a_few_bits_per_parameter(run: finished_runs.Run) -> None:
+def test_exchange_takes_a_few_bits_per_parameter(run: finished_runs.Run) -> None:
     """Float32 would take 64 bits for both directions. Headers and projections add a lot for such a small model."""
     bits = traffic.bits_per_parameter(run)
     assert bits is not None and 1 < bits < 24
-    assert traffic.bits_per_parameter(played("one", nodes=1)) is None
+    assert traffic.bits_per_parameter(simulate_run("one", nodes=1)) is None
 
 
-def test_tables_of_a_run_without_peers_say_so() -> None:
+def test_traffic_tables_handle_a_single_node() -> None:
     """Nothing was sent, which must not cause a division by zero."""
-    alone = played("one", nodes=1)
-    assert "had only one node" in traffic.by_pair(alone)
-    assert "offers" not in traffic.by_kind(alone)
+    single_node_run = simulate_run("one", nodes=1)
+    assert "had only one node" in traffic.pair_table(single_node_run)
+    assert "offers" not in traffic.kind_table(single_node_run)
 
 
-def test_a_stopped_run_ends_where_it_was_judged_and_its_night_off_is_no_training() -> None:
+def test_learning_curve_of_a_resumed_run_excludes_downtime() -> None:
     """`gossip node` stopped with Ctrl-C after 2 s, started again 1,000 s later, and stopped after 3 more."""
-    ends = {"outcome": "left", "looked_at": 10_000}
-    story = [
+    stop_fields = {"outcome": "left", "looked_at": 10_000}
+    events = [
         event(0, "a", "training"),
         evaluation(1, "a", 0.5, 10),
-        event(2, "a", "finished", accuracy=0.55, **ends),
+        event(2, "a", "finished", accuracy=0.55, **stop_fields),
         event(1002, "a", "training"),
         evaluation(1004, "a", 0.7, 30),
-        event(1005, "a", "finished", accuracy=0.75, **ends),
+        event(1005, "a", "finished", accuracy=0.75, **stop_fields),
     ]
-    found = [(moment.seconds, moment.accuracy_mean) for moment in moments_of(story)]
-    assert found == [(1, 0.5), (4, 0.7), (5, 0.75)]
+    curve = [(moment.seconds, moment.accuracy_mean) for moment in moments_of(events)]
+    assert curve == [(1, 0.5), (4, 0.7), (5, 0.75)]
     crash = [
         event(0, "a", "training"),
         evaluation(1, "a", 0.5, 10),
@@ -172,19 +172,19 @@ def test_a_stopped_run_ends_where_it_was_judged_and_its_night_off_is_no_training
     assert [moment.seconds for moment in moments_of([*crash, evaluation(1004, "a", 0.6, 20)])] == [1, 3]
 
 
-def test_runs_of_one_name_go_by_their_paths(run: finished_runs.Run, tmp_path: Path) -> None:
-    paths = [keep(tmp_path / name / "x", run.result, run.events) for name in ("a", "b")]
+def test_runs_with_the_same_name_are_named_by_path(run: finished_runs.Run, tmp_path: Path) -> None:
+    paths = [write_run(tmp_path / name / "x", run.result, run.events) for name in ("a", "b")]
     assert [run.name for run in finished_runs.read_runs([str(path) for path in paths])] == [str(path) for path in paths]
 
 
 # -- Comparing ---------------------------------------------------------------------------------------
 
 
-def test_only_what_differs_is_shown(run: finished_runs.Run) -> None:
-    other = played("other", nodes=2, **{"train.batch": 16})
+def test_comparison_shows_only_differing_settings(run: finished_runs.Run) -> None:
+    other = simulate_run("other", nodes=2, **{"train.batch": 16})
     assert compare_runs.differences([run, other]) == {"train.batch": [32, 16], "nodes": [3, 2]}
     assert compare_runs.differences([run, run]) == {}
-    head, _, batch, nodes, worst, *_ = compare_runs.comparison([run, other]).splitlines()
+    head, _, batch, nodes, worst, *_ = compare_runs.comparison_table([run, other]).splitlines()
     assert [line.split() for line in (head, batch, nodes)] == [
         ["three", "other"],
         ["train.batch", "32", "16"],
@@ -193,7 +193,7 @@ def test_only_what_differs_is_shown(run: finished_runs.Run) -> None:
     assert worst.startswith("accuracy_min")
 
 
-def test_a_real_run_differs_from_a_simulated_one_in_one_word(run: finished_runs.Run) -> None:
+def test_live_and_simulated_runs_differ_in_one_key(run: finished_runs.Run) -> None:
     """The simulated network conditions are unknown for a live run, so they do not count as differences."""
     unknown = {"conditions", "step_s", "seed"}
     real = finished_runs.Run(
@@ -202,15 +202,15 @@ def test_a_real_run_differs_from_a_simulated_one_in_one_word(run: finished_runs.
     assert compare_runs.differences([run, real]) == {"world": ["simulated", "real"]}
 
 
-def test_one_nodes_own_folder_is_a_run_too(run: finished_runs.Run, tmp_path: Path) -> None:
+def test_read_run_accepts_a_single_nodes_folder(run: finished_runs.Run, tmp_path: Path) -> None:
     """The folder that `gossip node` writes holds only that node's result and events."""
     outcome = run.outcomes[0]
-    own = [event for event in run.events if event["node"] == outcome["node"]]
-    node = finished_runs.read_run(keep(tmp_path / "nodes" / "n0", outcome, own))
+    node_events = [event for event in run.events if event["node"] == outcome["node"]]
+    node = finished_runs.read_run(write_run(tmp_path / "nodes" / "n0", outcome, node_events))
     assert node.name == f"{tmp_path.name}/n0"
-    found = compare_runs.outcome_of(node)
-    assert (found["bytes_sent"], found["accuracy_min"]) == (outcome["bytes_sent"], outcome["accuracy"])
-    assert {sender for sender, *_ in traffic.parcels(node)} == {outcome["node"]}
+    metrics = compare_runs.final_metrics(node)
+    assert (metrics["bytes_sent"], metrics["accuracy_min"]) == (outcome["bytes_sent"], outcome["accuracy"])
+    assert {sender for sender, *_ in traffic.transfers(node)} == {outcome["node"]}
 
 
 # -- Speedup -----------------------------------------------------------------------------------------
@@ -221,65 +221,63 @@ def points(law: Any, serial: float) -> list[Point]:
 
 
 @pytest.mark.parametrize("serial", [0.0, 0.3, 1.0])
-def test_each_law_finds_its_own_serial_share(serial: float) -> None:
+def test_amdahl_and_gustafson_fits_recover_the_serial_fraction(serial: float) -> None:
     assert speedup.fit_amdahl(points(speedup.amdahl, serial)) == pytest.approx(serial)
     assert speedup.fit_gustafson(points(speedup.gustafson, serial)) == pytest.approx(serial)
 
 
-def test_the_time_to_an_accuracy_is_read_between_runs() -> None:
+def test_time_to_accuracy_is_interpolated_between_runs() -> None:
     """Accuracy grows with the logarithm of time: halfway from 10 to 40 s is 20.
 
     A longer run that ended worse is ignored.
     """
-    ends = [End(10.0, 0.5, 100, 1), End(20.0, 0.4, 200, 5), End(40.0, 0.9, 400, 9)]
-    assert interpolated(0.7, ends) == pytest.approx(End(20.0, 0.7, 200, 3))
-    assert interpolated(0.3, ends) == ends[0]
-    assert interpolated(0.95, ends) is None
+    results = [RunResult(10.0, 0.5, 100, 1), RunResult(20.0, 0.4, 200, 5), RunResult(40.0, 0.9, 400, 9)]
+    assert interpolate_run(0.7, results) == pytest.approx(RunResult(20.0, 0.7, 200, 3))
+    assert interpolate_run(0.3, results) == results[0]
+    assert interpolate_run(0.95, results) is None
 
 
-def test_who_asks_for_more_nodes_gets_an_answer() -> None:
+def test_speedup_verdict_says_whether_more_nodes_help() -> None:
     good = points(speedup.amdahl, 0.25)
-    told = speedup.verdict(speedup.Answer(good, good, 0.25, 0.25))
-    assert "8 nodes are 2.9 times as fast as one" in told
-    assert "would be 16% faster than that, and the limit is about 4.0 times" in told
+    output = speedup.verdict(speedup.Scaling(good, good, 0.25, 0.25))
+    assert "8 nodes are 2.9 times as fast as one" in output
+    assert "would be 16% faster than that, and the limit is about 4.0 times" in output
     bad = [good[0], Point(2, 1.0, 0.9, 60.0, None)]
     assert (
-        speedup.verdict(speedup.Answer(bad, bad, None, None)) == "no: with the same data 2 nodes take longer than one"
+        speedup.verdict(speedup.Scaling(bad, bad, None, None)) == "no: with the same data 2 nodes take longer than one"
     )
 
 
 # -- Plots and notebooks ------------------------ ----------------------------------------------------
 
 
-def test_pictures_have_the_same_colours_whoever_draws_them() -> None:
+def test_matplotlib_style_matches_the_svg_colours() -> None:
     """Plots from matplotlib should look like those that gossip writes as SVG."""
     style = files("gossip").joinpath("plots.mplstyle").read_text(encoding="utf-8")
     values = dict(line.split(": ") for line in style.splitlines() if line and not line.startswith("#"))
     assert re.findall(r"'(\w{6})'", values["axes.prop_cycle"]) == [colour[1:] for colour in svg.COLOURS]
-    shown = [values[key] for key in ("figure.facecolor", "text.color", "axes.edgecolor", "grid.color")]
-    assert [f"#{colour}" for colour in shown] == [svg.PAPER, svg.INK, svg.SOFT, svg.RULE]
+    style_colours = [values[key] for key in ("figure.facecolor", "text.color", "axes.edgecolor", "grid.color")]
+    assert [f"#{colour}" for colour in style_colours] == [svg.PAPER, svg.INK, svg.SOFT, svg.RULE]
 
 
-def test_without_matplotlib_one_sentence_says_what_to_install(
-    run: finished_runs.Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_matplotlib_prints_an_install_hint(run: finished_runs.Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """matplotlib is optional: the scripts print their tables without it."""
     for name in ("matplotlib", "matplotlib.figure"):
         monkeypatch.setitem(sys.modules, name, None)
     with pytest.raises(SystemExit) as raised:
-        main_of(lambda: convergence.draw([run], Path("never.svg")))
+        run_script(lambda: convergence.draw([run], Path("never.svg")))
     expected = "pictures need matplotlib, which is not installed: pip install 'gossip-sgd[analysis]'"
     assert raised.value.code == expected
 
 
-def test_a_run_that_is_not_there_ends_in_one_line(tmp_path: Path) -> None:
-    words = [sys.executable, ANALYSIS / "traffic.py", tmp_path]
-    told = subprocess.run(words, capture_output=True, text=True, check=False)
-    assert told.returncode == 1 and len(told.stderr.splitlines()) == 1 and "no run there" in told.stderr
+def test_missing_run_is_reported_in_one_line(tmp_path: Path) -> None:
+    args = [sys.executable, ANALYSIS / "traffic.py", tmp_path]
+    output = subprocess.run(args, capture_output=True, text=True, check=False)
+    assert output.returncode == 1 and len(output.stderr.splitlines()) == 1 and "no run there" in output.stderr
 
 
 @pytest.mark.slow
-def test_scripts_draw_what_they_tell(tmp_path: Path) -> None:
+def test_convergence_and_traffic_write_json_and_plots(tmp_path: Path) -> None:
     """The scripts are run from the command line, on the folder of a simulated run."""
     pytest.importorskip("matplotlib")
     (tmp_path / "small.toml").write_text(SPEC, encoding="utf-8")
@@ -287,9 +285,9 @@ def test_scripts_draw_what_they_tell(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "gossip", "simulate", tmp_path / "small.toml", "--nodes", "3", "--run-dir", run]
     subprocess.run(command, capture_output=True, check=True)
     for script in ("convergence", "traffic"):
-        words = [sys.executable, ANALYSIS / f"{script}.py", run, "--json", "--out", tmp_path / f"{script}.svg"]
-        told = subprocess.run(words, capture_output=True, text=True, check=True).stdout
-        assert json.loads(told.splitlines()[-1])
+        args = [sys.executable, ANALYSIS / f"{script}.py", run, "--json", "--out", tmp_path / f"{script}.svg"]
+        output = subprocess.run(args, capture_output=True, text=True, check=True).stdout
+        assert json.loads(output.splitlines()[-1])
         assert "<svg" in (tmp_path / f"{script}.svg").read_text(encoding="utf-8")
 
 
@@ -302,7 +300,7 @@ def test_every_notebook_runs(source: Path, tmp_path: Path, monkeypatch: pytest.M
     from notebooks.build import build
 
     monkeypatch.setenv("GOSSIP_NOTEBOOKS", "small")
-    built, kept = (
+    built, committed = (
         json.loads(path.read_text("utf-8")) for path in (build(source, tmp_path), source.with_suffix(".ipynb"))
     )
-    assert [cell["source"] for cell in built["cells"]] == [cell["source"] for cell in kept["cells"]]
+    assert [cell["source"] for cell in built["cells"]] == [cell["source"] for cell in committed["cells"]]

@@ -27,14 +27,17 @@ from gossip.errors import GossipError, NetworkError
 from gossip.observe import Event
 from harness import ANALYSIS, CHECKOUT
 
-PATIENCE_S = 600.0  # generous, because a node may have to compile its kernels first
+TIMEOUT_S = 600.0  # generous, because a node may have to compile its kernels first
 SYSTEM_TESTS = CHECKOUT / "tests/system"
 PACED = (sys.executable, str(SYSTEM_TESTS / "paced.py"))  # command prefix: steps take 10 ms, but little CPU
-BUSY = (sys.executable, "-c", "while True: pass")  # a command that keeps one core busy
+BUSY_LOOP = (sys.executable, "-c", "while True: pass")  # a command that keeps one core busy
 SHAKESPEARE = Path(os.environ.get("GOSSIP_DATA", "."), "text", "tinyshakespeare.txt").absolute()
-DIGITS = {"data.recipe": "mnist", "model.preset": "mlp", "train.samples": ENDLESS, "train.learning_rate": 0.05}
-GLYPHS = DIGITS | {"data.recipe": "glyphs", "train.learning_rate": 0.03}
-STEADY = GLYPHS | {"train.learning_rate": 0.01, "train.warmup": 0.0}  # models drift apart from the first step
+MNIST_SPEC = {"data.recipe": "mnist", "model.preset": "mlp", "train.samples": ENDLESS, "train.learning_rate": 0.05}
+GLYPHS_SPEC = MNIST_SPEC | {"data.recipe": "glyphs", "train.learning_rate": 0.03}
+NO_WARMUP_SPEC = GLYPHS_SPEC | {
+    "train.learning_rate": 0.01,
+    "train.warmup": 0.0,
+}  # models drift apart from the first step
 
 
 class Loopback(NamedTuple):
@@ -45,8 +48,8 @@ class Loopback(NamedTuple):
     ip: str = "127.0.0.1"
 
 
-HERE = Loopback()
-Place = Loopback | Machine | Host
+LOCALHOST = Loopback()
+AnyHost = Loopback | Machine | Host
 
 
 class Lab(contextlib.ExitStack):
@@ -59,7 +62,9 @@ class Lab(contextlib.ExitStack):
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, _exit_once)
 
-    def start(self, name: str, *words: Any, host: Place = HERE, via: Sequence[str] = (), **more: Any) -> GossipProcess:
+    def start(
+        self, name: str, *args: Any, host: AnyHost = LOCALHOST, via: Sequence[str] = (), **kwargs: Any
+    ) -> GossipProcess:
         """Start a `gossip` command that is isolated from the user's configuration, and return its process.
 
         Args:
@@ -71,24 +76,26 @@ class Lab(contextlib.ExitStack):
         """
         home = self.folder / f"{name}-home"
         home.mkdir(parents=True, exist_ok=True)
-        more |= {f"XDG_{each}": str(home) for each in ("STATE_HOME", "CONFIG_HOME", "RUNTIME_DIR")}
-        more |= {f"DBUS_{each}_BUS_ADDRESS": f"unix:path={home}/no-bus" for each in ("SYSTEM", "SESSION")}
+        kwargs |= {f"XDG_{kind}": str(home) for kind in ("STATE_HOME", "CONFIG_HOME", "RUNTIME_DIR")}
+        kwargs |= {f"DBUS_{kind}_BUS_ADDRESS": f"unix:path={home}/no-bus" for kind in ("SYSTEM", "SESSION")}
         if data := os.environ.get("GOSSIP_DATA"):  # the process has another working directory
-            more["GOSSIP_DATA"] = str(Path(data).expanduser().absolute())
+            kwargs["GOSSIP_DATA"] = str(Path(data).expanduser().absolute())
         if not isinstance(host, Loopback):  # gloo looks up host names, and a namespace has no name server
-            more |= NO_PROXIES | {"GLOO_SOCKET_IFNAME": host.name, "RES_OPTIONS": "timeout:1 attempts:1"}
-        process = GossipProcess(*words, cwd=self.folder, name=name, prefix=(*host.prefix, *via), **more)
+            kwargs |= NO_PROXIES | {"GLOO_SOCKET_IFNAME": host.name, "RES_OPTIONS": "timeout:1 attempts:1"}
+        process = GossipProcess(*args, cwd=self.folder, name=name, prefix=(*host.prefix, *via), **kwargs)
         self.callback(process.close)
         return process
 
-    def call(self, name: str, function: Callable[..., Any], *arguments: Any, host: Place = HERE) -> GossipProcess:
+    def call(
+        self, name: str, function: Callable[..., Any], *arguments: Any, host: AnyHost = LOCALHOST
+    ) -> GossipProcess:
         """Call a module-level function in a new process. Arguments and the process's `result` are passed as JSON."""
-        return self.start(name, host=host, program=calling(function, *arguments))
+        return self.start(name, host=host, program=function_command(function, *arguments))
 
-    def run(self, *words: Any, **more: Any) -> None:
+    def run(self, *args: Any, **kwargs: Any) -> None:
         """Run a `gossip` command to completion, with the options of `start`. Raises GossipError if it fails."""
-        process = self.start(words[0], *words, **more)
-        if process.wait(PATIENCE_S):
+        process = self.start(args[0], *args, **kwargs)
+        if process.wait(TIMEOUT_S):
             raise GossipError(process.story())
 
     def spec(self, keys: Mapping[str, Any]) -> Path:
@@ -98,13 +105,22 @@ class Lab(contextlib.ExitStack):
         path.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items()), encoding="utf-8")
         return path
 
-    def node(self, number: int, *words: Any, host: Place = HERE, **more: Any) -> GossipProcess:
+    def node(self, number: int, *args: Any, host: AnyHost = LOCALHOST, **kwargs: Any) -> GossipProcess:
         """Start the node that trains on shard `number`. `args` begin with an experiment file or with --join."""
-        own = ("--run-dir", f"n{number}", "--name", f"n{number}", "--shard", number, "--listen", f"tcp://{host.ip}:0")
-        return self.start(f"n{number}", "node", *words, *own, host=host, **more)
+        node_args = (
+            "--run-dir",
+            f"n{number}",
+            "--name",
+            f"n{number}",
+            "--shard",
+            number,
+            "--listen",
+            f"tcp://{host.ip}:0",
+        )
+        return self.start(f"n{number}", "node", *args, *node_args, host=host, **kwargs)
 
     def swarm(
-        self, keys: Mapping[str, Any], hosts: Sequence[Place], *words: str, together: bool = False, **more: Any
+        self, keys: Mapping[str, Any], hosts: Sequence[AnyHost], *args: str, together: bool = False, **kwargs: Any
     ) -> list[GossipProcess]:
         """Start one node on each host, and return them once all are training.
 
@@ -117,40 +133,40 @@ class Lab(contextlib.ExitStack):
         """
         if together:
             self.call("pause", _pause_at_once, "n0", host=hosts[0])
-        nodes = [self.node(0, self.spec({"data.shards": len(hosts), **keys}), *words, host=hosts[0], **more)]
-        nodes[0].wait_for("paused" if together else "training", PATIENCE_S)
+        nodes = [self.node(0, self.spec({"data.shards": len(hosts), **keys}), *args, host=hosts[0], **kwargs)]
+        nodes[0].wait_for("paused" if together else "training", TIMEOUT_S)
         for number, host in enumerate(hosts[1:], 1):
-            nodes.append(self.node(number, "--join", nodes[0].ticket(), *words, host=host, **more))
+            nodes.append(self.node(number, "--join", nodes[0].ticket(), *args, host=host, **kwargs))
         for node in nodes:
-            node.wait_for("paused" if together else "training", PATIENCE_S)
+            node.wait_for("paused" if together else "training", TIMEOUT_S)
         if together:
             self.start("resume", "resume", "--run", "n0", host=hosts[0])
-            wait_until(lambda: any(node.all("resumed") for node in nodes), PATIENCE_S, "the swarm resumes")
+            wait_until(lambda: any(node.all("resumed") for node in nodes), TIMEOUT_S, "the swarm resumes")
         return nodes
 
-    def serve(self, host: Place = HERE) -> str:
+    def serve(self, host: AnyHost = LOCALHOST) -> str:
         """Start `gossip directory`, which lists the runs in the folder `public`, and return its URL."""
         (self.folder / "public").mkdir(parents=True, exist_ok=True)
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+        with socket.create_server(("127.0.0.1", 0)) as probe_socket:
+            port = probe_socket.getsockname()[1]
         server = self.start("directory", "directory", "public", "--host", host.ip, "--port", port, host=host)
-        server.wait_for_text("http://", PATIENCE_S)
+        server.wait_for_text("http://", TIMEOUT_S)
         return f"http://{host.ip}:{port}/"
 
-    def publish(self, keys: Mapping[str, Any], host: Place = HERE) -> str:
+    def publish(self, keys: Mapping[str, Any], host: AnyHost = LOCALHOST) -> str:
         """Start a run with one slowed-down node, publish it in a directory, and return the directory's URL."""
         address = self.serve(host)
         self.swarm(keys, [host], via=PACED)
         self.run("publish", "n0", "--title", "Digits", "--into", address, host=host)
         return address
 
-    def meeting_point(self, *words: str, host: Place = HERE) -> tuple[GossipProcess, int]:
+    def meeting_point(self, *args: str, host: AnyHost = LOCALHOST) -> tuple[GossipProcess, int]:
         """Start the rendezvous server `gossip meet`, and return its process and port once it listens."""
-        point = self.start("meet", "meet", "--port", 0, *words, host=host)
-        return point, int(re.findall(r"port (\d+)", point.wait_for_text("", PATIENCE_S))[0])
+        point = self.start("meet", "meet", "--port", 0, *args, host=host)
+        return point, int(re.findall(r"port (\d+)", point.wait_for_text("", TIMEOUT_S))[0])
 
 
-def calling(function: Callable[..., Any], *arguments: Any) -> tuple[str, ...]:
+def function_command(function: Callable[..., Any], *arguments: Any) -> tuple[str, ...]:
     """Return a command line that calls a module-level function, and prints the return value as JSON."""
     file = Path(inspect.getfile(function)).resolve()
     if function.__module__.startswith("harness."):
@@ -164,17 +180,17 @@ def calling(function: Callable[..., Any], *arguments: Any) -> tuple[str, ...]:
     return sys.executable, "-c", f"{imports}; {call}", json.dumps(arguments)
 
 
-def printed(process: GossipProcess) -> list[Event]:
+def printed_json(process: GossipProcess) -> list[Event]:
     """Return the JSON objects that the process has printed so far, one per line."""
     return [json.loads(line) for line in process.out.read_text("utf-8").split("\n")[:-1] if line.startswith("{")]
 
 
-def since(node: GossipProcess, name: str, unix_s: float) -> list[Event]:
+def events_since(node: GossipProcess, name: str, unix_s: float) -> list[Event]:
     """Return the node's events called `name` from the time `unix_s` on."""
     return [event for event in node.all(name) if event["t"] >= unix_s]
 
 
-def growth(statuses: Sequence[Event], counter: str) -> float:
+def counter_rate(statuses: Sequence[Event], counter: str) -> float:
     """Return a counter's increase per second between the first and the last status event."""
     return (statuses[-1][counter] - statuses[0][counter]) / (statuses[-1]["t"] - statuses[0]["t"])
 
@@ -187,7 +203,7 @@ def thread_cpu_s(pid: int) -> dict[int, float]:
 
 def _pause_at_once(run: str) -> None:
     """Pause the swarm as soon as its first node answers, so that the node trains ahead for only about 0.01 s."""
-    wait_until(Path(run, "swarm.json").exists, PATIENCE_S, "the first node")
+    wait_until(Path(run, "swarm.json").exists, TIMEOUT_S, "the first node")
     while True:
         with contextlib.suppress(NetworkError):  # the node does not answer yet
             return tell_swarm("pause", "", run, None)
@@ -201,6 +217,6 @@ def _as_user_error(kind: object, error: BaseException | None, trace: object) -> 
 
 def _exit_once(number: int, frame: object) -> None:
     """Exit on the first signal, and ignore further signals so that they cannot interrupt the clean-up."""
-    for each in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(each, signal.SIG_IGN)
+    for ignored_signal in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(ignored_signal, signal.SIG_IGN)
     raise SystemExit(128 + number)

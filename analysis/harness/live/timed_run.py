@@ -16,7 +16,7 @@ from netlab import Machines
 from processes import GossipProcess
 
 from gossip.observe import Event
-from harness.live.lab import printed
+from harness.live.lab import printed_json
 
 READ_EVERY_S = 0.1
 FINAL_EVALUATION_S = 6.0  # for a stopped worker's evaluation on all held-out samples
@@ -38,34 +38,36 @@ class TimedRun:
     @property
     def accuracy(self) -> float:
         """The best accuracy that all workers had at the same time, or the final accuracy if none was evaluated."""
-        return max((worst for _, worst in worst_of(self.evaluations)), default=self.final or 0.0)
+        return max((worst for _, worst in worst_accuracy_curve(self.evaluations)), default=self.final or 0.0)
 
     def seconds_to(self, target: float) -> float | None:
         """Return the time at which all workers had reached the accuracy `target`, or None if they never did."""
-        return next((at for at, worst in worst_of(self.evaluations) if worst >= target), None)
+        return next((at for at, worst in worst_accuracy_curve(self.evaluations) if worst >= target), None)
 
     def bytes_by(self, seconds: float) -> float:
         """Return the bytes that an average machine sent in the first `seconds`."""
         return bytes_between(self.sent, 0.0, seconds)
 
 
-def bytes_between(sent: Curve, began: float, ended: float) -> float:
+def bytes_between(sent: Curve, start_time: float, end_time: float) -> float:
     """Return the bytes sent between two times, interpolated between the readings in `sent`."""
-    before, after = np.interp([began, ended], *np.transpose(sent))
+    before, after = np.interp([start_time, end_time], *np.transpose(sent))
     return float(after - before)
 
 
-def worst_of(evaluations: Sequence[Curve]) -> Iterator[tuple[float, float]]:
+def worst_accuracy_curve(evaluations: Sequence[Curve]) -> Iterator[tuple[float, float]]:
     """Yield (time, latest accuracy of the worst worker), starting when every worker has been evaluated."""
     latest: dict[int, float] = {}
-    for at, number, accuracy in sorted((at, i, accuracy) for i, own in enumerate(evaluations) for at, accuracy in own):
+    for at, number, accuracy in sorted(
+        (at, i, accuracy) for i, curve in enumerate(evaluations) for at, accuracy in curve
+    ):
         latest[number] = accuracy
         if len(latest) == len(evaluations):
             yield at, min(latest.values())
 
 
 @contextlib.contextmanager
-def traffic(hosts: Machines) -> Iterator[Curve]:
+def record_traffic(hosts: Machines) -> Iterator[Curve]:
     """Yield a list of (Unix time, mean bytes sent per machine), which a thread extends until the block ends."""
     readings = []
     is_over = threading.Event()
@@ -89,7 +91,7 @@ def timed_run(workers: list[GossipProcess], sent: Curve, target: float, limit_s:
 
     Args:
         workers: The processes, already training. A killed worker is removed from this list.
-        sent: The readings of `traffic`.
+        sent: The readings of `record_traffic`.
         target: The accuracy that all workers must reach.
         limit_s: The time limit.
         kill_at_s: When to kill the last worker, or infinity for never.
@@ -104,12 +106,12 @@ def timed_run(workers: list[GossipProcess], sent: Curve, target: float, limit_s:
             workers.pop().close()
             kill_at_s = math.inf
         running = [psutil.Process(worker.process.pid) for worker in workers if worker.process.poll() is None]
-        scored = [_events(worker, "evaluated", "finished") for worker in workers]
+        evaluations = [_events(worker, "evaluated", "finished") for worker in workers]
         curves = [
             [(event["t"] - began_at, event["accuracy"]) for event in events if event["t"] > began_at]
-            for events in scored
+            for events in evaluations
         ]
-        if any(worst >= target for _, worst in worst_of(curves)):
+        if any(worst >= target for _, worst in worst_accuracy_curve(curves)):
             ending = "enough"
         elif not running:
             ending = "done" if all(_events(worker, "finished") for worker in workers) else "stopped"
@@ -118,8 +120,8 @@ def timed_run(workers: list[GossipProcess], sent: Curve, target: float, limit_s:
     for process in running:
         process.terminate()
     psutil.wait_procs(running, FINAL_EVALUATION_S)
-    finals = [event["accuracy"] for worker in workers for event in _events(worker, "finished")]
-    final = min(finals) if len(finals) == len(workers) else None
+    final_accuracies = [event["accuracy"] for worker in workers for event in _events(worker, "finished")]
+    final = min(final_accuracies) if len(final_accuracies) == len(workers) else None
     sent = [(at - began_at, total) for at, total in sent]
     return TimedRun(began_at - workers[0].began_at, curves, sent, now_s, ending, final)
 
@@ -129,4 +131,8 @@ def _events(worker: GossipProcess, *names: str) -> list[Event]:
 
     Events for which no samples were evaluated (their field `looked_at` is 0) are left out.
     """
-    return [each for each in worker.events or printed(worker) if each["event"] in names and each.get("looked_at") != 0]
+    return [
+        event
+        for event in worker.events or printed_json(worker)
+        if event["event"] in names and event.get("looked_at") != 0
+    ]

@@ -16,8 +16,8 @@ import gossip.torch
 from gossip.observe import read_events
 from gossip.torch import Swarm
 from gossip.util.atomic_files import write_atomically
-from harness.grid import scratch
-from harness.live.lab import PATIENCE_S
+from harness.grid import temporary_folder
+from harness.live.lab import TIMEOUT_S
 
 
 def join(model: nn.Module, optimizer: Optimizer, ticket: str = "", ip: str = "127.0.0.1", **options: Any) -> Swarm:
@@ -33,28 +33,32 @@ def join_all(
 
     Member 0 founds the swarm. The processes share its ticket, and signal that they have joined, by files in `folder`.
     """
-    file = folder / "ticket"
-    run = folder / f"run{number}"
-    wait_until(lambda: number == 0 or file.exists(), PATIENCE_S, "a ticket")
-    with join(model, optimizer, file.read_text() if number else "", folder=run, **options) as swarm:
+    ticket_file = folder / "ticket"
+    run_folder = folder / f"run{number}"
+    wait_until(lambda: number == 0 or ticket_file.exists(), TIMEOUT_S, "a ticket")
+    with join(model, optimizer, ticket_file.read_text() if number else "", folder=run_folder, **options) as swarm:
         if number == 0:
-            write_atomically(file, swarm.ticket.encode())
+            write_atomically(ticket_file, swarm.ticket.encode())
         (folder / f"{number}.joined").touch()
-        wait_until(lambda: len(list(folder.glob("*.joined"))) == members, PATIENCE_S, "all join")
+        wait_until(lambda: len(list(folder.glob("*.joined"))) == members, TIMEOUT_S, "all join")
         yield swarm
 
 
-def _member(number: int, members: int, make: Callable, score: Callable, folder: Path, options: dict[str, Any]) -> None:
+def _run_member(
+    number: int, members: int, make_learner: Callable, score: Callable, folder: Path, options: dict[str, Any]
+) -> None:
     """Train one member until the run ends, and save its score and its bytes sent in `folder`."""
-    learner = make(number)
-    with join_all(learner.model, learner.optimizer, number, members, folder, **options) as joined:
-        while not joined.is_over:
+    learner = make_learner(number)
+    with join_all(learner.model, learner.optimizer, number, members, folder, **options) as swarm:
+        while not swarm.is_over:
             learner.step()
     sent = max(event.get("bytes_sent", 0) for event in read_events(folder / f"run{number}" / "events.jsonl"))
     np.save(folder / f"{number}.npy", [score(learner), sent])
 
 
-def live(members: int, make: Callable[[int], Any], score: Callable[[Any], float], **options: Any) -> np.ndarray:
+def train_live_members(
+    members: int, make_learner: Callable[[int], Any], score: Callable[[Any], float], **options: Any
+) -> np.ndarray:
     """Train a swarm with one process per member. If one process fails, all are ended.
 
     Args:
@@ -67,7 +71,7 @@ def live(members: int, make: Callable[[int], Any], score: Callable[[Any], float]
         float[2, members]: the final scores, and the bytes that each member sent.
     """
     multiprocessing.set_forkserver_preload([__name__, "torch._dynamo"])
-    with scratch() as folder:
-        arguments = members, make, score, folder, options
-        multiprocessing.start_processes(_member, arguments, members, start_method="forkserver")
+    with temporary_folder() as folder:
+        arguments = members, make_learner, score, folder, options
+        multiprocessing.start_processes(_run_member, arguments, members, start_method="forkserver")
         return np.transpose([np.load(folder / f"{number}.npy") for number in range(members)])

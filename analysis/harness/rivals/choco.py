@@ -8,10 +8,10 @@ wait for each other.
 from __future__ import annotations
 
 from harness.rivals.packing import Packing
-from harness.rivals.swarm import Life, Node
+from harness.rivals.swarm import Node, NodeCoroutine
 
 
-def choco(node: Node, every_steps: int, packing: Packing, pull: float) -> Life:
+def choco(node: Node, every_steps: int, packing: Packing, consensus_rate: float) -> NodeCoroutine:
     """Train one node with CHOCO-SGD.
 
     Args:
@@ -22,18 +22,18 @@ def choco(node: Node, every_steps: int, packing: Packing, pull: float) -> Life:
             only with a small step size.
     """
     learner = node.learner
-    own = node.number
-    n = len(node.learner.x)
-    neighbours = sorted({(own - 1) % node.count, (own + 1) % node.count} - {own})
-    public = {peer: learner.x.copy() for peer in (own, *neighbours)}  # all nodes begin with the same model
+    rank = node.number
+    size = len(node.learner.x)
+    neighbours = sorted({(rank - 1) % node.count, (rank + 1) % node.count} - {rank})
+    public_copies = {peer: learner.x.copy() for peer in (rank, *neighbours)}  # all nodes begin with the same model
     while not learner.is_done:
         yield node.step_s
         learner.step()
         if learner.is_exchange_due(every_steps):
-            told = packing.pack(learner.x - public[own])
-            public[own] += packing.unpack(told, n)
+            message = packing.pack(learner.x - public_copies[rank])
+            public_copies[rank] += packing.unpack(message, size)
             for peer in neighbours:
-                node.mailbox.send(peer, told)
+                node.mailbox.send(peer, message)
             for peer in neighbours:
-                public[peer] += packing.unpack((yield from node.mailbox.receive(peer)), n)
-            learner.x += pull * (sum(public.values()) / len(public) - public[own])
+                public_copies[peer] += packing.unpack((yield from node.mailbox.receive(peer)), size)
+            learner.x += consensus_rate * (sum(public_copies.values()) / len(public_copies) - public_copies[rank])

@@ -30,7 +30,7 @@ class Message(NamedTuple):
     body: bytes
 
 
-def key_of(number: int) -> bytes:
+def node_key(number: int) -> bytes:
     """Return the node's key in the network, 32 bytes."""
     return number.to_bytes(KEY_BYTES, "big")
 
@@ -43,18 +43,18 @@ class Mailbox:
         self.inbox: deque[Message] = deque()  # in the order of arrival
         self.on_message: Callable[[], None] = lambda: None  # called after every message
         self._world = world
-        self._transport = network.attach(key_of(number), _address_of(number), self.ledger, self._on_event)
+        self._transport = network.attach(node_key(number), _node_address(number), self.ledger, self._on_event)
         self._linked: dict[int, None] = {}
         self._unsent: defaultdict[int, deque[tuple[bytes, bytes]]] = defaultdict(deque)
-        self._pieces: defaultdict[int, list[bytes]] = defaultdict(list)  # incomplete messages, by sender
+        self._payloads: defaultdict[int, list[bytes]] = defaultdict(list)  # incomplete messages, by sender
 
     def send(self, peer: int, body: bytes, kind: int = 0) -> None:
         """Queue a message for `peer` without blocking. Messages to one peer arrive in order."""
         unsent = self._unsent[peer]
         is_idle = not unsent
-        pieces = [body[first : first + BODY_BYTES_MAX] for first in range(0, len(body), BODY_BYTES_MAX)] or [b""]
-        for number, piece in enumerate(pieces, 1):
-            unsent.append((HEADER.pack(kind, len(pieces) - number), piece))
+        payloads = [body[first : first + BODY_BYTES_MAX] for first in range(0, len(body), BODY_BYTES_MAX)] or [b""]
+        for number, payload in enumerate(payloads, 1):
+            unsent.append((HEADER.pack(kind, len(payloads) - number), payload))
         if is_idle:
             self._send_queued(peer)
 
@@ -64,21 +64,21 @@ class Mailbox:
         Messages from other nodes stay in the inbox.
         """
         while True:
-            for place, message in enumerate(self.inbox):
+            for index, message in enumerate(self.inbox):
                 if message.sender == sender:
-                    del self.inbox[place]
+                    del self.inbox[index]
                     return message.body
             yield None
 
     def _send_queued(self, peer: int) -> None:
         """Send as many payloads as the link accepts. The rest follows once the link is up, or has room again."""
         unsent = self._unsent[peer]
-        while unsent and self._transport.send(key_of(peer), unsent[0], "exchange"):
+        while unsent and self._transport.send(node_key(peer), unsent[0], "exchange"):
             unsent.popleft()
         if unsent and peer in self._linked:
             self._world.after(RETRY_S, partial(self._send_queued, peer))
         elif unsent:
-            self._transport.dial(key_of(peer), _address_of(peer))
+            self._transport.dial(node_key(peer), _node_address(peer))
 
     def _on_event(self, event: WireEvent) -> None:
         match event:
@@ -86,18 +86,18 @@ class Mailbox:
                 peer = int.from_bytes(key, "big")
                 self._linked[peer] = None
                 self._send_queued(peer)
-            case FramesReceived(key, (header, piece)):
-                kind, pieces_left = HEADER.unpack(header)
-                self._on_piece(int.from_bytes(key, "big"), kind, pieces_left, piece)
+            case FramesReceived(key, (header, payload)):
+                kind, payloads_left = HEADER.unpack(header)
+                self._on_payload(int.from_bytes(key, "big"), kind, payloads_left, payload)
 
-    def _on_piece(self, sender: int, kind: int, pieces_left: int, piece: bytes) -> None:
-        pieces = self._pieces[sender]
-        pieces.append(piece)
-        if not pieces_left:
-            self.inbox.append(Message(sender, kind, b"".join(pieces)))
-            pieces.clear()
+    def _on_payload(self, sender: int, kind: int, payloads_left: int, payload: bytes) -> None:
+        payloads = self._payloads[sender]
+        payloads.append(payload)
+        if not payloads_left:
+            self.inbox.append(Message(sender, kind, b"".join(payloads)))
+            payloads.clear()
             self.on_message()
 
 
-def _address_of(number: int) -> str:
+def _node_address(number: int) -> str:
     return f"n{number}:7700"

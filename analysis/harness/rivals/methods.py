@@ -9,44 +9,44 @@ from functools import partial
 from gossip.errors import SpecError
 from harness.rivals.choco import choco
 from harness.rivals.noloco import noloco
-from harness.rivals.packing import FP32, INT4_LZ4, INT8, SIGNS, TOP
-from harness.rivals.pairs import pairs
+from harness.rivals.packing import FP32, INT4_LZ4, INT8, SIGNS, TOP_K
+from harness.rivals.pairs import pairwise_averaging
 from harness.rivals.ring import allreduce, local_sgd
-from harness.rivals.rounds import OUTER
-from harness.rivals.swarm import Life, Method, Node
+from harness.rivals.rounds import OUTER_SETTINGS
+from harness.rivals.swarm import Method, Node, NodeCoroutine
 
 
-def alone(node: Node) -> Life:
+def train_alone(node: Node) -> NodeCoroutine:
     """Train on the node's own shard without any communication."""
     while not node.learner.is_done:
         yield node.step_s
         node.learner.step()
 
 
-METHODS: dict[str, Method] = {"none": alone, "allreduce": allreduce}
-PERIODIC: dict[str, Callable[[Node, int], Life]] = {
+METHODS: dict[str, Method] = {"none": train_alone, "allreduce": allreduce}
+PERIODIC: dict[str, Callable[[Node, int], NodeCoroutine]] = {
     "local-sgd-H*": local_sgd,
     "local-sgd4-H*": partial(local_sgd, packing=INT4_LZ4),
-    "diloco4-H*": partial(local_sgd, packing=INT4_LZ4, outer=OUTER["diloco"]),
-    "fp32-pairs-H*": partial(pairs, packing=FP32),
-    "fp32-pairs-H*-m": partial(pairs, packing=FP32, with_momentum=True),
-    "int8-pairs-H*": partial(pairs, packing=INT8),
+    "diloco4-H*": partial(local_sgd, packing=INT4_LZ4, outer=OUTER_SETTINGS["diloco"]),
+    "fp32-pairs-H*": partial(pairwise_averaging, packing=FP32),
+    "fp32-pairs-H*-m": partial(pairwise_averaging, packing=FP32, with_momentum=True),
+    "int8-pairs-H*": partial(pairwise_averaging, packing=INT8),
     # The consensus rates were chosen on mnist-mlp.toml with 8 nodes and 400 steps: from 0.2, 0.4, 0.7 and 1 for signs,
     # and from 0.03, 0.06, 0.1 and 0.15 for top-k.
-    "choco-sign-H*": partial(choco, packing=SIGNS, pull=1.0),
-    "choco-topk-H*": partial(choco, packing=TOP, pull=0.06),
+    "choco-sign-H*": partial(choco, packing=SIGNS, consensus_rate=1.0),
+    "choco-topk-H*": partial(choco, packing=TOP_K, consensus_rate=0.06),
     "noloco-H*": noloco,
 }
 PERIOD = re.compile(r"(?<=-H)[1-9]\d*")
 
 
-def method_of(name: str) -> Method:
+def find_method(name: str) -> Method:
     """Return the training method called `name`. Raises SpecError for an unknown name."""
     if name in METHODS:
         return METHODS[name]
-    life = PERIODIC.get(PERIOD.sub("*", name))
+    method = PERIODIC.get(PERIOD.sub("*", name))
     period = PERIOD.search(name)
-    if life is None or period is None:
-        known = ", ".join((*METHODS, *PERIODIC))
-        raise SpecError(f"method {name!r}: expected one of {known}, with a number of steps for *")
-    return lambda node: life(node, int(period[0]))
+    if method is None or period is None:
+        valid_names = ", ".join((*METHODS, *PERIODIC))
+        raise SpecError(f"method {name!r}: expected one of {valid_names}, with a number of steps for *")
+    return lambda node: method(node, int(period[0]))

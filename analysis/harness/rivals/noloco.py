@@ -12,24 +12,24 @@ import random
 
 import numpy as np
 
-from harness.rivals.swarm import Life, Node
+from harness.rivals.swarm import Node, NodeCoroutine
 
 # A momentum of 0.3 reached 92.0 instead of 93.0 % accuracy (mnist-mlp.toml, 8 nodes, 400 steps, H = 8).
 OUTER_RATE = 0.7
 OUTER_MOMENTUM = 0.5
 
 
-def noloco(node: Node, every_steps: int) -> Life:
+def noloco(node: Node, every_steps: int) -> NodeCoroutine:
     """Train one node with NoLoCo, with an outer step every `every_steps` local steps and after the last step."""
     learner = node.learner
     rounds = 0
-    slow = learner.x.copy()
+    slow_weights = learner.x.copy()
     velocity = np.zeros_like(learner.x)
     while not learner.is_done:
         yield node.step_s
         learner.step()
         if learner.is_exchange_due(every_steps):
-            partner = partner_of(node, rounds)
+            partner = round_partner(node, rounds)
             rounds += 1
             mean = learner.x.copy()
             if partner != node.number:
@@ -37,12 +37,12 @@ def noloco(node: Node, every_steps: int) -> Life:
                 mean += np.frombuffer((yield from node.mailbox.receive(partner)), np.float32)
                 mean /= 2
             velocity *= OUTER_MOMENTUM
-            velocity += OUTER_RATE * (mean - slow)
-            slow += velocity
-            learner.x[:] = slow
+            velocity += OUTER_RATE * (mean - slow_weights)
+            slow_weights += velocity
+            learner.x[:] = slow_weights
 
 
-def partner_of(node: Node, round_number: int) -> int:
+def round_partner(node: Node, round_number: int) -> int:
     """Return the number of the node's partner in a round.
 
     The pairing is drawn from the seed that all nodes share, so it needs no messages. If the number of nodes is odd, one
@@ -50,5 +50,5 @@ def partner_of(node: Node, round_number: int) -> int:
     """
     order = list(range(node.count))
     random.Random(f"{node.seed} round {round_number}").shuffle(order)
-    place = order.index(node.number) ^ 1
-    return order[place] if place < node.count else node.number
+    partner_index = order.index(node.number) ^ 1
+    return order[partner_index] if partner_index < node.count else node.number

@@ -70,13 +70,15 @@ def _pack_int2(x: Vector) -> bytes:
     They are the means of the magnitudes below and above the block's mean. So the error is smaller than the vector,
     which error feedback needs.
     """
-    sizes = np.abs(x)
+    magnitudes = np.abs(x)
     starts = np.arange(0, x.size, BLOCK)
 
-    def mean(of: NDArray[np.bool_]) -> Vector:
-        return np.add.reduceat(sizes * of, starts) / np.maximum(1, np.add.reduceat(of, starts, dtype=np.float32))
+    def mean(mask: NDArray[np.bool_]) -> Vector:
+        return np.add.reduceat(magnitudes * mask, starts) / np.maximum(
+            1, np.add.reduceat(mask, starts, dtype=np.float32)
+        )
 
-    is_large = sizes > np.repeat(mean(np.ones(x.size, np.bool_)), BLOCK)[: x.size]
+    is_large = magnitudes > np.repeat(mean(np.ones(x.size, np.bool_)), BLOCK)[: x.size]
     return np.array([mean(~is_large), mean(is_large)], np.float16).tobytes() + np.packbits([x > 0, is_large]).tobytes()
 
 
@@ -107,18 +109,18 @@ def _unpack_signs(body: bytes, n: int) -> Vector:
 
 def _pack_top(x: Vector) -> bytes:
     """Encode the indices of the largest magnitudes as int32, followed by their values as float32."""
-    places = _largest(np.abs(x), max(1, round(TOP_SHARE * x.size))).astype(np.int32)
-    return places.tobytes() + x[places].tobytes()
+    indices = _top_k_indices(np.abs(x), max(1, round(TOP_SHARE * x.size))).astype(np.int32)
+    return indices.tobytes() + x[indices].tobytes()
 
 
 def _unpack_top(body: bytes, n: int) -> Vector:
-    places, numbers = np.split(np.frombuffer(body, np.int32), 2)
+    indices, numbers = np.split(np.frombuffer(body, np.int32), 2)
     x = np.zeros(n, np.float32)
-    x[places] = numbers.view(np.float32)
+    x[indices] = numbers.view(np.float32)
     return x
 
 
-def _largest(x: Vector, count: int) -> NDArray[np.int64]:
+def _top_k_indices(x: Vector, count: int) -> NDArray[np.int64]:
     """Return the indices of the `count` largest values.
 
     Only values above a threshold are compared, which is ten times as fast. The threshold is estimated from a sample, so
@@ -126,10 +128,10 @@ def _largest(x: Vector, count: int) -> NDArray[np.int64]:
     """
     sample = x[::SAMPLE_STRIDE]
     rank = max(0, sample.size - 2 * count // SAMPLE_STRIDE - 4)
-    places = np.flatnonzero(x >= np.partition(sample, rank)[rank])
-    if places.size < count:
-        places = np.arange(x.size)
-    return places[np.argpartition(x[places], places.size - count)[places.size - count :]]
+    indices = np.flatnonzero(x >= np.partition(sample, rank)[rank])
+    if indices.size < count:
+        indices = np.arange(x.size)
+    return indices[np.argpartition(x[indices], indices.size - count)[indices.size - count :]]
 
 
 FP32 = Packing(lambda x: x.tobytes(), lambda body, n: np.frombuffer(body, np.float32, n))
@@ -140,4 +142,4 @@ INT4_LZ4 = Packing(
 )
 INT2 = Packing(_pack_int2, _unpack_int2)
 SIGNS = Packing(_pack_signs, _unpack_signs)
-TOP = Packing(_pack_top, _unpack_top)
+TOP_K = Packing(_pack_top, _unpack_top)

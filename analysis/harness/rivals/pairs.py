@@ -11,13 +11,13 @@ import numpy as np
 
 from gossip.errors import SpecError
 from harness.rivals.packing import Packing
-from harness.rivals.swarm import Life, Node
+from harness.rivals.swarm import Node, NodeCoroutine
 from harness.rivals.task import Vector
 
-QUESTION, ANSWER = range(2)
+OFFER, ANSWER = range(2)
 
 
-def pairs(node: Node, every_steps: int, packing: Packing, with_momentum: bool = False) -> Life:
+def pairwise_averaging(node: Node, every_steps: int, packing: Packing, with_momentum: bool = False) -> NodeCoroutine:
     """Train one node with asynchronous pairwise averaging.
 
     Args:
@@ -30,56 +30,56 @@ def pairs(node: Node, every_steps: int, packing: Packing, with_momentum: bool = 
         SpecError: If `with_momentum` is set, but the optimizer has no momentum.
     """
     learner = node.learner
-    side = _Side(node, packing, with_momentum)
+    averager = _Averager(node, packing, with_momentum)
     while not learner.is_done:
         yield node.step_s
         learner.step()
-        side.read()
+        averager.handle_messages()
         if learner.is_exchange_due(every_steps):
-            side.ask()
-    node.mailbox.on_message = side.read  # keep answering the nodes that are still training
+            averager.send_offer()
+    node.mailbox.on_message = averager.handle_messages  # keep answering the nodes that are still training
 
 
-class _Side:
+class _Averager:
     """Sends one node's offers, and handles its peers' offers and answers."""
 
     def __init__(self, node: Node, packing: Packing, with_momentum: bool) -> None:
         self._node = node
         self._packing = packing
-        self._shared = [node.learner.x]
+        self._vectors = [node.learner.x]
         if with_momentum:
             if node.learner.momentum is None:
                 raise SpecError("this optimizer keeps no momentum to average; expected a method without -m")
-            self._shared.append(node.learner.momentum)
-        self._asked: int | None = None  # the peer whose answer is awaited
+            self._vectors.append(node.learner.momentum)
+        self._partner: int | None = None  # the peer whose answer is awaited
 
-    def ask(self) -> None:
+    def send_offer(self) -> None:
         """Send the model to a random peer, unless an answer is pending: averaging one state twice would overshoot."""
         node = self._node
-        if self._asked is None and node.count > 1:
-            self._asked = (node.number + node.rng.randrange(1, node.count)) % node.count
-            node.mailbox.send(self._asked, self._packing.pack(np.concatenate(self._shared)), QUESTION)
+        if self._partner is None and node.count > 1:
+            self._partner = (node.number + node.rng.randrange(1, node.count)) % node.count
+            node.mailbox.send(self._partner, self._packing.pack(np.concatenate(self._vectors)), OFFER)
 
-    def read(self) -> None:
+    def handle_messages(self) -> None:
         """Handle all messages since the last step."""
         inbox = self._node.mailbox.inbox
         while inbox:
             sender, kind, body = inbox.popleft()
-            theirs = self._packing.unpack(body, sum(part.size for part in self._shared))
+            received = self._packing.unpack(body, sum(vector.size for vector in self._vectors))
             if kind == ANSWER:
-                self._asked = None
-                self._move(-theirs)
-            elif sender != self._asked:
-                self._answer(sender, theirs)
+                self._partner = None
+                self._move(-received)
+            elif sender != self._partner:
+                self._answer(sender, received)
             elif sender < self._node.number:  # simultaneous offers: that of the lower-numbered node wins
-                self._asked = None
-                self._answer(sender, theirs)
+                self._partner = None
+                self._answer(sender, received)
 
-    def _answer(self, sender: int, theirs: Vector) -> None:
-        body = self._packing.pack((theirs - np.concatenate(self._shared)) * np.float32(0.5))
-        self._move(self._packing.unpack(body, theirs.size))
+    def _answer(self, sender: int, received: Vector) -> None:
+        body = self._packing.pack((received - np.concatenate(self._vectors)) * np.float32(0.5))
+        self._move(self._packing.unpack(body, received.size))
         self._node.mailbox.send(sender, body, ANSWER)
 
     def _move(self, displacement: Vector) -> None:
-        for part, moved in zip(self._shared, np.split(displacement, len(self._shared)), strict=True):
-            part += moved
+        for vector, delta in zip(self._vectors, np.split(displacement, len(self._vectors)), strict=True):
+            vector += delta

@@ -9,51 +9,51 @@ from __future__ import annotations
 import numpy as np
 
 from harness.rivals.packing import Packing
-from harness.rivals.rounds import OUTER, Outer
-from harness.rivals.swarm import Life, Node
+from harness.rivals.rounds import OUTER_SETTINGS, OuterOptimizer
+from harness.rivals.swarm import Node, NodeCoroutine
 from harness.rivals.task import Vector
 
 
-def ring_mean(node: Node, vector: Vector) -> Life:
+def ring_mean(node: Node, vector: Vector) -> NodeCoroutine:
     """Replace `vector` in place by the mean of all nodes' vectors. Call this with `yield from`.
 
     The vector is float32 of any length. All nodes get a bitwise identical result.
     """
     right = (node.number + 1) % node.count
     left = (node.number - 1) % node.count
-    pieces = np.array_split(vector, node.count)
+    segments = np.array_split(vector, node.count)
     for turn in range(2 * (node.count - 1)):
-        node.mailbox.send(right, pieces[(node.number - turn) % node.count].tobytes())
-        arrived = np.frombuffer((yield from node.mailbox.receive(left)), np.float32)
-        piece = pieces[(node.number - turn - 1) % node.count]
+        node.mailbox.send(right, segments[(node.number - turn) % node.count].tobytes())
+        received = np.frombuffer((yield from node.mailbox.receive(left)), np.float32)
+        segment = segments[(node.number - turn - 1) % node.count]
         if turn < node.count - 1:
-            piece += arrived
+            segment += received
         else:
-            piece[:] = arrived
+            segment[:] = received
     vector /= node.count
 
 
-def packed_mean(node: Node, vector: Vector, packing: Packing) -> Life:
+def packed_mean(node: Node, vector: Vector, packing: Packing) -> NodeCoroutine:
     """Average `vector` in place like `ring_mean`, with the same number of values sent, but compressed.
 
     Each node averages one segment for all others, so a value is quantised only twice.
     """
-    pieces = np.array_split(vector, node.count)
-    own = pieces[node.number]
-    others = [peer for peer in range(node.count) if peer != node.number]
-    for peer in others:
-        node.mailbox.send(peer, packing.pack(pieces[peer]))
-    for peer in others:
-        own += packing.unpack((yield from node.mailbox.receive(peer)), own.size)
-    mean = packing.pack(own / node.count)
-    own[:] = packing.unpack(mean, own.size)
-    for peer in others:
+    segments = np.array_split(vector, node.count)
+    own_segment = segments[node.number]
+    peers = [peer for peer in range(node.count) if peer != node.number]
+    for peer in peers:
+        node.mailbox.send(peer, packing.pack(segments[peer]))
+    for peer in peers:
+        own_segment += packing.unpack((yield from node.mailbox.receive(peer)), own_segment.size)
+    mean = packing.pack(own_segment / node.count)
+    own_segment[:] = packing.unpack(mean, own_segment.size)
+    for peer in peers:
         node.mailbox.send(peer, mean)
-    for peer in others:
-        pieces[peer][:] = packing.unpack((yield from node.mailbox.receive(peer)), pieces[peer].size)
+    for peer in peers:
+        segments[peer][:] = packing.unpack((yield from node.mailbox.receive(peer)), segments[peer].size)
 
 
-def allreduce(node: Node) -> Life:
+def allreduce(node: Node) -> NodeCoroutine:
     """Train one node with synchronous data parallelism: gradients are averaged over all nodes in every step."""
     learner = node.learner
     while not learner.is_done:
@@ -64,8 +64,8 @@ def allreduce(node: Node) -> Life:
 
 
 def local_sgd(
-    node: Node, every_steps: int, packing: Packing | None = None, outer: tuple[float, float] = OUTER["local"]
-) -> Life:
+    node: Node, every_steps: int, packing: Packing | None = None, outer: tuple[float, float] = OUTER_SETTINGS["local"]
+) -> NodeCoroutine:
     """Train one node with local SGD or DiLoCo (see rounds.py). The inner optimizer's momentum is not averaged.
 
     Args:
@@ -75,11 +75,11 @@ def local_sgd(
         outer: The learning rate and the momentum of the outer optimizer.
     """
     learner = node.learner
-    common = Outer(node.learner.x, *outer)
+    outer_optimizer = OuterOptimizer(node.learner.x, *outer)
     while not learner.is_done:
         yield node.step_s
         learner.step()
         if learner.is_exchange_due(every_steps):
-            update = learner.x - common.x
+            update = learner.x - outer_optimizer.x
             yield from packed_mean(node, update, packing) if packing else ring_mean(node, update)
-            learner.x[:] = common.step(update)
+            learner.x[:] = outer_optimizer.step(update)

@@ -19,10 +19,10 @@ from numpy.typing import NDArray
 from harness.rivals.packing import Packing
 from harness.rivals.task import Vector
 
-OUTER = {"local": (1.0, 0.0), "diloco": (0.7, 0.9)}  # rate and momentum, as published
+OUTER_SETTINGS = {"local": (1.0, 0.0), "diloco": (0.7, 0.9)}  # rate and momentum, as published
 
 
-class Outer:
+class OuterOptimizer:
     """Nesterov SGD on the common model `x`, float32[dim]. A member's update is its own model minus `x`."""
 
     def __init__(self, x: Vector, rate: float = 1.0, momentum: float = 0.0) -> None:
@@ -38,12 +38,12 @@ class Outer:
         return self.x
 
 
-def rounded(vector: Vector, packing: Packing) -> Vector:
+def round_trip(vector: Vector, packing: Packing) -> Vector:
     """Return the vector after compression and decompression, as its receiver would see it."""
     return packing.unpack(packing.pack(vector), vector.size)
 
 
-def fed_back(update: Vector, unsent: Vector, packing: Packing, feedback: float) -> Vector:
+def compress_with_feedback(update: Vector, residual: Vector, packing: Packing, feedback: float) -> Vector:
     """Compress an update with error feedback, and return it as its receiver would see it.
 
     Args:
@@ -52,16 +52,16 @@ def fed_back(update: Vector, unsent: Vector, packing: Packing, feedback: float) 
         packing: The compression.
         feedback: The fraction of the residual that is added to the update, from 0 to 1.
     """
-    wanted = feedback * unsent + update
-    sent = rounded(wanted, packing)
-    unsent[:] = wanted - sent
+    corrected = feedback * residual + update
+    sent = round_trip(corrected, packing)
+    residual[:] = corrected - sent
     return sent
 
 
 def round_bytes(size: int, members: int, packing: Packing, all_gather: bool = False) -> float:
     """Return the bytes that one member sends to average `size` values by all-reduce or all-gather, without framing."""
-    to_all = len(packing.pack(np.zeros(size, np.float32))) * (members - 1)
-    return to_all if all_gather else 2 * to_all / members
+    all_gather_bytes = len(packing.pack(np.zeros(size, np.float32))) * (members - 1)
+    return all_gather_bytes if all_gather else 2 * all_gather_bytes / members
 
 
 class Member(Protocol):
@@ -80,10 +80,10 @@ class Member(Protocol):
 def train(
     members: Sequence[Member],
     steps: int,
-    sent: float,
+    budget_bytes: float,
     packing: Packing,
     *,
-    outer: tuple[float, float] = OUTER["local"],
+    outer: tuple[float, float] = OUTER_SETTINGS["local"],
     control_variates: bool = False,
     is_statistic: NDArray[np.bool_] | None = None,
     feedback: float = 0.0,
@@ -107,33 +107,35 @@ def train(
     Returns:
         The number of rounds.
     """
-    common = Outer(members[0].read(), *outer)
-    exact = np.flatnonzero([] if is_statistic is None else is_statistic)
-    rounds = max(1, min(steps, round(sent / round_bytes(common.x.size, len(members), packing, all_gather))))
-    variates = np.zeros((len(members), common.x.size), np.float32)
-    unsent = np.zeros_like(variates)
-    unsent_mean = np.zeros_like(common.x)
-    for part in np.array_split(np.arange(steps), rounds):
+    outer_optimizer = OuterOptimizer(members[0].read(), *outer)
+    statistic_indices = np.flatnonzero([] if is_statistic is None else is_statistic)
+    rounds = max(
+        1, min(steps, round(budget_bytes / round_bytes(outer_optimizer.x.size, len(members), packing, all_gather)))
+    )
+    variates = np.zeros((len(members), outer_optimizer.x.size), np.float32)
+    residuals = np.zeros_like(variates)
+    mean_residual = np.zeros_like(outer_optimizer.x)
+    for round_steps in np.array_split(np.arange(steps), rounds):
         for member, variate in zip(members, variates, strict=True):
-            rates = 0.0
-            for step in part.tolist():
+            rate_sum = 0.0
+            for step in round_steps.tolist():
                 rate = member.step(step / steps)
-                rates += rate
+                rate_sum += rate
                 if control_variates:
                     member.write(member.read() + np.float32(rate) * variate)
-        updates = np.array([member.read() - common.x for member in members])
-        common.x[exact] += updates[:, exact].mean(0)
-        updates[:, exact] = 0
-        for update, own in zip(updates, unsent, strict=True):
-            update[:] = fed_back(update, own, packing, feedback)
-        updates[:, exact] = 0  # some packings have no code for 0
+        updates = np.array([member.read() - outer_optimizer.x for member in members])
+        outer_optimizer.x[statistic_indices] += updates[:, statistic_indices].mean(0)
+        updates[:, statistic_indices] = 0
+        for update, residual in zip(updates, residuals, strict=True):
+            update[:] = compress_with_feedback(update, residual, packing, feedback)
+        updates[:, statistic_indices] = 0  # some packings have no code for 0
         if control_variates:
-            variates += (updates.mean(0) - updates) / np.float32(max(rates, 1e-12))
+            variates += (updates.mean(0) - updates) / np.float32(max(rate_sum, 1e-12))
         mean = updates.mean(0)
         if not all_gather:
-            mean[:] = fed_back(mean, unsent_mean, packing, feedback)
-            mean[exact] = 0
-        common.step(mean)
+            mean[:] = compress_with_feedback(mean, mean_residual, packing, feedback)
+            mean[statistic_indices] = 0
+        outer_optimizer.step(mean)
         for member in members:
-            member.write(common.x)
+            member.write(outer_optimizer.x)
     return rounds

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from gossip.sim.conditions import PRESETS, Conditions
-from harness.rivals.methods import method_of
+from harness.rivals.methods import find_method
 from harness.rivals.swarm import BaselineSwarm, Score
 from harness.rivals.task import Task
 
@@ -50,10 +50,10 @@ def run(
     Raises:
         SpecError: If the method is unknown.
     """
-    life = method_of(method)
+    training_method = find_method(method)
     task = replace(task, train=msgspec.structs.replace(task.train, **train))
     swarm = BaselineSwarm(task, conditions, nodes=nodes, steps=steps, seed=seed, evaluate_every=evaluate_every)
-    seconds = swarm.play(life)
+    seconds = swarm.run(training_method)
     return Result(
         method=method,
         accuracy=tuple(task.accuracy(node.learner.x) for node in swarm.nodes),

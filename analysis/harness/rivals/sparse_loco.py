@@ -13,27 +13,29 @@ from functools import partial
 import numpy as np
 
 from harness.rivals.packing import INT2, Packing
-from harness.rivals.rounds import fed_back
+from harness.rivals.rounds import compress_with_feedback
 from harness.rivals.task import Vector
 
 CHUNK = 4096
-KEPT = 0.95  # the fraction of the residual that is carried into the next round
+FEEDBACK_DECAY = 0.95  # the fraction of the residual that is carried into the next round
 
 
-def largest(count: int) -> Packing:
+def top_k_packing(count: int) -> Packing:
     """Return a packing that sends the `count` largest values of each chunk."""
     return Packing(partial(_pack, count), partial(_unpack, count))
 
 
-def within(size: int, bytes_max: float) -> Packing:
+def packing_for_budget(size: int, bytes_max: float) -> Packing:
     """Return the densest packing that fits `size` values into `bytes_max`. It sends at least one value per chunk."""
     zeros = np.zeros(size, np.float32)
-    return largest(max(1, bisect_right(range(1, CHUNK + 1), bytes_max, key=lambda count: len(_pack(count, zeros)))))
+    return top_k_packing(
+        max(1, bisect_right(range(1, CHUNK + 1), bytes_max, key=lambda count: len(_pack(count, zeros))))
+    )
 
 
-def with_feedback(update: Vector, unsent: Vector) -> Vector:
+def with_feedback(update: Vector, residual: Vector) -> Vector:
     """Compress an update with the paper's settings. The error-feedback `residual` is updated in place."""
-    return fed_back(update, unsent, SPARSE, KEPT)
+    return compress_with_feedback(update, residual, SPARSE, FEEDBACK_DECAY)
 
 
 def _layout(count: int, n: int) -> tuple[int, int, int]:
@@ -45,25 +47,25 @@ def _layout(count: int, n: int) -> tuple[int, int, int]:
 
 def _pack(count: int, x: Vector) -> bytes:
     """Encode the unary high parts of the indices, then their low bits, then the values at these indices."""
-    sent, low_bits, unary_bits = _layout(count, x.size)
+    index_count, low_bits, unary_bits = _layout(count, x.size)
     chunks = np.pad(x, (0, -x.size % CHUNK)).reshape(-1, CHUNK)
     in_chunk = np.sort(np.argpartition(np.abs(chunks), -count)[:, -count:])
-    places = (in_chunk + CHUNK * np.arange(len(chunks))[:, None]).ravel()
+    indices = (in_chunk + CHUNK * np.arange(len(chunks))[:, None]).ravel()
     unary = np.zeros(unary_bits, np.uint8)
-    unary[(places >> low_bits) + np.arange(sent)] = 1
-    low = places[:, None] >> np.arange(low_bits) & 1
-    return np.packbits(np.append(unary, low)).tobytes() + INT2.pack(chunks.ravel()[places])
+    unary[(indices >> low_bits) + np.arange(index_count)] = 1
+    low = indices[:, None] >> np.arange(low_bits) & 1
+    return np.packbits(np.append(unary, low)).tobytes() + INT2.pack(chunks.ravel()[indices])
 
 
 def _unpack(count: int, body: bytes, n: int) -> Vector:
-    sent, low_bits, unary_bits = _layout(count, n)
-    place_bits = unary_bits + sent * low_bits
-    unary, low = np.split(np.unpackbits(np.frombuffer(body, np.uint8), count=place_bits), [unary_bits])
-    high = np.flatnonzero(unary) - np.arange(sent)
-    places = high << low_bits | low.reshape(sent, low_bits) @ (1 << np.arange(low_bits))
+    index_count, low_bits, unary_bits = _layout(count, n)
+    index_bits = unary_bits + index_count * low_bits
+    unary, low = np.split(np.unpackbits(np.frombuffer(body, np.uint8), count=index_bits), [unary_bits])
+    high = np.flatnonzero(unary) - np.arange(index_count)
+    indices = high << low_bits | low.reshape(index_count, low_bits) @ (1 << np.arange(low_bits))
     x = np.zeros(n + -n % CHUNK, np.float32)
-    x[places] = INT2.unpack(body[-(-place_bits // 8) :], sent)
+    x[indices] = INT2.unpack(body[-(-index_bits // 8) :], index_count)
     return x[:n]
 
 
-SPARSE = largest(128)  # 3 %, as published
+SPARSE = top_k_packing(128)  # 3 %, as published

@@ -20,12 +20,12 @@ from gossip.errors import InvariantError
 from gossip.sim.conditions import Conditions
 from gossip.sim.network import Network
 from gossip.sim.world import World
-from harness.rivals.mailbox import Mailbox, key_of
+from harness.rivals.mailbox import Mailbox, node_key
 from harness.rivals.task import Learner, Task
 
 EVALUATION_SAMPLES = 1_000  # held-out samples in an evaluation during the run
 
-Life = Generator[float | None, None, None]
+NodeCoroutine = Generator[float | None, None, None]
 
 
 class Node:
@@ -42,7 +42,7 @@ class Node:
         self.rng = random.Random(f"{seed} {number}")  # differs from node to node
 
 
-Method = Callable[[Node], Life]
+Method = Callable[[Node], NodeCoroutine]
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,17 +73,17 @@ class BaselineSwarm:
         for number in range(nodes):
             order_seed = int.from_bytes(hashlib.sha256(f"{seed} n{number}".encode()).digest()[:4], "big")
             learner = Learner(task, number % len(task.shards), order_seed, steps)
-            self._network.places[key_of(number)] = conditions.place(rng, number)
+            self._network.places[node_key(number)] = conditions.place(rng, number)
             # `gossip simulate` also draws each node's reachability and clock. Two unused draws keep `rng` in step.
             rng.random()
             step_s = task.step_s * conditions.slowness(rng)
             rng.random()
             mailbox = Mailbox(self._world, self._network, number)
             self.nodes.append(Node(number, nodes, seed, learner, step_s, mailbox))
-        self._lives: dict[Node, Life] = {}  # of the nodes that have not finished
+        self._coroutines: dict[Node, NodeCoroutine] = {}  # of the nodes that have not finished
         self._waiting: dict[Node, None] = {}
 
-    def play(self, method: Method) -> float:
+    def run(self, method: Method) -> float:
         """Run `method` on all nodes, until they have finished and all messages have arrived.
 
         Returns:
@@ -93,28 +93,28 @@ class BaselineSwarm:
             InvariantError: If nodes wait for messages that no node will send.
         """
         for node in self.nodes:
-            self._lives[node] = method(node)
+            self._coroutines[node] = method(node)
             node.mailbox.on_message = partial(self._on_message, node)
-            self._world.after(0.0, partial(self._continue, node))
-        if not self._world.run(math.inf, lambda: not self._lives):
-            raise InvariantError(f"nodes {[node.number for node in self._lives]} wait for ever")
+            self._world.after(0.0, partial(self._resume, node))
+        if not self._world.run(math.inf, lambda: not self._coroutines):
+            raise InvariantError(f"nodes {[node.number for node in self._coroutines]} wait for ever")
         ended_at = self._world.now()
         for node in self.nodes:
-            self._network.settle(key_of(node.number))
+            self._network.settle(node_key(node.number))
         self._world.run(math.inf)
         return ended_at
 
     def _on_message(self, node: Node) -> None:
         if node in self._waiting:
             del self._waiting[node]
-            self._continue(node)
+            self._resume(node)
 
-    def _continue(self, node: Node) -> None:
+    def _resume(self, node: Node) -> None:
         """Run the node's coroutine to its next yield, or to its end."""
         try:
-            busy_s = next(self._lives[node])
+            busy_s = next(self._coroutines[node])
         except StopIteration:
-            del self._lives[node]
+            del self._coroutines[node]
             return
         if busy_s is None:
             self._waiting[node] = None
@@ -122,11 +122,11 @@ class BaselineSwarm:
         steps = node.learner.steps
         if self._evaluate_every and steps and steps % self._evaluate_every == 0:
             self._evaluate(node)
-        self._world.after(busy_s, partial(self._continue, node))
+        self._world.after(busy_s, partial(self._resume, node))
 
     def _evaluate(self, node: Node) -> None:
         """Evaluate the node. Called right before its next step, so that exchanges since the last step count."""
-        self._network.settle(key_of(node.number))
+        self._network.settle(node_key(node.number))
         accuracy = self._task.accuracy(node.learner.x, EVALUATION_SAMPLES)
         sent = node.mailbox.ledger.total_bytes("sent")
         self.scores.append(Score(node.number, node.learner.steps, sent, self._world.now(), accuracy))

@@ -43,7 +43,7 @@ class Task:
         return self.model.evaluate(x, np.ascontiguousarray(images), np.ascontiguousarray(labels)).accuracy
 
 
-def task_of(experiment: Experiment, data_dir: str = "") -> Task:
+def load_task(experiment: Experiment, data_dir: str = "") -> Task:
     """Load an experiment's model and data as `gossip simulate` would. Raises DataError if the data cannot be loaded."""
     dataset = load_dataset(experiment.recipe, data_dir or experiment.node.data_dir)
     model = model_of(experiment)

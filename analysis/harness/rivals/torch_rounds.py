@@ -10,7 +10,7 @@ from torch import distributed, nn
 
 from gossip.errors import SpecError
 from harness.rivals.packing import FP32, INT4
-from harness.rivals.rounds import OUTER, Outer, round_bytes, rounded
+from harness.rivals.rounds import OUTER_SETTINGS, OuterOptimizer, round_bytes, round_trip
 from harness.rivals.sparse_loco import SPARSE, with_feedback
 from harness.rivals.task import Vector
 
@@ -35,13 +35,13 @@ class Rival:
         self.period = int(period)
         self.packing = PACKINGS[name]
         self._parameters = list(model.parameters())
-        self._outer = Outer(self._read(), *OUTER["diloco" if name.startswith("diloco") else "local"])
-        self._unsent = np.zeros_like(self._outer.x)
+        self._outer = OuterOptimizer(self._read(), *OUTER_SETTINGS["diloco" if name.startswith("diloco") else "local"])
+        self._residual = np.zeros_like(self._outer.x)
 
     def update(self) -> Vector:
         """Return this member's contribution to the round's mean update."""
         update = self._read() - self._outer.x
-        return with_feedback(update, self._unsent) if self.packing is SPARSE else update
+        return with_feedback(update, self._residual) if self.packing is SPARSE else update
 
     def apply(self, mean: Vector) -> None:
         """Make an outer step with the mean update, and load the result into the model."""
@@ -63,8 +63,10 @@ class Rival:
             self.apply(np.mean([unpack(body, update.size) for body in _all_to_all([pack(update)] * members)], 0))
         else:
             parts = np.pad(update, (0, -update.size % members)).reshape(members, -1)
-            own = np.mean([unpack(body, parts.shape[1]) for body in _all_to_all([pack(part) for part in parts])], 0)
-            means = [unpack(body, own.size) for body in _all_to_all([pack(own)] * members)]
+            part_mean = np.mean(
+                [unpack(body, parts.shape[1]) for body in _all_to_all([pack(part) for part in parts])], 0
+            )
+            means = [unpack(body, part_mean.size) for body in _all_to_all([pack(part_mean)] * members)]
             self.apply(np.concatenate(means)[: update.size])
 
     def _read(self) -> Vector:
@@ -75,9 +77,9 @@ def round_in_process(rivals: Sequence[Rival]) -> float:
     """Run one round for all members without a network, and return the bytes that each would have sent."""
     packing = rivals[0].packing
     members = len(rivals)
-    mean = np.mean([rounded(rival.update(), packing) for rival in rivals], 0)
+    mean = np.mean([round_trip(rival.update(), packing) for rival in rivals], 0)
     for rival in rivals:
-        rival.apply(mean if packing is SPARSE else rounded(mean, packing))
+        rival.apply(mean if packing is SPARSE else round_trip(mean, packing))
     return (members - 1) * len(packing.pack(mean)) if packing is SPARSE else round_bytes(mean.size, members, packing)
 
 

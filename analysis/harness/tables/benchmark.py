@@ -22,19 +22,19 @@ TUNING_SEED = 1
 DOUBLINGS_MAX = 4  # how often tuning may double or halve a learning rate
 
 
-def fingerprint_of(code: Sequence[str]) -> str:
+def code_fingerprint(code: Sequence[str]) -> str:
     """Return the hash of the source files that match the glob patterns in `code`."""
-    return rows.fingerprint(rows.files_of(code))
+    return rows.fingerprint(rows.matching_files(code))
 
 
 def matches(case: Case, only: Sequence[str]) -> bool:
     """Return whether the case passes all NAME=VALUE filters. Several values for one name are alternatives."""
-    wanted = [each.partition("=")[::2] for each in only]
-    found = {name for name, text in wanted if name in case and _is_written(case[name], text)}
-    return found == {name for name, _ in wanted}
+    filters = [condition.partition("=")[::2] for condition in only]
+    matched_names = {name for name, text in filters if name in case and _equals_text(case[name], text)}
+    return matched_names == {name for name, _ in filters}
 
 
-def _is_written(value: object, text: str) -> bool:
+def _equals_text(value: object, text: str) -> bool:
     try:
         return value == float(text)
     except ValueError:
@@ -80,40 +80,42 @@ class Benchmark:
 
     def case(self, line: str, column: str) -> Case | None:
         """Return the arguments of a cell, or None if those of its line and its column conflict."""
-        ours = self.lines[line]
-        theirs = self.columns[column].arguments
-        merged = ours | theirs
-        return merged if merged == theirs | ours else None
+        line_arguments = self.lines[line]
+        column_arguments = self.columns[column].arguments
+        merged = line_arguments | column_arguments
+        return merged if merged == column_arguments | line_arguments else None
 
     def cases(self) -> list[Case]:
         """Return the distinct cases of all cells."""
-        found = [self.case(line, column) for line in self.lines for column in self.columns]
-        return [case for n, case in enumerate(found) if case is not None and case not in found[:n]]
+        cell_cases = [self.case(line, column) for line in self.lines for column in self.columns]
+        return [case for n, case in enumerate(cell_cases) if case is not None and case not in cell_cases[:n]]
 
-    def kind_of(self, case: Case) -> Kind:
+    def case_kind(self, case: Case) -> Kind:
         return "live" if case.get("method") == self.live_method else self.kind
 
-    def code_of(self, case: Case) -> tuple[str, ...]:
+    def source_patterns(self, case: Case) -> tuple[str, ...]:
         return tuple((self.narrower_code and self.narrower_code(case)) or self.code)
 
-    def runs_of(self, case: Case | None, kept: Sequence[Row]) -> list[Row]:
+    def reported_rows(self, case: Case | None, stored_rows: Sequence[Row]) -> list[Row]:
         """Return the rows that a cell reports, without the rows that only tuned its learning rate."""
-        return [row for row in kept if row.case == case and row.seed in self.seeds]
+        return [row for row in stored_rows if row.case == case and row.seed in self.seeds]
 
     def stale_cases(self) -> list[Case]:
         """Return the cases in which at least one seed has not been measured with the current code."""
-        today = {code: fingerprint_of(code) for code in set(map(self.code_of, self.cases()))}
-        fresh = [row for row in rows.read(self.name) if row.code == today.get(self.code_of(row.case))]
-        return [case for case in self.cases() if len(self.runs_of(case, fresh)) < len(self.seeds)]
+        current_hashes = {code: code_fingerprint(code) for code in set(map(self.source_patterns, self.cases()))}
+        current_rows = [
+            row for row in rows.read(self.name) if row.code == current_hashes.get(self.source_patterns(row.case))
+        ]
+        return [case for case in self.cases() if len(self.reported_rows(case, current_rows)) < len(self.seeds)]
 
     def run(self, case: Case, seed: int, tuned: dict[str, float]) -> Row:
         """Measure a case with one seed. The values in `tuned` override the case's arguments."""
-        code = self.code_of(case)
-        origin = {"commit": rows.commit_of(code), "code": fingerprint_of(code), "machine": rows.machine()}
-        found = importlib.import_module(self.module).figures(seed=seed, **case | tuned)
+        code = self.source_patterns(case)
+        provenance = {"commit": rows.current_commit(code), "code": code_fingerprint(code), "machine": rows.machine()}
+        metrics = importlib.import_module(self.module).figures(seed=seed, **case | tuned)
         gc.collect()  # reference cycles hold whole models
-        figures = {name: float(f"{value:.6g}") for name, value in found.items()}
-        return Row(case=case, tuned=tuned, seed=seed, figures=figures, kind=self.kind_of(case), **origin)
+        figures = {name: float(f"{value:.6g}") for name, value in metrics.items()}
+        return Row(case=case, tuned=tuned, seed=seed, figures=figures, kind=self.case_kind(case), **provenance)
 
     def measure(self, case: Case) -> list[Row]:
         """Tune a case's learning rate if it has one, measure all seeds, and return the rows of all these runs.
@@ -122,12 +124,12 @@ class Benchmark:
         """
         if self.tunes not in case:
             return [self.run(case, seed, {}) for seed in self.seeds]
-        tried: dict[int, Row] = {}
+        trials: dict[int, Row] = {}
 
         def score(doublings: int) -> float:
-            if doublings not in tried:
-                tried[doublings] = self.run(case, TUNING_SEED, {self.tunes: case[self.tunes] * 2.0**doublings})
-            figures = tried[doublings].figures
+            if doublings not in trials:
+                trials[doublings] = self.run(case, TUNING_SEED, {self.tunes: case[self.tunes] * 2.0**doublings})
+            figures = trials[doublings].figures
             return -figures["loss"] if "loss" in figures else figures["accuracy"]
 
         best = 0
@@ -136,27 +138,27 @@ class Benchmark:
             if candidate == best:
                 break
             best = candidate
-        return [*tried.values(), *(self.run(case, seed, tried[best].tuned) for seed in self.seeds)]
+        return [*trials.values(), *(self.run(case, seed, trials[best].tuned) for seed in self.seeds)]
 
-    def measure_at_kept_rate(self, case: Case) -> list[Row]:
+    def measure_at_stored_rate(self, case: Case) -> list[Row]:
         """Measure a case like `measure`, but reuse its stored learning rate and tuning rows if it has any."""
-        kept = [row for row in rows.read(self.name) if row.case == case]
-        reported = self.runs_of(case, kept)
-        if not reported:
+        stored_rows = [row for row in rows.read(self.name) if row.case == case]
+        reported_runs = self.reported_rows(case, stored_rows)
+        if not reported_runs:
             return self.measure(case)
-        tuning = [row for row in kept if row not in reported]
-        return [*tuning, *(self.run(case, seed, reported[0].tuned) for seed in self.seeds)]
+        tuning_runs = [row for row in stored_rows if row not in reported_runs]
+        return [*tuning_runs, *(self.run(case, seed, reported_runs[0].tuned) for seed in self.seeds)]
 
     def confirm(self, case: Case, keep_rate: bool = False) -> list[Row]:
         """Return a simulated case's stored rows, marked as current, if its first seed reproduces exactly.
 
         Any other case is measured again. With `keep_rate`, its learning rate is not tuned again.
         """
-        kept = [row for row in rows.read(self.name) if row.case == case]
-        reported = self.runs_of(case, kept)
-        if self.kind_of(case) == "simulated" and len(reported) == len(self.seeds):
-            first = min(reported, key=lambda row: row.seed)
-            again = self.run(case, first.seed, first.tuned)
-            if again.figures == first.figures:
-                return [replace(row, code=again.code, confirmed=again.commit) for row in kept]
-        return self.measure_at_kept_rate(case) if keep_rate else self.measure(case)
+        stored_rows = [row for row in rows.read(self.name) if row.case == case]
+        reported_runs = self.reported_rows(case, stored_rows)
+        if self.case_kind(case) == "simulated" and len(reported_runs) == len(self.seeds):
+            first = min(reported_runs, key=lambda row: row.seed)
+            rerun = self.run(case, first.seed, first.tuned)
+            if rerun.figures == first.figures:
+                return [replace(row, code=rerun.code, confirmed=rerun.commit) for row in stored_rows]
+        return self.measure_at_stored_rate(case) if keep_rate else self.measure(case)

@@ -18,56 +18,66 @@ def packages(*names: str) -> list[str]:
     return [f"gossip/{name}/**/*.py" for name in names]
 
 
-def scripts(*names: str) -> list[str]:
+def analysis_files(*names: str) -> list[str]:
     """Return the paths of these modules in analysis/."""
     return [f"analysis/{name}.py" for name in names]
 
 
-TRAINER = packages("kernels", "models", "training", "transfer", "rule")
-SWARM = [*TRAINER, *packages("codec", "mixing", "protocol", "sim"), "gossip/data/partition.py"]
-SWARM += ["gossip/spec/sections.py", "gossip/spec/run_settings.py", *scripts("harness/simulation")]
-TORCH = packages("loop", "torch")
-ROUNDS = scripts("harness/rivals/rounds", "harness/rivals/packing")
-RIVALS = ROUNDS + scripts(
+TRAINER_CODE = packages("kernels", "models", "training", "transfer", "rule")
+SWARM_CODE = [*TRAINER_CODE, *packages("codec", "mixing", "protocol", "sim"), "gossip/data/partition.py"]
+SWARM_CODE += ["gossip/spec/sections.py", "gossip/spec/run_settings.py", *analysis_files("harness/simulation")]
+TORCH_CODE = packages("loop", "torch")
+ROUNDS_CODE = analysis_files("harness/rivals/rounds", "harness/rivals/packing")
+RIVALS_CODE = ROUNDS_CODE + analysis_files(
     *(f"harness/rivals/{n}" for n in ("choco", "mailbox", "methods", "ring", "runner", "swarm", "task"))
 )
-NON_IID_TASK = scripts("harness/tasks/non_iid/built_in", "harness/tasks/non_iid/setting")
-MNIST = SWARM + scripts("bytes_to_accuracy")
-PHOTOS = [*SWARM, "gossip/spec/head.py", *packages("backbones"), *scripts("bench/pretrained", "harness/tasks/photos")]
-PRIVACY = [*PHOTOS, "gossip/spec/own_data.py", *packages("privacy"), *scripts("harness/tasks/privacy")]
+NON_IID_CODE = analysis_files("harness/tasks/non_iid/built_in", "harness/tasks/non_iid/setting")
+MNIST_CODE = SWARM_CODE + analysis_files("bytes_to_accuracy")
+PHOTOS_CODE = [
+    *SWARM_CODE,
+    "gossip/spec/head.py",
+    *packages("backbones"),
+    *analysis_files("bench/pretrained", "harness/tasks/photos"),
+]
+PRIVACY_CODE = [*PHOTOS_CODE, "gossip/spec/own_data.py", *packages("privacy"), *analysis_files("harness/tasks/privacy")]
 
 IID = {"split": "iid"}
 NON_IID = {"split": "dirichlet(0.3)"}
-EIGHT = {"nodes": 8, "steps": 400, "rate": 0.1}
-ON_A_BUDGET = {
+EIGHT_NODES = {"nodes": 8, "steps": 400, "rate": 0.1}
+BUDGETED_METHODS = {
     "gossip": "gossip",
     "gossip-streamed": "gossip, streamed",
     "local": "local SGD",
     "diloco": "DiLoCo",
     "sparse": "SparseLoCo",
 }
-TEXT_RATES = {"alone": 3e-3, "all-reduce": 6e-3} | dict.fromkeys(ON_A_BUDGET, 3e-3)
+TEXT_RATES = {"alone": 3e-3, "all-reduce": 6e-3} | dict.fromkeys(BUDGETED_METHODS, 3e-3)
 CONVNET_RATES = {"alone": 0.02, "all-reduce": 0.04, "gossip": 0.02, "local": 0.04, "diloco": 0.04, "sparse": 0.08}
 
 
-def change(row: Row, kept: Sequence[Row]) -> float:
+def accuracy_change(row: Row, all_rows: Sequence[Row]) -> float:
     """Return an ablation's change in accuracy, relative to the run with the same seed and nothing switched off."""
-    usual = next(each for each in kept if (each.case, each.seed) == (row.case | {"off": "nothing"}, row.seed))
-    return row.figures["accuracy"] - usual.figures["accuracy"]
+    baseline = next(
+        other for other in all_rows if (other.case, other.seed) == (row.case | {"off": "nothing"}, row.seed)
+    )
+    return row.figures["accuracy"] - baseline.figures["accuracy"]
 
 
-def sooner(row: Row, kept: Sequence[Row]) -> float:
+def speedup(row: Row, all_rows: Sequence[Row]) -> float:
     """Return how many times faster than a single node the row's run reached its accuracy.
 
     Raises:
         ValueError: If the single node's time would have to be extrapolated.
     """
-    alone: dict[int, list[Row]] = {}
-    for each in kept:
-        if each.case["nodes"] == 1 and each.seed != TUNING_SEED:
-            alone.setdefault(each.case["samples"], []).append(each)
+    single_node_runs: dict[int, list[Row]] = {}
+    for other in all_rows:
+        if other.case["nodes"] == 1 and other.seed != TUNING_SEED:
+            single_node_runs.setdefault(other.case["samples"], []).append(other)
     accuracies, seconds = (
-        [statistics.median(each.figures[name] for each in alone[samples]) for samples in sorted(alone)]
+        [
+            statistics.median(other.figures[name] for other in single_node_runs[samples])
+            for samples in sorted(single_node_runs)
+        ]
         for name in ("accuracy", "seconds")
     )
     if row.case["nodes"] == 1:
@@ -77,25 +87,25 @@ def sooner(row: Row, kept: Sequence[Row]) -> float:
     return math.exp(np.interp(row.figures["accuracy"], accuracies, np.log(seconds))) / row.figures["seconds"]
 
 
-def quality(row: Row, kept: Sequence[Row]) -> float:
+def quality(row: Row, all_rows: Sequence[Row]) -> float:
     """Return the row's loss if it has one, and otherwise its accuracy."""
     return row.figures["loss" if "loss" in row.figures else "accuracy"]
 
 
-def without_gossip(case: Case) -> list[str]:
+def rival_code(case: Case) -> list[str]:
     """Return the source files that a rival's bandwidth results depend on, or an empty list for gossip itself.
 
     This keeps the rivals' rows valid when only gossip's algorithm changes.
     """
     if case["method"].startswith("gossip"):
         return []
-    shared = ROUNDS + scripts(
+    shared = ROUNDS_CODE + analysis_files(
         "harness/rivals/sparse_loco", "harness/tasks/bandwidth/comparison", "harness/tasks/bandwidth/setting"
     )
     if case["task"] == "text":
-        return shared + scripts("harness/tasks/bandwidth/text")
+        return shared + analysis_files("harness/tasks/bandwidth/text")
     trainer = [*packages("kernels", "models", "training"), "gossip/data/partition.py", "gossip/spec/sections.py"]
-    return shared + trainer + scripts("harness/tasks/bandwidth/convnet") + NON_IID_TASK
+    return shared + trainer + analysis_files("harness/tasks/bandwidth/convnet") + NON_IID_CODE
 
 
 def bandwidth_lines(task: str, steps: int, rates: Mapping[str, float]) -> dict[str, Case]:
@@ -108,7 +118,7 @@ def bandwidth_lines(task: str, steps: int, rates: Mapping[str, float]) -> dict[s
     return references | {
         f"{task}, {bits}: {label}": case(method) | {"bits": bits}
         for bits in (0.005, 0.025, 0.125, "unlimited")
-        for method, label in ON_A_BUDGET.items()
+        for method, label in BUDGETED_METHODS.items()
         if method in rates
     }
 
@@ -116,11 +126,11 @@ def bandwidth_lines(task: str, steps: int, rates: Mapping[str, float]) -> dict[s
 BYTES = Benchmark(
     name="bytes",
     module="bytes_to_accuracy",
-    code=MNIST + RIVALS,
+    code=MNIST_CODE + RIVALS_CODE,
     tunes="rate",
     heading="method",
     lines={
-        label: EIGHT | {"method": method}
+        label: EIGHT_NODES | {"method": method}
         for label, method in {
             "gossip, default settings": "gossip",
             "gossip, 22 % of the model every 2 steps": "gossip-H2-f0.22",
@@ -143,10 +153,10 @@ BYTES = Benchmark(
 CONDITIONS = Benchmark(
     name="conditions",
     module="bytes_to_accuracy",
-    code=MNIST + RIVALS,
+    code=MNIST_CODE + RIVALS_CODE,
     heading="non-IID, learning rate 0.1",
     lines={
-        label: EIGHT | NON_IID | {"method": "gossip"} | changes
+        label: EIGHT_NODES | NON_IID | {"method": "gossip"} | changes
         for label, changes in {
             "a tenth of the messages lost": {"loss": 0.1},
             "a fifth of the nodes replaced": {"replaced": 0.2},
@@ -164,14 +174,16 @@ BANDWIDTH = Benchmark(
     name="bandwidth",
     module="harness.tasks.bandwidth.comparison",
     code=[
-        *SWARM,
-        *TORCH,
-        *ROUNDS,
-        *scripts("harness/rivals/sparse_loco", "harness/tasks/bandwidth/comparison", "harness/tasks/bandwidth/setting"),
-        *scripts("harness/tasks/bandwidth/convnet", "harness/tasks/bandwidth/text"),
-        *NON_IID_TASK,
+        *SWARM_CODE,
+        *TORCH_CODE,
+        *ROUNDS_CODE,
+        *analysis_files(
+            "harness/rivals/sparse_loco", "harness/tasks/bandwidth/comparison", "harness/tasks/bandwidth/setting"
+        ),
+        *analysis_files("harness/tasks/bandwidth/convnet", "harness/tasks/bandwidth/text"),
+        *NON_IID_CODE,
     ],
-    narrower_code=without_gossip,
+    narrower_code=rival_code,
     may_have_gaps=True,
     tunes="rate",
     heading="task, budget: method",
@@ -191,14 +203,14 @@ BANDWIDTH_LONG = Benchmark(
     name="bandwidth-long",
     module="harness.tasks.bandwidth.comparison",
     code=BANDWIDTH.code,
-    narrower_code=without_gossip,
+    narrower_code=rival_code,
     may_have_gaps=True,
     tunes="rate",
     heading="mixed texts",
     lines={
         label: IID | {"task": "text", "rate": 3e-3} | case
         for label, case in {
-            **{ON_A_BUDGET[m]: {"method": m, "steps": 3600, "bits": 0.025} for m in ("gossip", "gossip-streamed")},
+            **{BUDGETED_METHODS[m]: {"method": m, "steps": 3600, "bits": 0.025} for m in ("gossip", "gossip-streamed")},
             "one machine": {"method": "alone", "steps": 3600},
             **{
                 f"one machine, {n} times the steps": {"method": "alone", "steps": round(3600 * n)}
@@ -216,7 +228,7 @@ BANDWIDTH_LONG = Benchmark(
 BANDWIDTH_LIVE = Benchmark(
     name="bandwidth-live",
     module="harness.tasks.bandwidth.live",
-    code=[*BANDWIDTH.code, *scripts("harness/tasks/bandwidth/live", "harness/live/torch_members")],
+    code=[*BANDWIDTH.code, *analysis_files("harness/tasks/bandwidth/live", "harness/live/torch_members")],
     kind="live",
     seeds=(41,),
     heading="live, 0.025 bits",
@@ -232,7 +244,12 @@ BANDWIDTH_LIVE = Benchmark(
 SPEEDUP = Benchmark(
     name="speed-up",
     module="harness.tasks.time_to_accuracy",
-    code=[*SWARM, *RIVALS, *scripts("harness/tasks/time_to_accuracy"), "analysis/experiments/lenet-cifar10.toml"],
+    code=[
+        *SWARM_CODE,
+        *RIVALS_CODE,
+        *analysis_files("harness/tasks/time_to_accuracy"),
+        "analysis/experiments/lenet-cifar10.toml",
+    ],
     tunes="rate",
     heading="run, and its samples",
     lines={
@@ -251,13 +268,17 @@ SPEEDUP = Benchmark(
         "accuracy, %": Column({}),
         "seconds": Column({}, "seconds", ".0f", False),
         "MB": Column({}, "MB", ".1f", False),
-        "times sooner, computed": Column({}, sooner),
+        "times sooner, computed": Column({}, speedup),
     },
 )
-CLASSES = Benchmark(
+NON_IID_CLASSES = Benchmark(
     name="non-iid",
     module="non_iid",
-    code=SWARM + TORCH + ROUNDS + scripts("bench/non_iid", "harness/tasks/non_iid/pytorch") + NON_IID_TASK,
+    code=SWARM_CODE
+    + TORCH_CODE
+    + ROUNDS_CODE
+    + analysis_files("bench/non_iid", "harness/tasks/non_iid/pytorch")
+    + NON_IID_CODE,
     tunes="rate_factor",
     heading="accuracy, %",
     lines={
@@ -282,7 +303,7 @@ CLASSES = Benchmark(
 RULE = Benchmark(
     name="rule-ablation",
     module="harness.tasks.non_iid.ablation",
-    code=SWARM + scripts("harness/tasks/non_iid/ablation") + NON_IID_TASK,
+    code=SWARM_CODE + analysis_files("harness/tasks/non_iid/ablation") + NON_IID_CODE,
     heading="switched off",
     lines={
         **{off: {"off": off} for off in ("nothing", "heterogeneity", "low-rank")},
@@ -295,13 +316,16 @@ RULE = Benchmark(
         title: column
         for name, optimizer, split in (("SGD", "sgd", "apart"), ("AdamW", "adamw", "apart"), ("IID", "sgd", "iid"))
         for case in [{"optimizer": optimizer, "split": split, "delay": 0}]
-        for title, column in ((name, Column(case, change, "+z.1f")), (f"{name}, MB", Column(case, "MB", ".1f", False)))
+        for title, column in (
+            (name, Column(case, accuracy_change, "+z.1f")),
+            (f"{name}, MB", Column(case, "MB", ".1f", False)),
+        )
     },
 )
 SLOW_LINK_RULE = Benchmark(
     name="slow-link-ablation",
     module="harness.tasks.bandwidth.ablation",
-    code=[*BANDWIDTH.code, *scripts("harness/tasks/bandwidth/ablation")],
+    code=[*BANDWIDTH.code, *analysis_files("harness/tasks/bandwidth/ablation")],
     heading="switched off",
     may_have_gaps=True,
     lines={
@@ -326,18 +350,18 @@ SLOW_LINK_RULE = Benchmark(
 DEFENCE = Benchmark(
     name="defence-ablation",
     module="ablation",
-    code=MNIST + scripts("attacks", "ablation"),
+    code=MNIST_CODE + analysis_files("attacks", "ablation"),
     heading="switched off",
     lines={off: {"off": off} for off in ("nothing", "defence", "long-updates", "steady-harm", "persistence")},
     columns={
-        title: Column({"scenario": scenario}, change, "+z.1f")
+        title: Column({"scenario": scenario}, accuracy_change, "+z.1f")
         for title, scenario in (("nobody bad", "non-iid"), ("`labels`", "labels"), ("`dissensus`, IID", "dissensus"))
     },
 )
 ATTACKED = Benchmark(
     name="attacks",
     module="attacks",
-    code=MNIST + scripts("attacks"),
+    code=MNIST_CODE + analysis_files("attacks"),
     heading="accuracy, %",
     lines={name: {"attack": name, "nodes": 10, "bad": 2} for name in ("none", *ATTACKS) if name != "donor"},
     columns={
@@ -355,7 +379,7 @@ LOOP_TASKS = {
 FAULTS = Benchmark(
     name="faults",
     module="faults",
-    code=SWARM + TORCH + scripts("bench/faults"),
+    code=SWARM_CODE + TORCH_CODE + analysis_files("bench/faults"),
     heading="the third member",
     lines={
         "is absent": {"fault": "absent"},
@@ -392,7 +416,7 @@ HEALTHY = Benchmark(
 SCALE = Benchmark(
     name="scale",
     module="scale_law",
-    code=packages("protocol", "sim") + scripts("scale_law"),
+    code=packages("protocol", "sim") + analysis_files("scale_law"),
     heading="nodes",
     lines={f"{nodes:,}": {"nodes": nodes} for nodes in (10, 100, 300)},
     columns={
@@ -404,7 +428,7 @@ SCALE = Benchmark(
 SPEED = Benchmark(
     name="trainer",
     module="trainer",
-    code=TRAINER + scripts("bench/trainer", "harness/tasks/torch_reference", "harness/timing"),
+    code=TRAINER_CODE + analysis_files("bench/trainer", "harness/tasks/torch_reference", "harness/timing"),
     kind="live",
     heading="times as fast as PyTorch",
     lines={f"`{model}`": {"model": model} for model in ("mlp", "lenet", "cifar10-quick", "cifar", "resnet20")},
@@ -416,7 +440,7 @@ SPEED = Benchmark(
 LARGE = Benchmark(
     name="large-models",
     module="fine_tune",
-    code=SWARM + TORCH + ROUNDS + scripts("bench/fine_tune", "harness/tasks/fine_tuning"),
+    code=SWARM_CODE + TORCH_CODE + ROUNDS_CODE + analysis_files("bench/fine_tune", "harness/tasks/fine_tuning"),
     live_method="gossip",
     heading="method",
     lines={
@@ -454,7 +478,7 @@ LARGE_ON_A_BUDGET = Benchmark(
 PRETRAINED = Benchmark(
     name="photos",
     module="pretrained",
-    code=PHOTOS,
+    code=PHOTOS_CODE,
     heading="accuracy, %",
     lines={f"`{backbone}`": {"backbone": backbone} for backbone in ("dinov2-small", "mobilenetv3-large")},
     columns={
@@ -467,7 +491,7 @@ PRETRAINED = Benchmark(
 PRIVATE_PHOTOS = Benchmark(
     name="private-photos",
     module="harness.tasks.privacy",
-    code=PRIVACY,
+    code=PRIVACY_CODE,
     heading="accuracy, %",
     lines={"four members": {"part": "photos"}},
     columns={
@@ -476,13 +500,13 @@ PRIVATE_PHOTOS = Benchmark(
         for kind in ("plain", "private")
     },
 )
-KEEL = "twonorm mushroom magic penbased ring banana spambase segment phoneme satimage chess"
+KEEL_DATASETS = "twonorm mushroom magic penbased ring banana spambase segment phoneme satimage chess"
 PRIVATE_TABLES = Benchmark(
     name="private-tables",
     module="harness.tasks.privacy",
-    code=PRIVACY,
+    code=PRIVACY_CODE,
     heading="table",
-    lines={table: {"part": "tables", "table": table} for table in KEEL.split()},
+    lines={table: {"part": "tables", "table": table} for table in KEEL_DATASETS.split()},
     columns={
         "training rows": Column({}, "rows", ",.0f", False),
         **{f"{kind}, %": Column({}, kind) for kind in ("plain", "private")},
@@ -492,7 +516,7 @@ PRIVATE_TABLES = Benchmark(
 PRIVATE_ATTACKS = Benchmark(
     name="private-attacks",
     module="harness.tasks.privacy",
-    code=PRIVACY,
+    code=PRIVACY_CODE,
     heading="test",
     lines={"training photos found, %": {"part": "attack"}, "audited epsilon, at least": {"part": "audit"}},
     columns={
@@ -501,4 +525,4 @@ PRIVATE_ATTACKS = Benchmark(
         "without noise": Column({"part": "audit"}, "without noise"),
     },
 )
-BENCHMARKS = {each.name: each for each in list(globals().values()) if isinstance(each, Benchmark)}
+BENCHMARKS = {value.name: value for value in list(globals().values()) if isinstance(value, Benchmark)}

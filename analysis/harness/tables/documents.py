@@ -7,10 +7,10 @@ import statistics
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from harness.cli import markdown
+from harness.cli import markdown_table
 from harness.tables import frontier_plot, rows
 from harness.tables.benchmark import Benchmark
-from harness.tables.catalog import BENCHMARKS, BYTES, CLASSES, LARGE, PRETRAINED, SPEEDUP
+from harness.tables.catalog import BENCHMARKS, BYTES, LARGE, NON_IID_CLASSES, PRETRAINED, SPEEDUP
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -19,75 +19,80 @@ DOCUMENTS = (rows.CHECKOUT / "README.md", rows.CHECKOUT / "analysis" / "RESULTS.
 BLOCK = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
-def values(benchmark: Benchmark, line: str, column: str) -> list[float]:
+def cell_values(benchmark: Benchmark, line: str, column: str) -> list[float]:
     """Return a cell's metric for each seed."""
-    kept = rows.read(benchmark.name)
+    stored_rows = rows.read(benchmark.name)
     figure = benchmark.columns[column].figure
-    runs = benchmark.runs_of(benchmark.case(line, column), kept)
-    return [row.figures[figure] if isinstance(figure, str) else figure(row, kept) for row in runs]
+    runs = benchmark.reported_rows(benchmark.case(line, column), stored_rows)
+    return [row.figures[figure] if isinstance(figure, str) else figure(row, stored_rows) for row in runs]
 
 
-def summary(found: list[float], spec: str = ".1f", has_range: bool = True, unit: str = "") -> str:
+def format_median(measurements: list[float], spec: str = ".1f", has_range: bool = True, unit: str = "") -> str:
     """Format the median and the range of some measurements, as in "95.4 (95.1 to 95.6)"."""
-    if not found:
+    if not measurements:
         return ""
-    low, median, high = (format(of(found), spec) for of in (min, statistics.median, max))
+    low, median, high = (format(statistic(measurements), spec) for statistic in (min, statistics.median, max))
     return median + unit + (f" ({low} to {high})" if has_range and low != high else "")
 
 
 def cell(benchmark: Benchmark, line: str, column: str, unit: str = "") -> str:
     """Return the text of one table cell."""
-    shown = benchmark.columns[column]
-    return summary(values(benchmark, line, column), shown.spec, shown.has_range, unit)
+    definition = benchmark.columns[column]
+    return format_median(cell_values(benchmark, line, column), definition.spec, definition.has_range, unit)
 
 
 def table(benchmark: Benchmark) -> str:
     """Return the benchmark's Markdown table, followed by the command, seeds, commit and machine that produced it."""
-    kept = rows.read(benchmark.name)
+    stored_rows = rows.read(benchmark.name)
     kinds, commits, confirmed, machines = (
-        " and ".join(sorted({getattr(row, name) for row in kept} - {""}))
+        " and ".join(sorted({getattr(row, name) for row in stored_rows} - {""}))
         for name in ("kind", "commit", "confirmed", "machine")
     )
     if confirmed:
         commits += f", one seed reproduced exactly at {confirmed}"
     lines = [[line, *(cell(benchmark, line, column) for column in benchmark.columns)] for line in benchmark.lines]
     origin = f"{kinds}; seeds {', '.join(map(str, benchmark.seeds))}; commit {commits}; {machines}."
-    if not kept:
+    if not stored_rows:
         origin = "not measured yet."
     command = f"`python analysis/run.py {benchmark.name}`"
-    return f"{markdown([benchmark.heading, *benchmark.columns], lines)}\n\n{command}: {origin}"
+    return f"{markdown_table([benchmark.heading, *benchmark.columns], lines)}\n\n{command}: {origin}"
 
 
 def headlines() -> str:
     """Return the Markdown table of headline results for README.md."""
 
-    def sent(line: str) -> str:
+    def accuracy_and_traffic(line: str) -> str:
         return f"{cell(BYTES, line, 'non-IID, %', ' %')} for {cell(BYTES, line, 'non-IID, MB', ' MB')}"
 
     def gap(*methods: str) -> str:
         """Format how far the best of `methods` is below training on pooled data, over all lines and seeds."""
-        cells = [[values(CLASSES, line, column) for column in ("pooled data", *methods)] for line in CLASSES.lines]
-        return summary([pooled - max(others) for line in cells for pooled, *others in zip(*line, strict=False)])
+        cells = [
+            [cell_values(NON_IID_CLASSES, line, column) for column in ("pooled data", *methods)]
+            for line in NON_IID_CLASSES.lines
+        ]
+        return format_median(
+            [pooled - max(accuracies) for line in cells for pooled, *accuracies in zip(*line, strict=False)]
+        )
 
-    def sooner(line: str) -> str:
-        accuracy = summary(values(SPEEDUP, f"{line}, 240,000", "accuracy, %"), ".0f", has_range=False)
+    def speedup(line: str) -> str:
+        accuracy = format_median(cell_values(SPEEDUP, f"{line}, 240,000", "accuracy, %"), ".0f", has_range=False)
         return f"{cell(SPEEDUP, f'{line}, 240,000', 'times sooner, computed')} at {accuracy} %"
 
     def photos(column: str) -> str:
         return cell(PRETRAINED, "`dinov2-small`", column, " %")
 
-    found = {
+    comparisons = {
         "Non-IID MNIST, 8 nodes; simulated": (
-            sent("gossip, default settings"),
-            f"4-bit DiLoCo: {sent('DiLoCo, 4 bits, H = 16')}; all-reduce: {sent('all-reduce, float32')}",
+            accuracy_and_traffic("gossip, default settings"),
+            f"4-bit DiLoCo: {accuracy_and_traffic('DiLoCo, 4 bits, H = 16')}; all-reduce: {accuracy_and_traffic('all-reduce, float32')}",
         ),
         "Non-IID CIFAR-10, points below pooled data, over six settings on a LAN; simulated": (
             gap("gossip"),
             f"the better of FedAvg and SCAFFOLD at equal bytes: {gap('FedAvg', 'SCAFFOLD')}",
         ),
         "Speed-up of 8 nodes to an accuracy, LeNet on CIFAR-10; computed from simulations": (
-            f"LAN: {sooner('gossip, 8 on `lan`')}; homes: {sooner('gossip, 8 on `home`')}",
-            f"ideal all-reduce: {sooner('all-reduce, 8 with free communication')}",
+            f"LAN: {speedup('gossip, 8 on `lan`')}; homes: {speedup('gossip, 8 on `home`')}",
+            f"ideal all-reduce: {speedup('all-reduce, 8 with free communication')}",
         ),
         "Photos of 102 classes on 10 members, frozen DINOv2; simulated": (
             photos("10 members"),
@@ -99,14 +104,16 @@ def headlines() -> str:
             f"4-bit local SGD: {cell(LARGE, 'local SGD, 4 bits', 'loss')}",
         ),
     }
-    return markdown(["median (range), three seeds", "gossip", "compared with"], [(k, *v) for k, v in found.items()])
+    return markdown_table(
+        ["median (range), three seeds", "gossip", "compared with"], [(k, *v) for k, v in comparisons.items()]
+    )
 
 
-def generated(document: Path) -> str:
+def regenerate(document: Path) -> str:
     """Return the document's text, with its generated blocks rebuilt from the stored rows."""
 
-    def block(found: re.Match[str]) -> str:
-        opening, name, closing = found.groups()
+    def block(match: re.Match[str]) -> str:
+        opening, name, closing = match.groups()
         content = headlines() if name == "headlines" else table(BENCHMARKS[name])
         return f"{opening}\n{content}\n\n{closing}"
 
@@ -117,7 +124,7 @@ def plot() -> Figure:
     """Plot accuracy against bytes sent, for gossip and its rivals."""
 
     def point(line: str, split: str) -> frontier_plot.Row:
-        accuracy, sent = (statistics.median(values(BYTES, line, f"{split}, {unit}")) for unit in ("%", "MB"))
+        accuracy, sent = (statistics.median(cell_values(BYTES, line, f"{split}, {unit}")) for unit in ("%", "MB"))
         return {"method": BYTES.lines[line]["method"], "accuracy_mean": accuracy / 100, "bytes_per_node": 1e6 * sent}
 
     title = "{} MNIST, 8 simulated nodes, 400 steps"

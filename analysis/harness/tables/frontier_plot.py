@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from gossip.errors import SpecError
-from harness.plots import sheet
+from harness.plots import new_figure
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -25,16 +25,16 @@ FAMILIES = {  # pattern of a method's name -> label
     r"fp32-pairs-H\d+": "pairs, float32",
     r"fp32-pairs-H\d+-m": "pairs, with momentum",
 }
-PANELS = 3
+PANELS_PER_ROW = 3
 
 
-def name_of(row: Row) -> str:
+def method_label(row: Row) -> str:
     """Return the row's method, with its exchange settings if they were fixed, as in "gossip H32 f0.5"."""
-    pinned = f" H{row['every_steps']} f{row['blocks']}" if row.get("every_steps") not in (None, "auto") else ""
-    return row["method"] + pinned
+    settings = f" H{row['every_steps']} f{row['blocks']}" if row.get("every_steps") not in (None, "auto") else ""
+    return row["method"] + settings
 
 
-def figure(by_world: dict[str, list[Row]]) -> Figure:
+def figure(rows_by_setup: dict[str, list[Row]]) -> Figure:
     """Plot accuracy against MB sent per node, with one panel for each setup in which several methods ran.
 
     Args:
@@ -43,43 +43,45 @@ def figure(by_world: dict[str, list[Row]]) -> Figure:
     Raises:
         SpecError: If no setup has more than one method.
     """
-    found = {world: own for world, own in by_world.items() if len({name_of(row) for row in own}) > 1}
-    if not found:
+    comparable = {setup: rows for setup, rows in rows_by_setup.items() if len({method_label(row) for row in rows}) > 1}
+    if not comparable:
         raise SpecError("nothing to draw: expected rows of several methods with the same setup")
-    columns = min(PANELS, len(found))
-    lines = -(-len(found) // columns)
-    picture, panels = sheet(columns, lines, width=4.6 * columns, height=3.8 * lines)
-    for panel in panels[len(found) :]:
+    columns = min(PANELS_PER_ROW, len(comparable))
+    panel_rows = -(-len(comparable) // columns)
+    fig, panels = new_figure(columns, panel_rows, width=4.6 * columns, height=3.8 * panel_rows)
+    for panel in panels[len(comparable) :]:
         panel.remove()
-    for panel, (world, own) in zip(panels, found.items(), strict=False):
-        _draw(panel, own)
-        panel.set_title(textwrap.fill(world, 60))
+    for panel, (setup, rows) in zip(panels, comparable.items(), strict=False):
+        _draw(panel, rows)
+        panel.set_title(textwrap.fill(setup, 60))
         panel.set_xlabel("MB sent per node")
     panels[0].set_ylabel("test accuracy, mean of all nodes, %")
     panels[0].legend(loc="center right")
-    return picture
+    return fig
 
 
 def _draw(panel: Axes, rows: Sequence[Row]) -> None:
     panel.set_xscale("log")
     panel.xaxis.set_major_formatter("{x:g}")
-    alone = [100 * row["accuracy_mean"] for row in rows if row["method"] == "none"]
-    reached = [100 * row["accuracy_mean"] for row in rows if row["method"] != "none"]
+    isolated_accuracies = [100 * row["accuracy_mean"] for row in rows if row["method"] == "none"]
+    method_accuracies = [100 * row["accuracy_mean"] for row in rows if row["method"] != "none"]
     for number, (family, label) in enumerate(FAMILIES.items()):
-        own = sorted(
+        points = sorted(
             (row["bytes_per_node"] / 1e6, 100 * row["accuracy_mean"])
             for row in rows
             if re.fullmatch(family, row["method"])
         )
-        if own:
-            megabytes, accuracies = zip(*own, strict=True)
+        if points:
+            megabytes, accuracies = zip(*points, strict=True)
             width = 2.4 if label == "gossip" else 1.2
             panel.plot(megabytes, accuracies, marker="o", color=f"C{number}", linewidth=width, label=label)
-    low = min(reached)
-    high = max(reached)
-    if alone and alone[0] > low - (high - low):
-        low = min(low, alone[0])
-        panel.axhline(alone[0], linestyle="--", linewidth=1, color="0.5", label="alone")
-    elif alone:
-        panel.text(0.02, 0.02, f"alone: {alone[0]:.1f} %", transform=panel.transAxes, fontsize=8, color="0.5")
+    low = min(method_accuracies)
+    high = max(method_accuracies)
+    if isolated_accuracies and isolated_accuracies[0] > low - (high - low):
+        low = min(low, isolated_accuracies[0])
+        panel.axhline(isolated_accuracies[0], linestyle="--", linewidth=1, color="0.5", label="alone")
+    elif isolated_accuracies:
+        panel.text(
+            0.02, 0.02, f"alone: {isolated_accuracies[0]:.1f} %", transform=panel.transAxes, fontsize=8, color="0.5"
+        )
     panel.set_ylim(low - 0.15 * (high - low) - 0.1, high + 0.1 * (high - low) + 0.1)

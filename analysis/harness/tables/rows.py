@@ -48,53 +48,53 @@ def read(name: str) -> list[Row]:
 
 def write(name: str, rows: Iterable[Row]) -> None:
     """Replace a benchmark's stored rows atomically."""
-    draft = FOLDER / f"{name}.tmp"
-    draft.write_bytes(b"".join(sorted(msgspec.json.encode(row) + b"\n" for row in rows)))
-    draft.replace(FOLDER / f"{name}.jsonl")
+    temporary = FOLDER / f"{name}.tmp"
+    temporary.write_bytes(b"".join(sorted(msgspec.json.encode(row) + b"\n" for row in rows)))
+    temporary.replace(FOLDER / f"{name}.jsonl")
 
 
-def files_of(parts: Iterable[str]) -> list[Path]:
+def matching_files(patterns: Iterable[str]) -> list[Path]:
     """Return the repository's files that match the glob patterns. Raises DataError if a pattern matches nothing."""
-    found = {part: list(CHECKOUT.glob(part)) for part in parts}
-    if missing := [part for part, paths in found.items() if not paths]:
+    matches = {pattern: list(CHECKOUT.glob(pattern)) for pattern in patterns}
+    if missing := [pattern for pattern, paths in matches.items() if not paths]:
         raise DataError(f"{missing[0]}: expected measured code there; correct analysis/harness/tables/catalog.py")
-    return sorted({path for paths in found.values() for path in paths}, key=Path.as_posix)
+    return sorted({path for paths in matches.values() for path in paths}, key=Path.as_posix)
 
 
 def fingerprint(paths: Iterable[Path]) -> str:
     """Return a hash of the files' code that ignores comments, docstrings, formatting and `main` functions."""
-    return hashlib.sha256("".join(map(_code_of, paths)).encode()).hexdigest()[:12]
+    return hashlib.sha256("".join(map(_normalised_source, paths)).encode()).hexdigest()[:12]
 
 
 @cache
-def _code_of(path: Path) -> str:
+def _normalised_source(path: Path) -> str:
     text = path.read_text(encoding="utf-8")
-    return _syntax(ast.parse(text)) if path.suffix == ".py" else text
+    return _dump_syntax(ast.parse(text)) if path.suffix == ".py" else text
 
 
-def _syntax(node: object) -> str:
+def _dump_syntax(node: object) -> str:
     """Serialise a syntax tree. Unlike `ast.dump`, leave out empty fields, which differ between Python versions."""
     match node:
         case None | ast.Expr(value=ast.Constant()) | ast.FunctionDef(name="main"):
             return ""
         case ast.AST():
-            dumps = {name: _syntax(value) for name, value in ast.iter_fields(node)}
+            dumps = {name: _dump_syntax(value) for name, value in ast.iter_fields(node)}
             fields = [f"{name}={text}" for name, text in dumps.items() if text]
             return f"{type(node).__name__}({','.join(fields)})"
         case list():
-            return "".join(map(_syntax, node))
+            return "".join(map(_dump_syntax, node))
     return ascii(node)
 
 
-def commit_of(parts: Iterable[str]) -> str:
+def current_commit(patterns: Iterable[str]) -> str:
     """Return the current commit, with "-dirty" if matching files have changed since, or "unknown" without git."""
 
-    def git(*words: str) -> str:
-        command = ["git", "--no-optional-locks", "--glob-pathspecs", "--git-dir=.git", *words]
+    def git(*args: str) -> str:
+        command = ["git", "--no-optional-locks", "--glob-pathspecs", "--git-dir=.git", *args]
         return subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True, check=True).stdout.strip()
 
     try:
-        return git("rev-parse", "HEAD")[:8] + ("-dirty" if git("status", "--porcelain", "--", *parts) else "")
+        return git("rev-parse", "HEAD")[:8] + ("-dirty" if git("status", "--porcelain", "--", *patterns) else "")
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
 

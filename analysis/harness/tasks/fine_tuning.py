@@ -17,9 +17,9 @@ from harness.rivals import rounds
 from harness.rivals.packing import INT4
 from harness.rivals.task import Vector
 
-LETTERS = 400_000  # characters used of each text
+TEXT_CHARS = 400_000  # characters used of each text
 HELD_OUT = 16  # evaluation sequences of each text
-LENGTH = 32  # in tokens
+SEQUENCE_LENGTH = 32  # in tokens
 DEFAULT_MODEL = "distilbert/distilgpt2"
 
 
@@ -46,10 +46,10 @@ class Task(NamedTuple):
 
 def texts() -> list[str]:
     """Return the three training texts: Shakespeare, Python source code, and Python's manual."""
-    play = Path(os.environ.get("GOSSIP_DATA", "."), "text", "tinyshakespeare.txt").read_text(encoding="utf-8")
+    shakespeare = Path(os.environ.get("GOSSIP_DATA", "."), "text", "tinyshakespeare.txt").read_text(encoding="utf-8")
     sources = sorted(Path(os.__file__).parent.glob("[a-z]*.py"))[:30]
     source = "".join(path.read_text(encoding="utf-8") for path in sources)
-    return [each[:LETTERS] for each in (play, source, "".join(pydoc_data.topics.topics.values()))]
+    return [text[:TEXT_CHARS] for text in (shakespeare, source, "".join(pydoc_data.topics.topics.values()))]
 
 
 class Learner:
@@ -57,7 +57,7 @@ class Learner:
     `text_indices`.
     """
 
-    def __init__(self, task: Task, own: Sequence[int]) -> None:
+    def __init__(self, task: Task, text_indices: Sequence[int]) -> None:
         torch.set_num_threads(1)
         torch.manual_seed(task.seed)
         transformers.logging.set_verbosity_error()
@@ -69,27 +69,33 @@ class Learner:
             self.model = transformers.AutoModelForCausalLM.from_pretrained(task.model, dtype=torch.float32)
         if task.lora:
             self.model = get_peft_model(self.model, LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM"))
-        self.trained = [parameter for parameter in self.model.parameters() if parameter.requires_grad]
-        self.optimizer = torch.optim.AdamW(self.trained, task.rate, fused=True)
+        self.trainable_parameters = [parameter for parameter in self.model.parameters() if parameter.requires_grad]
+        self.optimizer = torch.optim.AdamW(self.trainable_parameters, task.rate, fused=True)
         tokenizer = transformers.AutoTokenizer.from_pretrained(DEFAULT_MODEL if task.model == "350m" else task.model)
-        pieces = [
-            torch.tensor(tokenizer(text)["input_ids"]).unfold(0, LENGTH, LENGTH) for text in texts()[: task.members]
+        sequences = [
+            torch.tensor(tokenizer(text)["input_ids"]).unfold(0, SEQUENCE_LENGTH, SEQUENCE_LENGTH)
+            for text in texts()[: task.members]
         ]
-        ends = [each[len(each) * 9 // 10 :] for each in pieces]
-        self._held_out = torch.cat([end[:: len(end) // HELD_OUT][:HELD_OUT] for end in ends])
-        self._own = [(pieces[n][: -len(ends[n])], torch.Generator().manual_seed(10 * task.seed + n)) for n in own]
+        tails = [text_sequences[len(text_sequences) * 9 // 10 :] for text_sequences in sequences]
+        self._held_out = torch.cat([tail[:: len(tail) // HELD_OUT][:HELD_OUT] for tail in tails])
+        self._training_data = [
+            (sequences[n][: -len(tails[n])], torch.Generator().manual_seed(10 * task.seed + n)) for n in text_indices
+        ]
         self._task = task
         self.cpu_s = 0.0  # total CPU time of the steps, without the optimizer hooks that gossip adds later
         self.optimizer.register_step_post_hook(self._count_cpu)
 
     def _count_cpu(self, *_: Any) -> None:
-        self.cpu_s += time.thread_time() - self._began
+        self.cpu_s += time.thread_time() - self._step_started_at
 
     def step(self, progress: float) -> float:
-        self._began = time.thread_time()
+        self._step_started_at = time.thread_time()
         self.optimizer.zero_grad()
         batch = torch.cat(
-            [own[torch.randint(len(own), (self._task.batch,), generator=draw)] for own, draw in self._own]
+            [
+                sequences[torch.randint(len(sequences), (self._task.batch,), generator=rng)]
+                for sequences, rng in self._training_data
+            ]
         )
         self.optimizer.param_groups[0]["lr"] = self._task.rate * (1 - progress)
         self.model(input_ids=batch, labels=batch).loss.backward()
@@ -97,34 +103,34 @@ class Learner:
         return self.optimizer.param_groups[0]["lr"]
 
     def read(self) -> Vector:
-        return torch.nn.utils.parameters_to_vector(self.trained).detach().numpy()
+        return torch.nn.utils.parameters_to_vector(self.trainable_parameters).detach().numpy()
 
     def write(self, x: Vector) -> None:
-        torch.nn.utils.vector_to_parameters(torch.tensor(x), self.trained)
+        torch.nn.utils.vector_to_parameters(torch.tensor(x), self.trainable_parameters)
 
     @torch.no_grad()
     def loss(self) -> float:
         """Return the loss on held-out sequences of all members' texts."""
-        parts = self._held_out[: 4 if self._task.model == "350m" else None].split(4)
-        return sum(float(self.model.eval()(input_ids=each, labels=each).loss) for each in parts) / len(parts)
+        batches = self._held_out[: 4 if self._task.model == "350m" else None].split(4)
+        return sum(float(self.model.eval()(input_ids=batch, labels=batch).loss) for batch in batches) / len(batches)
 
 
-class StandIn(Learner):
+class SyntheticLearner(Learner):
     """Imitates training a billion bfloat16 parameters. A step takes a second, and adds noise to one row in 64."""
 
-    def __init__(self, task: Task, own: Sequence[int]) -> None:
+    def __init__(self, task: Task, text_indices: Sequence[int]) -> None:
         torch.set_num_threads(1)
         torch.manual_seed(task.seed)
         layer = (0.02 * torch.randn(4096, 4096)).bfloat16()
         self.model = torch.nn.ParameterList(layer.clone() for _ in range(60))
-        self.trained = list(self.model)
+        self.trainable_parameters = list(self.model)
         self.optimizer = torch.optim.AdamW(self.model.parameters())
-        torch.manual_seed(own[0])
+        torch.manual_seed(text_indices[0])
 
     def step(self, progress: float) -> float:
         noise = (1 - progress) * 1e-4 * torch.randn(64, 4096)
         if progress < 1:
-            for parameter in self.trained:
+            for parameter in self.trainable_parameters:
                 parameter.data[::64] += noise
         time.sleep(1.0)
         self.optimizer.step()
@@ -134,16 +140,16 @@ class StandIn(Learner):
         return 0.0
 
 
-def on_one_machine(task: Task, own: Sequence[int]) -> float:
+def train_on_one_machine(task: Task, text_indices: Sequence[int]) -> float:
     """Train one model on these texts for as many steps as a member makes, and return its loss."""
-    learner = Learner(task, own)
+    learner = Learner(task, text_indices)
     for step in range(task.steps):
         learner.step(step / task.steps)
     return learner.loss()
 
 
-def in_rounds(task: Task, method: str, sent: float) -> float:
+def train_in_rounds(task: Task, method: str, budget_bytes: float) -> float:
     """Train with "local" SGD or "diloco" at 4 bits per value and `budget_bytes` per member, and return the loss."""
     learners = [Learner(task, [number]) for number in range(task.members)]
-    rounds.train(learners, task.steps, sent, INT4, outer=rounds.OUTER[method])
+    rounds.train(learners, task.steps, budget_bytes, INT4, outer=rounds.OUTER_SETTINGS[method])
     return learners[0].loss()

@@ -10,10 +10,10 @@ from pathlib import Path
 from gossip.backbones.catalog import BACKBONES
 from gossip.errors import DataError
 
-BEST, *_, FAST = BACKBONES
+BEST_BACKBONE, *_, FAST_BACKBONE = BACKBONES
 
 
-def caltech(folder: Path) -> Path:
+def unpack_caltech(folder: Path) -> Path:
     """Unpack Caltech-101 into `folder`, and return the folder that has one subfolder per class.
 
     Raises:
@@ -26,14 +26,14 @@ def caltech(folder: Path) -> Path:
     return next((folder / "data").rglob("*.jpg")).parents[1]
 
 
-def shuffled(data: Path, seed: int) -> list[list[Path]]:
+def shuffled_classes(data: Path, seed: int) -> list[list[Path]]:
     """Return a list of photos for each class, with both the classes and their photos in random order."""
     rng = random.Random(seed)
-    classes = [sorted(each.iterdir()) for each in sorted(data.iterdir()) if each.is_dir()]
+    classes = [sorted(folder.iterdir()) for folder in sorted(data.iterdir()) if folder.is_dir()]
     return [rng.sample(photos, len(photos)) for photos in rng.sample(classes, len(classes))]
 
 
-def copy(classes: list[list[Path]], part: slice, folder: Path) -> Path:
+def copy_photos(classes: list[list[Path]], part: slice, folder: Path) -> Path:
     """Copy the slice `part` of each class's photos into a subfolder of `folder`, and return `folder`."""
     for photos in classes:
         (folder / photos[0].parent.name).mkdir(parents=True)

@@ -24,20 +24,20 @@ from gossip.sim.conditions import PRESETS, Conditions
 from gossip.sim.simulation import modelled_step_s
 from harness import ANALYSIS
 from harness.rivals import runner
-from harness.rivals.methods import method_of
-from harness.rivals.task import task_of
-from harness.simulation import mean_sent, simulate
+from harness.rivals.methods import find_method
+from harness.rivals.task import load_task
+from harness.simulation import mean_bytes_sent, simulate
 
 GOSSIP = "gossip"  # with the experiment's own settings
 UNSCALED = "gossip-unscaled"  # with `train.scaling = "none"`, at one node's learning rate
-FREE = "allreduce-free"  # all-reduce whose messages take no time, on machines of equal speed
-LONGER = 1.5  # ratio between the lengths of two consecutive runs of a search
-SHORTEST = 1 / 16  # the shortest run, as a fraction of the single node's samples
+IDEAL_ALLREDUCE = "allreduce-free"  # all-reduce whose messages take no time, on machines of equal speed
+LENGTH_STEP = 1.5  # ratio between the lengths of two consecutive runs of a search
+LENGTH_MIN = 1 / 16  # the shortest run, as a fraction of the single node's samples
 RATE_STEP = 2**0.5  # ratio between two learning rates that are tried
 RATE_STEPS_MAX = 12  # how many such steps tuning may move away from the experiment's rate
 
 
-class End(NamedTuple):
+class RunResult(NamedTuple):
     """The result of one run, or the mean of several. `accuracy` is 0 for a diverged run; `bytes_sent` is per node."""
 
     seconds: float
@@ -51,7 +51,7 @@ class Swarm:
     """The configuration of a swarm.
 
     Attributes:
-        method: GOSSIP, UNSCALED, FREE, or a name from harness/rivals/methods.py.
+        method: GOSSIP, UNSCALED, IDEAL_ALLREDUCE, or a name from harness/rivals/methods.py.
         nodes: The number of nodes.
         data: The fraction of the data set that the nodes hold together.
     """
@@ -63,11 +63,11 @@ class Swarm:
 
 def check_method(name: str) -> None:
     """Raise SpecError unless `name` is a known training method."""
-    if name not in (GOSSIP, UNSCALED, FREE):
-        method_of(name)
+    if name not in (GOSSIP, UNSCALED, IDEAL_ALLREDUCE):
+        find_method(name)
 
 
-class WholeRuns:
+class RunSearch:
     """Simulates and caches runs of one experiment, with any method, number of nodes and fraction of its data."""
 
     def __init__(
@@ -78,7 +78,7 @@ class WholeRuns:
         step_s: float | None = None,
         samples: int | None = None,
         seeds: Sequence[int] = (1,),
-        keep: Path | None = None,
+        cache_file: Path | None = None,
     ) -> None:
         """Prepare the search.
 
@@ -97,44 +97,46 @@ class WholeRuns:
         self._spec = spec
         self._conditions = conditions
         self._seeds = seeds
-        self._keep = keep
+        self._cache_file = cache_file
         self._train = experiment.train
         self._samples = samples or experiment.train.samples
         parameters = sum(layer.parameters for layer in experiment.layers)
         self._step_s = step_s or modelled_step_s(experiment, parameters)
-        lines = keep.read_text(encoding="utf-8").splitlines() if keep and keep.exists() else []
-        self._played = {key: End(*end) for key, end in map(json.loads, lines)}
+        lines = cache_file.read_text(encoding="utf-8").splitlines() if cache_file and cache_file.exists() else []
+        self._cache = {key: RunResult(*result) for key, result in map(json.loads, lines)}
         self._rates: dict[Swarm, float] = {}
 
-    def alone(self, data: float) -> End:
+    def single_node_result(self, data: float) -> RunResult:
         """Return the result of one node at its best learning rate, with the fraction `data` of data and samples."""
-        return self._end(Swarm(GOSSIP, 1, data), data)
+        return self._mean_result(Swarm(GOSSIP, 1, data), data)
 
-    def first_at(self, accuracy: float, swarm: Swarm) -> End | None:
+    def shortest_run(self, accuracy: float, swarm: Swarm) -> RunResult | None:
         """Return the shortest run that ends at `accuracy`, interpolated between simulated runs.
 
         Returns None if each node of the swarm would need more steps than a single node.
         """
         length = self._first_length(swarm)
-        ends = {length: self._end(swarm, length)}
-        is_too_long = ends[length].accuracy >= accuracy
-        while (ends[length].accuracy >= accuracy) == is_too_long:
-            length *= 1 / LONGER if is_too_long else LONGER
-            if not SHORTEST <= length / swarm.data <= LONGER * swarm.nodes:
+        results = {length: self._mean_result(swarm, length)}
+        is_too_long = results[length].accuracy >= accuracy
+        while (results[length].accuracy >= accuracy) == is_too_long:
+            length *= 1 / LENGTH_STEP if is_too_long else LENGTH_STEP
+            if not LENGTH_MIN <= length / swarm.data <= LENGTH_STEP * swarm.nodes:
                 break
-            ends[length] = self._end(swarm, length)
-        return interpolated(accuracy, [ends[length] for length in sorted(ends)])
+            results[length] = self._mean_result(swarm, length)
+        return interpolate_run(accuracy, [results[length] for length in sorted(results)])
 
-    def rate_of(self, swarm: Swarm) -> float:
+    def learning_rate_for(self, swarm: Swarm) -> float:
         """Return the learning rate for a swarm.
 
         UNSCALED, and swarms that scale the rate themselves, use the single node's. Others are tuned on the first seed.
         """
         if swarm not in self._rates:
-            alone = Swarm(GOSSIP, 1, swarm.data)
+            single_node = Swarm(GOSSIP, 1, swarm.data)
             is_scaled = swarm.method == GOSSIP and self._train.scaling == "members"
-            takes_one_nodes = swarm != alone and (is_scaled or swarm.method == UNSCALED)
-            self._rates[swarm] = self.rate_of(alone) if takes_one_nodes else self._best_rate(swarm)
+            uses_single_node_rate = swarm != single_node and (is_scaled or swarm.method == UNSCALED)
+            self._rates[swarm] = (
+                self.learning_rate_for(single_node) if uses_single_node_rate else self._best_rate(swarm)
+            )
         return self._rates[swarm]
 
     def _best_rate(self, swarm: Swarm) -> float:
@@ -142,7 +144,7 @@ class WholeRuns:
 
         def accuracy(step: int) -> float:
             rate = self._train.learning_rate * RATE_STEP**step
-            return self.once(swarm, self._first_length(swarm), rate, self._seeds[0]).accuracy
+            return self.run_once(swarm, self._first_length(swarm), rate, self._seeds[0]).accuracy
 
         best = round(math.log(swarm.nodes, RATE_STEP) / 2)
         while True:
@@ -155,13 +157,13 @@ class WholeRuns:
     @staticmethod
     def _first_length(swarm: Swarm) -> float:
         """Return the first run length to try, as a multiple of the samples of a single node with all data."""
-        return float(swarm.data * LONGER ** int(math.log2(swarm.nodes) / 1.5))
+        return float(swarm.data * LENGTH_STEP ** int(math.log2(swarm.nodes) / 1.5))
 
-    def _end(self, swarm: Swarm, length: float) -> End:
-        ends = [self.once(swarm, length, self.rate_of(swarm), seed) for seed in self._seeds]
-        return End(*map(statistics.fmean, zip(*ends, strict=True)))
+    def _mean_result(self, swarm: Swarm, length: float) -> RunResult:
+        results = [self.run_once(swarm, length, self.learning_rate_for(swarm), seed) for seed in self._seeds]
+        return RunResult(*map(statistics.fmean, zip(*results, strict=True)))
 
-    def once(self, swarm: Swarm, length: float, rate: float, seed: int) -> End:
+    def run_once(self, swarm: Swarm, length: float, rate: float, seed: int) -> RunResult:
         """Simulate one run unless it is cached. `length` is a multiple of the single node's samples."""
         changes = {
             "seed": seed,
@@ -173,51 +175,57 @@ class WholeRuns:
             "train.scaling": "none" if swarm.method == UNSCALED else self._train.scaling,
         }
         experiment = gossip.experiment(self._spec, changes)
-        is_free = swarm.nodes == 1 or swarm.method == FREE  # such nodes have the median speed, not a drawn one
-        conditions = Conditions(delay_s=0.0, jitter_s=0.0) if is_free else self._conditions
+        is_ideal = (
+            swarm.nodes == 1 or swarm.method == IDEAL_ALLREDUCE
+        )  # such nodes have the median speed, not a drawn one
+        conditions = Conditions(delay_s=0.0, jitter_s=0.0) if is_ideal else self._conditions
         key = json.dumps([swarm.method, swarm.nodes, experiment.hash.hex(), self._step_s, asdict(conditions)])
-        if key not in self._played:
+        if key not in self._cache:
             try:
-                end = self._played[key] = self._play(swarm, experiment, conditions)
+                result = self._cache[key] = self._simulate(swarm, experiment, conditions)
             except (SpecError, DataError):
                 raise
             except GossipError:  # no node finished: at this rate they all diverge
-                end = self._played[key] = End(experiment.train.samples * self._step_s, 0.0)
-            what = f"{swarm.method}, {swarm.nodes} nodes, {experiment.train.samples:,} samples, rate {rate:.3g}"
-            print(f"{what}, seed {seed}: {end.accuracy:.2%} after {end.seconds:.1f} s", file=sys.stderr)
-            if self._keep:
-                with self._keep.open("a", encoding="utf-8") as file:
-                    print(json.dumps([key, end]), file=file)
-        return self._played[key]
+                result = self._cache[key] = RunResult(experiment.train.samples * self._step_s, 0.0)
+            description = f"{swarm.method}, {swarm.nodes} nodes, {experiment.train.samples:,} samples, rate {rate:.3g}"
+            print(f"{description}, seed {seed}: {result.accuracy:.2%} after {result.seconds:.1f} s", file=sys.stderr)
+            if self._cache_file:
+                with self._cache_file.open("a", encoding="utf-8") as file:
+                    print(json.dumps([key, result]), file=file)
+        return self._cache[key]
 
-    def _play(self, swarm: Swarm, experiment: gossip.Experiment, conditions: Conditions) -> End:
+    def _simulate(self, swarm: Swarm, experiment: gossip.Experiment, conditions: Conditions) -> RunResult:
         nodes = swarm.nodes
         seed = experiment.seed
         batch = experiment.train.batch_first
         if swarm.method in (GOSSIP, UNSCALED):
             plan = {"nodes": nodes, "seed": seed, "conditions": conditions, "step_s": self._step_s}
             result = simulate(experiment, together=True, evaluates_nodes=False, **plan)
-            return End(result["seconds"], result["accuracy_of_mean_model"] or 0.0, result["samples"], mean_sent(result))
+            return RunResult(
+                result["seconds"], result["accuracy_of_mean_model"] or 0.0, result["samples"], mean_bytes_sent(result)
+            )
         steps = max(1, round(experiment.train.samples / nodes / batch))
-        task = replace(task_of(experiment), step_s=self._step_s)
-        if swarm.method == FREE:  # the same steps as those of one node with everybody's batches
+        task = replace(load_task(experiment), step_s=self._step_s)
+        if swarm.method == IDEAL_ALLREDUCE:  # the same steps as those of one node with everybody's batches
             train = msgspec.structs.replace(task.train, batch=nodes * batch)
             task = replace(task, train=train, shards=(np.concatenate(task.shards),))
-            found = runner.run("none", task, nodes=1, steps=steps, seed=seed, conditions=conditions)
-            return End(found.seconds, found.accuracy[0], steps * nodes * batch)
-        found = runner.run(swarm.method, task, nodes=nodes, steps=steps, seed=seed, conditions=conditions)
-        sent = statistics.fmean(found.bytes_sent)
-        return End(found.seconds, statistics.fmean(found.accuracy), steps * nodes * batch, sent)
+            rival_result = runner.run("none", task, nodes=1, steps=steps, seed=seed, conditions=conditions)
+            return RunResult(rival_result.seconds, rival_result.accuracy[0], steps * nodes * batch)
+        rival_result = runner.run(swarm.method, task, nodes=nodes, steps=steps, seed=seed, conditions=conditions)
+        sent = statistics.fmean(rival_result.bytes_sent)
+        return RunResult(rival_result.seconds, statistics.fmean(rival_result.accuracy), steps * nodes * batch, sent)
 
 
 def figures(seed: int, method: str, nodes: int, preset: str, samples: int, rate: float) -> dict[str, float]:
     """Measure one run for analysis/run.py: LeNet on CIFAR-10, with steps of 20 ms."""
     spec = ANALYSIS / "experiments" / "lenet-cifar10.toml"
-    end = WholeRuns(spec, PRESETS[preset], step_s=0.02, samples=samples).once(Swarm(method, nodes), 1.0, rate, seed)
-    return {"accuracy": 100 * end.accuracy, "seconds": end.seconds, "MB": end.bytes_sent / 1e6}
+    result = RunSearch(spec, PRESETS[preset], step_s=0.02, samples=samples).run_once(
+        Swarm(method, nodes), 1.0, rate, seed
+    )
+    return {"accuracy": 100 * result.accuracy, "seconds": result.seconds, "MB": result.bytes_sent / 1e6}
 
 
-def interpolated(accuracy: float, ends: Sequence[End]) -> End | None:
+def interpolate_run(accuracy: float, results: Sequence[RunResult]) -> RunResult | None:
     """Estimate the run that would end at `accuracy`, which is taken to grow with log time, samples and bytes.
 
     Args:
@@ -228,12 +236,12 @@ def interpolated(accuracy: float, ends: Sequence[End]) -> End | None:
         The interpolated run, the shortest run if that already reaches the target, or None if no run reaches it.
     """
     low = None
-    for high in ends:
+    for high in results:
         if high.accuracy >= accuracy:
             if low is None:
                 return high
             share = (accuracy - low.accuracy) / (high.accuracy - low.accuracy)
-            return End(*(a ** (1 - share) * b**share for a, b in zip(low, high, strict=True)))._replace(
+            return RunResult(*(a ** (1 - share) * b**share for a, b in zip(low, high, strict=True)))._replace(
                 accuracy=accuracy
             )
         if high.accuracy > (low.accuracy if low else 0.0):

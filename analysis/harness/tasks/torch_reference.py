@@ -21,23 +21,23 @@ except ModuleNotFoundError:
     raise SystemExit(2) from None
 
 
-class TorchTwin(nn.Module):
+class TorchReference(nn.Module):
     """A PyTorch module with the given layers. It takes normalised images, float[n, channels, height, width]."""
 
     def __init__(self, layers: Sequence[Layer]) -> None:
         super().__init__()
-        self.chain = list(layers)
-        modules = {str(number): _part(layer) for number, layer in enumerate(layers)}
+        self.layers = list(layers)
+        modules = {str(number): _make_module(layer) for number, layer in enumerate(layers)}
         self.parts = nn.ModuleDict({name: module for name, module in modules.items() if module})
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        marked = {}
-        for number, layer in enumerate(self.chain):
+        residuals = {}
+        for number, layer in enumerate(self.layers):
             match layer.kind:
                 case "mark":
-                    marked[layer.name] = x
+                    residuals[layer.name] = x
                 case "add":
-                    x = x + _as_large_as_x(layer, marked[layer.name])
+                    x = x + _shortcut(layer, residuals[layer.name])
                 case "relu":
                     x = torch.relu(x)
                 case "dense":
@@ -51,55 +51,57 @@ class TorchTwin(nn.Module):
     @torch.no_grad()
     def load(self, x: np.ndarray) -> None:
         """Load the parameters from gossip's flat vector `x`, float32[dim]."""
-        for name, value in named_parameters(x, layout_of(self.chain)).items():
-            self._target(name).copy_(torch.from_numpy(self._theirs(name, value)))
+        for name, value in named_parameters(x, layout_of(self.layers)).items():
+            self._tensor(name).copy_(torch.from_numpy(self._to_torch_layout(name, value)))
 
     def gradient(self) -> np.ndarray:
         """Return the gradient as float64[dim] in gossip's layout, with 0 for parameters that are not trained."""
-        layout = layout_of(self.chain)
+        layout = layout_of(self.layers)
         flat = np.zeros(list(layout.values())[-1].end)
         for name, view in named_parameters(flat, layout).items():
-            found = self._target(name).grad
-            if found is not None:
-                view[:] = self._ours(name, found.detach().double().numpy())
+            grad = self._tensor(name).grad
+            if grad is not None:
+                view[:] = self._to_gossip_layout(name, grad.detach().double().numpy())
         return flat
 
-    def _target(self, name: str) -> torch.Tensor:
+    def _tensor(self, name: str) -> torch.Tensor:
         number, _, kind = name.split(".")
         part = self.parts[number]
         return getattr(part, {"mean": "running_mean", "variance": "running_var"}.get(kind, kind))
 
-    def _theirs(self, name: str, value: np.ndarray) -> np.ndarray:
+    def _to_torch_layout(self, name: str, value: np.ndarray) -> np.ndarray:
         """Convert a parameter to PyTorch's layout, which has channels first in filters and in flattened images."""
         if value.ndim == 4:
             return np.ascontiguousarray(value.transpose(0, 3, 1, 2))
         if value.ndim == 2:
-            shape = self.chain[int(name.split(".")[0])].input
+            shape = self.layers[int(name.split(".")[0])].input
             return value.reshape(-1, *shape).transpose(0, 3, 1, 2).reshape(len(value), -1).copy()
         return value
 
-    def _ours(self, name: str, value: np.ndarray) -> np.ndarray:
+    def _to_gossip_layout(self, name: str, value: np.ndarray) -> np.ndarray:
         if value.ndim == 4:
             return value.transpose(0, 2, 3, 1)
         if value.ndim == 2:
-            height, width, channels = self.chain[int(name.split(".")[0])].input
+            height, width, channels = self.layers[int(name.split(".")[0])].input
             return value.reshape(-1, channels, height, width).transpose(0, 2, 3, 1).reshape(len(value), -1)
         return value
 
 
-def normalised(images: np.ndarray, mean: Sequence[float], std: Sequence[float]) -> torch.Tensor:
+def normalise_images(images: np.ndarray, mean: Sequence[float], std: Sequence[float]) -> torch.Tensor:
     """Convert uint8[n, height, width, channels] to a normalised model input, float64[n, channels, height, width]."""
-    seen = (images / 255 - np.asarray(mean)) / np.asarray(std)
-    return torch.from_numpy(np.ascontiguousarray(seen.transpose(0, 3, 1, 2)))
+    inputs = (images / 255 - np.asarray(mean)) / np.asarray(std)
+    return torch.from_numpy(np.ascontiguousarray(inputs.transpose(0, 3, 1, 2)))
 
 
-def _as_large_as_x(layer: Layer, marked: torch.Tensor) -> torch.Tensor:
+def _shortcut(layer: Layer, residual: torch.Tensor) -> torch.Tensor:
     """Fit a residual connection's input to the layer's output shape, by striding pixels and zero-padding channels."""
-    rest = layer.output[2] - layer.other[2] - layer.padding
-    return nn.functional.pad(marked[:, :, :: layer.stride, :: layer.stride], (0, 0, 0, 0, layer.padding, rest))
+    trailing_channels = layer.output[2] - layer.other[2] - layer.padding
+    return nn.functional.pad(
+        residual[:, :, :: layer.stride, :: layer.stride], (0, 0, 0, 0, layer.padding, trailing_channels)
+    )
 
 
-def _part(layer: Layer) -> nn.Module | None:
+def _make_module(layer: Layer) -> nn.Module | None:
     channels = layer.input[2]
     filters = layer.output[2]
     match layer.kind:

@@ -26,13 +26,13 @@ class Task(NamedTuple):
     batch: int
 
 
-def letters_of(text: str) -> tuple[Tensor, Tensor]:
+def tokenise_and_split(text: str) -> tuple[Tensor, Tensor]:
     """Convert a text to character tokens, and split them into 90 % for training and 10 % for evaluation."""
-    codes = torch.tensor([min(ord(letter), LETTERS - 1) for letter in text])
-    return codes.tensor_split([int(0.9 * len(codes))])
+    tokens = torch.tensor([min(ord(letter), LETTERS - 1) for letter in text])
+    return tokens.tensor_split([int(0.9 * len(tokens))])
 
 
-def text_task(shards: Sequence[Tensor], held_out: Sequence[Tensor], pieces: int, **shape: int) -> Task:
+def text_task(shards: Sequence[Tensor], held_out: Sequence[Tensor], test_sequences: int, **shape: int) -> Task:
     """Build a task in which a transformer predicts the next character.
 
     Args:
@@ -41,19 +41,23 @@ def text_task(shards: Sequence[Tensor], held_out: Sequence[Tensor], pieces: int,
         test_sequences: The number of sequences to draw from each evaluation text.
         **shape: The transformer's `width` and `layers`.
     """
-    fixed = torch.Generator().manual_seed(7)
-    own, tests = ([codes[:-1].unfold(0, LENGTH + 1, 1) for codes in texts] for texts in (shards, held_out))
-    test = torch.cat([each[torch.randint(len(each), (pieces,), generator=fixed)] for each in tests])
-    *train, test = [(each[:, :-1], each[:, 1:]) for each in (*own, test)]
+    generator = torch.Generator().manual_seed(7)
+    train_windows, test_windows = (
+        [tokens[:-1].unfold(0, LENGTH + 1, 1) for tokens in texts] for texts in (shards, held_out)
+    )
+    test = torch.cat(
+        [windows[torch.randint(len(windows), (test_sequences,), generator=generator)] for windows in test_windows]
+    )
+    *train, test = [(windows[:, :-1], windows[:, 1:]) for windows in (*train_windows, test)]
     return Task(partial(Writer, **shape), train, test, batch=8)
 
 
-def one_text(path: Path, split: str, members: int) -> Task:
+def single_text_task(path: Path, split: str, members: int) -> Task:
     """Build a task on one text file, for a transformer of a million parameters.
 
     With the split "mixed", each member trains on the whole text. With "parts", each gets a separate part of it.
     """
-    train, held_out = letters_of(path.read_text(encoding="utf-8"))
+    train, held_out = tokenise_and_split(path.read_text(encoding="utf-8"))
     shards = train.tensor_split(members) if split == "parts" else [train] * members
     return text_task(shards, [held_out], 64, width=144, layers=4)
 
@@ -72,9 +76,9 @@ class Member:
 
     def step(self) -> None:
         self.optimizer.zero_grad()
-        for inputs, labels, draw in self._shards:
-            chosen = torch.randint(len(labels), (self.task.batch,), generator=draw)
-            loss = nn.functional.cross_entropy(self.model(inputs[chosen]).movedim(-1, 1), labels[chosen])
+        for inputs, labels, rng in self._shards:
+            indices = torch.randint(len(labels), (self.task.batch,), generator=rng)
+            loss = nn.functional.cross_entropy(self.model(inputs[indices]).movedim(-1, 1), labels[indices])
             (loss / len(self._shards)).backward()
         self.optimizer.step()
 

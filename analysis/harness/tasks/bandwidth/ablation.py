@@ -15,7 +15,7 @@ from harness.tasks.bandwidth import comparison
 from harness.tasks.bandwidth.setting import Setting
 
 
-class AnyPeer(Rule):
+class WithoutPeerWeight(Rule):
     """Scores blocks regardless of whether they were last exchanged with the same peer."""
 
     def offer(self, state: State, drift: Floats) -> Floats:
@@ -23,7 +23,7 @@ class AnyPeer(Rule):
         return drift * state.candidates._replace(is_same_peer=np.zeros(drift.size, np.bool_)).weights()
 
 
-class AnyTurn(Rule):
+class WithoutTurnWeight(Rule):
     """Scores blocks regardless of the rotation that assigns them to partners."""
 
     def offer(self, state: State, drift: Floats) -> Floats:
@@ -31,14 +31,14 @@ class AnyTurn(Rule):
         return drift * state.candidates._replace(out_of_turn=1.0).weights()
 
 
-class FullMomentum(Rule):
+class WithoutMomentumSchedule(Rule):
     """Uses the full outer momentum whenever the default rule uses any."""
 
     def momentum(self, state: State, progress: float) -> float:
         return self.outer_momentum if super().momentum(state, progress) else 0.0
 
 
-class AnyGradient(Rule):
+class WithoutGradientWeight(Rule):
     """Scores blocks regardless of the size of their gradients."""
 
     def offer(self, state: State, drift: Floats) -> Floats:
@@ -54,16 +54,16 @@ class WithoutBudget(Rule):
         return super().offer(state, drift)
 
 
-WITHOUT = {
+RULE_WITHOUT = {
     "nothing": Rule(),
     "budget": WithoutBudget(),
     "outer-momentum": Rule(outer_momentum=0),
-    "its-schedule": FullMomentum(),
+    "its-schedule": WithoutMomentumSchedule(),
     "second-moments": Rule(second_moments=0),
     "compact-offers": Rule(),
-    "turns": AnyTurn(),
-    "gradient-size": AnyGradient(),
-    "same-peer": AnyPeer(),
+    "turns": WithoutTurnWeight(),
+    "gradient-size": WithoutGradientWeight(),
+    "same-peer": WithoutPeerWeight(),
 }
 
 
@@ -71,4 +71,4 @@ def figures(seed: int, off: str, split: str) -> dict[str, float]:
     """Train the transformer of text.py at 0.025 bits per parameter and step, without the feature named `off`."""
     setting = Setting(task="text", split=split, method="gossip", bits=0.025, seed=seed, steps=1200, rate=3e-3)
     with mock.patch.object(Pacing, "saves_bytes", False) if off == "compact-offers" else nullcontext():
-        return comparison.measure(setting, WITHOUT[off], {})
+        return comparison.measure(setting, RULE_WITHOUT[off], {})

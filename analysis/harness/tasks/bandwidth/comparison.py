@@ -21,7 +21,7 @@ RIVAL_BITS_MAX = 1.0  # the rivals' budget on links without a limit: more than g
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rival:
+class RivalSettings:
     """The settings of a method that trains in rounds."""
 
     width: int = 2  # bits for each value of local SGD and DiLoCo
@@ -35,7 +35,7 @@ class Rival:
             raise SpecError(f"width={self.width}: expected one of {', '.join(map(str, PACKINGS))}")
 
 
-def rival_of(setting: Setting) -> Rival:
+def tuned_rival_settings(setting: Setting) -> RivalSettings:
     """Return the hyperparameters of the setting's rival method.
 
     They were chosen from single runs on seed 1 with non-IID data at 0.025 bits, and are extrapolated to other budgets.
@@ -47,13 +47,15 @@ def rival_of(setting: Setting) -> Rival:
     """
     bits = min(setting.bits, RIVAL_BITS_MAX)
     if setting.method == "sparse":  # a larger budget goes equally into more rounds and more values
-        return Rival(period=SPARSE_PERIODS[setting.task] * math.sqrt(0.025 / bits), feedback=sparse_loco.KEPT)
+        return RivalSettings(
+            period=SPARSE_PERIODS[setting.task] * math.sqrt(0.025 / bits), feedback=sparse_loco.FEEDBACK_DECAY
+        )
     if setting.method == "diloco":  # fewer than five rounds leave no time to correct an overshoot
-        return Rival(momentum=0.5 if bits * setting.steps >= 15 else 0.25)
-    return Rival()
+        return RivalSettings(momentum=0.5 if bits * setting.steps >= 15 else 0.25)
+    return RivalSettings()
 
 
-def in_rounds(setting: Setting, members: Sequence[Any], rival: Rival) -> dict[str, float]:
+def train_in_rounds(setting: Setting, members: Sequence[Any], rival: RivalSettings) -> dict[str, float]:
     """Train the members with a rival method, and return its costs.
 
     The metric "seconds" includes waiting for each round's messages. "seconds_overlapped" includes only the last round's
@@ -68,16 +70,18 @@ def in_rounds(setting: Setting, members: Sequence[Any], rival: Rival) -> dict[st
     # Running statistics do not change the steps, so only the last round has to carry them.
     statistics_bytes = 0 if is_statistic is None else rounds.round_bytes(is_statistic.sum(), len(members), FP32)
     if is_sparse:
-        count = max(1, round(steps / max(1, rival.period)))
-        packing = sparse_loco.within(size, (budget - statistics_bytes) / count / (len(members) - 1))
+        round_count = max(1, round(steps / max(1, rival.period)))
+        packing = sparse_loco.packing_for_budget(size, (budget - statistics_bytes) / round_count / (len(members) - 1))
     round_bytes = rounds.round_bytes(size, len(members), packing, is_sparse)
     if is_sparse:
         budget = (budget - statistics_bytes) // round_bytes * round_bytes
     options = {"outer": (rival.outer_rate, rival.momentum), "feedback": rival.feedback, "all_gather": is_sparse}
-    count = rounds.train(members, steps, budget, packing, is_statistic=is_statistic, **options)
+    round_count = rounds.train(members, steps, budget, packing, is_statistic=is_statistic, **options)
     round_s = round_bytes / setting.upload_bytes_per_s(size) + (1 if is_sparse else 2) * DELAY_S
-    found = setting.costs(size, steps, count * round_bytes + statistics_bytes, steps * setting.step_s + count * round_s)
-    return found | {"seconds_overlapped": steps * setting.step_s + round_s, "rounds": count}
+    costs = setting.costs(
+        size, steps, round_count * round_bytes + statistics_bytes, steps * setting.step_s + round_count * round_s
+    )
+    return costs | {"seconds_overlapped": steps * setting.step_s + round_s, "rounds": round_count}
 
 
 def measure(setting: Setting, rule: Rule, rival: Mapping[str, Any]) -> dict[str, float]:
@@ -86,15 +90,15 @@ def measure(setting: Setting, rule: Rule, rival: Mapping[str, Any]) -> dict[str,
     Args:
         setting: The task, the method and the budget.
         rule: The update rule, if the method is gossip.
-        rival: Overrides for fields of `Rival`, if the method trains in rounds.
+        rival: Overrides for fields of `RivalSettings`, if the method trains in rounds.
     """
     task = importlib.import_module(f"harness.tasks.bandwidth.{setting.task}")  # only the text task needs PyTorch
     if setting.method.startswith("gossip"):
-        return task.swarm(setting, rule)
+        return task.simulate_swarm(setting, rule)
     if setting.method not in ("alone", "all-reduce"):
         members = [task.Learner(setting, number) for number in range(setting.members)]
-        found = in_rounds(setting, members, with_overrides(rival_of(setting), rival))
-        return members[0].quality() | found  # all end with the same model
+        costs = train_in_rounds(setting, members, with_overrides(tuned_rival_settings(setting), rival))
+        return members[0].quality() | costs  # all end with the same model
     batches = 1 if setting.method == "alone" else setting.members
     learner = task.Learner(setting if batches == 1 else setting._replace(split="iid"), 0, batches)
     for step in range(setting.steps):
@@ -106,11 +110,11 @@ def measure(setting: Setting, rule: Rule, rival: Mapping[str, Any]) -> dict[str,
     )
 
 
-def budget_of(bits: float | str) -> float:
+def parse_budget(bits: float | str) -> float:
     """Parse a budget of bits per parameter and step, which may be "unlimited"."""
     return math.inf if bits == "unlimited" else float(bits)
 
 
 def figures(bits: float | str = "unlimited", **fields: Any) -> dict[str, float]:
     """Measure one run for analysis/run.py. `fields` are passed to `Setting`."""
-    return measure(Setting(bits=budget_of(bits), **fields), Rule(), {})
+    return measure(Setting(bits=parse_budget(bits), **fields), Rule(), {})

@@ -12,26 +12,26 @@ from gossip.rule import Rule
 from gossip.sim.conditions import Conditions
 from gossip.sim.tuning import Tuning
 from gossip.spec import Experiment
-from harness.simulation import mean_sent, simulate
+from harness.simulation import mean_bytes_sent, simulate
 from harness.tasks.bandwidth.setting import DELAY_S, Setting
 from harness.tasks.non_iid import built_in
 from harness.tasks.non_iid.setting import BATCH
 from harness.tasks.non_iid.setting import Setting as NonIidSetting
-from harness.workloads import dataset_of
+from harness.workloads import cached_dataset
 
 DATA = "cifar10-jpg"
 PARTITIONS = {"iid": "iid", "non-iid": "dirichlet(0.1)"}
 
 
-def _row_of(setting: Setting) -> NonIidSetting:
+def _non_iid_setting(setting: Setting) -> NonIidSetting:
     factor = setting.rate / built_in.RATES["sgd"]
     return NonIidSetting("built-in", DATA, "iid", "batch", setting.steps, setting.seed, factor)
 
 
-def _experiment_of(setting: Setting) -> Experiment:
-    usual = built_in.experiment_of(_row_of(setting))
-    data = replace(usual.data, shards=setting.members, partition=PARTITIONS[setting.split])
-    return replace(usual, data=data, train=replace(usual.train, samples=setting.steps * setting.members * BATCH))
+def _make_experiment(setting: Setting) -> Experiment:
+    base = built_in.convnet_experiment(_non_iid_setting(setting))
+    data = replace(base.data, shards=setting.members, partition=PARTITIONS[setting.split])
+    return replace(base, data=data, train=replace(base.train, samples=setting.steps * setting.members * BATCH))
 
 
 class Learner(built_in.Learner):
@@ -41,20 +41,20 @@ class Learner(built_in.Learner):
     """
 
     def __init__(self, setting: Setting, number: int, batches: int = 1) -> None:
-        labels = dataset_of(DATA).train_labels
-        has_all = setting.split == "iid" and setting.method in ("alone", "all-reduce")
-        shard = np.arange(len(labels)) if has_all else _experiment_of(setting).indices_of(number, labels)
-        super().__init__(_row_of(setting), number, shard, batches * BATCH)
+        labels = cached_dataset(DATA).train_labels
+        has_all_data = setting.split == "iid" and setting.method in ("alone", "all-reduce")
+        shard = np.arange(len(labels)) if has_all_data else _make_experiment(setting).indices_of(number, labels)
+        super().__init__(_non_iid_setting(setting), number, shard, batches * BATCH)
 
     def quality(self) -> dict[str, float]:
         return {"accuracy": 100 * self.accuracy()}
 
 
-def swarm(setting: Setting, rule: Rule) -> dict[str, float]:
+def simulate_swarm(setting: Setting, rule: Rule) -> dict[str, float]:
     """Simulate a gossip swarm, and return its mean accuracy and communication costs."""
     parameters = Learner(setting, 0).read().size
     result = simulate(
-        _experiment_of(setting),
+        _make_experiment(setting),
         nodes=setting.members,
         seed=setting.seed,
         conditions=Conditions(upload_bytes_per_s=setting.upload_bytes_per_s(parameters), delay_s=DELAY_S),
@@ -64,5 +64,5 @@ def swarm(setting: Setting, rule: Rule) -> dict[str, float]:
     )
     steps = fmean(node["steps"] for node in result["nodes"])
     return {"accuracy": 100 * result["accuracy_mean"]} | setting.costs(
-        parameters, steps, mean_sent(result), result["virtual_s"]
+        parameters, steps, mean_bytes_sent(result), result["virtual_s"]
     )

@@ -33,11 +33,11 @@ class Setting(NamedTuple):
         """Return the upload bandwidth that the budget allows for a model of this size."""
         return self.bits * parameters / 8 / self.step_s + CONTROL_BYTES_PER_S
 
-    def costs(self, parameters: int, steps_made: float, sent: float, seconds: float) -> dict[str, float]:
+    def costs(self, parameters: int, steps_made: float, bytes_sent: float, seconds: float) -> dict[str, float]:
         """Return a run's cost metrics, given one member's steps and bytes.
 
         "bits" is relative to the planned steps. Members that learn late that the run has ended make additional steps,
         but at a learning rate near 0.
         """
-        bits = 8 * sent / parameters / self.steps
-        return {"bits": bits, "MB": sent / 1e6, "seconds": seconds, "steps_made": steps_made}
+        bits = 8 * bytes_sent / parameters / self.steps
+        return {"bits": bits, "MB": bytes_sent / 1e6, "seconds": seconds, "steps_made": steps_made}

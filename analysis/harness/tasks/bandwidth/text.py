@@ -24,13 +24,13 @@ import gossip.torch
 from gossip.errors import DataError
 from gossip.loop import limits
 from gossip.rule import Rule
-from harness.grid import scratch
-from harness.live.torch_members import live
+from harness.grid import temporary_folder
+from harness.live.torch_members import train_live_members
 from harness.rivals.task import Vector
-from harness.simulation import mean_sent
+from harness.simulation import mean_bytes_sent
 from harness.tasks.bandwidth.setting import DELAY_S, Setting
 
-LETTERS = 96
+VOCAB_SIZE = 96
 WIDTH = 96
 HEADS = 3
 LAYERS = 2
@@ -38,10 +38,10 @@ CONTEXT = 32
 BATCH = 8
 WARMUP_STEPS = 50
 RATE_SHARE_MIN = 0.02
-TEXT_LETTERS_MAX = 700_000
-PAGE_LETTERS = 1000
+TEXT_CHARS_MAX = 700_000
+PAGE_CHARS = 1000
 HELD_OUT_EVERY = 20  # one page in 20 is held out
-PIECES_PER_PAGE = 3  # the loss is evaluated on the first sequences of each held-out page
+SEQUENCES_PER_PAGE = 3  # the loss is evaluated on the first sequences of each held-out page
 
 
 @cache
@@ -49,21 +49,21 @@ def texts() -> list[tuple[Tensor, Tensor]]:
     """Return each text's training tokens and held-out sequences. Raises DataError if a text is missing."""
     library, headers = (Path(sysconfig.get_path(name)) for name in ("stdlib", "include"))
     return [
-        _text(Path(os.environ.get("GOSSIP_DATA", ".")), "text/tinyshakespeare.txt"),
-        _text(library, "*.py"),
-        _text(library, "pydoc_data/topics.py"),
-        _text(headers, "**/*.h"),
+        _load_text(Path(os.environ.get("GOSSIP_DATA", ".")), "text/tinyshakespeare.txt"),
+        _load_text(library, "*.py"),
+        _load_text(library, "pydoc_data/topics.py"),
+        _load_text(headers, "**/*.h"),
     ]
 
 
-def _text(folder: Path, pattern: str) -> tuple[Tensor, Tensor]:
-    letters = b" ".join(b"".join(path.read_bytes() for path in sorted(folder.glob(pattern))).split())
-    if len(letters) < HELD_OUT_EVERY * PAGE_LETTERS:
+def _load_text(folder: Path, pattern: str) -> tuple[Tensor, Tensor]:
+    characters = b" ".join(b"".join(path.read_bytes() for path in sorted(folder.glob(pattern))).split())
+    if len(characters) < HELD_OUT_EVERY * PAGE_CHARS:
         raise DataError(f"{folder / pattern}: expected a text there; analysis/README.md says what is needed")
-    codes = torch.frombuffer(bytearray(letters[:TEXT_LETTERS_MAX]), dtype=torch.uint8).long().clamp(32, 127) - 32
-    pages = codes.unfold(0, PAGE_LETTERS, PAGE_LETTERS)
+    tokens = torch.frombuffer(bytearray(characters[:TEXT_CHARS_MAX]), dtype=torch.uint8).long().clamp(32, 127) - 32
+    pages = tokens.unfold(0, PAGE_CHARS, PAGE_CHARS)
     is_held_out = torch.arange(len(pages)) % HELD_OUT_EVERY == 0
-    held_out = pages[is_held_out, : PIECES_PER_PAGE * (CONTEXT + 1)]
+    held_out = pages[is_held_out, : SEQUENCES_PER_PAGE * (CONTEXT + 1)]
     return pages[~is_held_out].flatten(), held_out.reshape(-1, CONTEXT + 1)
 
 
@@ -86,14 +86,16 @@ class Layer(nn.Module):
 class Transformer(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.letters = nn.Parameter(0.1 * torch.randn(LETTERS, WIDTH))
+        self.letters = nn.Parameter(0.1 * torch.randn(VOCAB_SIZE, WIDTH))
         self.positions = nn.Parameter(0.1 * torch.randn(CONTEXT, WIDTH))
-        self.layers = nn.Sequential(*(Layer() for _ in range(LAYERS)), nn.LayerNorm(WIDTH), nn.Linear(WIDTH, LETTERS))
+        self.layers = nn.Sequential(
+            *(Layer() for _ in range(LAYERS)), nn.LayerNorm(WIDTH), nn.Linear(WIDTH, VOCAB_SIZE)
+        )
 
-    def forward(self, pieces: Tensor) -> Tensor:
+    def forward(self, sequences: Tensor) -> Tensor:
         """Return the next-character prediction loss for `sequences`, int64[batch, CONTEXT + 1]."""
-        logits = self.layers(functional.embedding(pieces[:, :-1], self.letters) + self.positions)
-        return functional.cross_entropy(logits.flatten(0, 1), pieces[:, 1:].flatten())
+        logits = self.layers(functional.embedding(sequences[:, :-1], self.letters) + self.positions)
+        return functional.cross_entropy(logits.flatten(0, 1), sequences[:, 1:].flatten())
 
 
 class Learner:
@@ -107,9 +109,9 @@ class Learner:
         self._setting = setting
         self._batch = batches * BATCH
         self.optimizer = torch.optim.AdamW(self.model.parameters(), setting.rate, (0.9, 0.99), fused=True)
-        own = texts() if setting.split == "iid" else [texts()[number % len(texts())]]
-        self._pieces = torch.cat([train for train, _ in own])[:-1].unfold(0, CONTEXT + 1, 1)
-        self._draw = torch.Generator().manual_seed(100 * setting.seed + number)
+        member_texts = texts() if setting.split == "iid" else [texts()[number % len(texts())]]
+        self._sequences = torch.cat([train for train, _ in member_texts])[:-1].unfold(0, CONTEXT + 1, 1)
+        self._rng = torch.Generator().manual_seed(100 * setting.seed + number)
 
     def step(self, progress: float = 0.0) -> float:
         """Make one training step, and return its learning rate.
@@ -121,7 +123,7 @@ class Learner:
         share = min(1, self.steps / WARMUP_STEPS, max(RATE_SHARE_MIN, 2 - 2 * self.steps / self._setting.steps))
         self.optimizer.param_groups[0]["lr"] = rate = share * self._setting.rate
         self.optimizer.zero_grad()
-        self.model(self._pieces[torch.randint(len(self._pieces), (self._batch,), generator=self._draw)]).backward()
+        self.model(self._sequences[torch.randint(len(self._sequences), (self._batch,), generator=self._rng)]).backward()
         self.optimizer.step()
         return rate
 
@@ -135,25 +137,25 @@ class Learner:
         """Return None, because the model has no running statistics."""
 
     @torch.no_grad()
-    def loss(self, pieces: int | None = None) -> float:
+    def loss(self, limit: int | None = None) -> float:
         """Return the mean held-out loss over all texts, optionally on only the first `limit` sequences of each."""
-        return fmean(float(self.model(held_out[:pieces])) for _, held_out in texts())
+        return fmean(float(self.model(held_out[:limit])) for _, held_out in texts())
 
     def quality(self) -> dict[str, float]:
         return {"loss": self.loss()}
 
 
-def _store_of(setting: Setting) -> Any:
+def _patch_store(setting: Setting) -> Any:
     """Return a patch that gives this small model the parameter store of large models, for "gossip-streamed"."""
-    above = 0 if setting.method == "gossip-streamed" else limits.STREAMED_ABOVE
-    return mock.patch.object(limits, "STREAMED_ABOVE", above)
+    threshold = 0 if setting.method == "gossip-streamed" else limits.STREAMED_ABOVE
+    return mock.patch.object(limits, "STREAMED_ABOVE", threshold)
 
 
-def _parameters() -> int:
-    return sum(each.numel() for each in Transformer().parameters())
+def _parameter_count() -> int:
+    return sum(parameter.numel() for parameter in Transformer().parameters())
 
 
-def swarm(setting: Setting, rule: Rule) -> dict[str, float]:
+def simulate_swarm(setting: Setting, rule: Rule) -> dict[str, float]:
     """Simulate a gossip swarm, and return its mean loss and communication costs."""
     learners: dict[int, Learner] = {}
 
@@ -161,7 +163,7 @@ def swarm(setting: Setting, rule: Rule) -> dict[str, float]:
         learner = learners[number] = Learner(setting, number)
         return learner.model, learner.optimizer, learner.step, partial(learner.loss, 1)  # cheap: curves are unused
 
-    with _store_of(setting), scratch() as folder:
+    with _patch_store(setting), temporary_folder() as folder:
         run = gossip.torch.simulate(
             member,
             members=setting.members,
@@ -171,12 +173,14 @@ def swarm(setting: Setting, rule: Rule) -> dict[str, float]:
             together=True,
             rule=rule,
             folder=folder,
-            upload_bytes_per_s=setting.upload_bytes_per_s(_parameters()),
+            upload_bytes_per_s=setting.upload_bytes_per_s(_parameter_count()),
             delay_s=DELAY_S,
         )
-    loss = fmean(each.loss() for each in learners.values())
-    steps = fmean(each.steps for each in learners.values())
-    return {"loss": loss} | setting.costs(_parameters(), steps, mean_sent(run.result), run.result["virtual_s"])
+    loss = fmean(learner.loss() for learner in learners.values())
+    steps = fmean(learner.steps for learner in learners.values())
+    return {"loss": loss} | setting.costs(
+        _parameter_count(), steps, mean_bytes_sent(run.result), run.result["virtual_s"]
+    )
 
 
 class LiveLearner(Learner):
@@ -184,7 +188,7 @@ class LiveLearner(Learner):
 
     def __init__(self, setting: Setting, number: int) -> None:
         super().__init__(setting, number)
-        _store_of(setting).start()
+        _patch_store(setting).start()
         self._number = number
         self._began_at = math.inf
 
@@ -204,15 +208,15 @@ class LiveLearner(Learner):
 def live_swarm(setting: Setting, rule: Rule) -> dict[str, float]:
     """Train in real processes on loopback, each with an upload cap, and return the loss and communication costs."""
     texts()  # report a missing text once here, instead of in every process
-    cap = setting.upload_bytes_per_s(_parameters())
+    cap = setting.upload_bytes_per_s(_parameter_count())
     options = {
         "steps": setting.steps * setting.members,
         "rule": rule,
         "upload": f"{cap:.0f} B/s" if cap < math.inf else "",
     }
-    with scratch() as folder:
+    with temporary_folder() as folder:
         make = partial(LiveLearner, setting)
         finish = partial(LiveLearner.finish, folder=folder)
-        losses, sent = live(setting.members, make, finish, **options)
+        losses, sent = train_live_members(setting.members, make, finish, **options)
         steps, seconds = zip(*(json.loads(path.read_text()) for path in folder.glob("*.json")), strict=True)
-    return {"loss": fmean(losses)} | setting.costs(_parameters(), fmean(steps), fmean(sent), max(seconds))
+    return {"loss": fmean(losses)} | setting.costs(_parameter_count(), fmean(steps), fmean(sent), max(seconds))

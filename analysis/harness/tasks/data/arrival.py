@@ -12,15 +12,15 @@ from gossip.data.sources.opening import open_source
 from gossip.data.sources.preparing import ImageOptions, plan, prepare
 from gossip.spec.experiment import recipe_to_toml
 from harness.grid import Row
-from harness.live.lab import DIGITS, PATIENCE_S, Lab
+from harness.live.lab import MNIST_SPEC, TIMEOUT_S, Lab
 
 LINK = "10mbit"
 LINK_BYTES_PER_S = 1_250_000
-SWARM = 8
+SWARM_NODES = 8
 SWARM_LINK = "50mbit"
 SAMPLES = 5_000_000
 PORT = 8000
-KEYS = DIGITS | {"data.recipe": "web.toml", "data.shards": 1, "train.learning_rate": 0.02, "node.threads": 1}
+SPEC = MNIST_SPEC | {"data.recipe": "web.toml", "data.shards": 1, "train.learning_rate": 0.02, "node.threads": 1}
 
 
 def publish(source: Path, folder: Path, server: str) -> list[int]:
@@ -39,21 +39,23 @@ def _serve(lab: Lab, host: Machine) -> GossipProcess:
     return lab.start("http", "--directory", "data", PORT, host=host, program=(sys.executable, "-m", "http.server"))
 
 
-def _node(lab: Lab, name: str, host: Machine, *words: str | Path) -> GossipProcess:
-    own = ("--json", "--run-dir", name, "--listen", f"tcp://{host.ip}:0")
-    return lab.start(name, "node", *words, *own, host=host, GOSSIP_CACHE=str(lab.folder / f"{name}.cache"))
+def _start_node(lab: Lab, name: str, host: Machine, *args: str | Path) -> GossipProcess:
+    node_args = ("--json", "--run-dir", name, "--listen", f"tcp://{host.ip}:0")
+    return lab.start(name, "node", *args, *node_args, host=host, GOSSIP_CACHE=str(lab.folder / f"{name}.cache"))
 
 
-def one_node(source: Path) -> Row:
+def measure_one_node(source: Path) -> Row:
     """Compare a node that downloads its data over a slow link with a node that has the data on disk."""
 
-    def run(name: str, recipe: str, *words: str) -> tuple[float, float, int]:
+    def run(name: str, recipe: str, *args: str) -> tuple[float, float, int]:
         """Return a node's accuracy, its seconds until training ended, and the bytes downloaded by its first step."""
-        began = time.time()
-        node = _node(lab, name, hosts[1], lab.spec(KEYS | {"data.recipe": recipe, "train.samples": SAMPLES}), *words)
-        node.wait_for("training", PATIENCE_S)
-        there = sum(path.stat().st_size for path in lab.folder.glob(f"{name}.cache/**/*") if path.is_file())
-        return node.result(PATIENCE_S)["accuracy"], node.wait_for("settling")["t"] - began, there
+        start_time = time.time()
+        node = _start_node(
+            lab, name, hosts[1], lab.spec(SPEC | {"data.recipe": recipe, "train.samples": SAMPLES}), *args
+        )
+        node.wait_for("training", TIMEOUT_S)
+        cached_bytes = sum(path.stat().st_size for path in lab.folder.glob(f"{name}.cache/**/*") if path.is_file())
+        return node.result(TIMEOUT_S)["accuracy"], node.wait_for("settling")["t"] - start_time, cached_bytes
 
     with machines(2) as hosts, Lab() as lab:
         hosts.slow_down(LINK, "20kb")
@@ -61,30 +63,34 @@ def one_node(source: Path) -> Row:
         _serve(lab, hosts[0])
         row = {"download_s": size / LINK_BYTES_PER_S}
         row["accuracy_from_the_start"], row["training_s"], _ = run("local", f"data/{RECIPE}", "--data-dir", "data")
-        row["accuracy_arriving"], row["arriving_s"], there = run("arriving", "web.toml")
+        row["accuracy_arriving"], row["arriving_s"], cached_bytes = run("arriving", "web.toml")
     slower_s = max(row["download_s"], row["training_s"])
-    return row | {"first_step_share": there / size, "total_ratio": row["arriving_s"] / slower_s}
+    return row | {"first_step_share": cached_bytes / size, "total_ratio": row["arriving_s"] / slower_s}
 
 
-def swarm(source: Path) -> Row:
+def measure_swarm(source: Path) -> Row:
     """Measure how many copies of the data the web server sends to a swarm in which every node needs all of it.
 
     The server is stopped once every chunk has reached some node. The nodes must then get the rest from each other.
     """
 
-    def held() -> list[set[str]]:
-        return [{path.name for path in lab.folder.glob(f"n{n}.cache/**/chunks/[0-9]*.bin")} for n in range(SWARM)]
+    def chunks_by_node() -> list[set[str]]:
+        return [{path.name for path in lab.folder.glob(f"n{n}.cache/**/chunks/[0-9]*.bin")} for n in range(SWARM_NODES)]
 
-    with machines(SWARM + 1) as hosts, Lab() as lab:
+    with machines(SWARM_NODES + 1) as hosts, Lab() as lab:
         hosts.slow_down(SWARM_LINK, "20kb")
         chunks = publish(source, lab.folder, f"{hosts[-1].ip}:{PORT}")
         server = _serve(lab, hosts[-1])
-        ticket = _node(lab, "n0", hosts[0], lab.spec(KEYS)).wait_for_text("gossip node --join ", PATIENCE_S)
-        for number in range(1, SWARM):
-            _node(lab, f"n{number}", hosts[number], "--join", ticket)
-        wait_until(lambda: len(set.union(*held())) == len(chunks), PATIENCE_S, "every chunk has reached a node")
+        ticket = _start_node(lab, "n0", hosts[0], lab.spec(SPEC)).wait_for_text("gossip node --join ", TIMEOUT_S)
+        for number in range(1, SWARM_NODES):
+            _start_node(lab, f"n{number}", hosts[number], "--join", ticket)
+        wait_until(
+            lambda: len(set.union(*chunks_by_node())) == len(chunks), TIMEOUT_S, "every chunk has reached a node"
+        )
         copies = hosts[-1].tcp_bytes()["sent"] / sum(chunks)
-        began = time.monotonic()
+        start_time = time.monotonic()
         server.close()
-        complete = wait_until(lambda: min(map(len, held())) == len(chunks), PATIENCE_S, "all nodes have all chunks")
-        return {"origin_copies": copies, "all_have_all": complete, "without_origin_s": time.monotonic() - began}
+        complete = wait_until(
+            lambda: min(map(len, chunks_by_node())) == len(chunks), TIMEOUT_S, "all nodes have all chunks"
+        )
+        return {"origin_copies": copies, "all_have_all": complete, "without_origin_s": time.monotonic() - start_time}

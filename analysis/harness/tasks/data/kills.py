@@ -16,11 +16,11 @@ from gossip.data.chunks import parse_manifest
 from gossip.data.recipes import read_recipe
 from gossip.data.store import cache_of, obtain
 from harness.grid import Row
-from harness.live.lab import PATIENCE_S, GossipProcess, Lab, calling
+from harness.live.lab import TIMEOUT_S, GossipProcess, Lab, function_command
 from harness.tasks.data.arrival import publish
 
 
-def despite_kills(start: Callable[[int], GossipProcess], kills: int, life_s: tuple[float, float]) -> int:
+def run_with_kills(start: Callable[[int], GossipProcess], kills: int, lifetime_s: tuple[float, float]) -> int:
     """Run jobs one after another, killing and restarting each at random times until it completes.
 
     Args:
@@ -31,15 +31,15 @@ def despite_kills(start: Callable[[int], GossipProcess], kills: int, life_s: tup
     Returns:
         The number of completed jobs.
     """
-    draw = random.Random(1)
+    rng = random.Random(1)
     job = 0
     while True:
-        with contextlib.closing(start(job)) as running:
+        with contextlib.closing(start(job)) as child:
             try:
-                if running.process.wait(draw.uniform(*life_s) if kills > 0 else None):
-                    raise SystemExit(running.story())
+                if child.process.wait(rng.uniform(*lifetime_s) if kills > 0 else None):
+                    raise SystemExit(child.story())
             except subprocess.TimeoutExpired:
-                running.process.kill()
+                child.process.kill()
                 kills -= 1
                 continue
         job += 1
@@ -51,15 +51,15 @@ def digests(folder: Path, pattern: str = "*") -> set[tuple[str, bytes]]:
     return {(path.name, hashlib.sha256(path.read_bytes()).digest()) for path in folder.rglob(pattern) if path.is_file()}
 
 
-def preparing(source: Path, side: int, kills: int) -> Row:
+def measure_preparation(source: Path, side: int, kills: int) -> Row:
     """Kill `gossip data prepare` repeatedly, and report the files that differ from an undisturbed run's."""
-    words = ("data", "prepare", source, "--size", side, "--out")
+    args = ("data", "prepare", source, "--size", side, "--out")
     with Lab() as lab:
-        lab.run(*words, "undisturbed")
-        jobs = despite_kills(lambda job: lab.start("killed", *words, job), kills, (0.5, 4.0))  # start-up takes 1 s
-        calm = digests(lab.folder / "undisturbed")
-        differ = {name for job in range(jobs) for name, _ in calm ^ digests(lab.folder / str(job))}
-    return {"kills": kills, "data_sets": jobs, "differ": sorted(differ)}
+        lab.run(*args, "undisturbed")
+        jobs = run_with_kills(lambda job: lab.start("killed", *args, job), kills, (0.5, 4.0))  # start-up takes 1 s
+        expected = digests(lab.folder / "undisturbed")
+        differing_files = {name for job in range(jobs) for name, _ in expected ^ digests(lab.folder / str(job))}
+    return {"kills": kills, "data_sets": jobs, "differ": sorted(differing_files)}
 
 
 class SlowHandler(http.server.SimpleHTTPRequestHandler):
@@ -80,7 +80,7 @@ class SlowHandler(http.server.SimpleHTTPRequestHandler):
                 self.server.sent += len(part)
                 time.sleep(len(part) / 20e6)
 
-    def log_message(self, *words: object) -> None:
+    def log_message(self, *args: object) -> None:
         pass
 
 
@@ -94,13 +94,13 @@ def download_all() -> None:
         files.download(number)
 
 
-def downloading(source: Path, kills: int) -> Row:
+def measure_download(source: Path, kills: int) -> Row:
     """Kill a download repeatedly, and report how much was sent twice and whether all chunks arrived intact."""
 
     def start(job: int) -> GossipProcess:
-        running = lab.start("killed", program=calling(download_all), GOSSIP_CACHE=str(lab.folder / str(job)))
-        running.wait_for_text("downloading", PATIENCE_S)
-        return running
+        child = lab.start("killed", program=function_command(download_all), GOSSIP_CACHE=str(lab.folder / str(job)))
+        child.wait_for_text("downloading", TIMEOUT_S)
+        return child
 
     with Lab() as lab:
         handler = partial(SlowHandler, directory=lab.folder / "data")
@@ -109,8 +109,8 @@ def downloading(source: Path, kills: int) -> Row:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         lab.callback(server.shutdown)
         chunks = publish(source, lab.folder, f"127.0.0.1:{server.server_port}")
-        jobs = despite_kills(start, kills, (0.0, 1.0))
-        served = digests(lab.folder / "data", "*.bin")
-        is_whole = all(digests(lab.folder / str(job), "*.bin") == served for job in range(jobs))
-    again = (server.sent - jobs * sum(chunks)) / max(chunks)
-    return {"download_kills": kills, "chunks_again_per_kill": again / kills, "whole": is_whole}
+        jobs = run_with_kills(start, kills, (0.0, 1.0))
+        served_digests = digests(lab.folder / "data", "*.bin")
+        is_intact = all(digests(lab.folder / str(job), "*.bin") == served_digests for job in range(jobs))
+    resent_chunks = (server.sent - jobs * sum(chunks)) / max(chunks)
+    return {"download_kills": kills, "chunks_again_per_kill": resent_chunks / kills, "whole": is_intact}

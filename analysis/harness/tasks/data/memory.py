@@ -17,16 +17,16 @@ from gossip.live.chunk_workers import ChunkWorkers
 from gossip.spec.experiment import recipe_to_toml
 from gossip.training.building import model_of
 from gossip.training.trainer import Trainer
-from harness.grid import Row, scratch
-from harness.live.lab import calling
-from harness.usage import repeat
-from harness.workloads import experiment_of
+from harness.grid import Row, temporary_folder
+from harness.live.lab import function_command
+from harness.usage import repeat_for
+from harness.workloads import make_experiment
 
 LIMIT_BYTES = 600 << 20
 TIMED_S = 10.0
 
 
-def _write_large(folder: Path, size: int) -> None:
+def _write_noise_dataset(folder: Path, size: int) -> None:
     """Write a prepared data set of random greyscale images, with at least `size` bytes."""
     rng = np.random.default_rng(1)
     side, samples = (28, 5_000)
@@ -49,7 +49,7 @@ def _write_large(folder: Path, size: int) -> None:
 
 def steps_per_s(seconds: float, memory_bytes: float) -> float:
     """Return an MLP's training speed on the data set in the working directory, with `memory_bytes` for its chunks."""
-    experiment = experiment_of("mlp", {"data.recipe": RECIPE})
+    experiment = make_experiment("mlp", {"data.recipe": RECIPE})
     content = Path(MANIFEST).read_bytes()
     manifest = parse_manifest(content, MANIFEST)
     files = ChunkFiles(experiment.recipe, manifest, content, [Path()])
@@ -63,19 +63,19 @@ def steps_per_s(seconds: float, memory_bytes: float) -> float:
     while math.isinf(memory_bytes) and len(sampler._places) < len(train):  # load all chunks before timing
         sampler._next_order()
         sampler.load()
-    return 1 / repeat(trainer.step, seconds).mean()
+    return 1 / repeat_for(trainer.step, seconds).mean()
 
 
-def _limited(command: tuple[str, ...], folder: Path) -> bytes:
+def _run_with_memory_limit(command: tuple[str, ...], folder: Path) -> bytes:
     """Run the command in a control group (version 1 or 2) with LIMIT_BYTES of memory, and return its output."""
     root = Path("/sys/fs/cgroup")
-    old = Path("/sys/fs/cgroup/memory")
-    group = (old if old.is_dir() else root) / f"gossip-bench-{os.getpid()}"
+    v1_root = Path("/sys/fs/cgroup/memory")
+    group = (v1_root if v1_root.is_dir() else root) / f"gossip-bench-{os.getpid()}"
     group.mkdir()
     try:
-        (group / ("memory.limit_in_bytes" if old.is_dir() else "memory.max")).write_text(str(LIMIT_BYTES))
-        joined = ["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', group, *command]
-        return subprocess.check_output(joined, cwd=folder)
+        (group / ("memory.limit_in_bytes" if v1_root.is_dir() else "memory.max")).write_text(str(LIMIT_BYTES))
+        wrapped_command = ["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', group, *command]
+        return subprocess.check_output(wrapped_command, cwd=folder)
     finally:
         group.rmdir()
 
@@ -83,10 +83,12 @@ def _limited(command: tuple[str, ...], folder: Path) -> bytes:
 def measure() -> Row:
     """Compare the training speed with and without the memory limit, and return the median of three such pairs."""
     rows = []
-    with scratch() as folder:
-        _write_large(folder, 4 * LIMIT_BYTES)
+    with temporary_folder() as folder:
+        _write_noise_dataset(folder, 4 * LIMIT_BYTES)
         for _ in range(3):
-            whole = float(subprocess.check_output(calling(steps_per_s, TIMED_S, math.inf), cwd=folder))
-            limited = float(_limited(calling(steps_per_s, TIMED_S, LIMIT_BYTES // 8), folder))
-            rows.append({"steps_per_s_in_memory": whole, "steps_per_s_limited": limited, "memory": limited / whole})
+            unlimited = float(subprocess.check_output(function_command(steps_per_s, TIMED_S, math.inf), cwd=folder))
+            limited = float(_run_with_memory_limit(function_command(steps_per_s, TIMED_S, LIMIT_BYTES // 8), folder))
+            rows.append(
+                {"steps_per_s_in_memory": unlimited, "steps_per_s_limited": limited, "memory": limited / unlimited}
+            )
     return sorted(rows, key=lambda row: row["memory"])[1]

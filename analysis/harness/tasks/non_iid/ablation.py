@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from gossip.rule import Rule, State
-from harness.tasks.non_iid.built_in import swarm
+from harness.tasks.non_iid.built_in import train_swarm
 from harness.tasks.non_iid.setting import Setting, Vector
 
 
@@ -16,7 +16,7 @@ class OldestFirst(Rule):
         return np.zeros_like(drift)
 
 
-WITHOUT = {
+RULE_WITHOUT = {
     "nothing": Rule(),
     "heterogeneity": Rule(persistence_iid=1, persistence_full=2),
     "low-rank": Rule(rank=0),
@@ -32,7 +32,7 @@ WITHOUT = {
 
 def figures(seed: int, off: str, optimizer: str, split: str, delay: float) -> dict[str, float]:
     """Measure one run without the feature named `off`. `delay` is the added one-way latency, in training steps."""
-    accuracy, sent = swarm(
-        Setting("built-in", "cifar10-jpg", split, "batch", 400, seed), WITHOUT[off], optimizer, delay
+    accuracy, sent = train_swarm(
+        Setting("built-in", "cifar10-jpg", split, "batch", 400, seed), RULE_WITHOUT[off], optimizer, delay
     )
     return {"accuracy": 100 * accuracy, "MB": sent / 1e6}

@@ -17,7 +17,7 @@ from gossip.spec.experiment import Experiment, from_table
 from gossip.training.building import model_of
 from gossip.training.optimizer import Optimizer
 from gossip.training.trainer import learning_rate_at
-from harness.simulation import mean_sent, simulate
+from harness.simulation import mean_bytes_sent, simulate
 from harness.tasks.non_iid.setting import (
     BATCH,
     FILTERS,
@@ -28,26 +28,26 @@ from harness.tasks.non_iid.setting import (
     Setting,
     Shard,
     Vector,
-    shards_of,
+    make_shards,
 )
-from harness.workloads import dataset_of
+from harness.workloads import cached_dataset
 
 RATES = {"sgd": 0.02, "adamw": 0.001}
 
 
-def experiment_of(row: Setting, batch: int = BATCH, optimizer: str = "sgd") -> Experiment:
+def convnet_experiment(setting: Setting, batch: int = BATCH, optimizer: str = "sgd") -> Experiment:
     """Build the experiment that trains the convnet with this setting."""
-    norm = {"batch": ["batchnorm"], "group": [f"groupnorm {GROUPS}"], "none": []}[row.norm]
+    norm = {"batch": ["batchnorm"], "group": [f"groupnorm {GROUPS}"], "none": []}[setting.norm]
     layers = [f"conv {FILTERS[0]} 5x5 same stride 2", *norm, "relu", f"conv {FILTERS[1]} 3x3 same stride 2", *norm]
-    members = SPLITS[row.split]
-    train = {"batch": batch, "optimizer": optimizer, "learning_rate": RATES[optimizer] * row.rate_factor}
+    members = SPLITS[setting.split]
+    train = {"batch": batch, "optimizer": optimizer, "learning_rate": RATES[optimizer] * setting.rate_factor}
     return from_table(
         {
             "name": "non-iid",
-            "seed": row.seed,
-            "data": {"recipe": row.data, "shards": members},
+            "seed": setting.seed,
+            "data": {"recipe": setting.data, "shards": members},
             "model": {"layers": [*layers, "relu", f"dense {HIDDEN}", "relu", "dense classes"]},
-            "train": {"samples": row.steps * members * BATCH, **train},
+            "train": {"samples": setting.steps * members * BATCH, **train},
         }
     )
 
@@ -55,23 +55,23 @@ def experiment_of(row: Setting, batch: int = BATCH, optimizer: str = "sgd") -> E
 class Learner:
     """Trains one member's convnet without a network. Implements `rivals.rounds.Member`."""
 
-    def __init__(self, row: Setting, number: int, shard: Shard, batch: int = BATCH) -> None:
-        experiment = experiment_of(row, batch)
+    def __init__(self, setting: Setting, number: int, shard: Shard, batch: int = BATCH) -> None:
+        experiment = convnet_experiment(setting, batch)
         self._shard = shard
         self._batch = batch
         self._train = experiment.train
-        self._data = dataset_of(row.data)
+        self._data = cached_dataset(setting.data)
         self._model = model_of(experiment)
-        self._x = self._model.init(row.seed)
+        self._x = self._model.init(setting.seed)
         self._gradient = np.zeros_like(self._x)
         hidden = hidden_weights_of(self._model)
         self._optimizer = Optimizer(experiment.train, segments_of(self._model), self._x.size, hidden)
-        self._draw = np.random.default_rng([row.seed, number])
+        self._rng = np.random.default_rng([setting.seed, number])
 
     def step(self, progress: float) -> float:
-        chosen = self._draw.choice(self._shard, self._batch)
+        indices = self._rng.choice(self._shard, self._batch)
         data = self._data
-        self._model.loss_and_grad(self._x, data.train_images[chosen], data.train_labels[chosen], self._gradient)
+        self._model.loss_and_grad(self._x, data.train_images[indices], data.train_labels[indices], self._gradient)
         rate = learning_rate_at(progress, self._train.learning_rate, self._train.warmup)
         self._optimizer.step(self._x, self._gradient, rate)
         return rate
@@ -90,22 +90,22 @@ class Learner:
         return self._model.evaluate(self._x, self._data.test_images, self._data.test_labels).accuracy
 
 
-def swarm(row: Setting, rule: Rule, optimizer: str = "sgd", delay: float = 0.0) -> tuple[float, float]:
+def train_swarm(setting: Setting, rule: Rule, optimizer: str = "sgd", delay: float = 0.0) -> tuple[float, float]:
     """Simulate a gossip swarm, with `delay` training steps of added one-way latency.
 
     Returns:
         The mean accuracy of the nodes' final models, and the mean bytes sent per node.
     """
-    shards = shards_of(row)
+    shards = make_shards(setting)
     # An experiment file cannot describe these shards.
     with mock.patch.object(Experiment, "indices_of", lambda _, shard, labels: shards[shard]):
         result = simulate(
-            experiment_of(row, optimizer=optimizer),
+            convnet_experiment(setting, optimizer=optimizer),
             nodes=len(shards),
-            seed=row.seed,
+            seed=setting.seed,
             conditions=replace(PRESETS["lan"], delay_s=PRESETS["lan"].delay_s + delay * STEP_S),
             step_s=STEP_S,
             together=True,
             tuning=Tuning(policy=PolicyConfig(rule=rule)),
         )
-    return result["accuracy_mean"], mean_sent(result)
+    return result["accuracy_mean"], mean_bytes_sent(result)

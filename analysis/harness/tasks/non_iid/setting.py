@@ -8,15 +8,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.partition import parse_partition
-from harness.workloads import dataset_of
+from harness.workloads import cached_dataset
 
 Vector = NDArray[np.float32]
 Shard = NDArray[np.int64]
 
 # Each member's classes in the split "apart". It separates the similar classes of CIFAR-10: cat (3) and dog (5),
 # car (1) and truck (9), deer (4) and horse (7).
-APART = ((0, 1, 3, 4), (2, 5, 9), (6, 7, 8))
-UNUSUAL = (3, 9)  # classes that only one of five members has
+APART_CLASSES = ((0, 1, 3, 4), (2, 5, 9), (6, 7, 8))
+UNUSUAL_CLASSES = (3, 9)  # classes that only one of five members has
 SPLITS = {"apart": 3, "unusual": 5, "dirichlet-8": 8, "dirichlet-16": 16, "iid": 3}  # member counts
 NORMS = ("batch", "group", "none")
 FILTERS = (8, 16)
@@ -38,15 +38,15 @@ class Setting(NamedTuple):
     rate_factor: float = 1.0
 
 
-def shards_of(row: Setting) -> list[Shard]:
+def make_shards(setting: Setting) -> list[Shard]:
     """Return the indices of each member's training samples. No sample is on two members."""
-    labels = dataset_of(row.data).train_labels
-    members = SPLITS[row.split]
-    if row.split == "apart":
-        return [np.flatnonzero(np.isin(labels, classes)) for classes in APART]
-    if row.split == "unusual":
-        is_unusual = np.isin(labels, UNUSUAL)
-        rest = np.random.default_rng(row.seed).permutation(np.flatnonzero(~is_unusual))
+    labels = cached_dataset(setting.data).train_labels
+    members = SPLITS[setting.split]
+    if setting.split == "apart":
+        return [np.flatnonzero(np.isin(labels, classes)) for classes in APART_CLASSES]
+    if setting.split == "unusual":
+        is_unusual = np.isin(labels, UNUSUAL_CLASSES)
+        rest = np.random.default_rng(setting.seed).permutation(np.flatnonzero(~is_unusual))
         return [np.flatnonzero(is_unusual), *map(np.sort, np.array_split(rest, members - 1))]
-    partition = parse_partition("iid" if row.split == "iid" else "dirichlet(0.1)")
-    return [partition.shard(labels, 10, members, number, row.seed) for number in range(members)]
+    partition = parse_partition("iid" if setting.split == "iid" else "dirichlet(0.1)")
+    return [partition.shard(labels, 10, members, number, setting.seed) for number in range(members)]
