@@ -21,8 +21,7 @@ import time
 from collections.abc import Callable
 
 import _paths  # noqa: F401
-from namespaces import cut_off, open_up
-from netlab import Machines, machines
+from netlab import Machine, Machines, machines
 from processes import GossipProcess
 
 from harness.cli import ArgumentParser, Option, run_script
@@ -31,6 +30,24 @@ from harness.live.lab import NO_WARMUP_SPEC, PACED, Lab, events_since
 SPEC = NO_WARMUP_SPEC | {"exchange.every_steps": 32, "exchange.blocks": 0.25}
 PAUSE_S = 2.0
 DETECTION_S = 5.0
+
+
+def block_traffic(host: Machine, *peers: Machine) -> None:
+    """Silently drop all packets between `host` and `peers`, or between `host` and everybody if none are given."""
+    if peers:
+        ips = ", ".join(peer.ip for peer in peers)
+        matches = {"input": f"ip saddr {{ {ips} }}", "output": f"ip daddr {{ {ips} }}"}
+    else:
+        matches = {"input": 'iif != "lo"', "output": 'oif != "lo"'}
+    commands = ["add table inet gossip"]
+    for hook, match in matches.items():
+        commands.append(f"add chain inet gossip {hook} {{ type filter hook {hook} priority 0; }}")
+        commands.append(f"add rule inet gossip {hook} {match} drop")
+    host.run("nft", "; ".join(commands))
+
+
+def unblock_traffic(host: Machine) -> None:
+    host.run("nft", "delete table inet gossip")
 
 
 def seconds_until_all_report(nodes: list[GossipProcess], name: str, start_time: float, **fields: object) -> float:
@@ -43,12 +60,12 @@ def partition(nodes: list[GossipProcess], hosts: Machines, duration_s: float) ->
     """Split the network in two for `duration_s` seconds, and return how long the swarm takes to reconnect."""
     half = len(nodes) // 2
     for host in hosts[:half]:
-        cut_off(host, *hosts[half:])
+        block_traffic(host, *hosts[half:])
     time.sleep(duration_s)
     healed_at = time.time()
     other_half_keys = [node.key() for node in nodes[half:]]
     for host in hosts[:half]:
-        open_up(host)
+        unblock_traffic(host)
     members_s = seconds_until_all_report(nodes, "status", healed_at, members=len(nodes))
     links = [
         link_event["t"]
@@ -92,7 +109,7 @@ def main() -> None:
         metrics = partition(nodes, hosts, args.apart)
         metrics["deaths_by_pauses"] = count_false_deaths(nodes)
         metrics["killed_s"] = detection_seconds(nodes, nodes[-1].process.kill)
-        metrics["silent_s"] = detection_seconds(nodes[:-1], lambda: cut_off(hosts[-2]))
+        metrics["silent_s"] = detection_seconds(nodes[:-1], lambda: block_traffic(hosts[-2]))
         metrics["stop_s"] = max(map(shutdown_seconds, nodes[:-2]))
         metrics["longest_gap_s"] = max(node.all("finished")[-1]["longest_gap_s"] for node in nodes[:-2])
     print(json.dumps({name: round(value, 2) for name, value in metrics.items()}))

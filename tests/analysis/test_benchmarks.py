@@ -66,7 +66,7 @@ def toy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Benchmark:
         return {"accuracy": seed - abs(math.log2(rate / best))}
 
     monkeypatch.setitem(sys.modules, "toy", SimpleNamespace(figures=figures))
-    monkeypatch.setattr(run, "pool", lambda _: ThreadPoolExecutor(1))
+    monkeypatch.setattr(run, "process_pool", lambda _: ThreadPoolExecutor(1))
     for name in ("CHECKOUT", "FOLDER"):
         monkeypatch.setattr(rows, name, tmp_path)
     (tmp_path / "toy.py").write_text("RANK = 3")
@@ -145,9 +145,9 @@ def test_crashed_worker_gives_a_short_error_and_keeps_stored_rows(
     toy: Benchmark, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     original_rows = rows.read("toy")
-    monkeypatch.setattr(run, "pool", lambda _: ProcessPoolExecutor(1, get_context("spawn"), os._exit, (9,)))
+    monkeypatch.setattr(run, "process_pool", lambda _: ProcessPoolExecutor(1, get_context("spawn"), os._exit, (9,)))
     with pytest.raises(SystemExit, match=r"^a worker process was killed .* run this again$"):
-        run.main_of(lambda: run.measure(toy, toy.cases()))
+        run.run_script(lambda: run.measure(toy, toy.cases()))
     assert rows.read("toy") == original_rows
 
 
