@@ -1,9 +1,9 @@
 # make demo | install | install-tests | test | check | docs | reference | soak | swarm | recording | notebooks | clean
 #
-# Everything is installed into .venv in this folder; data sets are kept in ~/.cache/gossip. The second time
-# nothing is installed: a stamp says that the virtual environment is as new as the files it came from.
+# Everything is installed into .venv in this folder; data sets are kept in ~/.cache/gossip. Stamp files record
+# that the virtual environment is up to date, so nothing is installed twice.
 
-# Tests start hundreds of processes, and pip compiles nothing here: each would compile all it imports anew, for seconds.
+# Tests start hundreds of processes. Without cached bytecode, each would spend seconds compiling its imports.
 unexport PYTHONDONTWRITEBYTECODE
 
 PYTHON ?= python3
@@ -14,9 +14,9 @@ ANALYSIS := .venv/installed-analysis
 TORCH := .venv/tried-torch
 DOCS := .venv/docs/installed
 SOURCES := requirements.txt pyproject.toml setup.py
-# Bytecode is made of what is imported, then, and not of every file now.
+# --no-compile saves time: Python later compiles only the modules that are imported.
 PIP = $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile
-# pip uses one core. On another one the kernels, which need only Numba, are compiled until it is done; gossip demo goes on.
+# pip uses one core. Meanwhile another core compiles kernels, which need only Numba; gossip demo compiles the rest.
 KERNELS = from gossip.kernels import compiling, step; compiling.link()
 PYTEST = $(BIN)/python -m pytest -p seconds_by_group
 # One worker more than there are cores, since tests with real processes wait for half of their time.
@@ -54,17 +54,17 @@ check: install-tests docs
 soak: install-tests
 	$(PYTEST) $(SLOW) -m soak
 
-# From nothing each time: Sphinx would neither notice changed code nor repeat the warnings of unchanged pages.
+# Always a full build: Sphinx would neither notice changed code nor repeat the warnings of unchanged pages.
 docs: $(DOCS)
 	rm -rf build/docs build/doctrees
 	.venv/docs/bin/python -m sphinx --quiet --fail-on-warning --conf-dir docs --doctree-dir build/doctrees . build/docs
 	@echo "open build/docs/index.html"
 
-# The pages of commands and experiment keys, which are committed.
+# Regenerates the reference pages of commands and experiment keys, which are committed.
 reference: $(RUNTIME)
 	$(BIN)/python docs/generate.py
 
-# Simulated swarms with drawn faults, as many as wanted: make swarm SEEDS=10000
+# Simulates swarms with random faults, one for each seed: make swarm SEEDS=10000
 SEEDS ?= 1000
 swarm: $(RUNTIME)
 	$(BIN)/gossip simulate --trials $(SEEDS)
@@ -74,11 +74,11 @@ recording: $(RUNTIME)
 	$(BIN)/gossip demo --run-dir build/recording
 	$(BIN)/python analysis/record.py build/recording docs/demo.svg
 
-# Each runs from its first cell to its last, and is kept with what it printed and drew.
+# Runs each notebook, and saves it with its outputs.
 notebooks: $(ANALYSIS)
 	$(BIN)/python analysis/notebooks/build.py
 
-# Runs stay: they are yours.
+# Does not delete the training runs in runs/.
 clean:
 	rm -rf .venv build dist *.egg-info gossip/_datasets gossip/_experiments .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
@@ -98,7 +98,7 @@ $(DEV): $(SOURCES) | $(BIN)/pip
 	@touch $@ $(RUNTIME)
 
 # PyTorch's build for CPUs, with the trainers that gossip has hooks for: 1 GB, where the usual build takes 5. PyPI has
-# none, so without a wheel in pip's own places it comes from PyTorch. Where it can't be had, tests/torch says so and skips.
+# no such build, so PyTorch's index is tried after pip's configured ones. If both fail, tests/torch is skipped.
 CPU_BUILD := 'torch==2.13.0+cpu'
 $(TORCH): | $(ANALYSIS)
 	@echo "installing PyTorch for its tests into .venv (about 1 GB, once) ..."
@@ -109,7 +109,7 @@ $(TORCH): | $(ANALYSIS)
 	@$(PIP) scipy attrs absl-py && $(PIP) --no-deps 'dp-accounting==0.7.*'  # it pins old versions of common packages
 	@touch $@
 
-# After the others, since two of pip at once get in each other's way.
+# Waits for $(DEV), because two pip processes must not write to one environment at once.
 $(ANALYSIS): $(SOURCES) | $(DEV)
 	@echo "installing matplotlib, notebooks, ONNX and a cloud for tests into .venv (about 500 MB, once) ..."
 	@$(PIP) --editable '.[analysis,clouds,browser,onnx,onnxruntime]' tensorboard mlflow-skinny wandb
@@ -122,7 +122,7 @@ $(DOCS): $(SOURCES) | $(BIN)/pip
 	@.venv/docs/bin/python -m pip --disable-pip-version-check install --quiet --no-compile --editable '.[docs]'
 	@touch $@
 
-# pip comes last, so a virtual environment cut short is made again.
+# venv creates pip last, so an environment whose creation was interrupted is created again.
 $(BIN)/pip:
 	$(if $(READY),,$(error $(NEEDED)))
 	@$(PYTHON) -m venv .venv
