@@ -45,7 +45,8 @@ BATCH = 32
 EVALUATIONS = 40
 RATES = {"sgd": (0.03, 0.05, 0.1), "adamw": (0.0005, 0.001, 0.002)}
 TARGET = 0.97
-STD = (0.30811,)  # of MNIST, measured: with inputs of variance 1 the best rate of every method lies within RATES
+# MNIST's measured standard deviation. With inputs of variance 1, every method's best learning rate is within RATES.
+STD = (0.30811,)
 MODELS = {  # recipe, preset, standard deviation
     "mnist-mlp": ("mnist", "mlp", STD),
     "mnist-lenet": ("mnist", "lenet", STD),

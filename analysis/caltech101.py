@@ -49,7 +49,7 @@ def experiment(name: str, source: Path, init: Path | None) -> dict[str, Any]:
     spec = suggested(prepare_images(source, ImageOptions(size=(IMAGE_SIZE, IMAGE_SIZE))), "caltech101", NODES)
     if name == "autograd":
         spec["model"] = {"preset": "autograd-convnet"}
-        spec["train"]["learning_rate"] = 0.003  # it has no normalisation: at 0.02 the loss overflows
+        spec["train"]["learning_rate"] = 0.003  # this model has no normalisation: at 0.02 the loss overflows
     return spec
 
 

@@ -1,4 +1,4 @@
-"""Draws a contact sheet of a data set: one row of images per class, to look at before trusting any number.
+"""Draws a contact sheet of a data set: one row of images per class, for checking the data by eye.
 
 python analysis/contact_sheet.py OUT.png [--recipe glyphs] [--columns 24] [--data-dir FOLDER]
 """

@@ -112,7 +112,9 @@ def summary_lines(result: dict[str, Any]) -> tuple[str, ...]:
 
 def text_at(column: int, line: float, text: str, style: str = "") -> str:
     spaced = escape(text[:LINE_CHARS]).replace(" ", "\u00a0")  # a run of plain spaces would be drawn as one
-    return f'<text x="{LEFT + column * CHAR_WIDTH:.0f}" y="{line * LINE_HEIGHT:.0f}" class="{escape(style)}">{spaced}</text>'
+    x = LEFT + column * CHAR_WIDTH
+    y = line * LINE_HEIGHT
+    return f'<text x="{x:.0f}" y="{y:.0f}" class="{escape(style)}">{spaced}</text>'
 
 
 def render_frame(frame: Frame, rows: int) -> str:
@@ -139,15 +141,15 @@ def render_svg(frames: list[Frame], title: str, command: str, seconds: float) ->
     """Return an SVG that shows two or more frames in turn, or only the last if the viewer prefers reduced motion."""
     rows = len(frames[-1].rows)
     last = len(frames) - 1
-    strip = round(
-        (rows + len(frames[-1].notes) + len(frames[-1].ending) + 3.2) * LINE_HEIGHT
-    )  # the height of one frame
-    shifts = [f"transform:translateY({-number * strip}px)" for number in range(len(frames))]
+    frame_lines = rows + len(frames[-1].notes) + len(frames[-1].ending) + 3.2
+    frame_height = round(frame_lines * LINE_HEIGHT)
+    shifts = [f"transform:translateY({-number * frame_height}px)" for number in range(len(frames))]
     keyframes = "".join(f"{(1 - HOLD_SHARE) * n / last:.2%}{{{shift}}}" for n, shift in enumerate(shifts))
     groups = [
-        f'<g transform="translate(0 {n * strip})">{render_frame(frame, rows)}</g>\n' for n, frame in enumerate(frames)
+        f'<g transform="translate(0 {n * frame_height})">{render_frame(frame, rows)}</g>\n'
+        for n, frame in enumerate(frames)
     ]
-    height = TOP + strip
+    height = TOP + frame_height
     return f"""\
 <svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}" role="img">
 <title>{escape(title)}</title>
@@ -159,7 +161,7 @@ def render_svg(frames: list[Frame], title: str, command: str, seconds: float) ->
 <path d="M0 36.5H{WIDTH}M{LEFT} {TOP - 1.5}H{WIDTH - LEFT}" stroke="#30363d"/>
 <text x="{WIDTH / 2}" y="23" class="dim" text-anchor="middle">{escape(title)}</text>
 {text_at(0, 3, "$", "training")}{text_at(2, 3, command, "bold")}{text_at(0, 4.6, HEADER, "dim")}
-<svg y="{TOP}" width="{WIDTH}" height="{strip}" overflow="hidden"><g class="film">{"".join(groups)}</g></svg>
+<svg y="{TOP}" width="{WIDTH}" height="{frame_height}" overflow="hidden"><g class="film">{"".join(groups)}</g></svg>
 </svg>
 """
 

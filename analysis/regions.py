@@ -24,10 +24,11 @@ from functools import partial
 from unittest.mock import patch
 
 import gossip
-from gossip.protocol import node, progress
+from gossip.protocol import node
 from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.exchanging.pacing import Pacing
 from gossip.protocol.exchanging.rate_scale import RateScale
+from gossip.protocol.run_state import progress
 from gossip.protocol.settings import NodeSettings
 from gossip.sim.swarm import SimSwarm
 from harness.cli import ArgumentParser, Option, report, run_script, subset_option

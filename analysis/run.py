@@ -77,7 +77,8 @@ def repeat(benchmarks: Sequence[Benchmark], count: int, only: Sequence[str] = ()
             verdicts.append(abs(value - row.figures[name]) <= max(stored_values) - min(stored_values))
             verdict = "agrees" if verdicts[-1] else "DIFFERS"
             print(
-                f"  {name}: {value:g} {verdict}; kept {row.figures[name]:g}, seeds {min(stored_values):g} to {max(stored_values):g}"
+                f"  {name}: {value:g} {verdict}; stored {row.figures[name]:g}, "
+                f"seeds {min(stored_values):g} to {max(stored_values):g}"
             )
     return bool(verdicts) and all(verdicts)
 

@@ -156,7 +156,8 @@ def verdict(scaling: Scaling) -> str:
     limit = f"about {1 / scaling.serial_same:.1f} times" if scaling.serial_same > 0 else "not in sight"
     return (
         f"with the same data {last.nodes} nodes are {last.speedup:.1f} times as fast as one; by Amdahl's law, with a "
-        f"serial share of {scaling.serial_same:.0%},\ntwice as many would be {doubled_speedup / current_speedup - 1:.0%} faster than that, "
+        f"serial share of {scaling.serial_same:.0%},\n"
+        f"twice as many would be {doubled_speedup / current_speedup - 1:.0%} faster than that, "
         f"and the limit is {limit}"
     )
 

@@ -26,9 +26,7 @@ EXCHANGE_LABELS = ("offers", "answers", "refusals")
 
 
 def transfers(run: Run) -> Iterator[tuple[str, str, str, int]]:
-    """Yield (sender, receiver, kind, bytes) as the senders reported them. Unnamed peers are identified by their
-    keys.
-    """
+    """Yield (sender, receiver, kind, bytes) as the senders reported them. A key stands in for an unknown name."""
     names = {event["key"]: event["node"] for event in run.events if "key" in event}
     for outcome in run.outcomes:
         for peer, sent in outcome.get("bytes_sent_by_peer", {}).items():

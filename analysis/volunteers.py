@@ -66,9 +66,7 @@ class VolunteerSwarm:
             self._swarm.world.after(self._random_duration_s(0.1 if is_online else args.away), self._join, str(number))
 
     def run(self) -> Iterator[Row]:
-        """Yield points of the learning curve, until the owner's node ends or three times the planned time has
-        passed.
-        """
+        """Yield the learning curve until the owner's node ends, or three times the planned time has passed."""
         swarm = self._swarm
         args = self._args
         owner = self._swarm.nodes[OWNER]

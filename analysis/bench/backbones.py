@@ -51,7 +51,7 @@ def onnxruntime_features(graph: bytes, threads: int) -> Callable[[np.ndarray], n
     options = onnxruntime.SessionOptions()
     options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_ENABLE_ALL
     options.intra_op_num_threads = threads
-    options.add_session_config_entry("session.force_spinning_stop", "1")  # or its threads would spin in our turn
+    options.add_session_config_entry("session.force_spinning_stop", "1")  # idle threads must not slow our turn
     session = onnxruntime.InferenceSession(graph, options, providers=["CPUExecutionProvider"])
     return lambda picture: session.run(None, {"images": picture[None]})[0][0]
 
@@ -81,9 +81,8 @@ def measure(backbone: Backbone, turns: int) -> Iterator[Row]:
             "all cores, split", partial(pool.map, gossip_features), partial(map, onnxruntime_features(graph, cores))
         )
     picture = random_pictures(backbone, 1)[0]
-    yield {
-        "cosine of both results": f"{gossip_features(picture) @ onnx_features(picture) / np.linalg.norm(gossip_features(picture)):.6f}"
-    }
+    features = gossip_features(picture)
+    yield {"cosine of both results": f"{features @ onnx_features(picture) / np.linalg.norm(features):.6f}"}
 
 
 def main() -> None:

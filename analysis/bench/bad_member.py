@@ -1,5 +1,4 @@
-"""Compares a live run that has a malicious member with its simulation. Four honest processes and one attacker run on
-loopback.
+"""Compares a live run of four honest processes and one attacker, on loopback, with its simulation.
 
 They train an MLP on MNIST. The swarm is paused until all five have joined. The simulation has the same experiment,
 steps of 2 ms and messages of 1 ms. The result is the mean accuracy of the honest members' own models.

@@ -1,4 +1,4 @@
-"""How fast are an exchange's kernels compared with memcpy, and what does an exchange of blocks cost each side?
+"""Measures the speed of the exchange kernels relative to memcpy, and the CPU time of an exchange for each side.
 
 Speeds are GB/s of float32 that a kernel reads, in CPU time of one thread, with the whole model offered. *encode*
 measures drifts, rounds to the lattice and packs the symbols. *decode* unpacks them, reads them and moves the

@@ -39,7 +39,8 @@ def main() -> None:
         process = psutil.Process(volunteer.process.pid)
         cpu_s = sum(sum(child.cpu_times()[:4]) for child in process.children(recursive=True))
         print(
-            f"first exchange after {elapsed_s:.1f} s and {cpu_s:.0f} s of CPU; the cores were {cpu_percent:.0f} % busy before"
+            f"first exchange after {elapsed_s:.1f} s and {cpu_s:.0f} s of CPU; "
+            f"the cores were {cpu_percent:.0f} % busy before"
         )
         for number in range(available_cores()):
             lab.start(f"busy{number}", program=BUSY_LOOP)

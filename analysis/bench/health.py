@@ -1,4 +1,4 @@
-"""Does gossip detect a run that goes wrong, without false alarms? Injected faults, and more than fifty healthy runs.
+"""Checks that gossip's training diagnostics detect injected faults, and stay silent in over fifty healthy runs.
 
 Some cases train a single node on MNIST or CIFAR-10 (GOSSIP_DATA) for --steps steps. A fault is either present from the
 start or injected at step 500; *after* is the number of steps until the first warning ("finding"). The *long*, *very
@@ -43,9 +43,9 @@ from harness.workloads import TABLE_LAYERS, cached_dataset, make_experiment, sin
 
 INJECTED_AT = 500
 TWO_HOURS_OF_STEPS = 30_000_000  # steps of a small model
-RATES = {"cifar": 0.02, "cifar10-quick": 0.01, "autograd-convnet": 0.01}  # where the usual 0.05 diverges
+RATES = {"cifar": 0.02, "cifar10-quick": 0.01, "autograd-convnet": 0.01}  # these diverge at the default 0.05
 BLOCKS = [text for width in (32, 64, 64) for text in (f"conv {width} 3x3 same", "batchnorm", "relu", "maxpool 2")]
-PICTURE_LAYERS = [*BLOCKS[:-1], "dense 128", "relu", "dense classes"]  # as suggested for small pictures
+PICTURE_LAYERS = [*BLOCKS[:-1], "dense 128", "relu", "dense classes"]  # gossip's default for small images
 
 
 class Case(NamedTuple):

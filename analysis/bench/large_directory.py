@@ -64,7 +64,8 @@ def main() -> None:
         times_ms = [response_ms(f"{address}default?memory=4GB&disk=10GB&hours=2") for _ in range(REQUESTS)]
         percentiles = statistics.quantiles(times_ms, n=100)
         print(
-            f"/default: median {percentiles[49]:.1f} ms, 99th percentile {percentiles[98]:.1f} ms, slowest {max(times_ms):.1f} ms"
+            f"/default: median {percentiles[49]:.1f} ms, 99th percentile {percentiles[98]:.1f} ms, "
+            f"slowest {max(times_ms):.1f} ms"
         )
         start_time = time.monotonic()
         print(

@@ -88,9 +88,7 @@ def measure_calls(callee: str, count: int) -> dict[str, Any]:
 
 
 def send(transport: ZmqTransport, peer: bytes) -> tuple[float, float]:
-    """Send MESSAGES messages, and return (mbit/s, ms of CPU per MB). The first quarter, TCP's slow start, is
-    ignored.
-    """
+    """Send MESSAGES messages, and return (mbit/s, ms of CPU per MB) without the first quarter, TCP's slow start."""
     body = bytes(MESSAGE_BYTES)
     sent = 0
     answers = []
@@ -117,7 +115,7 @@ def measure_costs(namespace: str, callee_ip: str, callees: dict[str, str], round
     links = {}
     measurements = {route: [] for route in ROUTES}
     with ExitStack() as stack:
-        caller_host.configure(f"route add blackhole {callee_ip}")  # so that the first punch fails
+        caller_host.configure(f"route add blackhole {callee_ip}")  # hole punching fails, which forces a relay
         for route in ROUTES:
             transport = stack.enter_context(closing(new_transport()))
             peer, actual_route = dial(transport, callees[route])

@@ -65,7 +65,7 @@ STD = 0.25
 RATE = 1e-3
 MOMENTUM = 0.9
 DECAY = 1e-4
-GRADIENT_ERROR_MAX = {0: 1e-5, 2: 1e-5, 4: 1e-4}  # by m of F(m x m, 3 x 3)
+GRADIENT_ERROR_MAX = {0: 1e-5, 2: 1e-5, 4: 1e-4}  # by Winograd tile size; 0 is direct convolution
 KINKED_ERROR_MAX = 3e-2
 KINKED_BATCHES = 3
 REFERENCE_BATCH = 32
@@ -294,7 +294,7 @@ def compare_compiled(built_in: BuiltIn, threads: int, rounds: int) -> dict[str, 
     try:
         rivals = {layout: torch_step(built_in, layout, False, is_compiled=True) for layout in LAYOUTS}
         layout = fastest(rivals, threads)
-    except Exception as error:  # of any kind: a failure of torch.compile must not end the comparison
+    except Exception as error:  # no failure of torch.compile may end the comparison
         return f"torch.compile failed: {str(error).splitlines()[0]}"
     times = time_alternately(built_in.trainer.step, rivals[layout], threads, rounds)
     ratio = statistics.median(torch_s / built_in_s for built_in_s, torch_s in times)
@@ -313,7 +313,7 @@ def main() -> None:
         models=subset_option(SHAPES),
         batches=[32, 128],
         threads=[1],
-        winograd=Option(4, "m of F(m x m, 3 x 3)", choices=(0, 2, 4)),
+        winograd=Option(4, "tile size m of Winograd's F(m x m, 3 x 3); 0 for direct convolution", choices=(0, 2, 4)),
         rounds=Option(31, "turns of each side"),
         quick=Option(False, "7 rounds, and no torch.compile"),
         json=False,

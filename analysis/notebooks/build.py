@@ -14,7 +14,7 @@ from pathlib import Path
 
 HERE = Path(__file__).parent
 SOURCES = sorted(HERE.glob("[0-9]*.py"))
-SECONDS_MAX = 1200  # for one cell
+CELL_TIMEOUT_S = 1200
 KERNEL = {"name": "python3", "display_name": "Python 3", "language": "python"}
 
 
@@ -30,7 +30,7 @@ def build(source: Path, folder: Path = HERE) -> Path:
         cell["id"] = f"{source.stem[:2]}-{number}"  # fixed, since random ones would differ in every build
     client = NotebookClient(
         notebook,
-        timeout=SECONDS_MAX,
+        timeout=CELL_TIMEOUT_S,
         resources={"metadata": {"path": str(HERE)}},
         record_timing=False,
         coalesce_streams=True,

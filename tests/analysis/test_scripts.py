@@ -151,7 +151,7 @@ def test_traffic_tables_handle_a_single_node() -> None:
 
 
 def test_learning_curve_of_a_resumed_run_excludes_downtime() -> None:
-    """`gossip node` stopped with Ctrl-C after 2 s, started again 1,000 s later, and stopped after 3 more."""
+    """The node is stopped with Ctrl-C after 2 s, started again 1,000 s later, and stopped after 3 more."""
     stop_fields = {"outcome": "left", "looked_at": 10_000}
     events = [
         event(0, "a", "training"),

@@ -34,10 +34,8 @@ BUSY_LOOP = (sys.executable, "-c", "while True: pass")  # a command that keeps o
 SHAKESPEARE = Path(os.environ.get("GOSSIP_DATA", "."), "text", "tinyshakespeare.txt").absolute()
 MNIST_SPEC = {"data.recipe": "mnist", "model.preset": "mlp", "train.samples": ENDLESS, "train.learning_rate": 0.05}
 GLYPHS_SPEC = MNIST_SPEC | {"data.recipe": "glyphs", "train.learning_rate": 0.03}
-NO_WARMUP_SPEC = GLYPHS_SPEC | {
-    "train.learning_rate": 0.01,
-    "train.warmup": 0.0,
-}  # models drift apart from the first step
+# Without a learning-rate warm-up, the models drift apart from the first step.
+NO_WARMUP_SPEC = GLYPHS_SPEC | {"train.learning_rate": 0.01, "train.warmup": 0.0}
 
 
 class Loopback(NamedTuple):

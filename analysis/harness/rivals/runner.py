@@ -20,7 +20,7 @@ class Result:
     method: str
     accuracy: tuple[float, ...]  # of each node's final model, from 0 to 1, on all held-out samples
     bytes_sent: tuple[int, ...]  # over the wire: framing, handshakes and heartbeats included
-    seconds: float  # of virtual time, until the last node had taken its steps
+    seconds: float  # virtual time until the last node had taken its steps
     scores: tuple[Score, ...]  # evaluations during the run, in order of time
 
 

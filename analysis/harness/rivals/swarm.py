@@ -52,8 +52,8 @@ class Score:
     node: int
     steps: int
     bytes_sent: int  # by this node: framing, handshakes and heartbeats included
-    seconds: float  # of virtual time
-    accuracy: float  # a fraction
+    seconds: float  # virtual time since the start
+    accuracy: float  # from 0 to 1
 
 
 class BaselineSwarm:

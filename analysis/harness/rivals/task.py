@@ -29,7 +29,7 @@ class Task:
     """An experiment's model and data. No run changes them, so they are loaded once for all runs."""
 
     train: TrainSpec
-    seed: int  # of the initial parameters, the same for all nodes
+    seed: int  # determines the initial parameters, which are the same for all nodes
     model: FlatModel
     dataset: Dataset
     shards: tuple[NDArray[np.int64], ...]  # indices of training samples; node i has shard i modulo their number

@@ -84,7 +84,8 @@ def headlines() -> str:
     comparisons = {
         "Non-IID MNIST, 8 nodes; simulated": (
             accuracy_and_traffic("gossip, default settings"),
-            f"4-bit DiLoCo: {accuracy_and_traffic('DiLoCo, 4 bits, H = 16')}; all-reduce: {accuracy_and_traffic('all-reduce, float32')}",
+            f"4-bit DiLoCo: {accuracy_and_traffic('DiLoCo, 4 bits, H = 16')}; "
+            f"all-reduce: {accuracy_and_traffic('all-reduce, float32')}",
         ),
         "Non-IID CIFAR-10, points below pooled data, over six settings on a LAN; simulated": (
             gap("gossip"),

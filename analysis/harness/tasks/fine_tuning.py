@@ -53,9 +53,7 @@ def texts() -> list[str]:
 
 
 class Learner:
-    """Fine-tunes with AdamW and a linearly decaying rate. Each step takes one batch from each text in
-    `text_indices`.
-    """
+    """Fine-tunes with AdamW and a linearly decaying rate. A step takes one batch per text in `text_indices`."""
 
     def __init__(self, task: Task, text_indices: Sequence[int]) -> None:
         torch.set_num_threads(1)

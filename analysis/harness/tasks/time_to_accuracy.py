@@ -175,9 +175,8 @@ class RunSearch:
             "train.scaling": "none" if swarm.method == UNSCALED else self._train.scaling,
         }
         experiment = gossip.experiment(self._spec, changes)
-        is_ideal = (
-            swarm.nodes == 1 or swarm.method == IDEAL_ALLREDUCE
-        )  # such nodes have the median speed, not a drawn one
+        # In these cases every node has the median speed instead of a random one, and messages take no time.
+        is_ideal = swarm.nodes == 1 or swarm.method == IDEAL_ALLREDUCE
         conditions = Conditions(delay_s=0.0, jitter_s=0.0) if is_ideal else self._conditions
         key = json.dumps([swarm.method, swarm.nodes, experiment.hash.hex(), self._step_s, asdict(conditions)])
         if key not in self._cache:

@@ -1,4 +1,4 @@
-"""The convnet task of bandwidth.py: the network of non_iid.py on CIFAR-10, with the built-in trainer and SGD."""
+"""Defines the bandwidth benchmark's image task: a small convnet on CIFAR-10, with the built-in trainer and SGD."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The text task of bandwidth.py: a character transformer of a quarter of a million parameters, with AdamW.
+"""Defines the bandwidth benchmark's text task: a character transformer of about 250,000 parameters, with AdamW.
 
 There are four texts: Shakespeare, and the source, the manual and the C headers of the Python that runs this.
 """
