@@ -1,15 +1,16 @@
 """Compares prototypes of alternative exchange schemes with the one that gossip uses, by accuracy and bytes sent.
 
 Eight nodes train as in bytes_to_accuracy.py, in one process and without a network. Every 8th step (--every) a node
-picks a random other one, and both move half the way towards each other at once. An idea says which parameters move, how
-exactly, and how many bytes that would take. The accuracy is that of the mean of all models at the end.
+picks a random other one, and both move half the way towards each other at once. Each scheme ("idea") determines which
+parameters move, with what precision, and how many bytes that would take. The accuracy is that of the mean of all models
+at the end.
 
 Only "as shipped" has projections, the defence and the rule's annealing of the learning rate. The baseline for the other
 ideas is "blocks alone", which runs only if --ideas names it.
 
     as shipped         the package's whole exchange, with half of the blocks
     blocks alone       half of the blocks, those that moved most: 4 bits a parameter, with the package's codec
-    exact              the same blocks without rounding, 4 bytes a parameter each way: the most that codes could gain
+    exact              the same blocks without rounding, 4 bytes a parameter each way: a bound for any quantiser
     exact, momentum    the same, and momentum too
     coordinates        single parameters, those that moved most, a fifth as many; their indices cost 4.7 bits each
     N bits, M mended   lattice codes of N bits; M decoding errors per block are corrected (a BCH code: M bytes)

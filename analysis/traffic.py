@@ -2,11 +2,12 @@
 
 The first table has all bytes of the sockets (above IP), by kind. The second has the bytes from each node to each other
 node, without handshakes and heartbeats. The third has the parts of payloads, before and after lz4. Bits per parameter
-are all bytes of exchanges, over the parameters offered in finished ones. Headers, encryption and lost exchanges count.
+are the traffic of all exchanges, divided by the parameters that were offered in completed exchanges. Headers,
+encryption and lost exchanges count.
 
 Nodes report this when they end. Of a killed node only the total is known: it is listed as "unsorted", and the node has
-no row in the second table. The folder of a single node gives one row there. For a node that was started again the last
-two tables begin with that start.
+no row in the second table. The folder of a single node gives one row there. For a restarted node, the last two tables
+cover only the time since the restart.
 """
 
 from collections import Counter

@@ -7,8 +7,9 @@ training loop before it joins and after it has left, at a learning rate of 0. Wi
 many steps before the others join, and waits for them. `python analysis/run.py large-models` compares the loss with
 other methods. The models 350m (GPT-2's shape) and 1b (bfloat16, imitated steps) have random weights.
 
-CPU times are per step. cpu_s is of all threads in the swarm, and loop_cpu_s the part of it that is the loop's own work.
-Their ratio does not vary with the machine's speed, as that to plain_cpu_s does, but it leaves out cache misses.
+CPU times are per step. cpu_s covers all of a member's threads while it is in the swarm, and loop_cpu_s only the
+training loop's own work. Unlike cpu_s / plain_cpu_s, their ratio is not affected by drift in the machine's speed, but
+it leaves out the cache misses that gossip causes.
 """
 
 from __future__ import annotations
@@ -169,7 +170,7 @@ def main() -> None:
         members=Option(2, choices=[2, 3]),
         steps=Option(40, "steps per member"),
         batch=Option(1, "sequences of 32 tokens in a step"),
-        rate=Option(None, "[5e-5, or 1e-3 with --lora]", type=float),
+        rate=Option(None, "learning rate [5e-5, or 1e-3 with --lora]", type=float),
         seed=1,
         lead=0,
         bits=Option(0.0, "cap the upload at this many bits per parameter and plain step"),

@@ -1,10 +1,10 @@
-"""Do nodes behind home routers find each other, how soon, and does a reachable node carry their traffic?
+"""Measures how soon nodes behind home routers (NAT) connect, and whether a reachable node carries their traffic.
 
 For each kind of router, two such homes start a swarm with two commands: with --open-port where the router maps ports,
-else with --meet. A row has the route of their link, and the seconds to the joiner's first exchange: from its command,
-which includes starting Python, and from its event `started`, by which its first link is open. Then one reachable node
-trains with six homes. A node's share is the bytes that its sockets sent and received, divided by the bytes that all
-nodes sent: 2/7 if all are equal, and 1 for a server.
+else with --meet. A row has the route of their link, and the seconds to the joiner's first exchange: both from its
+launch, which includes starting Python, and from its event `started`, when its first link is already open. Then one
+reachable node trains with six homes. A node's share is the bytes that its sockets sent and received, divided by the
+bytes that all nodes sent: 2/7 if all are equal, and 1 for a server.
 
 Routers are Linux in network namespaces, 40 ms apart. Needs root, nftables and miniupnpd.
 

@@ -61,7 +61,7 @@ def main() -> None:
         seeds=[1],
         data=Option("glyphs", "the data set"),
         longer=Option(1, "train on this multiple of the default samples"),
-        nodes=Option(200, "of the large swarm"),
+        nodes=Option(200, "size of the large swarm"),
     )
     args = parser.parse_args()
     kills = {"seven": [False, True], "large": [False]}

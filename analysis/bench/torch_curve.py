@@ -9,7 +9,7 @@ local-64 averages every 64 steps. gossip-4-0.1 runs gossip's exchange with a ran
 the blocks and with low-rank projections. The loss is the mean over the copies, on held-out text; MB are what a worker
 would send, without headers.
 
---nesterov tries an idea that gossip does not use: momentum on what a copy's own steps have moved between its exchanges.
+--nesterov tries an idea that gossip does not use: momentum on the sum of a copy's local steps between two exchanges.
 """
 
 from __future__ import annotations
