@@ -1,4 +1,4 @@
-"""Plays an experiment with other training methods in the simulator: accuracy, and bytes sent.
+"""Simulates an experiment with rival training methods, and prints their accuracy and bytes sent.
 
 Accuracy is that of each node's own model on all held-out samples. Bytes are all that goes over the wire, per node on
 average.
@@ -13,15 +13,14 @@ import statistics
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from baselines.methods import METHODS, PERIODIC, method_of
-from baselines.runner import run
-from baselines.task import task_of
-from script import Argument, ArgumentParser, Option, main_of
-
 import gossip
 from gossip.observe import strict_json
 from gossip.sim.conditions import PRESETS
 from gossip.spec.units import seconds_of
+from harness.cli import Argument, ArgumentParser, Option, run_script
+from harness.rivals.methods import METHODS, PERIODIC, find_method
+from harness.rivals.runner import run
+from harness.rivals.task import load_task
 
 
 def main() -> None:
@@ -30,28 +29,30 @@ def main() -> None:
         spec=Argument(None, "an experiment file", type=Path),
         methods=Option(None, ", ".join((*METHODS, *PERIODIC)), nargs="+", required=True),
         nodes=4,
-        steps=Option(400, "of each node"),
+        steps=Option(400, "steps per node"),
         seed=1,
         preset=Option("lan", "links, distances and speeds", choices=PRESETS),
-        step=Option(None, 'what a step takes the median node, such as "10ms" [modelled]', metavar="TIME"),
+        step=Option(None, 'duration of a step on the median node, such as "10ms" [modelled]', metavar="TIME"),
         json=False,
     ).parse_args()
     for name in options.methods:
-        method_of(name)  # refuses an unknown name before any method runs
-    task = task_of(gossip.experiment(options.spec))
+        find_method(name)  # refuses an unknown name before any method runs
+    task = load_task(gossip.experiment(options.spec))
     if options.step:
         task = replace(task, step_s=seconds_of(options.step))
-    results, conditions = [], PRESETS[options.preset]
+    results = []
+    conditions = PRESETS[options.preset]
     print(f"{'method':18} {'accuracy: least':>15} {'mean':>7} {'MB sent':>9} {'virtual s':>10}")
     for name in options.methods:
         result = run(name, task, nodes=options.nodes, steps=options.steps, seed=options.seed, conditions=conditions)
         results.append(result)
-        least, mean = min(result.accuracy), statistics.fmean(result.accuracy)
+        worst = min(result.accuracy)
+        mean = statistics.fmean(result.accuracy)
         sent = statistics.fmean(result.bytes_sent) / 1e6
-        print(f"{name:18} {least:15.1%} {mean:7.1%} {sent:9.2f} {result.seconds:10.2f}", flush=True)
+        print(f"{name:18} {worst:15.1%} {mean:7.1%} {sent:9.2f} {result.seconds:10.2f}", flush=True)
     if options.json:
         print(strict_json({"rows": [asdict(result) for result in results]}))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

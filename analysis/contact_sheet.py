@@ -1,4 +1,4 @@
-"""Draws a contact sheet of a data set: one row of images per class, to look at before trusting any number.
+"""Draws a contact sheet of a data set: one row of images per class, for checking the data by eye.
 
 python analysis/contact_sheet.py OUT.png [--recipe glyphs] [--columns 24] [--data-dir FOLDER]
 """
@@ -6,11 +6,11 @@ python analysis/contact_sheet.py OUT.png [--recipe glyphs] [--columns 24] [--dat
 from pathlib import Path
 
 import click
-from script import main_of
 
 from gossip.data.recipes import find_recipe
 from gossip.data.store import load_dataset
 from gossip.ui.contact_sheet import contact_sheet, legible
+from harness.cli import run_script
 
 
 @click.command()
@@ -20,13 +20,13 @@ from gossip.ui.contact_sheet import contact_sheet, legible
 @click.option("--data-dir", default="", help="A folder that holds the data files.")
 def main(out: Path, recipe: str, columns: int, data_dir: str) -> None:
     """Write the first training images of every class to OUT."""
-    found = find_recipe(recipe)
-    dataset = load_dataset(found, data_dir)
-    names, legend = legible(found.classes)
+    data_recipe = find_recipe(recipe)
+    dataset = load_dataset(data_recipe, data_dir)
+    names, legend = legible(data_recipe.classes)
     contact_sheet(dataset.train_images, dataset.train_labels, names, columns).save(out)
     if legend:
         print(legend)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -2,8 +2,9 @@
 
 Four nodes train an MLP on three of MNIST's ten classes each, so alone none of them passes 32 %. They step in turn in
 one process, and exchange blocks without projections or defence. What counts is the final model of the worst node.
-"distance" is the largest of a node from the mean model, relative to that model's norm, before and after the final
-averaging. "failed", "refused" and "momentum_mixed" are shares of the blocks offered after the run's first quarter.
+"distance" is the largest distance of a node's model from the mean model, relative to that model's norm, before and
+after the final averaging. "failed", "refused" and "momentum_mixed" are shares of the blocks offered after the run's
+first quarter.
 """
 
 import itertools
@@ -14,34 +15,43 @@ from collections.abc import Callable
 from functools import partial
 
 import numpy as np
-from grid import Row, grid
-from script import ArgumentParser, Option, main_of, report
-from workloads import dataset_of, experiment_of, plain_replica, shard_trainer, standardised
 
 from gossip.mixing.replica import Replica
 from gossip.mixing.statistics import MixStatistics
+from harness.cli import ArgumentParser, Option, report, run_script
+from harness.grid import Row, grid
+from harness.workloads import cached_dataset, make_experiment, plain_replica, shard_trainer, with_unit_variance
 
-NODES, FINAL_ROUNDS = 4, 12
+NODES = 4
+FINAL_ROUNDS = 12
 
 
 class DelayedExchanges:
-    """An offer travels `delay` steps to a random peer, and the answer as many back, unless it is lost."""
+    """Simulates exchanges whose messages each take `delay` steps. The fraction `lost` of the answers is dropped."""
 
     def __init__(self, replicas: list[Replica], delay: int, lost: float, seed: int) -> None:
-        self._replicas, self._delay, self._lost, self._rng = replicas, delay, lost, random.Random(seed)
+        self._replicas = replicas
+        self._delay = delay
+        self._lost = lost
+        self._rng = random.Random(seed)
         self._ids = itertools.count()
         self._due: dict[int, list[Callable[[], object]]] = defaultdict(list)
-        self.seen: list[MixStatistics] = []
+        self.statistics: list[MixStatistics] = []
 
-    def offer(self, i: Replica, share: float, step: int, skip_in_flight: bool) -> None:
-        j, exchange_id = self._rng.choice([other for other in self._replicas if other is not i]), next(self._ids)
-        offer = i.offer(exchange_id, share, skip_in_flight=skip_in_flight, with_moments=True, with_projections=False)
+    def offer(self, offerer: Replica, share: float, step: int, skip_in_flight: bool) -> None:
+        responder = self._rng.choice([other for other in self._replicas if other is not offerer])
+        exchange_id = next(self._ids)
+        offer = offerer.offer(
+            exchange_id, share, skip_in_flight=skip_in_flight, with_moments=True, with_projections=False
+        )
 
         def arrive() -> None:
-            answer, statistics = j.respond(j.decode_offer(i.encode_offer(offer).body))
-            self.seen.append(statistics)
-            apply = partial(i.apply, exchange_id, i.decode_answer(exchange_id, j.encode_answer(answer).body))
-            forget = partial(i.forget, exchange_id)
+            answer, statistics = responder.respond(responder.decode_offer(offerer.encode_offer(offer).body))
+            self.statistics.append(statistics)
+            apply = partial(
+                offerer.apply, exchange_id, offerer.decode_answer(exchange_id, responder.encode_answer(answer).body)
+            )
+            forget = partial(offerer.forget, exchange_id)
             self._due[step + 2 * self._delay].append(forget if self._rng.random() < self._lost else apply)
 
         if offer is not None:
@@ -49,47 +59,53 @@ class DelayedExchanges:
 
     def deliver(self, step: int) -> None:
         while self._due and min(self._due) <= step:
-            for act in self._due.pop(min(self._due)):
-                act()
+            for callback in self._due.pop(min(self._due)):
+                callback()
 
 
 def distance(replicas: list[Replica]) -> float:
+    """Return the largest distance of a model from the mean model, relative to the mean model's norm."""
     mean = np.mean([replica.store.x for replica in replicas], 0)
     return max(float(np.linalg.norm(replica.store.x - mean) / np.linalg.norm(mean)) for replica in replicas)
 
 
-def play(given: Namespace, steps: int, every: int, blocks: float, rate: float, momentum: str, seed: int) -> Row:
+def measure(args: Namespace, steps: int, every: int, blocks: float, rate: float, momentum: str, seed: int) -> Row:
     changes = {"data.partition": "classes(3)", "data.shards": NODES}
-    experiment = standardised(experiment_of("mlp", changes, seed, learning_rate=rate, warmup=0.03))
-    trainers = [shard_trainer(experiment, dataset_of("mnist"), node, NODES * seed + node) for node in range(NODES)]
+    experiment = with_unit_variance(make_experiment("mlp", changes, seed, learning_rate=rate, warmup=0.03))
+    trainers = [shard_trainer(experiment, cached_dataset("mnist"), node, NODES * seed + node) for node in range(NODES)]
     replicas = [plain_replica(trainer, node, momentum == "on") for node, trainer in enumerate(trainers)]
-    exchanges = DelayedExchanges(replicas, given.delay, given.lost, seed)
+    exchanges = DelayedExchanges(replicas, args.delay, args.lost, seed)
     for step in range(steps):
         exchanges.deliver(step)
         for node, trainer in enumerate(trainers):
             trainer.progress = step / steps
             trainer.step()
             if (step + every * node // NODES) % every == 0:
-                # Skipping only above two periods is too late: all blocks every 4 steps, with a delay of 4, gave 15 %.
-                exchanges.offer(replicas[node], blocks, step, skip_in_flight=2 * given.delay > every)
-    exchanges.deliver(steps + 2 * given.delay)
-    late, row = exchanges.seen[len(exchanges.seen) // 4 :], {"distance": distance(replicas)}
+                # Skip blocks in flight once the round trip exceeds one exchange period. A limit of two periods is too
+                # high: exchanging all blocks every 4 steps, with a delay of 4, then gave an accuracy of 15 %.
+                exchanges.offer(replicas[node], blocks, step, skip_in_flight=2 * args.delay > every)
+    exchanges.deliver(steps + 2 * args.delay)
+    late_exchanges = exchanges.statistics[len(exchanges.statistics) // 4 :]
+    row = {"distance": distance(replicas)}
     for name in ("failed", "refused", "momentum_mixed"):
-        row[name] = sum(getattr(each, name) for each in late) / sum(each.blocks for each in late)
+        row[name] = sum(getattr(exchange, name) for exchange in late_exchanges) / sum(
+            exchange.blocks for exchange in late_exchanges
+        )
     for replica in replicas * FINAL_ROUNDS:
         exchanges.offer(replica, 1.0, 0, skip_in_flight=False)
-        exchanges.deliver(2 * given.delay)
+        exchanges.deliver(2 * args.delay)
     accuracies = [trainer.evaluate(full=True).accuracy for trainer in trainers]
     return {"worst": min(accuracies), "mean": np.mean(accuracies), **row, "distance_after": distance(replicas)}
 
 
 def main() -> None:
     axes = {"steps": [2000], "every": [8], "blocks": [0.25], "rate": [0.05], "seed": [1]}
-    axes["momentum"] = Option(["off"], "whether it is averaged too", choices=["on", "off"])
-    delay, lost = Option(1, "one way, in steps"), Option(0.0, "share of the answers")
-    given = ArgumentParser(__doc__, **axes, delay=delay, lost=lost).parse_args()
-    report(grid(partial(play, given), **{name: getattr(given, name) for name in axes}))
+    axes["momentum"] = Option(["off"], "whether momentum is averaged too", choices=["on", "off"])
+    delay = Option(1, "one-way latency, in steps")
+    lost = Option(0.0, "fraction of the answers that are lost")
+    args = ArgumentParser(__doc__, **axes, delay=delay, lost=lost).parse_args()
+    report(grid(partial(measure, args), **{name: getattr(args, name) for name in axes}))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

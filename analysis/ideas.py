@@ -1,18 +1,19 @@
-"""What would other kinds of exchange be worth? Ideas, compared before they are built.
+"""Compares prototypes of alternative exchange schemes with the one that gossip uses, by accuracy and bytes sent.
 
 Eight nodes train as in bytes_to_accuracy.py, in one process and without a network. Every 8th step (--every) a node
-picks a random other one, and both move half the way towards each other at once. An idea says which parameters move, how
-exactly, and how many bytes that would take. The accuracy is that of the mean of all models at the end.
+picks a random other one, and both move half the way towards each other at once. Each scheme ("idea") determines which
+parameters move, with what precision, and how many bytes that would take. The accuracy is that of the mean of all models
+at the end.
 
 Only "as shipped" has projections, the defence and the rule's annealing of the learning rate. The baseline for the other
 ideas is "blocks alone", which runs only if --ideas names it.
 
     as shipped         the package's whole exchange, with half of the blocks
     blocks alone       half of the blocks, those that moved most: 4 bits a parameter, with the package's codec
-    exact              the same blocks without rounding, 4 bytes a parameter each way: the most that codes could gain
+    exact              the same blocks without rounding, 4 bytes a parameter each way: a bound for any quantiser
     exact, momentum    the same, and momentum too
-    coordinates        single parameters, those that moved most, a fifth as many; their places cost 4.7 bits each
-    N bits, M mended   lattice codes of N bits; M wrong readings in a block are corrected (a BCH code: M bytes)
+    coordinates        single parameters, those that moved most, a fifth as many; their indices cost 4.7 bits each
+    N bits, M mended   lattice codes of N bits; M decoding errors per block are corrected (a BCH code: M bytes)
     momentum, free     momentum is corrected by the displacement d of an exchange, without bytes: v -= 0.04 d / rate
 """
 
@@ -24,143 +25,159 @@ from functools import partial
 
 import lz4.block
 import numpy as np
-from grid import Row, grid
 from numpy.typing import NDArray
-from script import ArgumentParser, Option, main_of, report
-from workloads import dataset_of, experiment_of, plain_replica, shard_trainer, standardised
 
 from gossip.kernels.bit_packing import pack
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.replica import Exchanged, exchange
 from gossip.training.trainer import Trainer, learning_rate_at
+from harness.cli import ArgumentParser, Option, report, run_script
+from harness.grid import Row, grid
+from harness.workloads import cached_dataset, make_experiment, plain_replica, shard_trainer, with_unit_variance
 
-NODES, STEPS, SPEED_SPREAD = 8, 400, 4.0
+NODES = 8
+STEPS = 400
+SPEED_SPREAD = 4.0
 
 
 class Node:
     """Views of a trainer's arrays, float32[blocks, BLOCK]. `ref` has each block as it was last mixed."""
 
     def __init__(self, trainer: Trainer, number: int) -> None:
-        self.trainer, self.key, self.plain = trainer, bytes([number]), plain_replica(trainer, number)
+        self.trainer = trainer
+        self.key = bytes([number])
+        self.plain = plain_replica(trainer, number)
         vectors = trainer.x, self.plain.store.ref, trainer.optimizer.momentum
         self.x, self.ref, self.momentum = (vector.reshape(-1, BLOCK) for vector in vectors)
 
     def most_moved(self, share: float) -> NDArray[np.int64]:
-        """The blocks that moved most since they were last mixed."""
+        """Return the blocks that moved most since they were last mixed."""
         return np.argsort(((self.x - self.ref) ** 2).sum(1))[-math.ceil(share * len(self.x)) :]
 
 
-def as_shipped(i: Node, j: Node, share: float) -> float:
-    return _bytes_of(exchange(i.trainer.replica, j.trainer.replica, share, (i.key, j.key)))
+def default_exchange(i: Node, j: Node, share: float) -> float:
+    return _exchange_bytes(exchange(i.trainer.replica, j.trainer.replica, share, (i.key, j.key)))
 
 
 def blocks_alone(i: Node, j: Node, share: float) -> float:
-    return _bytes_of(exchange(i.plain, j.plain, share, with_projections=False))
+    return _exchange_bytes(exchange(i.plain, j.plain, share, with_projections=False))
 
 
-def _bytes_of(done: Exchanged | None) -> int:
-    return 0 if done is None else len(done.offer) + len(done.answer)
+def _exchange_bytes(result: Exchanged | None) -> int:
+    return 0 if result is None else len(result.offer) + len(result.answer)
 
 
-def move(i: Node, j: Node, where: np.ndarray | tuple[np.ndarray, ...], displacement: np.ndarray) -> None:
-    i.ref[where] = i.x[where] = i.x[where] - displacement
-    j.ref[where] = j.x[where] = j.x[where] + displacement
+def move(i: Node, j: Node, indices: np.ndarray | tuple[np.ndarray, ...], displacement: np.ndarray) -> None:
+    i.ref[indices] = i.x[indices] = i.x[indices] - displacement
+    j.ref[indices] = j.x[indices] = j.x[indices] + displacement
 
 
-def exact(i: Node, j: Node, share: float, with_momentum: bool = False) -> float:
+def exact_exchange(i: Node, j: Node, share: float, with_momentum: bool = False) -> float:
+    """Average the blocks that moved most, without quantisation."""
     blocks = i.most_moved(share)
     move(i, j, blocks, (i.x[blocks] - j.x[blocks]) / 2)
     if with_momentum:
         i.momentum[blocks] = j.momentum[blocks] = (i.momentum[blocks] + j.momentum[blocks]) / 2
-    return 8.0 * blocks.size * BLOCK * (1 + with_momentum)
+    vectors = 2 if with_momentum else 1
+    return 8.0 * blocks.size * BLOCK * vectors
 
 
-def coordinates(i: Node, j: Node, share: float) -> float:
+def coordinate_exchange(i: Node, j: Node, share: float) -> float:
+    """Average the individual parameters that moved most, instead of whole blocks."""
     share /= 5
     count = int(share * i.x.size)
-    chosen = np.unravel_index(np.argpartition(np.abs(i.x - i.ref), -count, axis=None)[-count:], i.x.shape)
-    move(i, j, chosen, (i.x[chosen] - j.x[chosen]) / 2)
-    place_bits = -math.log2(share) - (1 - share) / share * math.log2(1 - share)
-    return count * (place_bits + 4 + 1.3) / 8
+    selected = np.unravel_index(np.argpartition(np.abs(i.x - i.ref), -count, axis=None)[-count:], i.x.shape)
+    move(i, j, selected, (i.x[selected] - j.x[selected]) / 2)
+    index_bits = -math.log2(share) - (1 - share) / share * math.log2(1 - share)
+    return count * (index_bits + 4 + 1.3) / 8
 
 
-def corrected(i: Node, j: Node, share: float, bits: int, width: float, errors: int = 0) -> float:
-    """width: of a block's range, in standard deviations of the nodes' difference, which both are assumed to know."""
+def error_corrected_exchange(i: Node, j: Node, share: float, bits: int, width: float, errors: int = 0) -> float:
+    """Average blocks with a lattice code of `bits` bits that corrects up to `errors` decoding errors per block.
+
+    `width` is the range that a block's code covers, in standard deviations of the difference between the two models.
+    Both nodes are assumed to know that deviation.
+    """
     blocks = i.most_moved(share)
-    apart = i.x[blocks] - j.x[blocks]
-    size = width * np.sqrt((apart**2).mean(1, keepdims=True)) + 1e-12
-    is_read = (np.abs(apart) > size).sum(1, keepdims=True) <= errors
-    step = size / 2 ** (bits - 1)
-    read = np.floor(i.x[blocks] / step + 0.5) * step - j.x[blocks]
-    levels = (np.clip(np.rint(read / 2 / step), -3, 3) * is_read).astype(np.int8)
+    difference = i.x[blocks] - j.x[blocks]
+    code_range = width * np.sqrt((difference**2).mean(1, keepdims=True)) + 1e-12
+    is_decodable = (np.abs(difference) > code_range).sum(1, keepdims=True) <= errors
+    step = code_range / 2 ** (bits - 1)
+    decoded_difference = np.floor(i.x[blocks] / step + 0.5) * step - j.x[blocks]
+    levels = (np.clip(np.rint(decoded_difference / 2 / step), -3, 3) * is_decodable).astype(np.int8)
     move(i, j, blocks, levels * step)
     return blocks.size * (BLOCK * bits / 8 + 3 + errors) + len(i.x) / 8 + _answer_bytes(levels)
 
 
 def _answer_bytes(levels: NDArray[np.int8]) -> float:
-    """Size of an answer as the package packs it: two bit planes through lz4, and the signs."""
-    planes, signs = np.empty((2, levels.size // 8), np.uint8), np.empty(levels.size // 8, np.uint8)
-    moved = pack(levels.ravel(), planes, signs)
+    """Return the size of an answer in gossip's encoding: two lz4-compressed bit planes, and the signs."""
+    planes = np.empty((2, levels.size // 8), np.uint8)
+    signs = np.empty(levels.size // 8, np.uint8)
+    nonzero_count = pack(levels.ravel(), planes, signs)
     packed = (min(len(lz4.block.compress(plane.tobytes(), store_size=False)), plane.size) for plane in planes)
-    return sum(packed) + moved / 8 + levels.shape[0]
+    return sum(packed) + nonzero_count / 8 + levels.shape[0]
 
 
 def free_momentum(i: Node, j: Node, share: float) -> float:
+    """Exchange blocks, and correct each node's momentum by its displacement, which costs no extra bytes."""
     before = i.x.copy(), j.x.copy()
     sent = blocks_alone(i, j, share)
     for node, x in zip((i, j), before, strict=True):
         peak = node.trainer.learning_rate
-        # At least a tenth of the peak: what is divided by the rate was moved at a higher one.
+        # Use at least a tenth of the peak rate, because the displacement built up while the rate was higher.
         rate = max(learning_rate_at(node.trainer.progress, peak, node.trainer.peak_at), 0.1 * peak)
         node.momentum -= np.float32(0.04 / rate) * (node.x - x)
     return sent
 
 
-# Each moves a share of both nodes' blocks, and returns the bytes of offer and answer.
+# Each function moves a share of both nodes' blocks, and returns the bytes of offer and answer.
 IDEAS: dict[str, Callable[[Node, Node, float], float]] = {
-    "as shipped": as_shipped,
+    "as shipped": default_exchange,
     "blocks alone": blocks_alone,
-    "exact": exact,
-    "exact, momentum": partial(exact, with_momentum=True),
-    "coordinates": coordinates,
-    "8 bits": partial(corrected, bits=8, width=12),
-    "4 bits": partial(corrected, bits=4, width=8),
-    "3 bits, 2 mended": partial(corrected, bits=3, width=5, errors=2),
-    "2 bits, 8 mended": partial(corrected, bits=2, width=3, errors=8),
+    "exact": exact_exchange,
+    "exact, momentum": partial(exact_exchange, with_momentum=True),
+    "coordinates": coordinate_exchange,
+    "8 bits": partial(error_corrected_exchange, bits=8, width=12),
+    "4 bits": partial(error_corrected_exchange, bits=4, width=8),
+    "3 bits, 2 mended": partial(error_corrected_exchange, bits=3, width=5, errors=2),
+    "2 bits, 8 mended": partial(error_corrected_exchange, bits=2, width=3, errors=8),
     "momentum, free": free_momentum,
 }
 
 
-def play(given: Namespace, split: str, idea: str, rate: float, seed: int) -> Row:
+def measure(args: Namespace, split: str, idea: str, rate: float, seed: int) -> Row:
     changes = {"data.sample": 16_000, "data.partition": split, "data.shards": NODES}
-    experiment, data = standardised(experiment_of("mlp", changes, seed, learning_rate=rate)), dataset_of("mnist")
+    experiment = with_unit_variance(make_experiment("mlp", changes, seed, learning_rate=rate))
+    data = cached_dataset("mnist")
     nodes = [Node(shard_trainer(experiment, data, number, number), number) for number in range(NODES)]
-    rng, sent = random.Random(seed), 0.0
+    rng = random.Random(seed)
+    sent = 0.0
     speeds = [SPEED_SPREAD ** rng.random() for _ in nodes]
     steps = [round(NODES * STEPS * speed / sum(speeds)) for speed in speeds]
-    moments = sorted(((step + 0.5) / count, number) for number, count in enumerate(steps) for step in range(count))
-    for _, number in moments:
-        node, trainer = nodes[number], nodes[number].trainer
+    schedule = sorted(((step + 0.5) / count, number) for number, count in enumerate(steps) for step in range(count))
+    for _, number in schedule:
+        node = nodes[number]
+        trainer = nodes[number].trainer
         trainer.step()
         trainer.progress = trainer.steps / steps[number]
-        if (trainer.steps + number) % given.every == 0:
-            sent += IDEAS[idea](node, rng.choice([other for other in nodes if other is not node]), given.share)
+        if (trainer.steps + number) % args.every == 0:
+            sent += IDEAS[idea](node, rng.choice([other for other in nodes if other is not node]), args.share)
     nodes[0].x[:] = np.mean([node.x for node in nodes], 0)
     return {"accuracy": nodes[0].trainer.evaluate(full=True).accuracy, "kb_per_node": sent / NODES / 1e3}
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         ideas=Option([name for name in IDEAS if name != "blocks alone"], choices=list(IDEAS)),
         splits=["iid", "dirichlet(0.3)"],
         rates=[0.05],
         seeds=[1, 2, 3],
-        share=Option(0.5, "of the blocks, in one exchange"),
+        share=Option(0.5, "fraction of the blocks in one exchange"),
         every=Option(8, "steps from one exchange to the next"),
     ).parse_args()
-    report(grid(partial(play, given), given.seeds, split=given.splits, idea=given.ideas, rate=given.rates))
+    report(grid(partial(measure, args), args.seeds, split=args.splits, idea=args.ideas, rate=args.rates))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -1,12 +1,12 @@
-"""What membership costs, and how fast a crash is known, with ten, a hundred and a thousand nodes.
+"""Measures the membership protocol's traffic and its time to detect a crash, with 10, 100 and 1,000 nodes.
 
 Runs the shipped protocol in virtual time, without training. All nodes know each other and exchange once a second; a
 message takes 10 ms.
 
     control    bytes per second that a node sends apart from exchanges: probes, news, heartbeats, changes of links
-    crash      seconds until 99 % of the living nodes take a killed one for dead, the median of several crashes
-    deaths     false ones that a node sees in a day, where every node pauses for 2 s once a minute
-    storm      seconds until half, and until all, of 100 newcomers train who join 20 nodes within one second
+    crash      seconds until 99 % of the living nodes consider a killed node dead, the median of several crashes
+    deaths     living peers that a node wrongly declares dead per day, if every node pauses for 2 s once a minute
+    storm      seconds until half, and all, of 100 newcomers are training, if they join 20 nodes within a second
 
     python analysis/scale_law.py [--nodes 10 100 1000] [--json]
 """
@@ -18,43 +18,50 @@ import random
 import statistics
 import sys
 
-from script import ArgumentParser, line_of, main_of
-
 from gossip.protocol.interface.messages import Phase, State
 from gossip.sim.machine import Timing
 from gossip.sim.swarm import SimSwarm, SwarmSettings
+from harness.cli import ArgumentParser, format_row, run_script
 
-CALM_S, MEASURED_S = 20.0, 10.0
-CRASHES, CRASH_KNOWN_TO, CRASH_S_MAX = 3, 0.99, 200.0
-PAUSE_S, PAUSE_EVERY_S = 2.0, 60.0
-# How long pauses are played: seconds of all nodes together, and at least so many of the world, which is twice as long
-# as a crash takes to be known.
-PAUSED_S, PAUSED_S_MIN = 6_000.0, 20.0
-MEMBERS, NEWCOMERS = 20, 100
+WARMUP_S = 20.0
+MEASURED_S = 10.0
+CRASHES = 3
+DETECTED_FRACTION = 0.99
+CRASH_S_MAX = 200.0
+PAUSE_S = 2.0
+PAUSE_EVERY_S = 60.0
+# The pause test lasts PAUSE_TEST_NODE_S seconds divided by the number of nodes, but at least PAUSE_TEST_S_MIN,
+# which is twice the time needed to detect a crash.
+PAUSE_TEST_NODE_S = 6_000.0
+PAUSE_TEST_S_MIN = 20.0
+MEMBERS = 20
+NEWCOMERS = 100
 
 
-def swarm_of(nodes: int, seed: int = 1) -> SimSwarm:
-    """A swarm whose links are made, after its first CALM_S seconds."""
+def connected_swarm(nodes: int, seed: int = 1) -> SimSwarm:
+    """Return a simulated swarm that has run for WARMUP_S seconds, so that its links are established."""
     swarm = SimSwarm(seed, SwarmSettings(every_steps=100, checkpoint_every_s=3600.0))
-    swarm.is_checked, swarm.events_kept = False, 0
+    swarm.is_checked = False
+    swarm.events_kept = 0
     for number in range(nodes):
         swarm.add(f"n{number}", pace=Timing(0.01))
     swarm.acquaint()
-    swarm.run(CALM_S)
+    swarm.run(WARMUP_S)
     return swarm
 
 
 def figures(seed: int, nodes: int) -> dict[str, float]:
-    """One run of the benchmark. Seconds are virtual."""
-    swarm, rng = swarm_of(nodes, seed), random.Random(nodes * seed)
+    """Measure one run for analysis/run.py. Times are in virtual seconds."""
+    swarm = connected_swarm(nodes, seed)
+    rng = random.Random(nodes * seed)
     before = _control_bytes(swarm)
     swarm.run(MEASURED_S)
     control = (_control_bytes(swarm) - before) / nodes / MEASURED_S
     print(f"{nodes} nodes: {control:.0f} control bytes a second", file=sys.stderr)
-    crashes = [_crash_s(swarm, rng) for _ in range(CRASHES)]
+    crashes = [_crash_detection_s(swarm, rng) for _ in range(CRASHES)]
     print(f"{nodes} nodes: crashes known after {crashes} s", file=sys.stderr)
     pauses, deaths = _false_deaths(swarm, rng)
-    days = len(swarm.alive()) * _paused_for_s(swarm) / 86_400
+    days = len(swarm.alive()) * _pause_test_s(swarm) / 86_400
     return {
         "control_bytes_per_s": control,
         "crash_known_s": statistics.median(crashes),
@@ -73,66 +80,77 @@ def _control_bytes(swarm: SimSwarm) -> int:
     )
 
 
-def _crash_s(swarm: SimSwarm, rng: random.Random) -> float:
-    victim, began = rng.choice(swarm.alive()), swarm.world.now()
+def _crash_detection_s(swarm: SimSwarm, rng: random.Random) -> float:
+    victim = rng.choice(swarm.alive())
+    start_time = swarm.world.now()
     swarm.kill(victim.name)
     living = swarm.alive()
 
-    def is_known() -> bool:
-        held = [node.node.membership.members[victim.key].state for node in living]
-        return held.count(State.DEAD) >= CRASH_KNOWN_TO * len(living)
+    def is_detected() -> bool:
+        victim_states = [node.node.membership.members[victim.key].state for node in living]
+        return victim_states.count(State.DEAD) >= DETECTED_FRACTION * len(living)
 
-    while not is_known() and swarm.world.now() < began + CRASH_S_MAX:
+    while not is_detected() and swarm.world.now() < start_time + CRASH_S_MAX:
         swarm.run(0.25)
-    return round(swarm.world.now() - began, 2)
+    return round(swarm.world.now() - start_time, 2)
 
 
-def _paused_for_s(swarm: SimSwarm) -> float:
-    return max(PAUSED_S_MIN, PAUSED_S / len(swarm.alive()))
+def _pause_test_s(swarm: SimSwarm) -> float:
+    return max(PAUSE_TEST_S_MIN, PAUSE_TEST_NODE_S / len(swarm.alive()))
 
 
 def _false_deaths(swarm: SimSwarm, rng: random.Random) -> tuple[int, int]:
-    """(pauses, times that a node took a living one for dead)."""
-    deaths, pauses, living = [0], 0, {node.key.hex()[:8] for node in swarm.alive()}
+    """Pause random nodes, and return the number of pauses and how often a living node was declared dead."""
+    deaths = 0
+    pauses = 0
+    living = {node.key.hex()[:8] for node in swarm.alive()}
 
     def on_event(name: str, event: str, fields: dict[str, object]) -> None:
-        # Only of the living: some nodes hear late of those that were killed before.
-        deaths[0] += event == "member_dead" and fields["peer"] in living
+        nonlocal deaths
+        # Count only living peers: some nodes learn late about the nodes that were killed earlier.
+        if event == "member_dead" and fields["peer"] in living:
+            deaths += 1
 
     swarm.on_event = on_event
-    until = swarm.world.now() + _paused_for_s(swarm)
-    while swarm.world.now() < until:
+    deadline = swarm.world.now() + _pause_test_s(swarm)
+    while swarm.world.now() < deadline:
         swarm.run(rng.expovariate(len(swarm.alive()) / PAUSE_EVERY_S))
         if awake := [node.name for node in swarm.alive() if not node.paused]:
             swarm.pause(rng.choice(awake), PAUSE_S)
             pauses += 1
     swarm.run(10.0)
-    return pauses, deaths[0]
+    return pauses, deaths
 
 
-def storm() -> tuple[float, float]:
-    """(seconds until half of the newcomers train, until all do)."""
-    swarm, rng = swarm_of(MEMBERS), random.Random(1)
-    began, newcomers = swarm.world.now(), []
+def join_storm() -> tuple[float, float]:
+    """Let many newcomers join at once, and return the seconds until half of them, and all of them, are training."""
+    swarm = connected_swarm(MEMBERS)
+    rng = random.Random(1)
+    start_time = swarm.world.now()
+    newcomers = []
     for number in range(NEWCOMERS):
         newcomers.append(swarm.add(f"j{number}", tuple(rng.sample([f"n{n}" for n in range(MEMBERS)], 2)), Timing(0.01)))
         swarm.run(1 / NEWCOMERS)
-    trained: dict[str, float] = {}
-    while len(trained) < NEWCOMERS and swarm.world.now() < began + CRASH_S_MAX:
+    join_seconds: dict[str, float] = {}
+    while len(join_seconds) < NEWCOMERS and swarm.world.now() < start_time + CRASH_S_MAX:
         swarm.run(0.1)
         for node in newcomers:
             if node.node.phase == Phase.TRAINING:
-                trained.setdefault(node.name, swarm.world.now() - began)
-    times = sorted(trained.values())
+                join_seconds.setdefault(node.name, swarm.world.now() - start_time)
+    times = sorted(join_seconds.values())
     return round(times[len(times) // 2], 1), round(times[-1], 1)
 
 
 def main() -> None:
     options = ArgumentParser(__doc__, nodes=[10, 100, 1_000], json=False).parse_args()
-    laws = [{"nodes": nodes} | figures(1, nodes) for nodes in options.nodes]
-    joining = dict(zip(("storm_half_s", "storm_all_s"), storm(), strict=True))
-    print(json.dumps({"laws": laws} | joining) if options.json else "\n".join(map(line_of, [*laws, joining])))
+    rows = [{"nodes": nodes} | figures(1, nodes) for nodes in options.nodes]
+    storm_metrics = dict(zip(("storm_half_s", "storm_all_s"), join_storm(), strict=True))
+    print(
+        json.dumps({"laws": rows} | storm_metrics)
+        if options.json
+        else "\n".join(map(format_row, [*rows, storm_metrics]))
+    )
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -1,18 +1,18 @@
-"""Would more nodes help me? Time to an accuracy over the number of nodes and the size of the data, in virtual time.
+"""Estimates the speed-up from more nodes, by simulating the time to an accuracy for several swarm and data sizes.
 
     python analysis/speedup.py [SPEC] [--nodes 1 2 4 8] [--preset lan] [--step 20ms] [--out speedup.png] [--json]
         [--seeds 1 2 3] [--same-data] [--compare gossip-unscaled allreduce-free allreduce local-sgd-H32] [--keep FILE]
 
 Two questions, and the law that goes with each:
 
-    same data   I have this much data. How much sooner do n nodes, a share of it each, get as far as one with all of it?
+    same data   The data set is fixed, and split among n nodes. How much sooner than one node do they reach the target?
                 Amdahl: 1 / (s + (1 - s) / n), where a share s of the time does not shrink; the limit is 1 / s.
-    more data   Each node brings as much data. How much sooner do n nodes get as far as one that has all theirs?
+    more data   Each node adds data. How much sooner do n nodes reach the target than one node with all their data?
                 Gustafson: n - s (n - 1).
 
-"As far" is the accuracy that one node reaches after the experiment's number of passes over that data, at its best
+The target is the accuracy that one node reaches after the experiment's number of passes over that data, at its best
 learning rate. Every time is that of a whole run, with its learning rate decayed to 0 and its last exchanges done. Runs
-of several lengths are played, and the time to an accuracy is interpolated between them. With `train.scaling =
+of several lengths are simulated, and the time to an accuracy is interpolated between them. With `train.scaling =
 "members"` swarms differ from the single node in `samples` only. Without it, and with the methods of --compare, each
 swarm gets its own best learning rate. Only gossip-unscaled, the experiment without that key, keeps the single node's.
 
@@ -20,8 +20,8 @@ Links and exchanges are a part of s. The larger part is that steps taken at the 
 after the other. The easier the task and the larger the batch, the more this costs.
 
 SPEC is any experiment. Its data is split evenly among the nodes, and --samples makes its runs shorter, for a quick
-answer. Without SPEC: drawn digits and a small network in batches of 8. Its steps count as 20 ms, as those of a larger
-network would take. That takes some two minutes.
+answer. Without SPEC, a small network trains on synthetic digits in batches of 8. Its steps count as 20 ms, as those of
+a larger network would take. That takes some two minutes.
 """
 
 from __future__ import annotations
@@ -31,13 +31,12 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lab import OUT, save, sheet
-from script import Argument, ArgumentParser, Option, main_of, table
-from time_to_accuracy import GOSSIP, Swarm, WholeRuns, check_method
-
 from gossip.observe import strict_json
 from gossip.sim.conditions import PRESETS
 from gossip.spec.units import seconds_of
+from harness.cli import Argument, ArgumentParser, Option, run_script, text_table
+from harness.plots import PLOT_OPTION, new_figure, save_figure
+from harness.tasks.time_to_accuracy import GOSSIP, RunSearch, Swarm, check_method
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -52,7 +51,7 @@ DIGITS_STEP_S = 0.02
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """A swarm compared with one node that has the same data. seconds: None where the swarm took longer."""
+    """A swarm compared with one node that has the same data. `seconds` is None if the swarm was slower."""
 
     nodes: int
     data: float  # share of the data set
@@ -68,14 +67,15 @@ class Point:
         return None if self.seconds is None else self.seconds_alone / self.seconds
 
 
-def point(runs: WholeRuns, swarm: Swarm) -> Point:
-    """The single node has the same data as the swarm."""
-    longest = runs.alone(swarm.data)
-    alone = runs.first_at(longest.accuracy, Swarm(GOSSIP, 1, swarm.data)) or longest
-    known = swarm.nodes, swarm.data, longest.accuracy, alone.seconds
-    if (end := runs.first_at(longest.accuracy, swarm)) is None:
-        return Point(*known, None)
-    return Point(*known, end.seconds, end.samples, end.bytes_sent, runs.rate_of(swarm))
+def measure_point(runs: RunSearch, swarm: Swarm) -> Point:
+    """Compare the swarm's time to an accuracy with that of a single node that has the same data."""
+    full_run = runs.single_node_result(swarm.data)
+    single_node = runs.shortest_run(full_run.accuracy, Swarm(GOSSIP, 1, swarm.data)) or full_run
+    common_fields = swarm.nodes, swarm.data, full_run.accuracy, single_node.seconds
+    result = runs.shortest_run(full_run.accuracy, swarm)
+    if result is None:
+        return Point(*common_fields, None)
+    return Point(*common_fields, result.seconds, result.samples, result.bytes_sent, runs.learning_rate_for(swarm))
 
 
 # -- The laws ----------------------------------------------------------------------------------------
@@ -90,25 +90,25 @@ def gustafson(serial: float, nodes: float) -> float:
 
 
 def fit_amdahl(points: Sequence[Point]) -> float | None:
-    """The serial share by least squares of 1 / speedup, in which the law is a straight line. None without points."""
-    return _grad([(1 - 1 / p.nodes, 1 / p.speedup - 1 / p.nodes) for p in points if p.nodes > 1 and p.speedup])
+    """Fit the serial fraction by least squares on 1 / speedup, in which the law is linear. None without points."""
+    return _fit_slope([(1 - 1 / p.nodes, 1 / p.speedup - 1 / p.nodes) for p in points if p.nodes > 1 and p.speedup])
 
 
 def fit_gustafson(points: Sequence[Point]) -> float | None:
-    """The serial share by least squares of the speedup itself. None without points."""
-    return _grad([(p.nodes - 1, p.nodes - p.speedup) for p in points if p.nodes > 1 and p.speedup])
+    """Fit the serial fraction by least squares on the speedup itself. Returns None without points."""
+    return _fit_slope([(p.nodes - 1, p.nodes - p.speedup) for p in points if p.nodes > 1 and p.speedup])
 
 
-def _grad(points: Sequence[tuple[float, float]]) -> float | None:
-    """Least-squares gradient of a line through 0, limited to 0 to 1. None without points."""
+def _fit_slope(points: Sequence[tuple[float, float]]) -> float | None:
+    """Return the least-squares slope of a line through the origin, clipped to [0, 1], or None without points."""
     if not points:
         return None
     return min(1.0, max(0.0, sum(x * y for x, y in points) / sum(x * x for x, _ in points)))
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
-    """Points by number of nodes, and the serial shares fitted to them."""
+class Scaling:
+    """The measured points for each number of nodes, and the serial fractions fitted to them."""
 
     same_data: list[Point]
     more_data: list[Point]
@@ -117,29 +117,47 @@ class Answer:
     compared: dict[str, list[Point]] = field(default_factory=dict)  # other methods, with the same data
 
 
-def answer_of(runs: WholeRuns, nodes: Sequence[int], methods: Sequence[str] = (), same_data: bool = False) -> Answer:
-    """Same data: all of it. More data, unless `same_data`: the largest swarm has all of it."""
-    same = [point(runs, Swarm(GOSSIP, count)) for count in nodes]
-    more = [] if same_data else [point(runs, Swarm(GOSSIP, count, count / max(nodes))) for count in nodes]
-    compared = {name: [point(runs, Swarm(name, count)) for count in nodes if count > 1] for name in methods}
-    return Answer(same, more, fit_amdahl(same), fit_gustafson(more), compared)
+def measure_scaling(
+    runs: RunSearch, nodes: Sequence[int], methods: Sequence[str] = (), same_data: bool = False
+) -> Scaling:
+    """Measure the speed-up for each number of nodes.
+
+    Args:
+        runs: Simulates the experiment.
+        nodes: The swarm sizes.
+        methods: Other methods to measure on the whole data set.
+        same_data: Whether to skip the series in which the data grows with the swarm, up to the whole data set.
+    """
+    fixed_data_points = [measure_point(runs, Swarm(GOSSIP, count)) for count in nodes]
+    growing_data_points = (
+        [] if same_data else [measure_point(runs, Swarm(GOSSIP, count, count / max(nodes))) for count in nodes]
+    )
+    rival_points = {name: [measure_point(runs, Swarm(name, count)) for count in nodes if count > 1] for name in methods}
+    return Scaling(
+        fixed_data_points,
+        growing_data_points,
+        fit_amdahl(fixed_data_points),
+        fit_gustafson(growing_data_points),
+        rival_points,
+    )
 
 
 # -- Output ------------------------------------------------------------------------------------------
 
 
-def verdict(answer: Answer) -> str:
-    """The answer in words."""
-    last = answer.same_data[-1]
+def verdict(scaling: Scaling) -> str:
+    """Summarise in one sentence whether more nodes help."""
+    last = scaling.same_data[-1]
     if last.nodes == 1:
-        return "one node alone is no answer: name a few numbers of --nodes"
-    if answer.serial_same is None or last.speedup is None or last.speedup <= 1:
+        return "nothing to compare with one node: give several numbers to --nodes"
+    if scaling.serial_same is None or last.speedup is None or last.speedup <= 1:
         return f"no: with the same data {last.nodes} nodes take longer than one"
-    now, twice = (amdahl(answer.serial_same, count) for count in (last.nodes, 2 * last.nodes))
-    limit = f"about {1 / answer.serial_same:.1f} times" if answer.serial_same > 0 else "not in sight"
+    current_speedup, doubled_speedup = (amdahl(scaling.serial_same, count) for count in (last.nodes, 2 * last.nodes))
+    limit = f"about {1 / scaling.serial_same:.1f} times" if scaling.serial_same > 0 else "not in sight"
     return (
         f"with the same data {last.nodes} nodes are {last.speedup:.1f} times as fast as one; by Amdahl's law, with a "
-        f"serial share of {answer.serial_same:.0%},\ntwice as many would be {twice / now - 1:.0%} faster than that, "
+        f"serial share of {scaling.serial_same:.0%},\n"
+        f"twice as many would be {doubled_speedup / current_speedup - 1:.0%} faster than that, "
         f"and the limit is {limit}"
     )
 
@@ -164,46 +182,52 @@ def rows(points: Sequence[Point]) -> list[tuple[str, ...]]:
     ]
 
 
-def figure(answer: Answer) -> Figure:
-    """On the left seconds over the size of the data, then both speedups beside their laws."""
-    picture, (seconds, same, more) = sheet(3, width=11)
-    known = [p for p in answer.more_data if p.seconds]
-    alone = [p.seconds_alone for p in answer.more_data]
-    seconds.plot([100 * p.data for p in answer.more_data], alone, "o-", label="one node")
-    seconds.plot([100 * p.data for p in known], [p.seconds for p in known], "o-", label="a node for each part")
-    seconds.set(title="time to accuracy", xlabel="size of the data, % of all", ylabel="seconds", ylim=(0, None))
-    seconds.legend()
+def figure(scaling: Scaling) -> Figure:
+    """Plot the time to accuracy against the data size, and both speed-ups beside their fitted laws."""
+    fig, (time_panel, amdahl_panel, gustafson_panel) = new_figure(3, width=11)
+    valid_points = [p for p in scaling.more_data if p.seconds]
+    single_node_seconds = [p.seconds_alone for p in scaling.more_data]
+    time_panel.plot([100 * p.data for p in scaling.more_data], single_node_seconds, "o-", label="one node")
+    time_panel.plot(
+        [100 * p.data for p in valid_points], [p.seconds for p in valid_points], "o-", label="a node for each part"
+    )
+    time_panel.set(title="time to accuracy", xlabel="size of the data, % of all", ylabel="seconds", ylim=(0, None))
+    time_panel.legend()
     laws: tuple[tuple[Any, str, list[Point], float | None, Callable[[float, float], float], str], ...] = (
-        (same, "same data", answer.same_data, answer.serial_same, amdahl, "Amdahl"),
-        (more, "data grows with the nodes", answer.more_data, answer.serial_more, gustafson, "Gustafson"),
+        (amdahl_panel, "same data", scaling.same_data, scaling.serial_same, amdahl, "Amdahl"),
+        (gustafson_panel, "data grows with the nodes", scaling.more_data, scaling.serial_more, gustafson, "Gustafson"),
     )
     for panel, title, points, serial, law, name in laws:
-        top = max(p.nodes for p in answer.same_data)
-        line = [1 + (top - 1) * step / 50 for step in range(51)]
-        panel.plot(line, line, color="C7", linewidth=0.8, linestyle=":", label="as many times as nodes")
+        nodes_max = max(p.nodes for p in scaling.same_data)
+        node_counts = [1 + (nodes_max - 1) * step / 50 for step in range(51)]
+        panel.plot(node_counts, node_counts, color="C7", linewidth=0.8, linestyle=":", label="as many times as nodes")
         if serial is not None:
-            panel.plot(line, [law(serial, n) for n in line], color="C2", label=f"{name}, s = {serial:.1%}")
-        known = [p for p in points if p.speedup]
-        panel.plot([p.nodes for p in known], [p.speedup for p in known], "o", color="C1", label="simulated")
+            panel.plot(
+                node_counts, [law(serial, n) for n in node_counts], color="C2", label=f"{name}, s = {serial:.1%}"
+            )
+        valid_points = [p for p in points if p.speedup]
+        panel.plot(
+            [p.nodes for p in valid_points], [p.speedup for p in valid_points], "o", color="C1", label="simulated"
+        )
         panel.set(title=title, xlabel="nodes", ylabel="speedup", ylim=(0, None))
         panel.legend()
-    return picture
+    return fig
 
 
 def main() -> None:
     parser = ArgumentParser(
         __doc__,
-        spec=Argument(None, "an experiment file [drawn digits]", nargs="?", type=Path),
+        spec=Argument(None, "an experiment file [synthetic digits]", nargs="?", type=Path),
         nodes=[1, 2, 4, 8],
         preset=Option("lan", "links, distances and speeds", choices=PRESETS),
-        step=Option(None, 'what a step takes the median node, such as "10ms"', metavar="TIME"),
-        samples=Option(None, "that one node trains on, instead of the experiment's", type=int),
+        step=Option(None, 'duration of a step on the median node, such as "10ms"', metavar="TIME"),
+        samples=Option(None, "samples that one node trains on, instead of the experiment's", type=int),
         seed=1,
         seeds=Option(None, "average over these, instead of --seed", type=int, nargs="+"),
         same_data=Option(False, "leave out the question of more data"),
-        compare=Option([], "others, with the same data", metavar="METHOD"),
-        keep=Option(None, "of finished runs; delete it when the code changes", type=Path, metavar="FILE"),
-        out=OUT,
+        compare=Option([], "other methods to run on the same data", metavar="METHOD"),
+        keep=Option(None, "cache of finished runs; delete it when the code changes", type=Path, metavar="FILE"),
+        out=PLOT_OPTION,
         json=False,
     )
     options = parser.parse_args()
@@ -211,26 +235,27 @@ def main() -> None:
         parser.error("--nodes and --samples: expected whole numbers from 1")
     for method in options.compare:
         check_method(method)
-    step_s = seconds_of(options.step) if options.step else None if options.spec else DIGITS_STEP_S
-    runs = WholeRuns(
+    default_step_s = None if options.spec else DIGITS_STEP_S
+    step_s = seconds_of(options.step) if options.step else default_step_s
+    runs = RunSearch(
         options.spec or DIGITS,
         PRESETS[options.preset],
         step_s=step_s,
         samples=options.samples,
         seeds=options.seeds or [options.seed],
-        keep=options.keep,
+        cache_file=options.keep,
     )
-    answer = answer_of(runs, sorted({1, *options.nodes}), options.compare, options.same_data)
-    tables = {"same data": answer.same_data, **answer.compared, "data grows with the nodes": answer.more_data}
+    scaling = measure_scaling(runs, sorted({1, *options.nodes}), options.compare, options.same_data)
+    tables = {"same data": scaling.same_data, **scaling.compared, "data grows with the nodes": scaling.more_data}
     for title, points in tables.items():
         if points:
-            print(f"{title}\n{table(COLUMNS, rows(points))}\n")
-    print(verdict(answer))
+            print(f"{title}\n{text_table(COLUMNS, rows(points))}\n")
+    print(verdict(scaling))
     if options.out:
-        save(figure(answer), options.out)
+        save_figure(figure(scaling), options.out)
     if options.json:
-        print(strict_json(asdict(answer)))
+        print(strict_json(asdict(scaling)))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -1,4 +1,4 @@
-"""What does one member's mistake do to the others, and what does the defence cost where nobody makes one?
+"""Measures how one misconfigured member affects the others, and what the defence costs when all are healthy.
 
     python analysis/bench/faults.py [--fault none rate ...] [--optimizer sgd adamw] [--data mnist cifar10-jpg]
         [--split skewed lone ...] [--condition equal late ...] [--members 3] [--steps 300] [--seed 1 2]
@@ -23,11 +23,7 @@ from unittest import mock
 import _paths  # noqa: F401
 import numpy as np
 import torch
-from grid import grid
-from script import ArgumentParser, Option, main_of, report
-from simulated import simulation_of
 from torch import nn
-from workloads import dataset_of
 
 from gossip.loop import limits
 from gossip.loop.member import loop_experiment
@@ -39,17 +35,24 @@ from gossip.sim.tuning import Tuning
 from gossip.sim.user_loops import Score, UserLoop, UserLoops
 from gossip.torch.parameters import user_model
 from gossip.torch.swarm import hook_steps
+from harness.cli import ArgumentParser, Option, report, run_script
+from harness.grid import grid
+from harness.simulation import open_simulation
+from harness.workloads import cached_dataset
 
 FAULTS = ("none", "absent", "rate", "raw", "fixed", "reset")
 SPLITS = ("skewed", "iid", "disjoint", "lone")
 CONDITIONS = ("equal", "late", "fast", "slow", "link")
 RATES = {"sgd": 0.03, "adamw": 0.001}
-BATCH, STEP_S, SPEED_RATIO = 32, 0.02, 10
-LINK_BITS, CONTROL_BYTES_PER_S = 0.025, 3000
+BATCH = 32
+STEP_S = 0.02
+SPEED_RATIO = 10
+LINK_BITS = 0.025
+CONTROL_BYTES_PER_S = 3000
 
 
 class Run(NamedTuple):
-    """One simulation. steps: of each member, on average."""
+    """The settings of one simulation. `steps` is the mean number of steps per member."""
 
     fault: str = "none"
     optimizer: str = "adamw"
@@ -73,9 +76,10 @@ def new_model(data: str) -> nn.Module:
     )  # fmt: skip
 
 
-def owners_of(run: Run) -> np.ndarray:
-    """The member that holds each training sample."""
-    labels, rng = dataset_of(run.data).train_labels, np.random.default_rng(run.seed)
+def sample_owners(run: Run) -> np.ndarray:
+    """Return the member that holds each training sample."""
+    labels = cached_dataset(run.data).train_labels
+    rng = np.random.default_rng(run.seed)
     if run.split == "lone":
         return np.where(labels >= 8, run.members - 1, rng.integers(run.members - 1, size=labels.size))
     is_by_class = rng.random(labels.size) < {"iid": 0.0, "skewed": 0.4, "disjoint": 1.0}[run.split]
@@ -88,12 +92,18 @@ class Member:
     def __init__(self, run: Run, number: int) -> None:
         torch.manual_seed(run.seed)
         is_last = number == run.members - 1
-        self._run, self._data, self._model = run, dataset_of(run.data), new_model(run.data)
+        self._run = run
+        self._data = cached_dataset(run.data)
+        self._model = new_model(run.data)
         self._fault = run.fault if is_last else "none"
-        self._calls, self._calls_per_step = 0, SPEED_RATIO if run.condition == ("slow" if is_last else "fast") else 1
-        self._shard, self._rng = np.flatnonzero(owners_of(run) == number), np.random.default_rng([run.seed, number])
-        kind = partial(torch.optim.SGD, momentum=0.9) if run.optimizer == "sgd" else torch.optim.AdamW
-        self._optimizer = kind(self._model.parameters(), RATES[run.optimizer])
+        self._calls = 0
+        # A slow member skips most calls. The last member is made "fast" by slowing down all others.
+        is_slow = run.condition == ("slow" if is_last else "fast")
+        self._calls_per_step = SPEED_RATIO if is_slow else 1
+        self._shard = np.flatnonzero(sample_owners(run) == number)
+        self._rng = np.random.default_rng([run.seed, number])
+        make_optimizer = partial(torch.optim.SGD, momentum=0.9) if run.optimizer == "sgd" else torch.optim.AdamW
+        self._optimizer = make_optimizer(self._model.parameters(), RATES[run.optimizer])
 
     def loop(self) -> UserLoop:
         hook = partial(hook_steps, self._model, self._optimizer, announces=False)
@@ -120,12 +130,12 @@ class Member:
     def _evaluate(self) -> Score:
         self._model.eval()
         with torch.no_grad():
-            predicted = [self._logits(part).argmax(1) for part in np.array_split(self._data.test_images, 20)]
-        return Score(accuracy=float(np.mean(torch.cat(predicted).numpy() == self._data.test_labels)))
+            predictions = [self._logits(part).argmax(1) for part in np.array_split(self._data.test_images, 20)]
+        return Score(accuracy=float(np.mean(torch.cat(predictions).numpy() == self._data.test_labels)))
 
 
 def figures(**fields: Any) -> dict[str, float]:
-    """One run of the benchmark, with accuracies in per cent. fields: of `Run`."""
+    """Measure one run for analysis/run.py, with accuracies in percent. `fields` are passed to `Run`."""
     torch.set_num_threads(1)
     run = Run(**fields)
     nodes = run.members - 1 if run.fault == "absent" else run.members
@@ -133,7 +143,7 @@ def figures(**fields: Any) -> dict[str, float]:
     with mock.patch.object(limits, "STREAMED_ABOVE", 0 if run.streamed else limits.STREAMED_ABOVE):
         loops = UserLoops(lambda number: Member(run, number).loop(), policy)
         slow_link = Conditions(upload_bytes_per_s=LINK_BITS / 8 * loops.parameters / STEP_S + CONTROL_BYTES_PER_S)
-        with simulation_of(
+        with open_simulation(
             loop_experiment(loops.model, run.steps * nodes, "faults"),
             loops,
             nodes=nodes,
@@ -147,11 +157,13 @@ def figures(**fields: Any) -> dict[str, float]:
             result = simulation.run()
             events = list(read_events(simulation.run_folder.events))
     accuracies = [100 * (node.get("accuracy") or 0.0) for node in result["nodes"]]
-    warned = {each["node"] for each in events if each["event"] == "finding" and each["kind"] != "link too slow"}
+    warned_nodes = {
+        event["node"] for event in events if event["event"] == "finding" and event["kind"] != "link too slow"
+    }
     return {
         "accuracy": min(accuracies[: run.members - 1]),
         "last_accuracy": accuracies[-1],
-        "warned": len(warned),
+        "warned": len(warned_nodes),
         "seconds": result["virtual_s"],
     }
 
@@ -165,7 +177,7 @@ def main() -> None:
         split=Option(["skewed"], choices=SPLITS),
         condition=Option(["equal"], choices=CONDITIONS),
         members=[3],
-        steps=Option([300], "of each member"),
+        steps=Option([300], "steps per member"),
         seed=[1],
         streamed=Option(False, "with the parameter store of large models"),
         undefended=Option(False, "members follow every update"),
@@ -178,4 +190,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

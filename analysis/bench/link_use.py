@@ -1,8 +1,8 @@
-"""How fully do two nodes use an upload cap of 1 mbit/s, and a link of 1 mbit/s that nobody has told them of?
+"""Measures how fully two nodes use 1 mbit/s, both as a configured upload cap and as a link limit unknown to them.
 
-Figures are shares of the rate by the interfaces' counters: TCP payload for the cap, whole packets for the link. On an
-idle machine every ten seconds should have 0.95 to 1.05 of the cap, and the whole time at least 0.95 of the link. Needs
-Linux and root.
+Results are fractions of that rate, according to the interfaces' counters: TCP payload for the cap, whole packets for
+the link. On an idle machine every ten seconds should have 0.95 to 1.05 of the cap, and the whole time at least 0.95 of
+the link. Needs Linux and root.
 
     python analysis/bench/link_use.py [--warm-up 20] [--seconds 30]
 """
@@ -14,33 +14,38 @@ import time
 
 import _paths  # noqa: F401
 import numpy as np
-from live_swarm import STEADY, Lab
 from netlab import machines
-from script import ArgumentParser, Option, main_of
 
-BYTES_PER_S, WINDOW_S = 125_000, 10
+from harness.cli import ArgumentParser, Option, run_script
+from harness.live.lab import NO_WARMUP_SPEC, Lab
+
+BYTES_PER_S = 125_000
+WINDOW_S = 10
 
 
 def measure(is_capped: bool, warm_up_s: float, seconds: int) -> dict[str, float]:
-    words, counter = (("--upload", "1 mbit/s"), "sent") if is_capped else ((), "line")
+    options = ("--upload", "1 mbit/s") if is_capped else ()
+    counter = "sent" if is_capped else "line"  # TCP payload, or whole packets
     with machines(2) as hosts, Lab() as lab:
-        for host in () if is_capped else hosts:
-            host.slow_down("1mbit")
-        nodes, readings = lab.swarm(STEADY, hosts, *words), []
+        if not is_capped:
+            for host in hosts:
+                host.slow_down("1mbit")
+        nodes = lab.swarm(NO_WARMUP_SPEC, hosts, *options)
+        readings = []
         time.sleep(warm_up_s)
         for _ in range(seconds + 1):
             readings.append([time.monotonic(), *(host.tcp_bytes()[counter] for host in hosts)])
             time.sleep(1)
         deaths = sum(len(node.all("member_dead")) for node in nodes)
     spans = (np.subtract(readings[length:], readings[:-length]) for length in (min(WINDOW_S, seconds), seconds))
-    windows, whole = (np.round(span[:, 1:] / span[:, :1] / BYTES_PER_S, 3) for span in spans)
-    return {"window_min": windows.min(), "window_max": windows.max(), "whole_min": whole.min(), "deaths": deaths}
+    windows, overall = (np.round(span[:, 1:] / span[:, :1] / BYTES_PER_S, 3) for span in spans)
+    return {"window_min": windows.min(), "window_max": windows.max(), "whole_min": overall.min(), "deaths": deaths}
 
 
 def main() -> None:
-    given = ArgumentParser(__doc__, warm_up=Option(20.0, "seconds before the first reading"), seconds=30).parse_args()
-    print(json.dumps({name: measure(name == "cap", given.warm_up, given.seconds) for name in ("cap", "link")}))
+    args = ArgumentParser(__doc__, warm_up=Option(20.0, "seconds before the first reading"), seconds=30).parse_args()
+    print(json.dumps({name: measure(name == "cap", args.warm_up, args.seconds) for name in ("cap", "link")}))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

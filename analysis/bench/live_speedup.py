@@ -1,4 +1,4 @@
-"""Are live nodes as much sooner as simulated ones? Real processes whose steps are stretched, so that two cores suffice.
+"""Compares the speed-up of live nodes with that of simulated ones. Steps are stretched, so that two cores suffice.
 
     python analysis/bench/live_speedup.py SPEC --samples 170000 [--nodes 4] [--step 20ms] [--seeds 1 2 3]
 
@@ -19,66 +19,69 @@ from pathlib import Path
 from unittest import mock
 
 import _paths  # noqa: F401
-from script import Argument, ArgumentParser, Option, main_of, progress
-from time_to_accuracy import GOSSIP, Swarm, WholeRuns
 
 import gossip
 from gossip.spec.units import seconds_of
 from gossip.training import trainer
+from harness.cli import Argument, ArgumentParser, Option, log_progress, run_script
+from harness.tasks.time_to_accuracy import GOSSIP, RunSearch, Swarm
 
 
 def stretch_steps(step_s: float) -> None:
-    """In this process, from now on."""
-    step, slept_s = trainer.Trainer.step, 0.0
+    """Patch the trainer in this process, so that each step takes at least `step_s` seconds."""
+    step = trainer.Trainer.step
+    slept_s = 0.0
 
-    def stretched(self: trainer.Trainer) -> float:
+    def stretched_step(self: trainer.Trainer) -> float:
         nonlocal slept_s
-        began, loss = time.monotonic(), step(self)
-        left_s = max(0.0, began + step_s - time.monotonic())
-        time.sleep(left_s)
-        slept_s += left_s
+        start_time = time.monotonic()
+        loss = step(self)
+        remaining_s = max(0.0, start_time + step_s - time.monotonic())
+        time.sleep(remaining_s)
+        slept_s += remaining_s
         return loss
 
-    mock.patch.object(trainer.Trainer, "step", stretched).start()
+    mock.patch.object(trainer.Trainer, "step", stretched_step).start()
     mock.patch.object(trainer, "thread_time", lambda: time.thread_time() + slept_s).start()
 
 
-def figures(given: Namespace, step_s: float, seed: int, kind: str) -> tuple[float, float, float]:
-    """(seconds, accuracy, MB that a node sends) of one run."""
-    spec = gossip.experiment(given.spec, {"seed": seed, "train.samples": given.samples, "data.shards": given.nodes})
+def measure(args: Namespace, step_s: float, seed: int, kind: str) -> tuple[float, float, float]:
+    """Run one "live" or "simulated" swarm, and return its seconds, its accuracy and the MB sent per node."""
+    spec = gossip.experiment(args.spec, {"seed": seed, "train.samples": args.samples, "data.shards": args.nodes})
     with tempfile.TemporaryDirectory() as folder:
-        swarm = {"nodes": given.nodes, "folder": Path(folder, "run")}
+        swarm = {"nodes": args.nodes, "folder": Path(folder, "run")}
         if kind == "live":  # Python imports sitecustomize at the start of each node
             Path(folder, "sitecustomize.py").write_text(f"import live_speedup\nlive_speedup.stretch_steps({step_s})\n")
             with mock.patch.dict(os.environ, PYTHONPATH=f"{folder}{os.pathsep}{Path(__file__).parent.resolve()}"):
                 run = gossip.train(spec, **swarm)
         else:
             run = gossip.simulate(spec, seed=seed, step_s=step_s, together=True, speed_spread=1.0, **swarm)
-    progress(f"seed {seed}, {kind}: {run.result['seconds']:.1f} s")
+    log_progress(f"seed {seed}, {kind}: {run.result['seconds']:.1f} s")
     sent = statistics.fmean(node["bytes_sent"] for node in run.nodes)
     return run.result["seconds"], run.result["accuracy_of_mean_model"], sent / 1e6
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         spec=Argument(type=Path),
-        samples=Option(None, "of the whole swarm", type=int, required=True),
+        samples=Option(None, "training samples of the whole swarm", type=int, required=True),
         nodes=4,
         step="20ms",
         seeds=[1, 2, 3],
         keep=Option(None, "a file of finished runs, as for speedup.py", type=Path),
     ).parse_args()
-    step_s, rows = seconds_of(given.step), {}
-    alone = WholeRuns(given.spec, gossip.Conditions(), step_s=step_s, seeds=given.seeds, keep=given.keep)
+    step_s = seconds_of(args.step)
+    rows = {}
+    search = RunSearch(args.spec, gossip.Conditions(), step_s=step_s, seeds=args.seeds, cache_file=args.keep)
     for kind in ("live", "simulated"):
-        runs = [figures(given, step_s, seed, kind) for seed in given.seeds]
+        runs = [measure(args, step_s, seed, kind) for seed in args.seeds]
         seconds, accuracy, megabytes = map(statistics.fmean, zip(*runs, strict=True))
-        single = alone.first_at(accuracy, Swarm(GOSSIP, 1))
-        speedup = single and single.seconds / seconds
+        single_node = search.shortest_run(accuracy, Swarm(GOSSIP, 1))
+        speedup = single_node and single_node.seconds / seconds
         rows[kind] = {"seconds": seconds, "accuracy": accuracy, "mb_per_node": megabytes, "speedup": speedup}
     print(json.dumps(rows))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -1,10 +1,11 @@
-"""What gossip takes where it does not train: a state that is read, a queue that waits, and nodes that start.
+"""Measures gossip's overhead outside of training.
 
-status: of a run that is over, with --megabytes of events from four nodes: `gossip status` in a process of its own,
-the same without Python's start, and the board's page of the run. queue: one poll of the scheduler, which polls twice a
-second, while nothing changes, and after a change of one job. nodes: of the demo's swarm, until all are ready to train;
-their memory is the mean, and "own" is the part that a node shares with no other process.
-listing: the board's first list of --runs finished runs. --jobs and --nodes size the queue and the swarm.
+status    CPU time to read a finished run of four nodes with --megabytes of events: by `gossip status` in a new
+          process, by the same code without Python's start-up, and by the web board's page for the run
+queue     CPU time of the job scheduler with --jobs jobs, both idle (two polls a second) and after one job changed
+nodes     time until --nodes nodes of the demo are ready to train, and their mean memory; "own_mb" is the memory
+          that a node shares with no other process
+listing   CPU time of the web board's first listing of --runs finished runs
 """
 
 import os
@@ -18,8 +19,6 @@ from typing import Any
 import _paths  # noqa: F401
 import numpy as np
 import psutil
-from grid import Row, scratch
-from script import Argument, ArgumentParser, main_of, show
 
 from gossip.apps.board.run_state import OpenRuns
 from gossip.apps.queue.scheduler import POLL_EVERY_S, Capacity, Scheduler
@@ -32,29 +31,32 @@ from gossip.process.processes import mark_of
 from gossip.runs import RunFolder
 from gossip.runs.listing import Listing
 from gossip.spec import from_table, load
+from harness.cli import Argument, ArgumentParser, print_result, run_script
+from harness.grid import Row, temporary_folder
 
 NODES = 4
 POLLS = 20
 
 
 def cpu_s(work: Callable[[], object]) -> float:
-    """CPU seconds of this process and of those that have ended in it."""
+    """Call `work`, and return the CPU seconds of this process and of the child processes that ended meanwhile."""
     before = os.times()
     work()
     return sum(os.times()[:4]) - sum(before[:4])
 
 
-def long_run(folder: Path, size: int) -> RunFolder:
-    """A run whose log has `size` bytes: a status and an evaluation of each node, second after second."""
+def write_fake_run(folder: Path, size: int) -> RunFolder:
+    """Write a run folder whose log has `size` bytes of status and evaluation events."""
     experiment = from_table({"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}, "train": {"samples": 10**9}})
-    run, began = RunFolder.create(experiment, folder / "run"), time.time() - 1e6
+    run = RunFolder.create(experiment, folder / "run")
+    start_time = time.time() - 1e6
     common: dict[str, Any] = {"loss": 0.1, "accuracy": 0.9, "progress": 0.5, "bytes_sent": 10**9, "run_s": 1000.0}
     common |= {"samples_per_s": 1565.5, "phase": "training", "exchanges": 10**5, "distance": 0.01, "links": 3}
     with run.events.open("w", encoding="utf-8") as file:
         second = 0
         while file.tell() < size:
             for node in range(NODES):
-                event = {"t": began + second, "node": f"n{node}", "event": "status" if second else "started"}
+                event = {"t": start_time + second, "node": f"n{node}", "event": "status" if second else "started"}
                 counts = {"step": 50 * second, "samples": 1600 * second, "swarm_samples": 6400 * second}
                 file.write(strict_json(event | counts | common) + "\n")
                 if second % 3 == 1:
@@ -63,42 +65,42 @@ def long_run(folder: Path, size: int) -> RunFolder:
     return run
 
 
-def status(folder: Path, megabytes: float) -> Row:
-    run = long_run(folder, int(megabytes * 1e6))
-    words = [sys.executable, "-m", "gossip", "status", str(run.path), "--json"]
+def measure_status(folder: Path, megabytes: float) -> Row:
+    run = write_fake_run(folder, int(megabytes * 1e6))
+    command = [sys.executable, "-m", "gossip", "status", str(run.path), "--json"]
     return {
-        "status_cpu_s": cpu_s(lambda: subprocess.run(words, stdout=subprocess.DEVNULL, check=True)),
+        "status_cpu_s": cpu_s(lambda: subprocess.run(command, stdout=subprocess.DEVNULL, check=True)),
         "report_cpu_s": cpu_s(lambda: report_past(run)),
         "page_cpu_s": cpu_s(lambda: OpenRuns().refresh(run.path)),
     }
 
 
-def listing(folder: Path, runs: int) -> Row:
+def measure_listing(folder: Path, runs: int) -> Row:
     for number in range(runs):
-        long_run(Path(folder, str(number)), 8_000).note(result={"outcome": "finished"})
+        write_fake_run(Path(folder, str(number)), 8_000).note(result={"outcome": "finished"})
     rows: list[Any] = []
     return {"listing_cpu_s": cpu_s(lambda: rows.extend(Listing(folder).rows())), "runs": len(rows)}
 
 
-def nodes(folder: Path, count: int) -> Row:
+def measure_nodes(folder: Path, count: int) -> Row:
     (folder / "demo.toml").write_text(SPEC, encoding="utf-8")
     launcher = Launcher(load(folder / "demo.toml"), nodes=count, run_dir=folder / "run")
     launcher.prepare()
-    began = time.monotonic()
+    start_time = time.monotonic()
     try:
         launcher.start()
-        seconds = time.monotonic() - began
+        seconds = time.monotonic() - start_time
         pids = [child.process.pid for child in launcher.children.values() if child.is_ready]
         memory = [psutil.Process(pid).memory_full_info() for pid in pids]
     finally:
         for name in launcher.children:
             launcher.kill(name)
         launcher.end_all()
-    resident, own = np.mean([(each.rss, each.uss) for each in memory], 0) / 1e6
-    return {"ready": len(pids), "ready_after_s": seconds, "resident_mb": resident, "own_mb": own}
+    resident, unshared = np.mean([(usage.rss, usage.uss) for usage in memory], 0) / 1e6
+    return {"ready": len(pids), "ready_after_s": seconds, "resident_mb": resident, "own_mb": unshared}
 
 
-def queue(folder: Path, jobs: int) -> Row:
+def measure_queue(folder: Path, jobs: int) -> Row:
     with Store(folder / "queue.sqlite") as store:
 
         def start(job: Job) -> int:
@@ -108,7 +110,7 @@ def queue(folder: Path, jobs: int) -> Row:
         for _ in range(jobs):
             store.add(["true"], folder="/", cores=1)
         scheduler = Scheduler(store, Capacity(cores=1, memory=1 << 30, gpus=0), start)
-        for _ in range(3):  # the first one begins a job
+        for _ in range(3):  # the first poll starts a job
             scheduler.poll()
         idle = cpu_s(lambda: [scheduler.poll() for _ in range(POLLS)]) / POLLS
         store.set_priority(jobs, 1)
@@ -116,20 +118,20 @@ def queue(folder: Path, jobs: int) -> Row:
 
 
 def main() -> None:
-    what = Argument(choices=["status", "queue", "nodes", "listing"])
-    given = ArgumentParser(
-        __doc__, what=what, megabytes=100.0, jobs=10_000, nodes=40, runs=1_000, json=False
+    measurement = Argument(choices=["status", "queue", "nodes", "listing"])
+    args = ArgumentParser(
+        __doc__, what=measurement, megabytes=100.0, jobs=10_000, nodes=40, runs=1_000, json=False
     ).parse_args()
     measure, size = {
-        "status": (status, given.megabytes),
-        "queue": (queue, given.jobs),
-        "nodes": (nodes, given.nodes),
-        "listing": (listing, given.runs),
-    }[given.what]
-    with scratch() as folder:
-        found = measure(folder, size)
-    show(found, given.json)
+        "status": (measure_status, args.megabytes),
+        "queue": (measure_queue, args.jobs),
+        "nodes": (measure_nodes, args.nodes),
+        "listing": (measure_listing, args.runs),
+    }[args.what]
+    with temporary_folder() as folder:
+        metrics = measure(folder, size)
+    print_result(metrics, args.json)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -1,4 +1,4 @@
-"""Which route does a call at a meeting point take, and what does a punched or relayed link cost against a plain one?
+"""Measures how nodes behind NAT connect through a meeting point, and the cost of hole-punched and relayed links.
 
 python analysis/bench/routes.py [--calls 5] [--rounds 36]
 
@@ -18,20 +18,22 @@ from typing import Any
 import _paths  # noqa: F401
 import numpy as np
 from homelab import Host, internet
-from live_swarm import PATIENCE_S, Lab
-from script import ArgumentParser, Option, line_of, main_of, report
 
 from gossip.net.ledger import Ledger
 from gossip.net.security import KeyPair
 from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkRefused, LinkUp
+from harness.cli import ArgumentParser, Option, format_row, report, run_script
+from harness.live.lab import TIMEOUT_S, Lab
 
-PAIRS = {  # of routers, by version of IP
+PAIRS = {  # the kinds of router at both ends, by IP version
     4: [("masquerade", "masquerade"), ("rst", "rst"), ("double", "double"), ("masquerade", "random")],
     6: [("masquerade", "masquerade"), ("rst", "rst")],
 }
 ROUTES = ("relayed", "punched", "dialed")
-MESSAGE_BYTES, MESSAGES, UNANSWERED_MAX = 62_500, 40, 6  # 2.5 MB a turn; enough under way to fill the connection
+MESSAGE_BYTES = 62_500
+MESSAGES = 40  # 2.5 MB per measurement
+UNANSWERED_MAX = 6  # enough messages in flight to saturate the link
 
 
 def new_transport() -> ZmqTransport:
@@ -40,8 +42,11 @@ def new_transport() -> ZmqTransport:
     return transport
 
 
-def answer(point: str) -> None:
-    """Wait at a meeting point, or else listen. Prints key and address, and answers each message with our CPU time."""
+def serve(point: str) -> None:
+    """Print this node's key and address, and then answer each message with this process's CPU time.
+
+    The node waits at the meeting point `point`, or listens directly if that is empty.
+    """
     transport = new_transport()
     if point:
         transport.wait_at([point])
@@ -57,7 +62,7 @@ def answer(point: str) -> None:
 
 
 def dial(transport: ZmqTransport, callee: str) -> tuple[bytes, str]:
-    """callee: as `answer` prints it. Returns its key, and the route or why there is none."""
+    """Connect to `callee`, a line that `serve` printed. Return its key, and the route or the reason for failure."""
     key, address = callee.split()
     transport.dial(peer := bytes.fromhex(key), address)
     while True:
@@ -66,13 +71,15 @@ def dial(transport: ZmqTransport, callee: str) -> tuple[bytes, str]:
                 return peer, event.route if isinstance(event, LinkUp) else event.reason
 
 
-def calls(callee: str, count: int) -> dict[str, Any]:
-    routes, seconds = Counter[str](), []
+def measure_calls(callee: str, count: int) -> dict[str, Any]:
+    """Connect to `callee` `count` times, and return the connection times and how often each route was taken."""
+    routes = Counter[str]()
+    seconds = []
     with closing(new_transport()) as transport:
         for _ in range(count):
-            began = time.monotonic()
+            start_time = time.monotonic()
             peer, route = dial(transport, callee)
-            seconds.append(time.monotonic() - began)
+            seconds.append(time.monotonic() - start_time)
             routes[route] += 1
             transport.hang_up(peer)
             time.sleep(0.3)
@@ -81,8 +88,10 @@ def calls(callee: str, count: int) -> dict[str, Any]:
 
 
 def send(transport: ZmqTransport, peer: bytes) -> tuple[float, float]:
-    """(mbit/s, ms of CPU per MB) over the last three quarters of MESSAGES, after TCP's slow start."""
-    body, sent, answers = bytes(MESSAGE_BYTES), 0, []
+    """Send MESSAGES messages, and return (mbit/s, ms of CPU per MB) without the first quarter, TCP's slow start."""
+    body = bytes(MESSAGE_BYTES)
+    sent = 0
+    answers = []
     while len(answers) < MESSAGES:
         while sent < min(MESSAGES, len(answers) + UNANSWERED_MAX):
             transport.send(peer, [b"header", body], "exchange")
@@ -93,57 +102,70 @@ def send(transport: ZmqTransport, peer: bytes) -> tuple[float, float]:
             if isinstance(event, FramesReceived):
                 answers.append((time.monotonic(), time.process_time() + float(event.frames[0])))
     wall_s = np.diff(answers, axis=0)[MESSAGES // 4 :, 0].mean()
-    cpu_s = np.diff(answers, axis=0)[MESSAGES // 4 : -UNANSWERED_MAX, 1].mean()  # while each answer frees a message
+    cpu_s = np.diff(answers, axis=0)[MESSAGES // 4 : -UNANSWERED_MAX, 1].mean()  # only while still sending
     return 8e-6 * MESSAGE_BYTES / wall_s, 1e9 * cpu_s / MESSAGE_BYTES
 
 
-def costs(namespace: str, their_ip: str, callees: dict[str, str], rounds: int) -> list[dict[str, Any]]:
-    """A row for each route. more_cpu: than a dialed link's in the same round, in percent, with its standard error."""
-    here, links, turns = Host(namespace), {}, {route: [] for route in ROUTES}
+def measure_costs(namespace: str, callee_ip: str, callees: dict[str, str], rounds: int) -> list[dict[str, Any]]:
+    """Return the throughput and the CPU cost of each route.
+
+    "more_cpu" is the extra CPU time over a direct link in the same round, in percent, with its standard error.
+    """
+    caller_host = Host(namespace)
+    links = {}
+    measurements = {route: [] for route in ROUTES}
     with ExitStack() as stack:
-        here.configure(f"route add blackhole {their_ip}")  # so that the first punch fails
+        caller_host.configure(f"route add blackhole {callee_ip}")  # hole punching fails, which forces a relay
         for route in ROUTES:
             transport = stack.enter_context(closing(new_transport()))
-            peer, taken = dial(transport, callees[route])
-            if taken != route:
-                raise SystemExit(f"expected a {route} link, got: {taken}")
+            peer, actual_route = dial(transport, callees[route])
+            if actual_route != route:
+                raise SystemExit(f"expected a {route} link, got: {actual_route}")
             if route == "relayed":
-                here.configure(f"route delete blackhole {their_ip}")
+                caller_host.configure(f"route delete blackhole {callee_ip}")
             links[route] = transport, peer
-        here.run("tc", "qdisc", "add", "dev", "wan", "root", "tbf", "rate", "10mbit", "burst", "15k", "latency", "1s")
+        caller_host.run(
+            "tc", "qdisc", "add", "dev", "wan", "root", "tbf", "rate", "10mbit", "burst", "15k", "latency", "1s"
+        )
         for turn in range(rounds):
             for route in np.roll(ROUTES, turn):
-                turns[route].append(send(*links[route]))
+                measurements[route].append(send(*links[route]))
     rows = []
-    for route, own in turns.items():
-        (mbit, cpu_ms), more = np.median(own, axis=0), 100 * (np.divide(own, turns["dialed"])[:, 1] - 1)
-        more_cpu = f"{more.mean():+.1f} % ± {more.std(ddof=1) / rounds**0.5:.1f}"
+    for route, samples in measurements.items():
+        mbit, cpu_ms = np.median(samples, axis=0)
+        extra_percent = 100 * (np.divide(samples, measurements["dialed"])[:, 1] - 1)
+        more_cpu = f"{extra_percent.mean():+.1f} % ± {extra_percent.std(ddof=1) / rounds**0.5:.1f}"
         rows.append({"route": route, "mbit_per_s": mbit, "cpu_ms_per_mb": cpu_ms, "more_cpu": more_cpu})
     return rows
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
-        calls=Option(5, "for each pair of routers; 0 leaves them out"),
-        rounds=Option(36, "of all three routes; fewer than 2 leaves them out"),
+        calls=Option(5, "calls for each pair of routers; 0 leaves them out"),
+        rounds=Option(36, "measurements of each route; fewer than 2 leaves them out"),
     ).parse_args()
     with internet() as net, Lab() as lab:
-        _, port = lab.meeting_point(host=(public := net.public_host(ip=(4, 6))))
+        public = net.public_host(ip=(4, 6))
+        _, port = lab.meeting_point(host=public)
         points = {4: f"{public.ip}:{port}", 6: f"[{public.ip6}]:{port}"}
-        for version, pairs in PAIRS.items() if given.calls > 0 else ():
+        for version, pairs in PAIRS.items() if args.calls > 0 else ():
             for kinds in pairs:
-                here, there = (net.home(kind, ip=[version]).machines[0] for kind in kinds)
-                callee = lab.call(there.name, answer, points[version], host=there).wait_for_text("")
-                row = lab.call("caller", calls, callee, given.calls, host=here).result(PATIENCE_S)
-                print(f"{kinds[0]} calls {kinds[1]} over IPv{version}: {line_of(row)}", flush=True)
-        if given.rounds > 1:
-            here, there, callees = net.public_host(), net.public_host(), {}
+                caller_host, callee_host = (net.home(kind, ip=[version]).machines[0] for kind in kinds)
+                callee = lab.call(callee_host.name, serve, points[version], host=callee_host).wait_for_text("")
+                row = lab.call("caller", measure_calls, callee, args.calls, host=caller_host).result(TIMEOUT_S)
+                print(f"{kinds[0]} calls {kinds[1]} over IPv{version}: {format_row(row)}", flush=True)
+        if args.rounds > 1:
+            caller_host = net.public_host()
+            callee_host = net.public_host()
+            callees = {}
             for route, point in zip(ROUTES, (points[4], points[4], ""), strict=True):
-                callees[route] = lab.call(route, answer, point, host=there).wait_for_text("")
-            sender = lab.call("sender", costs, here.name, there.ip, callees, given.rounds, host=here)
-            report(sender.result(60 * given.rounds))
+                callees[route] = lab.call(route, serve, point, host=callee_host).wait_for_text("")
+            sender = lab.call(
+                "sender", measure_costs, caller_host.name, callee_host.ip, callees, args.rounds, host=caller_host
+            )
+            report(sender.result(60 * args.rounds))
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

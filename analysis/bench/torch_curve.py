@@ -1,15 +1,15 @@
-"""How close to all-reduce's loss do methods come, and for how many bytes? Four copies of a transformer in one process.
+"""Compares the loss and the traffic of gossip and its rivals, on four copies of a transformer in one process.
 
     python analysis/bench/torch_curve.py [--json] [--text GOSSIP_DATA/text/tinyshakespeare.txt] [--steps 400]
         [--rates 0.001 0.002] [--split mixed parts] [--methods all-reduce-1 local-64 diloco-100 gossip-4-0.1 ...]
         [--beta2 0.999] [--nesterov 0]
 
-Copies step in turn, so there is no delay and no network: torch_swarm.py has those. A method ends with its period in
-steps: local-64 averages every 64. gossip-4-0.1 runs the shipped exchange with a random peer every 4, with a tenth of
-the blocks and with projections. The loss is the mean of the copies' own, on held-out text; MB are what a worker would
-send, without headers.
+Copies step in turn, so there is no delay and no network: torch_swarm.py has those. A method's name includes its period:
+local-64 averages every 64 steps. gossip-4-0.1 runs gossip's exchange with a random peer every 4 steps, with a tenth of
+the blocks and with low-rank projections. The loss is the mean over the copies, on held-out text; MB are what a worker
+would send, without headers.
 
---nesterov tries an idea that gossip does not use: momentum on what a copy's own steps have moved between its exchanges.
+--nesterov tries an idea that gossip does not use: momentum on the sum of a copy's local steps between two exchanges.
 """
 
 from __future__ import annotations
@@ -21,29 +21,31 @@ from functools import partial
 
 import _paths  # noqa: F401
 import numpy as np
-from grid import Row, grid
-from live_swarm import SHAKESPEARE
-from script import ArgumentParser, Option, main_of, report
-from torch_tasks import Member, Rival, one_text, round_in_process
 
 from gossip.loop.trainer import LoopTrainer
 from gossip.mixing.replica import exchange
 from gossip.torch.parameters import user_model
 from gossip.torch.swarm import hook_steps
+from harness.cli import ArgumentParser, Option, report, run_script
+from harness.grid import Row, grid
+from harness.live.lab import SHAKESPEARE
+from harness.rivals.torch_rounds import Rival, round_in_process
+from harness.tasks.torch_text import Member, single_text_task
 
 WORKERS = 4
 METHODS = ["all-reduce-1", "local-64", "diloco-100", "diloco4-100", "gossip-4-0.2", "gossip-8-0.1", "gossip-16-0.05"]
 
 
 class Peer:
-    """A member that follows gossip's update rule for so many steps, and exchanges when it is told to."""
+    """A member that follows gossip's update rule in a run of `steps` steps. The caller triggers its exchanges."""
 
     def __init__(self, member: Member, number: int, steps: int) -> None:
-        self.loop, self.key = LoopTrainer(user_model(member.model, member.optimizer), number), bytes([number])
+        self.loop = LoopTrainer(user_model(member.model, member.optimizer), number)
+        self.key = bytes([number])
         self.loop.begin(0)
         self.loop.set_progress(0.0, 1 / steps)
         hook_steps(member.model, member.optimizer, self.loop.step_controls, self.loop.sync.count)
-        self._since_moments = 0  # offers since one carried second moments
+        self._since_moments = 0  # offers since the last one that carried Adam's second moments
         self._velocity = np.zeros_like(self.loop.replica.store.x)
 
     def take_steps(self, momentum: float) -> None:
@@ -57,41 +59,43 @@ class Peer:
         self.loop.sync.sync_now()
 
     def exchange(self, partner: Peer, share: float) -> int:
-        """Returns the bytes of both messages."""
-        ours = self.loop.replica
-        with_moments = (self._since_moments + 1) * ours.policy.controls.second_moments >= 1.0
+        """Exchange the fraction `share` of the blocks with `partner`, and return the bytes of both messages."""
+        replica = self.loop.replica
+        with_moments = (self._since_moments + 1) * replica.policy.controls.second_moments >= 1.0
         self._since_moments = 0 if with_moments else self._since_moments + 1
-        done = exchange(
-            ours,
+        result = exchange(
+            replica,
             partner.loop.replica,
             share,
             (self.key, partner.key),
             with_moments=with_moments,
             with_square_means=True,
         )
-        for each in (self, partner):
-            each.loop.sync.sync_now()
-        return 0 if done is None else len(done.offer) + len(done.answer)
+        for peer in (self, partner):
+            peer.loop.sync.sync_now()
+        return 0 if result is None else len(result.offer) + len(result.answer)
 
 
-def gossip_round(peers: list[Peer], share: float, momentum: float, draw: random.Random) -> float:
-    """Each makes an offer to a random other one. Returns the bytes that a peer sends on average."""
+def gossip_round(peers: list[Peer], share: float, momentum: float, rng: random.Random) -> float:
+    """Let each peer exchange with a random other peer, and return the mean bytes sent per peer."""
     for peer in peers:
         peer.take_steps(momentum)
-    return statistics.fmean(peer.exchange(draw.choice([p for p in peers if p is not peer]), share) for peer in peers)
+    return statistics.fmean(peer.exchange(rng.choice([p for p in peers if p is not peer]), share) for peer in peers)
 
 
-def play(given: Namespace, split: str, method: str, rate: float) -> Row:
-    task, sent = one_text(given.text, split, WORKERS), 0.0
-    members = [Member(task, [number], rate, beta2=given.beta2) for number in range(WORKERS)]
+def measure(args: Namespace, split: str, method: str, rate: float) -> Row:
+    task = single_text_task(args.text, split, WORKERS)
+    sent = 0.0
+    members = [Member(task, [number], rate, beta2=args.beta2) for number in range(WORKERS)]
     if method.startswith("gossip"):
         _, period, share = method.split("-")
-        peers = [Peer(member, number, given.steps) for number, member in enumerate(members)]
-        communicate = partial(gossip_round, peers, float(share), given.nesterov, random.Random(1))
+        peers = [Peer(member, number, args.steps) for number, member in enumerate(members)]
+        communicate = partial(gossip_round, peers, float(share), args.nesterov, random.Random(1))
     else:
         rivals = [Rival(method, member.model) for member in members]
-        period, communicate = rivals[0].period, partial(round_in_process, rivals)
-    for step in range(1, given.steps + 1):
+        period = rivals[0].period
+        communicate = partial(round_in_process, rivals)
+    for step in range(1, args.steps + 1):
         for member in members:
             member.step()
         if step % int(period) == 0:
@@ -101,19 +105,19 @@ def play(given: Namespace, split: str, method: str, rate: float) -> Row:
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         json=False,
         text=SHAKESPEARE,
-        steps=Option(400, "of each copy"),
+        steps=Option(400, "steps per copy"),
         rates=[0.001],
         split=Option(["mixed"], choices=["mixed", "parts"]),
         methods=METHODS,
-        beta2=Option(0.999, "of AdamW"),
+        beta2=Option(0.999, "AdamW's beta2"),
         nesterov=Option(0.0, "coefficient of the momentum between exchanges"),
     ).parse_args()
-    report(grid(partial(play, given), split=given.split, method=given.methods, rate=given.rates), given.json, key=None)
+    report(grid(partial(measure, args), split=args.split, method=args.methods, rate=args.rates), args.json, key=None)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

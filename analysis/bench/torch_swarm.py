@@ -1,4 +1,4 @@
-"""Four machines teach a small transformer to continue a text: gossip against local SGD and DiLoCo, over slow links.
+"""Compares gossip with local SGD and DiLoCo on four machines that train a small transformer over slow links.
 
     python analysis/bench/torch_swarm.py [--json] [--text GOSSIP_DATA/text/tinyshakespeare.txt] [--lines 10mbit 100mbit]
         [--methods gossip local-64 diloco-100 diloco4-100] [--rates 0.002] [--split mixed parts] [--steps 500]
@@ -7,18 +7,18 @@
 Each machine is a network namespace whose link has that rate each way, and a worker there has one thread. The model has
 about a million parameters and trains with AdamW; its moments stay on the machine with every method.
 
-    gossip       gossip.torch.join, as a person uses it; gossip-0.2 with a cap of 0.2 mbit/s on what it sends
+    gossip       gossip.torch.join, with default settings; gossip-0.2 with a cap of 0.2 mbit/s on what it sends
     local-H      all parameters are averaged every H steps (local SGD), over gloo
     diloco-H     the same, with Nesterov momentum on the averaged change (Douillard et al. 2023, arXiv:2311.08105)
-    diloco4-H    and with 4 bits per value on the link
-    sparse-H     SparseLoCo: the largest 3 % of what has changed, with error feedback (baselines/sparse_loco.py)
+    diloco4-H    DiLoCo with 4 bits per value on the link
+    sparse-H     SparseLoCo: the largest 3 % of what has changed, with error feedback (harness/rivals/sparse_loco.py)
 
 A method may name a learning rate of its own, in place of --rates: sparse-15@0.008.
 
-With "mixed" every worker draws pieces of the whole text, with "parts" of its own quarter. *seconds* are those from the
-first step until the own model of every worker has a loss of --target on held-out text, *MB* what a machine has sent by
-then, packet headers included. With --kill the last worker is killed after a third of its steps. With
---until-target a run ends as soon as both figures are known.
+With "mixed" every worker samples from the whole text, and with "parts" from its own quarter. *seconds* is the time from
+the first step until the own model of every worker has a loss of --target on held-out text, *MB* what a machine has sent
+by then, packet headers included. With --kill the last worker is killed after a third of its steps. With --until-target
+a run ends as soon as both figures are known.
 """
 
 from __future__ import annotations
@@ -32,32 +32,40 @@ from pathlib import Path
 from typing import Any
 
 import _paths  # noqa: F401
-from live_swarm import SHAKESPEARE, Lab, printed
 from netlab import machines
 from processes import GossipProcess
-from script import ArgumentParser, Option, main_of, report, some_of
-from timed_run import Curve, bytes_between, traffic
 
-WORKERS, EVALUATIONS, LIMIT_S = 4, 40, 900.0
+from harness.cli import ArgumentParser, Option, report, run_script, subset_option
+from harness.live.lab import SHAKESPEARE, Lab, printed_json
+from harness.live.timed_run import Curve, bytes_between, record_traffic
+
+WORKERS = 4
+EVALUATIONS = 40
+LIMIT_S = 900.0
 
 
-def work(number: int, ips: list[str], method: str, rate: float, split: str, text: str, steps: int) -> None:
-    """One worker's process. Prints its held-out loss EVALUATIONS times."""
+def run_worker(number: int, ips: list[str], method: str, rate: float, split: str, text: str, steps: int) -> None:
+    """Train as worker `number` in this process, and print the held-out loss EVALUATIONS times."""
     from torch import distributed
-    from torch_tasks import Member, Rival, join_all, one_text
+
+    from harness.live.torch_members import join_all
+    from harness.rivals.torch_rounds import Rival
+    from harness.tasks.torch_text import Member, single_text_task
 
     def evaluate(step: int) -> None:
         print(json.dumps({"t": time.time(), "step": step, "loss": member.loss()}), flush=True)
 
-    member = Member(one_text(Path(text), split, len(ips)), [number], rate)
+    member = Member(single_text_task(Path(text), split, len(ips)), [number], rate)
     if method.startswith("gossip"):
         cap = method.partition("-")[2]
         options = {"ip": ips[number], "steps": steps * len(ips), "upload": cap and f"{cap} mbit/s"}
-        rival, joined = None, join_all(member.model, member.optimizer, number, len(ips), Path(), **options)
+        rival = None
+        swarm_context = join_all(member.model, member.optimizer, number, len(ips), Path(), **options)
     else:
-        rival, joined = Rival(method, member.model), contextlib.nullcontext()
+        rival = Rival(method, member.model)
+        swarm_context = contextlib.nullcontext()
         distributed.init_process_group("gloo", f"tcp://{ips[0]}:29500", rank=number, world_size=len(ips))
-    with joined as swarm:
+    with swarm_context as swarm:
         evaluate(0)
         for step in range(1, steps + 1):
             member.step()
@@ -70,54 +78,70 @@ def work(number: int, ips: list[str], method: str, rate: float, split: str, text
     evaluate(steps)
 
 
-def figures(workers: list[GossipProcess], sent: Curve, target: float) -> dict[str, Any]:
-    """Of the run so far."""
-    curves, row = [printed(worker) for worker in workers], {"loss": None, "seconds": None, "mb": None}
+def current_metrics(workers: list[GossipProcess], sent: Curve, target: float) -> dict[str, Any]:
+    """Return the run's metrics so far. "seconds" and "mb" are None until all workers have reached the target loss."""
+    curves = [printed_json(worker) for worker in workers]
+    row = {"loss": None, "seconds": None, "mb": None}
     if not all(curves):
         return row | {"errors": "\n".join(worker.err.read_text()[-600:] for worker in workers)}
-    began, loss = min(curve[0]["t"] for curve in curves), max(curve[-1]["loss"] for curve in curves)
-    row |= {"loss": round(loss, 3), "mb_whole": round(bytes_between(sent, began, time.time()) / 1e6, 2)}
-    reached = [next((point for point in curve if point["loss"] <= target), None) for curve in curves]
-    if all(reached):
-        end, steps = (max(point[key] for point in reached) for key in ("t", "step"))
-        row |= {"seconds": round(end - began, 1), "steps": steps, "mb": round(bytes_between(sent, began, end) / 1e6, 2)}
+    start_time = min(curve[0]["t"] for curve in curves)
+    loss = max(curve[-1]["loss"] for curve in curves)
+    row |= {"loss": round(loss, 3), "mb_whole": round(bytes_between(sent, start_time, time.time()) / 1e6, 2)}
+    target_points = [next((point for point in curve if point["loss"] <= target), None) for curve in curves]
+    if all(target_points):
+        end, steps = (max(point[key] for point in target_points) for key in ("t", "step"))
+        row |= {
+            "seconds": round(end - start_time, 1),
+            "steps": steps,
+            "mb": round(bytes_between(sent, start_time, end) / 1e6, 2),
+        }
     return row
 
 
-def play(line: str, split: str, method: str, rate: float, given: Namespace) -> dict[str, Any]:
-    with machines(WORKERS) as hosts, traffic(hosts) as sent, Lab() as lab:
-        hosts.slow_down(line, "20kb")
-        job = [host.ip for host in hosts], method, rate, split, str(given.text.absolute()), given.steps
-        workers = [lab.call(f"w{number}", work, number, *job, host=host) for number, host in enumerate(hosts)]
-        victim, deadline = workers.pop() if given.kill else None, time.monotonic() + LIMIT_S
+def measure(bandwidth: str, split: str, method: str, rate: float, args: Namespace) -> dict[str, Any]:
+    with machines(WORKERS) as hosts, record_traffic(hosts) as sent, Lab() as lab:
+        hosts.slow_down(bandwidth, "20kb")
+        job = [host.ip for host in hosts], method, rate, split, str(args.text.absolute()), args.steps
+        workers = [lab.call(f"w{number}", run_worker, number, *job, host=host) for number, host in enumerate(hosts)]
+        victim = workers.pop() if args.kill else None
+        deadline = time.monotonic() + LIMIT_S
         while any(worker.process.poll() is None for worker in workers) and time.monotonic() < deadline:
-            if victim and any(point["step"] > given.steps / 3 for point in printed(victim)):
+            if victim and any(point["step"] > args.steps / 3 for point in printed_json(victim)):
                 victim.close()
-            if given.until_target and figures(workers, sent, given.target)["seconds"] is not None:
+            if args.until_target and current_metrics(workers, sent, args.target)["seconds"] is not None:
                 break
             time.sleep(0.2)
-        return {"method": method, "rate": rate, "split": split, "line": line} | figures(workers, sent, given.target)
+        return {"method": method, "rate": rate, "split": split, "line": bandwidth} | current_metrics(
+            workers, sent, args.target
+        )
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         json=False,
         text=SHAKESPEARE,
-        lines=["10mbit", "100mbit"],
+        lines=Option(["10mbit", "100mbit"], "link bandwidths"),
         methods=["gossip", "local-64", "diloco-100", "diloco4-100"],
-        split=some_of(["mixed", "parts"]),
+        split=subset_option(["mixed", "parts"]),
         rates=[0.002],
-        steps=Option(500, "of each worker"),
+        steps=Option(500, "steps per worker"),
         target=2.3,
         kill=False,
         until_target=False,
     ).parse_args()
-    named = [method.partition("@") for method in given.methods]
-    rated = [(method, rate) for method, _, own in named for rate in ([float(own)] if own else given.rates)]
-    runs = itertools.product(given.lines, given.split, rated)
-    report((play(line, split, method, rate, given) for line, split, (method, rate) in runs), given.json, key=None)
+    methods_and_rates = []
+    for entry in args.methods:
+        method, _, fixed_rate = entry.partition("@")
+        rates = [float(fixed_rate)] if fixed_rate else args.rates
+        methods_and_rates += [(method, rate) for rate in rates]
+    runs = itertools.product(args.lines, args.split, methods_and_rates)
+    report(
+        (measure(bandwidth, split, method, rate, args) for bandwidth, split, (method, rate) in runs),
+        args.json,
+        key=None,
+    )
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

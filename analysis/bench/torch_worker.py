@@ -22,12 +22,14 @@ from datetime import timedelta
 import _paths  # noqa: F401
 import numpy as np
 import torch
-from script import ArgumentParser, Option, main_of
 from torch import Tensor, distributed, nn
 from torch.distributed.algorithms.model_averaging.utils import average_parameters
 
-EVALUATIONS, EVALUATION_SAMPLES = 40, 1_000  # evaluations per run, and held-out samples in each
-TIMEOUT = timedelta(minutes=10)  # gloo's: longer than any run here
+from harness.cli import ArgumentParser, Option, run_script
+
+EVALUATIONS = 40  # per run
+EVALUATION_SAMPLES = 1_000
+TIMEOUT = timedelta(minutes=10)  # for gloo's operations; longer than any run here
 
 
 def emit(event: str, **fields: object) -> None:
@@ -35,58 +37,61 @@ def emit(event: str, **fields: object) -> None:
 
 
 def load(path: str) -> tuple[nn.Module, dict[str, Tensor]]:
-    """The MLP whose weights and biases the file holds, and the file's arrays, with normalised images."""
+    """Return the MLP whose weights and biases the file holds, and the file's arrays, with normalised images."""
     data = {name: torch.from_numpy(array) for name, array in np.load(path).items()}
     for part in ("", "test_"):
         data[f"{part}images"] = ((data[f"{part}images"].flatten(1) / 255 - data["mean"]) / data["std"]).float()
         data[f"{part}labels"] = data[f"{part}labels"].long()
-    start = [data[name] for name in data if name.startswith("start")]
-    layers = [layer for weight in start[::2] for layer in (nn.Linear(*weight.T.shape), nn.ReLU())]
+    initial_parameters = [data[name] for name in data if name.startswith("start")]
+    layers = [layer for weight in initial_parameters[::2] for layer in (nn.Linear(*weight.T.shape), nn.ReLU())]
     model = nn.Sequential(*layers[:-1])
-    model.load_state_dict(dict(zip(model.state_dict(), start, strict=True)))
+    model.load_state_dict(dict(zip(model.state_dict(), initial_parameters, strict=True)))
     return model, data
 
 
 @torch.no_grad()
 def accuracy(model: nn.Module, data: dict[str, Tensor], samples: int) -> float:
-    """On so many held-out samples, the same each time."""
+    """Return the accuracy on a fixed subset of `samples` held-out samples."""
     stride = max(1, len(data["test_labels"]) // samples)
     images, labels = (data[name][::stride][:samples] for name in ("test_images", "test_labels"))
     return (model(images).argmax(1) == labels).float().mean().item()
 
 
 def schedule(progress: float, warmup: float) -> float:
-    """The share of the peak rate: a linear warm-up, then half a cosine, as in gossip's trainer."""
+    """Return the share of the peak rate: a linear warm-up, then half a cosine, as in gossip's trainer."""
     return progress / warmup if progress < warmup else (1 + math.cos(math.pi * (progress - warmup) / (1 - warmup))) / 2
 
 
-def train(model: nn.Module, data: dict[str, Tensor], given: Namespace) -> None:
-    images, labels, steps = data["images"], data["labels"], given.samples // (given.batch * given.world)
-    order = torch.cat([torch.randperm(len(labels)) for _ in range(steps * given.batch // len(labels) + 1)])
-    optimizer = torch.optim.SGD(model.parameters(), given.rate, given.momentum)
-    called = model if given.every else nn.parallel.DistributedDataParallel(model)
-    # Models are evaluated right after an average, when they are at their best. Where averages are rarer than
-    # evaluations, each average has one in addition.
+def train(model: nn.Module, data: dict[str, Tensor], args: Namespace) -> None:
+    images = data["images"]
+    labels = data["labels"]
+    steps = args.samples // (args.batch * args.world)
+    order = torch.cat([torch.randperm(len(labels)) for _ in range(steps * args.batch // len(labels) + 1)])
+    optimizer = torch.optim.SGD(model.parameters(), args.rate, args.momentum)
+    wrapped_model = model if args.every else nn.parallel.DistributedDataParallel(model)
+    # Models are evaluated right after averaging, when they are at their best. If averaging is rarer than evaluation,
+    # an additional evaluation follows each averaging.
     evaluate_every = max(1, steps // EVALUATIONS)
-    if 0 < given.every < evaluate_every:
-        evaluate_every -= evaluate_every % given.every
-    nn.functional.cross_entropy(called(images[:1]), labels[:1]).backward()  # one-time work, before time is taken
+    if 0 < args.every < evaluate_every:
+        evaluate_every -= evaluate_every % args.every
+    nn.functional.cross_entropy(wrapped_model(images[:1]), labels[:1]).backward()  # warm up before timing starts
     average_parameters(model.parameters(), None)
     emit("training")
-    for step, batch in enumerate(order.split(given.batch)[:steps], 1):
-        optimizer.param_groups[0]["lr"] = given.rate * schedule((step - 1) / steps, given.warmup)
+    for step, batch in enumerate(order.split(args.batch)[:steps], 1):
+        optimizer.param_groups[0]["lr"] = args.rate * schedule((step - 1) / steps, args.warmup)
         optimizer.zero_grad()
-        nn.functional.cross_entropy(called(images[batch]), labels[batch]).backward()
+        nn.functional.cross_entropy(wrapped_model(images[batch]), labels[batch]).backward()
         optimizer.step()
-        if averages := given.every and step % given.every == 0:
+        is_averaging_step = args.every and step % args.every == 0
+        if is_averaging_step:
             average_parameters(model.parameters(), None)
-        if step % evaluate_every == 0 or (averages and given.every > evaluate_every):
+        if step % evaluate_every == 0 or (is_averaging_step and args.every > evaluate_every):
             emit("evaluated", accuracy=accuracy(model, data, EVALUATION_SAMPLES), step=step)
     average_parameters(model.parameters(), None)
 
 
 def main() -> None:
-    given = ArgumentParser(
+    args = ArgumentParser(
         __doc__,
         rank=Option(type=int, required=True),
         world=Option(type=int, required=True),
@@ -94,23 +99,23 @@ def main() -> None:
         data=Option(None, "images, labels, test_images, test_labels, mean, std, start*", required=True),
         every=Option(None, "steps between two averages; 0: DDP, every gradient", type=int, required=True),
         rate=Option(None, "the learning rate's peak", type=float, required=True),
-        samples=Option(None, "of all workers together", type=int, required=True),
+        samples=Option(None, "training samples of all workers together", type=int, required=True),
         batch=32,
         momentum=0.9,
         warmup=0.03,
     ).parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     torch.set_num_threads(1)
-    torch.manual_seed(given.rank)
-    model, data = load(given.data)
-    distributed.init_process_group("gloo", f"tcp://{given.master}", TIMEOUT, world_size=given.world, rank=given.rank)
+    torch.manual_seed(args.rank)
+    model, data = load(args.data)
+    distributed.init_process_group("gloo", f"tcp://{args.master}", TIMEOUT, world_size=args.world, rank=args.rank)
     with contextlib.suppress(SystemExit):
-        train(model, data, given)
+        train(model, data, args)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     held_out = len(data["test_labels"])
     emit("finished", accuracy=accuracy(model, data, held_out), looked_at=held_out)
-    os._exit(0)  # without gloo's goodbye: the others may have ended already
+    os._exit(0)  # skip gloo's shutdown, since the other workers may have ended already
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

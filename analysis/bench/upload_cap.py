@@ -1,4 +1,4 @@
-"""Does an upload cap cost the trainer anything? CPU time of its thread per step, with and without the cap.
+"""Checks whether an upload cap slows the trainer, by its thread's CPU time per step with and without the cap.
 
 Runs with and without the cap alternate, and medians of CPU time are compared instead of seconds: cores may be shared,
 and their clock rates change.
@@ -13,29 +13,31 @@ import tempfile
 from pathlib import Path
 
 import _paths  # noqa: F401
-from script import Argument, ArgumentParser, main_of, show
 
 import gossip
 from gossip.observe import read_events
+from harness.cli import Argument, ArgumentParser, print_result, run_script
 
-SETTLED = 5  # statuses of each node are left out at its start: kernels are loaded, caches are cold
+WARMUP_STATUSES = 5  # each node's first statuses are skipped, because kernels are loading and caches are cold
 
 
 def step_cpu_s(spec: Path, changes: dict[str, str]) -> float:
-    """The median over the statuses of both nodes of one run."""
+    """Train two nodes, and return the median CPU time per step over their status events."""
     with tempfile.TemporaryDirectory() as folder:
         gossip.train(spec, changes, nodes=2, folder=folder)
         logs = [list(read_events(log, names=("status",))) for log in Path(folder).glob("nodes/*/events.jsonl")]
-    return statistics.median(each["step_cpu_s"] for log in logs for each in log[SETTLED:] if each["step_cpu_s"])
+    return statistics.median(
+        status["step_cpu_s"] for log in logs for status in log[WARMUP_STATUSES:] if status["step_cpu_s"]
+    )
 
 
 def main() -> None:
-    given = ArgumentParser(__doc__, spec=Argument(type=Path), upload="1 mbit/s", rounds=3, json=False).parse_args()
-    cap = {"node.upload": given.upload}
-    ratios = [round(step_cpu_s(given.spec, cap) / step_cpu_s(given.spec, {}), 4) for _ in range(given.rounds)]
-    result = {"upload": given.upload, "ratios": ratios, "ratio": statistics.median(ratios)}
-    show(result, given.json)
+    args = ArgumentParser(__doc__, spec=Argument(type=Path), upload="1 mbit/s", rounds=3, json=False).parse_args()
+    cap = {"node.upload": args.upload}
+    ratios = [round(step_cpu_s(args.spec, cap) / step_cpu_s(args.spec, {}), 4) for _ in range(args.rounds)]
+    result = {"upload": args.upload, "ratios": ratios, "ratio": statistics.median(ratios)}
+    print_result(result, args.json)
 
 
 if __name__ == "__main__":
-    main_of(main)
+    run_script(main)

@@ -18,8 +18,8 @@ from matplotlib import pyplot
 import gossip
 
 sys.path.insert(0, "..")
-from benchmarks.documents import plot
-from time_to_accuracy import GOSSIP, Swarm, WholeRuns
+from harness.tables.documents import plot
+from harness.tasks.time_to_accuracy import GOSSIP, RunSearch, Swarm
 
 pyplot.style.use("gossip.plots")
 IS_SMALL = os.environ.get("GOSSIP_NOTEBOOKS") == "small"  # the tests run this notebook with small swarms
@@ -41,7 +41,7 @@ def simulate(conditions: gossip.Conditions, changes: dict[str, object] | None = 
 
 
 def megabytes(run: gossip.Run) -> float:
-    """Sent by all nodes."""
+    """Return the megabytes that all nodes sent together."""
     return sum(node["bytes_sent"] for node in run.nodes) / 1e6
 
 
@@ -86,7 +86,7 @@ pyplot.show()
 # %% [markdown]
 # **What to see:** solid lines are the mean of all nodes, dashed ones the worst node. By samples and by seconds each
 # faster link learns faster than the one before. The step from 1 to 10 mbit/s is worth less than that from 0.1 to 1. By
-# bytes (right) it is the other way round: what is sent rarely counts for more. On the slowest link the run goes on
+# bytes (right) it is the other way round: rare exchanges gain more per byte. On the slowest link the run goes on
 # beyond the samples it was given, because the nodes hear late how far the others are.
 
 # %% [markdown]
@@ -102,7 +102,8 @@ for number, share in enumerate(shares):
     runs = [
         simulate(gossip.Conditions(), {"exchange.every_steps": period, "exchange.blocks": share}) for period in periods
     ]
-    x, y = [megabytes(run) for run in runs], [100 * run.result["accuracy_min"] for run in runs]
+    x = [megabytes(run) for run in runs]
+    y = [100 * run.result["accuracy_min"] for run in runs]
     panel.plot(x, y, "o-", label=f"{share:.0%} of the model each time")
     above = number == 0  # the labels of one curve stand above it, those of the other one below
     for period, *point in zip(periods, x, y, strict=True):
@@ -139,7 +140,7 @@ display(plot())
 # the shortest run that ends at the single node's accuracy, under an upload cap.
 
 # %%
-ALONE = {
+IID_DIGITS = {
     "name": "digits",
     "model": {"preset": "mlp"},
     "train": {"samples": 3_000 if IS_SMALL else 24_000, "batch": 8, "learning_rate": 0.01, "scaling": "members"},
@@ -147,14 +148,14 @@ ALONE = {
 nodes, caps = (2, ("10 mbit/s",)) if IS_SMALL else (8, ("0.3 mbit/s", "1 mbit/s", "3 mbit/s", "10 mbit/s"))
 figure, panel = pyplot.subplots(figsize=(6.5, 3.6))
 points = {}
-with contextlib.redirect_stderr(io.StringIO()):  # a line for each run
+with contextlib.redirect_stderr(io.StringIO()):  # hide the progress messages
     for cap in caps:
-        runs = WholeRuns(
-            ALONE | {"node": {"upload": cap}}, gossip.Conditions(), step_s=0.02, seeds=(1,) if IS_SMALL else (1, 2)
+        runs = RunSearch(
+            IID_DIGITS | {"node": {"upload": cap}}, gossip.Conditions(), step_s=0.02, seeds=(1,) if IS_SMALL else (1, 2)
         )
-        alone = runs.alone(1.0)
-        if end := runs.first_at(alone.accuracy, Swarm(GOSSIP, nodes)):
-            points[cap] = end.bytes_sent / 1e6, alone.seconds / end.seconds
+        single_node = runs.single_node_result(1.0)
+        if result := runs.shortest_run(single_node.accuracy, Swarm(GOSSIP, nodes)):
+            points[cap] = result.bytes_sent / 1e6, single_node.seconds / result.seconds
 panel.plot(*zip(*points.values(), strict=True), "o-")
 for cap, point in points.items():
     panel.annotate(cap, point, (6, -12), textcoords="offset points", fontsize=8)
@@ -163,4 +164,4 @@ pyplot.show()
 
 # %% [markdown]
 # **What to see:** at 0.3 mbit/s the swarm is no faster than one node, and above 3 mbit/s it gains little more. Each
-# point is from two seeds, and uncertain by about a tenth. `upload` sets the price that a node is willing to pay.
+# point is from two seeds, and uncertain by about a tenth. The setting `upload` caps a node's bandwidth.

@@ -1,7 +1,7 @@
 # %% [markdown]
 # # Scaling and speedup
 #
-# Would more nodes help me? `analysis/speedup.py` answers that for any experiment. Here it does so for drawn digits
+# Would more nodes help me? `analysis/speedup.py` answers that for any experiment. Here it does so for synthetic digits
 # and a small network, in batches of 8. Every time is that of a whole run. The single node has its best learning
 # rate, which the swarms raise by themselves (`scaling = "members"`).
 
@@ -23,11 +23,11 @@ if os.environ.get("GOSSIP_NOTEBOOKS") == "small":  # the tests run this notebook
 with TemporaryDirectory() as folder:
     picture = Path(folder, "speedup.png")
     command += ["--out", str(picture)]
-    told = subprocess.run(command, check=True, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True).stdout
-    *tables, _, last = told.splitlines()  # the last two lines are the picture's name and the JSON
+    output = subprocess.run(command, check=True, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True).stdout
+    *tables, _, json_line = output.splitlines()  # the last two lines are the picture's name and the JSON
     print("\n".join(tables))
     display(Image(picture.read_bytes(), width=1100))
-answer = json.loads(last)
+answer = json.loads(json_line)
 
 # %% [markdown]
 # **What to see:** on the left, the time that one node takes grows with the data. With a node for each part of the data
@@ -42,7 +42,7 @@ answer = json.loads(last)
 # %% [markdown]
 # ## What a node adds if it brings its own data
 #
-# Speed is half of the story. Where each node holds a part of the data that it cannot or may not give away, the swarm
+# Speed is not the only gain. Where each node holds a part of the data that it cannot or may not give away, the swarm
 # reaches what none of them can reach alone.
 
 # %%

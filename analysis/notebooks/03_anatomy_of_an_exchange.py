@@ -30,7 +30,8 @@ experiment = gossip.experiment(
         "train": {"learning_rate": 0.03},
     }
 )
-dataset, model = load_dataset(experiment.recipe), model_of(experiment)
+dataset = load_dataset(experiment.recipe)
+model = model_of(experiment)
 
 
 def node(shard: int) -> Trainer:
@@ -42,7 +43,8 @@ def accuracy(x: np.ndarray) -> str:
     return f"{model.evaluate(x, dataset.test_images, dataset.test_labels).accuracy:.1%}"
 
 
-a, b = node(0), node(1)
+a = node(0)
+b = node(1)
 for number in range(ROUNDS):
     for trainer in (a, b):
         trainer.progress = number / ROUNDS / 2  # up to the middle of a run: the learning rate is still high
@@ -52,7 +54,8 @@ for number in range(ROUNDS):
         exchange(a.replica, b.replica, 0.5, keys=(A, B))  # half of the blocks, and projections
         exchange(b.replica, a.replica, 0.5, keys=(B, A))
 
-before_a, before_b = a.x.copy(), b.x.copy()
+before_a = a.x.copy()
+before_b = b.x.copy()
 blocks_total = a.x.size // BLOCK
 print(f"{model.dim:,} parameters in {blocks_total} blocks of {BLOCK}")
 print(f"accuracy on all ten digits: {accuracy(a.x)} for the first node, {accuracy(b.x)} for the second one")
@@ -69,9 +72,9 @@ order = np.argsort(-drift)
 is_offered = np.isin(order, offer.part.blocks)
 
 figure, panel = pyplot.subplots(figsize=(9, 2.8))
-places = np.arange(len(order))
-panel.bar(places[is_offered], drift[order][is_offered], width=1.0, label="offered")
-panel.bar(places[~is_offered], drift[order][~is_offered], width=1.0, color="C5", alpha=0.5, label="not this time")
+ranks = np.arange(len(order))
+panel.bar(ranks[is_offered], drift[order][is_offered], width=1.0, label="offered")
+panel.bar(ranks[~is_offered], drift[order][~is_offered], width=1.0, color="C5", alpha=0.5, label="not this time")
 panel.set(xlabel="blocks, by how far they moved", ylabel="drift (rms)")
 panel.legend()
 pyplot.show()
@@ -83,25 +86,25 @@ pyplot.show()
 # %% [markdown]
 # ## 2. What is sent about them
 #
-# Not values but their place on a lattice, modulo 16: four bits per parameter. That is ambiguous, as the minute hand
-# of a clock is. The receiver resolves it by its own model, which is near. The distance between two steps of the lattice
-# is chosen per block, by how much nodes were seen to differ there.
+# Each value is rounded to a lattice, and only its index modulo 16 is sent: four bits per parameter. The receiver
+# resolves the ambiguity by taking the candidate nearest to its own value. The lattice spacing is chosen per block,
+# from how much the nodes have differed there.
 #
 # The offer also carries projections of each layer and of its momentum, on the few directions in which the layer moves
 # fastest. They cover the whole layer, whichever of its blocks are offered.
 
 # %%
 encoded_offer = a.replica.encode_offer(offer)
-arrived = b.replica.decode_offer(encoded_offer.body)
+received_offer = b.replica.decode_offer(encoded_offer.body)
 
 figure, (symbols, levels) = pyplot.subplots(1, 2, figsize=(9, 2.8))
-counts = np.bincount(arrived.part.symbols, minlength=16)
+counts = np.bincount(received_offer.part.symbols, minlength=16)
 symbols.bar(range(16), 100 * counts / counts.sum())
 shares = counts[counts > 0] / counts.sum()
 print(f"a symbol takes 4 bits and has an entropy of {-(shares * np.log2(shares)).sum():.2f} bits")
 symbols.set(title="the offer's symbols", xlabel="place on the lattice, modulo 16", ylabel="% of parameters")
 
-answer, statistics = b.replica.respond(arrived, A)
+answer, statistics = b.replica.respond(received_offer, A)
 counts = np.bincount(answer.part.levels.astype(int) + 7, minlength=15)
 levels.bar(range(-7, 8), 100 * counts / counts.sum(), color="C1")
 levels.set(title="the answer's steps", xlabel="half steps both sides move by", ylabel="% of parameters")
@@ -127,18 +130,19 @@ pyplot.show()
 encoded_answer = b.replica.encode_answer(answer)
 a.replica.apply(EXCHANGE, a.replica.decode_answer(EXCHANGE, encoded_answer.body), B)
 
-moved_a, moved_b = a.x - before_a, b.x - before_b
+moved_a = a.x - before_a
+moved_b = b.x - before_b
 gap = before_a - before_b
 in_offer = np.isin(np.arange(a.x.size) // BLOCK, offer.part.blocks)
 groups = {"offered blocks": in_offer, "other blocks: projections only": ~in_offer}
 
 figure, panels = pyplot.subplots(1, 2, figsize=(9, 3.6))
 for panel, (title, is_in_group) in zip(panels, groups.items(), strict=True):
-    mixed = np.flatnonzero(is_in_group & (moved_b != 0))
-    shown = np.random.default_rng(1).choice(mixed, min(3000, mixed.size), replace=False)
-    panel.plot(gap[shown], moved_b[shown], ".", color="C1", markersize=2, label="second node")
-    panel.plot(gap[shown], moved_a[shown], ".", color="C0", markersize=2, label="first node")
-    edge = np.abs(gap[shown]).max()
+    changed_indices = np.flatnonzero(is_in_group & (moved_b != 0))
+    sample = np.random.default_rng(1).choice(changed_indices, min(3000, changed_indices.size), replace=False)
+    panel.plot(gap[sample], moved_b[sample], ".", color="C1", markersize=2, label="second node")
+    panel.plot(gap[sample], moved_a[sample], ".", color="C0", markersize=2, label="first node")
+    edge = np.abs(gap[sample]).max()
     panel.plot([-edge, edge], [-edge / 2, edge / 2], color="C7", linewidth=0.8, linestyle=":", label="half the gap")
     panel.set(title=title, xlabel="gap before: first minus second", ylabel="displacement")
 panels[0].legend(markerscale=4)
@@ -183,6 +187,6 @@ panel.legend()
 pyplot.show()
 
 # %% [markdown]
-# **What to see:** the symbols of the offer are most of it, and lz4 cannot shrink them. In the answer lz4 earns most on
+# **What to see:** the symbols of the offer are most of it, and lz4 cannot shrink them. In the answer lz4 saves most on
 # the plane that says which parameters move by four half steps or more: hardly any does. The projections add about an
 # eighth to the bytes, most of it in the offer, which carries their directions too.

@@ -14,7 +14,7 @@ from pathlib import Path
 
 HERE = Path(__file__).parent
 SOURCES = sorted(HERE.glob("[0-9]*.py"))
-SECONDS_MAX = 1200  # for one cell
+CELL_TIMEOUT_S = 1200
 KERNEL = {"name": "python3", "display_name": "Python 3", "language": "python"}
 
 
@@ -30,7 +30,7 @@ def build(source: Path, folder: Path = HERE) -> Path:
         cell["id"] = f"{source.stem[:2]}-{number}"  # fixed, since random ones would differ in every build
     client = NotebookClient(
         notebook,
-        timeout=SECONDS_MAX,
+        timeout=CELL_TIMEOUT_S,
         resources={"metadata": {"path": str(HERE)}},
         record_timing=False,
         coalesce_streams=True,
@@ -49,11 +49,11 @@ def main() -> None:
         import nbclient  # noqa: F401
     except ModuleNotFoundError as error:
         sys.exit(f"notebooks need {error.name}, which is not installed: pip install 'gossip-sgd[analysis]'")
-    wanted = sys.argv[1:]
+    selected_names = sys.argv[1:]
     for source in SOURCES:
-        if not wanted or source.stem in wanted or source.name in wanted:
-            began = time.monotonic()
-            print(f"{build(source)}: {time.monotonic() - began:.0f} s", flush=True)
+        if not selected_names or source.stem in selected_names or source.name in selected_names:
+            start_time = time.monotonic()
+            print(f"{build(source)}: {time.monotonic() - start_time:.0f} s", flush=True)
 
 
 if __name__ == "__main__":

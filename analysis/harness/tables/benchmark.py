@@ -1,0 +1,164 @@
+"""Defines a benchmark as a table of training runs, and measures its cells.
+
+A *case* holds the arguments of one cell. A `Row` is the stored result of one case with one seed, and its `figures` are
+the measured metrics. The horizontal entries of the printed table are called *lines*, to tell them from these rows.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from harness.tables import rows
+from harness.tables.rows import Kind, Row
+
+Case = dict[str, Any]
+TUNING_SEED = 1
+DOUBLINGS_MAX = 4  # how often tuning may double or halve a learning rate
+
+
+def code_fingerprint(code: Sequence[str]) -> str:
+    """Return the hash of the source files that match the glob patterns in `code`."""
+    return rows.fingerprint(rows.matching_files(code))
+
+
+def matches(case: Case, only: Sequence[str]) -> bool:
+    """Return whether the case passes all NAME=VALUE filters. Several values for one name are alternatives."""
+    filters = [condition.partition("=")[::2] for condition in only]
+    matched_names = {name for name, text in filters if name in case and _equals_text(case[name], text)}
+    return matched_names == {name for name, _ in filters}
+
+
+def _equals_text(value: object, text: str) -> bool:
+    try:
+        return value == float(text)
+    except ValueError:
+        return str(value) == text
+
+
+class Column(NamedTuple):
+    """One column of a benchmark's table.
+
+    Attributes:
+        arguments: The arguments that this column adds to each line's.
+        figure: The name of the metric to show, or a function that computes it from one row and all rows.
+        spec: The metric's format specification.
+        has_range: Whether the range over the seeds is shown beside the median.
+    """
+
+    arguments: Case
+    figure: str | Callable[[Row, Sequence[Row]], float] = "accuracy"
+    spec: str = ".1f"
+    has_range: bool = True
+
+
+@dataclass(frozen=True, kw_only=True)
+class Benchmark:
+    """A table whose cells are measured by calling `figures(seed=..., **case)` in `module`.
+
+    A cell's case combines the arguments of its line and its column. The cell stays empty if they conflict.
+    """
+
+    name: str
+    module: str
+    code: Sequence[str]  # glob patterns of the source files that the results depend on
+    heading: str
+    lines: Mapping[str, Case]
+    columns: Mapping[str, Column]
+    kind: Kind = "simulated"
+    live_method: str = ""  # a method that runs in real processes, in an otherwise simulated table
+    tunes: str = ""  # the learning-rate argument to tune, if any: "rate" or "rate_factor"
+    seeds: Sequence[int] = (41, 42, 43)
+    # Returns the patterns for a case that depends on fewer files than `code`, and no patterns for other cases.
+    narrower_code: Callable[[Case], Sequence[str]] | None = None
+    may_have_gaps: bool = False  # whether cells may be unmeasured, because the table is measured in parts
+
+    def case(self, line: str, column: str) -> Case | None:
+        """Return the arguments of a cell, or None if those of its line and its column conflict."""
+        line_arguments = self.lines[line]
+        column_arguments = self.columns[column].arguments
+        merged = line_arguments | column_arguments
+        return merged if merged == column_arguments | line_arguments else None
+
+    def cases(self) -> list[Case]:
+        """Return the distinct cases of all cells."""
+        cell_cases = [self.case(line, column) for line in self.lines for column in self.columns]
+        return [case for n, case in enumerate(cell_cases) if case is not None and case not in cell_cases[:n]]
+
+    def case_kind(self, case: Case) -> Kind:
+        return "live" if case.get("method") == self.live_method else self.kind
+
+    def source_patterns(self, case: Case) -> tuple[str, ...]:
+        return tuple((self.narrower_code and self.narrower_code(case)) or self.code)
+
+    def reported_rows(self, case: Case | None, stored_rows: Sequence[Row]) -> list[Row]:
+        """Return the rows that a cell reports, without the rows that only tuned its learning rate."""
+        return [row for row in stored_rows if row.case == case and row.seed in self.seeds]
+
+    def stale_cases(self) -> list[Case]:
+        """Return the cases in which at least one seed has not been measured with the current code."""
+        current_hashes = {code: code_fingerprint(code) for code in set(map(self.source_patterns, self.cases()))}
+        current_rows = [
+            row for row in rows.read(self.name) if row.code == current_hashes.get(self.source_patterns(row.case))
+        ]
+        return [case for case in self.cases() if len(self.reported_rows(case, current_rows)) < len(self.seeds)]
+
+    def run(self, case: Case, seed: int, tuned: dict[str, float]) -> Row:
+        """Measure a case with one seed. The values in `tuned` override the case's arguments."""
+        code = self.source_patterns(case)
+        provenance = {"commit": rows.current_commit(code), "code": code_fingerprint(code), "machine": rows.machine()}
+        metrics = importlib.import_module(self.module).figures(seed=seed, **case | tuned)
+        gc.collect()  # reference cycles hold whole models
+        figures = {name: float(f"{value:.6g}") for name, value in metrics.items()}
+        return Row(case=case, tuned=tuned, seed=seed, figures=figures, kind=self.case_kind(case), **provenance)
+
+    def measure(self, case: Case) -> list[Row]:
+        """Tune a case's learning rate if it has one, measure all seeds, and return the rows of all these runs.
+
+        Tuning doubles or halves the rate until neither helps. It uses a seed that is not reported.
+        """
+        if self.tunes not in case:
+            return [self.run(case, seed, {}) for seed in self.seeds]
+        trials: dict[int, Row] = {}
+
+        def score(doublings: int) -> float:
+            if doublings not in trials:
+                trials[doublings] = self.run(case, TUNING_SEED, {self.tunes: case[self.tunes] * 2.0**doublings})
+            figures = trials[doublings].figures
+            return -figures["loss"] if "loss" in figures else figures["accuracy"]
+
+        best = 0
+        while abs(best) < DOUBLINGS_MAX:
+            candidate = max(best, best - 1, best + 1, key=score)
+            if candidate == best:
+                break
+            best = candidate
+        return [*trials.values(), *(self.run(case, seed, trials[best].tuned) for seed in self.seeds)]
+
+    def measure_at_stored_rate(self, case: Case) -> list[Row]:
+        """Measure a case like `measure`, but reuse its stored learning rate and tuning rows if it has any."""
+        stored_rows = [row for row in rows.read(self.name) if row.case == case]
+        reported_runs = self.reported_rows(case, stored_rows)
+        if not reported_runs:
+            return self.measure(case)
+        tuning_runs = [row for row in stored_rows if row not in reported_runs]
+        return [*tuning_runs, *(self.run(case, seed, reported_runs[0].tuned) for seed in self.seeds)]
+
+    def confirm(self, case: Case, keep_rate: bool = False) -> list[Row]:
+        """Return a simulated case's stored rows, marked as current, if its first seed reproduces exactly.
+
+        Any other case is measured again. With `keep_rate`, its learning rate is not tuned again.
+        """
+        stored_rows = [row for row in rows.read(self.name) if row.case == case]
+        reported_runs = self.reported_rows(case, stored_rows)
+        if self.case_kind(case) == "simulated" and len(reported_runs) == len(self.seeds):
+            first = min(reported_runs, key=lambda row: row.seed)
+            rerun = self.run(case, first.seed, first.tuned)
+            if rerun.figures == first.figures:
+                return [replace(row, code=rerun.code, confirmed=rerun.commit) for row in stored_rows]
+        return self.measure_at_stored_rate(case) if keep_rate else self.measure(case)

@@ -1,0 +1,74 @@
+"""Switches off the update rule's slow-link features one at a time: `python analysis/run.py slow-link-ablation`."""
+
+from __future__ import annotations
+
+import math
+from contextlib import nullcontext
+from unittest import mock
+
+import numpy as np
+
+from gossip.protocol.exchanging.pacing import Pacing
+from gossip.rule import Rule, State
+from gossip.rule.layout import Floats
+from harness.tasks.bandwidth import comparison
+from harness.tasks.bandwidth.setting import Setting
+
+
+class WithoutPeerWeight(Rule):
+    """Scores blocks regardless of whether they were last exchanged with the same peer."""
+
+    def offer(self, state: State, drift: Floats) -> Floats:
+        assert state.candidates is not None
+        return drift * state.candidates._replace(is_same_peer=np.zeros(drift.size, np.bool_)).weights()
+
+
+class WithoutTurnWeight(Rule):
+    """Scores blocks regardless of the rotation that assigns them to partners."""
+
+    def offer(self, state: State, drift: Floats) -> Floats:
+        assert state.candidates is not None
+        return drift * state.candidates._replace(out_of_turn=1.0).weights()
+
+
+class WithoutMomentumSchedule(Rule):
+    """Uses the full outer momentum whenever the default rule uses any."""
+
+    def momentum(self, state: State, progress: float) -> float:
+        return self.outer_momentum if super().momentum(state, progress) else 0.0
+
+
+class WithoutGradientWeight(Rule):
+    """Scores blocks regardless of the size of their gradients."""
+
+    def offer(self, state: State, drift: Floats) -> Floats:
+        assert state.candidates is not None
+        return drift * state.candidates._replace(squares=np.zeros_like(drift)).weights()
+
+
+class WithoutBudget(Rule):
+    """Acts as if the link's bandwidth were unlimited."""
+
+    def offer(self, state: State, drift: Floats) -> Floats:
+        state.budget = math.inf  # the caller resets the budget before each offer
+        return super().offer(state, drift)
+
+
+RULE_WITHOUT = {
+    "nothing": Rule(),
+    "budget": WithoutBudget(),
+    "outer-momentum": Rule(outer_momentum=0),
+    "its-schedule": WithoutMomentumSchedule(),
+    "second-moments": Rule(second_moments=0),
+    "compact-offers": Rule(),
+    "turns": WithoutTurnWeight(),
+    "gradient-size": WithoutGradientWeight(),
+    "same-peer": WithoutPeerWeight(),
+}
+
+
+def figures(seed: int, off: str, split: str) -> dict[str, float]:
+    """Train the transformer of text.py at 0.025 bits per parameter and step, without the feature named `off`."""
+    setting = Setting(task="text", split=split, method="gossip", bits=0.025, seed=seed, steps=1200, rate=3e-3)
+    with mock.patch.object(Pacing, "saves_bytes", False) if off == "compact-offers" else nullcontext():
+        return comparison.measure(setting, RULE_WITHOUT[off], {})
