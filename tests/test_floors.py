@@ -16,7 +16,7 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from processes import spec_text
+from node_inputs import spec_text
 
 from gossip.observe import read_events
 

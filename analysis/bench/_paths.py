@@ -4,4 +4,3 @@ import sys
 from pathlib import Path
 
 sys.path.insert(1, str(Path(__file__).resolve().parents[1]))
-sys.path += [str(Path(__file__).resolve().parents[2] / "tests" / folder) for folder in ("system", "homes")]

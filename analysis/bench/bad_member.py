@@ -17,7 +17,7 @@ import _paths  # noqa: F401
 import gossip
 from gossip.sim.bad_members import ATTACKS
 from harness.cli import ArgumentParser, Option, report, run_script
-from harness.live.lab import LOCALHOST, MNIST_SPEC, SYSTEM_TESTS, TIMEOUT_S, Lab, Loopback
+from harness.live.lab import LIVE_FOLDER, LOCALHOST, MNIST_SPEC, TIMEOUT_S, Lab, Loopback
 
 NOT_LIVE = ("flood", "projections", "donor")  # the first two are only simulated; the last needs newcomers
 HONEST_NODES = 4
@@ -27,7 +27,7 @@ SIMULATION_OPTIONS = {"step_s": 0.002, "preset": gossip.Conditions(delay_s=0.001
 def measure(attack: str, samples: int) -> dict[str, Any]:
     """Return the honest members' accuracy under an attack, both live and simulated."""
     attacker_host = (
-        LOCALHOST if attack == "none" else Loopback((sys.executable, str(SYSTEM_TESTS / "bad_node.py"), attack))
+        LOCALHOST if attack == "none" else Loopback((sys.executable, str(LIVE_FOLDER / "bad_node.py"), attack))
     )
     with Lab() as lab:
         *honest_nodes, _ = lab.swarm(

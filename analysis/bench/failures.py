@@ -21,11 +21,11 @@ import time
 from collections.abc import Callable
 
 import _paths  # noqa: F401
-from netlab import Machine, Machines, machines
-from processes import GossipProcess
 
 from harness.cli import ArgumentParser, Option, run_script
 from harness.live.lab import NO_WARMUP_SPEC, PACED, Lab, events_since
+from harness.live.netlab import Machine, Machines, machines
+from harness.live.processes import GossipProcess
 
 SPEC = NO_WARMUP_SPEC | {"exchange.every_steps": 32, "exchange.blocks": 0.25}
 PAUSE_S = 2.0

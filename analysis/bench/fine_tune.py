@@ -23,12 +23,12 @@ from typing import Any
 import _paths  # noqa: F401
 import psutil
 import torch
-from netlab import machines
 
 import gossip.torch
 from gossip.observe import read_events
 from harness.cli import ArgumentParser, Option, report, run_script
 from harness.live.lab import Lab, function_command
+from harness.live.netlab import machines
 from harness.tasks.fine_tuning import (
     DEFAULT_MODEL,
     Learner,

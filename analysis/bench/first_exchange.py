@@ -13,12 +13,12 @@ import time
 
 import _paths  # noqa: F401
 import psutil
-from processes import wait_until
 
 from gossip.platforms.limits import available_cores
 from harness import CHECKOUT
 from harness.cli import ArgumentParser, Option, run_script
 from harness.live.lab import BUSY_LOOP, MNIST_SPEC, TIMEOUT_S, Lab, printed_json
+from harness.live.processes import wait_until
 
 CACHE_VARIABLES = ("PYTHONPATH", "NUMBA_CACHE_DIR", "GOSSIP_CACHE", "XDG_CACHE_HOME")  # each is set to a new folder
 SETTLE_S = 5.0

@@ -21,14 +21,13 @@ from typing import Any
 
 import _paths  # noqa: F401
 import numpy as np
-from processes import GossipProcess
 
 from harness.cli import ArgumentParser, Option, format_row, log_progress, report, run_script, subset_option
 from harness.live.lab import (
     BUSY_LOOP,
+    LIVE_FOLDER,
     MNIST_SPEC,
     PACED,
-    SYSTEM_TESTS,
     TIMEOUT_S,
     Lab,
     Loopback,
@@ -36,8 +35,9 @@ from harness.live.lab import (
     events_since,
     thread_cpu_s,
 )
+from harness.live.processes import GossipProcess
 
-FLOODER = (sys.executable, str(SYSTEM_TESTS / "flooding_member.py"))
+FLOODER = (sys.executable, str(LIVE_FOLDER / "flooding_member.py"))
 CALM_S = 8.0
 
 

@@ -19,8 +19,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import _paths  # noqa: F401
-from netlab import Machine, delay, machines
-from processes import GossipProcess, wait_until
 
 from gossip.apps.volunteer.console import StatusConsole
 from gossip.apps.volunteer.dbus import session_bus, system_bus
@@ -32,6 +30,8 @@ from gossip.apps.volunteer.traffic import Cap, TrafficLog
 from gossip.observe import read_events
 from harness.cli import ArgumentParser, Option, run_script
 from harness.live.lab import MNIST_SPEC, PACED, TIMEOUT_S, Lab, printed_json
+from harness.live.netlab import Machine, delay, machines
+from harness.live.processes import GossipProcess, wait_until
 
 MEMBERS = 12
 SAMPLES = 2_000_000

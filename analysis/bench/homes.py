@@ -19,11 +19,11 @@ from collections import Counter
 from typing import Any
 
 import _paths  # noqa: F401
-from homelab import Host, internet
-from processes import GossipProcess, wait_until
 
 from harness.cli import ArgumentParser, Option, print_result, run_script
+from harness.live.homelab import Host, internet
 from harness.live.lab import GLYPHS_SPEC, TIMEOUT_S, Lab, counter_rate, events_since
+from harness.live.processes import GossipProcess, wait_until
 
 CASES = ("upnp", "masquerade", "rst", "double", "random", "ipv6")
 SIX_HOMES = ("masquerade", "rst", "double") * 2

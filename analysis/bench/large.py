@@ -28,8 +28,6 @@ from typing import Any
 
 import _paths  # noqa: F401
 import numpy as np
-from netlab import NoMachinesError, machines
-from processes import GossipProcess
 
 from gossip.__main__ import main as gossip_main
 from gossip.codec.offer import offer_blocks_max
@@ -43,6 +41,8 @@ from gossip.protocol.exchanging.exchange import OPEN_MAX
 from gossip.protocol.interface import events as ev
 from harness.cli import ArgumentParser, Option, log_progress, print_result, run_script
 from harness.live.lab import LOCALHOST, TIMEOUT_S, Lab, counter_rate, events_since, function_command
+from harness.live.netlab import NoMachinesError, machines
+from harness.live.processes import GossipProcess
 
 LINK_BYTES_PER_S = 12_500_000
 SHARE = 0.1  # fraction of the model that one burst of exchanges averages

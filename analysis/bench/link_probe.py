@@ -8,12 +8,12 @@ The limits count packet headers, which are 4 % of the bytes; the probe does not.
 from __future__ import annotations
 
 import _paths  # noqa: F401
-from netlab import machines
 
 from gossip.deploy.ssh.measuring import FLOW_S
 from gossip.deploy.ssh.remote import measuring
 from harness.cli import ArgumentParser, Option, run_script
 from harness.live.lab import TIMEOUT_S, Lab
+from harness.live.netlab import machines
 
 BYTES = 4_000_000  # the default of `gossip deploy measure`
 

@@ -14,10 +14,10 @@ import time
 
 import _paths  # noqa: F401
 import numpy as np
-from netlab import machines
 
 from harness.cli import ArgumentParser, Option, run_script
 from harness.live.lab import NO_WARMUP_SPEC, Lab
+from harness.live.netlab import machines
 
 BYTES_PER_S = 125_000
 WINDOW_S = 10

@@ -38,8 +38,6 @@ from typing import Any, NamedTuple
 
 import _paths  # noqa: F401
 import numpy as np
-from netlab import Machines, machines
-from processes import GossipProcess
 
 import gossip
 from gossip.data.store import load_dataset
@@ -50,6 +48,8 @@ from gossip.training.building import model_of
 from gossip.training.warmup import warm_up
 from harness.cli import ArgumentParser, Option, format_row, log_progress, run_script
 from harness.live.lab import TIMEOUT_S, Lab
+from harness.live.netlab import Machines, machines
+from harness.live.processes import GossipProcess
 from harness.live.timed_run import TimedRun, record_traffic, timed_run
 
 WORKERS = 4

@@ -12,11 +12,11 @@ import json
 import statistics
 
 import _paths  # noqa: F401
-from netlab import machines
 
 from gossip.observe import Event, read_events
 from harness.cli import ArgumentParser, Option, run_script
 from harness.live.lab import GLYPHS_SPEC, PACED, Lab
+from harness.live.netlab import machines
 
 RATE = "256kbit"
 NETWORK = ("--nodes", "4", "--bandwidth", f"{RATE},1gbit", "--delay", "0.1ms")

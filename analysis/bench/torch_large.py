@@ -13,10 +13,10 @@ import time
 from statistics import median
 
 import _paths  # noqa: F401
-from netlab import machines
 
 from harness.cli import ArgumentParser, Option, print_result, run_script
 from harness.live.lab import TIMEOUT_S, Lab, printed_json
+from harness.live.netlab import machines
 
 VOCAB_SIZE = 50_257
 WIDTH = 768

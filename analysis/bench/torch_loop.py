@@ -24,13 +24,13 @@ import _paths  # noqa: F401
 import numpy as np
 import psutil
 import torch
-from processes import wait_until
 from torch import nn
 
 from gossip.loop.trainer import LoopTrainer
 from gossip.torch.parameters import user_model
 from harness.cli import ArgumentParser, report, run_script, subset_option
 from harness.live.lab import TIMEOUT_S, Lab
+from harness.live.processes import wait_until
 from harness.live.torch_members import join
 from harness.tasks.torch_text import LETTERS, Member, Task, text_task
 from harness.usage import repeat_for

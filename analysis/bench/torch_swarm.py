@@ -32,11 +32,11 @@ from pathlib import Path
 from typing import Any
 
 import _paths  # noqa: F401
-from netlab import machines
-from processes import GossipProcess
 
 from harness.cli import ArgumentParser, Option, report, run_script, subset_option
 from harness.live.lab import SHAKESPEARE, Lab, printed_json
+from harness.live.netlab import machines
+from harness.live.processes import GossipProcess
 from harness.live.timed_run import Curve, bytes_between, record_traffic
 
 WORKERS = 4

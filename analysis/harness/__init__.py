@@ -1,8 +1,6 @@
 """The library behind the scripts in analysis/ and analysis/bench/. analysis/README.md describes its layout."""
 
-import sys
 from pathlib import Path
 
 CHECKOUT = Path(__file__).resolve().parents[2]  # the root of the repository
 ANALYSIS = CHECKOUT / "analysis"
-sys.path += [str(CHECKOUT / "tests" / folder) for folder in ("system", "homes")]

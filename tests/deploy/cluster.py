@@ -12,8 +12,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from netlab import Machine
-from processes import wait_until
+
+from harness.live.netlab import Machine
+from harness.live.processes import wait_until
 
 # slurm.conf, with short scheduling intervals and preemption by partition priority.
 CONFIGURATION = """\

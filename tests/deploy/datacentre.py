@@ -23,8 +23,9 @@ import aws_server
 import pytest
 from fake_cloud import PROGRAM
 from laboratory import LabMachine, Laboratory, preinstall
-from netlab import Machine, ip
-from processes import wait_until
+
+from harness.live.netlab import Machine, ip
+from harness.live.processes import wait_until
 
 # An ssh wrapper that logs in as root, the only user on the test machines.
 SSH = """\

@@ -19,12 +19,13 @@ from typing import Any
 
 import pytest
 from namespaces import Machine, machines
-from processes import ONE_THREAD, patient, spec_text, wait_until
+from node_inputs import spec_text
 
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.deploy.ssh.wheels import fingerprint, make_wheel
 from gossip.kernels.compiling import SOURCES
 from gossip.observe import read_events
+from harness.live.processes import ONE_THREAD, patient, wait_until
 
 CHECKOUT = Path(__file__).parents[2]
 SSHD = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")

@@ -18,12 +18,13 @@ import kubernetes_validate
 import pytest
 import yaml
 from image import CHECKOUT, Image, Store, skip_without_tools
-from processes import spec_text, wait_until
+from node_inputs import spec_text
 
 from gossip.cli import cli
 from gossip.observe import read_events
 from gossip.platforms.files import is_private
 from gossip.spec import load
+from harness.live.processes import wait_until
 
 DEPLOY = CHECKOUT / "deploy"
 SERVICE, STATEFUL_SET = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())

@@ -17,12 +17,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import wait_until
 
 from gossip.deploy.clouds import CLOUDS
 from gossip.deploy.clouds.cloud import Notice
 from gossip.deploy.rented import watchdog
 from gossip.deploy.rented.first_boot import boot_script
+from harness.live.processes import wait_until
 
 
 class Metadata(BaseHTTPRequestHandler):

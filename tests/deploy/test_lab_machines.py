@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from laboratory import laboratory, poll, wait_for_members, write_spec
 from own_pictures import draw
-from processes import is_running, patient
 from tiny_backbone import install, write_photos
 
 from gossip.spec.own_data import experiment_for
+from harness.live.processes import is_running, patient
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 from laboratory import LabMachine, Laboratory, laboratory, write_spec
 from namespaces import firewall, open_up
-from processes import is_running, patient, wait_until
+
+from harness.live.processes import is_running, patient, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import wait_until
 
 from gossip.deploy.ssh.connection import HostError, Ssh
 from gossip.deploy.ssh.hostfile import Host
 from gossip.process import logout
 from gossip.process.errors import MachineError
+from harness.live.processes import wait_until
 
 LOGIN = "9:name=systemd:/\n0::/user.slice/user-1000.slice/session-3.scope\n"
 KILLING_SETTINGS = (

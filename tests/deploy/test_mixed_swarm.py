@@ -10,7 +10,8 @@ from cluster import slurm
 from datacentre import datacentre
 from laboratory import laboratory, poll, preinstall, wait_for_members, write_spec
 from namespaces import firewall
-from processes import is_running
+
+from harness.live.processes import is_running
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 

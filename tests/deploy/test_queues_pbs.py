@@ -14,7 +14,7 @@ from typing import Any
 import fake_pbs
 import msgspec
 import pytest
-from processes import spec_text, wait_until
+from node_inputs import spec_text
 
 from gossip.deploy.queued_node import QueuedNode
 from gossip.deploy.queued_swarm import QueuedSwarm
@@ -22,6 +22,7 @@ from gossip.deploy.ssh.remote.jobs import QueueHome, start_jobs, stop_jobs
 from gossip.observe import read_events
 from gossip.process.batch_systems import ask
 from gossip.process.errors import MachineError
+from harness.live.processes import wait_until
 
 # Replaces the environment's Python with a fake node. It reads its configuration, and on SIGURG takes a moment to save
 # and exit. It ignores SIGURG if the file `ignore_leave` exists.

@@ -15,10 +15,10 @@ import pytest
 from cluster import Cluster, slurm
 from laboratory import SITE, LabMachine, Laboratory, laboratory, poll, preinstall, wait_for_members, write_spec
 from namespaces import machines
-from processes import GOSSIP, patient
 from tiny_backbone import write_experiment
 
 from gossip.observe import read_events
+from harness.live.processes import GOSSIP, patient
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 SEED = 7

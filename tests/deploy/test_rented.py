@@ -20,7 +20,6 @@ from typing import Any
 import fake_cloud
 import pytest
 from click.testing import CliRunner, Result
-from processes import wait_until
 
 from gossip.commands.deploy import deploy
 from gossip.deploy.clouds import CLOUDS
@@ -32,6 +31,7 @@ from gossip.deploy.ssh.deployment import StateFolder
 from gossip.deploy.ssh.failures import HostError
 from gossip.deploy.ssh.hostfile import parse_hostfile
 from gossip.errors import SpecError
+from harness.live.processes import wait_until
 
 HOSTS = """\
 gcp:europe-west4-a  count=2 type=e2-standard-4 spot hours=6

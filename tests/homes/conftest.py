@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 from fork_server import ForkServer
 from home_lab import Commands, internet
-from homelab import Internet
-from netlab import NoMachinesError
-from processes import ONE_THREAD
+
+from harness.live.homelab import Internet
+from harness.live.netlab import NoMachinesError
+from harness.live.processes import ONE_THREAD
 
 
 @pytest.fixture(scope="session")

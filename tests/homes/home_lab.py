@@ -7,14 +7,15 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import homelab
 import pytest
 from fork_server import ForkServer
-from homelab import NO_PROXIES, Host
-from netlab import NoMachinesError
-from processes import GossipProcess, patient, spec_text, wait_until
+from node_inputs import spec_text
 
 from gossip.observe import Event
+from harness.live import homelab
+from harness.live.homelab import NO_PROXIES, Host
+from harness.live.netlab import NoMachinesError
+from harness.live.processes import GossipProcess, patient, wait_until
 
 MEETING_PORT = 7701
 FIRST_EXCHANGE_S = 10.0  # from the joiner's start; a forked process has compiled kernels, and is ready at once

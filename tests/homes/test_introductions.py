@@ -6,7 +6,8 @@ import itertools
 
 import pytest
 from home_lab import Commands, assert_exchanges_survive_kill, routes, wait_for_exchange
-from homelab import Internet
+
+from harness.live.homelab import Internet
 
 pytestmark = [pytest.mark.root, pytest.mark.xdist_group("homes")]
 

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 from home_lab import Commands, assert_exchanges_survive_kill, assert_trains_soon, output_text, routes, wait_for_exchange
-from homelab import Internet
+
+from harness.live.homelab import Internet
 
 pytestmark = [pytest.mark.root, pytest.mark.xdist_group("homes")]
 

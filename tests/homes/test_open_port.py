@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 from home_lab import Commands, assert_trains_soon, output_text, routes, wait_for_exchange
-from homelab import MAPPING_PROTOCOLS, Internet
+
+from harness.live.homelab import MAPPING_PROTOCOLS, Internet
 
 pytestmark = [pytest.mark.root, pytest.mark.xdist_group("homes")]
 

@@ -9,8 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 from home_lab import internet
-from homelab import Host, Internet
-from processes import wait_until
+
+from harness.live.homelab import Host, Internet
+from harness.live.processes import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.xdist_group("port_mapping")]
 

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 from home_lab import internet
-from homelab import Host, Internet
+
+from harness.live.homelab import Host, Internet
 
 pytestmark = [pytest.mark.root, pytest.mark.xdist_group("routers")]
 

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 from own_pictures import draw
-from paced import PACED
-from processes import ONE_THREAD, EventTail, GossipProcess, wait_until
 
 from gossip.observe import Event
+from harness.live.paced import PACED
+from harness.live.processes import ONE_THREAD, EventTail, GossipProcess, wait_until
 from tests.platforms import wine
 
 pytestmark = [
@@ -98,7 +98,16 @@ def test_windows_node_joins_linux_and_resumes_after_kill(windows: wine.WindowsPy
             return wait_until(poll, TIMEOUT_S, f"{name} on Windows")
 
         def on_windows(*args: str) -> None:
-            paced = (r"G:\tests\system\paced.py", "python", "-m", "gossip", "node", *args, *local_options, folder.name)
+            paced = (
+                r"G:\analysis\harness\live\paced.py",
+                "python",
+                "-m",
+                "gossip",
+                "node",
+                *args,
+                *local_options,
+                folder.name,
+            )
             stack.callback(start(windows, *paced).kill)
 
         on_windows("--join", ticket, "Mes photos d'été")

@@ -8,7 +8,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import wait_until
 
 from gossip.process.processes import (
     end_processes,
@@ -20,6 +19,7 @@ from gossip.process.processes import (
     process_record,
     start_in_background,
 )
+from harness.live.processes import wait_until
 
 
 def test_process_record_does_not_match_a_reused_pid() -> None:

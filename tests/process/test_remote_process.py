@@ -9,9 +9,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import is_running, wait_until
 
 from gossip.process.remote_process import GONE_S, GRACE_S, LOST, SILENCE_S, line_above
+from harness.live.processes import is_running, wait_until
 
 # Debian without bash has a shell without `read -t`; macOS has bash, and no setsid.
 TOOLS = {"Linux": ("bash", "setsid"), "no bash": ("setsid",), "macOS": ("bash",)}

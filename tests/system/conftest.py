@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 from fork_server import ForkServer
-from paced import PACED
-from processes import ONE_THREAD, GossipProcess, Start, WriteSpec, spec_text
+from node_inputs import Start, WriteSpec, spec_text
 
 from gossip.platforms import IS_WINDOWS
+from harness.live.paced import PACED
+from harness.live.processes import ONE_THREAD, GossipProcess
 
 
 @pytest.fixture(scope="session", autouse=True)

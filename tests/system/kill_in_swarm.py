@@ -24,10 +24,11 @@ from lives import (
     split_by_incarnation,
     wait_for_random_moment,
 )
-from paced import PACED, STEP_S
-from processes import EventTail, GossipProcess, spec_text, wait_until
+from node_inputs import spec_text
 
 from gossip.observe import Event
+from harness.live.paced import PACED, STEP_S
+from harness.live.processes import EventTail, GossipProcess, wait_until
 
 BATCH = 32
 CYCLE_S_MAX = 20.0  # upper bound on one kill-and-restart cycle on a busy machine

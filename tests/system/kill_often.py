@@ -1,7 +1,7 @@
 """Compares the final accuracy of a node that is killed repeatedly with that of an undisturbed ("calm") one.
 
-    python tests/system/kill_often.py --kills 200
-    python tests/system/kill_often.py --kills 30 --others 2
+    PYTHONPATH=analysis python tests/system/kill_often.py --kills 200
+    PYTHONPATH=analysis python tests/system/kill_often.py --kills 30 --others 2
 
 The node gets SIGKILL at a random moment while it starts, trains or saves, and is restarted at once from its run
 folder. With --others it is part of a swarm, which it must find again (`kill_in_swarm.py`). The script prints one JSON
@@ -20,7 +20,9 @@ from typing import Any
 
 from kill_in_swarm import kill_in_swarm
 from lives import CHECKPOINT_INTERVAL_S, SLACK_S, Incarnation, LostWorkLog, check_restarts, wait_for_random_moment
-from processes import EventTail, GossipProcess, patient, spec_text
+from node_inputs import spec_text
+
+from harness.live.processes import EventTail, GossipProcess, patient
 
 
 def write_spec(folder: Path, samples: int) -> Path:

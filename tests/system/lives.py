@@ -11,9 +11,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from processes import EventTail, GossipProcess, wait_until
-
 from gossip.observe import Event
+from harness.live.processes import EventTail, GossipProcess, wait_until
 
 CHECKPOINT_INTERVAL_S = 1.0  # between checkpoints
 SLACK_S = 2.0  # allowance for a save's duration, and for a late timer on a busy machine

@@ -9,11 +9,13 @@ import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-import netlab
 import pytest
-from netlab import Machine, create_namespace, ip
-from paced import PACED
-from processes import GossipProcess, Start
+from node_inputs import Start
+
+from harness.live import netlab
+from harness.live.netlab import Machine, create_namespace, ip
+from harness.live.paced import PACED
+from harness.live.processes import GossipProcess
 
 _COUNT = itertools.count()
 

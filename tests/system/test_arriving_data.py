@@ -11,11 +11,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from processes import GossipProcess, Start, WriteSpec, wait_until
+from node_inputs import Start, WriteSpec
 
 from gossip.data.recipes import find_recipe, read_recipe
 from gossip.data.store import load_dataset
 from gossip.spec.experiment import recipe_to_toml
+from harness.live.processes import GossipProcess, wait_until
 
 pytestmark = pytest.mark.slow
 LONG_RUN = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from lazy_node import LAZY
-from processes import Start, WriteSpec
+from node_inputs import Start, WriteSpec
 
 from gossip.live.auditor import Auditor
 from gossip.live.find_swarm import find_swarm

@@ -5,8 +5,10 @@ from __future__ import annotations
 import statistics
 
 import pytest
-from bad_node import attacker_prefix
-from processes import GossipProcess, Start, WriteSpec
+from node_inputs import Start, WriteSpec
+
+from harness.live.bad_node import attacker_prefix
+from harness.live.processes import GossipProcess
 
 HONEST_NODES = 4
 ACCURACY_MIN = 0.8  # for the honest members' median: usually above 0.96, and 0.2 to 0.3 without the defence

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from processes import Start, WriteSpec, wait_until
+from node_inputs import Start, WriteSpec
 
 from gossip.apps.board.buttons import may_tell, tell
 from gossip.apps.board.run_state import OpenRuns
@@ -14,6 +14,7 @@ from gossip.errors import SpecError
 from gossip.live.find_swarm import swarm_of_run
 from gossip.runs import RunFolder
 from gossip.runs.listing import mark
+from harness.live.processes import wait_until
 
 
 @pytest.mark.slow

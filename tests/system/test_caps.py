@@ -9,7 +9,7 @@ import time
 
 import pytest
 from namespaces import machines, start_on, two_machines
-from processes import Start, WriteSpec
+from node_inputs import Start, WriteSpec
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 RATE = 125_000  # 1 mbit/s

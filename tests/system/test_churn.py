@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 
 import pytest
-from processes import Start, WriteSpec
+from node_inputs import Start, WriteSpec
 
 BASELINE_ACCURACY = 0.95  # with no kills, from gossip simulate --nodes 6 --step 10ms --together
 FAST_STEPS = {"PACED_STEP_S": "0.008"}

@@ -6,7 +6,7 @@ import xml.etree.ElementTree as ET
 from pathlib import Path
 
 import pytest
-from processes import Start
+from node_inputs import Start
 
 from gossip.observe import read_events
 

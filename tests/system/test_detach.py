@@ -8,10 +8,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from processes import Start, WriteSpec, is_running, wait_until
+from node_inputs import Start, WriteSpec
 
 from gossip.platforms.files import is_private
 from gossip.runs.pidfile import running_pid
+from harness.live.processes import is_running, wait_until
 
 LOOPBACK = ("--listen", "tcp://127.0.0.1:0")
 

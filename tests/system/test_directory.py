@@ -6,9 +6,10 @@ import socket
 from pathlib import Path
 
 import pytest
-from processes import ENDLESS, Start, WriteSpec, wait_until
+from node_inputs import Start, WriteSpec
 
 from gossip.apps.directory.client import trainings
+from harness.live.processes import ENDLESS, wait_until
 
 
 @pytest.mark.slow

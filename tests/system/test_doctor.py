@@ -8,11 +8,12 @@ import time
 from typing import Any
 
 import pytest
-from processes import GossipProcess, Start, WriteSpec
+from node_inputs import Start, WriteSpec
 
 from gossip.net.meeting.server import MeetingPoint
 from gossip.net.security import KeyPair
 from gossip.net.tickets import mint
+from harness.live.processes import GossipProcess
 
 LOOPBACK = ("--listen", "tcp://127.0.0.1:0")
 

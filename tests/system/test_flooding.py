@@ -10,7 +10,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from processes import GossipProcess, Start, WriteSpec
+from node_inputs import Start, WriteSpec
+
+from harness.live import flooding_member
+from harness.live.processes import GossipProcess
 
 HERE = Path(__file__).parent
 KINDS = ("junk", "payloads", "parts", "links")
@@ -19,7 +22,7 @@ FLOOD_S = 300.0  # longer than a test waits; analysis/bench/flood.py measures ho
 
 @contextmanager
 def flood(node: GossipProcess, kind: str, source: str) -> Iterator[None]:
-    command = [sys.executable, HERE / "flooding_member.py", node.ticket(), kind, str(FLOOD_S), source]
+    command = [sys.executable, flooding_member.__file__, node.ticket(), kind, str(FLOOD_S), source]
     environment = os.environ | {"PYTHONPATH": str(HERE.parents[1])}
     with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL) as process:
         try:

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import Start, WriteSpec
+from node_inputs import Start, WriteSpec
 
 LIAR = (sys.executable, str(Path(__file__).with_name("lying_node.py")))
 

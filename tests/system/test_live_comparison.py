@@ -8,9 +8,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from bench.timed_run import TimedRun, worst_of
 from namespaces import machines
-from processes import is_running, wait_until
+
+from harness.live.processes import is_running, wait_until
+from harness.live.timed_run import TimedRun, worst_accuracy_curve
 
 LIVE = Path(__file__).parents[2] / "analysis" / "bench" / "live.py"
 EVALUATIONS = ([(1.0, 0.5), (2.0, 0.9), (4.0, 0.8)], [(1.5, 0.7), (3.0, 0.95)])
@@ -33,7 +34,7 @@ def namespace_pids(pid: int) -> list[int]:
 
 def test_swarm_accuracy_is_the_minimum_of_the_latest_evaluations() -> None:
     """One worker's early, lucky result says nothing about the others."""
-    assert list(worst_of(EVALUATIONS)) == [(1.5, 0.5), (2.0, 0.7), (3.0, 0.9), (4.0, 0.8)]
+    assert list(worst_accuracy_curve(EVALUATIONS)) == [(1.5, 0.5), (2.0, 0.7), (3.0, 0.9), (4.0, 0.8)]
 
 
 def test_bytes_are_counted_from_the_first_step() -> None:

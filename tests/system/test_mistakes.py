@@ -8,12 +8,13 @@ import time
 from pathlib import Path
 
 import pytest
-from processes import GossipProcess, Start, WriteSpec
+from node_inputs import Start, WriteSpec
 
 from gossip.errors import SpecError
 from gossip.net.security import KeyPair
 from gossip.net.tickets import mint, parse_ticket
 from gossip.spec import load
+from harness.live.processes import GossipProcess
 
 
 def error_line(process: GossipProcess) -> str:

@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 from namespaces import Machine, tutorial_blocks, two_machines
-from paced import PACED
-from processes import GossipProcess, Start, WriteSpec
+from node_inputs import Start, WriteSpec
 
 from gossip.spec import find_experiment
+from harness.live.paced import PACED
+from harness.live.processes import GossipProcess
 
 pytestmark = pytest.mark.root
 

@@ -6,10 +6,11 @@ import random
 from pathlib import Path
 
 import pytest
+from node_inputs import Start
 from PIL import Image, ImageDraw
-from processes import EventTail, GossipProcess, Start, wait_until
 
 from gossip.observe import Event
+from harness.live.processes import EventTail, GossipProcess, wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -8,13 +8,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import GossipProcess, Start, WriteSpec, wait_until
+from node_inputs import Start, WriteSpec
 
 import gossip
 from gossip.observe import read_events
 from gossip.platforms.files import is_private
 from gossip.protocol.run_state.swarm_keys import PROOF_S
 from gossip.runs.swarmfile import read_swarm_file
+from harness.live.processes import GossipProcess, wait_until
 
 
 def start_swarm(start_node: Start, spec: Path, *args: Any) -> list[GossipProcess]:

@@ -10,11 +10,12 @@ import time
 
 import pytest
 from namespaces import cut_off, machines, open_up, outbound_only, start_on
-from paced import PACED
-from processes import GossipProcess, Start, WriteSpec, wait_until
+from node_inputs import Start, WriteSpec
 
 from gossip.observe import Event
 from gossip.protocol.members.membership import SUSPICION_S
+from harness.live.paced import PACED
+from harness.live.processes import GossipProcess, wait_until
 
 
 def wait_for_members(nodes: list[GossipProcess], count: int, within_s: float) -> None:

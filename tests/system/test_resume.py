@@ -15,13 +15,14 @@ from fork_server import ForkServer
 from kill_in_swarm import Swarm, kill_and_restart_victim, kill_in_swarm
 from kill_often import kill_often
 from lives import CHECKPOINT_INTERVAL_S, SLACK_S
-from paced import PACED
-from processes import ENDLESS, GossipProcess, Start, WriteSpec, patient, wait_until
+from node_inputs import Start, WriteSpec
 
 from gossip.observe import Event
 from gossip.platforms.files import is_private
 from gossip.runs.checkpoint import Checkpoints, read_checkpoint
 from gossip.runs.swarmfile import read_swarm_file
+from harness.live.paced import PACED
+from harness.live.processes import ENDLESS, GossipProcess, patient, wait_until
 
 SETTINGS = {"train_warmup": 0.0, "node_checkpoint_every_s": 1, "node_listen": "tcp://127.0.0.1:0"}
 
@@ -208,7 +209,7 @@ def test_member_that_is_killed_at_random_moments_comes_back_each_time(tmp_path: 
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
 def test_repeatedly_killed_node_matches_an_undisturbed_one(tmp_path: Path) -> None:
-    """Uses three kills; `python tests/system/kill_often.py --kills 200` does many more."""
+    """Uses three kills; `kill_often.py --kills 200` does many more."""
     report = kill_often(tmp_path, kills=3, seed=11, samples=1_400_000)
     assert report["kills"] == 3 and report["restored"] >= 2
     assert report["longest_lost_s"] < patient(CHECKPOINT_INTERVAL_S + SLACK_S)

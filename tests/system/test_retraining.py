@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from processes import Start, WriteSpec
+from node_inputs import Start, WriteSpec
 
 from gossip.models.portable import read
 

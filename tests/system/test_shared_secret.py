@@ -8,7 +8,7 @@ import socket
 from pathlib import Path
 
 import pytest
-from processes import Start, WriteSpec
+from node_inputs import Start, WriteSpec
 
 FAST_STEPS, SLOW_STEPS = {"PACED_STEP_S": "0.003"}, {"PACED_STEP_S": "0.05"}
 

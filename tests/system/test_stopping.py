@@ -13,13 +13,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import GossipProcess, Start, WriteSpec, is_running, patient, wait_until
+from node_inputs import Start, WriteSpec
 
 import gossip
 from gossip.net.security import KeyPair
 from gossip.net.tickets import mint
 from gossip.observe import read_events
 from gossip.platforms import IS_WINDOWS
+from harness.live.processes import GossipProcess, is_running, patient, wait_until
 
 # The hanging operations in these tests take minutes. analysis/bench/failures.py measures actual exit times.
 EXIT_TIMEOUT_S = 10.0

@@ -8,7 +8,7 @@ import socket
 
 import pytest
 import zmq
-from processes import Start, WriteSpec
+from node_inputs import Start, WriteSpec
 
 HTTP = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"
 # ZMTP 3.1 greeting, NULL mechanism: a plain ZeroMQ peer, then a command frame that lies about its length.

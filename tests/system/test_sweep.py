@@ -9,9 +9,10 @@ from typing import Any
 
 import psutil
 import pytest
-from processes import GossipProcess, Start, is_running, spec_text, wait_until
+from node_inputs import Start, spec_text
 
 from gossip.spec import load
+from harness.live.processes import GossipProcess, is_running, wait_until
 
 RATES = "train.learning_rate=0.01,0.03,0.1,0.2,0.3,0.4"
 SAMPLES = ("--samples", "30000")

@@ -12,9 +12,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from processes import GOSSIP, ONE_THREAD, WriteSpec, wait_until
+from node_inputs import WriteSpec
 
 from gossip.observe import read_events
+from harness.live.processes import GOSSIP, ONE_THREAD, wait_until
 
 COLUMNS = 80
 ESCAPE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")

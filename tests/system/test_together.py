@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from node_inputs import Start
 from own_pictures import draw
-from processes import Start
 
 from tests.privacy.patients import write_patients
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import Start, WriteSpec, draw_digit
+from node_inputs import Start, WriteSpec, draw_digit
 
 EXPERIMENTS = Path(__file__).parents[2] / "deploy" / "experiments"
 

@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from paced import PACED
-from processes import GossipProcess, spec_text, wait_until
+from node_inputs import spec_text
 
 from gossip.cli import cli
+from harness.live.paced import PACED
+from harness.live.processes import GossipProcess, wait_until
 
 Start = Callable[..., GossipProcess]
 

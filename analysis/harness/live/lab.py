@@ -18,18 +18,17 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from homelab import NO_PROXIES, Host
-from netlab import Machine
-from processes import ENDLESS, GossipProcess, wait_until
-
 from gossip.commands.owner import tell_swarm
 from gossip.errors import GossipError, NetworkError
 from gossip.observe import Event
-from harness import ANALYSIS, CHECKOUT
+from harness import ANALYSIS
+from harness.live.homelab import NO_PROXIES, Host
+from harness.live.netlab import Machine
+from harness.live.processes import ENDLESS, GossipProcess, wait_until
 
 TIMEOUT_S = 600.0  # generous, because a node may have to compile its kernels first
-SYSTEM_TESTS = CHECKOUT / "tests/system"
-PACED = (sys.executable, str(SYSTEM_TESTS / "paced.py"))  # command prefix: steps take 10 ms, but little CPU
+LIVE_FOLDER = Path(__file__).resolve().parent
+PACED = (sys.executable, str(LIVE_FOLDER / "paced.py"))  # command prefix: steps take 10 ms, but little CPU
 BUSY_LOOP = (sys.executable, "-c", "while True: pass")  # a command that keeps one core busy
 SHAKESPEARE = Path(os.environ.get("GOSSIP_DATA", "."), "text", "tinyshakespeare.txt").absolute()
 MNIST_SPEC = {"data.recipe": "mnist", "model.preset": "mlp", "train.samples": ENDLESS, "train.learning_rate": 0.05}

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 
 import numpy as np
 import psutil
-from netlab import Machines
-from processes import GossipProcess
 
 from gossip.observe import Event
 from harness.live.lab import printed_json
+from harness.live.netlab import Machines
+from harness.live.processes import GossipProcess
 
 READ_EVERY_S = 0.1
 FINAL_EVALUATION_S = 6.0  # for a stopped worker's evaluation on all held-out samples

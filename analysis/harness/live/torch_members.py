@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from processes import wait_until
 from torch import multiprocessing, nn
 from torch.optim import Optimizer
 
@@ -18,6 +17,7 @@ from gossip.torch import Swarm
 from gossip.util.atomic_files import write_atomically
 from harness.grid import temporary_folder
 from harness.live.lab import TIMEOUT_S
+from harness.live.processes import wait_until
 
 
 def join(model: nn.Module, optimizer: Optimizer, ticket: str = "", ip: str = "127.0.0.1", **options: Any) -> Swarm:

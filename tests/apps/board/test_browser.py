@@ -18,9 +18,9 @@ from typing import Any
 import numpy as np
 import pytest
 from entries import entry
+from node_inputs import spec_text
 from photo_runs import run_of_photos
 from PIL import Image, ImageDraw
-from processes import spec_text
 from starlette.testclient import TestClient
 from tiny_backbone import install
 

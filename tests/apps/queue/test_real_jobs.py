@@ -17,12 +17,12 @@ from pathlib import Path
 
 import psutil
 import pytest
-from processes import is_running, wait_until
 
 from gossip.apps.queue.scheduler import BOOTSTRAP_CODE
 from gossip.apps.queue.store import DONE, INTERRUPTED, OVER, Store
 from gossip.observe import read_events
 from gossip.util.shipped import PACKAGE
+from harness.live.processes import is_running, wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -13,9 +13,9 @@ import pytest
 from cluster import slurm
 from laboratory import SSHD, LabMachine, make_key, poll
 from namespaces import Machine, machines
-from processes import is_running, wait_until
 
 from gossip.apps.queue.store import Job, Store
+from harness.live.processes import is_running, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

@@ -12,8 +12,7 @@ from typing import Any
 import pytest
 from lent_machine import missing_bus, publish, type_at_terminal
 from namespaces import two_machines
-from paced import PACED
-from processes import GossipProcess, spec_text, wait_until
+from node_inputs import spec_text
 from tiny_backbone import write_experiment
 
 from gossip.apps.directory.client import contacts
@@ -28,6 +27,8 @@ from gossip.apps.volunteer.traffic import TrafficLog
 from gossip.platforms.limits import available_cores
 from gossip.process.attached import AttachedProcesses
 from gossip.runs.swarmfile import read_swarm_file
+from harness.live.paced import PACED
+from harness.live.processes import GossipProcess, wait_until
 
 pytestmark = pytest.mark.slow
 LOOPBACK = "tcp://127.0.0.1:0"

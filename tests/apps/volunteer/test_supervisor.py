@@ -16,7 +16,6 @@ from typing import Any
 
 import pytest
 from lent_machine import missing_bus, publish
-from processes import patient
 
 from gossip.apps.volunteer.node_process import Launch
 from gossip.apps.volunteer.pause_policy import Limits, PausePolicy
@@ -28,6 +27,7 @@ from gossip.net.tickets import mint
 from gossip.protocol.run_state.commands import BANNED
 from gossip.runs import RunFolder
 from gossip.spec import load
+from harness.live.processes import patient
 
 STATUS = {"event": "status", "phase": "training", "members": 2, "samples": 0, "exchanges": 0, "exchanges_answered": 0}
 

@@ -12,7 +12,7 @@ from tests.released.archives import ANY_PORT
 from tests.released.readers import gossip
 from tests.released.waiting import wait_until
 
-PACED = Path(__file__).parents[2] / "system" / "paced.py"  # slow steps keep the event logs short
+PACED = Path(__file__).parents[3] / "analysis/harness/live/paced.py"  # slow steps keep the event logs short
 
 
 @contextlib.contextmanager

@@ -4,15 +4,14 @@ import sys
 import time
 from pathlib import Path
 
-from netlab import Machine, machines
-from processes import GossipProcess, wait_until
-
 from gossip.data.chunks import MANIFEST, RECIPE
 from gossip.data.sources.opening import open_source
 from gossip.data.sources.preparing import ImageOptions, plan, prepare
 from gossip.spec.experiment import recipe_to_toml
 from harness.grid import Row
 from harness.live.lab import MNIST_SPEC, TIMEOUT_S, Lab
+from harness.live.netlab import Machine, machines
+from harness.live.processes import GossipProcess, wait_until
 
 LINK = "10mbit"
 LINK_BYTES_PER_S = 1_250_000

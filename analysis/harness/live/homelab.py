@@ -24,7 +24,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from netlab import DELAY_LINE, NoMachinesError, remove, undisturbed
+from harness.live.netlab import DELAY_LINE, NoMachinesError, remove, undisturbed
 
 ROUTERS = {
     "masquerade": "keeps a connection's source port if it is free, and drops unsolicited packets",

@@ -12,8 +12,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from PIL import Image, ImageDraw, ImageFont
-
 from gossip.observe import Event, parse_event
 from gossip.platforms import IS_WINDOWS
 from gossip.platforms.limits import load_average
@@ -29,35 +27,6 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # A shell's background job ignores Ctrl-C, and so would every process started here.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 ENDLESS = 10**12  # samples: more than any test waits for
-
-
-def spec_text(**changes: Any) -> str:
-    """Return a small experiment on glyphs; `changes` replace or add keys, as section_key=value."""
-    values: dict[str, Any] = {
-        "data_recipe": "glyphs",
-        "data_partition": "iid",
-        "data_shards": 2,
-        "model_preset": "mlp",
-        "train_samples": ENDLESS,
-        "train_batch": 32,
-        "train_learning_rate": 0.03,
-        "exchange_every_steps": 8,
-        "exchange_blocks": 0.25,
-        **changes,
-    }
-    lines = ['name = "test"', "seed = 1"]
-    for section in ("data", "model", "train", "exchange", "node"):
-        keys = {name.removeprefix(f"{section}_"): value for name, value in values.items() if name.startswith(section)}
-        lines += [f"[{section}]"] if keys else []
-        lines += [f"{key} = {json.dumps(value)}" for key, value in keys.items()]
-    return "\n".join(lines) + "\n"
-
-
-def draw_digit(digit: str) -> Image.Image:
-    """Draw a black digit on white, like a photo of ink on paper."""
-    image = Image.new("L", (240, 240), "white")
-    ImageDraw.Draw(image).text((120, 120), digit, fill="black", font=ImageFont.load_default(size=210), anchor="mm")
-    return image
 
 
 def patient(seconds: float) -> float:
@@ -227,7 +196,3 @@ class GossipProcess:
         if self.process.poll() is None:
             self.process.kill()
         self.process.wait()
-
-
-Start = Callable[..., GossipProcess]  # the fixtures `start` and `start_node`
-WriteSpec = Callable[..., Path]  # the fixture `write_spec`

@@ -1,6 +1,6 @@
 """Runs `gossip` with a sleep after each training step, so that two cores are enough for a swarm.
 
-    python tests/system/paced.py PYTHON -m gossip node ...
+    python analysis/harness/live/paced.py PYTHON -m gossip node ...
 
 Use it as a command prefix: `GossipProcess(prefix=PACED)`. Requests to the trainer wait for the sleep to end, as they
 would for a slow step. $PACED_STEP_S overrides its duration.

@@ -1,6 +1,6 @@
 """Gives each packet back to a TUN device after a delay, for netlab.py: some kernels have no netem.
 
-python tests/system/delay_line.py DEVICE SECONDS
+python analysis/harness/live/delay_line.py DEVICE SECONDS
 """
 
 from __future__ import annotations
