@@ -10,27 +10,27 @@ import json
 import subprocess
 import time
 from pathlib import Path
-from typing import Any
 
 import _paths  # noqa: F401
 import numpy as np
 
 from gossip.data.sources import opening
+from gossip.data.sources.table import Table
 from harness.cli import ArgumentParser, report, run_script
 from harness.grid import temporary_folder
 from harness.live.lab import function_command
 from harness.usage import peak_mb
 
 
-def with_pyarrow(data: bytes) -> tuple[list[str], list[Any]]:
+def with_pyarrow(data: bytes, schema: None) -> Table:
     from pyarrow import csv
 
     table = csv.read_csv(io.BytesIO(data))
     parts = [[np.from_dlpack(part) for part in column.chunks] for column in table.columns]  # to_numpy imports pandas
-    return table.column_names, [np.concatenate(arrays, dtype=np.float64) for arrays in parts]
+    return Table(table.column_names, [np.concatenate(arrays, dtype=np.float64) for arrays in parts])
 
 
-READERS = {"quick_table": opening.read_columns, "pyarrow.csv": with_pyarrow, "text_table": lambda data: None}
+READERS = {"quick_table": opening.read_columns, "pyarrow.csv": with_pyarrow, "text_table": lambda data, schema: None}
 
 
 def measure_reader(reader: str, path: str, is_cold: bool) -> tuple[float, float]:

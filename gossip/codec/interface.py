@@ -90,7 +90,7 @@ class Coder(ABC):
 
     @abstractmethod
     def measure(self, x: Vector, drift: Vector, blocks: Blocks) -> None:
-        """Write |x - ref|^2 of these blocks to drift, float32[all blocks]; -1 for one that cannot be offered."""
+        """Write `|x - ref|^2` of these blocks to drift, float32[all blocks]; -1 for one that cannot be offered."""
 
     @abstractmethod
     def offer(self, x: Vector, blocks: Blocks, bits: int, momentum: BlockMoments | None) -> AnyOffer: ...

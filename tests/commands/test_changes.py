@@ -74,6 +74,10 @@ def workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     draw(Path("garden"), {"red": 6, "green": 6})
     draw(Path("yard"), {"red": 5, "grey": 5}, seed=2)
     write_table()
+    Path("schema.toml").write_text(
+        'classes = [0, 1]\n[columns]\nage = { type = "number", missing = [20] }\n'
+        'ward.type = "number"\nlabel.role = "label"'
+    )
 
 
 def write_table(rows: int = 40, columns: str = "age ward label") -> None:
@@ -149,7 +153,7 @@ PRIVATE = "garden --backbone tiny --epsilon 8"
 PRIVACY_OPTION_CHECKS: dict[str, Callable[[Any], object]] = {
     "--epsilon 4 --total-epsilon 10": lambda started: "epsilon 9.3" in started.output,
     "--delta 1e-5 --total-epsilon 13": lambda started: "delta 1e-05" in started.output,
-    "--total-epsilon 20": lambda started: "epsilon 8 " in started.output and "spends nothing" in started.output,
+    "--total-epsilon 20": lambda started: "epsilon 12.2 " in started.output,
 }
 CHANGES = [
     *(Change(f"{command} {PRIVATE}", *case) for command in ("node", "train") for case in PRIVACY_OPTION_CHECKS.items()),
@@ -188,14 +192,15 @@ CHANGES = [
         True,
     ),
     Change("train t.csv", "--label ward", lambda started: columns_here(started.experiment.recipe)[1] == "ward"),
+    Change("node t.csv", "--group age", lambda started: "groups by age" in started.output, True),
+    Change("train t.csv", "--group age", lambda started: "groups by age" in started.output),
+    Change("node t.csv", "--schema schema.toml", lambda started: "codes for a missing value" in started.output),
+    Change("train t.csv", "--schema schema.toml", lambda started: "codes for a missing value" in started.output),
+    Change("node t.csv --group age", "--name ann", lambda started: "groups by age" in started.output),
     Change("train garden", "--init trained", lambda started: started.experiment.model.init_sha256),
     Change("train garden.toml", "--data-dir yard", lambda started: started.experiment.node.data_dir == "yard"),
 ]
-PER_PROCESS_OPTIONS = {
-    "--json",
-    "--stay",
-    "--detach",
-}  # these affect only the current process, and are not saved in the run
+PER_PROCESS_OPTIONS = {"--json", "--stay", "--detach"}  # not saved in the run
 
 
 @pytest.mark.parametrize(

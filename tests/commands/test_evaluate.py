@@ -107,7 +107,7 @@ def test_predict_inverts_dark_digit_for_a_digit_model(run: RunFolder, tmp_path: 
     light = save_stroke(tmp_path / "light.png", 255, 0)
     dark = save_stroke(tmp_path / "dark.png", 0, 255)
     assert "the picture was inverted" in gossip("predict", run.path, dark).output
-    assert "swapped" not in gossip("predict", run.path, light).output
+    assert "inverted" not in gossip("predict", run.path, light).output
     prediction = result("predict", run.path, light)
     inverted = result("predict", run.path, dark)
     assert (prediction["inverted"], inverted["inverted"]) == (False, True)

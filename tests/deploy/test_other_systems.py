@@ -27,7 +27,7 @@ def test_without_proc_a_process_is_found_again_in_another_time_zone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """ps prints local time. A node that wrongly counted as ended could not be stopped."""
-    monkeypatch.setattr(processes, "Path", lambda name: tmp_path / name.lstrip("/"))
+    monkeypatch.setattr("gossip.platforms.processes.Path", lambda name: tmp_path / name.lstrip("/"))
     monkeypatch.setenv("TZ", "EAST-5")
     identity = processes.mark_of(os.getpid())
     monkeypatch.setenv("TZ", "WEST+5")

@@ -59,11 +59,11 @@ def train(seed: int, at_end: bool) -> None:
     options: dict[str, Any] = {"batch": count, "winograd": int(rng.choice([0, 2, 4]))}
     print(seed, [layer.text for layer in layers], shape, count, options, flush=True)
     model = build_model(layers, [0.0] * shape[2], [1.0] * shape[2], **options)
-    workspace = model._workspaces[0]
+    workspace = model._single_workspace
     poisoned = {name: np.full_like(getattr(workspace, name), np.nan) for name in POISONED}
     guarded_model = replace(
         model,
-        _workspaces=(workspace._replace(**{name: guarded(array, at_end) for name, array in poisoned.items()}),),
+        _single_workspace=workspace._replace(**{name: guarded(array, at_end) for name, array in poisoned.items()}),
         _table=guarded(model._table, at_end),
         _scale=guarded(model._scale, at_end),
         _shift=guarded(model._shift, at_end),

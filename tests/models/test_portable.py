@@ -144,8 +144,8 @@ BAD_FILES = {
     "deep header": (struct.pack("<Q", 2 * 10**5) + b'{"a":' + b"[" * 2 * 10**5, "its header is no JSON"),
     "no metadata": (safetensors.numpy.save({"a": X}), "not a model of gossip"),
     "newer": (
-        with_changed_header(_set("__metadata__/format", "gossip-5")),
-        "written by a newer gossip in format 5.*update gossip",
+        with_changed_header(_set("__metadata__/format", "gossip-6")),
+        "written by a newer gossip in format 6.*update gossip",
     ),
     "strange format": (with_changed_header(_set("__metadata__/format", "gossip-²")), "not a model of gossip"),
     "lying shape": (

@@ -99,7 +99,7 @@ class JoinStorm:
         joining_nodes = [node for node in self.swarm.alive() if node.node.phase == Phase.JOINING]
         return "\n".join(
             [f"{len(joining_nodes)} still join at {self.swarm.world.now() - self.began_at:.1f} s"]
-            + [f"{node.name}: {node.events[-6:]}" for node in joining_nodes[:5]]
+            + [f"{node.name}: {list(node.events)[-6:]}" for node in joining_nodes[:5]]
         )
 
     def _all_training(self, min_nodes: int) -> bool:

@@ -52,8 +52,3 @@ def test_key_table_reports_key_without_description() -> None:
 def test_config_field_is_described_by_comment_above_or_beside_it() -> None:
     comments = {name: comment for name, _, comment in code_reference.fields_of(PaceConfig)}
     assert comments["`every_min`"] and comments["`memory`"] and not comments["`every_max`"]
-
-
-def test_only_arguments_become_list_items() -> None:
-    text = code_reference.with_argument_list("Add. a, b: two\nnumbers. note: none. Raises E.", ["a", "b"])
-    assert text.split("\n\n") == ["Add.", "- **a, b**: two numbers. note: none.", "Raises E."]

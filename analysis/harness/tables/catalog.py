@@ -11,6 +11,7 @@ import numpy as np
 from gossip.sim.bad_members import ATTACKS
 from harness.tables.benchmark import TUNING_SEED, Benchmark, Case, Column
 from harness.tables.rows import Row
+from harness.tasks.untidy_tables import TASKS as UNTIDY_TASKS
 
 
 def packages(*names: str) -> list[str]:
@@ -25,7 +26,11 @@ def analysis_files(*names: str) -> list[str]:
 
 TRAINER_CODE = packages("kernels", "models", "training", "transfer", "rule")
 SWARM_CODE = [*TRAINER_CODE, *packages("codec", "mixing", "protocol", "sim"), "gossip/data/partition.py"]
-SWARM_CODE += ["gossip/spec/sections.py", "gossip/spec/run_settings.py", *analysis_files("harness/simulation")]
+SWARM_CODE += [
+    "gossip/spec/sections.py",
+    "gossip/spec/run_settings.py",
+    *analysis_files("harness/simulation", "harness/workloads"),
+]
 TORCH_CODE = packages("loop", "torch")
 ROUNDS_CODE = analysis_files("harness/rivals/rounds", "harness/rivals/packing")
 RIVALS_CODE = ROUNDS_CODE + analysis_files(
@@ -511,6 +516,23 @@ PRIVATE_TABLES = Benchmark(
         "training rows": Column({}, "rows", ",.0f", False),
         **{f"{kind}, %": Column({}, kind) for kind in ("plain", "private")},
         "points lost": Column({}, "cost", "z.1f"),
+    },
+)
+UNTIDY_TABLES = Benchmark(
+    name="untidy-tables",
+    module="harness.tasks.untidy_tables",
+    code=[
+        *TRAINER_CODE,
+        *packages("data/sources"),
+        "gossip/spec/own_data.py",
+        *analysis_files("harness/tasks/untidy_tables"),
+    ],
+    heading="table",
+    lines={table: {"table": table} for table in UNTIDY_TASKS},
+    columns={
+        "rows": Column({}, "rows", ",.0f", False),
+        **{f"{model}, %": Column({}, model) for model in ("gossip", "boosting")},
+        "difference": Column({}, "difference", "+z.1f"),
     },
 )
 PRIVATE_ATTACKS = Benchmark(
