@@ -18,7 +18,7 @@ from gossip.util.name_clash import refuse_foreign_files
 def main() -> None:
     """Run the command line and exit.
 
-    Exit status: 0 done, or stopped in order with everything saved; 1 an error the user can act on; 2 wrong usage;
+    Exit status: 0 done, or stopped gracefully with everything saved; 1 an error the user can act on; 2 wrong usage;
     3 the run to resume has finished already; 130 (SIGINT) or 143 (SIGTERM) stopped at once, because there was nothing
     to save or the signal came twice.
     """
@@ -29,7 +29,7 @@ def main() -> None:
     if os.getpid() == 1:  # a container's first process gets only those signals that it handles itself
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda number, frame: os._exit(128 + number))
-    # Our __init__.py has checked this already, unless the other package's has replaced it.
+    # An unrelated package is also called `gossip`, and may have overwritten the __init__.py that checks for it.
     refuse_foreign_files(Path(__file__).parent)
     from gossip.errors import GossipError, InvariantError
 
@@ -62,7 +62,7 @@ def main() -> None:
 
 
 def _run() -> None:
-    """Raises GossipError, also for a file that the system refuses where no command expects it."""
+    """Run the command line, and convert an unhandled OSError about a file into a GossipError."""
     from gossip.cli import cli
     from gossip.errors import GossipError, cause
 

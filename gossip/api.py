@@ -1,7 +1,8 @@
-"""gossip from Python: train, simulate, inspect the results, and talk to swarms.
+"""The Python API: train, simulate, inspect results, and control running swarms.
 
-`import gossip` offers what is here. Nothing prints, and nothing takes signals: a KeyboardInterrupt ends all nodes that
-were started, and goes on to whoever called. What is wrong is a GossipError, one sentence. docs/python.md has examples.
+`import gossip` exports these names. Nothing here writes to standard output or installs signal handlers: a
+KeyboardInterrupt stops all nodes that were started and propagates to the caller. Errors are raised as GossipError with
+a one-sentence message. docs/python.md has examples.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ from gossip.spec.members_data import Own, begin_with
 from gossip.spec.own_data import experiment_for
 from gossip.ui.listener import Listener, LoopsListener, MemberListener, OnProgress, Progress, SimulationListener
 
-__all__ = ["Conditions", "Experiment", "Progress", "TrainedModel"]  # handed on
+__all__ = ["Conditions", "Experiment", "Progress", "TrainedModel"]  # re-exported
 
 Images = NDArray[Any] | Sequence[Any]
 Source = str | Path | Mapping[str, Any] | Experiment | Images
@@ -56,7 +57,7 @@ Source = str | Path | Mapping[str, Any] | Experiment | Images
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A finished run. folder: where its files are. result: all its figures, as `--json` prints it."""
+    """A finished run. `folder` holds its files, and `result` has its metrics as `--json` prints them."""
 
     folder: Path
     result: dict[str, Any] = field(repr=False)
@@ -84,7 +85,7 @@ class Run:
 
     @property
     def class_notes(self) -> list[str]:
-        """What `accuracy` hides, a sentence each: skewed classes, or those that are never predicted. Mostly none."""
+        """Warnings about imbalanced classes and classes that are never predicted. Usually empty."""
         return class_notes(self.result)
 
     @property
@@ -93,10 +94,12 @@ class Run:
         return self.result["nodes"]
 
     def curves(self) -> list[dict[str, Any]]:
-        """A record for each evaluation of a node on held-out samples, in order of time.
+        """Return the learning curves of all nodes.
 
-        Its keys are `node`, `seconds` since the first node began to train, `samples` of the whole swarm, `bytes_sent`
-        by this node, `accuracy`, 0 to 1, and `loss`. One of the last two is None where it was not measured.
+        Returns:
+            One record for each evaluation on held-out samples, in order of time. Its keys are `node`, `seconds` since
+            the first node began to train, `samples` of the whole swarm, `bytes_sent` by this node, `accuracy` (0 to 1)
+            and `loss`. A metric that was not measured is None.
         """
         nodes = RunFolder(self.folder).history().nodes.values()
         began_at = min((node.joined_at for node in nodes if node.joined_at is not None), default=0.0)
@@ -115,10 +118,12 @@ class Run:
         ]
 
     def moments(self) -> list[dict[str, Any]]:
-        """A record each time all living nodes have been evaluated anew: one curve for the whole swarm.
+        """Return a single learning curve for the whole swarm.
 
-        Its keys are `seconds` of training, `samples` and `bytes_sent` of all nodes, `accuracy_mean`, `accuracy_min` and
-        `loss_mean`. A figure is None where it was not measured.
+        Returns:
+            One record each time all live nodes have been evaluated again. Its keys are `seconds` of training, `samples`
+            and `bytes_sent` of all nodes, `accuracy_mean`, `accuracy_min` and `loss_mean`. A metric that was not
+            measured is None.
         """
         events = list(read_events(RunFolder(self.folder).events))
         found: dict[tuple[float, int], dict[str, Any]] = {}
@@ -140,17 +145,28 @@ def experiment(
     schema: str | Path | None = None,
     group: str = "",
 ) -> Experiment:
-    """Check an experiment without training it. source: a shipped experiment's name, a file, or a dictionary of keys.
+    """Build and validate an experiment without training it.
 
-    Or data of your own: a path that `gossip train` takes, an array of n images, or a list of picture files, PIL images
-    or arrays of any sizes; their labels follow as the second argument, or both come as a pair. Or a DataFrame; if it
-    has a column of labels, they need not follow. It is prepared in gossip's cache, and the settings are chosen for it.
-    A structured array and a list of named rows are read like a DataFrame. A text after a path is its `--label`.
+    Your own data are prepared in gossip's cache, and suitable settings are chosen for them.
 
-    changes: values to override, by key: `{"train.samples": 100_000}`. nodes: how many shards data of your own is
-    split into. backbone: a frozen, pretrained network before the layers, by its name or a folder with its weights, or
-    "none"; unless given, photos of your own get one. schema, group: as --schema and --group.
-    Raises GossipError.
+    Args:
+        source: An experiment: the name of a built-in one, a file, or a dictionary of keys. Or your own data: a path
+            that `gossip train` accepts, an array of images, a list of picture files, PIL images or arrays of any sizes,
+            a pair (samples, labels), or a DataFrame. Structured arrays and lists of named rows are read like a
+            DataFrame.
+        changes: Values to override, by key: `{"train.samples": 100_000}`. With your own data, this may be the labels
+            instead; a table with a label column needs none. After a path, a string has the meaning of `--label`.
+        nodes: The number of shards into which your own data are split.
+        backbone: A frozen, pretrained network before the layers: its name, a folder with its weights, or "none". By
+            default, one is chosen for your own photos.
+        schema: A schema file that says how to read your data, as for `--schema`.
+        group: The column that identifies related samples, such as a patient's, as for `--group`.
+
+    Returns:
+        The validated experiment.
+
+    Raises:
+        GossipError: If the experiment is invalid, or the data cannot be read.
 
     >>> experiment({"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}}, {"train.batch": 64}).train.batch
     64
@@ -196,12 +212,25 @@ def train(
     alone_steps: int = 0,
     on_progress: OnProgress | None = None,
 ) -> Run:
-    """Train on this machine, a process for each node. source, changes: as for `experiment`, or images and labels.
+    """Train a swarm on this machine, with one process for each node.
 
-    backbone: as for `experiment`. folder: where to keep the run, runs/NAME unless given. data_dir: a folder that holds
-    the data files. alone_steps: train each shard by itself too, for so many steps at most, to compare with the
-    swarm. on_progress: called about once a second, and at the end. Raises GossipError: nodes could not start, or none
-    finished.
+    Args:
+        source: The experiment or the data, as for `experiment`.
+        changes: Values to override, or the labels, as for `experiment`.
+        nodes: The number of nodes.
+        backbone: The frozen, pretrained network, as for `experiment`.
+        schema: A schema file that says how to read your data, as for `--schema`.
+        group: The column that identifies related samples, such as a patient's, as for `--group`.
+        folder: The run's folder. Default: runs/NAME.
+        data_dir: A folder that holds the data files.
+        alone_steps: If above 0, also train on each shard separately for at most this many steps, as a baseline.
+        on_progress: Called with a `Progress` about once a second, and at the end.
+
+    Returns:
+        The finished run.
+
+    Raises:
+        GossipError: If the experiment is invalid, the nodes could not start, or no node finished.
     """
     wanted = experiment(source, changes, nodes=_count(nodes), backbone=backbone, schema=schema, group=group)
     wanted = wanted.on_this_machine(data_dir=data_dir)
@@ -231,15 +260,31 @@ def begin(
     folder: str | Path | None = None,
     on_progress: OnProgress | None = None,
 ) -> Run:
-    """Begin a swarm whose members train on data of their own, and take part until it is over.
+    """Start a swarm whose members train on their own data, and take part until the run ends.
 
-    data, labels: images or rows, and their classes; or the path of a folder or table. They stay on this machine.
-    on_ticket: called with the ticket that others `join` with. classes: further classes that they may bring.
-    time: how long to train; unless given, until the model stops improving, for 2 to 10 minutes.
-    backbone: as for `experiment`. share: the part of the data that goes to all members, such as "1%"; with a
-    backbone, as features.
-    listen: the address to accept members at, port 7700 unless given. meet, open_port: behind a router, as for
-    `gossip node`. folder: where to keep the run. Ctrl-C leaves the swarm, and returns too. Raises GossipError.
+    Ctrl-C leaves the swarm, and the function then returns normally.
+
+    Args:
+        data: Images or rows, or the path of a folder or table. The data stay on this machine.
+        labels: The class of each sample, or the name of the label column.
+        on_ticket: Called with the ticket that others pass to `join`.
+        classes: Additional classes that other members may have.
+        time: How long to train. Default: until the model stops improving, for 2 to 10 minutes.
+        backbone: The frozen, pretrained network, as for `experiment`.
+        schema: A schema file that says how to read your data, as for `--schema`.
+        group: The column that identifies related samples, such as a patient's, as for `--group`.
+        share: The part of the data that is sent to all members, such as "1%". With a backbone, features are sent.
+        listen: The address on which to accept connections. Default: port 7700.
+        meet: Meeting points through which others reach this node behind a router, as for `--meet`.
+        open_port: Whether to ask the router to forward a port, as for `--open-port`.
+        folder: The run's folder. Default: runs/NAME.
+        on_progress: Called with a `Progress` about once a second, and at the end.
+
+    Returns:
+        This member's run.
+
+    Raises:
+        GossipError: If the data or an option cannot be used, or the node fails.
     """
     options = NodeOptions(share=share, listen=listen, **router_options(meet, open_port))
     options = replace(options, classes=tuple(classes), time=time, anew="call gossip.begin with another folder")
@@ -268,11 +313,31 @@ def join(
     folder: str | Path | None = None,
     on_progress: OnProgress | None = None,
 ) -> Run:
-    """Join a swarm whose members train on data of their own, with yours, and take part until it is over.
+    """Join a swarm with your own data, and take part until the run ends.
 
-    same_as: which of the swarm's classes one of yours is, {"kitten": "cat"}, where the names do not tell; "" for none.
-    backbone: a folder with the weights of the swarm's backbone. listen: at any free port unless given.
-    Everything else: as for `begin`.
+    Ctrl-C leaves the swarm, and the function then returns normally.
+
+    Args:
+        ticket: The ticket from a member of the swarm.
+        data: Images or rows, or the path of a folder or table. The data stay on this machine.
+        labels: The class of each sample, or the name of the label column.
+        same_as: Maps your class names to the swarm's where they differ, such as `{"kitten": "cat"}`. "" means that the
+            swarm has no such class.
+        backbone: A folder with the weights of the swarm's backbone.
+        schema: A schema file that says how to read your data, as for `--schema`.
+        group: The column that identifies related samples, such as a patient's, as for `--group`.
+        share: The part of the data that is sent to all members, such as "1%". With a backbone, features are sent.
+        listen: The address on which to accept connections. Default: any free port.
+        meet: Meeting points through which others reach this node behind a router, as for `--meet`.
+        open_port: Whether to ask the router to forward a port, as for `--open-port`.
+        folder: The run's folder. Default: runs/NAME.
+        on_progress: Called with a `Progress` about once a second, and at the end.
+
+    Returns:
+        This member's run.
+
+    Raises:
+        GossipError: If the swarm cannot be reached, the data do not match its model, or the node fails.
     """
     own = replace(
         _own(data, labels), answers=same_as or {}, backbone=backbone, reading=ReadOptions.from_user(schema, group)
@@ -304,12 +369,29 @@ def simulate(
 ) -> Run:
     """Train a swarm in virtual time: real nodes and real training, with a simulated network and clocks.
 
-    preset: lan, wan, home or hostile. figures: override its single values: delay_s=0.08, loss=0.05, speed_spread=10
-    (`gossip.Conditions` has them all). step_s: what a training step takes; the reference machine's unless given.
-    time_s: limits the virtual time. workload: real, quadratic (costs next to nothing) or none (nodes only talk).
-    together: all begin at once, instead of joining. bad: "3:flip" makes three nodes spoil the models of the others
-    (docs/simulate.md), whose accuracies count. rule: a `gossip.rule.Rule`, the update rule and codec of all nodes.
-    Everything else: as for `train`. The same seed gives the same run.
+    Args:
+        source: The experiment or the data, as for `experiment`.
+        changes: Values to override, or the labels, as for `experiment`.
+        nodes: The number of nodes.
+        backbone: The frozen, pretrained network, as for `experiment`.
+        preset: The network: "lan", "wan", "home", "hostile", or a `Conditions`.
+        seed: The random seed. The same seed gives the same run.
+        step_s: The duration of a training step. Default: that on the reference machine.
+        time_s: The limit on virtual time.
+        workload: "real", "quadratic" (a very cheap objective), or "none" (nodes only exchange messages).
+        together: Whether all nodes start at once, instead of joining.
+        bad: Malicious nodes, such as "3:flip" (docs/simulate.md). Only the accuracies of the other nodes count.
+        rule: A `gossip.rule.Rule`: the update rule and codec of all nodes.
+        folder: The run's folder. Default: runs/NAME.
+        data_dir: A folder that holds the data files.
+        on_progress: Called with a `Progress` about once a second, and at the end.
+        **figures: Fields of `Conditions` that override the preset, such as `delay_s=0.08` or `loss=0.05`.
+
+    Returns:
+        The finished run.
+
+    Raises:
+        GossipError: If an argument or the experiment is invalid, or no node finished.
     """
 
     def workload_of(policy: PolicyConfig) -> tuple[Experiment, None]:
@@ -346,12 +428,12 @@ def run_simulation(
     on_progress: OnProgress | None,
     **more: Any,
 ) -> Run:
-    """What `simulate` and `gossip.torch.simulate` share: check their arguments, and run the simulation.
+    """Validate the arguments of `simulate` or `gossip.torch.simulate`, and run the simulation.
 
     Args:
-        workload_of: Makes the experiment, and users' loops if they train it. Called once the arguments are checked.
+        build_workload: Returns the experiment, and the user's training loops if any. Called after validation.
         count: The name of the argument with the number of nodes, and its value.
-        **more: Fields of `Plan`. All other arguments are those of `simulate`.
+        **plan_fields: Fields of `Plan`. All other arguments are those of `simulate`.
     """
     plan = Plan(
         nodes=_count(count[1], count[0]),
@@ -371,7 +453,17 @@ def run_simulation(
 
 
 def open_run(folder: str | Path) -> Run:
-    """Open a finished run by its folder or its name under runs/. Raises GossipError where it is not over."""
+    """Open a finished run.
+
+    Args:
+        folder: The run's folder, or its name under runs/.
+
+    Returns:
+        The run and its result.
+
+    Raises:
+        GossipError: If there is no such run, or it has no result for the whole swarm.
+    """
     run = RunFolder.open(folder)
     result = run.notes().get("result")
     if not isinstance(result, dict) or "nodes" not in result:
@@ -382,15 +474,32 @@ def open_run(folder: str | Path) -> Run:
 
 
 def load_model(name: str | Path) -> TrainedModel:
-    """Load a model from a run's folder, its name under runs/, or any model.safetensors. Raises SpecError."""
+    """Load a trained model.
+
+    Args:
+        name: A run's folder, its name under runs/, or any model.safetensors.
+
+    Returns:
+        The model, ready for `predict` and `evaluate`.
+
+    Raises:
+        SpecError: If the model file is missing or damaged.
+    """
     return open_model(name)
 
 
 def connect(where: str | Path, owner_key: str | Path | None = None) -> Swarm:
-    """Connect to a running swarm. Use the result as a context manager.
+    """Connect to a running swarm.
 
-    where: a run's folder on this machine, HOST:PORT of a member, or a ticket. owner_key: the owner's key file, to pause
-    it and so on; the run folder's unless given. Raises GossipError where nobody answers.
+    Args:
+        where: A run's folder on this machine, HOST:PORT of a member, or a ticket.
+        owner_key: The owner's key file, which commands such as `pause` need. Default: the one in the run's folder.
+
+    Returns:
+        The connection. Use it as a context manager.
+
+    Raises:
+        GossipError: If no member answers.
     """
     return Swarm(str(where), Path(owner_key) if owner_key is not None else None)
 
@@ -417,7 +526,7 @@ class Swarm:
         if self._client is None:
             raise NetworkError("this connection is closed; gossip.connect opens another")
         self._client.listen(0.01)
-        if not self._client.is_linked:  # a ban closes all links that are no member's
+        if not self._client.is_linked:  # a ban disconnects all clients that are not members
             again = client_of(self._found.again())
             self._client.__exit__()
             self._client = again
@@ -434,31 +543,92 @@ class Swarm:
         return self.status()["nodes"]
 
     def pause(self) -> Told:
-        """Pause training on all nodes. They stay connected."""
+        """Pause training on all nodes. They stay connected.
+
+        Returns:
+            The result of the command.
+
+        Raises:
+            GossipError: If the owner's key is missing or no member answers.
+        """
         return self._tell("pause")
 
     def resume(self) -> Told:
-        """Resume training after a pause."""
+        """Resume training after a pause.
+
+        Returns:
+            The result of the command.
+
+        Raises:
+            GossipError: If the owner's key is missing or no member answers.
+        """
         return self._tell("resume")
 
     def stop(self) -> Told:
-        """End the run for good: all nodes average their models, save and leave."""
+        """End the run permanently: all nodes average their models, save and leave.
+
+        Returns:
+            The result of the command.
+
+        Raises:
+            GossipError: If the owner's key is missing or no member answers.
+        """
         return self._tell("stop")
 
     def set_learning_rate(self, peak: float) -> Told:
-        """Set the peak learning rate for the rest of the run."""
+        """Change the learning rate for the rest of the run.
+
+        Args:
+            peak: The new peak of the learning rate schedule.
+
+        Returns:
+            The result of the command.
+
+        Raises:
+            GossipError: If the argument is invalid, the owner's key is missing or no member answers.
+        """
         return self._tell("set lr", str(peak))
 
     def set_samples(self, samples: int) -> Told:
-        """Set the length of the run, in samples of the whole swarm."""
+        """Change the length of the run.
+
+        Args:
+            samples: The total number of samples that the whole swarm trains on.
+
+        Returns:
+            The result of the command.
+
+        Raises:
+            GossipError: If the argument is invalid, the owner's key is missing or no member answers.
+        """
         return self._tell("set samples", str(samples))
 
     def ban(self, member: str) -> Told:
-        """Ban a member by its key, name or chosen name. Earlier tickets end; the result's `ticket` lets others join."""
+        """Ban a member. All earlier tickets become invalid.
+
+        Args:
+            member: The member's key, node name or display name.
+
+        Returns:
+            The result of the command. Its `ticket` lets new members join.
+
+        Raises:
+            GossipError: If the argument is invalid, the owner's key is missing or no member answers.
+        """
         return self._tell("ban", key_to_ban(self._connected, self._found, member, names_in(self._found.run)))
 
     def roll_back(self, to: str) -> Told:
-        """Take every node back to its newest checkpoint from before a point in time: "14:30" or "20 min ago"."""
+        """Restore every node's newest checkpoint from before a point in time.
+
+        Args:
+            to: The time, such as "14:30" or "20 min ago".
+
+        Returns:
+            The result of the command.
+
+        Raises:
+            GossipError: If the argument is invalid, the owner's key is missing or no member answers.
+        """
         point, _ = point_to_go_back_to(self._found.run, to, clock.time())
         return self._tell("rollback", str(point))
 
@@ -468,7 +638,7 @@ class Swarm:
         )
 
 
-# -- How it is done ------------------------------------------------------------------------------------
+# -- Helpers -------------------------------------------------------------------------------------------
 
 
 def _say(line: str) -> None:
@@ -492,7 +662,7 @@ def _take_part(
     on_progress: OnProgress | None,
     on_ticket: Callable[[str], object] = lambda text: None,
 ) -> Run:
-    """Run a node in this process. wanted: the experiment to begin with, or None to join."""
+    """Run a node in this process. It starts a swarm with the experiment `wanted`, or joins one if that is None."""
     options = replace(options, run_dir=Path(folder) if folder is not None else None)
     result = run_node(wanted, options, MemberListener("this node", on_progress, on_ticket))
     whole = {"nodes": [result], "accuracy_mean": result["accuracy"], "failed": []}
