@@ -68,8 +68,8 @@ class Run:
 
         Where members have data of their own, `result["untested"]` names the classes that it leaves out.
         """
-        if instead := self.result.get("saved_instead"):
-            return float(instead["accuracy"])
+        if best_node_model := self.result.get("saved_instead"):
+            return float(best_node_model["accuracy"])
         mean_model = self.result.get("accuracy_of_mean_model")
         return self.result["accuracy_mean"] if mean_model is None else mean_model
 
@@ -126,14 +126,14 @@ class Run:
             measured is None.
         """
         events = list(read_events(RunFolder(self.folder).events))
-        found: dict[tuple[float, int], dict[str, Any]] = {}
-        for each in moments_of(events, "held_out_loss"):
-            unmeasured = {"accuracy_mean": None, "accuracy_min": None, "loss_mean": each.accuracy_mean}
-            found[each.seconds, each.samples] = each._asdict() | unmeasured
-        for each in moments_of(events):
-            at = each.seconds, each.samples
-            found[at] = found.get(at, {"loss_mean": None}) | each._asdict()
-        return [found[at] for at in sorted(found)]
+        records: dict[tuple[float, int], dict[str, Any]] = {}
+        for moment in moments_of(events, "held_out_loss"):
+            loss_only = {"accuracy_mean": None, "accuracy_min": None, "loss_mean": moment.accuracy_mean}
+            records[moment.seconds, moment.samples] = moment._asdict() | loss_only
+        for moment in moments_of(events):
+            key = moment.seconds, moment.samples
+            records[key] = records.get(key, {"loss_mean": None}) | moment._asdict()
+        return [records[key] for key in sorted(records)]
 
 
 def experiment(
@@ -171,32 +171,32 @@ def experiment(
     >>> experiment({"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}}, {"train.batch": 64}).train.batch
     64
     """
-    reading = ReadOptions.from_user(schema, group)
+    read_options = ReadOptions.from_user(schema, group)
     is_file = isinstance(source, str | Path) and (is_known(source) or not is_own_data(Path(source)))
-    is_keys = isinstance(source, Mapping) and isinstance(changes, Mapping | None)
-    if reading != INFER and (is_file or is_keys or isinstance(source, Experiment)):
+    is_config_dict = isinstance(source, Mapping) and isinstance(changes, Mapping | None)
+    if read_options != INFER and (is_file or is_config_dict or isinstance(source, Experiment)):
         raise SpecError("schema and group go with data of your own, not with an experiment")
     if isinstance(source, Experiment):
         if changes or backbone:
             raise SpecError("changes cannot be combined with an Experiment; give them when you create it")
-        return with_current_data(source, _say)
+        return with_current_data(source, _print_to_stderr)
     if changes is not None and not isinstance(changes, Mapping):  # they are labels, or the name of their column
         if isinstance(changes, str) and isinstance(source, str | Path) and is_own_data(Path(source)):
-            return experiment_for(Path(source), changes, nodes, None, backbone, reading)
+            return experiment_for(Path(source), changes, nodes, None, backbone, read_options)
         if isinstance(source, str | Path) or (isinstance(source, Mapping) and "data" in source):
             raise SpecError('changes: expected values by key, such as {"train.samples": 100_000}')
-        return experiment_for(source, changes, nodes, None, backbone, reading)
+        return experiment_for(source, changes, nodes, None, backbone, read_options)
     if not isinstance(source, str | Path | Mapping):
         if isinstance(source, Sequence) and len(source) == 2:
-            return experiment_for(source[0], source[1], nodes, changes, backbone, reading)
+            return experiment_for(source[0], source[1], nodes, changes, backbone, read_options)
         if not has_named_columns(source):  # a table holds its labels
             raise SpecError("images without labels; expected both, such as gossip.train(images, labels)")
-        return experiment_for(source, None, nodes, changes, backbone, reading)
+        return experiment_for(source, None, nodes, changes, backbone, read_options)
     if not isinstance(source, Mapping) and not is_known(source) and is_own_data(Path(source)):
-        return experiment_for(Path(source), None, nodes, changes, backbone, reading)
+        return experiment_for(Path(source), None, nodes, changes, backbone, read_options)
     changes = {**(changes or {}), "model.backbone": backbone} if backbone else changes
-    found = from_table(source, changes) if isinstance(source, Mapping) else load(source, changes)
-    return with_current_data(found, _say)
+    loaded = from_table(source, changes) if isinstance(source, Mapping) else load(source, changes)
+    return with_current_data(loaded, _print_to_stderr)
 
 
 def train(
@@ -232,12 +232,12 @@ def train(
     Raises:
         GossipError: If the experiment is invalid, the nodes could not start, or no node finished.
     """
-    wanted = experiment(source, changes, nodes=_count(nodes), backbone=backbone, schema=schema, group=group)
-    wanted = wanted.on_this_machine(data_dir=data_dir)
-    wanted = with_features(wanted, _say)
+    spec = experiment(source, changes, nodes=_checked_count(nodes), backbone=backbone, schema=schema, group=group)
+    spec = spec.on_this_machine(data_dir=data_dir)
+    spec = with_features(spec, _print_to_stderr)
     run_dir = Path(folder) if folder is not None else None
-    listener = Listener(wanted.name, on_progress)
-    launcher = Launcher(wanted, nodes=_count(nodes), run_dir=run_dir, console=listener)
+    listener = Listener(spec.name, on_progress)
+    launcher = Launcher(spec, nodes=_checked_count(nodes), run_dir=run_dir, console=listener)
     result = launcher.play(alone_steps)
     listener.show()
     return Run(launcher.run_folder.path, result)
@@ -288,13 +288,13 @@ def begin(
     """
     options = NodeOptions(share=share, listen=listen, **router_options(meet, open_port))
     options = replace(options, classes=tuple(classes), time=time, anew="call gossip.begin with another folder")
-    own = replace(_own(data, labels), backbone=backbone, reading=ReadOptions.from_user(schema, group))
-    options = replace(options, reading=own.reading)
+    local_data = replace(_local_data(data, labels), backbone=backbone, reading=ReadOptions.from_user(schema, group))
+    options = replace(options, reading=local_data.reading)
     if folder is not None and read_swarm_file(Path(folder)) is not None:
-        return _take_part(None, replace(options, own=own), folder, on_progress, on_ticket)
-    wanted = begin_with(own, classes, time)
-    options = replace(options, brought=own.path, label=own.label)
-    return _take_part(wanted, options, folder, on_progress, on_ticket)
+        return _run_member(None, replace(options, own=local_data), folder, on_progress, on_ticket)
+    spec = begin_with(local_data, classes, time)
+    options = replace(options, brought=local_data.path, label=local_data.label)
+    return _run_member(spec, options, folder, on_progress, on_ticket)
 
 
 def join(
@@ -339,13 +339,21 @@ def join(
     Raises:
         GossipError: If the swarm cannot be reached, the data do not match its model, or the node fails.
     """
-    own = replace(
-        _own(data, labels), answers=same_as or {}, backbone=backbone, reading=ReadOptions.from_user(schema, group)
+    local_data = replace(
+        _local_data(data, labels),
+        answers=same_as or {},
+        backbone=backbone,
+        reading=ReadOptions.from_user(schema, group),
     )
     options = NodeOptions(
-        ticket=ticket, own=own, reading=own.reading, share=share, listen=listen, **router_options(meet, open_port)
+        ticket=ticket,
+        own=local_data,
+        reading=local_data.reading,
+        share=share,
+        listen=listen,
+        **router_options(meet, open_port),
     )
-    return _take_part(None, options, folder, on_progress)
+    return _run_member(None, options, folder, on_progress)
 
 
 def simulate(
@@ -394,12 +402,14 @@ def simulate(
         GossipError: If an argument or the experiment is invalid, or no node finished.
     """
 
-    def workload_of(policy: PolicyConfig) -> tuple[Experiment, None]:
-        wanted = experiment(source, changes, nodes=_count(nodes), backbone=backbone).on_this_machine(data_dir=data_dir)
-        return with_features(wanted, _say), None
+    def build_workload(policy: PolicyConfig) -> tuple[Experiment, None]:
+        spec = experiment(source, changes, nodes=_checked_count(nodes), backbone=backbone).on_this_machine(
+            data_dir=data_dir
+        )
+        return with_features(spec, _print_to_stderr), None
 
     return run_simulation(
-        workload_of,
+        build_workload,
         ("nodes", nodes),
         preset,
         figures,
@@ -416,7 +426,7 @@ def simulate(
 
 
 def run_simulation(
-    workload_of: Callable[[PolicyConfig], tuple[Experiment, UserLoops | None]],
+    build_workload: Callable[[PolicyConfig], tuple[Experiment, UserLoops | None]],
     count: tuple[str, int],
     preset: str | Conditions,
     figures: Mapping[str, Any],
@@ -426,7 +436,7 @@ def run_simulation(
     rule: Rule | None,
     folder: str | Path | None,
     on_progress: OnProgress | None,
-    **more: Any,
+    **plan_fields: Any,
 ) -> Run:
     """Validate the arguments of `simulate` or `gossip.torch.simulate`, and run the simulation.
 
@@ -436,17 +446,17 @@ def run_simulation(
         **plan_fields: Fields of `Plan`. All other arguments are those of `simulate`.
     """
     plan = Plan(
-        nodes=_count(count[1], count[0]),
+        nodes=_checked_count(count[1], count[0]),
         conditions=_conditions(preset, figures),
-        step_s=None if step_s is None else _seconds("step_s", step_s),
-        time_s=_seconds("time_s", time_s),
+        step_s=None if step_s is None else _checked_seconds("step_s", step_s),
+        time_s=_checked_seconds("time_s", time_s),
         tuning=_tuning(rule),
-        **more,
+        **plan_fields,
     )
-    wanted, loops = workload_of(plan.tuning.policy)
+    spec, loops = build_workload(plan.tuning.policy)
     run_dir = Path(folder) if folder is not None else None
-    listener = (SimulationListener if loops is None else LoopsListener)(wanted.name, on_progress)
-    simulation = Simulation(wanted, plan, run_dir=run_dir, console=listener, loops=loops)
+    listener = (SimulationListener if loops is None else LoopsListener)(spec.name, on_progress)
+    simulation = Simulation(spec, plan, run_dir=run_dir, console=listener, loops=loops)
     result = simulation.run()
     listener.show()
     return Run(simulation.run_folder.path, result)
@@ -508,10 +518,10 @@ class Swarm:
     """A connection to a running swarm, made by `connect`. Commands reach every living node within seconds."""
 
     def __init__(self, where: str, owner_key: Path | None) -> None:
-        self._found, self._owner_key = find_swarm(where), owner_key
-        if self._found.permit is None:
+        self._location, self._owner_key = find_swarm(where), owner_key
+        if self._location.permit is None:
             raise SpecError(f"{where}: no swarm.json there, so nobody can be reached; give a ticket")
-        self._client: SwarmClient | None = client_of(self._found)
+        self._client: SwarmClient | None = client_of(self._location)
 
     def __enter__(self) -> Swarm:
         return self
@@ -527,16 +537,16 @@ class Swarm:
             raise NetworkError("this connection is closed; gossip.connect opens another")
         self._client.listen(0.01)
         if not self._client.is_linked:  # a ban disconnects all clients that are not members
-            again = client_of(self._found.again())
+            new_client = client_of(self._location.again())
             self._client.__exit__()
-            self._client = again
+            self._client = new_client
         return self._client
 
     def status(self) -> dict[str, Any]:
         """The current state, as `gossip status --json` prints it: "swarm" as a whole, and "nodes"."""
         self._connected.refresh()
         self._connected.collect_names()
-        return report_now(self._connected, names_in(self._found.run))
+        return report_now(self._connected, names_in(self._location.run))
 
     def members(self) -> list[dict[str, Any]]:
         """A record for each node: name, state, phase, step, samples, accuracy, bytes_sent ..."""
@@ -551,7 +561,7 @@ class Swarm:
         Raises:
             GossipError: If the owner's key is missing or no member answers.
         """
-        return self._tell("pause")
+        return self._send_command("pause")
 
     def resume(self) -> Told:
         """Resume training after a pause.
@@ -562,7 +572,7 @@ class Swarm:
         Raises:
             GossipError: If the owner's key is missing or no member answers.
         """
-        return self._tell("resume")
+        return self._send_command("resume")
 
     def stop(self) -> Told:
         """End the run permanently: all nodes average their models, save and leave.
@@ -573,7 +583,7 @@ class Swarm:
         Raises:
             GossipError: If the owner's key is missing or no member answers.
         """
-        return self._tell("stop")
+        return self._send_command("stop")
 
     def set_learning_rate(self, peak: float) -> Told:
         """Change the learning rate for the rest of the run.
@@ -587,7 +597,7 @@ class Swarm:
         Raises:
             GossipError: If the argument is invalid, the owner's key is missing or no member answers.
         """
-        return self._tell("set lr", str(peak))
+        return self._send_command("set lr", str(peak))
 
     def set_samples(self, samples: int) -> Told:
         """Change the length of the run.
@@ -601,7 +611,7 @@ class Swarm:
         Raises:
             GossipError: If the argument is invalid, the owner's key is missing or no member answers.
         """
-        return self._tell("set samples", str(samples))
+        return self._send_command("set samples", str(samples))
 
     def ban(self, member: str) -> Told:
         """Ban a member. All earlier tickets become invalid.
@@ -615,7 +625,9 @@ class Swarm:
         Raises:
             GossipError: If the argument is invalid, the owner's key is missing or no member answers.
         """
-        return self._tell("ban", key_to_ban(self._connected, self._found, member, names_in(self._found.run)))
+        return self._send_command(
+            "ban", key_to_ban(self._connected, self._location, member, names_in(self._location.run))
+        )
 
     def roll_back(self, to: str) -> Told:
         """Restore every node's newest checkpoint from before a point in time.
@@ -629,23 +641,23 @@ class Swarm:
         Raises:
             GossipError: If the argument is invalid, the owner's key is missing or no member answers.
         """
-        point, _ = point_to_go_back_to(self._found.run, to, clock.time())
-        return self._tell("rollback", str(point))
+        point, _ = point_to_go_back_to(self._location.run, to, clock.time())
+        return self._send_command("rollback", str(point))
 
-    def _tell(self, name: str, value: str = "") -> Told:
+    def _send_command(self, name: str, value: str = "") -> Told:
         return give_command(
-            self._connected, owner_key_of(self._found, self._owner_key), name, value, run=self._found.run
+            self._connected, owner_key_of(self._location, self._owner_key), name, value, run=self._location.run
         )
 
 
 # -- Helpers -------------------------------------------------------------------------------------------
 
 
-def _say(line: str) -> None:
+def _print_to_stderr(line: str) -> None:
     print(line, file=sys.stderr)
 
 
-def _own(data: Images | str | Path, labels: Images | None) -> Own:
+def _local_data(data: Images | str | Path, labels: Images | None) -> Own:
     if isinstance(data, str | Path):
         if not isinstance(labels, str | None):
             raise SpecError(f"labels: {data} has its own; expected none, or the name of their column")
@@ -655,27 +667,27 @@ def _own(data: Images | str | Path, labels: Images | None) -> Own:
     return Own(data=(data, labels))
 
 
-def _take_part(
-    wanted: Experiment | None,
+def _run_member(
+    spec: Experiment | None,
     options: NodeOptions,
     folder: str | Path | None,
     on_progress: OnProgress | None,
     on_ticket: Callable[[str], object] = lambda text: None,
 ) -> Run:
-    """Run a node in this process. It starts a swarm with the experiment `wanted`, or joins one if that is None."""
+    """Run a node in this process. It starts a swarm with the experiment `spec`, or joins one if that is None."""
     options = replace(options, run_dir=Path(folder) if folder is not None else None)
-    result = run_node(wanted, options, MemberListener("this node", on_progress, on_ticket))
-    whole = {"nodes": [result], "accuracy_mean": result["accuracy"], "failed": []}
-    return Run(Path(result["run"]), {"by_class": {}} | result | whole)
+    result = run_node(spec, options, MemberListener("this node", on_progress, on_ticket))
+    swarm_fields = {"nodes": [result], "accuracy_mean": result["accuracy"], "failed": []}
+    return Run(Path(result["run"]), {"by_class": {}} | result | swarm_fields)
 
 
-def _count(nodes: Any, name: str = "nodes") -> int:
+def _checked_count(nodes: Any, name: str = "nodes") -> int:
     if isinstance(nodes, bool) or not hasattr(nodes, "__index__") or index(nodes) < 1:
         raise SpecError(f"{name}={nodes!r}: expected a whole number from 1 up")
     return index(nodes)
 
 
-def _seconds(name: str, value: Any) -> float:
+def _checked_seconds(name: str, value: Any) -> float:
     if not isinstance(value, int | float) or not value > 0:
         raise SpecError(f"{name}={value!r}: expected a number of seconds above 0, such as 0.02")
     return value
@@ -692,7 +704,7 @@ def _tuning(rule: Rule | None) -> Tuning:
 def _conditions(preset: str | Conditions, figures: Mapping[str, Any]) -> Conditions:
     if isinstance(preset, str) and preset not in PRESETS:
         raise SpecError(f"preset={preset!r}: expected one of {', '.join(PRESETS)}")
-    known = [each.name for each in fields(Conditions)]
-    if unknown := [name for name in figures if name not in known]:
-        raise SpecError(f"{unknown[0]}: unknown network setting; expected one of {', '.join(known)}")
+    field_names = [setting.name for setting in fields(Conditions)]
+    if unknown := [name for name in figures if name not in field_names]:
+        raise SpecError(f"{unknown[0]}: unknown network setting; expected one of {', '.join(field_names)}")
     return replace(PRESETS[preset] if isinstance(preset, str) else preset, **figures)
