@@ -1,7 +1,7 @@
-"""Samples that arrive while a node trains: as much of them in memory as there is room for, served in batches.
+"""Serves training batches from a data set whose chunks are still being downloaded, within a memory limit.
 
-The trainer waits neither for the disk nor for the network. It trains on a round of chunks, shuffled together, while the
-next ones are read into memory beside them. Where those are not there in time it repeats what it has (data echoing, Choi
+The trainer never waits for the disk or the network. It trains on a *round*, a few chunks that are shuffled together,
+while the chunks of the next round are prefetched. If these are late, it repeats the current round (data echoing, Choi
 et al. 2019, arXiv:1907.05550).
 """
 
@@ -19,29 +19,31 @@ from gossip.data.chunks import Inputs, Manifest, checked_samples, sample_bytes
 from gossip.data.sampler import BatchSampler, Draw, shuffled
 from gossip.errors import DataError
 
-# Chunks that are shuffled together, at least: each is a fair sample of the whole, so a few do. Of small ones it is as
-# many as hold so many samples, because a round begins with 0.1 ms of planning.
-ROUND, ROUND_SAMPLES = 8, 2_048
+# The minimum size of a round. A few chunks suffice, because each is a random sample of the data set. The minimum number
+# of samples amortises the 0.1 ms that planning a round takes.
+ROUND = 8  # chunks
+ROUND_SAMPLES = 2_048
 
 
 class ArrivingData:
-    """Looks like a Dataset that grows.
+    """A data set with the interface of `Dataset` that is filled as chunks arrive.
 
-    train_images, train_labels: room for some chunks of the samples to train on, which ChunkSampler fills.
-    test_images, test_labels: the held-out samples that have arrived, in the order in which they came.
+    Attributes:
+        train_images, train_labels: Buffers of `places` slots, each for one chunk. `ChunkSampler` fills them.
+        test_images, test_labels: The held-out samples received so far, in order of arrival.
     """
 
     is_own = is_given = False
 
     def __init__(self, manifest: Manifest, mean: tuple[float, ...], memory_bytes: float) -> None:
-        """memory_bytes: for the samples to train on; they get room for two rounds at least."""
+        """Allocate `memory_bytes` for the training samples, but at least enough for two rounds."""
         chunks = [chunk.samples for chunk in manifest.chunks if chunk.part == "train"]
         self.manifest, self.mean = manifest, mean
-        self.rows = max(chunks)  # of each chunk's place
+        self.rows = max(chunks)  # samples per slot
         self.round = max(ROUND, -(-ROUND_SAMPLES // self.rows))
         size = self.rows * sample_bytes(manifest.shape, manifest.dtype)
         self.places = min(len(chunks), max(2 * self.round, int(min(memory_bytes, 2**62) // size)))
-        # Memory counts as taken once it is written to, so what never arrives costs nothing.
+        # The operating system commits pages on the first write, so unused slots cost no memory.
         self.train_images = np.empty((self.places * self.rows, *manifest.shape), manifest.dtype)
         self.train_labels = np.zeros(self.places * self.rows, np.uint16)
         self._test_images = np.empty((manifest.samples("test"), *manifest.shape), manifest.dtype)
@@ -57,14 +59,14 @@ class ArrivingData:
         return self._test_labels[: self._tests]
 
     def put(self, place: int, number: int, content: bytes) -> int:
-        """Fill a place with a chunk to train on, and return its number of samples. Raises DataError."""
+        """Copy a training chunk into a slot, and return its number of samples. Raises DataError if it is invalid."""
         images, labels = checked_samples(content, self.manifest, number)
         rows = slice(place * self.rows, place * self.rows + len(labels))
         self.train_images[rows], self.train_labels[rows] = images, labels
         return len(labels)
 
     def add_tests(self, number: int, content: bytes) -> None:
-        """Take a chunk of held-out samples. Raises DataError."""
+        """Append a chunk of held-out samples. Raises DataError if it is invalid."""
         images, labels = checked_samples(content, self.manifest, number)
         rows = slice(self._tests, self._tests + len(labels))
         self._test_images[rows], self._test_labels[rows] = images, labels
@@ -72,18 +74,26 @@ class ArrivingData:
 
 
 class ChunkSampler(BatchSampler):
-    """Endless batches of the chunks that this node trains on: each once per epoch, as far as they have arrived.
+    """Samples batches from this node's chunks. Each available chunk is used once per epoch.
 
-    `next_batch`, `state` and `restore` are the trainer's; `load` belongs to the thread that reads the disk; `assign`
-    and `arrived` may be called on any.
+    The training thread calls `next_batch`, `state` and `restore`, and the disk thread calls `load`. Any thread may call
+    `assign` and `arrived`.
     """
 
     def __init__(
         self, data: ArrivingData, here: Iterable[int], read: Callable[[int], bytes | None], batch: int, seed: int
     ) -> None:
-        """here: chunks to train on that are on the disk, at least one. read: a chunk's content. batch: the largest.
+        """Load the first round.
 
-        Raises DataError where none of them can be read.
+        Args:
+            data: The buffers to fill.
+            available: The training chunks that are on disk, at least one.
+            read: Returns a chunk's content, or None if it is missing.
+            batch: The maximum batch size.
+            seed: The seed for shuffling.
+
+        Raises:
+            DataError: If no chunk can be read.
         """
         super().__init__(batch)
         self.rounds = 0
@@ -94,7 +104,7 @@ class ChunkSampler(BatchSampler):
         self._here = set(here)
         self._mine = sorted(self._here)
         self._done: set[int] = set()  # chunks of this epoch that were trained on, are now, or are planned
-        self._places: dict[int, tuple[int, int]] = {}  # chunk in memory -> its place, and number of samples
+        self._places: dict[int, tuple[int, int]] = {}  # chunk in memory -> its slot, and number of samples
         self._round: list[int] = []
         self._planned = self._plan()
         while self._planned and not self._places:
@@ -104,13 +114,13 @@ class ChunkSampler(BatchSampler):
         self._next_order()
 
     def __len__(self) -> int:
-        """Samples of the data set to train on, here or not."""
+        """Return the size of the whole training set, including chunks that have not arrived."""
         return self._data.manifest.samples("train")
 
     # -- The trainer's thread ------------------------------------------------------------------------
 
     def draw_by(self, draw: Draw) -> None:
-        """Order the samples of each round in this way, from the current one on."""
+        """Use `draw` to order the samples of the current round and all later ones."""
         self._draw = draw
         self._order = self._shuffled_of(self._round)
 
@@ -119,7 +129,7 @@ class ChunkSampler(BatchSampler):
         return self._order
 
     def state(self) -> dict[str, Any]:
-        """What `restore` needs to go on in the same epoch, as plain JSON."""
+        """Return the position in the epoch as JSON-compatible data for `restore`."""
         flags = np.zeros(len(self._data.manifest.chunks), np.bool_)
         with self._lock:
             flags[list(self._done - set(self._planned))] = True
@@ -132,9 +142,10 @@ class ChunkSampler(BatchSampler):
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Go on where `state` was taken, as far as the same chunks are still here.
+        """Resume from `state`, mid-round if that round's chunks are still available.
 
-        Raises DataError, and changes nothing, where it is another kind of state.
+        Raises:
+            DataError: If the state is malformed. The sampler is then unchanged.
         """
         try:
             epoch, rounds, position = (int(state[key]) for key in ("epoch", "rounds", "position"))
@@ -144,7 +155,9 @@ class ChunkSampler(BatchSampler):
         except (KeyError, TypeError, ValueError) as error:
             raise DataError(f"data position {dict(state)} is of another version") from error
         with self._lock:
-            self.epoch, self.rounds, self._done = epoch, rounds, done
+            self.epoch = epoch
+            self.rounds = rounds
+            self._done = done
             self._planned = [chunk for chunk in current if chunk in self._here]
         if self._planned != current or not current:
             return
@@ -157,11 +170,11 @@ class ChunkSampler(BatchSampler):
             self.on_planned()
 
     def _next_order(self) -> None:
-        """Go on with the planned chunks if they are in memory, else with the same ones once more."""
+        """Advance to the planned round if it is loaded. Otherwise repeat the current round."""
         with self._lock:
             if self._planned and all(chunk in self._places for chunk in self._planned):
                 self._round, self._planned = self._planned, []
-            elif not self._round:  # the very first: whatever is there
+            elif not self._round:  # the first round starts with the chunks that are loaded
                 self._round = [chunk for chunk in self._planned if chunk in self._places]
                 self._planned = [chunk for chunk in self._planned if chunk not in self._places]
             self.rounds += 1
@@ -172,7 +185,7 @@ class ChunkSampler(BatchSampler):
             self.on_planned()
 
     def _plan(self) -> list[int]:
-        """The chunks of the next round: those of this epoch that are here; else, until more have come, any."""
+        """Choose the next round among the available chunks, preferring those not yet used in this epoch."""
         left = [chunk for chunk in self._mine if chunk not in self._done]
         if not left:
             self.epoch += 1

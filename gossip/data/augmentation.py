@@ -27,7 +27,7 @@ class Augmentation:
         return not self.is_flipped and self.margin == 0
 
     def check(self, shape: tuple[int, int, int]) -> None:
-        """Raises SpecError where images may be shifted by more than half. shape: height, width, channels."""
+        """Raise SpecError if images of `shape` (height, width, channels) could be shifted by more than half."""
         shorter = min(shape[:2])
         if self.margin > shorter // 2:
             raise SpecError(
@@ -37,7 +37,7 @@ class Augmentation:
 
 
 def parse_augment(words: Sequence[str]) -> Augmentation:
-    """An Augmentation from words such as "flip" and "crop 4". Raises SpecError: the wrong word, and a similar one."""
+    """Parse entries such as "flip" and "crop 4". Raises SpecError for an unknown or repeated entry."""
     is_flipped, margin = False, 0
     for word in words:
         crop = re.fullmatch(r"crop ([1-9][0-9]{0,2})", word)

@@ -25,10 +25,10 @@ class DamagedError(DataError):
 
 
 class ChunkFiles:
-    """manifest_content: the manifest as its file has it."""
+    """The local chunk files of one data set. `manifest_content` holds the raw bytes of its manifest."""
 
     def __init__(self, recipe: Recipe, manifest: Manifest, manifest_content: bytes, folders: Sequence[Path]) -> None:
-        """folders: where chunks may be, in a folder chunks/ of each. The first is the cache's, and takes new ones."""
+        """Use the chunks/ subfolder of each of `folders`. The first folder is the cache, and receives new chunks."""
         self.manifest_content = manifest_content
         self._files: list[RecipeFile] = chunk_files(recipe, manifest)
         self._folders = list(dict.fromkeys(folders))
@@ -48,7 +48,7 @@ class ChunkFiles:
         return sorted(self._paths)
 
     def begun(self) -> dict[int, int]:
-        """Chunk -> bytes of it that an earlier process has received."""
+        """Return the bytes received so far for each chunk whose download an earlier process left unfinished."""
         parts = self._files_in(self._folders[0], r"\.(\d{5,6})\.bin\.part")
         found = {number: self.kept(number) for number, _ in parts if number not in self._paths}
         return {number: size for number, size in found.items() if 0 < size < self._files[number].bytes}
@@ -68,7 +68,7 @@ class ChunkFiles:
         return content or None
 
     def piece(self, number: int, offset: int, size: int) -> bytes | None:
-        """So many bytes of a chunk, fewer at its end; None where it is not here, or damaged."""
+        """Read up to `size` bytes of a chunk at `offset`. Return None if the chunk is missing or damaged."""
         if number not in self._checked and self.read(number) is None:
             return None
         try:
@@ -80,10 +80,14 @@ class ChunkFiles:
             return None
 
     def receive(self, number: int, offset: int, body: bytes) -> bool:
-        """Append a piece, which begins at `offset`. Returns whether the chunk is whole now, and kept.
+        """Append `body` to a chunk that is being received. It is ignored unless `offset` is the current end.
 
-        Raises DamagedError for a whole one with another SHA-256, OSError where it cannot be written. A piece that does
-        not go on where the one before ended is ignored.
+        Returns:
+            Whether the chunk is now complete and stored.
+
+        Raises:
+            DamagedError: If the complete chunk has the wrong SHA-256.
+            OSError: If it cannot be written.
         """
         part = self._parts.get(number)
         if part is None:
@@ -112,7 +116,7 @@ class ChunkFiles:
             self._keep(number, download(self._files[number], self._part_of(number), lambda name, done, total: None))
 
     def kept(self, number: int) -> int:
-        """Bytes of an arriving chunk that are on the disk, or in memory where that is full."""
+        """Return how many bytes of an incomplete chunk have been received."""
         if number in self._parts:
             return len(self._parts[number].content)
         try:
@@ -121,7 +125,7 @@ class ChunkFiles:
             return 0
 
     def delete(self, number: int) -> None:
-        """Free the disk of a chunk in the cache. Other folders are the user's own."""
+        """Delete a chunk from the cache. Copies in the user's own folders are never deleted."""
         self._forget(number)
         self._goal(number).unlink(missing_ok=True)
 

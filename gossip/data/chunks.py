@@ -1,4 +1,4 @@
-"""Reads prepared data sets: a manifest, and chunks of samples that each are a fair sample of the whole.
+"""Reads prepared data sets: a manifest, and chunks of samples that are each a random sample of the whole.
 
     manifest.json       shape, classes, mean, and for each chunk its size and SHA-256
     chunks/00000.bin    uint8[n, height, width, channels], then n labels as little-endian uint16;
@@ -47,7 +47,7 @@ class Chunk(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a prepared data set holds. columns: of a table, each number's name and its usual range."""
+    """The index of a prepared data set. For a table, `columns` has each feature's name and typical range."""
 
     format: Literal[1, 2] = 1  # 1: pixels; 2: float32 features
     shape: tuple[Side, Width, Channels]
@@ -68,7 +68,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 def sample_bytes(shape: Shape, dtype: Dtype) -> int:
-    """What a sample and its label take in a chunk."""
+    """Return the size of one sample and its label in a chunk."""
     return prod(shape) * VALUE_BYTES[dtype] + LABEL_BYTES
 
 
@@ -78,7 +78,7 @@ def chunk_name(number: int) -> str:
 
 
 def parse_manifest(content: bytes, where: object) -> Manifest:
-    """Raises DataError. where: its name in errors."""
+    """Decode and validate a manifest. Raises DataError, with `where` as the file's name, if it is invalid."""
     try:
         manifest = msgspec.json.decode(content, type=Manifest)
     except (msgspec.DecodeError, RecursionError) as error:
@@ -102,12 +102,12 @@ def manifest_in(folder: Path) -> Manifest:
 
 
 def encoded_names(names: Sequence[str], manifest_content: bytes) -> bytes:
-    """The content of NAMES: what the held-out samples of this manifest were called, in its order."""
+    """Encode held-out.json: the original names of the held-out samples, in the manifest's order."""
     return json.dumps({"manifest": hashlib.sha256(manifest_content).hexdigest(), "names": names}, indent=0).encode()
 
 
 def names_beside(path: Path, manifest_content: bytes) -> tuple[str, ...]:
-    """The held-out samples' names from the folder of a manifest; () where it has none, or those of another manifest."""
+    """Read the held-out samples' names from a manifest's folder. Return () if they are missing or outdated."""
     try:
         found = parse_json((path.parent / NAMES).read_text(encoding="utf-8"))
         is_its_own = found["manifest"] == hashlib.sha256(manifest_content).hexdigest()
@@ -117,7 +117,7 @@ def names_beside(path: Path, manifest_content: bytes) -> tuple[str, ...]:
 
 
 def chunk_files(recipe: Recipe, manifest: Manifest) -> list[RecipeFile]:
-    """The chunks as files of the recipe, to be had where its manifest is."""
+    """Return a `RecipeFile` for each chunk, with URLs relative to the manifest's."""
     (listed,) = recipe.files
     folders = [url.rpartition("/")[0] for url in listed.urls]
     return [
@@ -144,16 +144,19 @@ def dtype_of(images: Inputs) -> Dtype:
 
 
 def are_bounded(images: Inputs) -> bool:
-    """Whether they are pixels, or features within FEATURE_MAX of 0."""
+    """Return whether the values are valid: uint8 pixels, or features of magnitude at most FEATURE_MAX."""
     return images.dtype == np.uint8 or bool((np.abs(images) <= FEATURE_MAX).all())
 
 
 def joined(
     manifest: Manifest, part: Part, read: Callable[[int], bytes | None] | None
 ) -> tuple[Inputs, NDArray[np.uint16]]:
-    """Images and labels of a part, in memory. read: the content of a chunk, None to leave it out; or None for nothing.
+    """Concatenate the chunks of the train or test split into (images, labels).
 
-    Raises DataError for labels that are no classes.
+    `read` returns a chunk's content, or None to skip it. If `read` itself is None, the arrays are empty.
+
+    Raises:
+        DataError: If a label or feature is out of range.
     """
     most = manifest.samples(part) if read is not None else 0
     images, labels = np.empty((most, *manifest.shape), manifest.dtype), np.empty(most, np.uint16)
@@ -168,7 +171,7 @@ def joined(
 
 
 def checked_samples(content: bytes, manifest: Manifest, number: int) -> tuple[Inputs, NDArray[np.uint16]]:
-    """`samples_in` a chunk. Raises DataError for labels that are no classes, and features beyond FEATURE_MAX."""
+    """Decode a chunk into (images, labels). Raises DataError if a label or feature is out of range."""
     images, labels = samples_in(content, manifest.shape, manifest.dtype)
     if not are_bounded(images):
         raise DataError(f"{chunk_name(number)} holds a feature that is not a number within ±{FEATURE_MAX:g}")
@@ -179,7 +182,7 @@ def checked_samples(content: bytes, manifest: Manifest, number: int) -> tuple[In
 
 
 def damaged_chunks(folder: Path) -> Iterator[tuple[str, str]]:
-    """(name, what is wrong) of each chunk that is not as the manifest in the folder says. Raises DataError."""
+    """Yield (name, problem) for each chunk that does not match the folder's manifest. Raises DataError."""
     for number, chunk in enumerate(manifest_in(folder).chunks):
         name = chunk_name(number)
         try:

@@ -1,7 +1,7 @@
-"""Finds out which of a swarm's classes a person means: Cat, cats and "cat " are one class, CD4+ and CD4- are two.
+"""Matches a user's labels to a swarm's classes: Cat, cats and "cat " are one class, CD4+ and CD4- are two.
 
 Members name their folders and labels themselves. Names that differ in case, spaces or accents are matched. Names that
-differ in a sign, a number or a negation are different classes. About other similar names the person is asked, and an
+differ in a sign, a number or a negation are different classes. The user is asked about other similar names, and an
 answer is proposed only for what looks like a typing error: opposites often share most of their letters.
 """
 
@@ -18,26 +18,26 @@ from itertools import groupby
 from gossip.errors import DataError
 from gossip.util.text import first_of, normalised
 
-NEAR = 0.8  # of two names' letters are the same, in the same order: cow and crow, or a typing error
-WORD_FROM = 3  # letters, from which on a word has a plural or a typing error: "type A" and "type AS" are two names
-CODES_MOST = 3  # classes that are only numbers; more of them are digits, grades or years, and mean the same everywhere
-COMPARED_MOST = 1_000  # classes among which a plural or an accent is looked for in one data set
-NAMES_KEPT = 1 << 17  # whose plain form is remembered: twice the most classes of a swarm
+NEAR = 0.8  # minimum difflib ratio for names to count as similar, such as cow and crow
+WORD_FROM = 3  # shorter words are not checked for plurals or typos: "type A" is not "type AS"
+CODES_MOST = 3  # up to this many numeric classes are arbitrary codes; more are digits, grades or years
+COMPARED_MOST = 1_000  # with more classes, a data set's splits are not matched by plurals or accents
+NAMES_KEPT = 1 << 17  # twice the maximum number of classes
 
-# Of Latin, Greek and Cyrillic letters; other scripts' marks are letters, and U+0338 is the stroke of "not equal".
+# Combining accents of Latin, Greek and Cyrillic. Other scripts' marks are significant, as is the stroke of "not equal".
 ACCENTS = re.compile("[\u0300-\u0337\u0339-\u036f]")
 SAME_SIGNS = str.maketrans(
     dict.fromkeys("\u2010\u2011\u2012\u2013\u2014\u2212", "-")
     | dict.fromkeys("\u00ad\u200b\u200e\u200f\u2060\ufe0f\ufeff", "")
     | {"≤": "<=", "≥": ">=", "\u2019": "'", "\u2018": "'", "\u2032": "'", "_": " "}
 )
-PUNCTUATION = re.compile(r"""[\s.,;:"“”„«»()\[\]{}/\\、。・]""")  # which means nothing, except beside numbers
+PUNCTUATION = re.compile(r"""[\s.,;:"“”„«»()\[\]{}/\\、。・]""")  # ignored, except next to numbers
 POWER = re.compile(r"(?<=\d)(?=[⁰¹²³⁴-⁹])")
 INTERVAL = re.compile(r"[][(]\s*[-+]?(\d|inf).*[][)]")  # (0, 10] and [0, 10) are different
 NUMBER = re.compile(r"[-+]?\d+(\.\d*)?")
 ROMAN = re.compile(r"[ivx]+[abc]?")
-# Before or after a name, as a word or a part of one, in plain form. Names with a negation that is not listed are asked
-# about, or not similar at all.
+# Negating prefixes and suffixes, normalised as by `_plain`. A name with an unlisted negation is never matched without
+# asking the user.
 NOT_BEFORE = (
     "a", "ab", "an", "anti", "de", "dis", "dys", "il", "im", "in", "ir", "mal", "mis", "no", "non", "not", "un",
     "without", "kein", "keine", "nicht", "ohne", "des", "pas", "sans", "sin", "nao", "sem", "senza", "on", "niet",
@@ -49,10 +49,11 @@ NOT_AFTER = ("less", "free", "neg", "negative", "los", "frei", "loos", "siz", "s
 
 @dataclass(frozen=True, slots=True)
 class Meant:
-    """What is known of our labels.
+    """The result of matching local labels to the swarm's classes.
 
-    names: the swarm's class for each label, "" for one that it does not have. unsure: the labels to ask about, each
-    with the probable answer, or with "" where none may be proposed.
+    Attributes:
+        names: The swarm's class for each resolved label, or "" if the swarm has no such class.
+        unsure: The labels that the user must confirm, each with a suggested class or "".
     """
 
     names: Mapping[str, str]
@@ -60,11 +61,18 @@ class Meant:
 
 
 def meant(labels: Collection[str], classes: Sequence[str], answers: Mapping[str, str]) -> Meant:
-    """Which of the swarm's classes these labels are. answers: what somebody has said, by label.
+    """Match local labels to the swarm's classes.
 
-    Where the classes are 0 and 1, these are codes, which other data may use the other way round: that is never certain.
-    Nor is it certain that two labels are one class, as glass and glasses, unless they differ only in case or spaces.
-    Raises DataError where an answer names a label or a class that does not exist.
+    Numeric codes such as 0 and 1 always need confirmation, because other members may use them the other way round. So
+    do two labels that match one class, such as glass and glasses, unless they differ only in case or spaces.
+
+    Args:
+        labels: The labels in the local data.
+        classes: The swarm's class names.
+        answers: The classes that the user has already chosen, by label.
+
+    Raises:
+        DataError: If an answer names an unknown label or class.
     """
     given = {
         _found(label, labels, "your data have"): name and _found(name, classes, f"{label!r} can be one of")
@@ -92,12 +100,12 @@ def meant(labels: Collection[str], classes: Sequence[str], answers: Mapping[str,
 
 
 def same_class(label: str, classes: Sequence[str]) -> str:
-    """The class of that name, however it is written; "" where there is none, or more than one."""
+    """Return the class that matches `label` up to spelling, or "" if there is no unique match."""
     if label in classes:
         return label
     own = _plain(label)
     alike = [name for name in classes if _letters(name) == _letters(label)]
-    if len(alike) > 1:  # x1 and x+1: every mark counts among these, so x-1 is neither
+    if len(alike) > 1:  # if classes differ only in symbols (x1, x+1), these must match too
         found = [name for name in alike if _spelling(name) == _spelling(label)]
         found = found or [name for name in alike if _plain(name) == own and name.count("-") == label.count("-")]
     else:
@@ -108,7 +116,7 @@ def same_class(label: str, classes: Sequence[str]) -> str:
 
 
 def further_classes(named: Sequence[str], present: Sequence[str]) -> list[str]:
-    """Those of the named classes that are not present. Who names both glass and glasses means two classes."""
+    """Return the names in `named` that match no class in `present`. If both are named, glass and glasses differ."""
     same = {name: same_class(name, present) for name in named}
     exact = {found for name, found in same.items() if _spelling(name) == _spelling(found)}
     return [
@@ -117,7 +125,7 @@ def further_classes(named: Sequence[str], present: Sequence[str]) -> list[str]:
 
 
 def in_one_spelling(parts: Iterable[Collection[str]]) -> dict[str, str]:
-    """The first name of each label's class. parts: the labels of each part of a data set, such as train and test.
+    """Map each label to the first spelling of its class. `parts` has the labels of each split, such as train.
 
     Labels of one part are the same class only if they differ in case or spaces: glass and glasses may be two.
     """
@@ -144,9 +152,9 @@ def _found(label: str, labels: Collection[str], whose: str) -> str:
 
 
 def _near(label: str, classes: Sequence[str], taken: Collection[str]) -> str | None:
-    """The class to propose; "" where the label may be one of them, but it is open which; None where it is none.
+    """Suggest a class for an unmatched label. Return "" if that is ambiguous, and None if no class is similar.
 
-    taken: the classes that other labels of the same data are.
+    `taken` holds the classes that other local labels already match.
     """
     matcher, similar = SequenceMatcher(b=_letters(label), autojunk=False), []
     for name in classes:
@@ -163,7 +171,7 @@ def _near(label: str, classes: Sequence[str], taken: Collection[str]) -> str | N
 
 
 def _are_one_number(label: str, name: str) -> bool:
-    """1, 01 and 1.0."""
+    """Return whether both names spell the same number, such as 1, 01 and 1.0."""
     return bool(NUMBER.fullmatch(label) and NUMBER.fullmatch(name)) and float(label) == float(name)
 
 
@@ -182,14 +190,14 @@ def _negates(label: str, name: str) -> bool:
 
 
 def _other_word(label: str, name: str) -> tuple[str, str] | None:
-    """The one word of each in which two names differ; None where they differ otherwise."""
+    """Return the pair of differing words if the names differ in exactly one word, else None."""
     own, other = _words(label), _words(name)
     pairs = [(a, b) for a, b in zip(own, other, strict=True) if a != b] if len(own) == len(other) else []
     return pairs[0] if len(pairs) == 1 else None
 
 
 def _differ_in_a_code(label: str, name: str) -> bool:
-    """Vitamin A and vitamin B, stage II and stage III."""
+    """Return whether the names differ only in a single letter or Roman numeral, such as vitamin A and vitamin B."""
     pair = _other_word(label, name)
     return pair is not None and all(word.isascii() and (len(word) == 1 or ROMAN.fullmatch(word)) for word in pair)
 
@@ -218,13 +226,13 @@ def _is_mistyped(label: str, name: str) -> bool:
 
 
 def _normal(name: str) -> str:
-    """With one character for each that Unicode has several for."""
+    """Normalise Unicode variants of the same character."""
     return normalised("NFKC", POWER.sub("^", name)).translate(SAME_SIGNS).strip()
 
 
 @lru_cache(NAMES_KEPT)
 def _spelling(name: str) -> str:
-    """Without differences of case and spaces. Case counts where there is one letter only: a and A, Aa and AA."""
+    """Normalise case and spaces. Names made of one distinct letter, such as Aa and AA, keep their case."""
     text = re.sub(r"(?<!\d) | (?!\d)", "", " ".join(_normal(name).split())).rstrip(".")
     return text.casefold() if len({*text.casefold()}) > 1 else text
 
@@ -234,13 +242,13 @@ def _without_accents(text: str) -> str:
 
 
 def _is_letter(sign: str) -> bool:
-    """Or a digit."""
+    """Return whether a character is a letter, a combining mark or a digit."""
     return unicodedata.category(sign)[0] in "LMN"
 
 
 @lru_cache(NAMES_KEPT)
 def _plain(name: str) -> str:
-    """In small letters, without accents, spaces, and punctuation that means nothing."""
+    """Return the name in lower case, without accents, spaces and insignificant punctuation."""
     text = _without_accents(_normal(name))
     if not any(map(_is_letter, text)) or INTERVAL.fullmatch(text):
         return "".join(text.split())
@@ -253,18 +261,18 @@ def _plain(name: str) -> str:
 
 
 def _meaning(before: str, marks: str, after: str) -> str:
-    """What counts of the marks between two letters or digits. before, after: these; "" at a name's ends."""
+    """Return the significant part of the punctuation `marks`, given the adjacent characters ("" at either end)."""
     if before.isdecimal() and after.isdecimal():
         return "".join(marks.split()) or " "
     if before and after and marks in ("-", " - ", "'"):  # red-panda, COVID-19
         return ""
     is_decimal_point = after.isdecimal() and marks.endswith(".") and (not before or len(marks) > 1)
-    return PUNCTUATION.sub("", marks) + "." * is_decimal_point
+    return PUNCTUATION.sub("", marks) + ("." if is_decimal_point else "")
 
 
 @lru_cache(NAMES_KEPT)
 def _signs(name: str) -> tuple[str, ...]:
-    """A name's numbers and signs, whatever separates two numbers: 18-25 may be 18_25."""
+    """Return a name's numbers and symbols. Separators between numbers are dropped, so 18-25 equals 18_25."""
     text = re.sub(r"(?<=\d)[-.,/: ](?=\d)", " ", _plain(name))
     return tuple(sign for sign in re.findall(r"\d+|\S", text) if sign.isdecimal() or not _is_letter(sign))
 
@@ -283,7 +291,7 @@ def _letters(name: str) -> str:
 
 @lru_cache(NAMES_KEPT)
 def _plurals(name: str) -> tuple[str, ...]:
-    """What may be a name's English plural, in plain form."""
+    """Return the possible English plurals of a name, normalised as by `_plain`."""
     plain, last = _plain(name), "".join(_words(name)[-1:])
     if len(last) < WORD_FROM or not last.isalpha() or not plain.endswith(last):
         return ()

@@ -87,7 +87,7 @@ class Part:
     def append(self, chunk: bytes) -> None:
         if not self.content and not self._file:
             self._open()
-            self.clear()  # of what another process has left meanwhile
+            self.clear()  # discard anything that another process has written meanwhile
         self.content += chunk
         try:
             if self._file and self._file.write(chunk) != len(chunk):
@@ -117,8 +117,14 @@ class Part:
 def download(file: RecipeFile, path: Path, report: Progress, pause: Callable[[float], object] = WAIT) -> bytes:
     """Download a file from the first of its urls that has it, and return its verified content.
 
-    path: holds the part that has arrived until the file is complete. pause: waits for so many seconds.
-    Raises DownloadError: what was wrong with each url.
+    Args:
+        file: The file's URLs, size and hash.
+        path: Where the partial download is stored.
+        report: The progress callback.
+        pause: Sleeps for a number of seconds between attempts.
+
+    Raises:
+        DownloadError: If all URLs fail. The message gives the reason for each.
     """
     part, complaints = Part(path), []
     try:

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from gossip.data.zips import DAMAGE
 
-# Files and folders examined. A home folder has far more, but data sets are not that deep in it.
+# The search stops after this many entries. A home folder has far more, but data sets are usually near its top.
 ENTRIES_MAX = 5_000
 LEVELS_MAX = 4  # folder levels searched: those of DATA/MNIST/raw/FILE, and one more
 

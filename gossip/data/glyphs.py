@@ -53,7 +53,7 @@ def _draw(masters: NDArray[np.float32], labels: NDArray[np.uint8], rng: np.rando
     )
     image *= rng.uniform(0.5, 1.0, (n, 1, 1)).astype(np.float32)
     for _ in range(2):
-        # The centre of a scrap lies just outside the image, so that only its edge is visible.
+        # The centre of a distractor lies just outside the image, so that only its edge is visible.
         angle, radius = rng.uniform(0, 2 * np.pi, n), rng.uniform(16, 20, n)
         scrap = _place(
             masters,

@@ -50,7 +50,7 @@ def parse_idx(data: bytes, shape: tuple[int, ...]) -> NDArray[np.uint8]:
 
 
 def _contents(data: bytes) -> str:
-    """What a file's header describes, in words for an error."""
+    """Describe a file's header for an error message."""
     if not data:
         return "nothing"
     kind, count = data[2:4] if len(data) > 3 else (0, 0)

@@ -41,8 +41,8 @@ DAMAGE = (
 )
 PIXELS_MAX = 90_000_000  # 360 MB once decoded
 DECODED_SIZES = 2  # a JPEG is decoded at least this many times as large as the image, so that reducing it loses nothing
-DIGIT_SHARE = 20 / 28  # of an image's side: the longer side of a digit, as in MNIST
-DIGIT_CONTRAST = 16  # levels; a picture with less has nothing drawn on it
+DIGIT_SHARE = 20 / 28  # size of a digit relative to the image, as in MNIST
+DIGIT_CONTRAST = 16  # in grey levels; a picture with less contrast counts as blank
 CONTRAST_RATIO = 4  # transparent drawings get a black background where it gives this many times the contrast of white
 ORIENTATION = 274  # the EXIF tag
 # Orientation -> how to turn the picture upright.
@@ -67,14 +67,22 @@ TIFF_MEANING, TIFF_NUMBERS = 262, 339  # tags: PhotometricInterpretation, Sample
 def read_image(
     source: str | Path | bytes, shape: Shape, *, exact: bool = False, name: str = "", fit: Fit = "pad"
 ) -> NDArray[np.uint8]:
-    """The picture as uint8[height, width, channels]: its first frame, upright, with 8 bits and without transparency.
+    """Decode a picture's first frame, apply its EXIF orientation, remove transparency and resize it.
 
-    source: a file's path or its content. shape: height, width, channels. exact: refuse a picture of another size;
-    otherwise it is resized with its proportions kept. fit: "pad" shows all of it, and gives the rest of the image the
-    colour of the picture's border; "crop" fills the image, and cuts off what is too much on both sides; "digit" is for
-    a single digit, as large and in the middle as those of MNIST; "photo" crops too, with the bicubic filter of
-    pretrained networks, and decodes a large JPEG at a reduced size. name: the picture's name in errors, by default the
-    path. Raises DataError for anything that is not a picture of reasonable size.
+    Args:
+        source: A file's path or content.
+        shape: The target height, width and channels.
+        exact: Whether to reject a picture of another size instead of resizing it.
+        name: The picture's name in error messages. Default: its path.
+        fit: How to keep the aspect ratio. "pad" pads with the border's colour. "crop" crops the centre. "digit" scales
+            and centres a single digit as in MNIST. "photo" crops with the bicubic filter that pretrained networks use,
+            and decodes a large JPEG at a reduced size.
+
+    Returns:
+        uint8[height, width, channels].
+
+    Raises:
+        DataError: If the source is not a readable picture, or is too large.
     """
     height, width, channels = shape
     name = name or ("the picture" if isinstance(source, bytes) else str(source))
@@ -128,7 +136,7 @@ def has_more_frames(content: bytes) -> bool:
 
 
 def resize_pixels(pixels: NDArray[np.uint8], shape: Shape, fit: Fit) -> NDArray[np.uint8]:
-    """An image in another size and other channels (1 or 3), as `read_image` makes it; itself where it has them."""
+    """Convert an image to `shape` (1 or 3 channels) as `read_image` does. A matching image is not copied."""
     if pixels.shape == shape:
         return pixels
     picture = Image.fromarray(pixels.squeeze(2) if pixels.shape[2] == 1 else pixels).convert(MODES[shape[2]])
@@ -136,7 +144,7 @@ def resize_pixels(pixels: NDArray[np.uint8], shape: Shape, fit: Fit) -> NDArray[
 
 
 def ground_of(pixels: NDArray[np.uint8]) -> tuple[int, ...]:
-    """The median colour of the border, by channel. pixels: uint8[height, width, channels]."""
+    """Estimate the background of uint8[height, width, channels] as the median colour of its border."""
     border = np.concatenate((pixels[0], pixels[-1], pixels[:, 0], pixels[:, -1]))
     return tuple(int(value) for value in np.median(border, axis=0))
 
@@ -175,7 +183,7 @@ def _wrong_size(name: str, picture: Image.Image, shape: Shape) -> DataError:
 def _with_8_bits(picture: Image.Image, name: str) -> Image.Image:
     """Scale grey pictures of 12 to 32 bits, or of floating-point numbers, to 8 bits. Others are returned as they are.
 
-    Pillow's own conversion turns every value above 255 into white. Raises DataError where the numbers are no picture.
+    Pillow's own conversion turns every value above 255 into white. Raises DataError for an implausible value range.
     """
     if picture.mode not in ("I", "F") and not picture.mode.startswith("I;"):
         has_16_bits = picture.mode == "RGB" and ";16" in str(getattr(picture, "tile", ""))  # Pillow keeps the upper 8
@@ -194,7 +202,7 @@ def _with_8_bits(picture: Image.Image, name: str) -> Image.Image:
         raise DataError(f"{name}: has pixels that are not numbers (NaN or infinity); expected a picture without them")
     if picture.mode == "F":
         # Filters overshoot at edges, so values slightly above white or below black are accepted. Numbers from 0 to 3
-        # are no picture, but for instance lengths, or images that were normalised for a model.
+        # are rejected: they may be distances, or images that were normalised for a model.
         white = next((white for white in WHITES if most < 1.5 * white), 0)
         is_picture = least >= -0.25 * most and (white == 1 or most > white / 16 > 0)
         grey = np.clip(np.rint(values * (255 / white)), 0, 255) if is_picture else values

@@ -1,6 +1,6 @@
 """Divides the training samples into shards. Every node computes the same division, so nobody has to assign them.
 
-Knows labels, shards and a seed. Does not know pixels or peers. Only the sharding itself imports numpy: an experiment
+The division depends only on the labels, the number of shards and a seed. numpy is imported lazily, so an experiment
 with an error is refused before anything heavy is imported.
 """
 

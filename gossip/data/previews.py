@@ -1,4 +1,4 @@
-"""Small copies of the held-out photos, beside a prepared set that holds only their features. Nobody is sent them."""
+"""Stores thumbnails of the held-out photos next to their prepared features. They are never sent to peers."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ SHAPE = (96, 96, 3)
 
 
 def as_preview(pixels: NDArray[np.uint8]) -> bytes:
-    """uint8[SHAPE] as a JPEG."""
+    """Encode uint8[SHAPE] as a JPEG."""
     content = io.BytesIO()
     Image.fromarray(pixels).save(content, "JPEG", quality=85)
     return content.getvalue()
 
 
 def write_previews(folder: Path, previews: Iterable[bytes]) -> None:
-    """previews: JPEGs, b"" for a photo that has none. Raises OSError."""
+    """Write JPEG thumbnails to the folder's archive, skipping empty ones. Raises OSError."""
     content = io.BytesIO()
     with zipfile.ZipFile(content, "w") as archive:
         for number, preview in enumerate(previews):

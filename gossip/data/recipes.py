@@ -1,6 +1,6 @@
 """Reads and checks recipes. A recipe is a small TOML file that describes a data set and says where its files come from.
 
-Knows names, shapes, classes, hashes and urls. Does not know pixels, and does not import numpy, because every `gossip`
+A recipe has only metadata: names, shapes, classes, hashes and URLs. This does not import numpy, because every `gossip`
 command reads the recipe. Joining nodes receive the recipe as JSON, inside the spec. So all limits are part of the
 types: they hold for a peer's recipe as for a local file.
 """
@@ -50,10 +50,10 @@ ColumnName = Annotated[str, Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
 Columns = Annotated[tuple[tuple[ColumnName, float, float], ...], Meta(max_length=4096)]
 ClassName = Annotated[str, Meta(min_length=1, max_length=64)]
 Role = Literal["train_images", "train_labels", "test_images", "test_labels", "manifest"]
-# Both kinds of chunks are read in one way; they say how pictures of other shapes became images. That is no key of its
-# own, because nodes compare their recipes, and version 0.1.0 refuses one with an additional key.
-# "own" has no files: each member trains on data of its own, in this form.
-# "float-" holds float32 features in place of pixels. Versions before 0.4.0 refuse a format that they do not know.
+# "cropped-": pictures were cropped to size instead of padded. This is not a separate key, because nodes compare their
+# recipes, and version 0.1.0 rejects unknown keys.
+# "own": there are no files. Each member trains on its own data, in the shape that the recipe describes.
+# "float-": samples are float32 features instead of pixels. Versions before 0.4.0 reject these formats.
 Format = Literal["glyphs", "idx", "zips", "chunks", "cropped-chunks", "own", "cropped-own", "float-chunks", "float-own"]
 Dtype = Literal["uint8", "float32"]  # of a sample's values: pixels, or features
 VALUE_BYTES: dict[Dtype, int] = {"uint8": 1, "float32": 4}
@@ -116,8 +116,8 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     test_samples: Samples
     seed: Annotated[int, Meta(ge=0, lt=2**32)] = 0  # for drawing images, or for shuffling
     files: Annotated[tuple[RecipeFile, ...], Meta(max_length=FILES_MAX)] = ()
-    # Of members' own tables: each number's name with its usual range, and the column of the classes. Left out
-    # of every other recipe, because nodes compare them, and those before version 0.3.0 do not know these keys.
+    # Set only if members train on their own tables: each feature's name and typical range, and the label column. Other
+    # recipes omit these keys, because nodes compare recipes and versions before 0.3.0 do not know them.
     columns: Columns | UnsetType = UNSET
     label: Annotated[str, Meta(max_length=COLUMN_CHARS_MAX)] | UnsetType = UNSET
     formats: NumberFormats | UnsetType = UNSET  # units and codes of those columns, if any; 0.5.0 refuses this key
@@ -127,12 +127,12 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     @property
     def is_own(self) -> bool:
-        """Whether it only describes data that each member brings, and keeps."""
+        """Whether each member trains on its own local data, so that the recipe only describes their form."""
         return self.format.endswith("own")
 
     @property
     def dtype(self) -> Dtype:
-        """Of its samples' values."""
+        """The data type of a sample's values."""
         return "float32" if self.format.startswith("float") else "uint8"
 
     @property
@@ -152,7 +152,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     @property
     def fit(self) -> Literal["pad", "crop"]:
-        """How pictures of other shapes become images: gossip.data.images."""
+        """How pictures of another aspect ratio are resized: see `gossip.data.images.read_image`."""
         return "crop" if self.format.startswith("cropped") else "pad"
 
     def __post_init__(self) -> None:
@@ -164,7 +164,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             raise ValueError(f"expected mean and std with one number per channel ({channels})")
         if len(set(self.classes)) != len(self.classes):
             raise ValueError("expected every class once in classes")
-        # Of chunks only what is held out is in memory as a whole.
+        # A chunked data set needs only its held-out split in memory at once.
         in_memory = self.test_samples * self.image_bytes if self.is_chunked else self.pixel_bytes
         if in_memory > PIXEL_BYTES_MAX:
             raise ValueError(f"expected at most {PIXEL_BYTES_MAX} bytes of pixels in memory")

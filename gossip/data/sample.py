@@ -1,6 +1,6 @@
 """Selects a part of the training data for quick trials: a stratified sample, in which every class keeps its share.
 
-Knows labels and a seed. Does not know pixels or shards. Only taking the sample imports numpy: an experiment with an
+The selection depends only on the labels and a seed. numpy is imported lazily, so that an experiment with an
 error is refused before anything heavy is imported.
 """
 
@@ -69,7 +69,7 @@ class Sample:
 
 
 def parse_sample(value: str | int) -> Sample:
-    """A Sample from "10%", 2000 or "2000"; all of the data from "". Raises SpecError."""
+    """Parse "10%", 2000 or "2000". An empty string selects all data. Raises SpecError for other values."""
     if value == "":
         return Sample()
     match = re.fullmatch(r"\s*([0-9]{1,15}(?:\.[0-9]+)?)\s*(%?)\s*", str(value), re.ASCII)

@@ -13,19 +13,19 @@ from numpy.typing import NDArray
 
 from gossip.errors import DataError
 
-SAMPLES_MOST = 10_000_000  # of a data set: recipes.py
+SAMPLES_MOST = 10_000_000  # the largest data set that recipes.py allows
 
 Draw = Callable[[NDArray[np.int64], np.random.RandomState], NDArray[np.int64]]
 """Called with the samples of an epoch, int64[m]. Returns m of them in the order to train on; some may be repeated."""
 
 
 def shuffled(indices: NDArray[np.int64], random: np.random.RandomState) -> NDArray[np.int64]:
-    """The usual Draw: each sample once."""
+    """Return a random permutation of `indices`. This is the default `Draw`."""
     return random.permutation(indices)
 
 
 class BatchSampler(ABC):
-    """Cuts one order of samples after the other into batches. position: samples served of the current order."""
+    """Base class that splits successive sample orders into batches. `position` indexes the current order."""
 
     def __init__(self, batch: int) -> None:
         self.epoch = self.position = 0
@@ -34,7 +34,7 @@ class BatchSampler(ABC):
     def next_batch(self, batch: int | None = None) -> NDArray[np.int64]:
         """The indices of the next batch, int64[batch]. The next call overwrites them.
 
-        batch: its size, at most the largest; None for the largest.
+        `batch` defaults to the maximum batch size, and must not exceed it.
         """
         picked = self._batch if batch is None else self._batch[:batch]
         filled = 0
@@ -59,7 +59,7 @@ class Sampler(BatchSampler):
     """
 
     def __init__(self, indices: NDArray[np.int64], batch: int, seed: int, draw: Draw = shuffled) -> None:
-        """indices: the shard's samples, int64[m], m >= 1, not copied. batch: the largest batch size; may exceed m."""
+        """Sample from `indices` (int64[m], m >= 1, not copied). The maximum batch size `batch` may exceed m."""
         if not len(indices):
             raise DataError("a shard without samples cannot be trained on; expected fewer shards")
         super().__init__(batch)
@@ -67,18 +67,18 @@ class Sampler(BatchSampler):
         self._go_to(0, 0)
 
     def extend(self, indices: NDArray[np.int64]) -> None:
-        """More samples, int64[n], from the next epoch on."""
+        """Add sample indices, int64[n]. They are used from the next epoch on."""
         self._indices = np.concatenate([self._indices, indices])
 
     def state(self) -> dict[str, int]:
-        """What `restore` needs to continue with the next sample."""
+        """Return the position from which `restore` continues."""
         return {"epoch": self.epoch, "position": self.position}
 
     def restore(self, state: Mapping[str, int]) -> None:
         """Continue where `state` was taken, from a sampler of the same shard and seed.
 
         Where the shard has fewer samples by now, because somebody's own pictures have changed, a position beyond its
-        end begins the next epoch. Raises DataError, and changes nothing, where the state is none.
+        end begins the next epoch. Raises DataError, and changes nothing, if the state is invalid.
         """
         epoch, position = state.get("epoch", -1), state.get("position", -1)
         if not (0 <= epoch < 2**32 and 0 <= position <= SAMPLES_MOST):

@@ -48,10 +48,11 @@ DECODER = 2  # version of the code that reads zipped pictures; increase it when 
 class Dataset:
     """Read-only, C-contiguous arrays: images [n, height, width, channels] of uint8 or float32, labels uint16[n].
 
-    mean: the recipe's mean colour, 0 to 1 by channel, which fills the free area of shifted images; () for black.
-    test_names: what each held-out sample was called where it came from; () where this machine does not know.
-    is_own: whether only this member of the swarm has these samples, the held-out ones too. is_given: whether they are
-    synthetic or shared by other members, and so do not count in the swarm's accuracy.
+    Attributes:
+        mean: The mean colour, 0 to 1 by channel, used to pad shifted images; () for black.
+        test_names: The original name of each held-out sample; () if unknown.
+        is_own: Whether only this member has these samples, including the held-out ones.
+        is_given: Whether the samples are synthetic or shared by peers, and so excluded from the swarm's accuracy.
     """
 
     train_images: Inputs
@@ -69,7 +70,7 @@ class Dataset:
             object.__setattr__(self, name, getattr(self, name).astype(np.uint16, copy=False))
 
     def with_more(self, images: Inputs, labels: NDArray[np.uint16]) -> Dataset:
-        """The same with more samples to train on, at the end."""
+        """Return a copy with additional training samples appended."""
         joined = np.concatenate([self.train_images, images]), np.concatenate([self.train_labels, labels])
         return replace(self, train_images=joined[0], train_labels=joined[1])
 
@@ -86,11 +87,17 @@ def load_dataset(
     parts: Collection[str] = PARTS,
     only_here: bool = False,
 ) -> Dataset:
-    """The recipe's images and labels, from disk, from its urls, or drawn.
+    """Load a recipe's samples from disk, downloading or generating them if necessary.
 
-    data_dir: the folder to search first; "" for none. progress: called during a download; by default a bar is shown on
-    standard error. parts, only_here: of a data set in chunks, leave out the other part, and what is not on this machine
-    yet. Raises DataError, one sentence: a file is missing, or is not what the recipe says.
+    Args:
+        recipe: The description of the data set.
+        data_dir: The folder to search first; "" for none.
+        progress: Called during a download. By default, a bar is shown on standard error.
+        parts: The splits to load, for a chunked data set.
+        only_here: Whether to skip chunks that are not on this machine instead of downloading them.
+
+    Raises:
+        DataError: If a file is missing or does not match the recipe.
     """
     if recipe.is_own:
         return _load_own(recipe, data_dir, parts)
@@ -116,7 +123,7 @@ def load_dataset(
 
 
 def _load_own(recipe: Recipe, data_dir: str, parts: Collection[str]) -> Dataset:
-    """This member's own data, as `spec/members_data.py` has prepared them in the form of the swarm."""
+    """Load this member's own data, which `spec/members_data.py` has converted to the swarm's format."""
     folder = _expanded(data_dir) if data_dir else NOWHERE
     if not (folder / RECIPE).is_file():
         raise DataError(
@@ -133,7 +140,7 @@ def _load_own(recipe: Recipe, data_dir: str, parts: Collection[str]) -> Dataset:
 def _load_chunks(
     recipe: Recipe, data_dir: str, progress: Progress | None, parts: Collection[str], *, only_here: bool
 ) -> Dataset:
-    """A prepared data set, whose chunks are beside its manifest, elsewhere on this machine, or where that came from."""
+    """Load a prepared data set from local chunks, and download missing ones unless `only_here` is set."""
     content, path = obtain(recipe, recipe.files[0], data_dir, progress)
     manifest = parse_manifest(content, path)
     if (manifest.shape, manifest.classes, manifest.dtype) != (recipe.shape, recipe.classes, recipe.dtype):
@@ -302,7 +309,7 @@ def _say_once(text: str) -> None:
 
 
 def _load_cached(recipe: Recipe, data_dir: str, progress: Progress | None) -> Dataset:
-    """Drawn or unzipped images, from the cache if possible. A cached file holds pixels, labels, and their SHA-256."""
+    """Load generated or unzipped images through a cache file, which holds pixels, labels and their SHA-256."""
     samples, train = recipe.train_samples + recipe.test_samples, recipe.train_samples
     size = samples * (math.prod(recipe.shape) + 1)
     path = cache_folder() / f"{recipe.name}-{_key(recipe)}.bin"

@@ -35,7 +35,8 @@ NOTES_SUFFIXES = {
 }  # fmt: skip
 CLASSES_SHOWN = 10  # in an error
 
-UTF_8, FOLDER, ENCRYPTED = 0x800, 0x10, 0x1  # bits of a member's flags, of its attributes, and of its flags
+UTF_8, ENCRYPTED = 0x800, 0x1  # in ZipInfo.flag_bits
+FOLDER = 0x10  # in ZipInfo.external_attr
 # Encodings to try for names without the flag UTF_8: Macs write UTF-8 without it, Windows and old tools a regional code
 # page.
 ENCODINGS = (
@@ -51,8 +52,9 @@ def read_zip(
 ) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
     """(images uint8[n, *shape], labels uint16[n]), sorted by class, then by name.
 
-    most: the greatest n. Raises DataError for more pictures, a picture of another size, a folder that is no class, or a
-    damaged file.
+    Raises:
+        DataError: If there are more than `most` pictures, a picture has another size, a folder matches no class,
+            or the file is damaged.
     """
     try:
         with zipfile.ZipFile(io.BytesIO(content)) as archive:
