@@ -29,7 +29,7 @@ class ArrivingData:
     """A data set with the interface of `Dataset` that is filled as chunks arrive.
 
     Attributes:
-        train_images, train_labels: Buffers of `places` slots, each for one chunk. `ChunkSampler` fills them.
+        train_images, train_labels: Buffers of `slots` slots, each for one chunk. `ChunkSampler` fills them.
         test_images, test_labels: The held-out samples received so far, in order of arrival.
     """
 
@@ -48,29 +48,29 @@ class ArrivingData:
         self.train_labels = np.zeros(self.places * self.rows, np.uint16)
         self._test_images = np.empty((manifest.samples("test"), *manifest.shape), manifest.dtype)
         self._test_labels = np.empty(manifest.samples("test"), np.uint16)
-        self._tests = 0
+        self._test_count = 0
 
     @property
     def test_images(self) -> Inputs:
-        return self._test_images[: self._tests]
+        return self._test_images[: self._test_count]
 
     @property
     def test_labels(self) -> NDArray[np.uint16]:
-        return self._test_labels[: self._tests]
+        return self._test_labels[: self._test_count]
 
-    def put(self, place: int, number: int, content: bytes) -> int:
+    def put(self, slot: int, number: int, content: bytes) -> int:
         """Copy a training chunk into a slot, and return its number of samples. Raises DataError if it is invalid."""
         images, labels = checked_samples(content, self.manifest, number)
-        rows = slice(place * self.rows, place * self.rows + len(labels))
+        rows = slice(slot * self.rows, slot * self.rows + len(labels))
         self.train_images[rows], self.train_labels[rows] = images, labels
         return len(labels)
 
     def add_tests(self, number: int, content: bytes) -> None:
         """Append a chunk of held-out samples. Raises DataError if it is invalid."""
         images, labels = checked_samples(content, self.manifest, number)
-        rows = slice(self._tests, self._tests + len(labels))
+        rows = slice(self._test_count, self._test_count + len(labels))
         self._test_images[rows], self._test_labels[rows] = images, labels
-        self._tests += len(labels)
+        self._test_count += len(labels)
 
 
 class ChunkSampler(BatchSampler):
@@ -81,7 +81,7 @@ class ChunkSampler(BatchSampler):
     """
 
     def __init__(
-        self, data: ArrivingData, here: Iterable[int], read: Callable[[int], bytes | None], batch: int, seed: int
+        self, data: ArrivingData, available: Iterable[int], read: Callable[[int], bytes | None], batch: int, seed: int
     ) -> None:
         """Load the first round.
 
@@ -101,15 +101,15 @@ class ChunkSampler(BatchSampler):
         self._data, self._read, self._seed = data, read, seed
         self._draw: Draw = shuffled
         self._lock = threading.Lock()
-        self._here = set(here)
-        self._mine = sorted(self._here)
+        self._available = set(available)
+        self._assigned = sorted(self._available)
         self._done: set[int] = set()  # chunks of this epoch that were trained on, are now, or are planned
-        self._places: dict[int, tuple[int, int]] = {}  # chunk in memory -> its slot, and number of samples
+        self._slots: dict[int, tuple[int, int]] = {}  # chunk in memory -> its slot, and number of samples
         self._round: list[int] = []
         self._planned = self._plan()
-        while self._planned and not self._places:
+        while self._planned and not self._slots:
             self.load()
-        if not self._places:
+        if not self._slots:
             raise DataError("none of the data that is here can be read")
         self._next_order()
 
@@ -122,7 +122,7 @@ class ChunkSampler(BatchSampler):
     def draw_by(self, draw: Draw) -> None:
         """Use `draw` to order the samples of the current round and all later ones."""
         self._draw = draw
-        self._order = self._shuffled_of(self._round)
+        self._order = self._shuffled_indices(self._round)
 
     def here(self) -> NDArray[np.int64]:
         """Indices of the samples of this round."""
@@ -158,12 +158,12 @@ class ChunkSampler(BatchSampler):
             self.epoch = epoch
             self.rounds = rounds
             self._done = done
-            self._planned = [chunk for chunk in current if chunk in self._here]
+            self._planned = [chunk for chunk in current if chunk in self._available]
         if self._planned != current or not current:
             return
         self.load()
-        if all(chunk in self._places for chunk in current):
-            self._round, self._order = current, self._shuffled_of(current)
+        if all(chunk in self._slots for chunk in current):
+            self._round, self._order = current, self._shuffled_indices(current)
             self.position = min(position, len(self._order))
             with self._lock:
                 self._planned = self._plan()
@@ -172,35 +172,37 @@ class ChunkSampler(BatchSampler):
     def _next_order(self) -> None:
         """Advance to the planned round if it is loaded. Otherwise repeat the current round."""
         with self._lock:
-            if self._planned and all(chunk in self._places for chunk in self._planned):
+            if self._planned and all(chunk in self._slots for chunk in self._planned):
                 self._round, self._planned = self._planned, []
             elif not self._round:  # the first round starts with the chunks that are loaded
-                self._round = [chunk for chunk in self._planned if chunk in self._places]
-                self._planned = [chunk for chunk in self._planned if chunk not in self._places]
+                self._round = [chunk for chunk in self._planned if chunk in self._slots]
+                self._planned = [chunk for chunk in self._planned if chunk not in self._slots]
             self.rounds += 1
             self._planned = self._planned or self._plan()
-            is_loaded = all(chunk in self._places for chunk in self._planned)
-        self._order, self.position = self._shuffled_of(self._round), 0
+            is_loaded = all(chunk in self._slots for chunk in self._planned)
+        self._order, self.position = self._shuffled_indices(self._round), 0
         if not is_loaded:
             self.on_planned()
 
     def _plan(self) -> list[int]:
         """Choose the next round among the available chunks, preferring those not yet used in this epoch."""
-        left = [chunk for chunk in self._mine if chunk not in self._done]
-        if not left:
+        remaining = [chunk for chunk in self._assigned if chunk not in self._done]
+        if not remaining:
             self.epoch += 1
             self._done.clear()
-            left = self._mine
-        able = [chunk for chunk in left if chunk in self._here] or [c for c in self._mine if c in self._here]
-        draw = random.Random(f"{self._seed} {self.epoch} {self.rounds}")
-        planned = draw.sample(able, min(self._data.round, len(able)))
+            remaining = self._assigned
+        candidates = [chunk for chunk in remaining if chunk in self._available] or [
+            c for c in self._assigned if c in self._available
+        ]
+        rng = random.Random(f"{self._seed} {self.epoch} {self.rounds}")
+        planned = rng.sample(candidates, min(self._data.round, len(candidates)))
         self._done.update(planned)
         return planned
 
-    def _shuffled_of(self, chunks: Iterable[int]) -> NDArray[np.int64]:
+    def _shuffled_indices(self, chunks: Iterable[int]) -> NDArray[np.int64]:
         rows = self._data.rows
-        places = [self._places[chunk] for chunk in chunks]
-        indices = np.concatenate([np.arange(place * rows, place * rows + count) for place, count in places])
+        slots = [self._slots[chunk] for chunk in chunks]
+        indices = np.concatenate([np.arange(slot * rows, slot * rows + count) for slot, count in slots])
         return self._draw(indices, np.random.RandomState([self._seed, self.rounds % 2**32]))
 
     # -- Other threads -------------------------------------------------------------------------------
@@ -208,39 +210,39 @@ class ChunkSampler(BatchSampler):
     def assign(self, chunks: Iterable[int]) -> None:
         """Train on these chunks from the next round on."""
         with self._lock:
-            self._mine = sorted(chunks)
+            self._assigned = sorted(chunks)
             self._done -= set(self._planned)
             self._planned = []
 
     def arrived(self, chunk: int) -> None:
         with self._lock:
-            self._here.add(chunk)
+            self._available.add(chunk)
 
     def load(self) -> list[int]:
         """Read the planned chunks into memory. Returns those that are no longer on the disk. Raises DataError."""
         lost: list[int] = []
         while True:
             with self._lock:
-                chunk = next((chunk for chunk in self._planned if chunk not in self._places), None)
-                place = None if chunk is None else self._free_place()
-            if chunk is None or place is None:
+                chunk = next((chunk for chunk in self._planned if chunk not in self._slots), None)
+                slot = None if chunk is None else self._free_slot()
+            if chunk is None or slot is None:
                 return lost
             content = self._read(chunk)
-            count = self._data.put(place, chunk, content) if content is not None else 0
+            count = self._data.put(slot, chunk, content) if content is not None else 0
             with self._lock:
                 if count:
-                    self._places[chunk] = place, count
+                    self._slots[chunk] = slot, count
                     continue
                 lost.append(chunk)
-                self._here.discard(chunk)
+                self._available.discard(chunk)
                 self._planned = [other for other in self._planned if other != chunk]
 
-    def _free_place(self) -> int | None:
-        taken = {place for place, _ in self._places.values()}
-        free = next((place for place in range(self._data.places) if place not in taken), None)
+    def _free_slot(self) -> int | None:
+        occupied = {slot for slot, _ in self._slots.values()}
+        free = next((slot for slot in range(self._data.places) if slot not in occupied), None)
         if free is not None:
             return free
-        for chunk in self._places:
+        for chunk in self._slots:
             if chunk not in self._round and chunk not in self._planned:
-                return self._places.pop(chunk)[0]
+                return self._slots.pop(chunk)[0]
         return None

@@ -48,12 +48,12 @@ def parse_augment(words: Sequence[str]) -> Augmentation:
         elif word == "flip" or crop:
             raise SpecError(f'"{word}" repeats an earlier entry; expected flip and crop at most once each')
         else:
-            raise SpecError(f'"{word}" is unknown; {_nearest(word)}')
+            raise SpecError(f'"{word}" is unknown; {_correction_hint(word)}')
     return Augmentation(is_flipped, margin)
 
 
-def _nearest(word: str) -> str:
+def _correction_hint(word: str) -> str:
     if word.split()[:1] == ["crop"]:
         return 'expected a whole number of pixels from 1 to 999 after it, such as "crop 4"'
-    near = difflib.get_close_matches(word, ("flip", "crop 4"), n=1, cutoff=0.4)
-    return f'did you mean "{near[0]}"?' if near else f"expected {AUGMENT_EXPECTED}"
+    matches = difflib.get_close_matches(word, ("flip", "crop 4"), n=1, cutoff=0.4)
+    return f'did you mean "{matches[0]}"?' if matches else f"expected {AUGMENT_EXPECTED}"

@@ -50,13 +50,13 @@ class ChunkFiles:
     def begun(self) -> dict[int, int]:
         """Return the bytes received so far for each chunk whose download an earlier process left unfinished."""
         parts = self._files_in(self._folders[0], r"\.(\d{5,6})\.bin\.part")
-        found = {number: self.kept(number) for number, _ in parts if number not in self._paths}
-        return {number: size for number, size in found.items() if 0 < size < self._files[number].bytes}
+        sizes = {number: self.kept(number) for number, _ in parts if number not in self._paths}
+        return {number: size for number, size in sizes.items() if 0 < size < self._files[number].bytes}
 
     def read(self, number: int) -> bytes | None:
         """A chunk's content; None where it is not here, or damaged."""
         if number not in self._paths:
-            self._add(number, self._goal(number))  # another process of this machine may have received it
+            self._add(number, self._cache_path(number))  # another process of this machine may have received it
         try:
             content = self._paths[number].read_bytes()
         except (KeyError, OSError):
@@ -91,7 +91,7 @@ class ChunkFiles:
         """
         part = self._parts.get(number)
         if part is None:
-            part = self._parts[number] = Part(self._part_of(number))
+            part = self._parts[number] = Part(self._partial_path(number))
         if offset != len(part.content):
             return False
         part.append(body)
@@ -104,7 +104,7 @@ class ChunkFiles:
         part.close()
         if hashlib.sha256(content).hexdigest() != file.sha256:
             raise DamagedError(f"{file.name}: damaged")
-        self._keep(number, content)
+        self._store(number, content)
         return True
 
     def download(self, number: int) -> None:
@@ -113,25 +113,27 @@ class ChunkFiles:
         if part is not None:
             part.close()
         if self.read(number) is None:
-            self._keep(number, download(self._files[number], self._part_of(number), lambda name, done, total: None))
+            self._store(
+                number, download(self._files[number], self._partial_path(number), lambda name, done, total: None)
+            )
 
     def kept(self, number: int) -> int:
         """Return how many bytes of an incomplete chunk have been received."""
         if number in self._parts:
             return len(self._parts[number].content)
         try:
-            return self._part_of(number).stat().st_size
+            return self._partial_path(number).stat().st_size
         except OSError:
             return 0
 
     def delete(self, number: int) -> None:
         """Delete a chunk from the cache. Copies in the user's own folders are never deleted."""
         self._forget(number)
-        self._goal(number).unlink(missing_ok=True)
+        self._cache_path(number).unlink(missing_ok=True)
 
-    def _keep(self, number: int, content: bytes) -> None:
-        write_atomically(self._goal(number), content, durable=False)
-        self._paths[number] = self._goal(number)
+    def _store(self, number: int, content: bytes) -> None:
+        write_atomically(self._cache_path(number), content, durable=False)
+        self._paths[number] = self._cache_path(number)
         self._checked.add(number)
 
     def _files_in(self, folder: Path, pattern: str) -> Iterator[tuple[int, Path]]:
@@ -150,9 +152,9 @@ class ChunkFiles:
         self._paths.pop(number, None)
         self._checked.discard(number)
 
-    def _goal(self, number: int) -> Path:
+    def _cache_path(self, number: int) -> Path:
         return self._folders[0] / chunk_name(number)
 
-    def _part_of(self, number: int) -> Path:
-        goal = self._goal(number)
-        return goal.with_name(f".{goal.name}.part")
+    def _partial_path(self, number: int) -> Path:
+        cache_path = self._cache_path(number)
+        return cache_path.with_name(f".{cache_path.name}.part")

@@ -109,17 +109,17 @@ def encoded_names(names: Sequence[str], manifest_content: bytes) -> bytes:
 def names_beside(path: Path, manifest_content: bytes) -> tuple[str, ...]:
     """Read the held-out samples' names from a manifest's folder. Return () if they are missing or outdated."""
     try:
-        found = parse_json((path.parent / NAMES).read_text(encoding="utf-8"))
-        is_its_own = found["manifest"] == hashlib.sha256(manifest_content).hexdigest()
-        return tuple(map(str, found["names"])) if is_its_own else ()
+        document = parse_json((path.parent / NAMES).read_text(encoding="utf-8"))
+        matches_manifest = document["manifest"] == hashlib.sha256(manifest_content).hexdigest()
+        return tuple(map(str, document["names"])) if matches_manifest else ()
     except (OSError, ValueError, KeyError, TypeError):
         return ()
 
 
 def chunk_files(recipe: Recipe, manifest: Manifest) -> list[RecipeFile]:
     """Return a `RecipeFile` for each chunk, with URLs relative to the manifest's."""
-    (listed,) = recipe.files
-    folders = [url.rpartition("/")[0] for url in listed.urls]
+    (manifest_file,) = recipe.files
+    folders = [url.rpartition("/")[0] for url in manifest_file.urls]
     return [
         RecipeFile(
             role="manifest",
@@ -158,14 +158,14 @@ def joined(
     Raises:
         DataError: If a label or feature is out of range.
     """
-    most = manifest.samples(part) if read is not None else 0
-    images, labels = np.empty((most, *manifest.shape), manifest.dtype), np.empty(most, np.uint16)
+    capacity = manifest.samples(part) if read is not None else 0
+    images, labels = np.empty((capacity, *manifest.shape), manifest.dtype), np.empty(capacity, np.uint16)
     filled = 0
     for number, chunk in enumerate(manifest.chunks):
         content = read(number) if read is not None and chunk.part == part else None
         if content is not None:
-            place = slice(filled, filled + chunk.samples)
-            images[place], labels[place] = checked_samples(content, manifest, number)
+            rows = slice(filled, filled + chunk.samples)
+            images[rows], labels[rows] = checked_samples(content, manifest, number)
             filled += chunk.samples
     return images[:filled], labels[:filled]
 
@@ -176,8 +176,8 @@ def checked_samples(content: bytes, manifest: Manifest, number: int) -> tuple[In
     if not are_bounded(images):
         raise DataError(f"{chunk_name(number)} holds a feature that is not a number within ±{FEATURE_MAX:g}")
     if labels.max() >= len(manifest.classes):
-        most = len(manifest.classes) - 1
-        raise DataError(f"{chunk_name(number)} holds the label {labels.max()}, expected 0 to {most}")
+        max_label = len(manifest.classes) - 1
+        raise DataError(f"{chunk_name(number)} holds the label {labels.max()}, expected 0 to {max_label}")
     return images, labels
 
 

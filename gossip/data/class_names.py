@@ -48,7 +48,7 @@ NOT_AFTER = ("less", "free", "neg", "negative", "los", "frei", "loos", "siz", "s
 
 
 @dataclass(frozen=True, slots=True)
-class Meant:
+class LabelMatches:
     """The result of matching local labels to the swarm's classes.
 
     Attributes:
@@ -60,7 +60,7 @@ class Meant:
     unsure: Mapping[str, str]
 
 
-def meant(labels: Collection[str], classes: Sequence[str], answers: Mapping[str, str]) -> Meant:
+def meant(labels: Collection[str], classes: Sequence[str], answers: Mapping[str, str]) -> LabelMatches:
     """Match local labels to the swarm's classes.
 
     Numeric codes such as 0 and 1 always need confirmation, because other members may use them the other way round. So
@@ -74,45 +74,47 @@ def meant(labels: Collection[str], classes: Sequence[str], answers: Mapping[str,
     Raises:
         DataError: If an answer names an unknown label or class.
     """
-    given = {
+    confirmed = {
         _found(label, labels, "your data have"): name and _found(name, classes, f"{label!r} can be one of")
         for label, name in answers.items()
     }
     are_codes = len(classes) <= CODES_MOST and all(name.strip().isdecimal() for name in classes)
-    same = {label: same_class(label, classes) for label in labels if label not in given}
+    matches = {label: same_class(label, classes) for label in labels if label not in confirmed}
     spellings: dict[str, set[str]] = {}  # of our labels, by the swarm's class
-    for label, name in same.items():
+    for label, name in matches.items():
         if name:
             spellings.setdefault(name, set()).add(_spelling(label))
-    names, unsure = dict(given), {}
-    for label, name in same.items():
+    names, unsure = dict(confirmed), {}
+    for label, name in matches.items():
         if not name:
-            near = _near(label, classes, taken=spellings)
+            suggestion = _near(label, classes, taken=spellings)
         elif len(spellings[name]) > 1 and _spelling(label) != _spelling(name):
-            near = ""
+            suggestion = ""
         else:
-            near = name if are_codes else None
-        if near is None:
+            suggestion = name if are_codes else None
+        if suggestion is None:
             names[label] = name
         else:
-            unsure[label] = near
-    return Meant(names, unsure)
+            unsure[label] = suggestion
+    return LabelMatches(names, unsure)
 
 
 def same_class(label: str, classes: Sequence[str]) -> str:
     """Return the class that matches `label` up to spelling, or "" if there is no unique match."""
     if label in classes:
         return label
-    own = _plain(label)
-    alike = [name for name in classes if _letters(name) == _letters(label)]
-    if len(alike) > 1:  # if classes differ only in symbols (x1, x+1), these must match too
-        found = [name for name in alike if _spelling(name) == _spelling(label)]
-        found = found or [name for name in alike if _plain(name) == own and name.count("-") == label.count("-")]
-    else:
-        found = [name for name in alike if _plain(name) == own] or [
-            name for name in classes if _plain(name) in _plurals(label) or own in _plurals(name)
+    plain_label = _plain(label)
+    candidates = [name for name in classes if _letters(name) == _letters(label)]
+    if len(candidates) > 1:  # if classes differ only in symbols (x1, x+1), these must match too
+        matches = [name for name in candidates if _spelling(name) == _spelling(label)]
+        matches = matches or [
+            name for name in candidates if _plain(name) == plain_label and name.count("-") == label.count("-")
         ]
-    return found[0] if len(found) == 1 else ""
+    else:
+        matches = [name for name in candidates if _plain(name) == plain_label] or [
+            name for name in classes if _plain(name) in _plurals(label) or plain_label in _plurals(name)
+        ]
+    return matches[0] if len(matches) == 1 else ""
 
 
 def further_classes(named: Sequence[str], present: Sequence[str]) -> list[str]:
@@ -177,22 +179,26 @@ def _are_one_number(label: str, name: str) -> bool:
 
 def _negates(label: str, name: str) -> bool:
     """Whether the label is the name with a negation: unhealthy, "cell, not infected", nicht reif, sugar-free."""
-    own, other = _letters(label), _letters(name)
-    if len(own) <= len(other):
+    longer, shorter = _letters(label), _letters(name)
+    if len(longer) <= len(shorter):
         return False
     starts = [len("".join(_words(name)[:count])) for count in range(len(_words(name)) + 1)]
-    added = [
-        (own[start : start + len(own) - len(other)], start)
+    insertions = [
+        (longer[start : start + len(longer) - len(shorter)], start)
         for start in starts
-        if own.startswith(other[:start]) and own.endswith(other[start:])
+        if longer.startswith(shorter[:start]) and longer.endswith(shorter[start:])
     ]
-    return any((word in NOT_BEFORE and at < len(other)) or (word in NOT_AFTER and at > 0) for word, at in added)
+    return any((word in NOT_BEFORE and at < len(shorter)) or (word in NOT_AFTER and at > 0) for word, at in insertions)
 
 
 def _other_word(label: str, name: str) -> tuple[str, str] | None:
     """Return the pair of differing words if the names differ in exactly one word, else None."""
-    own, other = _words(label), _words(name)
-    pairs = [(a, b) for a, b in zip(own, other, strict=True) if a != b] if len(own) == len(other) else []
+    label_words, name_words = _words(label), _words(name)
+    pairs = (
+        [(a, b) for a, b in zip(label_words, name_words, strict=True) if a != b]
+        if len(label_words) == len(name_words)
+        else []
+    )
     return pairs[0] if len(pairs) == 1 else None
 
 
@@ -241,9 +247,9 @@ def _without_accents(text: str) -> str:
     return normalised("NFC", ACCENTS.sub("", normalised("NFKD", text.casefold())))
 
 
-def _is_letter(sign: str) -> bool:
+def _is_letter(char: str) -> bool:
     """Return whether a character is a letter, a combining mark or a digit."""
-    return unicodedata.category(sign)[0] in "LMN"
+    return unicodedata.category(char)[0] in "LMN"
 
 
 @lru_cache(NAMES_KEPT)

@@ -38,7 +38,7 @@ CHUNK_BYTES = 1 << 16
 PAUSES_S = (1.0, 3.0, 9.0)  # back-off between attempts; starts over whenever an attempt has got further than all before
 PAUSE_MAX_S = 60.0  # a server that asks for a longer pause (Retry-After) is given up
 WAIT = time.sleep
-BUSY = (408, 425, 429, 500, 502, 503, 504)  # HTTP statuses after which the request is tried again
+RETRY_STATUSES = (408, 425, 429, 500, 502, 503, 504)  # HTTP statuses after which the request is tried again
 DOWNLOADED: Counter[str] = Counter()
 """Bytes that this process has downloaded, by file."""
 BROKEN = "the connection broke"
@@ -61,7 +61,7 @@ class Part:
         self.content = bytearray()
         self._path = path
         self._file: BinaryIO | None = None
-        self._made: list[Path] = []  # innermost first
+        self._created_folders: list[Path] = []  # innermost first
         if os.path.exists(path):  # noqa: PTH110 - Path.exists raises for a folder that cannot be read
             self._open()
         if self._file:
@@ -70,7 +70,7 @@ class Part:
 
     def _open(self) -> None:
         with suppress(OSError):
-            self._made = [folder for folder in self._path.parents if not folder.exists()]
+            self._created_folders = [folder for folder in self._path.parents if not folder.exists()]
             self._path.parent.mkdir(parents=True, exist_ok=True)
             file = os.fdopen(open_descriptor(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND), "a+b", buffering=0)
             try:
@@ -81,7 +81,7 @@ class Part:
                 file.close()
 
     @property
-    def is_kept(self) -> bool:
+    def is_on_disk(self) -> bool:
         return self._file is not None
 
     def append(self, chunk: bytes) -> None:
@@ -110,7 +110,7 @@ class Part:
         self._file = None
         if not self.content:
             with suppress(OSError):  # a folder that is not empty stays
-                for folder in self._made:
+                for folder in self._created_folders:
                     folder.rmdir()
 
 
@@ -126,7 +126,7 @@ def download(file: RecipeFile, path: Path, report: Progress, pause: Callable[[fl
     Raises:
         DownloadError: If all URLs fail. The message gives the reason for each.
     """
-    part, complaints = Part(path), []
+    part, errors = Part(path), []
     try:
         for url in file.urls:
             host: str | None = url
@@ -137,12 +137,12 @@ def download(file: RecipeFile, path: Path, report: Progress, pause: Callable[[fl
                 part.clear()
                 return content
             except (DownloadError, ValueError) as error:  # ValueError: the url is malformed
-                complaints.append(f"{host}: {error}{web.proxy_note}")
-        if part.content and part.is_kept:
-            complaints.append(
-                f"{_share(len(part.content), file.bytes)} have arrived, and the next try goes on from there"
+                errors.append(f"{host}: {error}{web.proxy_note}")
+        if part.content and part.is_on_disk:
+            errors.append(
+                f"{_format_progress(len(part.content), file.bytes)} have arrived, and the next try goes on from there"
             )
-        raise DownloadError("; ".join(complaints))
+        raise DownloadError("; ".join(errors))
     finally:
         part.close()
 
@@ -173,7 +173,7 @@ def _progress_lines() -> Progress:
         nonlocal printed_at
         if time.perf_counter() - printed_at >= LINE_EVERY_S:
             printed_at = time.perf_counter()
-            print(f"{name}: {_share(done, total)}", file=sys.stderr)
+            print(f"{name}: {_format_progress(done, total)}", file=sys.stderr)
 
     return report
 
@@ -182,41 +182,41 @@ def _fetch(
     web: WebClient, url: str, file: RecipeFile, part: Part, report: Progress, pause: Callable[[float], object]
 ) -> bytes:
     """Download a file from one url. Temporary errors are retried; raises DownloadError for others, or too many."""
-    began = furthest = len(part.content)
+    initial_bytes = furthest = len(part.content)
     pauses = iter(PAUSES_S)
     while True:
-        is_continued, asked_s = bool(part.content), 0.0
+        is_continued, retry_after_s = bool(part.content), 0.0
         try:
-            is_all = _receive(web, url, file, part, report)
-            if known := recognise(part.content, file.contents):
-                return known
-            if not is_all:
+            is_complete = _receive(web, url, file, part, report)
+            if verified_content := recognise(part.content, file.contents):
+                return verified_content
+            if not is_complete:
                 raise ConnectionError(BROKEN)
-            reason = _difference(part.content, file)
+            reason = _describe_mismatch(part.content, file)
             part.clear()
             if not is_continued:
                 raise DownloadError(reason)
         except urllib.error.HTTPError as error:
             reason = LOGIN if error.code == 511 else f"{error.code} {error.reason}"
-            if error.code not in BUSY:
+            if error.code not in RETRY_STATUSES:
                 raise DownloadError(reason) from error
-            asked = error.headers.get("Retry-After", "")
-            asked_s = float(asked) if asked.isdecimal() else 0.0
+            retry_after = error.headers.get("Retry-After", "")
+            retry_after_s = float(retry_after) if retry_after.isdecimal() else 0.0
         except (OSError, http.client.HTTPException) as error:
             reason = _reason(error)
-            is_unreachable = isinstance(error, urllib.error.URLError) and len(part.content) == began
+            is_unreachable = isinstance(error, urllib.error.URLError) and len(part.content) == initial_bytes
             if is_unreachable or isinstance(error, http.client.InvalidURL):
                 raise DownloadError(reason) from error
         if len(part.content) > furthest:
             furthest, pauses = len(part.content), iter(PAUSES_S)
         pause_s = next(pauses, None)
-        if pause_s is None or asked_s > PAUSE_MAX_S:
-            reason += ", again and again" if pause_s is None else f" for {asked_s:.0f} s"
+        if pause_s is None or retry_after_s > PAUSE_MAX_S:
+            reason += ", again and again" if pause_s is None else f" for {retry_after_s:.0f} s"
             raise DownloadError(reason)
-        pause_s = max(pause_s, asked_s)
+        pause_s = max(pause_s, retry_after_s)
         host = urlsplit(url).hostname
-        again = f"at {_share(len(part.content), file.bytes)}; next try in {pause_s:.0f} s"
-        print(f"{file.name}: {host}: {reason}, {again}{web.proxy_note}", file=sys.stderr)
+        retry_note = f"at {_format_progress(len(part.content), file.bytes)}; next try in {pause_s:.0f} s"
+        print(f"{file.name}: {host}: {reason}, {retry_note}{web.proxy_note}", file=sys.stderr)
         pause(pause_s)
 
 
@@ -236,23 +236,23 @@ def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Pro
         raise
     # A server may compress a file again, or decompress it (Content-Encoding). `recognise` accepts both, so the size may
     # differ a little from the expected ones.
-    most = max(file.contents)
-    most += most // 1000 + 1000
+    max_bytes = max(file.contents)
+    max_bytes += max_bytes // 1000 + 1000
     with response:
         # Without a Content-Length a broken connection looks like the end of the file; then the recipe's size decides.
         size = file.bytes if response.length is None else response.length
         chunk = response.read1(CHUNK_BYTES)
         if response.status == 206:
-            sent = re.match(r"bytes (\d+)-\d+/(\d*)", response.headers.get("Content-Range", ""), re.IGNORECASE)
-            if sent is None or int(sent[1]) != len(part.content):
+            content_range = re.match(r"bytes (\d+)-\d+/(\d*)", response.headers.get("Content-Range", ""), re.IGNORECASE)
+            if content_range is None or int(content_range[1]) != len(part.content):
                 part.clear()
                 raise ConnectionError("it sent a different part of the file from the one requested")
-            size = int(sent[2] or file.bytes)
+            size = int(content_range[2] or file.bytes)
         else:
             if chunk.lstrip().startswith(b"<") and b"\0" not in chunk[:8]:  # a binary file may begin with "<"
                 raise DownloadError(LOGIN)
             part.clear()
-        while chunk and len(part.content) <= most:
+        while chunk and len(part.content) <= max_bytes:
             DOWNLOADED[file.name] += len(chunk)
             part.append(chunk)
             report(file.name, len(part.content), file.bytes)
@@ -262,14 +262,14 @@ def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Pro
     return bool(chunk) or len(part.content) >= size
 
 
-def _difference(content: bytes | bytearray, file: RecipeFile) -> str:
+def _describe_mismatch(content: bytes | bytearray, file: RecipeFile) -> str:
     if len(content) == file.bytes:
         digest = hashlib.sha256(content).hexdigest()
         return f"it has a file of that size, but with another sha256: {digest}"
     return f"it sent {'more' if len(content) > file.bytes else 'fewer'} bytes than the expected {file.bytes:,}"
 
 
-def _share(done: int, total: int) -> str:
+def _format_progress(done: int, total: int) -> str:
     unit, name = (1e6, "MB") if total >= 1e6 else (1e3, "kB")
     return f"{done / unit:.1f} of {total / unit:.1f} {name}"
 

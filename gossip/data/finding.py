@@ -45,9 +45,9 @@ def search(folder: Path, contents: Mapping[int, str]) -> tuple[bytes, Path] | No
     """
     for path in islice(_entries(folder), ENTRIES_MAX):
         with suppress(*DAMAGE):  # a damaged archive, which need not have anything to do with the data set
-            for data, place in _candidates(path, contents):
-                if known := recognise(data, contents):
-                    return known, place
+            for data, location in _candidates(path, contents):
+                if content := recognise(data, contents):
+                    return content, location
     return None
 
 
@@ -62,11 +62,11 @@ def _entries(folder: Path) -> Iterator[Path]:
     level = [folder]
     for _ in range(LEVELS_MAX):
         folders, level = filter(os.path.isdir, level), []
-        for place in folders:
+        for directory in folders:
             with suppress(OSError):
-                inside = sorted((path for path in place.iterdir() if not path.name.startswith(".")), key=str)
-                yield from inside
-                level += inside
+                children = sorted((path for path in directory.iterdir() if not path.name.startswith(".")), key=str)
+                yield from children
+                level += children
 
 
 def _candidates(path: Path, contents: Mapping[int, str]) -> Iterator[tuple[bytes, Path]]:

@@ -44,7 +44,7 @@ def _draw(masters: NDArray[np.float32], labels: NDArray[np.uint8], rng: np.rando
     """Draw one image per label, uint8[n, 28, 28]."""
     n = len(labels)
     widths = len(STROKE_WIDTHS)
-    image = _place(
+    image = _warp_masters(
         masters,
         labels * widths + rng.randint(widths, size=n),
         _matrices(rng, n, size=(0.9, 1.25), turn=0.25, slant=0.25),
@@ -55,15 +55,15 @@ def _draw(masters: NDArray[np.float32], labels: NDArray[np.uint8], rng: np.rando
     for _ in range(2):
         # The centre of a distractor lies just outside the image, so that only its edge is visible.
         angle, radius = rng.uniform(0, 2 * np.pi, n), rng.uniform(16, 20, n)
-        scrap = _place(
+        distractor = _warp_masters(
             masters,
             rng.randint(len(masters), size=n),
             _matrices(rng, n, size=(0.6, 1.1), turn=np.pi, slant=0.3),
             radius[:, None] * np.stack([np.cos(angle), np.sin(angle)], axis=1),
             np.zeros((n, 4)),
         )
-        scrap *= rng.uniform(0.0, 0.9, (n, 1, 1)).astype(np.float32)
-        np.maximum(image, scrap, out=image)
+        distractor *= rng.uniform(0.0, 0.9, (n, 1, 1)).astype(np.float32)
+        np.maximum(image, distractor, out=image)
     noise = rng.standard_normal(image.shape).astype(np.float32)
     noise *= rng.uniform(0.0, 0.12, (n, 1, 1)).astype(np.float32)
     image += noise
@@ -98,19 +98,19 @@ def _matrices(
 
     size: range of the scale. turn, slant: greatest angle in radians, greatest shear.
     """
-    angle, lean = rng.uniform(-turn, turn, n), rng.uniform(-slant, slant, n)
+    angle, shear = rng.uniform(-turn, turn, n), rng.uniform(-slant, slant, n)
     cos, sin = np.cos(angle), np.sin(angle)
-    turned = np.stack([np.stack([cos, -sin], axis=-1), np.stack([sin, cos], axis=-1)], axis=-2)
-    slanted = np.zeros((n, 2, 2))
-    slanted[:, 0, 0] = slanted[:, 1, 1] = 1
-    slanted[:, 1, 0] = lean
+    rotation = np.stack([np.stack([cos, -sin], axis=-1), np.stack([sin, cos], axis=-1)], axis=-2)
+    shear_matrix = np.zeros((n, 2, 2))
+    shear_matrix[:, 0, 0] = shear_matrix[:, 1, 1] = 1
+    shear_matrix[:, 1, 0] = shear
     scale = 2 / rng.uniform(*size, (n, 2, 1))  # master pixels per picture pixel
-    return (scale * slanted) @ turned
+    return (scale * shear_matrix) @ rotation
 
 
-def _place(
+def _warp_masters(
     masters: NDArray[np.float32],
-    chosen: NDArray[np.int64],
+    master_indices: NDArray[np.int64],
     matrices: NDArray[np.float64],
     shifts: NDArray[np.float64],
     bends: NDArray[np.float64],
@@ -123,8 +123,8 @@ def _place(
     """
     axis = np.arange(SIDE) - (SIDE - 1) / 2
     grid = np.stack(np.meshgrid(axis, axis, indexing="ij")).reshape(2, -1)
-    where = (matrices @ (grid - shifts[:, :, None])).astype(np.float32)
-    rows, columns = where[:, 0], where[:, 1]
+    coordinates = (matrices @ (grid - shifts[:, :, None])).astype(np.float32)
+    rows, columns = coordinates[:, 0], coordinates[:, 1]
     wave = np.float32(WAVES * 2 * np.pi / MASTER_SIDE)
     by_row, by_column, row_phase, column_phase = bends.astype(np.float32).T[:, :, None]
     rows, columns = (
@@ -136,7 +136,7 @@ def _place(
     columns = np.clip(columns + (MASTER_SIDE - 1) / 2, 0, last)
     top, left = rows.astype(np.int32), columns.astype(np.int32)
     down, right = rows - top, columns - left
-    corner = np.asarray(chosen, dtype=np.int32)[:, None] * MASTER_SIDE**2 + top * MASTER_SIDE + left
+    corner = np.asarray(master_indices, dtype=np.int32)[:, None] * MASTER_SIDE**2 + top * MASTER_SIDE + left
     flat = masters.ravel()
     upper = flat[corner] * (1 - right) + flat[corner + 1] * right
     lower = flat[corner + MASTER_SIDE] * (1 - right) + flat[corner + MASTER_SIDE + 1] * right

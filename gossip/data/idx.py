@@ -35,8 +35,8 @@ def parse_idx(data: bytes, shape: tuple[int, ...]) -> NDArray[np.uint8]:
     try:
         header = file.read(len(expected))
         if header != expected:
-            wanted = f"{_sizes(shape)} bytes, as the recipe says"
-            raise DataError(f"holds {_contents(header + file.read(4 * SIZES_MAX))}, expected {wanted}")
+            expectation = f"{_format_shape(shape)} bytes, as the recipe says"
+            raise DataError(f"holds {_describe_header(header + file.read(4 * SIZES_MAX))}, expected {expectation}")
         # One byte more than expected: it shows that a file is too long, and makes gzip verify its checksum at the end.
         body = file.read(size + 1)
     except EOFError as error:
@@ -49,15 +49,15 @@ def parse_idx(data: bytes, shape: tuple[int, ...]) -> NDArray[np.uint8]:
     return np.frombuffer(body, dtype=np.uint8).reshape(shape)
 
 
-def _contents(data: bytes) -> str:
+def _describe_header(data: bytes) -> str:
     """Describe a file's header for an error message."""
     if not data:
         return "nothing"
     kind, count = data[2:4] if len(data) > 3 else (0, 0)
     if data[:2] != b"\0\0" or kind not in KINDS or not 0 < count <= SIZES_MAX or len(data) < 4 + 4 * count:
         return "not an idx file"
-    return f"{_sizes(struct.unpack_from(f'>{count}I', data, 4))} {KINDS[kind]}"
+    return f"{_format_shape(struct.unpack_from(f'>{count}I', data, 4))} {KINDS[kind]}"
 
 
-def _sizes(shape: tuple[int, ...]) -> str:
+def _format_shape(shape: tuple[int, ...]) -> str:
     return " x ".join(f"{size:,}" for size in shape)

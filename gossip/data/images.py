@@ -61,7 +61,7 @@ UPRIGHT = {
 # black.
 BITS = (8, 12, 16, 20, 24, 28, 31, 32)
 WHITES = (1, 255, 2**12 - 1, 2**16 - 1)  # values that may stand for white in pictures of floating-point numbers
-TIFF_MEANING, TIFF_NUMBERS = 262, 339  # tags: PhotometricInterpretation, SampleFormat
+TIFF_PHOTOMETRIC, TIFF_SAMPLE_FORMAT = 262, 339  # tags: PhotometricInterpretation, SampleFormat
 
 
 def read_image(
@@ -99,7 +99,9 @@ def read_image(
             if exact and sorted(file.size) != sorted((width, height)):  # sorted: it may still be turned upright
                 raise _wrong_size(name, file, shape)
             picture = _upright(_with_8_bits(file, name), file)
-            picture = _on_ground(picture.convert(INTERMEDIATE_MODES.get(picture.mode, picture.mode)), MODES[channels])
+            picture = _flatten_transparency(
+                picture.convert(INTERMEDIATE_MODES.get(picture.mode, picture.mode)), MODES[channels]
+            )
     except Image.DecompressionBombError as error:
         raise DataError(f"{name}: more than {PIXELS_MAX:,} pixels; expected a smaller picture") from error
     except UnidentifiedImageError as error:
@@ -119,8 +121,8 @@ def picture_shape(content: bytes, name: str) -> Shape:
     try:
         with warnings.catch_warnings(action="ignore"), Image.open(io.BytesIO(content), formats=_formats()) as file:
             is_grey = file.mode in GREY_MODES or file.mode.startswith("I;")
-            turned = file.getexif().get(ORIENTATION, 1) >= 5
-            width, height = file.size[::-1] if turned else file.size
+            is_rotated = file.getexif().get(ORIENTATION, 1) >= 5
+            width, height = file.size[::-1] if is_rotated else file.size
             return height, width, 1 if is_grey else 3
     except (*DAMAGE, Image.DecompressionBombError) as error:
         raise DataError(f"{name}: not a readable picture") from error
@@ -143,7 +145,7 @@ def resize_pixels(pixels: NDArray[np.uint8], shape: Shape, fit: Fit) -> NDArray[
     return np.array(_resized(picture, (shape[1], shape[0]), fit), dtype=np.uint8).reshape(shape)
 
 
-def ground_of(pixels: NDArray[np.uint8]) -> tuple[int, ...]:
+def background_colour(pixels: NDArray[np.uint8]) -> tuple[int, ...]:
     """Estimate the background of uint8[height, width, channels] as the median colour of its border."""
     border = np.concatenate((pixels[0], pixels[-1], pixels[:, 0], pixels[:, -1]))
     return tuple(int(value) for value in np.median(border, axis=0))
@@ -195,27 +197,27 @@ def _with_8_bits(picture: Image.Image, name: str) -> Image.Image:
         return picture
     values: NDArray[Any] = np.asarray(picture)
     tags = getattr(picture, "tag_v2", {})
-    if picture.mode == "I" and tags.get(TIFF_NUMBERS, (1,))[0] == 1:
+    if picture.mode == "I" and tags.get(TIFF_SAMPLE_FORMAT, (1,))[0] == 1:
         values = values.view(np.uint32)
-    least, most = float(values.min()), float(values.max())  # NaN if there is one
-    if not math.isfinite(most):
+    min_value, max_value = float(values.min()), float(values.max())  # NaN if there is one
+    if not math.isfinite(max_value):
         raise DataError(f"{name}: has pixels that are not numbers (NaN or infinity); expected a picture without them")
     if picture.mode == "F":
         # Filters overshoot at edges, so values slightly above white or below black are accepted. Numbers from 0 to 3
         # are rejected: they may be distances, or images that were normalised for a model.
-        white = next((white for white in WHITES if most < 1.5 * white), 0)
-        is_picture = least >= -0.25 * most and (white == 1 or most > white / 16 > 0)
+        white = next((white for white in WHITES if max_value < 1.5 * white), 0)
+        is_picture = min_value >= -0.25 * max_value and (white == 1 or max_value > white / 16 > 0)
         grey = np.clip(np.rint(values * (255 / white)), 0, 255) if is_picture else values
     else:
-        is_picture = least >= 0
-        grey = values >> (next(bits for bits in BITS if most < 2**bits) - 8)
+        is_picture = min_value >= 0
+        grey = values >> (next(bits for bits in BITS if max_value < 2**bits) - 8)
     if not is_picture:
         raise DataError(
-            f"{name}: its pixels are numbers from {least:g} to {most:g}; expected a picture, 0 for black and "
+            f"{name}: its pixels are numbers from {min_value:g} to {max_value:g}; expected a picture, 0 for black and "
             "1, 255 or 65,535 for white"
         )
     result = Image.fromarray(grey.astype(np.uint8))
-    if tags.get(TIFF_MEANING) == 0:  # 0 means white here; Pillow inverts only pictures of up to 8 bits
+    if tags.get(TIFF_PHOTOMETRIC) == 0:  # 0 means white here; Pillow inverts only pictures of up to 8 bits
         result = ImageOps.invert(result)
     if (transparent := picture.info.get("transparency")) is not None:
         result.putalpha(Image.fromarray(np.where(values == transparent, 0, 255).astype(np.uint8)))
@@ -232,7 +234,7 @@ def _upright(picture: Image.Image, file: Image.Image) -> Image.Image:
     return picture if turn is None else picture.transpose(turn)
 
 
-def _on_ground(picture: Image.Image, mode: str) -> Image.Image:
+def _flatten_transparency(picture: Image.Image, mode: str) -> Image.Image:
     """Convert to `mode`, with a background in place of transparency: white, as viewers show it, or black.
 
     Black is used where the drawing would hardly be visible on white. This depends on the picture alone, so the result
@@ -244,8 +246,8 @@ def _on_ground(picture: Image.Image, mode: str) -> Image.Image:
     if layer.getchannel("A").getextrema()[0] == 255:  # it has an alpha channel, but no transparent pixel
         return picture.convert(mode)
     on_white, on_black = (
-        Image.alpha_composite(Image.new("RGBA", layer.size, ground), layer).convert(mode)
-        for ground in ("white", "black")
+        Image.alpha_composite(Image.new("RGBA", layer.size, background), layer).convert(mode)
+        for background in ("white", "black")
     )
     return on_black if _contrast(on_black) > CONTRAST_RATIO * _contrast(on_white) else on_white
 
@@ -266,12 +268,12 @@ def _resized(picture: Image.Image, size: tuple[int, int], fit: Fit) -> Image.Ima
         return ImageOps.fit(picture, size, Image.Resampling.LANCZOS if fit == "crop" else Image.Resampling.BICUBIC)
     if fit == "digit" and picture.mode == "L" and (digit := _centred(picture, size)):
         return digit
-    ground = ground_of(np.atleast_3d(np.asarray(picture)))
+    background = background_colour(np.atleast_3d(np.asarray(picture)))
     scale = min(size[0] / picture.width, size[1] / picture.height)
     if min(picture.size) * scale < 1:  # a thin line: keep it one pixel wide
         thin = max(1, round(picture.width * scale)), max(1, round(picture.height * scale))
         picture = picture.resize(thin, Image.Resampling.LANCZOS)
-    return ImageOps.pad(picture, size, Image.Resampling.LANCZOS, color=ground)
+    return ImageOps.pad(picture, size, Image.Resampling.LANCZOS, color=background)
 
 
 def _centred(picture: Image.Image, size: tuple[int, int]) -> Image.Image | None:
@@ -280,22 +282,22 @@ def _centred(picture: Image.Image, size: tuple[int, int]) -> Image.Image | None:
     None where the picture shows no single drawing: nothing, or something that goes on beyond its border.
     """
     values = np.asarray(picture)
-    ground = ground_of(values[..., np.newaxis])[0]
-    contrast = np.maximum(values, ground) - np.minimum(values, ground)
+    background = background_colour(values[..., np.newaxis])[0]
+    contrast = np.maximum(values, background) - np.minimum(values, background)
     is_drawn = contrast > max(DIGIT_CONTRAST, int(contrast.max()) // 2)
-    by_side = is_drawn.sum(axis=0), is_drawn.sum(axis=1)  # in each column, in each row
-    if not by_side[0].any() or by_side[0][0] or by_side[0][-1] or by_side[1][0] or by_side[1][-1]:
+    ink_counts = is_drawn.sum(axis=0), is_drawn.sum(axis=1)  # in each column, in each row
+    if not ink_counts[0].any() or ink_counts[0][0] or ink_counts[0][-1] or ink_counts[1][0] or ink_counts[1][-1]:
         return None
-    spans = [(int(found[0]), int(found[-1]) + 1) for found in map(np.flatnonzero, by_side)]
+    spans = [(int(indices[0]), int(indices[-1]) + 1) for indices in map(np.flatnonzero, ink_counts)]
     scale = DIGIT_SHARE * min(size) / max(end - first for first, end in spans)
-    small = [max(1, round((end - first) * scale)) for first, end in spans]
-    middles = [float(counts @ (np.arange(len(counts)) + 0.5)) / int(counts.sum()) for counts in by_side]
+    scaled_size = [max(1, round((end - first) * scale)) for first, end in spans]
+    centroids = [float(counts @ (np.arange(len(counts)) + 0.5)) / int(counts.sum()) for counts in ink_counts]
     (left, right), (top, bottom) = spans
-    digit = picture.resize((small[0], small[1]), Image.Resampling.LANCZOS, box=(left, top, right, bottom))
-    place = [
-        round(side / 2 - (middle - first) * scale)
-        for side, middle, (first, _) in zip(size, middles, spans, strict=True)
+    digit = picture.resize((scaled_size[0], scaled_size[1]), Image.Resampling.LANCZOS, box=(left, top, right, bottom))
+    offset = [
+        round(side / 2 - (centroid - first) * scale)
+        for side, centroid, (first, _) in zip(size, centroids, spans, strict=True)
     ]
-    result = Image.new("L", size, ground)
-    result.paste(digit, (place[0], place[1]))
+    result = Image.new("L", size, background)
+    result.paste(digit, (offset[0], offset[1]))
     return result

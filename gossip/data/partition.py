@@ -46,10 +46,10 @@ class Partition:
         if k > class_count:
             raise SpecError(f"expected at most classes({class_count}): the data set has {class_count} classes")
         if shards * k < class_count:
-            fewest = f"classes({-(-class_count // shards)}) or shards = {-(-class_count // k)}"
+            suggestion = f"classes({-(-class_count // shards)}) or shards = {-(-class_count // k)}"
             raise SpecError(
                 f"{shards} shards of {k} classes leave out {class_count - shards * k} of the {class_count}"
-                f" classes; expected at least {fewest}"
+                f" classes; expected at least {suggestion}"
             )
 
     def shard(
@@ -72,12 +72,12 @@ class Partition:
         # numpy compute the same shards.
         rng = np.random.RandomState([seed, 0x73686172])
         if self.kind == "iid":
-            shard_of = rng.permutation(np.arange(len(labels)) % shards)  # sizes differ by at most one
+            assignment = rng.permutation(np.arange(len(labels)) % shards)  # sizes differ by at most one
         elif self.kind == "dirichlet":
-            shard_of = _split_dirichlet(labels, class_count, shards, self.alpha, rng)
+            assignment = _split_dirichlet(labels, class_count, shards, self.alpha, rng)
         else:
-            shard_of = _split_classes(labels, class_count, shards, self.classes_max, rng)
-        return np.flatnonzero(shard_of == shard)
+            assignment = _split_classes(labels, class_count, shards, self.classes_max, rng)
+        return np.flatnonzero(assignment == shard)
 
 
 def parse_partition(text: str) -> Partition:
@@ -112,22 +112,22 @@ def _split_dirichlet(
     """
     import numpy as np
 
-    piles = [rng.permutation(np.flatnonzero(labels == c)) for c in range(class_count)]
-    left = np.array([pile.size for pile in piles])
-    shard_of = np.empty(len(labels), dtype=np.int64)
+    indices_by_class = [rng.permutation(np.flatnonzero(labels == c)) for c in range(class_count)]
+    remaining = np.array([class_indices.size for class_indices in indices_by_class])
+    assignment = np.empty(len(labels), dtype=np.int64)
     for shard in range(shards):
         mix = _dirichlet(alpha, class_count, rng)
-        wanted = len(labels) * (shard + 1) // shards - len(labels) * shard // shards
-        while wanted:
-            weights = np.where(left > 0, mix, 0.0)
+        needed = len(labels) * (shard + 1) // shards - len(labels) * shard // shards
+        while needed:
+            weights = np.where(remaining > 0, mix, 0.0)
             if not weights.any():  # no samples are left of the classes in this mix
-                weights = left.astype(np.float64)
-            taken = np.minimum(rng.multinomial(wanted, weights / weights.sum()), left)
-            for c in np.flatnonzero(taken):
-                shard_of[piles[c][left[c] - taken[c] : left[c]]] = shard
-            left -= taken
-            wanted -= int(taken.sum())
-    return shard_of
+                weights = remaining.astype(np.float64)
+            counts = np.minimum(rng.multinomial(needed, weights / weights.sum()), remaining)
+            for c in np.flatnonzero(counts):
+                assignment[indices_by_class[c][remaining[c] - counts[c] : remaining[c]]] = shard
+            remaining -= counts
+            needed -= int(counts.sum())
+    return assignment
 
 
 def _dirichlet(alpha: float, size: int, rng: np.random.RandomState) -> NDArray[np.float64]:
@@ -155,17 +155,17 @@ def _split_classes(
     for shard, classes in enumerate(class_sets(class_count, shards, classes_max, rng.permutation(class_count))):
         for c in classes:
             holders[c].append(shard)
-    shard_of = np.empty(len(labels), dtype=np.int64)
+    assignment = np.empty(len(labels), dtype=np.int64)
     for c, shards_of_class in enumerate(holders):
-        pile = rng.permutation(np.flatnonzero(labels == c))
-        shard_of[pile] = np.array(shards_of_class)[np.arange(pile.size) % len(shards_of_class)]
-    sizes = np.bincount(shard_of, minlength=shards)
+        class_indices = rng.permutation(np.flatnonzero(labels == c))
+        assignment[class_indices] = np.array(shards_of_class)[np.arange(class_indices.size) % len(shards_of_class)]
+    sizes = np.bincount(assignment, minlength=shards)
     for empty in np.flatnonzero(sizes == 0):
         largest = sizes.argmax()
-        shard_of[np.flatnonzero(shard_of == largest)[0]] = empty
+        assignment[np.flatnonzero(assignment == largest)[0]] = empty
         sizes[largest] -= 1
         sizes[empty] += 1
-    return shard_of
+    return assignment
 
 
 def class_sets(class_count: int, shards: int, classes_max: int, order: NDArray[np.int64]) -> list[list[int]]:
@@ -177,12 +177,12 @@ def class_sets(class_count: int, shards: int, classes_max: int, order: NDArray[n
     order: a permutation of the classes, drawn from the seed. Example: ten classes and 4 shards of 3, in the order 0..9,
     give 0-2, 3-5, 6-8, and 9 with 0 and 3.
     """
-    holders, place = [0] * class_count, [0] * class_count
+    holders, last_position = [0] * class_count, [0] * class_count
     sets = []
     for _ in range(shards):
-        chosen = sorted(order.tolist(), key=lambda c: (holders[c], place[c]))[:classes_max]
+        chosen = sorted(order.tolist(), key=lambda c: (holders[c], last_position[c]))[:classes_max]
         for position, c in enumerate(chosen):
             holders[c] += 1
-            place[c] = position
+            last_position[c] = position
         sets.append(chosen)
     return sets

@@ -29,7 +29,7 @@ FILE_NAME = r"^([^\W_][\w .()+-]{0,63}/){0,2}[^\W_][\w .()+-]{0,127}\Z"
 RECIPE_NAME = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z"
 URL = r"^https?://[!-~]{1,500}\Z"
 SHA256 = r"^[0-9a-f]{64}\Z"
-IN_WORDS = {
+PATTERN_DESCRIPTIONS = {
     FILE_NAME: "a file name of letters, digits, spaces and . _ - ( ) +, in two folders at most, with / between them",
     RECIPE_NAME: "up to 64 letters, digits, '.', '_', '-'",
     URL: "a url that begins with http:// or https://, without spaces",
@@ -188,9 +188,9 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             raise ValueError("expected backbone and backbone_sha256 together, with float32 features and no columns")
         if any(not low < high for _, low, high in self.columns or ()):
             raise ValueError("expected columns with two numbers, the lower one first")
-        trained_on = {file.sha256 for file in self.files if file.role == "train_images"}
+        train_hashes = {file.sha256 for file in self.files if file.role == "train_images"}
         for file in self.files:
-            if self.format == "zips" and file.role == "test_images" and file.sha256 in trained_on:
+            if self.format == "zips" and file.role == "test_images" and file.sha256 in train_hashes:
                 raise ValueError(f"expected different files for training and testing, but {file.name} is used for both")
 
 
@@ -201,12 +201,12 @@ def find_recipe(name_or_path: str, beside: Path | None = None) -> Recipe:
     """
     if name_or_path.lower().endswith(".toml"):
         return read_recipe((beside or Path()) / name_or_path)
-    known = {path.stem: path for path in sorted(recipe_folder().glob("*.toml"))}
-    if name_or_path.lower() in known:  # people write MNIST
-        return read_recipe(known[name_or_path.lower()])
-    near = difflib.get_close_matches(name_or_path.lower(), known, n=1, cutoff=0.5)
-    hint = f"did you mean {near[0]}? " if near else ""
-    raise SpecError(f"no such recipe; {hint}expected one of {', '.join(known)}, or the path of a .toml file")
+    built_in = {path.stem: path for path in sorted(recipe_folder().glob("*.toml"))}
+    if name_or_path.lower() in built_in:  # people write MNIST
+        return read_recipe(built_in[name_or_path.lower()])
+    matches = difflib.get_close_matches(name_or_path.lower(), built_in, n=1, cutoff=0.5)
+    hint = f"did you mean {matches[0]}? " if matches else ""
+    raise SpecError(f"no such recipe; {hint}expected one of {', '.join(built_in)}, or the path of a .toml file")
 
 
 def read_recipe(path: Path) -> Recipe:
@@ -222,12 +222,12 @@ def read_recipe(path: Path) -> Recipe:
     except ValueError as error:
         raise SpecError(f"{path}: {error}") from error
     try:
-        return msgspec.convert(_as_meant(table), Recipe)
+        return msgspec.convert(_normalise_files(table), Recipe)
     except msgspec.ValidationError as error:
         raise SpecError(f"{path}: {_explain(str(error))}") from error
 
 
-def _as_meant(table: dict[str, Any]) -> dict[str, Any]:
+def _normalise_files(table: dict[str, Any]) -> dict[str, Any]:
     """The table with hashes in small letters and file names in Unicode's composed form (NFC).
 
     PowerShell prints a SHA-256 in capitals. Macs store an accent as a character of its own, after its letter.
@@ -243,19 +243,19 @@ def _as_meant(table: dict[str, Any]) -> dict[str, Any]:
 
 def _explain(text: str) -> str:
     """msgspec's error as users read it, with the key first: "files[0].bytes: expected int, got str"."""
-    what, _, where = text.replace("`", "").partition(" - at $")
-    where = where.lstrip(".")
-    for pattern, words in IN_WORDS.items():
-        what = what.replace(f"str matching regex {pattern!r}", words)
-    if what.startswith("Invalid enum value"):
-        what += f"; expected one of {', '.join(ROLES if where.endswith('role') else FORMATS)}"
-    unknown = re.fullmatch(r"Object contains unknown field (\S+)", what)
+    problem, _, location = text.replace("`", "").partition(" - at $")
+    location = location.lstrip(".")
+    for pattern, words in PATTERN_DESCRIPTIONS.items():
+        problem = problem.replace(f"str matching regex {pattern!r}", words)
+    if problem.startswith("Invalid enum value"):
+        problem += f"; expected one of {', '.join(ROLES if location.endswith('role') else FORMATS)}"
+    unknown = re.fullmatch(r"Object contains unknown field (\S+)", problem)
     if unknown:
-        key = f"{where}.{unknown[1]}" if where else unknown[1]
-        known = (RecipeFile if where.startswith("files") else Recipe).__struct_fields__
-        return f"{key}: unknown key; expected one of {', '.join(known)}"
-    missing = re.fullmatch(r"Object missing required field (\S+)", what)
+        key = f"{location}.{unknown[1]}" if location else unknown[1]
+        valid_keys = (RecipeFile if location.startswith("files") else Recipe).__struct_fields__
+        return f"{key}: unknown key; expected one of {', '.join(valid_keys)}"
+    missing = re.fullmatch(r"Object missing required field (\S+)", problem)
     if missing:
-        return f"{where}.{missing[1]}: missing".lstrip(".") + "; expected this key"
-    what = what[:1].lower() + what[1:]
-    return f"{where}: {what}" if where else what
+        return f"{location}.{missing[1]}: missing".lstrip(".") + "; expected this key"
+    problem = problem[:1].lower() + problem[1:]
+    return f"{location}: {problem}" if location else problem

@@ -63,9 +63,11 @@ class Sample:
         sizes = np.bincount(labels, minlength=class_count)
         # RandomState, as for shards: its stream is the same in every version of numpy.
         rng = np.random.RandomState([seed, _SAMPLING])
-        piles = [rng.permutation(np.flatnonzero(labels == c)) for c in range(class_count)]
+        indices_by_class = [rng.permutation(np.flatnonzero(labels == c)) for c in range(class_count)]
         counts = _apportion(sizes, self.size(len(labels), class_count))
-        return np.sort(np.concatenate([pile[:count] for pile, count in zip(piles, counts, strict=True)]))
+        return np.sort(
+            np.concatenate([indices[:count] for indices, count in zip(indices_by_class, counts, strict=True)])
+        )
 
 
 def parse_sample(value: str | int) -> Sample:

@@ -36,16 +36,16 @@ class BatchSampler(ABC):
 
         `batch` defaults to the maximum batch size, and must not exceed it.
         """
-        picked = self._batch if batch is None else self._batch[:batch]
+        batch_indices = self._batch if batch is None else self._batch[:batch]
         filled = 0
-        while filled < len(picked):
+        while filled < len(batch_indices):
             if self.position == len(self._order):
                 self._next_order()
-            taken = min(len(picked) - filled, len(self._order) - self.position)
-            picked[filled : filled + taken] = self._order[self.position : self.position + taken]
-            self.position += taken
-            filled += taken
-        return picked
+            count = min(len(batch_indices) - filled, len(self._order) - self.position)
+            batch_indices[filled : filled + count] = self._order[self.position : self.position + count]
+            self.position += count
+            filled += count
+        return batch_indices
 
     @abstractmethod
     def _next_order(self) -> None:
@@ -64,7 +64,7 @@ class Sampler(BatchSampler):
             raise DataError("a shard without samples cannot be trained on; expected fewer shards")
         super().__init__(batch)
         self._indices, self._seed, self._draw = indices, seed, draw
-        self._go_to(0, 0)
+        self._seek(0, 0)
 
     def extend(self, indices: NDArray[np.int64]) -> None:
         """Add sample indices, int64[n]. They are used from the next epoch on."""
@@ -83,12 +83,12 @@ class Sampler(BatchSampler):
         epoch, position = state.get("epoch", -1), state.get("position", -1)
         if not (0 <= epoch < 2**32 and 0 <= position <= SAMPLES_MOST):
             raise DataError(f"{dict(state)} is no position in a shard's samples")
-        self._go_to(epoch, min(position, len(self._indices)))
+        self._seek(epoch, min(position, len(self._indices)))
 
     def _next_order(self) -> None:
-        self._go_to(self.epoch + 1, 0)
+        self._seek(self.epoch + 1, 0)
 
-    def _go_to(self, epoch: int, position: int) -> None:
+    def _seek(self, epoch: int, position: int) -> None:
         self.epoch, self.position = epoch, position
         # RandomState's stream is frozen (NEP 19): a run resumed with another version of numpy keeps its order.
         self._order = self._draw(self._indices, np.random.RandomState([self._seed, self.epoch]))

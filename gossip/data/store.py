@@ -146,13 +146,13 @@ def _load_chunks(
     if (manifest.shape, manifest.classes, manifest.dtype) != (recipe.shape, recipe.classes, recipe.dtype):
         raise DataError(f"{path}: its images are not those of the recipe {recipe.name}")
     files = ChunkFiles(recipe, manifest, content, [cache_of(recipe), path.parent])
-    here, listed = set(files.here()), chunk_files(recipe, manifest)
+    available, recipe_files = set(files.here()), chunk_files(recipe, manifest)
 
     def read(number: int) -> bytes | None:
-        found = files.read(number) if number in here else None
-        if found is not None or only_here:
-            return found
-        return obtain(recipe, listed[number], data_dir, progress)[0]
+        chunk = files.read(number) if number in available else None
+        if chunk is not None or only_here:
+            return chunk
+        return obtain(recipe, recipe_files[number], data_dir, progress)[0]
 
     (train, labels), (test, test_labels) = (joined(manifest, part, read if part in parts else None) for part in PARTS)
     names = names_beside(path, content) if len(test) else ()
@@ -162,8 +162,8 @@ def _load_chunks(
 def cache_of(recipe: Recipe) -> Path:
     """The folder for the recipe's files: in the cache, or in the temporary folder where that cannot be written."""
     folder = cache_folder() / local_name(recipe.name)
-    there = next(place for place in (folder, *folder.parents) if place.exists())
-    return folder if os.access(there, os.W_OK) else spare_folder() / local_name(recipe.name)
+    existing_parent = next(candidate for candidate in (folder, *folder.parents) if candidate.exists())
+    return folder if os.access(existing_parent, os.W_OK) else spare_folder() / local_name(recipe.name)
 
 
 def cache_folder() -> Path:
@@ -186,64 +186,64 @@ def _expanded(text: str) -> Path:
 
 def find_here(recipe: Recipe, file: RecipeFile, data_dir: str = "") -> tuple[bytes, Path] | None:
     """(verified content, path) of one file; None if this machine does not have it."""
-    searched = (search(folder, file.contents) for folder in _folders(data_dir))
-    return _find_by_name(recipe, file, data_dir) or next(filter(None, searched), None)
+    results = (search(folder, file.contents) for folder in _folders(data_dir))
+    return _find_by_name(recipe, file, data_dir) or next(filter(None, results), None)
 
 
 def _find_by_name(recipe: Recipe, file: RecipeFile, data_dir: str) -> tuple[bytes, Path] | None:
     for folder in _folders(data_dir):
-        for path in _usual_places(folder, recipe, file):
+        for path in _standard_paths(folder, recipe, file):
             with suppress(OSError):
-                if path.stat().st_size in file.contents and (known := recognise(path.read_bytes(), file.contents)):
-                    return known, path
+                if path.stat().st_size in file.contents and (verified := recognise(path.read_bytes(), file.contents)):
+                    return verified, path
     return None
 
 
-def manifest_here(recipe: Recipe, data_dir: str = "") -> Manifest | None:
+def find_local_manifest(recipe: Recipe, data_dir: str = "") -> Manifest | None:
     """The manifest of a prepared data set, where it lies in one of the usual places; None where there is none."""
-    if recipe.is_chunked and (found := _find_by_name(recipe, recipe.files[0], data_dir)):
+    if recipe.is_chunked and (local_file := _find_by_name(recipe, recipe.files[0], data_dir)):
         with suppress(DataError):
-            return parse_manifest(*found)
+            return parse_manifest(*local_file)
     return None
 
 
 def obtain(recipe: Recipe, file: RecipeFile, data_dir: str, progress: Progress | None = None) -> tuple[bytes, Path]:
     """(verified content, path) of one file, which is downloaded where it is missing. Raises DataError."""
     if data_dir and not _expanded(data_dir).exists():
-        _say_once(f"{data_dir}: no such folder, so data files are looked for elsewhere")
-    found = find_here(recipe, file, data_dir)
-    is_from_elsewhere = not found[1].is_relative_to(_expanded(data_dir)) if found else bool(file.urls)
-    if data_dir and is_from_elsewhere and any(_complaints(_expanded(data_dir), recipe, file)):
-        _say_once(
+        _warn_once(f"{data_dir}: no such folder, so data files are looked for elsewhere")
+    local_file = find_here(recipe, file, data_dir)
+    is_from_elsewhere = not local_file[1].is_relative_to(_expanded(data_dir)) if local_file else bool(file.urls)
+    if data_dir and is_from_elsewhere and any(_rejection_reasons(_expanded(data_dir), recipe, file)):
+        _warn_once(
             f"{recipe.name}: ignored the files in {data_dir} that have the right names, but the wrong "
             "content: they are damaged, or another data set; for images of your own write a recipe: "
             "datasets/README.md"
         )
-    if found is not None:
-        return found
+    if local_file is not None:
+        return local_file
     folders = _folders(data_dir)
-    complaints = [text for folder in folders for text in _complaints(folder, recipe, file)]
+    problems = [text for folder in folders for text in _rejection_reasons(folder, recipe, file)]
     if file.urls:
-        goal = cache_folder() / local_name(recipe.name) / file.name
+        target = cache_folder() / local_name(recipe.name) / file.name
         try:
             with nullcontext(progress) if progress else progress_bar() as report:
-                content = download(file, goal.with_name(f".{goal.name}.part"), report)
-            return content, _keep(content, recipe, file)
+                content = download(file, target.with_name(f".{target.name}.part"), report)
+            return content, _save_download(content, recipe, file)
         except DataError as error:
-            complaints.append(str(error))
-    looked = ", ".join(map(str, folders))
-    why = f" ({'; '.join(complaints)})" if complaints else ""
+            problems.append(str(error))
+    searched_folders = ", ".join(map(str, folders))
+    reason = f" ({'; '.join(problems)})" if problems else ""
     origin = f"get it from {file.urls[0]}" if file.urls else "its recipe names no url, so ask its author"
     raise DataError(
-        f"{recipe.name}: {file.name} with the recipe's sha256 is not in {looked}{why}; "
+        f"{recipe.name}: {file.name} with the recipe's sha256 is not in {searched_folders}{reason}; "
         f"{origin} and pass its folder with --data-dir"
     )
 
 
 def _folders(data_dir: str) -> list[Path]:
-    given = [_expanded(text) for text in (data_dir, os.environ.get("GOSSIP_DATA")) if text]
-    spare = spare_folder()
-    return [*given, cache_folder(), *([spare] if spare.is_dir() else [])]
+    configured = [_expanded(text) for text in (data_dir, os.environ.get("GOSSIP_DATA")) if text]
+    fallback = spare_folder()
+    return [*configured, cache_folder(), *([fallback] if fallback.is_dir() else [])]
 
 
 def spare_folder() -> Path:
@@ -257,51 +257,51 @@ def spare_folder() -> Path:
         return NOWHERE
 
 
-def _usual_places(folder: Path, recipe: Recipe, file: RecipeFile) -> tuple[Path, Path]:
+def _standard_paths(folder: Path, recipe: Recipe, file: RecipeFile) -> tuple[Path, Path]:
     return folder / file.name, folder / local_name(recipe.name) / file.name
 
 
-def _complaints(folder: Path, recipe: Recipe, file: RecipeFile) -> Iterator[str]:
+def _rejection_reasons(folder: Path, recipe: Recipe, file: RecipeFile) -> Iterator[str]:
     """Explains, for an error, why files that look like the wanted one were not used."""
     *_, unzipped_bytes = file.contents
-    for path in _usual_places(folder, recipe, file):
-        for place, expected in {path.with_suffix(""): unzipped_bytes, path: file.bytes}.items():
+    for path in _standard_paths(folder, recipe, file):
+        for candidate, expected in {path.with_suffix(""): unzipped_bytes, path: file.bytes}.items():
             try:
-                if place != path and len(file.contents) == 1 and place.exists():
-                    yield f"{place} is there, but is not used: only the packed {path.name} can be verified"
-                elif place.is_file() and (size := place.stat().st_size) != expected:
-                    yield f"{place} has the right name, but {size:,} bytes and not {expected:,}"
-                elif place.is_file():
-                    with place.open("rb") as opened:
+                if candidate != path and len(file.contents) == 1 and candidate.exists():
+                    yield f"{candidate} is there, but is not used: only the packed {path.name} can be verified"
+                elif candidate.is_file() and (size := candidate.stat().st_size) != expected:
+                    yield f"{candidate} has the right name, but {size:,} bytes and not {expected:,}"
+                elif candidate.is_file():
+                    with candidate.open("rb") as opened:
                         digest = hashlib.file_digest(opened, "sha256").hexdigest()
-                    yield f"{place} has the right size and another sha256: {digest}"
+                    yield f"{candidate} has the right size and another sha256: {digest}"
             except OSError as error:
-                yield f"{place} cannot be read ({error.strerror})"
+                yield f"{candidate} cannot be read ({error.strerror})"
 
 
-def _keep(content: bytes, recipe: Recipe, file: RecipeFile) -> Path:
+def _save_download(content: bytes, recipe: Recipe, file: RecipeFile) -> Path:
     """Write a download to the cache, or where that fails to the temporary folder, so that later processes find it.
 
     Returns its path.
     """
     name = file.name if len(content) == file.bytes else file.name.removesuffix(".gz")
-    path, spare = (folder / local_name(recipe.name) / name for folder in (cache_folder(), spare_folder()))
+    path, fallback = (folder / local_name(recipe.name) / name for folder in (cache_folder(), spare_folder()))
     try:
         write_atomically(path, content, durable=False)
         return path
     except OSError as error:
-        why = f"{cache_folder()} cannot be written ({error.strerror})"
+        reason = f"{cache_folder()} cannot be written ({error.strerror})"
     try:
-        write_atomically(spare, content, durable=False)
-        kept = f"so downloads are kept in {spare_folder()}, until that is emptied"
+        write_atomically(fallback, content, durable=False)
+        consequence = f"so downloads are kept in {spare_folder()}, until that is emptied"
     except OSError:
-        kept = "so the next start downloads again"
-    _say_once(f"{recipe.name}: {why}, {kept}; to keep them elsewhere: {CHOOSE_CACHE}")
-    return spare
+        consequence = "so the next start downloads again"
+    _warn_once(f"{recipe.name}: {reason}, {consequence}; to keep them elsewhere: {CHOOSE_CACHE}")
+    return fallback
 
 
 @cache
-def _say_once(text: str) -> None:
+def _warn_once(text: str) -> None:
     print(text, file=sys.stderr)
 
 
@@ -335,28 +335,28 @@ def _unzip(recipe: Recipe, data_dir: str, progress: Progress | None) -> tuple[In
     """
     images, labels = [], []
     for role, expected in (("train_images", recipe.train_samples), ("test_images", recipe.test_samples)):
-        parts, found, entries = [], 0, 0
+        parts, local_file, entries = [], 0, 0
         for file in (file for file in recipe.files if file.role == role):
             content, path = obtain(recipe, file, data_dir, progress)
             try:
-                parts.append(read_zip(content, recipe.classes, recipe.shape, expected - found))
+                parts.append(read_zip(content, recipe.classes, recipe.shape, expected - local_file))
             except DataError as error:
                 raise DataError(f"{recipe.name}: {path} {error}") from error
-            found += len(parts[-1][1])
+            local_file += len(parts[-1][1])
             with zipfile.ZipFile(io.BytesIO(content)) as archive:
                 entries += len(archive.infolist())
-        if found < expected:
-            missing = f"{recipe.name}: {expected - found:,} of {expected:,} {role.replace('_', ' ')} are missing"
-            if not found or expected > entries:
+        if local_file < expected:
+            missing = f"{recipe.name}: {expected - local_file:,} of {expected:,} {role.replace('_', ' ')} are missing"
+            if not local_file or expected > entries:
                 raise DataError(f"{missing} in its zip files; does the recipe name them all?")
             # The hashes show that these are the right files. So the recipe has counted folders, .DS_Store and the like.
-            count = f"{role.replace('images', 'samples')} = {found}"
-            _say_once(
+            count = f"{role.replace('images', 'samples')} = {local_file}"
+            _warn_once(
                 f"{missing}: the recipe seems to count other files, too; continuing with {count}: correct "
                 "the recipe to that"
             )
         # RandomState's stream is frozen (NEP 19): the order is the same on every machine.
-        order = np.random.RandomState(recipe.seed).permutation(found)
+        order = np.random.RandomState(recipe.seed).permutation(local_file)
         images.append(np.concatenate([part[0] for part in parts])[order])
         labels.append(np.concatenate([part[1] for part in parts])[order])
     return np.concatenate(images), np.concatenate(labels), len(labels[0])
@@ -377,5 +377,5 @@ def _key(recipe: Recipe) -> str:
 
     These are the recipe, the version of the code that makes the images, and Pillow's, whose font or decoders it uses.
     """
-    maker = (GENERATOR, PIL.__version__) if recipe.format == "glyphs" else (GENERATOR, PIL.__version__, DECODER)
-    return hashlib.sha256(msgspec.json.encode((recipe, *maker))).hexdigest()[:16]
+    versions = (GENERATOR, PIL.__version__) if recipe.format == "glyphs" else (GENERATOR, PIL.__version__, DECODER)
+    return hashlib.sha256(msgspec.json.encode((recipe, *versions))).hexdigest()[:16]

@@ -44,33 +44,33 @@ ENCODINGS = (
     "cp932", "gbk", "big5", "euc_kr",
 )  # fmt: skip
 
-Found = list[tuple[int | None, str, zipfile.ZipInfo]]  # label, decoded name, member of the zip file
+LabelledEntries = list[tuple[int | None, str, zipfile.ZipInfo]]  # label, decoded name, member of the zip file
 
 
 def read_zip(
-    content: bytes, classes: tuple[str, ...], shape: tuple[int, int, int], most: int
+    content: bytes, classes: tuple[str, ...], shape: tuple[int, int, int], max_count: int
 ) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
     """(images uint8[n, *shape], labels uint16[n]), sorted by class, then by name.
 
     Raises:
-        DataError: If there are more than `most` pictures, a picture has another size, a folder matches no class,
+        DataError: If there are more than `max_count` pictures, a picture has another size, a folder matches no class,
             or the file is damaged.
     """
     try:
         with zipfile.ZipFile(io.BytesIO(content)) as archive:
-            found = _pictures(archive, classes)
-            if len(found) > most:
+            entries = _pictures(archive, classes)
+            if len(entries) > max_count:
                 raise DataError(
-                    f"holds {len(found)} pictures, expected {most} at most by the recipe's number of samples"
+                    f"holds {len(entries)} pictures, expected {max_count} at most by the recipe's number of samples"
                 )
-            images = np.empty((len(found), *shape), np.uint8)
-            for image, (_, name, member) in zip(images, found, strict=True):
+            images = np.empty((len(entries), *shape), np.uint8)
+            for image, (_, name, member) in zip(images, entries, strict=True):
                 image[:] = read_image(_read(archive, member, name), shape, exact=True, name=name)
     except NotImplementedError as error:
         raise DataError("is compressed in a way that cannot be read here; expected an ordinary zip file") from error
     except DAMAGE as error:
         raise DataError(f"is a damaged zip file ({error})") from error
-    return images, np.array([label for label, _, _ in found], np.uint16)
+    return images, np.array([label for label, _, _ in entries], np.uint16)
 
 
 def _pictures(archive: zipfile.ZipFile, classes: tuple[str, ...]) -> list[tuple[int, str, zipfile.ZipInfo]]:
@@ -79,14 +79,16 @@ def _pictures(archive: zipfile.ZipFile, classes: tuple[str, ...]) -> list[tuple[
     members = [member for member in archive.infolist() if member.file_size or not member.external_attr & FOLDER]
     encodings = ENCODINGS if any(map(has_unknown_encoding, members)) else ENCODINGS[:1]
     decodings = [_labelled(members, encoding, labels) for encoding in encodings]
-    unknown_names = [next((name for label, name, _ in found if label is None), "") for found in decodings]
+    unknown_names = [next((name for label, name, _ in entries if label is None), "") for entries in decodings]
     if all(unknown_names):
         name = min(unknown_names, key=lambda name: "\ufffd" in name)  # preferably one that could be decoded
-        shown = ", ".join(classes[:CLASSES_SHOWN]) + (", ..." if len(classes) > CLASSES_SHOWN else "")
-        raise DataError(f"holds {name!r}, expected a folder for each of {shown}")
+        class_list = ", ".join(classes[:CLASSES_SHOWN]) + (", ..." if len(classes) > CLASSES_SHOWN else "")
+        raise DataError(f"holds {name!r}, expected a folder for each of {class_list}")
     # One encoding must fit all names: a single letter can be decoded by several, each time as another letter.
-    first, *others = (found for found, unknown_name in zip(decodings, unknown_names, strict=True) if not unknown_name)
-    if any([label for label, *_ in found] != [label for label, *_ in first] for found in others):
+    first, *others = (
+        entries for entries, unknown_name in zip(decodings, unknown_names, strict=True) if not unknown_name
+    )
+    if any([label for label, *_ in entries] != [label for label, *_ in first] for entries in others):
         raise DataError("does not say how its folders' names are encoded, and several ways fit; expected UTF-8")
     pictures = [(label, name, member) for label, name, member in first if label is not None]
     return sorted(pictures, key=lambda picture: (picture[0], picture[2].orig_filename))
@@ -110,9 +112,9 @@ def has_unknown_encoding(member: zipfile.ZipInfo) -> bool:
     return not (member.flag_bits & UTF_8 or member.filename.isascii()) and member.filename == member.orig_filename
 
 
-def _labelled(members: list[zipfile.ZipInfo], encoding: str, labels: dict[str, int]) -> Found:
+def _labelled(members: list[zipfile.ZipInfo], encoding: str, labels: dict[str, int]) -> LabelledEntries:
     """The pictures among the members, with names decoded. The label is None where the folder is no class."""
-    found: Found = []
+    entries: LabelledEntries = []
     for member in members:
         name = member.filename
         if has_unknown_encoding(member):
@@ -120,8 +122,8 @@ def _labelled(members: list[zipfile.ZipInfo], encoding: str, labels: dict[str, i
         name = normalised("NFC", name if "/" in name else name.replace("\\", "/"))
         if not name.endswith("/") and not _is_ignored(PurePosixPath(name), labels):
             folder = PurePosixPath(name).parent.name
-            found.append((labels.get(folder, labels.get(folder.casefold())), name, member))
-    return found
+            entries.append((labels.get(folder, labels.get(folder.casefold())), name, member))
+    return entries
 
 
 def _is_ignored(path: PurePosixPath, labels: dict[str, int]) -> bool:
@@ -138,6 +140,6 @@ def is_hidden(name: str) -> bool:
 def _labels(classes: tuple[str, ...]) -> dict[str, int]:
     """Folder name -> label: each class's name, and also in small letters where that is not ambiguous."""
     names = [normalised("NFC", name) for name in classes]
-    small = [name.casefold() for name in names]
-    labels = {name: label for label, name in enumerate(small) if small.count(name) == 1}
+    lowercase = [name.casefold() for name in names]
+    labels = {name: label for label, name in enumerate(lowercase) if lowercase.count(name) == 1}
     return labels | {name: label for label, name in enumerate(names)}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from gossip.data.recipes import Recipe
 from gossip.data.sources.scaling import Column, sides_of
-from gossip.data.store import cache_of, manifest_here
+from gossip.data.store import cache_of, find_local_manifest
 from gossip.errors import GossipError
 from gossip.spec.own_data import is_prepared, open_prepared
 from gossip.util.number_format import NumberFormat
@@ -22,7 +22,7 @@ def columns_here(recipe: Recipe, data_dir: str = "") -> tuple[tuple[Column, ...]
         return (), ""
     if recipe.columns:  # of a swarm whose members each have their own table
         return recipe.columns, recipe.label or ""
-    manifest = manifest_here(recipe, data_dir)
+    manifest = find_local_manifest(recipe, data_dir)
     if manifest is None or recipe.shape != (*sides_of(len(manifest.columns)), 1):  # a row was made larger or smaller
         return (), ""
     for folder in (Path(data_dir).expanduser(), cache_of(recipe)):
@@ -36,5 +36,5 @@ def number_formats_here(recipe: Recipe, data_dir: str = "") -> tuple[NumberForma
     """Return the units and missing-value codes of a table's columns, from its recipe or its manifest."""
     if recipe.is_own or recipe.backbone:
         return recipe.formats or ()
-    manifest = manifest_here(recipe, data_dir)
+    manifest = find_local_manifest(recipe, data_dir)
     return (manifest.formats or ()) if manifest else ()

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from gossip.backbones.catalog import find_backbone
 from gossip.backbones.extractor import Extractor, Photo
 from gossip.data.chunks import Inputs
-from gossip.data.images import Fit, ground_of, read_image
+from gossip.data.images import Fit, background_colour, read_image
 from gossip.data.recipes import Recipe, find_recipe
 from gossip.data.sources.differences import Difference
 from gossip.data.sources.features import source_of
@@ -272,7 +272,7 @@ def is_dark_on_light(pixels: np.ndarray) -> bool:
     Sums the cubed differences from the border's colour. Cubes keep the sign; they let strokes outweigh many pixels of
     faint shade, and a few of glare.
     """
-    return bool(((pixels.astype(float) - ground_of(pixels)) ** 3).sum() < 0)
+    return bool(((pixels.astype(float) - background_colour(pixels)) ** 3).sum() < 0)
 
 
 def _trained_on_light_digits(recipe: Recipe | None) -> bool:

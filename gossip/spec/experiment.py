@@ -22,7 +22,7 @@ from msgspec import Meta
 
 from gossip.backbones.catalog import NONE, find_backbone
 from gossip.data.partition import Partition, parse_partition
-from gossip.data.recipes import IN_WORDS, RECIPE_NAME, Recipe, find_recipe
+from gossip.data.recipes import PATTERN_DESCRIPTIONS, RECIPE_NAME, Recipe, find_recipe
 from gossip.data.sample import Sample, parse_sample
 from gossip.errors import SpecError, cause
 from gossip.models.layers import Layer, preset_layers, resolve_layers
@@ -247,7 +247,7 @@ SECTIONS: dict[str, type[msgspec.Struct]] = {
     "node": NodeSpec,
 }
 TOP_LEVEL = {
-    "name": Annotated[str, Meta(pattern=RECIPE_NAME, description=IN_WORDS[RECIPE_NAME])],
+    "name": Annotated[str, Meta(pattern=RECIPE_NAME, description=PATTERN_DESCRIPTIONS[RECIPE_NAME])],
     "seed": Annotated[int, Meta(ge=0, lt=2**32, description="a whole number from 0 to 4294967295")],
     "owner": Annotated[
         str,
