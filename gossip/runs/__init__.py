@@ -1,4 +1,4 @@
-"""Writes and reads the files of a run's folder: checkpoints, models, results and what a node needs to come back."""
+"""Writes and reads the files of a run's folder: checkpoints, models, results and the state needed to rejoin."""
 
 from gossip.runs.folder import RunFolder, RunLock, load_parameters
 

@@ -33,8 +33,8 @@ from gossip.util.atomic_files import write_atomically
 EVERY_S = 600.0  # minimum time between two backups
 COMMAND_TIMEOUT_S = 600.0
 GIVING_UP_S = 0.5  # wait for a killed command to end
-HURRY_S = 4.0  # limit for the last backup once the node was told to stop, counted from then: a person is waiting
-HURRY_LEAST_S = 1.0  # the last backup has at least this long, however long the node took to save its own files
+HURRY_S = 4.0  # time allowed for the final backup after a stop request, since a user is waiting
+HURRY_LEAST_S = 1.0  # the final backup gets at least this long, even if saving the node's files was slow
 POLL_EVERY_S = 0.1  # how often the wait for the last backup checks whether the node was told to stop
 FOLDER = "backup"  # in the run's folder: holds the model file for a command
 WORDS_MAX = 300  # characters of a command's error that are reported
@@ -51,9 +51,9 @@ class Backup:
     def __init__(
         self, target: str, run: RunFolder, experiment: Experiment, model: Model, folder_name: str, on_done: Done
     ) -> None:
-        """target: the value of [node] backup, not empty. folder_name: the run's, in a target that is a folder.
+        """Start the backup thread, which calls `on_done` after each backup.
 
-        on_done is called from the backup's thread.
+        `target` is the non-empty value of [node] backup. If it is a folder, backups go to its subfolder `folder_name`.
         """
         self._target = target
         self._run = run
@@ -78,7 +78,7 @@ class Backup:
     def last(self, path: Path, asked_at: AskedAt = lambda: None) -> str:
         """Make the last backup, when the node ends, and wait for it. Returns "", or why the backup was given up.
 
-        It may take COMMAND_TIMEOUT_S; once the node was told to stop, only HURRY_S from then on.
+        It may take COMMAND_TIMEOUT_S; once the node was told to stop, only `HURRY_S` from then on.
         """
         self._post(path)
         self._mailbox.put(None)

@@ -1,9 +1,8 @@
 """Saves and loads checkpoints: a node's whole state in one file, checkpoints/checkpoint-STEP.safetensors.
 
-The tensors are the trainer's arrays. The metadata holds the notes, a JSON text, and a digest over the notes and the
-bytes of every tensor. A file is written under a temporary name and then renamed, so a checkpoint is either complete or
-absent. Two are kept: if one is damaged on disk, the run loses one interval only. A live node also keeps older ones, to
-which the swarm's owner can go back. Knows files and buffers; does not know what they mean.
+The tensors are the trainer's arrays. All other state is stored as JSON under the metadata key "notes". A digest covers
+both. Files are written atomically. The newest two are kept, so a damaged file costs only one checkpoint interval. A
+live node also keeps some older ones, to which the swarm's owner can roll back.
 """
 
 from __future__ import annotations
@@ -36,8 +35,9 @@ KEPT = 2
 # Further checkpoints of a live node. With one every minute they reach back 34 hours or more, and each is at most three
 # times as old as the next.
 OLDER_MAX = 12
-OLDER_GAP_S, OLDER_GAP_SHARE = 30.0, 0.5  # least time between two of them, also as a share of the later one's age
-OLDER_DISK_SHARE = 0.05  # of the free disk space, for all older ones together
+OLDER_GAP_S = 30.0  # minimum time between two older checkpoints
+OLDER_GAP_SHARE = 0.5  # the gap must also be this fraction of the later checkpoint's age
+OLDER_DISK_SHARE = 0.05  # fraction of the free disk space that older checkpoints may use
 PIECE_BYTES = 4 * 2**20  # copied, hashed and written at a time
 HEADER_BYTES_MAX = 16 * 2**20  # ample: the notes of 4,096 members are below 1 MiB
 _LONG_BITS = 8 * struct.calcsize("l")  # 32 on Windows
@@ -50,7 +50,7 @@ _NAME = re.compile(r"checkpoint-(\d{1,19})\.safetensors")
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """A checkpoint that was read. arrays: read-only views of the file's bytes. notes: as they were given to `save`."""
+    """A loaded checkpoint. `arrays` are read-only views of the file, and `notes` is the non-tensor state."""
 
     path: Path
     step: int
@@ -62,7 +62,7 @@ class Checkpoints:
     """The checkpoints of one run, in a folder of their own."""
 
     def __init__(self, folder: Path, older_max: int = 0) -> None:
-        """older_max: how many to keep beside the newest KEPT, the older the sparser."""
+        """Keep the newest KEPT checkpoints, and up to `older_max` older ones at growing intervals."""
         self.folder = folder
         self._older_max = older_max
 
@@ -91,7 +91,7 @@ class Checkpoints:
         self._thin_out(self.paths()[KEPT:])
 
     def _thin_out(self, older: list[Path]) -> None:
-        """Delete the checkpoints that are not to be kept, of these, which come newest first."""
+        """Apply the retention policy to `older`, which is sorted newest first."""
         with contextlib.suppress(OSError):  # what is left does no harm; the next save tries again
             found = [(path, path.stat()) for path in reversed(older)]
             ages = [time.time() - status.st_mtime for _, status in found]
@@ -103,10 +103,16 @@ class Checkpoints:
                     path.unlink()
 
     def load(self, accept: Callable[[Checkpoint], None] = lambda _: None) -> tuple[Checkpoint | None, list[str]]:
-        """Returns (the newest valid checkpoint, errors of the newer ones, one sentence each).
+        """Load the newest valid checkpoint.
 
-        accept: raises GossipError for a checkpoint that does not belong to this run. Returns (None, []) where there is
-        no file. Raises SpecError where there are files, but none is valid.
+        Args:
+            accept: Raises GossipError for a checkpoint that does not belong to this run.
+
+        Returns:
+            The checkpoint, or None if there are no files, and an error message for each newer file that was rejected.
+
+        Raises:
+            SpecError: If there are files, but none is valid.
         """
         wrong: list[str] = []
         for path in self.paths():
@@ -171,7 +177,7 @@ def step_of(path: Path) -> int:
 
 
 def saved_at(path: Path, notes: Mapping[str, Any]) -> float:
-    """When a checkpoint was made: Unix time. Before version 0.3.0 its notes did not say so. Raises OSError."""
+    """Return a checkpoint's Unix time. For files from before 0.3.0, use the modification time. Raises OSError."""
     return float(notes.get("saved_at", 0.0)) or path.stat().st_mtime
 
 

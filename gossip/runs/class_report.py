@@ -1,4 +1,4 @@
-"""Says what an accuracy hides: skewed classes, classes that are never predicted, a model that only knows the majority.
+"""Reports class imbalance, classes that are never predicted, and models that do not beat the majority baseline.
 
 Every result gets these keys and sentences from here: that of a node, of a swarm, and of `gossip eval`.
 """
@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 from gossip.protocol.interface.class_balance import balanced_accuracy, is_skewed
 from gossip.util.text import first_of
 
-MISSED_FROM = 3  # held-out samples of a class; a good model may miss all of fewer by chance
+MISSED_FROM = 3  # needed to report a class as never predicted; fewer may all be missed by chance
 SIGMAS = 2.0  # standard errors by which a model has to beat the majority class
-CHANCE = 0.05  # at most this share of data sets with equal classes is called skewed
+CHANCE = 0.05  # false-positive rate of the test for class imbalance
 NAMES_SHOWN = 5
 
 Counts = Mapping[str, tuple[int, int]]
@@ -25,7 +25,7 @@ Counts = Mapping[str, tuple[int, int]]
 
 
 def counts_of(labels: NDArray[np.uint16], predictions: NDArray[np.uint16], classes: Sequence[str]) -> Counts:
-    """labels, predictions: uint16[n], indices into `classes`."""
+    """Count (correct, total) for each class. `labels` and `predictions` are uint16[n] indices into `classes`."""
     samples = np.bincount(labels, minlength=len(classes)).tolist()
     right = np.bincount(labels[predictions == labels], minlength=len(classes)).tolist()
     return {name: (right[label], samples[label]) for label, name in enumerate(classes)}
@@ -34,7 +34,7 @@ def counts_of(labels: NDArray[np.uint16], predictions: NDArray[np.uint16], class
 def class_report(counts: Counts) -> dict[str, Any]:
     """A result's keys `balanced_accuracy` and `class_report` (docs/data.md); none without any sample.
 
-    Classes with 0 samples are named as untested. The report's `notes` are empty where the accuracy hides nothing.
+    Classes with 0 samples are named as untested. The report's `notes` are warnings for the user, if any.
     """
     tested = {name: count for name, count in counts.items() if count[1]}
     if not tested:
@@ -53,7 +53,7 @@ def class_report(counts: Counts) -> dict[str, Any]:
 
 
 def score_to_rank(result: Mapping[str, Any]) -> float:
-    """A node's accuracy, but the balanced one if classes are skewed: else a model that knows one class is the best."""
+    """Return the score for ranking nodes: balanced accuracy if classes are skewed, and accuracy otherwise."""
     return float(result["balanced_accuracy" if result.get("class_report", {}).get("is_skewed") else "accuracy"])
 
 
@@ -63,7 +63,7 @@ def class_notes(result: Mapping[str, Any]) -> list[str]:
 
 
 def class_lines(result: Mapping[str, Any]) -> list[str]:
-    """The same as lines of a summary."""
+    """Format the result's class warnings as lines of the run summary."""
     return [f"{'' if number else 'classes':<9}{note}" for number, note in enumerate(class_notes(result))]
 
 

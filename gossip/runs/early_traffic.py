@@ -17,13 +17,13 @@ WRITE_EVERY_S = 0.1
 
 
 class EarlyTraffic:
-    """The file of one run folder. Where it cannot be written, traffic is known only from the node's first status on."""
+    """A run's traffic file. If it cannot be written, traffic is unknown until the node's first status event."""
 
     def __init__(self, run_dir: Path) -> None:
         self._path = run_dir.parent / f"{run_dir.name}.traffic"
 
     def request(self) -> None:
-        """Before the node starts."""
+        """Create the file, which asks the node to report its traffic. Call this before the node starts."""
         with contextlib.suppress(OSError):
             self._path.write_bytes(_line((0, 0)))
 
@@ -41,7 +41,7 @@ class EarlyTraffic:
 
     @contextlib.contextmanager
     def reporting(self, totals: Callable[[], Iterable[int]]) -> Iterator[None]:
-        """The node's side; does nothing unless requested. totals: bytes sent and received; called on another thread."""
+        """Write `totals()`, the bytes sent and received, from a background thread for as long as the file exists."""
         is_over = threading.Event()
 
         def report() -> None:
@@ -52,7 +52,8 @@ class EarlyTraffic:
                     with contextlib.suppress(RuntimeError):  # a counter was added while they were summed
                         if (line := _line(totals())) != written:
                             file.seek(0)
-                            file.write(written := line)
+                            file.write(line)
+                            written = line
 
         thread = threading.Thread(target=report, name="early traffic", daemon=True)
         thread.start()

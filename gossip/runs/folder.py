@@ -1,7 +1,7 @@
 """Writes and reads a run's folder, runs/NAME/.
 
 It holds spec.toml, run.json (commit, machine, versions, the canonical spec, the result), events.jsonl,
-model.safetensors and accuracy.svg. Knows files; does not know sockets or processes.
+model.safetensors and accuracy.svg.
 """
 
 from __future__ import annotations
@@ -53,10 +53,17 @@ class RunFolder:
         data_dir: str = "",
         name: str = "",
     ) -> RunFolder:
-        """Create a folder: `wanted`, or the first free one of runs/NAME, runs/NAME-2, ...
+        """Create a run folder, and record the experiment and the environment in it.
 
-        Notes where the data files are, so that the model can be evaluated: data_dir, or where the experiment says.
-        name: in place of the experiment's. Raises SpecError where it cannot be made, or holds a run already.
+        Args:
+            experiment: The experiment to run.
+            wanted: The folder to use. Default: the first free one of NAME, NAME-2, ... in `under`.
+            under: The parent of the default folder.
+            data_dir: Overrides the experiment's data folder, which is recorded for later evaluation.
+            name: Overrides the experiment's name as NAME.
+
+        Raises:
+            SpecError: If the folder cannot be created, or already holds a run.
         """
         name = name or experiment.name
         try:
@@ -92,12 +99,12 @@ class RunFolder:
         return self.path / "events.jsonl"
 
     def open_events(self) -> EventFile:
-        """events.jsonl, to append to. Raises SpecError."""
+        """Open events.jsonl for appending. Raises SpecError."""
         with writing_to(self.events, "choose another folder"):
             return EventFile(self.events)
 
     def history(self, only_present: bool = False) -> RunHistory:
-        """What its events tell. only_present: as for RunHistory. Raises GossipError."""
+        """Read the event log into a `RunHistory`, which documents `only_present`. Raises GossipError."""
         found = RunHistory(self.events, only_present)
         try:
             found.update()
@@ -176,7 +183,7 @@ class RunFolder:
                 path.unlink(missing_ok=True)
 
     def note(self, **facts: Any) -> None:
-        """Add facts to run.json."""
+        """Add or update fields of run.json."""
         known = self.notes() if (self.path / "run.json").exists() else {}
         self._write("run.json", strict_json(known | facts, indent=1).encode())
 
@@ -246,7 +253,7 @@ class RunLock(Lock):
 
     @classmethod
     def take(cls, folder: Path) -> RunLock:
-        """Raises BlockingIOError where another process holds it, OSError where it cannot be made."""
+        """Lock the folder. Raises BlockingIOError if another process holds the lock, and OSError on other failures."""
         return cls(open_descriptor(folder / cls.NAME, os.O_RDWR | os.O_CREAT, 0o666))
 
 

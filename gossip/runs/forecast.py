@@ -1,8 +1,8 @@
-"""Predicts a run's end: when it comes, at which accuracy, and what it will have sent by then.
+"""Forecasts a run's remaining time, final accuracy and total traffic.
 
-The learning rate follows the same curve in every run, and the share of wrong answers falls with it in much the same
-way. So the forecast is today's share of wrong answers times a factor for today's progress, as finished runs had it.
-`python analysis/bench/forecast.py` measures the factors anew, and how often they hold.
+All runs use the same learning rate schedule, and their error rates fall in a similar way. So the final error rate is
+estimated as the current one times a factor that depends on the progress, measured on finished runs.
+`python analysis/bench/forecast.py` measures the factors again, and how often the forecast interval is correct.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from typing import Any
 
 from gossip.history import RunHistory
 
-# By whether the nodes hold the same kinds of data: progress -> the smallest, median and largest final share of wrong
-# answers over today's, of 17 runs, with some room. A node with a few classes reads the others badly until the end.
+# Keyed by whether the data are IID. Each row has the progress, then the minimum, median and maximum ratio of final to
+# current error rate over 17 runs, with a margin. With non-IID data, a node's error rate stays high until the end.
 FACTORS: dict[bool, tuple[tuple[float, float, float, float], ...]] = {
     True: (
         (0.1, 0.10, 0.18, 0.30),
@@ -32,13 +32,19 @@ FACTORS: dict[bool, tuple[tuple[float, float, float, float], ...]] = {
         (1.0, 1.0, 1.0, 1.0),
     ),
 }
-PROGRESS_MIN = 0.05  # earlier nothing can be said
+PROGRESS_MIN = 0.05  # no forecast is made before this
 
 
 def forecast(log: RunHistory, is_alike: bool = True) -> dict[str, Any] | None:
-    """{"ends_in_s", "accuracy": [low, likely, high], "sent": bytes of all nodes at the end}; None where it ended.
+    """Forecast the end of a run.
 
-    is_alike: the nodes hold the same kinds of data. A figure is None where the run does not tell enough.
+    Args:
+        log: The run's events so far.
+        is_iid: Whether all nodes have the same data distribution.
+
+    Returns:
+        "ends_in_s", "accuracy" as [low, likely, high], and "sent", the final bytes of all nodes. A value that cannot be
+        estimated is None. The whole result is None if the run has ended or has only just begun.
     """
     running = [node.figures for node in log.nodes.values() if node.status and not node.end]
     if not running:
@@ -50,7 +56,7 @@ def forecast(log: RunHistory, is_alike: bool = True) -> dict[str, Any] | None:
     sent = sum(node.get("bytes_sent", 0) for node in running)
     accuracies = [node["accuracy"] for node in running if "accuracy" in node]
     likely = None
-    if accuracies and not log.accuracy_note:  # that of members' own copies does not predict the common model's
+    if accuracies and not log.accuracy_note:  # local models' accuracies do not predict the averaged model's
         mean = sum(accuracies) / len(accuracies)
         likely = [round(max(0.0, 1 - (1 - mean) * factor), 4) for factor in reversed(factors_at(progress, is_alike))]
     return {
@@ -61,7 +67,7 @@ def forecast(log: RunHistory, is_alike: bool = True) -> dict[str, Any] | None:
 
 
 def factors_at(progress: float, is_alike: bool) -> tuple[float, float, float]:
-    """FACTORS between its rows."""
+    """Interpolate FACTORS linearly at `progress`."""
     rows = FACTORS[is_alike]
     after = min(len(rows) - 1, bisect.bisect_left(rows, (progress,)))
     if after == 0:

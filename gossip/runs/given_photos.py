@@ -1,4 +1,4 @@
-"""Reads what a program gives a model with a backbone: files, arrays of any size, or the features themselves."""
+"""Converts inputs for a model with a backbone to features. Accepts files, arrays of any size, or ready features."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from gossip.data.sources.arrays import as_pixels
 from gossip.data.sources.listed_photos import CHANNELS, as_photo
 from gossip.errors import DataError
 
-LENGTH_TOLERANCE = 0.01  # of features, whose length is 1; enough for those that were stored as float16
+LENGTH_TOLERANCE = 0.01  # allowed deviation from unit norm; enough for features stored as float16
 
 
 def as_features(given: Any, extractor: Extractor) -> NDArray[np.float32]:
-    """float32[n, 1, features, 1] of one photo or many, as `TrainedModel.predict` takes them. Raises DataError."""
+    """Return float32[n, 1, features, 1] for any input that `TrainedModel.predict` accepts. Raises DataError."""
     if hasattr(given, "__array__"):
         given = np.asarray(given)
         if _are_features(given, extractor.backbone.features):
@@ -28,7 +28,7 @@ def as_features(given: Any, extractor: Extractor) -> NDArray[np.float32]:
 
 
 def _are_features(values: NDArray[Any], count: int) -> bool:
-    """Whether an array holds features and not pixels. count: for each photo. Raises DataError for unusable ones."""
+    """Return whether an array holds feature vectors of size `count`. Raises DataError for malformed features."""
     if values.dtype.kind != "f" or not values.size:
         return False
     if values.shape[-3::2] == (1, 1) and values.ndim in (3, 4):

@@ -1,4 +1,4 @@
-"""The samples on which a model with a backbone is evaluated, as features, and the photos that they were computed of."""
+"""Loads evaluation data for a model with a backbone: the features of held-out photos, and their thumbnails."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ Previews = Callable[[int, Shape], NDArray[np.uint8] | None]
 
 
 def previews_of(recipe: Recipe, data_dir: str, dataset: Dataset) -> Previews:
-    """The previews beside prepared features. dataset: as loaded with this recipe and data_dir."""
+    """Return a reader for the thumbnails of `dataset`, which was loaded with this `recipe` and `data_dir`."""
     found = find_here(recipe, recipe.files[0], data_dir) if recipe.files else None
-    # Without names, some chunks are missing or the folder's notes are of other data: the numbers would not match.
+    # Sample names are absent if chunks are missing or held-out.json is outdated. The indices would then not match.
     jpeg_of = previews_beside(found[1].parent if found else Path(data_dir).expanduser()) if dataset.test_names else None
 
     def preview(number: int, shape: Shape) -> NDArray[np.uint8] | None:
@@ -54,9 +54,13 @@ def are_new_photos(path: Path, recipe: Recipe | None) -> bool:
 
 
 def held_out_photos(path: Path, trained: TrainedModel, report: Report) -> tuple[Dataset, Previews, list[str]]:
-    """(the photos as held-out samples, labelled by the model's classes; their previews; lines for the user).
+    """Load labelled photos for evaluation: the test split if there is one, otherwise all photos.
 
-    All photos count, unless the data have a test part. Raises DataError.
+    Returns:
+        The data set with the model's class indices, a reader for thumbnails, and messages for the user.
+
+    Raises:
+        DataError: If there is no readable photo of a class that the model knows.
     """
     source = open_source(path, classes=trained.classes)
     if source.columns or source.dtype != "uint8":
@@ -68,7 +72,7 @@ def held_out_photos(path: Path, trained: TrainedModel, report: Report) -> tuple[
     if not kept:
         given, expected = (", ".join(each[:CLASSES_SHOWN]) for each in (source.classes, trained.classes))
         raise DataError(f"{path}: has the classes {given}; expected some of {expected}")
-    others = (label for number in chosen if not names[label := source.items[number].label])
+    others = (source.items[number].label for number in chosen if not names[source.items[number].label])
     source.odd.leave_out("photos of classes that the model does not know", *others)
     features = cached_features(source.reader, trained.extractor)
     found = dict(zip(kept, read_all(lambda at: features(kept[at]), len(kept), report), strict=True))
@@ -85,7 +89,7 @@ def held_out_photos(path: Path, trained: TrainedModel, report: Report) -> tuple[
 
 
 def with_features(dataset: Dataset, trained: TrainedModel, report: Report) -> tuple[Dataset, Previews]:
-    """(a data set of pixels, with the model's features for its held-out images; their previews). Raises DataError."""
+    """Replace the held-out images by their features. Return the data set and its thumbnails. Raises DataError."""
     reader, count = Pixels(dataset.test_images), len(dataset.test_images)
     features = np.stack([*read_all(cached_features(reader, trained.extractor), count, report)])
     return replace(dataset, test_images=features), _previews_from(reader, range(count))

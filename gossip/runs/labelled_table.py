@@ -20,9 +20,13 @@ from gossip.spec.members_tables import rows_in_form
 
 
 def held_out_table(path: Path, trained: TrainedModel, recipe: Recipe) -> tuple[Dataset, list[str]]:
-    """(all rows as held-out samples, labelled by the recipe's classes; what is odd in them, a line each).
+    """Load a table's rows for evaluation, encoded like the training data that `recipe` describes.
 
-    recipe: of the table that the model was trained on. Raises DataError.
+    Returns:
+        The data set with the recipe's class indices, and warnings about the table.
+
+    Raises:
+        DataError: If the table's columns or classes do not match the model.
     """
     options = ReadOptions(group=NO_GROUP, known_columns=tuple(source_titles(trained.columns)))
     source = open_source(path, columns_here(recipe, trained.data_dir)[1], recipe.classes, options)

@@ -19,8 +19,8 @@ from gossip.util.atomic_files import write_atomically
 
 DEPTH_MAX = 3
 SILENT_S = 15.0  # a run whose last event is older has stopped without reporting it
-PREPARING_S = 900.0  # in which a run may get its data and tell nothing
-MARKS = "board.json"  # what people say of a run: tags, a note
+PREPARING_S = 900.0  # how long a run may prepare its data before it must log an event
+MARKS = "board.json"  # the user's tags and note for a run
 EVENTS = [path.name for path in (*older_files(Path("events.jsonl")), Path("events.jsonl"))]
 FINDING = b'"event":"finding"'
 
@@ -32,11 +32,11 @@ class Listing:
         self.folder = folder
         self._known: dict[str, tuple[tuple[int, ...], Row]] = {}  # by id: the files' times, and the row
         self._trained: dict[str, str] = {}  # {job's id: id of the run that it trains}
-        # Findings in files of events, by device and inode, so that a full one that was renamed is not read again.
+        # Counts of "finding" events (health warnings) by device and inode, so that a rotated log is not read again.
         self._findings: dict[tuple[int, int], tuple[int, int]] = {}  # (bytes read, findings in them)
 
     def rows(self) -> list[Row]:
-        """One for each run, the newest first. A job of the queue that trains a run is one with it."""
+        """Return a row for each run, newest first. A queue job is merged with the run that it trains."""
         found = {path.relative_to(self.folder).as_posix(): path for path in _runs(self.folder, DEPTH_MAX)}
         known = {name: self._read(name, path) for name, path in found.items()}
         rows = {name: _with_state_now(row) for name, (_, row) in known.items()}
@@ -47,7 +47,7 @@ class Listing:
         return sorted(rows.values(), key=lambda row: -row["began"])
 
     def row(self, name: str) -> Row:
-        """One run of this folder as it is now. Reads that run alone: a page asks every second."""
+        """Return one run's current row without scanning the others, since the dashboard polls every second."""
         row, job = self._now(name), self.job_of(name)
         return _joined(row, self._now(job)) if job else row
 
@@ -56,7 +56,7 @@ class Listing:
         return next((job for job, run in self._trained.items() if run == name), "")
 
     def shown_as(self, name: str) -> str:
-        """The id under which a run is listed: for a job of the queue that trains one, that one's."""
+        """Return the id under which `name` is listed. A queue job is listed under the run that it trains."""
         return self._trained.get(name, name)
 
     def _now(self, name: str) -> Row:
@@ -64,7 +64,7 @@ class Listing:
         return _with_state_now(self._known[name][1])
 
     def _read(self, name: str, path: Path) -> tuple[tuple[int, ...], Row]:
-        """What is known of a run, read anew where its files have changed."""
+        """Return a run's (modification times, row), from the cache unless its files have changed."""
         stamp = tuple(time_of(f"{path}/{file}") for file in ("run.json", "events.jsonl", MARKS))
         known = self._known.get(name)
         if known is not None and known[0] == stamp:
@@ -73,12 +73,12 @@ class Listing:
         return stamp, read_row(path, name) | marks(path) | {"findings": findings}
 
     def _findings_in(self, file: str) -> int:
-        """However long the file is: each byte is read once."""
+        """Count the "finding" events in a log, reading only the bytes appended since the last call."""
         try:
             stat = os.stat(file)  # noqa: PTH116 - a thousand runs have three thousand of them
             key = stat.st_dev, stat.st_ino
             at, count = self._findings.get(key, (0, 0))
-            if stat.st_size < at:  # another file, with the number of one that is gone
+            if stat.st_size < at:  # the inode was reused by a new file
                 at = count = 0
             if stat.st_size > at:
                 self._findings[key] = stat.st_size, count + _count(FINDING, file, at, stat.st_size)
@@ -87,7 +87,7 @@ class Listing:
         return self._findings.get(key, (0, 0))[1]
 
     def _trained_by_jobs(self, rows: Mapping[str, Row]) -> dict[str, str]:
-        """{job's id: id of the run that it trains}."""
+        """Map the id of each queue job to the id of the run that it trains."""
         here = self.folder.resolve()
         found: dict[str, str] = {}
         for name, row in rows.items():
@@ -120,7 +120,7 @@ def _runs(folder: Path, depth: int) -> Iterator[Path]:
 
 
 def _count(word: bytes, path: str, start: int, end: int) -> int:
-    """How often a word ends between two bytes of a file that is not empty."""
+    """Count the occurrences of `word` that end between the offsets `start` and `end` of a non-empty file."""
     with open(path, "rb", buffering=0) as file, mmap.mmap(file.fileno(), end, access=mmap.ACCESS_READ) as data:  # noqa: PTH123
         count, at = 0, data.find(word, max(0, start - len(word) + 1), end)
         while at >= 0:
@@ -129,17 +129,17 @@ def _count(word: bytes, path: str, start: int, end: int) -> int:
 
 
 def shown_state(row: Row) -> str:
-    """For people: a run that is paused still runs."""
+    """Return the state to display, which distinguishes "paused" from "running"."""
     return "paused" if row["state"] == "running" and row["is_paused"] else str(row["state"])
 
 
 def marks(run: Path) -> dict[str, Any]:
-    """{"tags": [...], "note": "..."}, and other things that people have set on the board for this run."""
+    """Return the user's dashboard annotations for a run, including "tags" and "note"."""
     return {"tags": [], "note": ""} | read_object(run / MARKS)
 
 
 def has_like_shards(run: Path) -> bool:
-    """Whether the nodes of a run hold the same kinds of data, as far as its experiment says."""
+    """Return whether the run's experiment has IID shards. Defaults to True if that is unknown."""
     try:
         return read_object(run / "run.json")["spec"]["data"]["partition"] == "iid"
     except (KeyError, TypeError):
@@ -147,12 +147,12 @@ def has_like_shards(run: Path) -> bool:
 
 
 def mark(run: Path, **changes: Any) -> None:
-    """Raises OSError."""
+    """Update the user's annotations for a run. Raises OSError."""
     write_atomically(run / MARKS, strict_json(marks(run) | changes).encode())
 
 
 def _joined(run: Row, job: Row) -> Row:
-    """A run that a job has trained, with what only the job tells."""
+    """Merge a queue job's command, annotations and state into the row of its run."""
     own = {"command": job["command"], "job": job["id"], "note": run["note"] or job["note"]}
     own["tags"] = list(dict.fromkeys([*run["tags"], *job["tags"]]))
     was_ended = job["state"] in ("cancelled", "interrupted") and run["outcome"] not in COMPLETED  # so its nodes left
@@ -162,7 +162,7 @@ def _joined(run: Row, job: Row) -> Row:
 
 
 def _with_state_now(row: Row) -> Row:
-    """The state follows from the result, or from how long ago the last event was."""
+    """Return the row with its current state, derived from the outcome or the age of the last event."""
     if row["outcome"]:
         return row | {"state": row["outcome"]}
     now = time.time()

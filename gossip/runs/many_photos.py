@@ -1,4 +1,4 @@
-"""Reads many photos for a trained model: on all cores, a few at a time, and past those that cannot be read."""
+"""Reads photos in parallel for a trained model, with bounded prefetching. An unreadable photo does not stop the rest."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from gossip.data.sources.source import Reader
 from gossip.errors import DataError
 from gossip.platforms.limits import available_cores
 
-AHEAD = 8  # photos for each core that are begun before the caller takes the next; so one large file stalls no core
+AHEAD = 8  # photos queued per core, so that one large file does not leave other cores idle
 
 
 def read_all(read: Callable[[int], Inputs], count: int, report: Report) -> Generator[Inputs | str, None, None]:
-    """read(0) to read(count - 1), in this order; in place of each DataError its message."""
+    """Yield read(0) to read(count - 1) in order. If a call raises DataError, yield its message instead."""
 
     def attempt(number: int) -> Inputs | str:
         try:
@@ -48,7 +48,7 @@ def cached_features(photos: Reader, extractor: Extractor) -> Callable[[int], NDA
 
     The features are cached, so an interrupted command goes on where it stopped.
     """
-    extractor.load()  # now, or its error would be taken for each photo's
+    extractor.load()  # fail here, so that missing weights are not reported as unreadable photos
     cache = FeatureCache(extractor.backbone)
 
     def features(number: int) -> NDArray[np.float32]:

@@ -1,4 +1,4 @@
-"""What a model gets wrong on held-out samples: which classes it confuses, and the mistakes that it is surest of.
+"""Analyses a model's errors on held-out samples: its confusion matrix, and its most confident mistakes.
 
 Those are worth inspecting. Often the label is wrong, or the sample shows what the model lacks.
 """
@@ -20,20 +20,25 @@ from gossip.data.sources.table import DATED
 from gossip.data.store import Dataset
 from gossip.runs.trained_model import TrainedModel
 
-MISTAKES_MAX = 100  # described with all that is known of them
-VALUES_TOLD = 3  # of a table's row
-LEAST_SHARE = 5  # a value is told if it misleads the model at least a fifth as much as the worst
-FAR = 100  # widths of a column's range; a feature tells numbers beyond that only roughly
-OTHERS, TRIED_MAX = 16, 2_000  # rows to compare a column with; and fewer in a wide table, which would take seconds
+MISTAKES_MAX = 100  # number of mistakes that are described in full
+VALUES_TOLD = 3  # misleading cells reported per row of a table
+LEAST_SHARE = 5  # a cell is reported if its effect is at least a fifth of the largest
+FAR = 100  # in multiples of a column's range; larger values cannot be decoded accurately
+OTHERS = 16  # rows from which replacement values are taken
+TRIED_MAX = 2_000  # per mistake; without a limit, a wide table would take seconds
 
 
 @dataclass(frozen=True, slots=True)
 class Mistake:
-    """A held-out sample that the model takes for one of another class.
+    """A misclassified held-out sample.
 
-    sample: its place among the held-out ones, from 0. name: of its file or row; "" where this machine does not know.
-    label, answer: indices into the model's classes. probability: of the answer. values: of a table's row, what misleads
-    the model most, by column.
+    Attributes:
+        sample: Its index among the held-out samples.
+        name: The name of its file or row; "" if unknown.
+        label: The index of the true class.
+        answer: The index of the predicted class.
+        probability: The probability of the predicted class.
+        values: For a table's row, the cells that mislead the model most, by column.
     """
 
     sample: int
@@ -48,7 +53,7 @@ class Mistake:
         return self.name or f"sample {self.sample}"
 
     def told(self, classes: Sequence[str]) -> dict[str, Any]:
-        """As plain data."""
+        """Return the mistake as JSON-compatible data, with class names."""
         return {
             "sample": self.sample,
             "name": self.name,
@@ -61,7 +66,7 @@ class Mistake:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Examination:
-    """How a model did. confusion: int64[true class, predicted class]. mistakes: the surest first."""
+    """Evaluation results. `confusion` is int64[true, predicted], and `mistakes` has the most confident first."""
 
     accuracy: float
     loss: float
@@ -70,9 +75,9 @@ class Examination:
 
 
 def examine(trained: TrainedModel, dataset: Dataset, labels: NDArray[np.uint16], most: int) -> Examination:
-    """Try a model on the held-out samples. labels: theirs, as indices into the model's classes.
+    """Evaluate a model on the held-out samples, and describe up to `most` mistakes.
 
-    most: how many mistakes to describe.
+    `labels` holds the samples' true classes as indices into the model's classes.
     """
     images = dataset.test_images
     evaluation = trained.evaluate(images, labels)
@@ -108,10 +113,10 @@ def _features_by_column(columns: Sequence[Column]) -> dict[str, list[int]]:
 def _misleading_values(
     trained: TrainedModel, images: Inputs, mistake: Mistake, features: dict[str, list[int]]
 ) -> dict[str, str]:
-    """The values of a row that speak most for the wrong answer, by column.
+    """Return the cells of a row that contribute most to the wrong prediction, by column.
 
-    Each column in turn gets the values of some other rows: the more the wrong answer then loses against the right one,
-    the more the row's own value misleads the model.
+    As in permutation importance, each column in turn is replaced with values from other rows. Its effect is the mean
+    drop in the logit margin of the predicted class over the true class.
     """
     flat, titles = images.reshape(len(images), -1), list(features)
     count = min(len(flat), max(1, min(OTHERS, TRIED_MAX // len(titles))))
@@ -128,7 +133,7 @@ def _misleading_values(
 
 
 def _value(title: str, columns: Sequence[Column], row: Inputs, places: Sequence[int]) -> str:
-    """A cell as far as the row's features or pixels tell it. places: of those that the column became."""
+    """Reconstruct a cell's text approximately from the row's features at `places`."""
     white = 255 if row.dtype == np.uint8 else 1
     if any(columns[place][0] == f"{title} is missing" and row[place] for place in places):
         return "missing"
@@ -137,11 +142,15 @@ def _value(title: str, columns: Sequence[Column], row: Inputs, places: Sequence[
         share = min(max(share_of(float(row[places[0]]) / white), -FAR), FAR)
         value = low + share * (high - low)
         return f"about {np.datetime64(round(value), 'D')}" if dated[1] == "days" else f"{dated[1]} {value:.3g}"
-    if name != title:  # a column of words has a number for each of them
+    if name != title:  # a categorical column is one-hot encoded
         words = [columns[place][0].removeprefix(f"{title} = ") for place in places if row[place] > white / 2]
-        return "another word" if not words else "missing" if words[0] == "nothing" else words[0]
+        if not words:
+            return "another word"
+        return "missing" if words[0] == "nothing" else words[0]
     least, most = (0, 1) if white == 255 else (-FAR, FAR)
     share = min(max(share_of(float(row[places[0]]) / white), least), most)
-    step = 1 / 255 / 2 if white == 255 else 1e-5 * max(1, abs(share)) ** 2  # no more digits than the row can tell
+    step = 1 / 255 / 2 if white == 255 else 1e-5 * max(1, abs(share)) ** 2  # no more digits than are stored
     text = f"{round(low + share * (high - low), -ceil(log10((high - low) * step))) + 0.0:.15g}"
-    return f"{text} or less" if share == least else f"{text} or more" if share == most else text
+    if share == least:
+        return f"{text} or less"
+    return f"{text} or more" if share == most else text

@@ -41,7 +41,7 @@ def node_result(
         "key": node.settings.key.hex()[:8],  # the name that peers use for it
         "outcome": "cut off" if outcome == "finished" and node.membership.cut_off_from else outcome,
         "why": why,
-        "cut_off_from": node.membership.cut_off_from,  # members; if any, the model is not the swarm's
+        "cut_off_from": node.membership.cut_off_from,  # number of unreachable members; 0 if connected
         "steps": steps,
         "has_model": is_trained,
         "samples": samples,
@@ -67,7 +67,7 @@ def node_result(
 def over_everybodys(
     counts: Mapping[int, tuple[int, int]], classes: Sequence[str], own_accuracy: float
 ) -> dict[str, Any]:
-    """What replaces a result's accuracy where each member holds out samples of its own.
+    """Return the accuracy fields of a result, pooled over the held-out samples of all members.
 
     counts: by class, how many of everybody's held-out samples the model gets right, and how many there are.
     own_accuracy: on this member's own samples.
@@ -89,13 +89,22 @@ def over_everybodys(
 def with_own_data(
     scores: Scores, classes: Sequence[str], own_accuracy: float, own: Collection[int], unsent: Counts | None = None
 ) -> dict[str, Any]:
-    """`over_everybodys` where the common model was tested, and in any case what the accuracy leaves out.
+    """Return the accuracy fields for a swarm whose members have their own data.
 
-    own: the classes of the samples on which `own_accuracy` was measured. unsent: a private member's counts.
-    "accuracy_of" is "common_model", or "own_copy" where this member has ended without the final evaluation.
-    "untested" has each class of which held-out samples are missing, or of which nobody has told of any: their number,
-    how many of them their members' own copies last got right, and whether other samples of the class were tested.
-    "worse_on_own" has the classes in which the common model does far worse on this member's samples than on the rest.
+    Args:
+        scores: The members' evaluation counts.
+        classes: The class names.
+        own_accuracy: The accuracy on this member's held-out samples.
+        own: The classes of those samples.
+        unsent: This member's counts, if it withheld them for privacy.
+
+    Returns:
+        The fields of `over_everybodys` if the averaged model was evaluated, and always these:
+
+        - "accuracy_of": "common_model", or "own_copy" if this member missed the final evaluation.
+        - "untested": For each class that was not fully evaluated, the number of missing samples, how many of them their
+          members' local models last classified correctly, and whether other samples of the class were evaluated.
+        - "worse_on_own": The classes with far lower accuracy on this member's samples than on the others'.
     """
     counts, missing = scores.final(unsent), scores.missing()
     tested = counts or own

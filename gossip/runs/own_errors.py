@@ -12,15 +12,15 @@ from gossip.protocol.run_state.scores import Counts
 from gossip.runs.class_report import NAMES_SHOWN
 from gossip.util.text import first_of
 
-GAP = 0.3  # in a class's accuracy; members' data differ, so a smaller one is ordinary even where it is certain
-FALSE_ALARMS = 0.001  # the chance of one for a member whose samples are like the others', over all of its classes
+GAP = 0.3  # minimum accuracy gap to report; smaller gaps are normal, because members' data differ
+FALSE_ALARMS = 0.001  # false-positive rate per member, over all of its classes
 
 Worse = dict[str, dict[str, int]]
 """By class: `right` and `samples` of this member, `others_right` and `others_samples` of the rest."""
 
 
 def worse_on_own(own: Counts, everybodys: Counts, classes: Sequence[str]) -> Worse:
-    """The classes that are worse by GAP or more, and beyond chance. everybodys: includes `own`.
+    """Return the classes whose local accuracy is significantly lower, by at least GAP. `everybodys` includes `own`.
 
     A class that no other member has tested is never among them.
     """
@@ -37,7 +37,7 @@ def worse_on_own(own: Counts, everybodys: Counts, classes: Sequence[str]) -> Wor
 
 
 def worse_notes(worse: Worse) -> list[str]:
-    """Sentences for the member; none where no class is worse."""
+    """Return warnings for the user about the classes in `worse`."""
     if not worse:
         return []
     shown = [
@@ -53,7 +53,7 @@ def worse_notes(worse: Worse) -> list[str]:
 
 
 def _chance(right: int, samples: int, all_right: int, all_samples: int) -> float:
-    """That at most `right` are right among `samples` drawn from all: Fisher's exact test, one-sided."""
+    """Return the p-value of at most `right` correct among `samples`, by Fisher's one-sided exact test."""
     wrong, ways = all_samples - all_right, _log_choose(all_samples, samples)
     return sum(
         math.exp(_log_choose(all_right, count) + _log_choose(wrong, samples - count) - ways)

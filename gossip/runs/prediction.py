@@ -1,4 +1,4 @@
-"""What a model answers, and the words for rows that it cannot judge as it judged those it was trained on."""
+"""A model's predictions, with warnings for table rows that differ from the training data."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from gossip.data.sources.differences import Difference, Kind
 
 SHOWN = 3  # cells and rows, as examples
 CHARS_MAX = 40  # of a cell
-# What is wrong with a cell, and what comes of it.
+# For each kind of problem in a cell: its short description, and a template for the explanation.
 WORDS: dict[Kind, tuple[str, str]] = {
     "unknown word": ("unknown word", "the model knows {}"),
     "not a number": ("not a number", "treated as missing"),
@@ -22,7 +22,7 @@ WORDS: dict[Kind, tuple[str, str]] = {
     "far out of range": ("far out of range", "the model's usual range is {}"),
     "was constant": ("far from its constant", "it was always {} in the table that set the model's scales"),
 }
-# What is said of a column of which no row is marked.
+# Templates for problems that concern a whole column instead of particular rows.
 NOTICE_WORDS: dict[Kind, str] = {
     "was constant": "it was always {} in the table that set the model's scales, so the model may make little use of "
     "it; if it matters, train again, beginning with a table in which it varies",
@@ -31,10 +31,10 @@ NOTICE_WORDS: dict[Kind, str] = {
 
 
 class Prediction(tuple[list[str], NDArray[np.float32]]):
-    """The pair (the likeliest class of each sample, probabilities as float32[n, classes]).
+    """The pair (predicted class of each sample, probabilities as float32[n, classes]).
 
-    differences: of a table's rows from those that the model was trained on. is_of_members: whether members
-    trained it on tables of their own, of which only the first one's ranges are known.
+    `differences` lists how a table's rows differ from the training data. `is_of_members` is true if members trained
+    the model on their own tables; only the first member's value ranges are known then.
     """
 
     differences: Sequence[Difference] = ()
@@ -65,7 +65,7 @@ class Prediction(tuple[list[str], NDArray[np.float32]]):
             what, so = WORDS[each.kind]
             rows = _some([str(row + 1) for row in each.rows[: SHOWN + 1]])
             cells = f": {_some([repr(cell) for cell in _examples(each)])}" if each.kind != "missing" else ""
-            s = "s" * (len(each.rows) > 1)
+            s = "s" if len(each.rows) > 1 else ""
             lines.append(
                 f"  {each.column}: {what} ({len(each.rows):,} row{s}{cells}; row{s} {rows}); {so.format(each.expected)}"
             )
@@ -74,7 +74,7 @@ class Prediction(tuple[list[str], NDArray[np.float32]]):
         return lines + notices
 
     def counts(self) -> list[dict[str, Any]]:
-        """The same as plain data."""
+        """Return the problems of `report` as JSON-compatible records."""
         return [
             {
                 "column": each.column,
@@ -92,4 +92,4 @@ def _examples(difference: Difference) -> list[str]:
 
 
 def _some(texts: Sequence[str]) -> str:
-    return ", ".join(texts[:SHOWN]) + " ..." * (len(texts) > SHOWN)
+    return ", ".join(texts[:SHOWN]) + (" ..." if len(texts) > SHOWN else "")

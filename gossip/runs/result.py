@@ -26,8 +26,8 @@ from gossip.training.trainer import Trainer
 
 UNSORTED = "unsorted"  # kind of the bytes of nodes that ended without reporting their traffic by kind
 
-# Accuracy by which the mean of some models is below the worst of them where they have not come together. In a run that
-# has ended with the final averaging, they are within a point of each other.
+# Models count as diverged if their average is this much less accurate than the worst of them. After final averaging,
+# the accuracies are normally within one percentage point.
 APART = 0.05
 
 
@@ -37,7 +37,7 @@ def began_training(histories: Sequence[NodeHistory]) -> float:
 
 
 def when_it_began(histories: Sequence[NodeHistory]) -> str:
-    """`began_training` as local time, for a person."""
+    """Format the start of training as local time."""
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(began_training(histories)))
 
 
@@ -91,11 +91,14 @@ def keep_best_if_apart(
     model: FlatModel,
     dataset: Dataset,
 ) -> dict[str, Any]:
-    """Where the mean model is much worse than every survivor's own, save the best of these in its place.
+    """Save the best node's model instead of the average, if the average is much worse than every node's model.
 
-    Models that were trained apart, as on two sides of a split network, may each be good and their mean a guess.
-    Where classes are skewed, models are compared by balanced accuracy: a guess of the largest class is accurate.
-    result: with the keys of `mean_model`. models: float32[dim], by name. Returns what the result has to tell of that.
+    Models that diverged, as during a network partition, may each be good while their average is at chance level. With
+    skewed classes, models are compared by balanced accuracy. `result` must have the keys from `mean_model`, and
+    `models` maps node names to float32[dim].
+
+    Returns:
+        The fields to add to the result; {} if the average is kept.
     """
     own = {node["id"]: node["accuracy"] for node in result["nodes"] if node["id"] in models}
     if None in own.values():
@@ -171,7 +174,7 @@ def _gains(histories: Sequence[NodeHistory]) -> dict[str, dict[str, float]]:
     }
 
 
-# -- What a shard is worth alone --------------------------------------------------------------------
+# -- Baseline without exchanges --------------------------------------------------------------------
 
 
 def accuracy_alone(

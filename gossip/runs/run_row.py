@@ -1,4 +1,4 @@
-"""What the list of runs says of one run, from its notes and the last lines of its log."""
+"""Builds one run's row in the list of runs, from run.json and the tail of its event log."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ import msgspec
 from gossip.history import GONE, REAL_S, RunHistory, accuracy_note, accuracy_of
 from gossip.platforms.files import read_file
 
-JUST_NOTED_S = 3.0  # between a node's last event and its result in the notes, at most
+JUST_NOTED_S = 3.0  # maximum time between a node's last event and the result in run.json
 LEFT_OUT = {"recipe", "layers", "owner", "seed"}  # settings that are long, or different in every run
-NODE_BYTES, TAIL_BYTES = 6 << 10, 24 << 10  # read of a log's end for each node, and at most
+NODE_BYTES, TAIL_BYTES = 6 << 10, 24 << 10  # size of the log tail to read: per node, and in total
 LOSS_BYTES = 4 << 20  # read back where the tail has no loss: before 0.3.0 none was written while a run was paused
-OUTPUT_BYTES = 64 << 10  # of what a job has printed: gossip names the run's folder before it trains
-CANCELLED, CUT_OFF = "cancelled", "the machine or its supervisor was stopped while it ran"  # as the queue says why
+OUTPUT_BYTES = 64 << 10  # read from the start of a job's output, where gossip prints the run's folder
+CANCELLED, CUT_OFF = "cancelled", "the machine or its supervisor was stopped while it ran"  # the queue's reasons
 
 _decode = msgspec.json.Decoder(dict[str, Any]).decode
 Row = dict[str, Any]
 
 
 def read_row(path: Path, name: str) -> Row:
-    """All but the state, which time changes, and what people and other runs say. name: its id in the list."""
+    """Read the row of the run with the id `name`. `Listing` adds the current state, annotations and job details."""
     notes = read_object(path / "run.json")
     result, spec, job = (_table(notes.get(part)) for part in ("result", "spec", "job"))
     nodes = len(result.get("nodes") or list(path.glob("nodes/*/events.jsonl")))
@@ -67,15 +67,18 @@ def read_row(path: Path, name: str) -> Row:
     if result and row["samples"]:  # the last status may be a second older than the end
         row["progress"] = log.progress(row["samples"], _table(spec.get("train")).get("samples"))
     if row["seconds"] is None and row["last"]:
-        ended = noted if job and result else log.last if log.last > REAL_S else row["last"]
+        if job and result:
+            ended = noted
+        else:
+            ended = log.last if log.last > REAL_S else row["last"]
         row["seconds"] = round(max(0.0, ended - row["began"]), 1)
     return row
 
 
 def _outcome(notes: Mapping[str, Any], result: Mapping[str, Any], later: RunHistory | None) -> str:
-    """How a run ended, in one word; "" where it has not, or has not reported it.
+    """Return how a run ended, or "" if it has not reported an end.
 
-    later: the log, where it has gone on after the notes: then a node's result may be of an earlier start.
+    `later` is the event log if it is newer than run.json. The stored result may then predate a restart.
     """
     said = str(result.get("outcome") or "")
     if said == "failed" and result.get("why") in (CANCELLED, CUT_OFF):
@@ -90,17 +93,19 @@ def _outcome(notes: Mapping[str, Any], result: Mapping[str, Any], later: RunHist
         return "finished"
     if "cut off" in ends:
         return "cut off"
-    return "failed" if "failed" in ends else "stopped" if ends else ""
+    if "failed" in ends:
+        return "failed"
+    return "stopped" if ends else ""
 
 
 def _is_paused(log: RunHistory) -> bool:
-    """Whether nobody trains on. Before the first step nodes only wait for each other."""
+    """Return whether all live nodes are paused. Waiting for each other before the first step does not count."""
     states = {node.state for node in log.nodes.values() if node.end not in GONE}
     return states == {"paused"} and any(node.status.get("samples") for node in log.nodes.values())
 
 
 def _is_of_table(spec: Mapping[str, Any]) -> bool:
-    """Whether the samples are rows of a table: they are images of one line of pixels, as a backbone's features are."""
+    """Return whether the data are tabular: samples have height 1, and are not a backbone's features."""
     recipe = _table(spec.get("recipe"))
     shape = recipe.get("shape")
     return isinstance(shape, list) and shape[:1] == [1] and not recipe.get("backbone")
@@ -122,7 +127,7 @@ def _trained_by(path: Path, job: Mapping[str, Any]) -> str:
 
 
 def _end_of(events: Path, most: int) -> RunHistory:
-    """What the last lines of a log tell, as far back as its latest loss."""
+    """Read the last `most` bytes of an event log, or more if they contain no loss."""
     history = RunHistory(events)
     history.read_end(most)
     nodes = [node.figures for node in history.nodes.values()]
@@ -140,7 +145,7 @@ def read_object(path: Path) -> dict[str, Any]:
 
 
 def _table(value: Any) -> dict[str, Any]:
-    """One broken run.json must not hide the other runs."""
+    """Return `value` if it is a dict, else {}, so that one malformed run.json cannot break the list."""
     return value if isinstance(value, dict) else {}
 
 
@@ -153,7 +158,7 @@ def time_of(path: str) -> int:
 
 
 def _flat(settings: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, Any]]:
-    """("train.batch", 32), ... without what is empty, and what LEFT_OUT names."""
+    """Yield (dotted key, value) pairs such as ("train.batch", 32), skipping empty values and `LEFT_OUT`."""
     for key, value in settings.items():
         if key in LEFT_OUT and not before:
             continue

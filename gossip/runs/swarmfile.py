@@ -38,10 +38,10 @@ Door = Endpoint  # its name up to version 0.3.0
 
 
 class KeyHistory(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node knows of the swarm's keys, and of the owner's commands, some of which brought a new key."""
+    """The swarm's past keys and the owner's commands, as known to this node. Each ban rotates the key."""
 
     began: int = 0  # sequence number of the ban that `swarm_key` came with; 0 for the swarm's first key
-    signature: str = ""  # the owner's, of `swarm_key`
+    signature: str = ""  # the owner's signature of `swarm_key`
     earlier: tuple[tuple[str, int], ...] = ()  # keys before it, each with the number of its ban, latest first
     commands: tuple[tuple[int, str, str, str], ...] = ()  # sequence number, name, value, signature in hex
     met: dict[str, float] = {}  # a member's public key -> when this node first met it, as Unix time
@@ -89,7 +89,7 @@ class SwarmFile(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def after_ban(self, ban: Command, key: SwarmKey) -> SwarmFile:
-        """The same with the key that came with a ban."""
+        """Return a copy that records a ban and the new swarm key that came with it."""
         history = msgspec.structs.replace(
             self.history,
             began=key.sequence,
@@ -100,7 +100,7 @@ class SwarmFile(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, swarm_key=key.key.hex(), history=history)
 
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """Whom to dial: members first, then the ticket's seeds; each key once, without this node's own."""
+        """Return the peers to dial without duplicates: known members first, then the ticket's seeds."""
         first = {endpoint.key: endpoint for endpoint in (*self.seeds, *reversed(self.members))}
         return tuple(endpoint for endpoint in reversed(first.values()) if endpoint.key != self.key)
 

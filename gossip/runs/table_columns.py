@@ -1,4 +1,4 @@
-"""How a table's columns became the features that a model was trained on, from the prepared data on this machine."""
+"""Looks up how a table's columns were encoded as features, in the prepared data on this machine."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gossip.util.number_format import NumberFormat
 
 
 def columns_here(recipe: Recipe, data_dir: str = "") -> tuple[tuple[Column, ...], str]:
-    """(the columns, the name of the one with the classes); () and "" for pictures, and where they are not known here.
+    """Return the feature columns and the label column's name, or ((), "") for images and if they are unknown.
 
     The name is known only where the table was prepared, not where its chunks came from other machines.
     """
@@ -23,7 +23,7 @@ def columns_here(recipe: Recipe, data_dir: str = "") -> tuple[tuple[Column, ...]
     if recipe.columns:  # of a swarm whose members each have their own table
         return recipe.columns, recipe.label or ""
     manifest = find_local_manifest(recipe, data_dir)
-    if manifest is None or recipe.shape != (*sides_of(len(manifest.columns)), 1):  # a row was made larger or smaller
+    if manifest is None or recipe.shape != (*sides_of(len(manifest.columns)), 1):  # the samples were resized
         return (), ""
     for folder in (Path(data_dir).expanduser(), cache_of(recipe)):
         with suppress(GossipError):

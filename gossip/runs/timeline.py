@@ -12,14 +12,14 @@ class Moment(NamedTuple):
     """The whole swarm at one time. Accuracies are fractions, from the latest evaluation of each living node."""
 
     seconds: float  # of training; time in which no node ran does not count
-    samples: int  # trained on by all nodes, as each counts its own: what they believe of each other lags behind
+    samples: int  # sum of the nodes' own counts, because their estimates of the total lag behind
     bytes_sent: int  # by all nodes, killed ones included
     accuracy_mean: float
     accuracy_min: float
 
 
 def moments_of(events: Iterable[Event], figure: str = "accuracy") -> list[Moment]:
-    """A moment each time all living nodes have been evaluated anew, and a last one for the end of the run.
+    """Return the swarm's learning curve: a point whenever all live nodes have been re-evaluated, and a final one.
 
     The last one has the accuracies, on all held-out samples, of the nodes that finished. Where all nodes were stopped
     it has those of the nodes that left last. A killed node counts again once it is back and has been evaluated.
@@ -33,7 +33,7 @@ def moments_of(events: Iterable[Event], figure: str = "accuracy") -> list[Moment
     accuracy: dict[str, float] = {}  # of living nodes, at their latest evaluation
     evaluated: set[str] = set()  # since the last moment
     finished: dict[str, float] = {}
-    left: dict[str, float] = {}  # since the latest evaluation of any node
+    left: dict[str, float] = {}  # accuracies of the nodes that have left since the latest evaluation
 
     def moment(accuracies: dict[str, float]) -> Moment:
         values = accuracies.values()
@@ -74,7 +74,7 @@ class _TrainingClock:
         self._latest_at = 0.0
 
     def seconds_at(self, event: Event) -> float | None:
-        """At this event, the next one of the run; None before the first node trains."""
+        """Advance the clock to the next event, and return the training time. Return None before training starts."""
         node, name, at = event["node"], event["event"], event["t"]
         if name == "started" and node in self._running:  # its last process died without reporting it
             self._running.discard(node)

@@ -46,7 +46,7 @@ class TrainedModel:
     """A model's parameters and everything needed to use them. Made by `open_model`."""
 
     path: Path  # the run's folder, or the file
-    found: PortableModel
+    found: PortableModel  # the content of the model file
     recipe: Recipe | None  # the data it was trained on; None where the file does not name it
     data_dir: str = ""
 
@@ -57,7 +57,7 @@ class TrainedModel:
 
     @property
     def shape(self) -> tuple[int, int, int]:
-        """Of an input image: height, width, channels. With a backbone, of the image that the backbone reads."""
+        """The input image's height, width and channels. With a backbone, this is the backbone's input."""
         return self.extractor.backbone.shape if self.backbone else self.found.shape
 
     @property
@@ -80,7 +80,7 @@ class TrainedModel:
 
     @cached_property
     def fit(self) -> Fit:
-        """How pictures of other sizes become images, as those did that it was trained on: see `read_image`."""
+        """The resize mode that was used for the training images: see `read_image`."""
         if self.backbone:
             return "photo"
         if self.recipe is None:
@@ -89,14 +89,14 @@ class TrainedModel:
 
     @cached_property
     def columns(self) -> tuple[Column, ...]:
-        """Where it was trained on a table: the name of each number, and its usual range; () where not known."""
+        """The name and typical range of each feature of a tabular model; () for images or if unknown."""
         if self.found.columns or self.recipe is None:
             return self.found.columns
         return columns_here(self.recipe, self.data_dir)[0]  # a file of an earlier version does not have them
 
     @property
     def is_of_table(self) -> bool:
-        """Whether it was trained on the rows of a table, and so cannot tell what a picture shows."""
+        """Whether the model was trained on tabular data instead of images."""
         # A row of up to 1,024 numbers lies in one line of pixels.
         return not self.backbone and (bool(self.columns) or self.shape[0] == 1)
 
@@ -111,19 +111,28 @@ class TrainedModel:
         return self.found.build()
 
     def predict(self, images: Images, *, warn: bool = True) -> Prediction:
-        """Returns (the likeliest class's name for each image or row, probabilities as float32[n, classes]).
+        """Classify images, or the rows of a table.
 
-        images: uint8[n, height, width, channels], pixels as in the training data. A single image may leave out n, grey
-        images their channel. Or image files of any size and format, by their paths or as bytes. For a model that was
-        trained on a table: rows with a number for each of `columns`, or the path of a table. DataFrames, Series,
-        dicts, namedtuples, structured arrays and lists of them are read by name. Raises DataError.
+        A model of images accepts uint8[n, height, width, channels], with pixels as in the training data. A single image
+        may omit n, and grey images their channel. It also accepts image files of any size, as paths or bytes.
 
-        A model with a backbone takes PIL images, and arrays of any size, grey or colour, also in a list of different
-        sizes; or the backbone's features, float32[n, features]. It refuses [3 or 4, height, width], which may be one
-        photo or several. It downloads the backbone's weights if they are not on this machine.
+        A tabular model accepts rows with a number for each of `columns`, or the path of a table. DataFrames, Series,
+        dicts, namedtuples, structured arrays and lists of them are read by column name.
 
-        The pair also has `problems`: for each row a list of its unknown words, unreadable or missing cells, and numbers
-        that are far out of range or in another unit. warn: whether a DataWarning counts them.
+        A model with a backbone also accepts PIL images, grey or colour arrays of any size, lists of these, and features
+        as float32[n, features]. It rejects [3 or 4, height, width], which may be one photo or several. It downloads the
+        backbone's weights if necessary.
+
+        Args:
+            images: The samples, in one of the forms above.
+            warn: Whether to issue a DataWarning for rows that differ from the training data.
+
+        Returns:
+            The pair (predicted class names, probabilities as float32[n, classes]). Its attribute `problems` lists each
+            row's unknown categories, unreadable or missing cells, and numbers far out of range or in another unit.
+
+        Raises:
+            DataError: If the input cannot be read or does not fit the model.
         """
         batch, differences = self._as_batch(images)
         logits = self.network.logits(self.found.x, batch).astype(np.float64)
@@ -138,7 +147,7 @@ class TrainedModel:
     def read(self, picture: str | Path | bytes) -> NDArray[np.uint8]:
         """A picture file, by its path or its content, in the size and the colours of the training images.
 
-        Dark and bright are as in the file: see `sees_inverted`. Raises DataError.
+        The pixels are not inverted: see `sees_inverted`. Raises DataError.
         """
         if self.is_of_table:
             name = "the picture" if isinstance(picture, bytes) else picture
@@ -149,20 +158,29 @@ class TrainedModel:
         return read_image(picture, self.shape, fit=self.fit)
 
     def seen(self, picture: str | Path | bytes) -> NDArray[np.uint8]:
-        """The pixels from which the model judges a picture file. Raises DataError."""
+        """Return a picture file's pixels as the model receives them, inverted if necessary. Raises DataError."""
         pixels = self.read(picture)
         return 255 - pixels if self.sees_inverted(pixels) else pixels
 
     def sees_inverted(self, pixels: NDArray[np.uint8]) -> bool:
-        """Whether dark and bright must be swapped first: a digit dark on light, and a model trained on light digits.
-
-        Only where that is certain: for `glyphs` and `mnist`.
-        """
+        """Return whether a dark-on-light image must be inverted, because the model learnt `glyphs` or `mnist`."""
         return is_dark_on_light(pixels) and _trained_on_light_digits(self.recipe)
 
     def evaluate(self, images: Images, labels: Sequence[int] | NDArray[np.integer]) -> Evaluation:
-        """Loss, accuracy, predictions. images: as for `predict`. labels: indices into `classes`. Raises DataError."""
-        (batch, differences), numbers = self._as_batch(images), np.asarray(labels)
+        """Evaluate the model on labelled samples.
+
+        Args:
+            images: The samples, as for `predict`.
+            labels: An index into `classes` for each sample.
+
+        Returns:
+            The loss, the accuracy and the predictions.
+
+        Raises:
+            DataError: If the samples or labels do not fit the model.
+        """
+        batch, differences = self._as_batch(images)
+        numbers = np.asarray(labels)
         if differences:
             self.predict(images)  # warns
         if numbers.shape != (len(batch),) or not ((numbers >= 0) & (numbers < len(self.classes))).all():
@@ -246,10 +264,7 @@ def open_model(name: str | Path) -> TrainedModel:
 
 
 def open_checkpoint(path: Path, checkpoint: Path) -> TrainedModel:
-    """The model of a run that may still go on, as one of its nodes last saved it. path: the run's folder.
-
-    Raises SpecError.
-    """
+    """Load a model from a checkpoint of the run in `path`, which may still be training. Raises SpecError."""
     run = RunFolder(path)
     experiment, x = run.experiment(), read_checkpoint(checkpoint).arrays["x"]
     recipe, size = experiment.recipe, [*layout_of(experiment.layers).values()][-1].end
