@@ -32,15 +32,15 @@ from gossip.util.atomic_files import write_atomically
 
 EVERY_S = 600.0  # minimum time between two backups
 COMMAND_TIMEOUT_S = 600.0
-GIVING_UP_S = 0.5  # wait for a killed command to end
-HURRY_S = 4.0  # time allowed for the final backup after a stop request, since a user is waiting
-HURRY_LEAST_S = 1.0  # the final backup gets at least this long, even if saving the node's files was slow
+KILL_WAIT_S = 0.5  # wait for a killed command to end
+SHUTDOWN_TIMEOUT_S = 4.0  # time allowed for the final backup after a stop request, since a user is waiting
+SHUTDOWN_TIMEOUT_MIN_S = 1.0  # the final backup gets at least this long, even if saving the node's files was slow
 POLL_EVERY_S = 0.1  # how often the wait for the last backup checks whether the node was told to stop
 FOLDER = "backup"  # in the run's folder: holds the model file for a command
-WORDS_MAX = 300  # characters of a command's error that are reported
+ERROR_CHARS_MAX = 300  # characters of a command's error that are reported
 
 # Called after each backup with "", or why it failed.
-Done = Callable[[str], None]
+DoneCallback = Callable[[str], None]
 # Returns when the node was told to stop (seconds, monotonic); None while it was not.
 AskedAt = Callable[[], float | None]
 
@@ -49,7 +49,7 @@ class Backup:
     """Makes the backups of one run, one at a time, at most one every EVERY_S."""
 
     def __init__(
-        self, target: str, run: RunFolder, experiment: Experiment, model: Model, folder_name: str, on_done: Done
+        self, target: str, run: RunFolder, experiment: Experiment, model: Model, folder_name: str, on_done: DoneCallback
     ) -> None:
         """Start the backup thread, which calls `on_done` after each backup.
 
@@ -64,7 +64,7 @@ class Backup:
         self._due_at = -math.inf
         self._mailbox: queue.SimpleQueue[Path | None] = queue.SimpleQueue()
         self._is_busy = threading.Event()
-        self._is_given_up = False  # no further command is started
+        self._is_aborted = False  # no further command is started
         self._guard: ChildGuard | None = None  # closing it kills the running command
         self._thread = threading.Thread(target=self._work, name="backup", daemon=True)
         self._thread.start()
@@ -78,21 +78,27 @@ class Backup:
     def last(self, path: Path, asked_at: AskedAt = lambda: None) -> str:
         """Make the last backup, when the node ends, and wait for it. Returns "", or why the backup was given up.
 
-        It may take COMMAND_TIMEOUT_S; once the node was told to stop, only `HURRY_S` from then on.
+        It may take COMMAND_TIMEOUT_S; once the node was told to stop, only `SHUTDOWN_TIMEOUT_S` from then on.
         """
         self._post(path)
         self._mailbox.put(None)
         began = time.perf_counter()
         while self._thread.is_alive():
-            asked = asked_at()
-            until = began + COMMAND_TIMEOUT_S if asked is None else max(asked + HURRY_S, began + HURRY_LEAST_S)
-            left_s = until - time.perf_counter()
+            stop_time = asked_at()
+            deadline = (
+                began + COMMAND_TIMEOUT_S
+                if stop_time is None
+                else max(stop_time + SHUTDOWN_TIMEOUT_S, began + SHUTDOWN_TIMEOUT_MIN_S)
+            )
+            left_s = deadline - time.perf_counter()
             if left_s <= 0:
-                self._is_given_up = True
+                self._is_aborted = True
                 if self._guard is not None:
                     self._guard.close()
-                self._thread.join(GIVING_UP_S)
-                return f"it was not done within {time.perf_counter() - (began if asked is None else asked):.0f} s"
+                self._thread.join(KILL_WAIT_S)
+                return (
+                    f"it was not done within {time.perf_counter() - (began if stop_time is None else stop_time):.0f} s"
+                )
             self._thread.join(min(left_s, POLL_EVERY_S))
         return ""
 
@@ -105,7 +111,7 @@ class Backup:
             try:
                 self._make(read_checkpoint(path))
             except (GossipError, OSError, ValueError) as error:
-                if not self._is_given_up:  # `last` has reported that
+                if not self._is_aborted:  # `last` has reported that
                     self._on_done(str(error))
             else:
                 self._on_done("")
@@ -121,9 +127,9 @@ class Backup:
         copy = RunFolder(Path(self._target).expanduser() / self._folder_name)
         copy.path.mkdir(parents=True, exist_ok=True)
         experiment = msgspec.structs.replace(self._experiment, node=NodeSpec())
-        facts = {key: value for key, value in self._run.notes().items() if key != "node"}
+        metadata = {key: value for key, value in self._run.notes().items() if key != "node"}
         copy.write_spec(experiment)
-        copy.note(**facts)
+        copy.note(**metadata)
         copy.save_model(self._model, x, self._experiment)
         write_atomically(copy.checkpoints.folder / checkpoint.path.name, checkpoint.path.read_bytes())
         for old in copy.checkpoints.paths():
@@ -132,20 +138,20 @@ class Backup:
 
     def _run_command(self, file: Path) -> None:
         """Run the command without a shell, {file} replaced by `file`. Raises SpecError with its last error line."""
-        words = [word.replace("{file}", str(file)) for word in shell.split(self._target)]
+        argv = [word.replace("{file}", str(file)) for word in shell.split(self._target)]
         with ChildGuard() as guard:  # however this process ends, the command and its child processes end with it
             # `last` sets the flag, then closes the guard. Here the guard is stored, then the flag is read. So one of
             # the two threads always notices the other.
             self._guard = guard
-            if self._is_given_up:
-                raise SpecError(f"{words[0]}: there was no time for it")
-            process = guard.start(words)
+            if self._is_aborted:
+                raise SpecError(f"{argv[0]}: there was no time for it")
+            process = guard.start(argv)
             try:
                 _, errors = process.communicate(timeout=COMMAND_TIMEOUT_S)
             except subprocess.TimeoutExpired as error:
                 guard.close()
                 process.communicate()
-                raise SpecError(f"{words[0]}: not done within {COMMAND_TIMEOUT_S:g} s") from error
+                raise SpecError(f"{argv[0]}: not done within {COMMAND_TIMEOUT_S:g} s") from error
         if process.returncode:
-            said = errors.decode(errors="replace").strip().splitlines() or [f"exit status {process.returncode}"]
-            raise SpecError(f"{words[0]}: {said[-1][:WORDS_MAX]}")
+            error_lines = errors.decode(errors="replace").strip().splitlines() or [f"exit status {process.returncode}"]
+            raise SpecError(f"{argv[0]}: {error_lines[-1][:ERROR_CHARS_MAX]}")

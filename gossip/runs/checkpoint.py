@@ -77,29 +77,29 @@ class Checkpoints:
         path = self.folder / f"checkpoint-{step}.safetensors"
         buffers = {name: memoryview(array) for name, array in sorted(arrays.items())}
         text = json.dumps(notes, separators=(",", ":"), allow_nan=False)
-        digest = _digest_of(text)
+        digest = _compute_digest(text)
         # The digest is known only after all parts are written. This header has the final length, and is replaced then.
         header = _header(buffers, text, digest.hexdigest())
         parts = itertools.chain((header,), _pieces(buffers, digest))
         write_parts_atomically(path, parts, lambda: _header(buffers, text, digest.hexdigest()))
-        self._thin_out([old for old in self.paths() if old != path][KEPT - 1 :])
+        self._prune([old for old in self.paths() if old != path][KEPT - 1 :])
         return path
 
     def forget_older(self) -> None:
         """Delete all but the newest KEPT: the run is over."""
         self._older_max = 0
-        self._thin_out(self.paths()[KEPT:])
+        self._prune(self.paths()[KEPT:])
 
-    def _thin_out(self, older: list[Path]) -> None:
+    def _prune(self, older: list[Path]) -> None:
         """Apply the retention policy to `older`, which is sorted newest first."""
         with contextlib.suppress(OSError):  # what is left does no harm; the next save tries again
-            found = [(path, path.stat()) for path in reversed(older)]
-            ages = [time.time() - status.st_mtime for _, status in found]
-            kept = sparse(ages, self._older_max)
-            room = OLDER_DISK_SHARE * shutil.disk_usage(self.folder).free if kept else 0.0
-            for index, (path, status) in reversed(list(enumerate(found))):
-                room -= status.st_size if index in kept else 0
-                if index not in kept or room < 0:
+            files = [(path, path.stat()) for path in reversed(older)]
+            ages = [time.time() - status.st_mtime for _, status in files]
+            retained = sparse(ages, self._older_max)
+            budget_bytes = OLDER_DISK_SHARE * shutil.disk_usage(self.folder).free if retained else 0.0
+            for index, (path, status) in reversed(list(enumerate(files))):
+                budget_bytes -= status.st_size if index in retained else 0
+                if index not in retained or budget_bytes < 0:
                     path.unlink()
 
     def load(self, accept: Callable[[Checkpoint], None] = lambda _: None) -> tuple[Checkpoint | None, list[str]]:
@@ -114,17 +114,17 @@ class Checkpoints:
         Raises:
             SpecError: If there are files, but none is valid.
         """
-        wrong: list[str] = []
+        errors: list[str] = []
         for path in self.paths():
             try:
                 checkpoint = read_checkpoint(path)
                 accept(checkpoint)
-                return checkpoint, wrong
+                return checkpoint, errors
             except GossipError as error:
-                wrong.append(str(error) if str(path) in str(error) else f"{path}: {error}")
-        if wrong:
+                errors.append(str(error) if str(path) in str(error) else f"{path}: {error}")
+        if errors:
             raise SpecError(
-                f"{'; '.join(wrong)}. Put a copy of one of them back (a backup has the newest), or start anew with "
+                f"{'; '.join(errors)}. Put a copy of one of them back (a backup has the newest), or start anew with "
                 "--fresh"
             )
         return None, []
@@ -148,9 +148,9 @@ class Checkpoints:
 
         Files that were set aside are deleted too, as soon as there are KEPT others again.
         """
-        is_well = len(self.paths()) >= KEPT
+        has_enough = len(self.paths()) >= KEPT
         for path in self._files():
-            if path.name.startswith(".checkpoint-") or (is_well and path.suffix == ".damaged"):
+            if path.name.startswith(".checkpoint-") or (has_enough and path.suffix == ".damaged"):
                 path.unlink(missing_ok=True)
 
     def _files(self) -> list[Path]:
@@ -165,11 +165,11 @@ def sparse(ages: Sequence[float], count: int) -> list[int]:
 
     The gaps between them grow with their age. Applied after every save, it always leaves some of each age.
     """
-    kept: list[int] = []
+    retained: list[int] = []
     for index, age in enumerate(ages):
-        if not kept or ages[kept[-1]] - age >= max(OLDER_GAP_S, OLDER_GAP_SHARE * age):
-            kept.append(index)
-    return kept[-count:] if count else []
+        if not retained or ages[retained[-1]] - age >= max(OLDER_GAP_S, OLDER_GAP_SHARE * age):
+            retained.append(index)
+    return retained[-count:] if count else []
 
 
 def step_of(path: Path) -> int:
@@ -206,8 +206,8 @@ def read_checkpoint(path: Path) -> Checkpoint:
         raise SpecError(f"{path}: cannot be read ({error.strerror})") from error
     except (ValueError, KeyError, TypeError, struct.error, safetensors.SafetensorError) as error:
         raise SpecError(f"{path}: damaged, no checkpoint of this version ({str(error) or 'empty'})") from error
-    contents = {name: _bytes_of(memoryview(array.data)) for name, array in sorted(arrays.items())}
-    if digest != _digest_of(notes, contents).hexdigest():
+    contents = {name: _byte_view(memoryview(array.data)) for name, array in sorted(arrays.items())}
+    if digest != _compute_digest(notes, contents).hexdigest():
         raise SpecError(f"{path}: damaged, its contents do not match its digest")
     return Checkpoint(path, step_of(path), arrays, parse_json(notes))
 
@@ -220,7 +220,7 @@ def _pieces(buffers: Mapping[str, memoryview], digest: hashlib.blake2b) -> Itera
     for name, buffer in buffers.items():
         digest.update(_label(name, buffer.nbytes))
         for first in range(0, buffer.nbytes, PIECE_BYTES):
-            piece = bytes(_bytes_of(buffer)[first : first + PIECE_BYTES])
+            piece = bytes(_byte_view(buffer)[first : first + PIECE_BYTES])
             digest.update(piece)
             yield piece
 
@@ -255,7 +255,7 @@ def _read_header(data: bytes) -> dict[str, Any]:
     return header
 
 
-def _digest_of(notes: str, contents: Mapping[str, memoryview] = MappingProxyType({})) -> hashlib.blake2b:
+def _compute_digest(notes: str, contents: Mapping[str, memoryview] = MappingProxyType({})) -> hashlib.blake2b:
     """blake2b over the notes and each tensor's name, length and bytes."""
     digest = hashlib.blake2b(digest_size=16)
     for name, content in {"": memoryview(notes.encode()), **contents}.items():
@@ -264,7 +264,7 @@ def _digest_of(notes: str, contents: Mapping[str, memoryview] = MappingProxyType
     return digest
 
 
-def _bytes_of(buffer: memoryview) -> memoryview:
+def _byte_view(buffer: memoryview) -> memoryview:
     """A view of the same memory as bytes. `cast` refuses empty buffers whose items have several bytes."""
     return buffer.cast("B") if buffer.nbytes else memoryview(b"")
 

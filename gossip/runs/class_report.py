@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 from gossip.protocol.interface.class_balance import balanced_accuracy, is_skewed
 from gossip.util.text import first_of
 
-MISSED_FROM = 3  # needed to report a class as never predicted; fewer may all be missed by chance
+CLASS_SAMPLES_MIN = 3  # needed to report a class as never predicted; fewer may all be missed by chance
 SIGMAS = 2.0  # standard errors by which a model has to beat the majority class
-CHANCE = 0.05  # false-positive rate of the test for class imbalance
+SIGNIFICANCE_LEVEL = 0.05  # false-positive rate of the test for class imbalance
 NAMES_SHOWN = 5
 
 Counts = Mapping[str, tuple[int, int]]
@@ -27,8 +27,8 @@ Counts = Mapping[str, tuple[int, int]]
 def counts_of(labels: NDArray[np.uint16], predictions: NDArray[np.uint16], classes: Sequence[str]) -> Counts:
     """Count (correct, total) for each class. `labels` and `predictions` are uint16[n] indices into `classes`."""
     samples = np.bincount(labels, minlength=len(classes)).tolist()
-    right = np.bincount(labels[predictions == labels], minlength=len(classes)).tolist()
-    return {name: (right[label], samples[label]) for label, name in enumerate(classes)}
+    correct = np.bincount(labels[predictions == labels], minlength=len(classes)).tolist()
+    return {name: (correct[label], samples[label]) for label, name in enumerate(classes)}
 
 
 def class_report(counts: Counts) -> dict[str, Any]:
@@ -45,7 +45,9 @@ def class_report(counts: Counts) -> dict[str, Any]:
         "majority_class": majority,
         "majority_accuracy": tested[majority][1] / sum(samples for _, samples in tested.values()),
         "beats_majority": _beats_majority(list(tested.values())) if len(tested) > 1 else None,
-        "never_predicted": [name for name, (right, samples) in tested.items() if not right and samples >= MISSED_FROM],
+        "never_predicted": [
+            name for name, (correct, samples) in tested.items() if not correct and samples >= CLASS_SAMPLES_MIN
+        ],
         "untested": [name for name in counts if name not in tested],
     }
     balanced = balanced_accuracy(tested.values())
@@ -75,10 +77,10 @@ def _are_skewed(samples: Sequence[int]) -> bool:
     """
     if not is_skewed(samples):
         return False
-    both = min(samples) + max(samples)
-    log_none = math.lgamma(both + 1) - both * math.log(2)
-    tail = sum(math.exp(log_none - math.lgamma(k + 1) - math.lgamma(both - k + 1)) for k in range(min(samples) + 1))
-    return tail * len(samples) * (len(samples) - 1) < CHANCE
+    trials = min(samples) + max(samples)
+    log_factor = math.lgamma(trials + 1) - trials * math.log(2)
+    tail = sum(math.exp(log_factor - math.lgamma(k + 1) - math.lgamma(trials - k + 1)) for k in range(min(samples) + 1))
+    return tail * len(samples) * (len(samples) - 1) < SIGNIFICANCE_LEVEL
 
 
 def _beats_majority(counts: Sequence[tuple[int, int]]) -> bool:
@@ -86,33 +88,33 @@ def _beats_majority(counts: Sequence[tuple[int, int]]) -> bool:
 
     Either will do: a model that was trained with class weights gives up accuracy to find the rare classes.
     """
-    variances = [right / samples * (1 - right / samples) for right, samples in counts]
+    variances = [correct / samples * (1 - correct / samples) for correct, samples in counts]
     sizes = [samples for _, samples in counts]
     error = math.sqrt(sum(variance * size for variance, size in zip(variances, sizes, strict=True)))
-    if sum(right for right, _ in counts) > max(sizes) + SIGMAS * error:
+    if sum(correct for correct, _ in counts) > max(sizes) + SIGMAS * error:
         return True
     error = math.sqrt(sum(variance / size for variance, size in zip(variances, sizes, strict=True)))
-    return sum(right / samples for right, samples in counts) > 1 + SIGMAS * error
+    return sum(correct / samples for correct, samples in counts) > 1 + SIGMAS * error
 
 
 def _notes(tested: Counts, balanced: float, report: Mapping[str, Any]) -> list[str]:
-    def shown(name: str) -> str:
+    def describe(name: str) -> str:
         return f"{name} ({tested[name][0]:,} of {tested[name][1]:,})"
 
     notes = []
-    always = f"always answering {report['majority_class']}"
+    baseline = f"always answering {report['majority_class']}"
     if report["is_skewed"]:
         weakest = min(tested, key=lambda name: (tested[name][0] / tested[name][1], tested[name][1]))
-        notes.append(f"balanced accuracy {balanced:.1%}, the mean over the classes; the lowest is {shown(weakest)}")
+        notes.append(f"balanced accuracy {balanced:.1%}, the mean over the classes; the lowest is {describe(weakest)}")
     if report["beats_majority"] is False:
-        notes.append(f"the model is not measurably better than {always} ({report['majority_accuracy']:.1%})")
+        notes.append(f"the model is not measurably better than {baseline} ({report['majority_accuracy']:.1%})")
     elif report["is_skewed"]:
         notes.append(
-            f"the classes are skewed: {always} has an accuracy of {report['majority_accuracy']:.1%}, and a balanced "
+            f"the classes are skewed: {baseline} has an accuracy of {report['majority_accuracy']:.1%}, and a balanced "
             f"accuracy of {1 / len(tested):.1%}"
         )
     if missed := report["never_predicted"]:
-        notes.append(f"never predicted correctly: {first_of([shown(name) for name in missed], NAMES_SHOWN)}")
+        notes.append(f"never predicted correctly: {first_of([describe(name) for name in missed], NAMES_SHOWN)}")
     if report["untested"]:
         notes.append(f"not tested, since no held-out sample has the class: {first_of(report['untested'], NAMES_SHOWN)}")
     return notes

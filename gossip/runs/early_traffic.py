@@ -30,10 +30,10 @@ class EarlyTraffic:
     def read(self) -> tuple[int, int]:
         """Bytes sent and received since the node's process began; zeros where that is unknown."""
         try:
-            sent, received, check = map(int, self._path.read_bytes().split())
+            sent, received, checksum = map(int, self._path.read_bytes().split())
         except (OSError, ValueError):
             return 0, 0
-        return (sent, received) if check == sent + received else (0, 0)  # else it was read in the middle of a write
+        return (sent, received) if checksum == sent + received else (0, 0)  # else it was read in the middle of a write
 
     def end(self) -> None:
         with contextlib.suppress(OSError):
@@ -42,13 +42,13 @@ class EarlyTraffic:
     @contextlib.contextmanager
     def reporting(self, totals: Callable[[], Iterable[int]]) -> Iterator[None]:
         """Write `totals()`, the bytes sent and received, from a background thread for as long as the file exists."""
-        is_over = threading.Event()
+        stop_event = threading.Event()
 
         def report() -> None:
             with contextlib.suppress(OSError), os.fdopen(open_descriptor(self._path, os.O_RDWR), "r+b", 0) as file:
                 written, is_last = b"", False
                 while not is_last and os.fstat(file.fileno()).st_nlink:
-                    is_last = is_over.wait(WRITE_EVERY_S)
+                    is_last = stop_event.wait(WRITE_EVERY_S)
                     with contextlib.suppress(RuntimeError):  # a counter was added while they were summed
                         if (line := _line(totals())) != written:
                             file.seek(0)
@@ -60,7 +60,7 @@ class EarlyTraffic:
         try:
             yield
         finally:
-            is_over.set()
+            stop_event.set()
             thread.join()
 
 

@@ -105,12 +105,12 @@ class RunFolder:
 
     def history(self, only_present: bool = False) -> RunHistory:
         """Read the event log into a `RunHistory`, which documents `only_present`. Raises GossipError."""
-        found = RunHistory(self.events, only_present)
+        history = RunHistory(self.events, only_present)
         try:
-            found.update()
+            history.update()
         except OSError as error:
             raise unreadable(self.events, error) from error
-        return found
+        return history
 
     @property
     def name(self) -> str:
@@ -171,8 +171,8 @@ class RunFolder:
 
         Call it with the run's lock held. Raises SpecError.
         """
-        began = any((self.path / name).exists() for name in ("events.jsonl", "swarm.json", "checkpoints"))
-        if (self.path / "run.json").exists() and not began and "result" not in self.notes():
+        has_started = any((self.path / name).exists() for name in ("events.jsonl", "swarm.json", "checkpoints"))
+        if (self.path / "run.json").exists() and not has_started and "result" not in self.notes():
             for name in ("run.json", "spec.toml", "recipe.toml", "owner.key", "init.safetensors"):
                 (self.path / name).unlink(missing_ok=True)
 
@@ -182,10 +182,10 @@ class RunFolder:
             if is_temporary(path):
                 path.unlink(missing_ok=True)
 
-    def note(self, **facts: Any) -> None:
+    def note(self, **fields: Any) -> None:
         """Add or update fields of run.json."""
-        known = self.notes() if (self.path / "run.json").exists() else {}
-        self._write("run.json", strict_json(known | facts, indent=1).encode())
+        existing = self.notes() if (self.path / "run.json").exists() else {}
+        self._write("run.json", strict_json(existing | fields, indent=1).encode())
 
     def save_picture(self, svg: str) -> None:
         self._write(self.picture.name, svg.encode())
@@ -193,13 +193,13 @@ class RunFolder:
     def save_model(self, model: Model, x: np.ndarray, experiment: Experiment) -> None:
         """Write model.safetensors. x: the parameters, float32, at least model.dim long."""
         from gossip.models import portable
-        from gossip.runs.table_columns import columns_here, number_formats_here
+        from gossip.runs.table_columns import columns_here, local_number_formats
         from gossip.spec.private_data import guarantee_of
 
         recipe = experiment.recipe
         columns, label = columns_here(recipe, experiment.node.data_dir)
         inputs = columns, label, recipe.dtype, recipe.backbone or "", recipe.backbone_sha256 or ""
-        formats = number_formats_here(recipe, experiment.node.data_dir)
+        formats = local_number_formats(recipe, experiment.node.data_dir)
         guarantee = guarantee_of(recipe, experiment.node.data_dir)
         privacy = guarantee.for_model() if guarantee else None
         data = portable.pack(
@@ -218,13 +218,13 @@ class RunFolder:
         """
         name = experiment.recipe.name
         try:
-            is_ours = not name.endswith(".toml") and find_recipe(name) == experiment.recipe
+            is_built_in = not name.endswith(".toml") and find_recipe(name) == experiment.recipe
         except SpecError:
-            is_ours = False
-        if not is_ours:
+            is_built_in = False
+        if not is_built_in:
             self._write("recipe.toml", _encoded(recipe_to_toml(experiment.recipe)))
         init = self._copy_initial_model(experiment) if experiment.model.init else ""
-        self._write("spec.toml", _encoded(experiment.to_toml(name if is_ours else "recipe.toml", init)))
+        self._write("spec.toml", _encoded(experiment.to_toml(name if is_built_in else "recipe.toml", init)))
 
     def _copy_initial_model(self, experiment: Experiment) -> str:
         """Copy the model that the run starts from into the folder, once, so that the run can be resumed without it.
@@ -284,16 +284,16 @@ def load_parameters(path: Path, model: Model) -> np.ndarray:
     """The parameters in a model file, float32[model.dim]. Raises SpecError: what is wrong, or does not fit."""
     from gossip.models import portable
 
-    found = portable.read(path)
-    texts, expected = ([layer.text for layer in layers] for layers in (found.layers, model.layers))
-    if texts != expected or found.shape != model.layers[0].input:
+    saved_model = portable.read(path)
+    texts, expected = ([layer.text for layer in layers] for layers in (saved_model.layers, model.layers))
+    if texts != expected or saved_model.shape != model.layers[0].input:
         raise SpecError(
-            f"{path}: another architecture: it holds {_chain(found.layers)}, expected {_chain(model.layers)}"
+            f"{path}: another architecture: it holds {_describe_layers(saved_model.layers)}, expected {_describe_layers(model.layers)}"
         )
-    return found.x
+    return saved_model.x
 
 
-def _chain(layers: Sequence[Layer]) -> str:
+def _describe_layers(layers: Sequence[Layer]) -> str:
     """An architecture as text: its layers, and the size of its images."""
     height, width, channels = layers[0].input
     return f"{', '.join(layer.text for layer in layers)} on {height}x{width}x{channels}"

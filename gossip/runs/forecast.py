@@ -35,7 +35,7 @@ FACTORS: dict[bool, tuple[tuple[float, float, float, float], ...]] = {
 PROGRESS_MIN = 0.05  # no forecast is made before this
 
 
-def forecast(log: RunHistory, is_alike: bool = True) -> dict[str, Any] | None:
+def forecast(log: RunHistory, is_iid: bool = True) -> dict[str, Any] | None:
     """Forecast the end of a run.
 
     Args:
@@ -55,24 +55,26 @@ def forecast(log: RunHistory, is_alike: bool = True) -> dict[str, Any] | None:
         return None
     sent = sum(node.get("bytes_sent", 0) for node in running)
     accuracies = [node["accuracy"] for node in running if "accuracy" in node]
-    likely = None
+    accuracy_range = None
     if accuracies and not log.accuracy_note:  # local models' accuracies do not predict the averaged model's
         mean = sum(accuracies) / len(accuracies)
-        likely = [round(max(0.0, 1 - (1 - mean) * factor), 4) for factor in reversed(factors_at(progress, is_alike))]
+        accuracy_range = [
+            round(max(0.0, 1 - (1 - mean) * factor), 4) for factor in reversed(factors_at(progress, is_iid))
+        ]
     return {
         "ends_in_s": round(run_s * (1 - progress) / progress, 1) if run_s else None,
-        "accuracy": likely,
+        "accuracy": accuracy_range,
         "sent": round(sent / progress),
     }
 
 
-def factors_at(progress: float, is_alike: bool) -> tuple[float, float, float]:
+def factors_at(progress: float, is_iid: bool) -> tuple[float, float, float]:
     """Interpolate FACTORS linearly at `progress`."""
-    rows = FACTORS[is_alike]
+    rows = FACTORS[is_iid]
     after = min(len(rows) - 1, bisect.bisect_left(rows, (progress,)))
     if after == 0:
         return rows[0][1:]
     low, high = rows[after - 1], rows[after]
-    share = (progress - low[0]) / (high[0] - low[0])
-    first, second, third = (a + (b - a) * share for a, b in zip(low[1:], high[1:], strict=True))
-    return first, second, third
+    weight = (progress - low[0]) / (high[0] - low[0])
+    minimum, median, maximum = (a + (b - a) * weight for a, b in zip(low[1:], high[1:], strict=True))
+    return minimum, median, maximum

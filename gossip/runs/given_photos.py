@@ -15,16 +15,16 @@ from gossip.data.sources.arrays import as_pixels
 from gossip.data.sources.listed_photos import CHANNELS, as_photo
 from gossip.errors import DataError
 
-LENGTH_TOLERANCE = 0.01  # allowed deviation from unit norm; enough for features stored as float16
+NORM_TOLERANCE = 0.01  # allowed deviation from unit norm; enough for features stored as float16
 
 
-def as_features(given: Any, extractor: Extractor) -> NDArray[np.float32]:
+def as_features(inputs: Any, extractor: Extractor) -> NDArray[np.float32]:
     """Return float32[n, 1, features, 1] for any input that `TrainedModel.predict` accepts. Raises DataError."""
-    if hasattr(given, "__array__"):
-        given = np.asarray(given)
-        if _are_features(given, extractor.backbone.features):
-            return np.ascontiguousarray(given, np.float32).reshape(len(np.atleast_2d(given)), 1, -1, 1)
-    return extractor.features_of_all(_photos(given))
+    if hasattr(inputs, "__array__"):
+        inputs = np.asarray(inputs)
+        if _are_features(inputs, extractor.backbone.features):
+            return np.ascontiguousarray(inputs, np.float32).reshape(len(np.atleast_2d(inputs)), 1, -1, 1)
+    return extractor.features_of_all(_photos(inputs))
 
 
 def _are_features(values: NDArray[Any], count: int) -> bool:
@@ -37,24 +37,24 @@ def _are_features(values: NDArray[Any], count: int) -> bool:
         return True
     if values.ndim > 2 or values.shape[-1:] != (count,):
         return False
-    lengths = np.linalg.norm(values.astype(np.float32, copy=False), axis=-1)  # a grey photo may be as wide
-    return bool((abs(lengths - 1) < LENGTH_TOLERANCE).all())
+    norms = np.linalg.norm(values.astype(np.float32, copy=False), axis=-1)  # a grey photo may be as wide
+    return bool((abs(norms - 1) < NORM_TOLERANCE).all())
 
 
-def _photos(given: Any) -> Sequence[Photo]:
-    if isinstance(given, str | Path | bytes | Image.Image):
-        return [as_photo(given, "images")]
-    if isinstance(given, np.ndarray) and given.dtype.kind in "OU":  # paths, or images of different sizes
-        given = [*np.atleast_1d(given)]
-    if isinstance(given, np.ndarray):
-        is_one = given.ndim <= 2 or (given.ndim == 3 and given.shape[2] in CHANNELS)
-        if not is_one and given.ndim == 3 and len(given) in CHANNELS[1:]:
+def _photos(inputs: Any) -> Sequence[Photo]:
+    if isinstance(inputs, str | Path | bytes | Image.Image):
+        return [as_photo(inputs, "images")]
+    if isinstance(inputs, np.ndarray) and inputs.dtype.kind in "OU":  # paths, or images of different sizes
+        inputs = [*np.atleast_1d(inputs)]
+    if isinstance(inputs, np.ndarray):
+        is_single_image = inputs.ndim <= 2 or (inputs.ndim == 3 and inputs.shape[2] in CHANNELS)
+        if not is_single_image and inputs.ndim == 3 and len(inputs) in CHANNELS[1:]:
             raise DataError(
-                f"images: {list(given.shape)} may be {len(given)} grey photos, or one photo with its channels first; "
+                f"images: {list(inputs.shape)} may be {len(inputs)} grey photos, or one photo with its channels first; "
                 "give images[..., None] for grey photos, or images[None] for one photo"
             )
-        return [as_photo(given, "images")] if is_one else [*as_pixels(given, "images")]
-    if not isinstance(given, Sequence) or not given:
-        what = "none" if isinstance(given, Sequence) else f"a {type(given).__name__}"
-        raise DataError(f"images: {what}; expected a picture file or an array of pixels, or a list of them")
-    return [as_photo(each, f"images[{number}]") for number, each in enumerate(given)]
+        return [as_photo(inputs, "images")] if is_single_image else [*as_pixels(inputs, "images")]
+    if not isinstance(inputs, Sequence) or not inputs:
+        description = "none" if isinstance(inputs, Sequence) else f"a {type(inputs).__name__}"
+        raise DataError(f"images: {description}; expected a picture file or an array of pixels, or a list of them")
+    return [as_photo(image, f"images[{number}]") for number, image in enumerate(inputs)]

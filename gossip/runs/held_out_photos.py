@@ -32,13 +32,17 @@ Previews = Callable[[int, Shape], NDArray[np.uint8] | None]
 
 def previews_of(recipe: Recipe, data_dir: str, dataset: Dataset) -> Previews:
     """Return a reader for the thumbnails of `dataset`, which was loaded with this `recipe` and `data_dir`."""
-    found = find_here(recipe, recipe.files[0], data_dir) if recipe.files else None
+    manifest_file = find_here(recipe, recipe.files[0], data_dir) if recipe.files else None
     # Sample names are absent if chunks are missing or held-out.json is outdated. The indices would then not match.
-    jpeg_of = previews_beside(found[1].parent if found else Path(data_dir).expanduser()) if dataset.test_names else None
+    read_jpeg = (
+        previews_beside(manifest_file[1].parent if manifest_file else Path(data_dir).expanduser())
+        if dataset.test_names
+        else None
+    )
 
     def preview(number: int, shape: Shape) -> NDArray[np.uint8] | None:
         try:
-            return read_image(jpeg, shape, fit="photo") if jpeg_of and (jpeg := jpeg_of(number)) else None
+            return read_image(jpeg, shape, fit="photo") if read_jpeg and (jpeg := read_jpeg(number)) else None
         except DataError:
             return None
 
@@ -49,8 +53,8 @@ def are_new_photos(path: Path, recipe: Recipe | None) -> bool:
     """Whether a path may hold labelled photos, and is not just the place of the recipe's prepared files."""
     if is_prepared(path) or not is_own_data(path):
         return False
-    found = find_here(recipe, recipe.files[0], str(path)) if recipe and recipe.files and path.is_dir() else None
-    return found is None or not found[1].is_relative_to(path)
+    manifest_file = find_here(recipe, recipe.files[0], str(path)) if recipe and recipe.files and path.is_dir() else None
+    return manifest_file is None or not manifest_file[1].is_relative_to(path)
 
 
 def held_out_photos(path: Path, trained: TrainedModel, report: Report) -> tuple[Dataset, Previews, list[str]]:
@@ -65,26 +69,28 @@ def held_out_photos(path: Path, trained: TrainedModel, report: Report) -> tuple[
     source = open_source(path, classes=trained.classes)
     if source.columns or source.dtype != "uint8":
         raise DataError(f"{path}: a table, but the model was trained on photos; expected a folder for each class")
-    tested = [number for number, item in enumerate(source.items) if item.is_held_out]
-    chosen = tested or range(len(source.items))
+    test_indices = [number for number, item in enumerate(source.items) if item.is_held_out]
+    candidates = test_indices or range(len(source.items))
     names = {label: same_class(label, trained.classes) for label in source.classes}
-    kept = [number for number in chosen if names[source.items[number].label]]
-    if not kept:
-        given, expected = (", ".join(each[:CLASSES_SHOWN]) for each in (source.classes, trained.classes))
-        raise DataError(f"{path}: has the classes {given}; expected some of {expected}")
-    others = (source.items[number].label for number in chosen if not names[source.items[number].label])
-    source.odd.leave_out("photos of classes that the model does not know", *others)
+    indices = [number for number in candidates if names[source.items[number].label]]
+    if not indices:
+        actual, expected = (", ".join(value[:CLASSES_SHOWN]) for value in (source.classes, trained.classes))
+        raise DataError(f"{path}: has the classes {actual}; expected some of {expected}")
+    unknown_labels = (source.items[number].label for number in candidates if not names[source.items[number].label])
+    source.odd.leave_out("photos of classes that the model does not know", *unknown_labels)
     features = cached_features(source.reader, trained.extractor)
-    found = dict(zip(kept, read_all(lambda at: features(kept[at]), len(kept), report), strict=True))
-    samples = {number: each for number, each in found.items() if not isinstance(each, str)}
+    results = dict(
+        zip(indices, read_all(lambda position: features(indices[position]), len(indices), report), strict=True)
+    )
+    samples = {number: value for number, value in results.items() if not isinstance(value, str)}
     if not samples:
-        raise DataError(f"{path}: none of its photos can be read; {found[kept[0]]}")
-    source.odd.leave_out(UNREADABLE, *(source.items[n].name for n in kept if n not in samples))
+        raise DataError(f"{path}: none of its photos can be read; {results[indices[0]]}")
+    source.odd.leave_out(UNREADABLE, *(source.items[n].name for n in indices if n not in samples))
     items, images = [source.items[number] for number in samples], np.stack([*samples.values()])
     labels = np.array([trained.classes.index(names[item.label]) for item in items], np.uint16)
     dataset = Dataset(images[:0], labels[:0], images, labels, test_names=tuple(item.name for item in items))
-    counted = f"the photos in the test part of {path}" if tested else f"all photos in {path}"
-    lines = [f"{counted} count, also any that the model was trained on", *source.odd.lines()]
+    scope = f"the photos in the test part of {path}" if test_indices else f"all photos in {path}"
+    lines = [f"{scope} count, also any that the model was trained on", *source.odd.lines()]
     return dataset, _previews_from(source.reader, [*samples]), lines
 
 

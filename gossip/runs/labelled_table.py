@@ -33,17 +33,20 @@ def held_out_table(path: Path, trained: TrainedModel, recipe: Recipe) -> tuple[D
     if not source.columns or not trained.columns:
         raise DataError(f"{path}: only a model of a table of numbers and words can be evaluated on one; give a folder")
     names = {label: same_class(label, recipe.classes) for label in source.classes}
-    kept = [number for number, item in enumerate(source.items) if names[item.label]]
-    if not kept:
+    row_indices = [number for number, item in enumerate(source.items) if names[item.label]]
+    if not row_indices:
         raise DataError(
             f"{path}: has the classes {', '.join(source.classes[:20])}; expected {', '.join(recipe.classes[:20])}"
         )
-    others = (item.label for item in source.items if not names[item.label])
-    source.odd.add("rows of classes that the model does not know, left out", *others)
+    unknown_labels = (item.label for item in source.items if not names[item.label])
+    source.odd.add("rows of classes that the model does not know, left out", *unknown_labels)
     kind = "float-own" if recipe.dtype == "float32" else "own"
-    form = replace(recipe, format=kind, files=(), columns=trained.columns, formats=trained.found.formats)
-    rows = rows_in_form(source, kept, form, path.name, options)
-    items, numbers = [source.items[number] for number in kept], {name: n for n, name in enumerate(recipe.classes)}
-    labels = np.array([numbers[names[item.label]] for item in items], np.uint16)
+    target_recipe = replace(recipe, format=kind, files=(), columns=trained.columns, formats=trained.found.formats)
+    rows = rows_in_form(source, row_indices, target_recipe, path.name, options)
+    items, class_indices = (
+        [source.items[number] for number in row_indices],
+        {name: n for n, name in enumerate(recipe.classes)},
+    )
+    labels = np.array([class_indices[names[item.label]] for item in items], np.uint16)
     dataset = Dataset(rows[:0], labels[:0], rows, labels, test_names=tuple(item.name for item in items))
     return dataset, source.odd.lines()

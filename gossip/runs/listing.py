@@ -30,80 +30,80 @@ class Listing:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._known: dict[str, tuple[tuple[int, ...], Row]] = {}  # by id: the files' times, and the row
-        self._trained: dict[str, str] = {}  # {job's id: id of the run that it trains}
+        self._cache: dict[str, tuple[tuple[int, ...], Row]] = {}  # by id: the files' times, and the row
+        self._run_by_job: dict[str, str] = {}  # {job's id: id of the run that it trains}
         # Counts of "finding" events (health warnings) by device and inode, so that a rotated log is not read again.
         self._findings: dict[tuple[int, int], tuple[int, int]] = {}  # (bytes read, findings in them)
 
     def rows(self) -> list[Row]:
         """Return a row for each run, newest first. A queue job is merged with the run that it trains."""
-        found = {path.relative_to(self.folder).as_posix(): path for path in _runs(self.folder, DEPTH_MAX)}
-        known = {name: self._read(name, path) for name, path in found.items()}
-        rows = {name: _with_state_now(row) for name, (_, row) in known.items()}
-        self._known = known  # only now: other threads may ask for a run meanwhile
-        self._trained = self._trained_by_jobs(rows)
-        for job, run in self._trained.items():
-            rows[run] = _joined(rows[run], rows.pop(job))
+        folders = {path.relative_to(self.folder).as_posix(): path for path in _runs(self.folder, DEPTH_MAX)}
+        entries = {name: self._read(name, path) for name, path in folders.items()}
+        rows = {name: _with_state_now(row) for name, (_, row) in entries.items()}
+        self._cache = entries  # only now: other threads may ask for a run meanwhile
+        self._run_by_job = self._trained_by_jobs(rows)
+        for job, run in self._run_by_job.items():
+            rows[run] = _merge_job(rows[run], rows.pop(job))
         return sorted(rows.values(), key=lambda row: -row["began"])
 
     def row(self, name: str) -> Row:
         """Return one run's current row without scanning the others, since the dashboard polls every second."""
-        row, job = self._now(name), self.job_of(name)
-        return _joined(row, self._now(job)) if job else row
+        row, job = self._current_row(name), self.job_of(name)
+        return _merge_job(row, self._current_row(job)) if job else row
 
     def job_of(self, name: str) -> str:
         """The id of the queue's job that trains a run, as of the last `rows`; "" where none does."""
-        return next((job for job, run in self._trained.items() if run == name), "")
+        return next((job for job, run in self._run_by_job.items() if run == name), "")
 
     def shown_as(self, name: str) -> str:
         """Return the id under which `name` is listed. A queue job is listed under the run that it trains."""
-        return self._trained.get(name, name)
+        return self._run_by_job.get(name, name)
 
-    def _now(self, name: str) -> Row:
-        self._known[name] = self._read(name, self.folder / name)
-        return _with_state_now(self._known[name][1])
+    def _current_row(self, name: str) -> Row:
+        self._cache[name] = self._read(name, self.folder / name)
+        return _with_state_now(self._cache[name][1])
 
     def _read(self, name: str, path: Path) -> tuple[tuple[int, ...], Row]:
         """Return a run's (modification times, row), from the cache unless its files have changed."""
-        stamp = tuple(time_of(f"{path}/{file}") for file in ("run.json", "events.jsonl", MARKS))
-        known = self._known.get(name)
-        if known is not None and known[0] == stamp:
-            return known
+        mtimes = tuple(time_of(f"{path}/{file}") for file in ("run.json", "events.jsonl", MARKS))
+        cached = self._cache.get(name)
+        if cached is not None and cached[0] == mtimes:
+            return cached
         findings = sum(self._findings_in(f"{path}/{file}") for file in EVENTS)
-        return stamp, read_row(path, name) | marks(path) | {"findings": findings}
+        return mtimes, read_row(path, name) | marks(path) | {"findings": findings}
 
     def _findings_in(self, file: str) -> int:
         """Count the "finding" events in a log, reading only the bytes appended since the last call."""
         try:
             stat = os.stat(file)  # noqa: PTH116 - a thousand runs have three thousand of them
             key = stat.st_dev, stat.st_ino
-            at, count = self._findings.get(key, (0, 0))
-            if stat.st_size < at:  # the inode was reused by a new file
-                at = count = 0
-            if stat.st_size > at:
-                self._findings[key] = stat.st_size, count + _count(FINDING, file, at, stat.st_size)
+            offset, count = self._findings.get(key, (0, 0))
+            if stat.st_size < offset:  # the inode was reused by a new file
+                offset = count = 0
+            if stat.st_size > offset:
+                self._findings[key] = stat.st_size, count + _count(FINDING, file, offset, stat.st_size)
         except (OSError, ValueError):  # ValueError: a shorter file has just taken its place
             return 0
         return self._findings.get(key, (0, 0))[1]
 
     def _trained_by_jobs(self, rows: Mapping[str, Row]) -> dict[str, str]:
         """Map the id of each queue job to the id of the run that it trains."""
-        here = self.folder.resolve()
-        found: dict[str, str] = {}
+        root = self.folder.resolve()
+        run_by_job: dict[str, str] = {}
         for name, row in rows.items():
             if row["trains"]:
                 run = Path(row["trains"])
                 run = run.parent.resolve() / run.name  # a run itself may be a link to another disk
-                if run.is_relative_to(here) and (other := run.relative_to(here).as_posix()) in rows:
-                    found[name] = other
-        return found
+                if run.is_relative_to(root) and (run_id := run.relative_to(root).as_posix()) in rows:
+                    run_by_job[name] = run_id
+        return run_by_job
 
     def path(self, name: str) -> Path | None:
         """The folder of a run by its id; None unless it is one of this folder's runs."""
-        asked = Path(name)  # links in the folder are followed, as in the list: runs may lie on another disk
-        if not name or asked.is_absolute() or ".." in asked.parts:
+        relative = Path(name)  # links in the folder are followed, as in the list: runs may lie on another disk
+        if not name or relative.is_absolute() or ".." in relative.parts:
             return None
-        return self.folder / asked if (self.folder / asked / "run.json").is_file() else None
+        return self.folder / relative if (self.folder / relative / "run.json").is_file() else None
 
 
 def _runs(folder: Path, depth: int) -> Iterator[Path]:
@@ -122,9 +122,9 @@ def _runs(folder: Path, depth: int) -> Iterator[Path]:
 def _count(word: bytes, path: str, start: int, end: int) -> int:
     """Count the occurrences of `word` that end between the offsets `start` and `end` of a non-empty file."""
     with open(path, "rb", buffering=0) as file, mmap.mmap(file.fileno(), end, access=mmap.ACCESS_READ) as data:  # noqa: PTH123
-        count, at = 0, data.find(word, max(0, start - len(word) + 1), end)
-        while at >= 0:
-            count, at = count + 1, data.find(word, at + 1, end)
+        count, offset = 0, data.find(word, max(0, start - len(word) + 1), end)
+        while offset >= 0:
+            count, offset = count + 1, data.find(word, offset + 1, end)
         return count
 
 
@@ -151,14 +151,14 @@ def mark(run: Path, **changes: Any) -> None:
     write_atomically(run / MARKS, strict_json(marks(run) | changes).encode())
 
 
-def _joined(run: Row, job: Row) -> Row:
+def _merge_job(run: Row, job: Row) -> Row:
     """Merge a queue job's command, annotations and state into the row of its run."""
-    own = {"command": job["command"], "job": job["id"], "note": run["note"] or job["note"]}
-    own["tags"] = list(dict.fromkeys([*run["tags"], *job["tags"]]))
+    overrides = {"command": job["command"], "job": job["id"], "note": run["note"] or job["note"]}
+    overrides["tags"] = list(dict.fromkeys([*run["tags"], *job["tags"]]))
     was_ended = job["state"] in ("cancelled", "interrupted") and run["outcome"] not in COMPLETED  # so its nodes left
     if was_ended or (not run["outcome"] and job["state"] != "finished"):
-        own["state"] = run["state"] if job["state"] == "running" and run["state"] == "preparing" else job["state"]
-    return run | own
+        overrides["state"] = run["state"] if job["state"] == "running" and run["state"] == "preparing" else job["state"]
+    return run | overrides
 
 
 def _with_state_now(row: Row) -> Row:

@@ -18,7 +18,7 @@ from gossip.data.sources.source import Reader
 from gossip.errors import DataError
 from gossip.platforms.limits import available_cores
 
-AHEAD = 8  # photos queued per core, so that one large file does not leave other cores idle
+PREFETCH_PER_CORE = 8  # photos queued per core, so that one large file does not leave other cores idle
 
 
 def read_all(read: Callable[[int], Inputs], count: int, report: Report) -> Generator[Inputs | str, None, None]:
@@ -31,12 +31,12 @@ def read_all(read: Callable[[int], Inputs], count: int, report: Report) -> Gener
             return str(error)
 
     cores = available_cores()
-    pool, coming = ThreadPoolExecutor(cores), deque[Future[Inputs | str]]()
+    pool, pending = ThreadPoolExecutor(cores), deque[Future[Inputs | str]]()
     try:
         for done in range(count):
-            while len(coming) < min(AHEAD * cores, count - done):
-                coming.append(pool.submit(attempt, done + len(coming)))
-            sample = coming.popleft().result()
+            while len(pending) < min(PREFETCH_PER_CORE * cores, count - done):
+                pending.append(pool.submit(attempt, done + len(pending)))
+            sample = pending.popleft().result()
             report(done + 1, count)
             yield sample
     finally:
@@ -53,11 +53,11 @@ def cached_features(photos: Reader, extractor: Extractor) -> Callable[[int], NDA
 
     def features(number: int) -> NDArray[np.float32]:
         content = photos.content(number)
-        found = cache.get(content)
-        if found is None:
-            found = extractor.features(photos.pixels(number, extractor.backbone.shape, "photo"))
+        vector = cache.get(content)
+        if vector is None:
+            vector = extractor.features(photos.pixels(number, extractor.backbone.shape, "photo"))
             with suppress(OSError):  # a full or read-only disk only costs time
-                cache.put(content, found)
-        return found
+                cache.put(content, vector)
+        return vector
 
     return features

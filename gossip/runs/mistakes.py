@@ -120,37 +120,37 @@ def _misleading_values(
     """
     flat, titles = images.reshape(len(images), -1), list(features)
     count = min(len(flat), max(1, min(OTHERS, TRIED_MAX // len(titles))))
-    row, others = flat[mistake.sample], flat[np.linspace(0, len(flat) - 1, count).astype(int)]
+    row, reference_rows = flat[mistake.sample], flat[np.linspace(0, len(flat) - 1, count).astype(int)]
     rows = np.tile(row, (len(titles), count, 1))
     for changed, indices in zip(rows, features.values(), strict=True):
-        changed[:, indices] = others[:, indices]
+        changed[:, indices] = reference_rows[:, indices]
     logits = trained.network.logits(trained.found.x, np.vstack([row, *rows]).reshape(-1, *trained.shape))
-    lead = logits[:, mistake.answer] - logits[:, mistake.label]
-    misled = lead[0] - lead[1:].reshape(len(titles), count).mean(axis=1)
-    ranked = np.argsort(-misled, kind="stable")[:VALUES_TOLD].tolist()
-    worst = [titles[place] for place in ranked if misled[place] > max(0.0, misled.max() / LEAST_SHARE)]
+    margins = logits[:, mistake.answer] - logits[:, mistake.label]
+    effects = margins[0] - margins[1:].reshape(len(titles), count).mean(axis=1)
+    ranked = np.argsort(-effects, kind="stable")[:VALUES_TOLD].tolist()
+    worst = [titles[index] for index in ranked if effects[index] > max(0.0, effects.max() / LEAST_SHARE)]
     return {title: _value(title, trained.columns, row, features[title]) for title in worst}
 
 
-def _value(title: str, columns: Sequence[Column], row: Inputs, places: Sequence[int]) -> str:
-    """Reconstruct a cell's text approximately from the row's features at `places`."""
-    white = 255 if row.dtype == np.uint8 else 1
-    if any(columns[place][0] == f"{title} is missing" and row[place] for place in places):
+def _value(title: str, columns: Sequence[Column], row: Inputs, indices: Sequence[int]) -> str:
+    """Reconstruct a cell's text approximately from the row's features at `indices`."""
+    full_scale = 255 if row.dtype == np.uint8 else 1
+    if any(columns[place][0] == f"{title} is missing" and row[place] for place in indices):
         return "missing"
-    name, low, high = columns[places[0]]
-    if name != title and white == 1 and (dated := DATED.fullmatch(name)):
-        share = min(max(share_of(float(row[places[0]]) / white), -FAR), FAR)
-        value = low + share * (high - low)
+    name, low, high = columns[indices[0]]
+    if name != title and full_scale == 1 and (dated := DATED.fullmatch(name)):
+        scaled = min(max(share_of(float(row[indices[0]]) / full_scale), -FAR), FAR)
+        value = low + scaled * (high - low)
         return f"about {np.datetime64(round(value), 'D')}" if dated[1] == "days" else f"{dated[1]} {value:.3g}"
     if name != title:  # a categorical column is one-hot encoded
-        words = [columns[place][0].removeprefix(f"{title} = ") for place in places if row[place] > white / 2]
-        if not words:
+        categories = [columns[place][0].removeprefix(f"{title} = ") for place in indices if row[place] > full_scale / 2]
+        if not categories:
             return "another word"
-        return "missing" if words[0] == "nothing" else words[0]
-    least, most = (0, 1) if white == 255 else (-FAR, FAR)
-    share = min(max(share_of(float(row[places[0]]) / white), least), most)
-    step = 1 / 255 / 2 if white == 255 else 1e-5 * max(1, abs(share)) ** 2  # no more digits than are stored
-    text = f"{round(low + share * (high - low), -ceil(log10((high - low) * step))) + 0.0:.15g}"
-    if share == least:
+        return "missing" if categories[0] == "nothing" else categories[0]
+    lower, upper = (0, 1) if full_scale == 255 else (-FAR, FAR)
+    scaled = min(max(share_of(float(row[indices[0]]) / full_scale), lower), upper)
+    step = 1 / 255 / 2 if full_scale == 255 else 1e-5 * max(1, abs(scaled)) ** 2  # no more digits than are stored
+    text = f"{round(low + scaled * (high - low), -ceil(log10((high - low) * step))) + 0.0:.15g}"
+    if scaled == lower:
         return f"{text} or less"
-    return f"{text} or more" if share == most else text
+    return f"{text} or more" if scaled == upper else text

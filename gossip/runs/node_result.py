@@ -51,7 +51,9 @@ def node_result(
         "bytes_sent": ledger.total_bytes("sent"),
         "bytes_received": ledger.total_bytes("received"),
         "bytes_by_kind": {
-            kind: {way: traffic[way][kind].bytes if kind in traffic[way] else 0 for way in traffic}
+            kind: {
+                direction: traffic[direction][kind].bytes if kind in traffic[direction] else 0 for direction in traffic
+            }
             for kind in sorted({*traffic["sent"], *traffic["received"]})
         },
         "bytes_sent_by_peer": {peer.hex()[:8]: sent for peer, sent in ledger.sent_to().items()},
@@ -72,14 +74,14 @@ def over_everybodys(
     counts: by class, how many of everybody's held-out samples the model gets right, and how many there are.
     own_accuracy: on this member's own samples.
     """
-    samples = sum(each for _, each in counts.values())
+    samples = sum(total for _, total in counts.values())
     return {
-        "accuracy": sum(right for right, _ in counts.values()) / samples,
+        "accuracy": sum(correct for correct, _ in counts.values()) / samples,
         "looked_at": samples,
         "own_accuracy": own_accuracy,
         "by_class": {
-            classes[label]: {"right": right, "samples": each}
-            for label, (right, each) in counts.items()
+            classes[label]: {"right": correct, "samples": total}
+            for label, (correct, total) in counts.items()
             if label < len(classes)
         },
         **class_report({classes[label]: count for label, count in counts.items() if label < len(classes)}),
@@ -110,14 +112,14 @@ def with_own_data(
     tested = counts or own
     untested = {}
     for label, name in enumerate(classes):
-        right, samples = missing.get(label, (0, 0))
+        correct, samples = missing.get(label, (0, 0))
         if samples or label not in tested:
-            untested[name] = {"samples": samples, "last_right": right, "in_part": label in tested}
-    found = over_everybodys(counts, classes, own_accuracy) if counts else {}
+            untested[name] = {"samples": samples, "last_right": correct, "in_part": label in tested}
+    fields = over_everybodys(counts, classes, own_accuracy) if counts else {}
     worse = worse_on_own(unsent or scores.own_counts(), counts, classes) if counts else {}
     if worse:
-        found["class_report"]["notes"] += worse_notes(worse)
-    return found | {
+        fields["class_report"]["notes"] += worse_notes(worse)
+    return fields | {
         "accuracy_of": "common_model" if counts else "own_copy",
         "untested": untested,
         "worse_on_own": worse,

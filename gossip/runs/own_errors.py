@@ -16,48 +16,53 @@ GAP = 0.3  # minimum accuracy gap to report; smaller gaps are normal, because me
 FALSE_ALARMS = 0.001  # false-positive rate per member, over all of its classes
 
 Worse = dict[str, dict[str, int]]
-"""By class: `right` and `samples` of this member, `others_right` and `others_samples` of the rest."""
+"""By class: `correct` and `samples` of this member, `others_correct` and `others_samples` of the rest."""
 
 
-def worse_on_own(own: Counts, everybodys: Counts, classes: Sequence[str]) -> Worse:
-    """Return the classes whose local accuracy is significantly lower, by at least GAP. `everybodys` includes `own`.
+def worse_on_own(local: Counts, pooled: Counts, classes: Sequence[str]) -> Worse:
+    """Return the classes whose local accuracy is significantly lower, by at least GAP. `pooled` includes `local`.
 
     A class that no other member has tested is never among them.
     """
-    shared = [label for label in own if label < len(classes) and everybodys[label][1] > own[label][1]]
-    found = {}
+    shared = [label for label in local if label < len(classes) and pooled[label][1] > local[label][1]]
+    worse_classes = {}
     for label in shared:
-        right, samples = own[label]
-        others_right, others = everybodys[label][0] - right, everybodys[label][1] - samples
-        is_far = others_right / others - right / samples >= GAP
-        if is_far and _chance(right, samples, *everybodys[label]) < FALSE_ALARMS / len(shared):
-            counts = {"right": right, "samples": samples, "others_right": others_right, "others_samples": others}
-            found[classes[label]] = counts
-    return found
+        correct, samples = local[label]
+        others_correct, others_samples = pooled[label][0] - correct, pooled[label][1] - samples
+        has_large_gap = others_correct / others_samples - correct / samples >= GAP
+        if has_large_gap and _p_value(correct, samples, *pooled[label]) < FALSE_ALARMS / len(shared):
+            counts = {
+                "right": correct,
+                "samples": samples,
+                "others_right": others_correct,
+                "others_samples": others_samples,
+            }
+            worse_classes[classes[label]] = counts
+    return worse_classes
 
 
 def worse_notes(worse: Worse) -> list[str]:
     """Return warnings for the user about the classes in `worse`."""
     if not worse:
         return []
-    shown = [
-        f"{name} ({each['right']:,} of {each['samples']:,} right, against {each['others_right']:,} of "
-        f"{each['others_samples']:,})"
-        for name, each in worse.items()
+    descriptions = [
+        f"{name} ({counts['right']:,} of {counts['samples']:,} right, against {counts['others_right']:,} of "
+        f"{counts['others_samples']:,})"
+        for name, counts in worse.items()
     ]
     return [
-        f"the model does far worse on your samples than on the other members': {first_of(shown, NAMES_SHOWN)}",
+        f"the model does far worse on your samples than on the other members': {first_of(descriptions, NAMES_SHOWN)}",
         "  check whether your labels are swapped or mean something else, and whether your data have other units or "
         "come from another kind of source",
     ]
 
 
-def _chance(right: int, samples: int, all_right: int, all_samples: int) -> float:
-    """Return the p-value of at most `right` correct among `samples`, by Fisher's one-sided exact test."""
-    wrong, ways = all_samples - all_right, _log_choose(all_samples, samples)
+def _p_value(correct: int, samples: int, all_correct: int, all_samples: int) -> float:
+    """Return the p-value of at most `correct` correct among `samples`, by Fisher's one-sided exact test."""
+    wrong, log_combinations = all_samples - all_correct, _log_choose(all_samples, samples)
     return sum(
-        math.exp(_log_choose(all_right, count) + _log_choose(wrong, samples - count) - ways)
-        for count in range(max(0, samples - wrong), right + 1)
+        math.exp(_log_choose(all_correct, count) + _log_choose(wrong, samples - count) - log_combinations)
+        for count in range(max(0, samples - wrong), correct + 1)
     )
 
 

@@ -28,7 +28,7 @@ UNSORTED = "unsorted"  # kind of the bytes of nodes that ended without reporting
 
 # Models count as diverged if their average is this much less accurate than the worst of them. After final averaging,
 # the accuracies are normally within one percentage point.
-APART = 0.05
+DIVERGED_ACCURACY_GAP = 0.05
 
 
 def began_training(histories: Sequence[NodeHistory]) -> float:
@@ -67,7 +67,7 @@ def add_up(
         "cut_off": [history.name for history in survivors if history.figures.get("cut_off_from")],
         "nodes": nodes,
         "bytes_by_kind": _bytes_by_kind(histories),
-        "lz4_gain_by_kind": _gains(histories),
+        "lz4_gain_by_kind": _compression_by_kind(histories),
     }
 
 
@@ -78,9 +78,9 @@ def mean_model(
     mean = _mean(models)
     if isinstance(model, Model):
         run.save_model(model, mean, experiment)
-    found = model.evaluate(mean, dataset.test_images, dataset.test_labels)
-    counts = counts_of(dataset.test_labels, found.predictions, experiment.recipe.classes)
-    return {"accuracy_of_mean_model": found.accuracy, **class_report(counts)}
+    evaluation = model.evaluate(mean, dataset.test_images, dataset.test_labels)
+    counts = counts_of(dataset.test_labels, evaluation.predictions, experiment.recipe.classes)
+    return {"accuracy_of_mean_model": evaluation.accuracy, **class_report(counts)}
 
 
 def keep_best_if_apart(
@@ -100,20 +100,22 @@ def keep_best_if_apart(
     Returns:
         The fields to add to the result; {} if the average is kept.
     """
-    own = {node["id"]: node["accuracy"] for node in result["nodes"] if node["id"] in models}
-    if None in own.values():
+    accuracies = {node["id"]: node["accuracy"] for node in result["nodes"] if node["id"] in models}
+    if None in accuracies.values():
         return {}
-    scores, of_mean = own, result["accuracy_of_mean_model"]
+    scores, mean_model_score = accuracies, result["accuracy_of_mean_model"]
     if result.get("class_report", {}).get("is_skewed"):
-        scores = {name: balanced_accuracy(_counts(experiment, models[name], model, dataset).values()) for name in own}
-        of_mean = result["balanced_accuracy"]
-    if of_mean >= min(scores.values()) - APART:
+        scores = {
+            name: balanced_accuracy(_counts(experiment, models[name], model, dataset).values()) for name in accuracies
+        }
+        mean_model_score = result["balanced_accuracy"]
+    if mean_model_score >= min(scores.values()) - DIVERGED_ACCURACY_GAP:
         return {}
     best = max(scores, key=scores.__getitem__)
     if isinstance(model, Model):
         run.save_model(model, models[best], experiment)
     report = class_report(_counts(experiment, models[best], model, dataset))
-    return {"saved_instead": {"node": best, "accuracy": own[best]}, **report}
+    return {"saved_instead": {"node": best, "accuracy": accuracies[best]}, **report}
 
 
 def _counts(experiment: Experiment, x: np.ndarray, model: FlatModel, dataset: Dataset) -> Counts:
@@ -153,14 +155,14 @@ def _bytes_by_kind(histories: Sequence[NodeHistory]) -> dict[str, dict[str, int]
     """Bytes on the wire by kind of message. Those of a killed node, which reports no kinds, are UNSORTED."""
     totals: dict[str, Counter[str]] = {}
     for history in histories:
-        unsorted = {way: history.figures.get(f"bytes_{way}", 0) for way in ("sent", "received")}
+        unsorted = {direction: history.figures.get(f"bytes_{direction}", 0) for direction in ("sent", "received")}
         by_kind = history.result["bytes_by_kind"] if history.result else {UNSORTED: unsorted}
-        for kind, ways in by_kind.items():
-            totals.setdefault(kind, Counter()).update(ways)
+        for kind, by_direction in by_kind.items():
+            totals.setdefault(kind, Counter()).update(by_direction)
     return {kind: dict(count) for kind, count in sorted(totals.items())}
 
 
-def _gains(histories: Sequence[NodeHistory]) -> dict[str, dict[str, float]]:
+def _compression_by_kind(histories: Sequence[NodeHistory]) -> dict[str, dict[str, float]]:
     """lz4's compression of each kind of message part: bytes before and after, and their ratio."""
     raw: Counter[str] = Counter()
     stored: Counter[str] = Counter()

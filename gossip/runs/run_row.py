@@ -14,8 +14,8 @@ import msgspec
 from gossip.history import GONE, REAL_S, RunHistory, accuracy_note, accuracy_of
 from gossip.platforms.files import read_file
 
-JUST_NOTED_S = 3.0  # maximum time between a node's last event and the result in run.json
-LEFT_OUT = {"recipe", "layers", "owner", "seed"}  # settings that are long, or different in every run
+RESULT_DELAY_MAX_S = 3.0  # maximum time between a node's last event and the result in run.json
+HIDDEN_SETTINGS = {"recipe", "layers", "owner", "seed"}  # settings that are long, or different in every run
 NODE_BYTES, TAIL_BYTES = 6 << 10, 24 << 10  # size of the log tail to read: per node, and in total
 LOSS_BYTES = 4 << 20  # read back where the tail has no loss: before 0.3.0 none was written while a run was paused
 OUTPUT_BYTES = 64 << 10  # read from the start of a job's output, where gossip prints the run's folder
@@ -27,18 +27,18 @@ Row = dict[str, Any]
 
 def read_row(path: Path, name: str) -> Row:
     """Read the row of the run with the id `name`. `Listing` adds the current state, annotations and job details."""
-    notes = read_object(path / "run.json")
-    result, spec, job = (_table(notes.get(part)) for part in ("result", "spec", "job"))
+    metadata = read_object(path / "run.json")
+    result, spec, job = (_as_dict(metadata.get(part)) for part in ("result", "spec", "job"))
     nodes = len(result.get("nodes") or list(path.glob("nodes/*/events.jsonl")))
-    log = _end_of(path / "events.jsonl", min(TAIL_BYTES, NODE_BYTES * (nodes or 1)))
-    noted = time_of(f"{path}/run.json") / 1e9
-    outcome = _outcome(notes, result, log if log.last > noted + JUST_NOTED_S else None)
+    log = _read_log_tail(path / "events.jsonl", min(TAIL_BYTES, NODE_BYTES * (nodes or 1)))
+    metadata_mtime = time_of(f"{path}/run.json") / 1e9
+    outcome = _outcome(metadata, result, log if log.last > metadata_mtime + RESULT_DELAY_MAX_S else None)
     result = result if outcome else {}
-    kinds = _table(result["bytes_by_kind"]) if "bytes_by_kind" in result else None
+    kinds = _as_dict(result["bytes_by_kind"]) if "bytes_by_kind" in result else None
     row: Row = {
         "id": name,
         "name": path.name,
-        "began": time_of(f"{path}/spec.toml") / 1e9 or job.get("began") or noted,
+        "began": time_of(f"{path}/spec.toml") / 1e9 or job.get("began") or metadata_mtime,
         "state": "",
         "progress": None,
         "accuracy": accuracy_of(result),
@@ -46,49 +46,49 @@ def read_row(path: Path, name: str) -> Row:
         "loss": None,
         "samples": result.get("swarm_samples", result.get("samples")),
         "seconds": result.get("seconds"),
-        "sent": sum(each.get("sent", 0) for each in kinds.values()) if kinds is not None else None,
+        "sent": sum(traffic.get("sent", 0) for traffic in kinds.values()) if kinds is not None else None,
         "nodes": nodes or len(log.nodes) or 1,
-        "settings": dict(_flat({key: value for key, value in spec.items() if key != "name"})),
+        "settings": dict(_flatten({key: value for key, value in spec.items() if key != "name"})),
         "command": job.get("command", ""),
         "last": time_of(f"{path}/events.jsonl") / 1e9,
         "findings": 0,
         "outcome": outcome,
         "has_model": (path / "model.safetensors").is_file(),
-        "is_of_table": _is_of_table(spec),
-        "backbone": str(_table(spec.get("recipe")).get("backbone") or ""),
+        "is_of_table": _is_tabular(spec),
+        "backbone": str(_as_dict(spec.get("recipe")).get("backbone") or ""),
         "is_paused": _is_paused(log),
         "trains": _trained_by(path, job),
-        "noted": noted,
+        "noted": metadata_mtime,
     }
     figures = log.figures
-    told = {name: figures.get(name) for name in ("progress", "accuracy", "loss")}
-    told["samples"] = figures.get("swarm_samples")
-    row |= {key: value for key, value in told.items() if value is not None and row.get(key) is None}
+    logged_metrics = {name: figures.get(name) for name in ("progress", "accuracy", "loss")}
+    logged_metrics["samples"] = figures.get("swarm_samples")
+    row |= {key: value for key, value in logged_metrics.items() if value is not None and row.get(key) is None}
     if result and row["samples"]:  # the last status may be a second older than the end
-        row["progress"] = log.progress(row["samples"], _table(spec.get("train")).get("samples"))
+        row["progress"] = log.progress(row["samples"], _as_dict(spec.get("train")).get("samples"))
     if row["seconds"] is None and row["last"]:
         if job and result:
-            ended = noted
+            ended = metadata_mtime
         else:
             ended = log.last if log.last > REAL_S else row["last"]
         row["seconds"] = round(max(0.0, ended - row["began"]), 1)
     return row
 
 
-def _outcome(notes: Mapping[str, Any], result: Mapping[str, Any], later: RunHistory | None) -> str:
+def _outcome(metadata: Mapping[str, Any], result: Mapping[str, Any], newer_log: RunHistory | None) -> str:
     """Return how a run ended, or "" if it has not reported an end.
 
-    `later` is the event log if it is newer than run.json. The stored result may then predate a restart.
+    `newer_log` is the event log if it is newer than run.json. The stored result may then predate a restart.
     """
-    said = str(result.get("outcome") or "")
-    if said == "failed" and result.get("why") in (CANCELLED, CUT_OFF):
+    stored_outcome = str(result.get("outcome") or "")
+    if stored_outcome == "failed" and result.get("why") in (CANCELLED, CUT_OFF):
         return "cancelled" if result["why"] == CANCELLED else "interrupted"
-    again = next(iter(later.nodes.values()), None) if later and "job" not in notes else None
-    if said and again and not again.result:
-        return again.end
-    if said:
-        return said
-    ends = {str(_table(node).get("end")) for node in notes.get("nodes") or ()}
+    restarted_node = next(iter(newer_log.nodes.values()), None) if newer_log and "job" not in metadata else None
+    if stored_outcome and restarted_node and not restarted_node.result:
+        return restarted_node.end
+    if stored_outcome:
+        return stored_outcome
+    ends = {str(_as_dict(node).get("end")) for node in metadata.get("nodes") or ()}
     if result and (not ends or "finished" in ends):
         return "finished"
     if "cut off" in ends:
@@ -104,9 +104,9 @@ def _is_paused(log: RunHistory) -> bool:
     return states == {"paused"} and any(node.status.get("samples") for node in log.nodes.values())
 
 
-def _is_of_table(spec: Mapping[str, Any]) -> bool:
+def _is_tabular(spec: Mapping[str, Any]) -> bool:
     """Return whether the data are tabular: samples have height 1, and are not a backbone's features."""
-    recipe = _table(spec.get("recipe"))
+    recipe = _as_dict(spec.get("recipe"))
     shape = recipe.get("shape")
     return isinstance(shape, list) and shape[:1] == [1] and not recipe.get("backbone")
 
@@ -121,15 +121,15 @@ def _trained_by(path: Path, job: Mapping[str, Any]) -> str:
             printed = file.read(OUTPUT_BYTES)
     except (OSError, ValueError):
         return ""
-    named = set(re.findall(rb"^(?:run folder (.+)|picture  (.+)/accuracy\.svg)$", printed, re.MULTILINE))
-    folders = {os.fsdecode(one or other) for one, other in named}
+    matches = set(re.findall(rb"^(?:run folder (.+)|picture  (.+)/accuracy\.svg)$", printed, re.MULTILINE))
+    folders = {os.fsdecode(run_folder or plot_folder) for run_folder, plot_folder in matches}
     return os.path.normpath(Path(str(job.get("folder", "")), *folders)) if len(folders) == 1 else ""
 
 
-def _end_of(events: Path, most: int) -> RunHistory:
-    """Read the last `most` bytes of an event log, or more if they contain no loss."""
+def _read_log_tail(events: Path, max_bytes: int) -> RunHistory:
+    """Read the last `max_bytes` bytes of an event log, or more if they contain no loss."""
     history = RunHistory(events)
-    history.read_end(most)
+    history.read_end(max_bytes)
     nodes = [node.figures for node in history.nodes.values()]
     if any(node.get("step") for node in nodes) and not any("loss" in node for node in nodes):
         history.read_end(LOSS_BYTES)
@@ -144,7 +144,7 @@ def read_object(path: Path) -> dict[str, Any]:
         return {}
 
 
-def _table(value: Any) -> dict[str, Any]:
+def _as_dict(value: Any) -> dict[str, Any]:
     """Return `value` if it is a dict, else {}, so that one malformed run.json cannot break the list."""
     return value if isinstance(value, dict) else {}
 
@@ -157,12 +157,12 @@ def time_of(path: str) -> int:
         return 0
 
 
-def _flat(settings: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield (dotted key, value) pairs such as ("train.batch", 32), skipping empty values and `LEFT_OUT`."""
+def _flatten(settings: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield (dotted key, value) pairs such as ("train.batch", 32), skipping empty values and `HIDDEN_SETTINGS`."""
     for key, value in settings.items():
-        if key in LEFT_OUT and not before:
+        if key in HIDDEN_SETTINGS and not prefix:
             continue
         if isinstance(value, Mapping):
-            yield from _flat(value, f"{before}{key}.")
+            yield from _flatten(value, f"{prefix}{key}.")
         elif value not in ("", None, [], ()):
-            yield f"{before}{key}", value if isinstance(value, int | float | bool) else str(value)[:80]
+            yield f"{prefix}{key}", value if isinstance(value, int | float | bool) else str(value)[:80]

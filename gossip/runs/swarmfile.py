@@ -52,7 +52,9 @@ class KeyHistory(msgspec.Struct, frozen=True, kw_only=True):
             began=keys.began,
             signature=keys.told.signature.hex() if keys.told is not None else "",
             earlier=tuple((earlier.key.hex(), earlier.began) for earlier in keys.earlier),
-            commands=tuple((each.sequence, each.name, each.value, each.signature.hex()) for each in keys.commands),
+            commands=tuple(
+                (command.sequence, command.name, command.value, command.signature.hex()) for command in keys.commands
+            ),
             met={peer.hex(): met_at for peer, met_at in keys.met.items()},
         )
 
@@ -83,7 +85,9 @@ class SwarmFile(msgspec.Struct, frozen=True, kw_only=True):
             key=key,
             told=SwarmKey(history.began, key, signature) if history.began else None,
             earlier=tuple(EarlierKey(bytes.fromhex(earlier), began) for earlier, began in history.earlier),
-            commands=tuple(Command(*told[:3], bytes.fromhex(told[3])) for told in history.commands),
+            commands=tuple(
+                Command(*command_fields[:3], bytes.fromhex(command_fields[3])) for command_fields in history.commands
+            ),
             met={bytes.fromhex(peer): met_at for peer, met_at in history.met.items()},
             unix_s=unix_s,
         )
@@ -101,8 +105,8 @@ class SwarmFile(msgspec.Struct, frozen=True, kw_only=True):
 
     def endpoints(self) -> tuple[Endpoint, ...]:
         """Return the peers to dial without duplicates: known members first, then the ticket's seeds."""
-        first = {endpoint.key: endpoint for endpoint in (*self.seeds, *reversed(self.members))}
-        return tuple(endpoint for endpoint in reversed(first.values()) if endpoint.key != self.key)
+        by_key = {endpoint.key: endpoint for endpoint in (*self.seeds, *reversed(self.members))}
+        return tuple(endpoint for endpoint in reversed(by_key.values()) if endpoint.key != self.key)
 
 
 def read_swarm_file(folder: Path) -> SwarmFile | None:
@@ -115,15 +119,17 @@ def read_swarm_file(folder: Path) -> SwarmFile | None:
     except OSError as error:
         raise SpecError(f"{path}: cannot be read ({error.strerror}); give its owner read access") from error
     try:
-        found = msgspec.json.decode(decode(data), type=SwarmFile)
-        lengths = [len(bytes.fromhex(text)) for text in (found.swarm_id, found.swarm_key, found.spec_hash, found.key)]
-        endpoints = [len(endpoint.key_bytes) for endpoint in (*found.seeds, *found.members)]
-        found.kept_keys()
+        content = msgspec.json.decode(decode(data), type=SwarmFile)
+        lengths = [
+            len(bytes.fromhex(text)) for text in (content.swarm_id, content.swarm_key, content.spec_hash, content.key)
+        ]
+        key_lengths = [len(endpoint.key_bytes) for endpoint in (*content.seeds, *content.members)]
+        content.kept_keys()
     except (ValueError, RecursionError) as error:
         raise SpecError(f"{path}: damaged ({error}); remove it, and the node joins with a ticket again") from error
-    if found.format != FORMAT or lengths != [8, 32, 8, 32] or any(length != 32 for length in endpoints):
+    if content.format != FORMAT or lengths != [8, 32, 8, 32] or any(length != 32 for length in key_lengths):
         raise SpecError(f"{path}: not of this version of gossip; remove it, and the node joins with a ticket again")
-    return found
+    return content
 
 
 def write_swarm_file(folder: Path, content: SwarmFile) -> None:

@@ -27,12 +27,12 @@ def columns_here(recipe: Recipe, data_dir: str = "") -> tuple[tuple[Column, ...]
         return (), ""
     for folder in (Path(data_dir).expanduser(), cache_of(recipe)):
         with suppress(GossipError):
-            if is_prepared(folder) and (found := open_prepared(folder)).recipe.files == recipe.files:
-                return manifest.columns, found.label
+            if is_prepared(folder) and (prepared := open_prepared(folder)).recipe.files == recipe.files:
+                return manifest.columns, prepared.label
     return manifest.columns, ""
 
 
-def number_formats_here(recipe: Recipe, data_dir: str = "") -> tuple[NumberFormat, ...]:
+def local_number_formats(recipe: Recipe, data_dir: str = "") -> tuple[NumberFormat, ...]:
     """Return the units and missing-value codes of a table's columns, from its recipe or its manifest."""
     if recipe.is_own or recipe.backbone:
         return recipe.formats or ()

@@ -35,7 +35,7 @@ from gossip.runs.checkpoint import read_checkpoint
 from gossip.runs.folder import RunFolder
 from gossip.runs.given_photos import as_features
 from gossip.runs.prediction import Prediction
-from gossip.runs.table_columns import columns_here, number_formats_here
+from gossip.runs.table_columns import columns_here, local_number_formats
 from gossip.spec import from_canonical
 
 Images = Inputs | str | Path | bytes | Sequence[Photo]
@@ -136,13 +136,13 @@ class TrainedModel:
         """
         batch, differences = self._as_batch(images)
         logits = self.network.logits(self.found.x, batch).astype(np.float64)
-        powers = np.exp(logits - logits.max(axis=1, keepdims=True))
-        probabilities = (powers / powers.sum(axis=1, keepdims=True)).astype(np.float32)
-        answer = Prediction(([self.classes[label] for label in probabilities.argmax(axis=1)], probabilities))
-        answer.differences, answer.is_of_members = differences, self.recipe is not None and self.recipe.is_own
+        exponentials = np.exp(logits - logits.max(axis=1, keepdims=True))
+        probabilities = (exponentials / exponentials.sum(axis=1, keepdims=True)).astype(np.float32)
+        prediction = Prediction(([self.classes[label] for label in probabilities.argmax(axis=1)], probabilities))
+        prediction.differences, prediction.is_of_members = differences, self.recipe is not None and self.recipe.is_own
         if warn and differences:
-            warnings.warn("\n".join(answer.report()), DataWarning, stacklevel=2)
-        return answer
+            warnings.warn("\n".join(prediction.report()), DataWarning, stacklevel=2)
+        return prediction
 
     def read(self, picture: str | Path | bytes) -> NDArray[np.uint8]:
         """A picture file, by its path or its content, in the size and the colours of the training images.
@@ -180,32 +180,32 @@ class TrainedModel:
             DataError: If the samples or labels do not fit the model.
         """
         batch, differences = self._as_batch(images)
-        numbers = np.asarray(labels)
+        label_array = np.asarray(labels)
         if differences:
             self.predict(images)  # warns
-        if numbers.shape != (len(batch),) or not ((numbers >= 0) & (numbers < len(self.classes))).all():
+        if label_array.shape != (len(batch),) or not ((label_array >= 0) & (label_array < len(self.classes))).all():
             raise DataError(
                 f"labels: expected {len(batch)} whole numbers from 0 to {len(self.classes) - 1}, one per image"
             )
-        return self.network.evaluate(self.found.x, batch, numbers.astype(np.uint16))
+        return self.network.evaluate(self.found.x, batch, label_array.astype(np.uint16))
 
-    def _as_rows(self, given: Any) -> tuple[Inputs, list[Difference]]:
+    def _as_rows(self, inputs: Any) -> tuple[Inputs, list[Difference]]:
         """Rows of a table as the model reads them, and how they differ from its training data. Raises DataError."""
-        if isinstance(given, str | Path):
-            if is_picture(str(given)):
-                self.read(given)  # raises
+        if isinstance(inputs, str | Path):
+            if is_picture(str(inputs)):
+                self.read(inputs)  # raises
             return new_rows(
-                rows_in(Path(given), Oddities()), self.columns, str(given), self.found.dtype, self.found.formats
+                rows_in(Path(inputs), Oddities()), self.columns, str(inputs), self.found.dtype, self.found.formats
             )
         names = [name for name, _, _ in self.columns]
         titles = [*dict.fromkeys(source_of(name, names) for name in names)]
-        given = [*given] if isinstance(given, Iterator) else given
-        heads, named = columns_of(given)
-        if heads:  # it may have other columns, too, in any order
+        inputs = [*inputs] if isinstance(inputs, Iterator) else inputs
+        headers, column_values = columns_of(inputs)
+        if headers:  # it may have other columns, too, in any order
             return new_columns(
-                in_place_of(heads, titles), named, self.columns, "rows", self.found.dtype, self.found.formats
+                in_place_of(headers, titles), column_values, self.columns, "rows", self.found.dtype, self.found.formats
             )
-        table = np.asarray(given, object)
+        table = np.asarray(inputs, object)
         table = table[np.newaxis] if table.ndim == 1 else table
         if table.ndim != 2 or table.shape[1] != len(titles) or not len(table):
             raise DataError(f"rows: {list(table.shape)}, expected [n, {len(titles)}]: {', '.join(titles)}")
@@ -231,12 +231,12 @@ class TrainedModel:
         if isinstance(images, str | Path | bytes):
             images = [images]
         if not isinstance(images, np.ndarray):
-            given = list(images) if isinstance(images, Sequence) else []
-            files = [each for each in given if isinstance(each, str | Path | bytes)]
-            arrays = [each for each in given if isinstance(each, np.ndarray)]
-            if files and len(files) == len(given):
+            inputs = list(images) if isinstance(images, Sequence) else []
+            files = [item for item in inputs if isinstance(item, str | Path | bytes)]
+            arrays = [item for item in inputs if isinstance(item, np.ndarray)]
+            if files and len(files) == len(inputs):
                 return np.stack([self.seen(file) for file in files])
-            if not arrays or len(arrays) < len(given) or len({each.shape for each in arrays}) > 1:
+            if not arrays or len(arrays) < len(inputs) or len({item.shape for item in arrays}) > 1:
                 raise DataError("images: expected image files, one at least, or arrays of one shape")
             images = np.stack(arrays)
         height, width, channels = self.shape
@@ -253,11 +253,11 @@ class TrainedModel:
 def open_model(name: str | Path) -> TrainedModel:
     """Open a model. name: a run's folder, its name under runs/, or a model file. Raises SpecError."""
     if Path(name).is_file():
-        found = read(Path(name))
+        model = read(Path(name))
         try:
-            return TrainedModel(Path(name), found, from_canonical(found.spec).recipe)
+            return TrainedModel(Path(name), model, from_canonical(model.spec).recipe)
         except SpecError:  # the file names no experiment, or one of another version
-            return TrainedModel(Path(name), found, None)
+            return TrainedModel(Path(name), model, None)
     run = RunFolder.open(name)
     experiment = run.experiment()
     return TrainedModel(run.path, read(run.model), experiment.recipe, run.notes().get("data_dir", ""))
@@ -268,12 +268,12 @@ def open_checkpoint(path: Path, checkpoint: Path) -> TrainedModel:
     run = RunFolder(path)
     experiment, x = run.experiment(), read_checkpoint(checkpoint).arrays["x"]
     recipe, size = experiment.recipe, [*layout_of(experiment.layers).values()][-1].end
-    found = PortableModel(experiment.layers, recipe.classes, recipe.mean, recipe.std, x[:size], experiment.canonical())
-    found = replace(
-        found, dtype=recipe.dtype, backbone=recipe.backbone or "", backbone_sha256=recipe.backbone_sha256 or ""
+    model = PortableModel(experiment.layers, recipe.classes, recipe.mean, recipe.std, x[:size], experiment.canonical())
+    model = replace(
+        model, dtype=recipe.dtype, backbone=recipe.backbone or "", backbone_sha256=recipe.backbone_sha256 or ""
     )
     data_dir = run.notes().get("data_dir", "")
-    return TrainedModel(path, replace(found, formats=number_formats_here(recipe, data_dir)), recipe, data_dir)
+    return TrainedModel(path, replace(model, formats=local_number_formats(recipe, data_dir)), recipe, data_dir)
 
 
 def model_file(name: str | Path) -> Path:

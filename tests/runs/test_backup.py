@@ -15,7 +15,7 @@ import pytest
 
 from gossip.models.model import build_model
 from gossip.runs import RunFolder, load_parameters
-from gossip.runs.backup import EVERY_S, HURRY_S, Backup
+from gossip.runs.backup import EVERY_S, SHUTDOWN_TIMEOUT_S, Backup
 from gossip.spec import load
 from gossip.spec.sections import NodeSpec
 
@@ -98,7 +98,7 @@ def test_a_command_that_is_given_up_leaves_no_process(tmp_path: Path) -> None:
     bench.backup.on_checkpoint(bench.save(1), 0.0)
     with pipe.open() as held:
         assert held.readline() == "ready\n"
-        asked_at = time.perf_counter() - HURRY_S
+        asked_at = time.perf_counter() - SHUTDOWN_TIMEOUT_S
         assert "it was not done within" in bench.backup.last(bench.save(2), lambda: asked_at)
         assert held.read() == ""
     assert bench.said.empty(), "whoever waited tells"
@@ -112,7 +112,7 @@ def test_whoever_waits_for_the_last_backup_may_lose_patience(tmp_path: Path) -> 
 
     def asked_at() -> float | None:
         """Nobody asks at the first poll, somebody at the second: a while ago already."""
-        asked.append(time.perf_counter() - HURRY_S)
+        asked.append(time.perf_counter() - SHUTDOWN_TIMEOUT_S)
         return asked[1] if len(asked) > 1 else None
 
     began = time.perf_counter()
