@@ -128,7 +128,7 @@ def defaults_of(section: msgspec.Struct, names: Iterable[str]) -> dict[str, str]
 
 
 def key_table(docstring: str, kinds: Mapping[str, Any], defaults: Mapping[str, str], prefix: str = "") -> str:
-    """Raises ValueError unless the docstring has a line `key: meaning` for exactly these keys."""
+    """Render a table of keys. Raises ValueError unless the docstring has `key: meaning` for exactly these keys."""
     meanings = dict(re.findall(r"^([a-z0-9_]+): (.*(?:\n +.*)*)", docstring, re.MULTILINE))
     if unmatched := meanings.keys() ^ kinds.keys():
         raise ValueError(f"gossip/spec/sections.py: keys and docstring differ in {', '.join(sorted(unmatched))}")

@@ -29,7 +29,7 @@ from gossip.ui.contact_sheet import CAPTIONED_TILE, captioned, legible
 # Mean brightness of the training images, 0 to 1, from the recipe. Below the first they are probably light on dark,
 # above the second dark on light.
 DARK_MOST, BRIGHT_LEAST = 0.4, 0.6
-WRITTEN_WITHIN_S = 5.0  # a node's last checkpoint and its model
+WRITTEN_WITHIN_S = 5.0  # maximum time between a node's final checkpoint and its model file
 MISTAKES_SHOWN = 3  # per class, where the whole confusion matrix does not fit
 SUREST_SHOWN = 10  # mistakes; --mistakes and --json give more
 PICTURES_SHOWN = 60
@@ -38,10 +38,19 @@ LIST, PICTURES = ".csv", (".png", ".jpg", ".jpeg", ".webp")  # what --mistakes m
 
 
 def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path | None = None) -> dict[str, Any]:
-    """Evaluate a model on all held-out samples; print the confusion matrix, and the mistakes that it is surest of.
+    """Evaluate a model on all held-out samples, and print its confusion matrix and most confident mistakes.
 
-    name: as for `open_model`. recipe_name: a recipe's name or .toml, "" for the data set the model was trained on.
-    mistakes: a file for the pictures that it gets wrong, or a .csv for a list of all mistakes. Raises GossipError.
+    Args:
+        name: The run or model file, as for `open_model`.
+        data_dir: The location of the data; "" for the default.
+        recipe_name: A recipe's name or .toml file; "" for the data set that the model was trained on.
+        mistakes: An image file for the misclassified pictures, or a .csv file for a list of all mistakes.
+
+    Returns:
+        The result for --json.
+
+    Raises:
+        GossipError: If the model or data cannot be read, or `mistakes` cannot be written.
     """
     trained = open_model(name)
     _say_if_it_is_old(trained.path)
@@ -120,7 +129,7 @@ def _should_invert(pixels: np.ndarray, trained: TrainedModel) -> tuple[bool, str
 
 
 def _say_if_it_is_old(run: Path) -> None:
-    """A node writes its model when it ends. One that went on after that and was killed has newer checkpoints."""
+    """Warn if the model file is older than the checkpoints, as when a resumed node was killed before it saved."""
     checkpoints = RunFolder(run).checkpoints.paths() if run.is_dir() else []
     if checkpoints and _time_of(*checkpoints) > _time_of(RunFolder(run).model) + WRITTEN_WITHIN_S:
         print(
@@ -131,7 +140,7 @@ def _say_if_it_is_old(run: Path) -> None:
 
 
 def _time_of(*files: Path) -> float:
-    """When the newest of them was written; 0 where one has just gone."""
+    """Return the latest modification time of the files, or 0 if one was deleted meanwhile."""
     try:
         return max(path.stat().st_mtime for path in files)
     except OSError:
@@ -174,7 +183,9 @@ def _print_mistakes(mistakes: Sequence[Mistake], classes: tuple[str, ...]) -> No
         table.add_column("misled by", overflow="fold")
     for mistake in mistakes[:SUREST_SHOWN]:
         told = (mistake.title, classes[mistake.label], classes[mistake.answer], f"{mistake.probability:.1%}")
-        values = [", ".join(f"{name} = {value}" for name, value in mistake.values.items())] * (len(table.columns) > 4)
+        values = (
+            [", ".join(f"{name} = {value}" for name, value in mistake.values.items())] if len(table.columns) > 4 else []
+        )
         table.add_row(*(Text(printable(cell)) for cell in (*told, *values)))
     Console(highlight=False).print(table)
 
@@ -190,7 +201,7 @@ def _list_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, .
 
 
 def _draw_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, ...], held_out: HeldOut) -> None:
-    """Draw the surest mistakes, with what they are and what the model takes them for. Raises SpecError."""
+    """Save a grid of the most confident mistakes with their true and predicted classes. Raises SpecError."""
     shown = mistakes[:PICTURES_SHOWN]
     names, legend = legible(classes)
     say(legend)

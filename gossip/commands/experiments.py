@@ -1,4 +1,4 @@
-"""The experiment that a command's argument SPEC|DATA and its option --backbone stand for."""
+"""Resolves a command's SPEC|DATA argument and --backbone option to an experiment."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def is_data(spec: Path) -> bool:
-    """Whether the argument names data of one's own, and no experiment."""
+    """Return whether the argument is a path to the user's data rather than an experiment."""
     from gossip.data.sources.opening import is_own_data
     from gossip.spec import is_known
 
@@ -25,14 +25,14 @@ def is_data(spec: Path) -> bool:
 
 
 def read(spec: Path, backbone: str = "", changes: Mapping[str, Any] = {}) -> Experiment:
-    """The experiment in a file, or one that gossip comes with. It may lack features. Raises GossipError."""
+    """Load an experiment file or a built-in experiment, without computing backbone features. Raises GossipError."""
     from gossip.spec import load
 
     return current(load(spec, {**changes, "model.backbone": backbone} if backbone else changes))
 
 
 def current(experiment: Experiment) -> Experiment:
-    """The experiment on its data as they are now; what has changed goes to standard error. Raises GossipError."""
+    """Update the experiment if its source data have changed, and report that on stderr. Raises GossipError."""
     if not experiment.recipe.is_chunked:
         return experiment
     from gossip.spec.changed_data import lacks_origin, with_current_data
@@ -44,14 +44,14 @@ def current(experiment: Experiment) -> Experiment:
 
 
 def read_or_suggest(spec: Path, backbone: str, nodes: int, changes: Mapping[str, Any] = {}) -> Experiment:
-    """As `read`; for data of one's own, the experiment that `gossip train` suggests. Raises GossipError."""
+    """Load an experiment, or suggest one as `gossip train` does if `spec` is a data path. Raises GossipError."""
     if is_data(spec):
         return data.suggest_experiment(spec, nodes, "", "", changes, backbone)
     return read(spec, backbone, changes)
 
 
 def ready(experiment: Experiment) -> Experiment:
-    """The experiment with its features, if it lacks them; progress goes to standard error. Raises GossipError."""
+    """Compute the experiment's backbone features if needed, with progress on stderr. Raises GossipError."""
     if not experiment.lacks_features:
         return experiment
     from gossip.spec.features import with_features

@@ -39,7 +39,7 @@ def export(model: str, out: Path, is_onnx: bool) -> None:
     if out.exists() and out.suffix != ".onnx":  # it may be the model itself
         raise SpecError(f"{out}: exists already and is not an .onnx file; choose another name, or remove it")
     trained = open_model(model)
-    found = replace(trained.found, columns=trained.columns)  # those of an older file are in the prepared data
+    found = replace(trained.found, columns=trained.columns)  # older model files do not store their columns
     result = save_onnx(found, out)
     name, kind, sides = input_of(found)
     click.echo(

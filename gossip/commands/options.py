@@ -1,4 +1,4 @@
-"""What several commands share: how options are declared, common options, a port to listen on, and compiling kernels."""
+"""Helpers shared by commands: option declarations and parsers, a listening socket, and kernel compilation."""
 
 from __future__ import annotations
 
@@ -24,10 +24,14 @@ FOLDER = click.Path(path_type=Path, file_okay=False)
 def option(
     usage: str, help: str, *, name: str = "", read: Callable[[Any], Any] | None = None, **more: Any
 ) -> Decorator:
-    """A `click.option`, declared as --help shows it: "--join TICKET". A default is shown unless it is empty or 0.
+    """Declare a `click.option`. Its default is shown in --help unless it is empty or 0.
 
-    name: of the command's parameter, if not the option's own. read: checks and converts the value, unless that is None
-    or an empty default; its SpecError becomes a usage error.
+    Args:
+        usage: The option as --help shows it, such as "--join TICKET".
+        help: The help text.
+        name: The name of the command's parameter, if it differs from the option's.
+        read: Parses the value unless it is None or an empty default. A SpecError becomes a usage error.
+        **kwargs: Passed to `click.option`.
     """
 
     def callback(context: click.Context, parameter: click.Parameter, value: Any) -> Any:
@@ -135,7 +139,7 @@ open_port = option(
 
 
 def listener(host: str, port: int) -> socket.socket:
-    """Listens from now on, so that an address works as soon as it is printed. Raises NetworkError."""
+    """Open a listening socket, so that its address works as soon as it is printed. Raises NetworkError."""
     import socket
 
     from gossip.platforms.network import socket_error_text
@@ -146,13 +150,13 @@ def listener(host: str, port: int) -> socket.socket:
     except OSError as error:
         why = socket_error_text(error.errno or 0)
         raise NetworkError(f"port {port} cannot be used ({why}); choose another with --port") from error
-    # Connections inherit it. Without it an answer's body waits 40 ms for the client to confirm the head.
+    # Accepted connections inherit TCP_NODELAY. Without it, a response body waits 40 ms for the ACK of the headers.
     made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return made
 
 
 def warm_up(title: str) -> None:
-    """Compile the kernels or load them from disk, and show the progress. title: of the console."""
+    """Compile the kernels or load them from disk, and show the progress under `title`."""
     from gossip.training.warmup import compile_kernels
     from gossip.ui.console import SwarmConsole
 

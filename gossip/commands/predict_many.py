@@ -32,7 +32,7 @@ from gossip.util.atomic_files import write_atomically
 SHOWN = 20  # lines; --out and --json give all
 AT_ONCE = 256  # pictures in memory
 
-Files = dict[str, Callable[[], bytes]]  # by name, what gives its content
+Files = dict[str, Callable[[], bytes]]  # file name -> function that reads the file
 Answers = tuple[list[str], Prediction, dict[str, str]]  # names, their answers, and the error of each unreadable picture
 
 
@@ -48,17 +48,28 @@ def _is_collection(path: Path) -> bool:
 def predict_many(
     name: str, path: Path, out: Path | None = None, invert: bool | None = None, more: Sequence[Path] = ()
 ) -> dict[str, Any]:
-    """Print and return the likeliest class of each picture or row. name: as for `open_model`. Raises GossipError.
+    """Print the predicted class of each picture or row. Unreadable pictures are reported and skipped.
 
-    out: a CSV file for all classes' probabilities. invert: as for `predict_image`. more: further pictures and folders.
-    Pictures that cannot be read are named and left out.
+    Args:
+        name: The run or model file, as for `open_model`.
+        path: A table, a picture, or a folder or archive of pictures.
+        out: A CSV file for the probabilities of all classes.
+        invert: As for `predict_image`.
+        more: Additional pictures and folders.
+
+    Returns:
+        The result for --json.
+
+    Raises:
+        GossipError: If the model or all inputs are unreadable, or `out` cannot be written.
     """
     trained = open_model(name)
-    if out is not None and not out.parent.is_dir():  # said now, because many photos take minutes
+    if out is not None and not out.parent.is_dir():  # fail early, because many photos take minutes
         raise SpecError(f"{out}: cannot be written (there is no folder {out.parent}); choose another file")
     paths, odd = [path, *more], Oddities()
     names, answer, unreadable = _rows(trained, paths) if trained.columns else _pictures(trained, paths, invert, odd)
-    (found, probabilities), problems = answer, answer.problems
+    found, probabilities = answer
+    problems = answer.problems
     sure = probabilities.max(axis=1).tolist()
     if out is not None:
         write_csv(out, _answer_rows(names, answer, trained.classes))
@@ -88,9 +99,15 @@ def predict_many(
 def _answer_rows(names: Sequence[str], answer: Prediction, classes: Sequence[str]) -> Iterator[list[str]]:
     """The heading and the rows of --out. With a last column for the rows' problems, if there are any."""
     has_problems = any(each.rows for each in answer.differences)
-    yield ["name", "class", *classes] + ["problems of the row" if "problems" in classes else "problems"] * has_problems
+    header = ["name", "class", *classes]
+    if has_problems:
+        header.append("problems of the row" if "problems" in classes else "problems")
+    yield header
     for one, label, shares, wrong in zip(names, *answer, answer.problems, strict=True):
-        yield [one, label, *(f"{share:.4f}" for share in shares.tolist())] + ["; ".join(wrong)] * has_problems
+        row = [one, label, *(f"{share:.4f}" for share in shares.tolist())]
+        if has_problems:
+            row.append("; ".join(wrong))
+        yield row
 
 
 def _rows(trained: TrainedModel, paths: Sequence[Path]) -> Answers:
@@ -120,7 +137,8 @@ def _pictures(trained: TrainedModel, paths: Sequence[Path], invert: bool | None,
             if samples := [sample for _, sample in some if not isinstance(sample, str)]:
                 parts.append(trained.predict(np.stack(samples)))
     if not parts:
-        raise DataError(f"none of the {len(names):,} pictures can be read; " * (len(names) > 1) + unreadable[names[0]])
+        summary = f"none of the {len(names):,} pictures can be read; " if len(names) > 1 else ""
+        raise DataError(summary + unreadable[names[0]])
     answer = Prediction(([label for part in parts for label in part[0]], np.concatenate([part[1] for part in parts])))
     odd.leave_out(UNREADABLE, *unreadable.values())
     unreadable |= {name: f"{name}: {reason}" for reason in MISSED for name in odd.left_out.get(reason, ())}
@@ -128,18 +146,21 @@ def _pictures(trained: TrainedModel, paths: Sequence[Path], invert: bool | None,
 
 
 def _pictures_in(paths: Sequence[Path], odd: Oddities) -> Files:
-    """The pictures by name: within a single folder, or as given. Counts all files. Raises DataError without any."""
+    """Collect the pictures in `paths`, and record skipped files in `odd`. Raises DataError if there are none.
+
+    For a single folder, names are relative to it. Otherwise they include the path.
+    """
     found: Files = {}
     others: dict[str, str] = {}
     for path in paths:
         if not path.exists():
             raise DataError(f"{path}: no such file or folder; expected a picture, or a folder of pictures")
         if _is_collection(path):
-            tree, before = open_tree(path), f"{path}/" * (len(paths) > 1)
+            tree, before = open_tree(path), f"{path}/" if len(paths) > 1 else ""
             found |= {before + name: partial(tree.read, name) for name in tree.pictures}
             others |= {before + name: reason for name, reason in tree.survey().take_left_out().items()}
             odd.extend(tree.odd)
-        elif len(paths) > 1 or not is_table(path):  # as from a shell's *, so it may be anything
+        elif len(paths) > 1 or not is_table(path):  # a shell glob may match files of any type
             found[str(path) if len(paths) > 1 else path.name] = partial(picture_content, path)
     odd.found = len(found) + len(others)
     for name, reason in others.items():
@@ -150,7 +171,7 @@ def _pictures_in(paths: Sequence[Path], odd: Oddities) -> Files:
 
 
 def _reader(trained: TrainedModel, files: Files, invert: bool | None) -> Callable[[int], Inputs]:
-    """A function that gives what the model's layers read of a file, by its number. Raises DataError."""
+    """Return a function that maps a file's index to the model's input, pixels or features. Raises DataError."""
     names = [*files]
     photos = Pictures(lambda number: files[names[number]](), names)
     if trained.backbone and not invert:
@@ -160,7 +181,9 @@ def _reader(trained: TrainedModel, files: Files, invert: bool | None) -> Callabl
 
     def read(number: int) -> Inputs:
         pixels = photos.pixels(number, trained.shape, trained.fit)
-        pixels = 255 - pixels if (trained.sees_inverted(pixels) if invert is None else invert) else pixels
+        should_invert = trained.sees_inverted(pixels) if invert is None else invert
+        if should_invert:
+            pixels = 255 - pixels
         return trained.extractor.features(pixels) if trained.backbone else pixels
 
     return read
@@ -177,5 +200,5 @@ def write_csv(out: Path, rows: Iterable[Iterable[str]]) -> None:
 
 
 def _text(cell: str) -> str:
-    """With a mark before what a spreadsheet would take for a formula, such as a file called =1+1.jpg."""
+    """Prefix an apostrophe to a cell that a spreadsheet would treat as a formula, such as =1+1.jpg."""
     return f"'{cell}" if cell[:1] in "=+-@\t\r" and cell and not is_number(cell) else cell

@@ -42,7 +42,7 @@ def to_onnx(found: PortableModel, name: str = "gossip") -> ModelProto:
     """The model as an ONNX graph, checked.
 
     Raises MissingExtraError if onnx is not installed. With a backbone: SpecError if it is unknown or has no graph,
-    WeightsError if its weights cannot be had.
+    WeightsError if its weights are unavailable.
     """
     model = _ModelGraph(found).finish(name, "logits", len(found.classes))
     layers = [layer.text for layer in found.layers]
@@ -76,7 +76,7 @@ def input_of(found: PortableModel) -> tuple[str, str, tuple[int, ...]]:
 
 
 def preprocessing_of(found: PortableModel) -> str:
-    """What a program does to a photo before the graph reads it, as `Extractor.pixels` does; "" without a backbone."""
+    """Describe the preprocessing that callers must apply, as in `Extractor.pixels`; "" without a backbone."""
     if not found.backbone:
         return ""
     side = find_backbone(found.backbone).side
@@ -135,7 +135,7 @@ class _ModelGraph(Graph):
             case "avgpool":
                 self.add("AveragePool", **sides)
             case "batchnorm":
-                own["variance"] = np.maximum(own["variance"], 0)  # exchanges round it, perhaps to less than 0
+                own["variance"] = np.maximum(own["variance"], 0)  # quantization may have made it negative
                 texts = [self.constant(own[key]) for key in ("weight", "bias", "mean", "variance")]
                 self.add("BatchNormalization", *texts, epsilon=EPSILON)
             case "groupnorm":
@@ -160,7 +160,7 @@ class _ModelGraph(Graph):
         self.add("Reshape", self.integers(0, *found.shape))
 
     def _scale(self, found: PortableModel) -> None:
-        """Rows of numbers as the images that gossip.data.sources.scaling makes of them."""
+        """Add nodes that scale and reshape a table's rows as gossip.data.sources.scaling does."""
         height, width, _ = found.shape
         lows, highs = np.array([column[1:] for column in found.columns]).T
         rows = self.newest
@@ -199,7 +199,7 @@ class _ModelGraph(Graph):
         self.add("Conv", *constants, **sides, pads=[layer.padding] * 4)
 
     def _groupnorm(self, layer: Layer, own: dict[str, np.ndarray]) -> None:
-        """Normalise each part of the channels as one instance: ONNX's GroupNormalization is new, and was redefined."""
+        """Normalise each group of channels as one instance: ONNX's GroupNormalization is new, and was redefined."""
         parts = np.ones(layer.parts, np.float32), np.zeros(layer.parts, np.float32)
         self.add("Reshape", self.integers(0, layer.parts, -1))
         self.add("InstanceNormalization", *map(self.constant, parts), epsilon=EPSILON)

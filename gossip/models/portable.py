@@ -3,9 +3,8 @@
 The tensors have their names in the layout. The file's metadata holds, as JSON, all else that is needed to use them: the
 layers, the size of an image, the classes and the normalisation; for a model of a table, also how its columns become
 features; for a model of photos, the backbone before its layers. It also holds the experiment, for information, and a
-digest over all of it. So a file can be loaded without its run folder, on another machine, or by a later version; if
-not, one sentence says why. An earlier version ignores what it does not know of in the description. Knows bytes and
-layers; does not know run folders or data sets.
+digest over all of it. So a file can be loaded without its run folder, on another machine, or by a later version; an
+earlier version ignores unknown fields of the description.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ _LENGTH = struct.Struct("<Q")
 Side = Annotated[int, Meta(ge=1, le=1024)]
 Width = Annotated[int, Meta(ge=1, le=FEATURES_MAX)]
 Numbers = Annotated[tuple[float, ...], Meta(min_length=1, max_length=4)]
-Column = tuple[str, float, float]  # of a table: a number's name, and its usual range
+Column = tuple[str, float, float]  # a table feature's name and typical range
 Dtype = Literal["uint8", "float32"]
 
 
@@ -57,11 +56,15 @@ class Privacy(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Description(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a file says of its model. mean, std: of pixels between 0 and 1, one number per channel.
+    """The model's metadata in the file.
 
-    columns: of the table that it was trained on, a value each; () for pictures. label: the column with the classes.
-    dtype: of the samples that it was trained on, pixels or features. backbone, backbone_sha256: the frozen network that
-    turns a photo into the layers' input, and the checksum of its weights, which are not in the file; "" for none.
+    Attributes:
+        mean, std: The normalisation for each channel, for pixels scaled to 0..1.
+        columns: The features of a tabular model; () for images.
+        label: The name of the table's label column.
+        dtype: The type of the training samples: uint8 pixels or float32 features.
+        backbone, backbone_sha256: The frozen feature extractor and the checksum of its weights, which are not in the
+            file; "" for none.
     """
 
     layers: Annotated[tuple[str, ...], Meta(min_length=1, max_length=256)]
@@ -113,7 +116,7 @@ class PortableModel:
 
     @property
     def shape(self) -> Shape:
-        """Of the layers' input: height, width, channels. With a backbone: 1, its features, 1."""
+        """The first layer's input shape: (height, width, channels), or (1, features, 1) after a backbone."""
         return self.layers[0].input
 
     @property
@@ -143,9 +146,9 @@ def pack(
     formats: Sequence[NumberFormat] = (),
     privacy: Privacy | None = None,
 ) -> bytes:
-    """The file's bytes. x: float32, at least as long as the layers need. From columns on: as in Description.
+    """Serialise a model. `x` is the flat float32 parameter vector; `Description` documents the metadata arguments.
 
-    Columns that the header has no room for, some 20,000, are left out: then their scales are only in the prepared data.
+    If the columns overflow the header (at about 20,000), they are omitted, and only the prepared data have them.
     """
     described = Description(
         layers=tuple(layer.text for layer in layers),

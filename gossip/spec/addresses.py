@@ -59,7 +59,7 @@ def are_addresses(text: str) -> bool:
 
 
 def joined(addresses: Iterable[str]) -> str:
-    """As many of these addresses as a node may have, in order, with commas. Those that no longer fit are skipped."""
+    """Join addresses with commas, skipping any that would exceed a node's limits on count and length."""
     kept: list[str] = []
     for address in addresses:
         if len(kept) < ADDRESSES_MAX and len(",".join([*kept, address])) <= ADDRESS_CHARS_MAX:
@@ -68,7 +68,7 @@ def joined(addresses: Iterable[str]) -> str:
 
 
 def with_meeting_points(addresses: str, points: Iterable[str]) -> str:
-    """A node's addresses, then those through its meeting points. Where not all fit, the last of the former give way."""
+    """Append relayed addresses for the meeting points. If space runs out, drop the last direct addresses."""
     last = joined(map(through, points))
     kept = joined(filter(None, [*last.split(","), *addresses.split(",")])).removeprefix(last).removeprefix(",")
     return ",".join(filter(None, (kept, last)))
@@ -86,9 +86,9 @@ def typed_addresses(text: str) -> str:
 def typed_meeting_points(given: str | Iterable[str], option: str = "--meet") -> tuple[str, ...]:
     """The meeting points that a user typed, with or without commas, as HOST:PORT each; or ("none",). Raises SpecError.
 
-    option: its name in an error.
+    `option` is the option's name for error messages.
     """
-    texts = [given] if isinstance(given, str) else list(given) if isinstance(given, Iterable) else [given]
+    texts = list(given) if isinstance(given, Iterable) and not isinstance(given, str) else [given]
     typed = [each.strip() for text in texts for each in str(text).split(",") if each.strip()]
     if [text.lower() for text in typed] == [NONE]:
         return (NONE,)
@@ -125,15 +125,15 @@ def is_loopback(address: str) -> bool:
 
 
 def is_private(address: str) -> bool:
-    """Whether HOST:PORT works only inside one network or machine. One through a meeting point is like that point."""
+    """Whether HOST:PORT works only inside one network or machine. A relayed address is judged by its relay."""
     address = meeting_point_of(address) or address
     return targets.is_local(address) or targets.is_private(address) or _host_of(address).endswith(_PRIVATE_DOMAINS)
 
 
 def are_for_one_network(addresses: Iterable[str]) -> bool:
-    """Whether these members are all behind routers without a way in, and not just a trial on one machine.
+    """Return whether all members are reachable only from their LAN. False if all use loopback addresses.
 
-    A global IPv6 address beside a private one is no way in: home routers block connections to it (RFC 6092).
+    A global IPv6 address beside a private one does not count: home routers block connections to it (RFC 6092).
     """
     members = [several.split(",") for several in addresses if several]
     is_trial = all(is_loopback(meeting_point_of(address) or address) for own in members for address in own)
@@ -144,9 +144,9 @@ def are_for_one_network(addresses: Iterable[str]) -> bool:
 
 
 def unless_ipv6(addresses: Iterable[str]) -> str:
-    """The exception to a statement that these members can be reached in one network only; "" if there is none."""
+    """Return a caveat for the LAN-only warning if a member has a global address, else ""."""
     has_global = not all(map(is_private, filter(None, ",".join(addresses).split(","))))
-    return " (unless the router lets IPv6 connections in, which home routers rarely do)" * has_global
+    return " (unless the router lets IPv6 connections in, which home routers rarely do)" if has_global else ""
 
 
 def _host_of(address: str) -> str:

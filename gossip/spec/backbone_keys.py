@@ -28,7 +28,7 @@ ENDS = ("time", "target_accuracy", "plateau", "early_stop_after")  # keys of [tr
 def with_backbone_of(recipe: Recipe, model: ModelSpec, train: TrainSpec, beside: Path | None) -> ModelSpec:
     """The section with the backbone's name and checksum; both are "" for none. Raises SpecError naming the key.
 
-    beside: the folder to which a folder of weights is relative; None where the section came from a peer.
+    base_dir: the folder to which a folder of weights is relative; None where the section came from a peer.
     """
     name, sha256 = _of_features(recipe, model, beside) if recipe.backbone else _for_pixels(recipe, model, beside)
     if name and model.torch:
@@ -57,10 +57,10 @@ def image_layer_of(model: ModelSpec) -> str:
 
 
 def recipe_of_features(pixels: Recipe, backbone: Backbone, train_samples: int) -> Recipe:
-    """What the recipe of a data set's features will be, but for its name and its manifest.
+    """Predict the recipe of a data set's features, except for its name and manifest.
 
-    train_samples: how many are sampled. The held-out images are then sampled too: the same share of them, but no fewer
-    than 1,000 or than are trained on. They would otherwise take most of the time.
+    If `train_samples` is a subset, the held-out images are subsampled by the same fraction, but to no fewer than
+    min(1000, train_samples). Otherwise their features would take most of the time.
     """
     share = round(pixels.test_samples * train_samples / pixels.train_samples)
     held_out = min(pixels.test_samples, max(share, min(1000, train_samples), len(pixels.classes)))
@@ -79,7 +79,7 @@ def recipe_of_features(pixels: Recipe, backbone: Backbone, train_samples: int) -
 
 
 def with_head(table: dict[str, Any], features: Recipe, shards: int) -> dict[str, Any]:
-    """An experiment's values with the suggested head, in place of its model of pixels and how that is trained."""
+    """Replace an experiment's model and training settings with those suggested for a linear head."""
     head = suggested_head(features, shards)
     head["exchange"]["momentum"] = "off"  # a file must keep the hash it had in version 0.4.0, for its runs to resume
     head["train"] |= {key: value for key, value in table.get("train", {}).items() if key in ENDS}
@@ -137,7 +137,7 @@ def _for_pixels(recipe: Recipe, model: ModelSpec, beside: Path | None) -> tuple[
 
 
 def _named(text: str, beside: Path) -> Backbone:
-    """By its name, or by a folder beside the experiment file or in the working folder. Raises GossipError."""
+    """Find a backbone by name, or by a folder relative to `beside` or the working folder. Raises GossipError."""
     with contextlib.suppress(SpecError):
         return find_backbone(text)
     from gossip.backbones import weights  # imports numpy

@@ -78,7 +78,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
     exchange: ExchangeSpec
     node: NodeSpec
     recipe: Recipe
-    note: str = ""  # for the user, where its model is not the file's; no part of what a swarm shares
+    note: str = ""  # tells the user if the file's model was replaced; not shared with the swarm
 
     @property
     def partition(self) -> Partition:
@@ -90,32 +90,32 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def trains_while_data_arrives(self) -> bool:
-        """Whether living members divide the data by its chunks. Any other division needs all labels first."""
+        """Whether chunks are assigned to live members as they arrive. Other partitions need all labels first."""
         is_whole = self.sample.is_all and self.data.share == ""
         return self.recipe.is_chunked and self.partition.kind == "iid" and is_whole
 
     @property
     def lacks_features(self) -> bool:
-        """Whether it has a backbone, but a recipe of pixels. It trains only after `features.with_features`."""
+        """Whether the backbone's features must still be computed, by `features.with_features`, before training."""
         return bool(self.model.backbone) and not self.recipe.backbone
 
     @property
     def recipe_trained_on(self) -> Recipe:
-        """Its recipe; where it lacks features, the sizes and classes that they will have."""
+        """The recipe of the model's actual inputs. If features are not computed yet, their expected recipe."""
         if not self.lacks_features:
             return self.recipe
         sampled = self.sample.size(self.recipe.train_samples, len(self.recipe.classes))
         return recipe_of_features(self.recipe, find_backbone(self.model.backbone), sampled)
 
     def on_features(self, recipe: Recipe, path: str) -> Experiment:
-        """The same on the features that it lacked. They are those of its sample, so it takes no further sample."""
+        """Return a copy that trains on computed features. It clears data.sample, which they already reflect."""
         data = msgspec.structs.replace(self.data, recipe=path, sample="")
         return msgspec.structs.replace(self, recipe=recipe, data=data, note="")
 
     def with_features_of(self, swarms: Experiment) -> Experiment:
-        """The experiment with a swarm's features, if it lacks such features; else unchanged.
+        """Adopt the features of the swarm's experiment `swarms` if this one needs them. Otherwise return self.
 
-        A member takes them from its swarm: those that it computed itself would differ in their last bits.
+        Members share one copy of the features, because locally computed ones would differ in their last bits.
         """
         ours, theirs = (
             (each.backbone_sha256, each.classes, each.train_samples) for each in (self.recipe_trained_on, swarms.recipe)
@@ -125,7 +125,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
     def indices_of(self, shard: int, labels: NDArray[np.uint16]) -> NDArray[np.int64]:
         """Indices of the training samples in a shard, int64[m], sorted. The shards divide what data.sample selects.
 
-        With data.share each has a common sample of all on top.
+        With data.share, every shard also includes the same shared subset.
 
         labels: uint16[n], of all training samples. Raises SpecError for a shard out of range.
         """
@@ -152,7 +152,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         shared = msgspec.to_builtins(self)
         del shared["node"], shared["note"]
         shared["data"]["recipe"] = self.recipe.name  # not its path, which is private; `recipe` holds its content
-        # Keys that earlier versions lack, which compare all keys, are left out where they have their defaults.
+        # Omit newer keys that have their default values, so that earlier versions compute the same hash.
         for section, key, default in ADDED_KEYS:
             if (shared[section][key] or default) == default:
                 del shared[section][key]
@@ -186,11 +186,11 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_batch_norm(self) -> bool:
-        """Of the built-in trainer's model; false for a PyTorch model."""
+        """Whether the model has a batch normalisation layer. Always false for a PyTorch model."""
         return not self.model.torch and any(layer.kind == "batchnorm" for layer in self.layers)
 
     def as_begun(self, stored: Path) -> Experiment:
-        """The same experiment, without the keys of [train] that the version which began the run did not have.
+        """Return a copy for resuming an older run, with the [train] keys that its version lacked reset to defaults.
 
         Shipped and suggested experiments have gained those keys, and the same command must still resume their runs.
         stored: the run's copy of its experiment, from `to_toml`; it need not exist.
@@ -207,7 +207,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, train=msgspec.structs.replace(self.train, **lacking))
 
     def on_this_machine(self, **options: str) -> Experiment:
-        """The same experiment with the machine's settings as a command's options have them: see `NodeSpec.settled`."""
+        """Return a copy whose [node] settings are overridden by the non-empty `options`."""
         return msgspec.structs.replace(self, node=self.node.settled(**options))
 
 
@@ -330,7 +330,7 @@ def parse(text: str, path: Path, changes: Mapping[str, Any] | None = None) -> Ex
 
 
 def name_of(path: Path) -> str:
-    """The name of a file or folder as a run's: accents, spaces and brackets are no part of one."""
+    """Derive a valid run name from a path, without accents, spaces or brackets."""
     plain = normalised("NFKD", path.stem).encode("ascii", "ignore").decode()
     return local_name(re.sub(r"[^A-Za-z0-9._-]+", "-", plain).strip("-._"))[:NAME_MAX] or "experiment"
 
@@ -396,7 +396,7 @@ def _changed(table: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, 
 
 
 def by_dotted_key(changes: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Changes may be nested too: {"train": {"batch": 64}} is {"train.batch": 64}. Numbers of numpy become Python's."""
+    """Flatten {"train": {"batch": 64}} to ("train.batch", 64), and convert numpy scalars to Python numbers."""
     for key, value in changes.items():
         if isinstance(value, Mapping):
             yield from ((f"{key}.{name}", inner) for name, inner in by_dotted_key(value))
@@ -447,7 +447,8 @@ def _experiment(table: dict[str, Any], beside: Path | None = None, recipe: Recip
     if node.advertise and not is_advertisable(node.advertise):
         raise SpecError(f"node.advertise = {node.advertise!r}: expected {ADVERTISE_EXPECTED}")
     try:
-        _ = "{file}" in node.backup and shell.split(node.backup)
+        if "{file}" in node.backup:
+            shell.split(node.backup)
     except ValueError as error:
         raise SpecError(f"node.backup = {node.backup!r}: not a command ({error})") from error
     if model.backbone.lower() not in ("", NONE) and not (model.preset or model.layers or model.torch):

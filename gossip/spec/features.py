@@ -25,7 +25,7 @@ from gossip.spec.photos import expected_seconds, with_backbone
 
 
 class Features:
-    """The features of an experiment that lacks them: of what its data.sample selects. Raises DataError."""
+    """Sets up feature extraction for the images that an experiment's data.sample selects. Raises DataError."""
 
     def __init__(self, experiment: Experiment) -> None:
         self._experiment, recipe = experiment, experiment.recipe
@@ -41,13 +41,14 @@ class Features:
         self.work = Preparation(with_backbone(self._images, self._backbone), recipe.name, mark, classes=classes)
 
     def seconds(self) -> float:
-        """About how long this machine takes for those that it has not computed yet. Needs no weights."""
+        """Estimate the time to compute the uncached features. This does not need the backbone's weights."""
         return expected_seconds(self._images, self._backbone)
 
     def experiment_on(self, prepared: Prepared) -> Experiment:
-        """The experiment that trains on them."""
+        """Return the experiment that trains on the prepared features."""
         found = self._experiment.on_features(prepared.recipe, str(prepared.folder / RECIPE))
-        return msgspec.structs.replace(found, node=msgspec.structs.replace(found.node, data_dir=""))  # had the pixels
+        # data_dir pointed to the images, which are no longer needed.
+        return msgspec.structs.replace(found, node=msgspec.structs.replace(found.node, data_dir=""))
 
 
 def with_features(
@@ -55,9 +56,15 @@ def with_features(
     say: Callable[[str], object] = lambda text: None,
     report: Report = lambda done, total: None,
 ) -> Experiment:
-    """The experiment, ready to train: where it lacks features, they are computed once, into the cache.
+    """Return the experiment ready to train, computing and caching its backbone features if necessary.
 
-    say: gets sentences for the user, the expected time among them. Raises GossipError.
+    Args:
+        experiment: Any experiment.
+        say: Called with messages for the user, including the expected time.
+        report: Called with the number of finished images and the total.
+
+    Raises:
+        GossipError: If the data or the backbone cannot be loaded.
     """
     if not experiment.lacks_features:
         return experiment

@@ -1,4 +1,4 @@
-"""What is suggested for features of photos: their scale, the layers after the backbone, and how these are trained.
+"""Default settings for a classification head on a frozen backbone: input scale, layers and hyperparameters.
 
 The head is logistic regression. A few hundred steps fit it, even where members have different classes, if exchanges
 keep up with them. So steps are paced, and exchanges are as frequent as a budget of bytes allows.
@@ -12,12 +12,12 @@ from typing import Any
 
 from gossip.data.recipes import Recipe
 
-# Mean and deviation by which the model normalises features. These have length 1, so no member's data set their scale.
-# At this one the learning rate is near that of other models, for which training/retention.py is tuned.
+# Mean and standard deviation for normalising features. Features have unit norm, so these do not depend on the data.
+# This scale keeps the learning rate near that of other models, for which training/retention.py is tuned.
 NORMALISATION = (0.0,), (0.1,)
-STEPS, EPOCHS, BATCH = 600, 20, 64  # steps of each node, or as many as these epochs take
-STEPS_PER_S = 50.0  # in a swarm; unlimited, a node makes thousands, and is done before it has met the others
-# What a node sends in STEPS steps, and for each parameter when it offers and answers once.
+STEPS, EPOCHS, BATCH = 600, 20, 64  # each node takes STEPS steps, or more if EPOCHS epochs need them
+STEPS_PER_S = 50.0  # without a limit, a node would finish before it has connected to its peers
+# A node's upload budget for STEPS steps, and the cost per parameter of one offer plus one answer.
 BUDGET_BYTES, BYTES_PER_PARAMETER = 2.6e6, 0.8
 # The upper limit wins over the budget: every 25 steps, ten members with MobileNetV3 and 102 classes lost 6 points.
 EVERY_STEPS_MIN, EVERY_STEPS_MAX = 2, 8
@@ -26,13 +26,13 @@ EVERY_STEPS_MIN, EVERY_STEPS_MAX = 2, 8
 RATE_PER_CLASS, RATE_MIN, RATE_MAX = 0.002, 0.01, 0.1
 DECAY_TIMES_CLASSES, DECAY_TIMES_PHOTOS, DECAY_MAX = 0.4, 40.0, 0.05
 
-# Members with their own photos train by the clock. Others have a minute to join, in which the head converges.
+# Members with their own photos train for a set time. Others have a minute to join, in which the head converges.
 OWN_STEPS_PER_S = 20.0
 OWN_TIMING = {"time": "4 min", "early_stop_after": "1 min", "warmup": 0.04}
 
 
 def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
-    """The sections of an experiment for a recipe with a backbone, but for [data]."""
+    """The sections of an experiment for a recipe with a backbone, except [data]."""
     classes, photos = len(recipe.classes), recipe.train_samples
     exchanges = BUDGET_BYTES / (BYTES_PER_PARAMETER * classes * (math.prod(recipe.shape) + 1))
     train = {

@@ -1,4 +1,4 @@
-"""Chooses a backbone for somebody's photos, and turns a source of photos into one of their features."""
+"""Chooses a backbone for the user's photos, and wraps a data source so that it yields their features."""
 
 from __future__ import annotations
 
@@ -19,16 +19,17 @@ from gossip.data.sources.source import Photos, Reader, Source
 from gossip.errors import DataError, GossipError, SpecError
 from gossip.platforms.limits import available_cores
 
-SIDE_LEAST = 64  # pixels, of the shorter side of most photos: smaller images are trained on as they are
-PATIENCE_S = 600.0  # a backbone that would take longer for the photos is suggested only if there is no faster one
-SAMPLED = 50  # photos from which the size of all is judged, and how many have their features already
-COUNTED, TIMED = 500, 7  # photos that a forecast looks up in the cache at most, and new ones that it computes
-TIMED_SIDE, TIMINGS = 384, 5  # of the matrix product that measures this machine
+SIDE_LEAST = 64  # images whose median shorter side has fewer pixels get no backbone by default
+PATIENCE_S = 600.0  # a backbone that needs longer for the photos is chosen only if none is faster
+SAMPLED = 50  # photos sampled to estimate the image size and the cache hit rate
+COUNTED = 500  # photos that a time estimate looks up in the cache
+TIMED = 7  # uncached photos that a time estimate processes
+TIMED_SIDE, TIMINGS = 384, 5  # matrix size and repetitions of the CPU benchmark
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """backbone: None to train on pixels or a table. note: a sentence for the user; "" where there is nothing to say."""
+    """The chosen backbone, or None to train on the raw inputs, and an optional message for the user."""
 
     backbone: Backbone | None = None
     note: str = ""
@@ -37,7 +38,7 @@ class Choice:
 def choose(source: Source, wish: str = "") -> Choice:
     """The backbone for these data, with its weights on this machine. Raises GossipError.
 
-    wish: a backbone's name, a folder with its weights, "none", or "" for the most accurate one that is fast enough.
+    `wish` is a backbone's name, a folder with its weights, "none", or "" for the best one that is fast enough.
     The choice never depends on whether a download succeeds.
     """
     if wish:
@@ -50,10 +51,13 @@ def choose(source: Source, wish: str = "") -> Choice:
         return Choice(backbone, _starts_from(backbone))
     if not are_photos(source):
         return Choice()
-    best, *_ = known = [*BACKBONES.values()]
+    known = [*BACKBONES.values()]
+    best = known[0]
     seconds = {each: expected_seconds(source, each) for each in known}
     backbone = next((each for each in known if seconds[each] <= PATIENCE_S), min(known, key=seconds.__getitem__))
-    why = f"; {best.name} is more accurate, but would take {seconds[best] / 60:,.0f} min here" * (backbone != best)
+    why = (
+        f"; {best.name} is more accurate, but would take {seconds[best] / 60:,.0f} min here" if backbone != best else ""
+    )
     try:
         weights.fetch(backbone)
     except weights.WeightsError as error:
@@ -93,9 +97,9 @@ def expected_seconds(source: Source, backbone: Backbone) -> float:
 
 
 def forecast_of_features(source: Source) -> str:
-    """How many photos of a source `with_backbone` are not cached yet, and how long they will take, for a person.
+    """Return a message with the number of uncached photos and the estimated time to compute their features.
 
-    It computes a few of them to find out. Raises GossipError.
+    `source` must come from `with_backbone`. A few photos are processed to measure the speed. Raises GossipError.
     """
     photos, count = source.photos, len(source.items)
     assert photos is not None
@@ -112,7 +116,7 @@ def forecast_of_features(source: Source) -> str:
         timings.append(time.perf_counter() - began)
     to_do = round(len(new) / len(looked_up) * count)
     seconds = max(1, round(statistics.median_low(timings) * to_do / available_cores()))  # the first may compile kernels
-    about = "about " * (len(looked_up) < count)
+    about = "about " if len(looked_up) < count else ""
     which = "their features" if to_do == count else f"the features of {about}{to_do:,} of them"
     length = f"{seconds} s" if seconds < 120 else f"{seconds / 60:,.0f} min"
     return (
@@ -122,7 +126,7 @@ def forecast_of_features(source: Source) -> str:
 
 
 def gflops() -> float:
-    """What one core of this machine computes in a second. Measured in CPU time, so other programs do not change it."""
+    """Measure one core's GFLOP/s. This uses CPU time, so other programs do not affect the result."""
     matrix, seconds = np.ones((TIMED_SIDE, TIMED_SIDE), np.float32), []
     for _ in range(TIMINGS):
         began = time.process_time()
@@ -146,14 +150,14 @@ class _Features:
         self._extractor, self._cache = Extractor(backbone), FeatureCache(backbone)
 
     def load(self) -> None:
-        """Get the backbone ready. Raises GossipError, but no DataError: that would be taken for a bad photo's."""
+        """Load the backbone. Failures raise a plain GossipError, since callers treat DataError as a bad photo."""
         try:
             self._extractor.load()
         except DataError as error:
             raise GossipError(str(error)) from error
 
     def is_new(self, number: int) -> bool:
-        """Whether its features must be computed: not for a file that cannot be read."""
+        """Return whether a photo is readable and its features are not cached."""
         try:
             return self._cache.get(self.content(number)) is None
         except DataError:
@@ -166,7 +170,7 @@ class _Features:
         return self._photos.content(number)
 
     def pixels(self, number: int, shape: Shape, fit: Fit) -> NDArray[np.float32]:
-        """Raises OSError too, where the cache cannot be written."""
+        """Return a photo's features, computing and caching them if needed. Raises OSError if caching fails."""
         content = self.content(number)
         features = self._cache.get(content)
         if features is None:

@@ -1,4 +1,4 @@
-"""Reads points in time as people write them, and writes them so: "14:30", "2026-12-24 14:30", "20 min ago"."""
+"""Parses and formats times such as "14:30", "2026-12-24 14:30" and "20 min ago"."""
 
 from __future__ import annotations
 
@@ -14,9 +14,12 @@ _CLOCK = re.compile(r"(?:([0-9]{4}-[0-9]{2}-[0-9]{2})[ T])?([0-9]{1,2}:[0-9]{2})
 
 
 def time_of(text: str, now: float) -> float:
-    """A point in time, by this machine's clock and time zone. now, and the result: Unix time. Raises SpecError.
+    """Parse a past time in the local time zone, and return it as Unix time. `now` is Unix time too.
 
-    A time of day is the last one that has passed. "20m" means 20 minutes.
+    A time of day means its most recent occurrence. "20m" means 20 minutes ago.
+
+    Raises:
+        SpecError: If the text is malformed or the time is in the future.
     """
     plain = text.strip()
     clock = _CLOCK.fullmatch(plain)
@@ -30,7 +33,7 @@ def time_of(text: str, now: float) -> float:
 
 
 def clock_text(unix_s: float, now: float) -> str:
-    """A point in time for people: with the date where that is not today's."""
+    """Format a Unix time as local time, including the date unless it is today."""
     here, today = time.localtime(unix_s), time.localtime(now)
     return time.strftime("%H:%M:%S" if here[:3] == today[:3] else "%Y-%m-%d %H:%M:%S", here)
 
@@ -38,7 +41,7 @@ def clock_text(unix_s: float, now: float) -> str:
 def _on_the_clock(day: str | None, minute: str, second: str | None, now: float) -> float:
     date = day or time.strftime("%Y-%m-%d", time.localtime(now))
     found = time.mktime(time.strptime(f"{date} {minute}{second or ':00'}", "%Y-%m-%d %H:%M:%S"))
-    if day is None and found > now:  # yesterday's, which is not 24 hours earlier where summer time has begun or ended
+    if day is None and found > now:  # use yesterday's date; subtracting 24 h is wrong across a DST change
         yesterday = datetime.date.fromisoformat(date) - datetime.timedelta(days=1)
         return _on_the_clock(str(yesterday), minute, second, now)
     return found

@@ -5,14 +5,14 @@ from __future__ import annotations
 from gossip.protocol.settings import RunSettings
 from gossip.spec.experiment import Experiment
 
-# Per parameter in the final averaging of models with running statistics. These are of all sizes, and a block is rounded
-# by its largest number. In 4 bits, four members with a class or two each ended with variances up to 80 % apart, and
-# some of them took every picture of one class for another.
+# Bits per parameter in the final averaging of models with running statistics. These vary widely in magnitude, and a
+# block's quantization step follows its largest value. At 4 bits, four members with one or two classes each ended with
+# variances up to 80 % apart, and some misclassified an entire class.
 LAST_BITS = 8
 
 
 def run_settings(experiment: Experiment, fragments: int) -> RunSettings:
-    """The settings that all nodes of a run share. fragments: the number of pieces in which a node's state is sent."""
+    """Return the settings that all nodes share. `fragments` is the number of messages in a model download."""
     train, exchange = experiment.train, experiment.exchange
     return RunSettings(
         samples_total=train.samples,

@@ -40,7 +40,7 @@ class DataSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     ] = "iid"
     shards: Annotated[int, Meta(ge=1, le=100_000, description="a whole number from 1 to 100000")] = 4
     sample: Annotated[str | int, Meta(description=f'{SAMPLE_EXPECTED}; "" for all of the training data')] = ""
-    # Off by default, because data may be private. With shards that hold other classes it is worth more than any change
+    # Off by default, because data may be private. With non-IID shards it helps more than any change
     # of the exchange: Zhao et al., "Federated Learning with Non-IID Data", 2018, arXiv:1806.00582.
     share: Annotated[str | int, Meta(description=f'{SAMPLE_EXPECTED}, which all nodes train on; "" for none')] = ""
 
@@ -183,7 +183,7 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
     @property
     def augmentation(self) -> Augmentation:
-        """Raises SpecError where `augment` has unknown words."""
+        """The parsed `augment` setting. Raises SpecError for an unknown entry."""
         return parse_augment(self.augment)
 
     @property
@@ -283,7 +283,7 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     ] = 60.0
 
     def settled(self, **options: str) -> NodeSpec:
-        """These settings with a command's options, which win over the file's; "" is an option that was not given."""
+        """Return a copy overridden by command-line options. Empty options are ignored."""
         return msgspec.structs.replace(self, **{key: value for key, value in options.items() if value})
 
     @property
@@ -307,5 +307,5 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     @property
     def upload_bytes_per_s(self) -> float:
-        """What this node may send; inf for no limit. Raises SpecError."""
+        """The upload limit; inf for none. Raises SpecError if `upload` is malformed."""
         return bytes_per_s_of(self.upload) if self.upload else math.inf

@@ -11,7 +11,7 @@ SHARE_EXPECTED = 'a percentage from 0 to 100, such as "5%"'
 FACTOR_EXPECTED = 'a factor from 1 on, such as "10x"'
 SIZE_EXPECTED = 'a number and a unit, such as "500 MB" or "4 GB"'
 RATE_EXPECTED = 'a number and a unit, such as "1 mbit/s" or "200 kB/s"'
-NUMBER_MAX = 1e15  # beyond it, a quantity is a slip of the keyboard
+NUMBER_MAX = 1e15  # larger numbers are assumed to be typos
 
 _SECONDS = {
     "us": 1e-6, "ms": 1e-3, "s": 1, "sec": 1, "second": 1, "seconds": 1, "min": 60, "minute": 60, "minutes": 60,

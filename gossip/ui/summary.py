@@ -18,7 +18,7 @@ from gossip.ui.console import SwarmConsole, counted, share, table_that_fits
 COLUMNS = (
     "node", "end", "joined", "steps", "accu-\nracy", "MB up", "MB down", "ex-\nchanges", "failed", "longest\ngap",
 )  # fmt: skip
-FIRST_TO_GO = ("longest\ngap", "joined", "MB down", "failed", "ex-\nchanges", "MB up", "steps")  # if it is too wide
+FIRST_TO_GO = ("longest\ngap", "joined", "MB down", "failed", "ex-\nchanges", "MB up", "steps")  # for narrow screens
 # With more than ROWS_MAX nodes only the ROWS_FEW least accurate are listed. With more than CURVES_MAX the plot
 # summarises them.
 ROWS_MAX, ROWS_FEW, CURVES_MAX = 24, 8, 16
@@ -29,9 +29,9 @@ def save(
 ) -> None:
     """Write the plot and the result to the run's folder. when: when the run began, for the plot's subtitle."""
     curves = [curve for curve in map(_curve, histories) if curve.points]
-    is_loop = bool(experiment.model.torch)  # it counts steps, and divides its data itself
+    is_loop = bool(experiment.model.torch)  # a user's PyTorch loop counts steps, and partitions its own data
     parts = [f"{len(histories)} nodes", *([] if is_loop else [experiment.data.partition]), when]
-    subtitle = ", ".join(parts) + ", on synthetic samples" * ("epsilon" in result)
+    subtitle = ", ".join(parts) + (", on synthetic samples" if "epsilon" in result else "")
     shown = curves if len(curves) <= CURVES_MAX else gathered(curves)
     alone = result.get("accuracy_alone_max")
     run.save_picture(accuracy_picture(shown, experiment.name, subtitle, alone=alone, counts_steps=is_loop))

@@ -1,4 +1,4 @@
-"""Writes the entry of an active run: what it is, from its experiment; how it goes, from its members."""
+"""Publishes an active run in directories of swarms. An entry describes the experiment and the current progress."""
 
 from __future__ import annotations
 
@@ -37,17 +37,18 @@ from gossip.runs import RunFolder
 from gossip.ui.streams import printable
 from gossip.util.text import parse_json
 
-DISK_BYTES = 300e6  # of a node, beside its data: events, and a small model
+DISK_BYTES = 300e6  # disk space for a node's event log and a small model, excluding data
 MODEL_COPIES = 36  # bytes on the disk for each parameter: three checkpoints of the model, its momentum and a reference
 
 
 class Publisher:
-    """Publishes one run, as often as wanted."""
+    """Creates, refreshes and removes the directory entry of one run."""
 
     def __init__(self, run: RunFolder, key_file: Path | None, title: str, description: str) -> None:
-        """key_file: with the owner's key; None for that in the run's folder.
+        """Load the owner's key from `key_file`, or from the run's folder if that is None.
 
-        Raises GossipError where the key is another one, or strangers could not join.
+        Raises:
+            GossipError: If the key is not the owner's, or the run needs a custom training program.
         """
         self._run, self._experiment = run, run.experiment()
         self._key = owner_key_of(swarm_of_run(run), key_file)
@@ -59,11 +60,13 @@ class Publisher:
         self._description = _text("description", description.strip(), 0, DESCRIPTION_MAX)
 
     def publish(self, places: Iterable[str], valid_s: float) -> Entry:
-        """Write an entry as of now into each folder, and send it to each address.
+        """Publish a current entry, valid for `valid_s` seconds, to each folder or URL in `places`.
 
-        Raises GossipError, which says where that failed; all other places have the entry then.
+        Raises:
+            GossipError: If a destination fails. The other destinations still receive the entry.
         """
-        (swarm, living), now = _survey(self._run), time.time()
+        swarm, living = _survey(self._run)
+        now = time.time()
         seeds = [(member.address, member.key) for member in living if member.address]
         accuracies = [member.status.accuracy for member in living if member.status.accuracy >= 0]
         return self._sign_and_send(
@@ -81,12 +84,12 @@ class Publisher:
         )
 
     def remove(self, places: Iterable[str]) -> Entry:
-        """Replace the entry by one that nobody shows. No member has to run for that. Raises GossipError."""
+        """Replace the entry with a tombstone. This works even if no member is running. Raises GossipError."""
         empty = {"description": "", "ticket": "NONE", "memory_bytes": 0, "disk_bytes": 0, "members": 0, "until": None}
         return self._sign_and_send(places, {}, expires=REMOVED, **empty)
 
     def _sign_and_send(self, places: Iterable[str], experiment: dict[str, Any], **fields: Any) -> Entry:
-        """fields: of Entry."""
+        """Build an `Entry` from `fields`, sign it, and deliver it to all destinations."""
         swarm, now = swarm_of_run(self._run).swarm_id.hex(), time.time()
         unsigned = Entry(id="", title=self._title, swarm=swarm, made=round(now, 3), **fields)
         text = signed(unsigned, experiment, self._key)
@@ -103,7 +106,7 @@ class Publisher:
 
     @cached_property
     def _facts(self) -> dict[str, Any]:
-        """What is trained, on what, and what a member needs for that: fields of an entry."""
+        """The entry's constant fields: model size, data set and resource requirements."""
         from gossip.training.building import model_of
 
         experiment = self._experiment
@@ -129,7 +132,7 @@ class Publisher:
 
 
 def report_members(run: RunFolder, places: Iterable[str]) -> str:
-    """Tell served directories where the members are now, as any member may. Returns the run's id.
+    """Send the members' current addresses to directory servers, and return the run's id. Any member may do this.
 
     Raises GossipError, which says where that failed.
     """
@@ -153,7 +156,7 @@ def _survey(run: RunFolder) -> tuple[dict[str, Any], list[Update]]:
 
 
 def _at_each(places: Iterable[str], do: Callable[[str], object]) -> None:
-    """Raises NetworkError, once all have been tried."""
+    """Call `do` for every destination, then raise one NetworkError if any call failed."""
     failed, done = [], []
     for place in places:
         try:
@@ -168,12 +171,14 @@ def _at_each(places: Iterable[str], do: Callable[[str], object]) -> None:
 
 
 def speed_of(members: Iterable[Status]) -> dict[str, Any]:
-    """How fast the median member trains and sends, to two digits: fields of an entry."""
+    """Return the entry's fields for median training speed and upload rate, to two significant digits."""
     working = [each for each in members if each.samples and each.samples_per_s > 0]
     rates = {
         "samples_per_s": [each.samples_per_s for each in working],
-        # A member alone has sent nothing but greetings.
-        "upload_bytes_per_s": [each.bytes_sent / each.samples * each.samples_per_s for each in working if working[1:]],
+        # A single member has no exchange traffic, so its upload rate is meaningless.
+        "upload_bytes_per_s": [
+            each.bytes_sent / each.samples * each.samples_per_s for each in working if len(working) > 1
+        ],
     }
     return {name: min(RATE_MAX, float(f"{statistics.median(told):.2g}")) for name, told in rates.items() if told}
 
@@ -197,7 +202,7 @@ def curve_of(run: RunFolder) -> tuple[tuple[float, float], ...]:
     """(seconds since the start, accuracy) of the run's node with the longest curve, POINTS_MAX points at most."""
     try:
         nodes = run.history().nodes.values()
-    except GossipError:  # the curve is the least of an entry
+    except GossipError:  # the curve is optional
         return ()
     points = max(map(_points, nodes), key=len, default=[])
     step = max(1, -(-len(points) // (POINTS_MAX - 1)))
