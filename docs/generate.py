@@ -60,13 +60,13 @@ def commands() -> Iterator[str]:
 
 def command_section(name: str, command: click.Command) -> Iterator[str]:
     children = command.commands if isinstance(command, click.Group) else {}
-    arguments = [argument_name(each) for each in command.params if isinstance(each, click.Argument)]
+    arguments = [argument_name(param) for param in command.params if isinstance(param, click.Argument)]
     yield f"### {name}"
     yield fenced(" ".join([name, "COMMAND" if children else "[OPTIONS]", *arguments]))
     for text in filter(None, (command.help, command.epilog)):
         yield from map(help_paragraph, inspect.cleandoc(text).split("\n\n"))
-    if options := [each for each in command.params if isinstance(each, click.Option) and not each.hidden]:
-        yield table(("option", "meaning"), ((option_name(each), option_meaning(each)) for each in options))
+    if options := [param for param in command.params if isinstance(param, click.Option) and not param.hidden]:
+        yield table(("option", "meaning"), ((option_name(param), option_meaning(param)) for param in options))
     for word, child in children.items():
         if not child.hidden:
             yield from command_section(f"{name} {word}", child)
@@ -111,8 +111,10 @@ def keys() -> Iterator[str]:
         "Everything outside `[node]` must be the same on all nodes, or they refuse each other. "
         "[Tune and scale](../experiment.md) has an example file."
     )
-    plain = spec.from_table({"model": {"preset": "mlp"}})
-    yield key_table(inspect.getdoc(sections) or "", TOP_LEVEL, defaults_of(plain, TOP_LEVEL) | {"name": "file name"})
+    default_experiment = spec.from_table({"model": {"preset": "mlp"}})
+    yield key_table(
+        inspect.getdoc(sections) or "", TOP_LEVEL, defaults_of(default_experiment, TOP_LEVEL) | {"name": "file name"}
+    )
     for name, section in spec.SECTIONS.items():
         docstring, kinds = inspect.getdoc(section) or "", get_type_hints(section, include_extras=True)
         yield f"## [{name}]"
@@ -148,5 +150,5 @@ def page(name: str) -> str:
 
 
 if __name__ == "__main__":
-    for each in PAGES:
-        (FOLDER / f"{each}.md").write_text(page(each), encoding="utf-8", newline="\n")
+    for page_name in PAGES:
+        (FOLDER / f"{page_name}.md").write_text(page(page_name), encoding="utf-8", newline="\n")

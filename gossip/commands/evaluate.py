@@ -28,13 +28,13 @@ from gossip.ui.contact_sheet import CAPTIONED_TILE, captioned, legible
 
 # Mean brightness of the training images, 0 to 1, from the recipe. Below the first they are probably light on dark,
 # above the second dark on light.
-DARK_MOST, BRIGHT_LEAST = 0.4, 0.6
+DARK_MEAN_MAX, BRIGHT_MEAN_MIN = 0.4, 0.6
 WRITTEN_WITHIN_S = 5.0  # maximum time between a node's final checkpoint and its model file
 MISTAKES_SHOWN = 3  # per class, where the whole confusion matrix does not fit
-SUREST_SHOWN = 10  # mistakes; --mistakes and --json give more
+TOP_MISTAKES_SHOWN = 10  # mistakes; --mistakes and --json give more
 PICTURES_SHOWN = 60
 MISSING_GREY = 224  # in place of a photo
-LIST, PICTURES = ".csv", (".png", ".jpg", ".jpeg", ".webp")  # what --mistakes may write
+CSV_SUFFIX, IMAGE_SUFFIXES = ".csv", (".png", ".jpg", ".jpeg", ".webp")  # what --mistakes may write
 
 
 def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path | None = None) -> dict[str, Any]:
@@ -53,37 +53,39 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
         GossipError: If the model or data cannot be read, or `mistakes` cannot be written.
     """
     trained = open_model(name)
-    _say_if_it_is_old(trained.path)
-    is_list = mistakes is not None and mistakes.suffix.lower() == LIST
+    _warn_if_model_is_stale(trained.path)
+    is_list = mistakes is not None and mistakes.suffix.lower() == CSV_SUFFIX
     if mistakes is not None and not is_list:
         if trained.is_of_table:
-            raise SpecError(f"{mistakes}: the rows of a table make no picture; expected a name that ends in {LIST}")
-        if mistakes.suffix.lower() not in PICTURES:
-            raise SpecError(f"{mistakes}: expected a name that ends in {PICTURES[0]} or {LIST}")
+            raise SpecError(
+                f"{mistakes}: the rows of a table make no picture; expected a name that ends in {CSV_SUFFIX}"
+            )
+        if mistakes.suffix.lower() not in IMAGE_SUFFIXES:
+            raise SpecError(f"{mistakes}: expected a name that ends in {IMAGE_SUFFIXES[0]} or {CSV_SUFFIX}")
     held_out = held_out_for(trained, name, data_dir, recipe_name)
     say(*held_out.notes)
     dataset, labels, classes = held_out.dataset, held_out.dataset.test_labels, trained.classes
-    found = examine(trained, dataset, labels, most=len(labels) if is_list else MISTAKES_MAX)
-    _print_confusion(found.confusion, classes)
-    _print_mistakes(found.mistakes, classes)
+    evaluation = examine(trained, dataset, labels, most=len(labels) if is_list else MISTAKES_MAX)
+    _print_confusion(evaluation.confusion, classes)
+    _print_mistakes(evaluation.mistakes, classes)
     if mistakes is not None:
         if is_list:
-            _list_mistakes(mistakes, found.mistakes, classes)
+            _list_mistakes(mistakes, evaluation.mistakes, classes)
         else:
-            _draw_mistakes(mistakes, found.mistakes, classes, held_out)
+            _draw_mistakes(mistakes, evaluation.mistakes, classes, held_out)
         print(f"wrote    {mistakes}")
-    counts = zip(found.confusion.diagonal().tolist(), found.confusion.sum(axis=1).tolist(), strict=True)
+    counts = zip(evaluation.confusion.diagonal().tolist(), evaluation.confusion.sum(axis=1).tolist(), strict=True)
     report = class_report(dict(zip(classes, counts, strict=True)))
     say(*class_lines(report))
-    print(f"accuracy {found.accuracy:.2%}, loss {found.loss:.4f} on {len(dataset.test_labels):,} samples")
+    print(f"accuracy {evaluation.accuracy:.2%}, loss {evaluation.loss:.4f} on {len(dataset.test_labels):,} samples")
     return {
         "run": str(trained.path),
-        "accuracy": found.accuracy,
-        "loss": found.loss,
+        "accuracy": evaluation.accuracy,
+        "loss": evaluation.loss,
         "samples": len(dataset.test_labels),
         "classes": list(classes),
-        "confusion": found.confusion.tolist(),
-        "mistakes": [mistake.told(classes) for mistake in found.mistakes[:MISTAKES_MAX]],
+        "confusion": evaluation.confusion.tolist(),
+        "mistakes": [mistake.told(classes) for mistake in evaluation.mistakes[:MISTAKES_MAX]],
         **report,
     }
 
@@ -95,11 +97,11 @@ def predict_image(name: str, image: Path, invert: bool | None = None) -> dict[st
     dark on light and the model was certainly trained on digits that are light on dark.
     """
     trained = open_model(name)
-    _say_if_it_is_old(trained.path)
+    _warn_if_model_is_stale(trained.path)
     pixels = trained.read(image)
     invert, note = (invert, "") if invert is not None else _should_invert(pixels, trained)
-    _, [found] = trained.predict(255 - pixels if invert else pixels)
-    probabilities = {label: float(probability) for label, probability in zip(trained.classes, found, strict=True)}
+    _, [scores] = trained.predict(255 - pixels if invert else pixels)
+    probabilities = {label: float(probability) for label, probability in zip(trained.classes, scores, strict=True)}
     ranked = sorted(probabilities.items(), key=lambda item: -item[1])
     for label, probability in ranked[:3]:
         print(f"{probability:6.1%}  {printable(label)}")
@@ -122,16 +124,16 @@ def _should_invert(pixels: np.ndarray, trained: TrainedModel) -> tuple[bool, str
         )
     is_dark = is_dark_on_light(pixels)
     mean = trained.found.mean[0] if trained.found.shape[2] == 1 else 0
-    if 0 < mean < DARK_MOST if is_dark else BRIGHT_LEAST < mean < 1:  # a mean of 0 or 1 was not measured
-        seen = "dark on light" if is_dark else "light on dark"
-        return False, f"the picture is {seen}, the training images were probably not: if so, try --invert"
+    if 0 < mean < DARK_MEAN_MAX if is_dark else BRIGHT_MEAN_MIN < mean < 1:  # a mean of 0 or 1 was not measured
+        polarity = "dark on light" if is_dark else "light on dark"
+        return False, f"the picture is {polarity}, the training images were probably not: if so, try --invert"
     return False, ""
 
 
-def _say_if_it_is_old(run: Path) -> None:
+def _warn_if_model_is_stale(run: Path) -> None:
     """Warn if the model file is older than the checkpoints, as when a resumed node was killed before it saved."""
     checkpoints = RunFolder(run).checkpoints.paths() if run.is_dir() else []
-    if checkpoints and _time_of(*checkpoints) > _time_of(RunFolder(run).model) + WRITTEN_WITHIN_S:
+    if checkpoints and _latest_mtime(*checkpoints) > _latest_mtime(RunFolder(run).model) + WRITTEN_WITHIN_S:
         print(
             "this model is older than the run's last checkpoint: start the node again "
             f"(gossip node --run-dir {shell.quote(run)}), and stop it for a newer one",
@@ -139,7 +141,7 @@ def _say_if_it_is_old(run: Path) -> None:
         )
 
 
-def _time_of(*files: Path) -> float:
+def _latest_mtime(*files: Path) -> float:
     """Return the latest modification time of the files, or 0 if one was deleted meanwhile."""
     try:
         return max(path.stat().st_mtime for path in files)
@@ -162,13 +164,13 @@ def _print_confusion(confusion: np.ndarray, classes: tuple[str, ...]) -> None:
             Text(f"{count}" if count or label == predicted else "·", style="green" if label == predicted else "")
             for predicted, count in enumerate(row)
         ]
-        table.add_row(Text(printable(name)), *cells, _right(row, label))
+        table.add_row(Text(printable(name)), *cells, _format_recall(row, label))
     if console.measure(table, options=console.options.update(max_width=10_000)).maximum > console.width:
         table = Table("", "right", "taken for", pad_edge=False)
         for label, (name, row) in enumerate(zip(classes, confusion, strict=True)):
-            taken = [other for other in np.argsort(-row, kind="stable") if other != label and row[other]]
-            mistakes = ", ".join(f"{classes[other]} ({row[other]})" for other in taken[:MISTAKES_SHOWN])
-            table.add_row(Text(printable(name)), _right(row, label), Text(printable(mistakes)))
+            confused_with = [other for other in np.argsort(-row, kind="stable") if other != label and row[other]]
+            mistakes = ", ".join(f"{classes[other]} ({row[other]})" for other in confused_with[:MISTAKES_SHOWN])
+            table.add_row(Text(printable(name)), _format_recall(row, label), Text(printable(mistakes)))
     console.print(table)
 
 
@@ -176,28 +178,34 @@ def _print_mistakes(mistakes: Sequence[Mistake], classes: tuple[str, ...]) -> No
     """Print the held-out samples that the model gets wrong with the highest probability."""
     if not mistakes:
         return
-    words = [Column(head, overflow="fold") for head in ("sample", "class", "taken for")]
-    sure = Column("sure", justify="right", no_wrap=True)
-    table = Table(*words, sure, title="surest mistakes", title_justify="left", pad_edge=False)
+    text_columns = [Column(header, overflow="fold") for header in ("sample", "class", "taken for")]
+    confidence_column = Column("sure", justify="right", no_wrap=True)
+    table = Table(*text_columns, confidence_column, title="surest mistakes", title_justify="left", pad_edge=False)
     if any(mistake.values for mistake in mistakes):
         table.add_column("misled by", overflow="fold")
-    for mistake in mistakes[:SUREST_SHOWN]:
-        told = (mistake.title, classes[mistake.label], classes[mistake.answer], f"{mistake.probability:.1%}")
+    for mistake in mistakes[:TOP_MISTAKES_SHOWN]:
+        row_cells = (mistake.title, classes[mistake.label], classes[mistake.answer], f"{mistake.probability:.1%}")
         values = (
             [", ".join(f"{name} = {value}" for name, value in mistake.values.items())] if len(table.columns) > 4 else []
         )
-        table.add_row(*(Text(printable(cell)) for cell in (*told, *values)))
+        table.add_row(*(Text(printable(cell)) for cell in (*row_cells, *values)))
     Console(highlight=False).print(table)
 
 
 def _list_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, ...]) -> None:
     """Write all mistakes, the surest first. Raises SpecError."""
-    head = ("sample", "name", "class", "taken for", "probability")
+    header = ("sample", "name", "class", "taken for", "probability")
     rows = [
-        (str(each.sample), each.name, classes[each.label], classes[each.answer], f"{each.probability:.4f}")
-        for each in mistakes
+        (
+            str(mistake.sample),
+            mistake.name,
+            classes[mistake.label],
+            classes[mistake.answer],
+            f"{mistake.probability:.4f}",
+        )
+        for mistake in mistakes
     ]
-    write_csv(out, [head, *rows])
+    write_csv(out, [header, *rows])
 
 
 def _draw_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, ...], held_out: HeldOut) -> None:
@@ -206,10 +214,10 @@ def _draw_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, .
     names, legend = legible(classes)
     say(legend)
     captions = [
-        (names[each.label], f"taken for {names[each.answer]}", f"{each.probability:.1%} sure", each.title)
-        for each in shown
+        (names[mistake.label], f"taken for {names[mistake.answer]}", f"{mistake.probability:.1%} sure", mistake.title)
+        for mistake in shown
     ]
-    samples = [each.sample for each in shown]
+    samples = [mistake.sample for mistake in shown]
     images = _photos(samples, held_out.previews) if held_out.previews else held_out.dataset.test_images[samples]
     with writing_to(out, "choose another file"):
         captioned(images, captions).save(out)
@@ -225,5 +233,5 @@ def _photos(samples: Sequence[int], previews: Previews) -> NDArray[np.uint8]:
     return np.array([grey if photo is None else photo for photo in photos], np.uint8).reshape(-1, *shape)
 
 
-def _right(row: np.ndarray, label: int) -> str:
+def _format_recall(row: np.ndarray, label: int) -> str:
     return f"{row[label] / row.sum():.1%}" if row.any() else "-"

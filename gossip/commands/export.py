@@ -39,14 +39,14 @@ def export(model: str, out: Path, is_onnx: bool) -> None:
     if out.exists() and out.suffix != ".onnx":  # it may be the model itself
         raise SpecError(f"{out}: exists already and is not an .onnx file; choose another name, or remove it")
     trained = open_model(model)
-    found = replace(trained.found, columns=trained.columns)  # older model files do not store their columns
-    result = save_onnx(found, out)
-    name, kind, sides = input_of(found)
+    portable = replace(trained.found, columns=trained.columns)  # older model files do not store their columns
+    result = save_onnx(portable, out)
+    name, dtype, shape = input_of(portable)
     click.echo(
-        f"wrote    {out}, {result['bytes']:,} bytes: {name} {kind}[n, {', '.join(map(str, sides))}] "
-        f"-> logits float32[n, {len(found.classes)}]"
+        f"wrote    {out}, {result['bytes']:,} bytes: {name} {dtype}[n, {', '.join(map(str, shape))}] "
+        f"-> logits float32[n, {len(portable.classes)}]"
     )
-    if found.backbone:
-        click.echo(f"backbone {found.backbone}, included in the file")
+    if portable.backbone:
+        click.echo(f"backbone {portable.backbone}, included in the file")
         click.echo(f"input    {result['preprocessing']}")
     print_json(result)

@@ -22,7 +22,7 @@ FOLDER = click.Path(path_type=Path, file_okay=False)
 
 
 def option(
-    usage: str, help: str, *, name: str = "", read: Callable[[Any], Any] | None = None, **more: Any
+    usage: str, help: str, *, name: str = "", read: Callable[[Any], Any] | None = None, **kwargs: Any
 ) -> Decorator:
     """Declare a `click.option`. Its default is shown in --help unless it is empty or 0.
 
@@ -41,22 +41,22 @@ def option(
         except SpecError as error:
             raise click.BadParameter(str(error)) from error
 
-    word, _, metavar = usage.partition(" ")
+    option_name, _, metavar = usage.partition(" ")
     settings: dict[str, Any] = {
         "metavar": metavar or None,
         "callback": callback,
-        "show_default": bool(more.get("default")),
+        "show_default": bool(kwargs.get("default")),
     }
-    return click.option(*filter(None, (word, name)), help=help, **settings | more)
+    return click.option(*filter(None, (option_name, name)), help=help, **settings | kwargs)
 
 
-def text_option(usage: str, help: str, **more: Any) -> Decorator:
+def text_option(usage: str, help: str, **kwargs: Any) -> Decorator:
     """An option that is "" unless it is given."""
-    return option(usage, help, default="", **more)
+    return option(usage, help, default="", **kwargs)
 
 
-def flag(usage: str, help: str, **more: Any) -> Decorator:
-    return option(usage, help, is_flag=True, **more)
+def flag(usage: str, help: str, **kwargs: Any) -> Decorator:
+    return option(usage, help, is_flag=True, **kwargs)
 
 
 def json_flag(help: str) -> Decorator:
@@ -146,13 +146,13 @@ def listener(host: str, port: int) -> socket.socket:
 
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        made = socket.create_server((host, port), family=family, backlog=128)
+        server = socket.create_server((host, port), family=family, backlog=128)
     except OSError as error:
-        why = socket_error_text(error.errno or 0)
-        raise NetworkError(f"port {port} cannot be used ({why}); choose another with --port") from error
+        reason = socket_error_text(error.errno or 0)
+        raise NetworkError(f"port {port} cannot be used ({reason}); choose another with --port") from error
     # Accepted connections inherit TCP_NODELAY. Without it, a response body waits 40 ms for the ACK of the headers.
-    made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return made
+    server.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return server
 
 
 def warm_up(title: str) -> None:

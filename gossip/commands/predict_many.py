@@ -66,108 +66,118 @@ def predict_many(
     trained = open_model(name)
     if out is not None and not out.parent.is_dir():  # fail early, because many photos take minutes
         raise SpecError(f"{out}: cannot be written (there is no folder {out.parent}); choose another file")
-    paths, odd = [path, *more], Oddities()
-    names, answer, unreadable = _rows(trained, paths) if trained.columns else _pictures(trained, paths, invert, odd)
-    found, probabilities = answer
-    problems = answer.problems
-    sure = probabilities.max(axis=1).tolist()
+    paths, data_issues = [path, *more], Oddities()
+    names, prediction, unreadable = (
+        _predict_rows(trained, paths) if trained.columns else _predict_pictures(trained, paths, invert, data_issues)
+    )
+    labels, probabilities = prediction
+    problems = prediction.problems
+    confidences = probabilities.max(axis=1).tolist()
     if out is not None:
-        write_csv(out, _answer_rows(names, answer, trained.classes))
-    for one, label, probability, wrong in islice(zip(names, found, sure, problems, strict=True), SHOWN):
-        mark = f"  ! {'; '.join(wrong)}" if wrong else ""
-        say(f"{probability:6.1%}  {label}  {one}{mark}")
+        write_csv(out, _answer_rows(names, prediction, trained.classes))
+    for sample_name, label, probability, row_problems in islice(
+        zip(names, labels, confidences, problems, strict=True), SHOWN
+    ):
+        mark = f"  ! {'; '.join(row_problems)}" if row_problems else ""
+        say(f"{probability:6.1%}  {label}  {sample_name}{mark}")
     if len(names) > SHOWN:
         print(f"and {len(names) - SHOWN:,} more" + ("" if out else "; --out FILE.csv writes them all"))
-    account = odd.account(len(names))
-    say(*answer.report(), *account.lines(odd.lines()))
+    account = data_issues.account(len(names))
+    say(*prediction.report(), *account.lines(data_issues.lines()))
     if out is not None:
         print(f"wrote    {out}")
     answers = [
-        {"name": one, "class": label, "probability": probability, "problems": wrong}
-        for one, label, probability, wrong in zip(names, found, sure, problems, strict=True)
+        {"name": sample_name, "class": label, "probability": probability, "problems": row_problems}
+        for sample_name, label, probability, row_problems in zip(names, labels, confidences, problems, strict=True)
     ]
     return {
         "run": str(trained.path),
         "out": str(out) if out else None,
         "answers": answers,
-        "problems": answer.counts(),
-        "unreadable": [{"name": one, "error": error} for one, error in unreadable.items()],
+        "problems": prediction.counts(),
+        "unreadable": [{"name": sample_name, "error": error} for sample_name, error in unreadable.items()],
         **account.as_json(),
     }
 
 
-def _answer_rows(names: Sequence[str], answer: Prediction, classes: Sequence[str]) -> Iterator[list[str]]:
+def _answer_rows(names: Sequence[str], prediction: Prediction, classes: Sequence[str]) -> Iterator[list[str]]:
     """The heading and the rows of --out. With a last column for the rows' problems, if there are any."""
-    has_problems = any(each.rows for each in answer.differences)
+    has_problems = any(difference.rows for difference in prediction.differences)
     header = ["name", "class", *classes]
     if has_problems:
         header.append("problems of the row" if "problems" in classes else "problems")
     yield header
-    for one, label, shares, wrong in zip(names, *answer, answer.problems, strict=True):
-        row = [one, label, *(f"{share:.4f}" for share in shares.tolist())]
+    for sample_name, label, probabilities, row_problems in zip(names, *prediction, prediction.problems, strict=True):
+        row = [sample_name, label, *(f"{probability:.4f}" for probability in probabilities.tolist())]
         if has_problems:
-            row.append("; ".join(wrong))
+            row.append("; ".join(row_problems))
         yield row
 
 
-def _rows(trained: TrainedModel, paths: Sequence[Path]) -> Answers:
+def _predict_rows(trained: TrainedModel, paths: Sequence[Path]) -> Answers:
     path, *others = paths
     if others or (path.exists() and not (path.is_dir() or is_table(path))):
         raise DataError(
             f"{paths[-1]}: the model of {trained.path} was trained on a table; expected one, such as new.csv"
         )
-    answer = trained.predict(path, warn=False)
-    return [f"row {number + 1}" for number in range(len(answer[0]))], answer, {}
+    prediction = trained.predict(path, warn=False)
+    return [f"row {number + 1}" for number in range(len(prediction[0]))], prediction, {}
 
 
-def _pictures(trained: TrainedModel, paths: Sequence[Path], invert: bool | None, odd: Oddities) -> Answers:
+def _predict_pictures(
+    trained: TrainedModel, paths: Sequence[Path], invert: bool | None, data_issues: Oddities
+) -> Answers:
     if trained.is_of_table:
         raise DataError(
             f"{trained.path}: this model was trained on a table, and the names of its columns are not on this machine; "
             "use the machine that has the prepared data"
         )
-    pictures = _pictures_in(paths, odd)
+    pictures = _pictures_in(paths, data_issues)
     names, read = [*pictures], _reader(trained, pictures, invert)
     unreadable: dict[str, str] = {}
     parts = []
-    with progress("classifying") as report, closing(read_all(read, len(names), report)) as coming:
-        named = zip(names, coming, strict=True)
-        while some := [*islice(named, AT_ONCE)]:
-            unreadable |= {name: sample for name, sample in some if isinstance(sample, str)}
-            if samples := [sample for _, sample in some if not isinstance(sample, str)]:
+    with progress("classifying") as report, closing(read_all(read, len(names), report)) as results:
+        named_results = zip(names, results, strict=True)
+        while batch := [*islice(named_results, AT_ONCE)]:
+            unreadable |= {name: sample for name, sample in batch if isinstance(sample, str)}
+            if samples := [sample for _, sample in batch if not isinstance(sample, str)]:
                 parts.append(trained.predict(np.stack(samples)))
     if not parts:
         summary = f"none of the {len(names):,} pictures can be read; " if len(names) > 1 else ""
         raise DataError(summary + unreadable[names[0]])
-    answer = Prediction(([label for part in parts for label in part[0]], np.concatenate([part[1] for part in parts])))
-    odd.leave_out(UNREADABLE, *unreadable.values())
-    unreadable |= {name: f"{name}: {reason}" for reason in MISSED for name in odd.left_out.get(reason, ())}
-    return [name for name in names if name not in unreadable], answer, unreadable
+    prediction = Prediction(
+        ([label for part in parts for label in part[0]], np.concatenate([part[1] for part in parts]))
+    )
+    data_issues.leave_out(UNREADABLE, *unreadable.values())
+    unreadable |= {name: f"{name}: {reason}" for reason in MISSED for name in data_issues.left_out.get(reason, ())}
+    return [name for name in names if name not in unreadable], prediction, unreadable
 
 
-def _pictures_in(paths: Sequence[Path], odd: Oddities) -> Files:
-    """Collect the pictures in `paths`, and record skipped files in `odd`. Raises DataError if there are none.
+def _pictures_in(paths: Sequence[Path], data_issues: Oddities) -> Files:
+    """Collect the pictures in `paths`, and record skipped files in `data_issues`. Raises DataError if there are none.
 
     For a single folder, names are relative to it. Otherwise they include the path.
     """
-    found: Files = {}
-    others: dict[str, str] = {}
+    pictures: Files = {}
+    skipped: dict[str, str] = {}
     for path in paths:
         if not path.exists():
             raise DataError(f"{path}: no such file or folder; expected a picture, or a folder of pictures")
         if _is_collection(path):
-            tree, before = open_tree(path), f"{path}/" if len(paths) > 1 else ""
-            found |= {before + name: partial(tree.read, name) for name in tree.pictures}
-            others |= {before + name: reason for name, reason in tree.survey().take_left_out().items()}
-            odd.extend(tree.odd)
+            tree, prefix = open_tree(path), f"{path}/" if len(paths) > 1 else ""
+            pictures |= {prefix + name: partial(tree.read, name) for name in tree.pictures}
+            skipped |= {prefix + name: reason for name, reason in tree.survey().take_left_out().items()}
+            data_issues.extend(tree.odd)
         elif len(paths) > 1 or not is_table(path):  # a shell glob may match files of any type
-            found[str(path) if len(paths) > 1 else path.name] = partial(picture_content, path)
-    odd.found = len(found) + len(others)
-    for name, reason in others.items():
-        odd.leave_out(reason, name)
-    if not found:
-        raise DataError("; ".join([f"{paths[0]}: no pictures there", "expected files such as 1.jpg", *odd.lines()]))
-    return found
+            pictures[str(path) if len(paths) > 1 else path.name] = partial(picture_content, path)
+    data_issues.found = len(pictures) + len(skipped)
+    for name, reason in skipped.items():
+        data_issues.leave_out(reason, name)
+    if not pictures:
+        raise DataError(
+            "; ".join([f"{paths[0]}: no pictures there", "expected files such as 1.jpg", *data_issues.lines()])
+        )
+    return pictures
 
 
 def _reader(trained: TrainedModel, files: Files, invert: bool | None) -> Callable[[int], Inputs]:
@@ -192,13 +202,13 @@ def _reader(trained: TrainedModel, files: Files, invert: bool | None) -> Callabl
 def write_csv(out: Path, rows: Iterable[Iterable[str]]) -> None:
     """Write a table that a spreadsheet opens as it is. Raises SpecError."""
     text = io.StringIO()
-    csv.writer(text, lineterminator="\n").writerows([*map(_text, row)] for row in rows)
+    csv.writer(text, lineterminator="\n").writerows([*map(_escape_formula, row)] for row in rows)
     # Without a byte order mark, Excel reads the legacy code page.
     encoding = "utf-8-sig" if IS_WINDOWS and not text.getvalue().isascii() else "utf-8"
     with writing_to(out, "choose another file"):
         write_atomically(out, text.getvalue().encode(encoding, errors="replace"), durable=False)
 
 
-def _text(cell: str) -> str:
+def _escape_formula(cell: str) -> str:
     """Prefix an apostrophe to a cell that a spreadsheet would treat as a formula, such as =1+1.jpg."""
     return f"'{cell}" if cell[:1] in "=+-@\t\r" and cell and not is_number(cell) else cell

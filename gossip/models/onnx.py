@@ -38,54 +38,56 @@ if TYPE_CHECKING:
 EPSILON = 1e-5  # of every normalisation, as kernels/norm.py has it
 
 
-def to_onnx(found: PortableModel, name: str = "gossip") -> ModelProto:
+def to_onnx(portable: PortableModel, name: str = "gossip") -> ModelProto:
     """The model as an ONNX graph, checked.
 
     Raises MissingExtraError if onnx is not installed. With a backbone: SpecError if it is unknown or has no graph,
     WeightsError if its weights are unavailable.
     """
-    model = _ModelGraph(found).finish(name, "logits", len(found.classes))
-    layers = [layer.text for layer in found.layers]
-    told = {"classes": json.dumps(found.classes), "layers": json.dumps(layers)}
-    if found.columns:
-        told |= {"columns": json.dumps(found.columns), "label": found.label}
-    if found.formats:
-        told["formats"] = msgspec.json.encode(found.formats).decode()
-    if found.privacy:
-        told["privacy"] = msgspec.json.encode(found.privacy).decode()
-    if found.backbone:
-        told |= {
-            "backbone": found.backbone,
-            "backbone_sha256": found.backbone_sha256,
-            "backbone_licence": find_backbone(found.backbone).licence,
-            "preprocessing": preprocessing_of(found),
+    model = _ModelGraph(portable).finish(name, "logits", len(portable.classes))
+    layers = [layer.text for layer in portable.layers]
+    metadata = {"classes": json.dumps(portable.classes), "layers": json.dumps(layers)}
+    if portable.columns:
+        metadata |= {"columns": json.dumps(portable.columns), "label": portable.label}
+    if portable.formats:
+        metadata["formats"] = msgspec.json.encode(portable.formats).decode()
+    if portable.privacy:
+        metadata["privacy"] = msgspec.json.encode(portable.privacy).decode()
+    if portable.backbone:
+        metadata |= {
+            "backbone": portable.backbone,
+            "backbone_sha256": portable.backbone_sha256,
+            "backbone_licence": find_backbone(portable.backbone).licence,
+            "preprocessing": preprocessing_of(portable),
         }
-        model.doc_string = f"A classifier of photos, on the backbone {found.backbone}. Input: {told['preprocessing']}."
-    for key, value in told.items():
+        model.doc_string = (
+            f"A classifier of photos, on the backbone {portable.backbone}. Input: {metadata['preprocessing']}."
+        )
+    for key, value in metadata.items():
         model.metadata_props.add(key=key, value=value)
     return model
 
 
-def input_of(found: PortableModel) -> tuple[str, str, tuple[int, ...]]:
+def input_of(portable: PortableModel) -> tuple[str, str, tuple[int, ...]]:
     """(name, dtype, shape without n) of what the graph reads. Raises SpecError for an unknown backbone."""
-    if found.backbone:
-        return "images", "uint8", find_backbone(found.backbone, found.backbone_sha256).shape
-    if found.columns:
-        return "rows", "float32", (len(found.columns),)
-    return "features" if found.dtype == "float32" else "images", found.dtype, found.shape
+    if portable.backbone:
+        return "images", "uint8", find_backbone(portable.backbone, portable.backbone_sha256).shape
+    if portable.columns:
+        return "rows", "float32", (len(portable.columns),)
+    return "features" if portable.dtype == "float32" else "images", portable.dtype, portable.shape
 
 
-def preprocessing_of(found: PortableModel) -> str:
+def preprocessing_of(portable: PortableModel) -> str:
     """Describe the preprocessing that callers must apply, as in `Extractor.pixels`; "" without a backbone."""
-    if not found.backbone:
+    if not portable.backbone:
         return ""
-    side = find_backbone(found.backbone).side
+    side = find_backbone(portable.backbone).side
     return f"turn the photo upright, crop its central square, resize that to {side}x{side} (bicubic); RGB from 0 to 255"
 
 
-def save_onnx(found: PortableModel, out: Path) -> dict[str, Any]:
+def save_onnx(portable: PortableModel, out: Path) -> dict[str, Any]:
     """Write the file, and return a description of it for --json. Raises SpecError, and as `to_onnx` does."""
-    model = to_onnx(found, out.stem)
+    model = to_onnx(portable, out.stem)
     data = model.SerializeToString()
     try:
         write_atomically(out, data)
@@ -95,51 +97,51 @@ def save_onnx(found: PortableModel, out: Path) -> dict[str, Any]:
         "onnx": str(out),
         "bytes": len(data),
         "opset": OPSET,
-        "input": ["n", *input_of(found)[2]],
-        "classes": list(found.classes),
-        "parameters": found.x.size,
-        "backbone": found.backbone,
-        "preprocessing": preprocessing_of(found),
+        "input": ["n", *input_of(portable)[2]],
+        "classes": list(portable.classes),
+        "parameters": portable.x.size,
+        "backbone": portable.backbone,
+        "preprocessing": preprocessing_of(portable),
     }
 
 
 class _ModelGraph(Graph):
     """A model's nodes, from its input to its last layer."""
 
-    def __init__(self, found: PortableModel) -> None:
-        super().__init__(*input_of(found))
+    def __init__(self, portable: PortableModel) -> None:
+        super().__init__(*input_of(portable))
         self._marked: dict[str, str] = {}
-        self._parameters = found.parameters
-        if found.backbone:
-            self._backbone(found)
-        if found.columns:
-            self._scale(found)
-        self.normalise(found.mean, found.std, 255 if found.dtype == "uint8" else 1)
-        for number, layer in enumerate(found.layers):
+        self._parameters = portable.parameters
+        if portable.backbone:
+            self._backbone(portable)
+        if portable.columns:
+            self._scale(portable)
+        self.normalise(portable.mean, portable.std, 255 if portable.dtype == "uint8" else 1)
+        for number, layer in enumerate(portable.layers):
             self._add_layer(number, layer)
 
     def _add_layer(self, number: int, layer: Layer) -> None:
-        own = {
+        params = {
             name.rpartition(".")[2]: parameter
             for name, parameter in self._parameters.items()
             if name.startswith(f"{number}.")
         }
-        sides: dict[str, Any] = {"kernel_shape": [layer.kernel] * 2, "strides": [layer.kernel] * 2}
+        attributes: dict[str, Any] = {"kernel_shape": [layer.kernel] * 2, "strides": [layer.kernel] * 2}
         match layer.kind:
             case "dense":
-                self._dense(layer, own)
+                self._dense(layer, params)
             case "conv":
-                self._conv(layer, own)
+                self._conv(layer, params)
             case "maxpool":
-                self.add("MaxPool", **sides)
+                self.add("MaxPool", **attributes)
             case "avgpool":
-                self.add("AveragePool", **sides)
+                self.add("AveragePool", **attributes)
             case "batchnorm":
-                own["variance"] = np.maximum(own["variance"], 0)  # quantization may have made it negative
-                texts = [self.constant(own[key]) for key in ("weight", "bias", "mean", "variance")]
-                self.add("BatchNormalization", *texts, epsilon=EPSILON)
+                params["variance"] = np.maximum(params["variance"], 0)  # quantization may have made it negative
+                input_names = [self.constant(params[key]) for key in ("weight", "bias", "mean", "variance")]
+                self.add("BatchNormalization", *input_names, epsilon=EPSILON)
             case "groupnorm":
-                self._groupnorm(layer, own)
+                self._groupnorm(layer, params)
             case "relu":
                 self.add("Relu")
             case "mark":
@@ -149,76 +151,76 @@ class _ModelGraph(Graph):
 
     # -- Layers ----------------------------------------------------------------------------------------------
 
-    def _backbone(self, found: PortableModel) -> None:
-        backbone = find_backbone(found.backbone, found.backbone_sha256)
-        if found.shape != (1, backbone.features, 1):
+    def _backbone(self, portable: PortableModel) -> None:
+        backbone = find_backbone(portable.backbone, portable.backbone_sha256)
+        if portable.shape != (1, backbone.features, 1):
             raise SpecError(
-                f"the model's layers read {found.shape}, but its backbone {backbone.name} gives {backbone.features} "
+                f"the model's layers read {portable.shape}, but its backbone {backbone.name} gives {backbone.features} "
                 "features; expected a model that gossip has trained"
             )
         add_backbone(self, backbone)
-        self.add("Reshape", self.integers(0, *found.shape))
+        self.add("Reshape", self.integers(0, *portable.shape))
 
-    def _scale(self, found: PortableModel) -> None:
+    def _scale(self, portable: PortableModel) -> None:
         """Add nodes that scale and reshape a table's rows as gossip.data.sources.scaling does."""
-        height, width, _ = found.shape
-        lows, highs = np.array([column[1:] for column in found.columns]).T
+        height, width, _ = portable.shape
+        lows, highs = np.array([column[1:] for column in portable.columns]).T
         rows = self.newest
         is_missing = self.add("IsNaN")
         self.add("Sub", self.constant(lows.astype(np.float32)), read=rows)
-        shares = self.add("Div", self.constant((highs - lows).astype(np.float32)))
-        self.add("Where", self.scalar(0.5), shares, read=is_missing)
-        shares = self.add("Clip", self.scalar(-SHARE_MAX), self.scalar(SHARE_MAX))
-        inside = self.add("Clip", self.scalar(0), self.scalar(1))
-        if found.dtype == "uint8":
+        scaled = self.add("Div", self.constant((highs - lows).astype(np.float32)))
+        self.add("Where", self.scalar(0.5), scaled, read=is_missing)
+        scaled = self.add("Clip", self.scalar(-SHARE_MAX), self.scalar(SHARE_MAX))
+        clipped = self.add("Clip", self.scalar(0), self.scalar(1))
+        if portable.dtype == "uint8":
             self.add("Mul", self.scalar(255))
             self.add("Round")
         else:
-            beyond = self.add("Sub", inside, read=shares)
+            excess = self.add("Sub", clipped, read=scaled)
             self.add("Abs")
             self.add("Div", self.scalar(REACH))
-            self.add("Div", self.add("Add", self.scalar(1)), read=beyond)
-            self.add("Add", inside)
-        if lacking := height * width - len(found.columns):
-            self.add("Pad", self.integers(0, 0, 0, lacking))
+            self.add("Div", self.add("Add", self.scalar(1)), read=excess)
+            self.add("Add", clipped)
+        if padding := height * width - len(portable.columns):
+            self.add("Pad", self.integers(0, 0, 0, padding))
         self.add("Reshape", self.integers(0, height, width, 1))
 
-    def _dense(self, layer: Layer, own: dict[str, np.ndarray]) -> None:
+    def _dense(self, layer: Layer, params: dict[str, np.ndarray]) -> None:
         if not _is_vector(layer.input):
             self.add("Transpose", perm=[0, 2, 3, 1])
         self.add("Flatten", axis=1)
-        self.add("Gemm", self.constant(own["weight"]), self.constant(own["bias"]), transB=1)
+        self.add("Gemm", self.constant(params["weight"]), self.constant(params["bias"]), transB=1)
         self._reshape(layer.output)
 
-    def _conv(self, layer: Layer, own: dict[str, np.ndarray]) -> None:
+    def _conv(self, layer: Layer, params: dict[str, np.ndarray]) -> None:
         """Weights change from (filters, rows, columns, channels) to (filters, channels, rows, columns)."""
-        constants = [self.constant(own["weight"].transpose(0, 3, 1, 2))]
-        if "bias" in own:
-            constants.append(self.constant(own["bias"]))
-        sides: dict[str, Any] = {"kernel_shape": [layer.kernel] * 2, "strides": [layer.stride] * 2}
-        self.add("Conv", *constants, **sides, pads=[layer.padding] * 4)
+        constants = [self.constant(params["weight"].transpose(0, 3, 1, 2))]
+        if "bias" in params:
+            constants.append(self.constant(params["bias"]))
+        attributes: dict[str, Any] = {"kernel_shape": [layer.kernel] * 2, "strides": [layer.stride] * 2}
+        self.add("Conv", *constants, **attributes, pads=[layer.padding] * 4)
 
-    def _groupnorm(self, layer: Layer, own: dict[str, np.ndarray]) -> None:
+    def _groupnorm(self, layer: Layer, params: dict[str, np.ndarray]) -> None:
         """Normalise each group of channels as one instance: ONNX's GroupNormalization is new, and was redefined."""
         parts = np.ones(layer.parts, np.float32), np.zeros(layer.parts, np.float32)
         self.add("Reshape", self.integers(0, layer.parts, -1))
         self.add("InstanceNormalization", *map(self.constant, parts), epsilon=EPSILON)
         self._reshape(layer.output)
-        self.add("Mul", self.constant(own["weight"].reshape(-1, 1, 1)))
-        self.add("Add", self.constant(own["bias"].reshape(-1, 1, 1)))
+        self.add("Mul", self.constant(params["weight"].reshape(-1, 1, 1)))
+        self.add("Add", self.constant(params["bias"].reshape(-1, 1, 1)))
 
     def _shortcut(self, layer: Layer) -> str:
         """The marked tensor, reduced to every `stride`-th row and column, and padded with channels of zeros."""
-        other, newest = self._marked[layer.name], self.newest
+        shortcut, newest = self._marked[layer.name], self.newest
         if layer.stride > 1:
             ends = np.iinfo(np.int64).max
             numbers = ([0, 0], [ends, ends], [2, 3], [layer.stride, layer.stride])
-            other = self.add("Slice", *(self.integers(*n) for n in numbers), read=other)
-        if lacking := layer.output[2] - layer.other[2]:
-            pads = [0, layer.padding, 0, 0, 0, lacking - layer.padding, 0, 0]
-            other = self.add("Pad", self.integers(*pads), read=other)
+            shortcut = self.add("Slice", *(self.integers(*n) for n in numbers), read=shortcut)
+        if padding := layer.output[2] - layer.other[2]:
+            pads = [0, layer.padding, 0, 0, 0, padding - layer.padding, 0, 0]
+            shortcut = self.add("Pad", self.integers(*pads), read=shortcut)
         self.newest = newest
-        return other
+        return shortcut
 
     def _reshape(self, shape: Shape) -> None:
         height, width, channels = shape

@@ -150,7 +150,7 @@ def pack(
 
     If the columns overflow the header (at about 20,000), they are omitted, and only the prepared data have them.
     """
-    described = Description(
+    description = Description(
         layers=tuple(layer.text for layer in layers),
         input=layers[0].input,
         classes=tuple(classes),
@@ -167,14 +167,14 @@ def pack(
     layout = layout_of(layers)
     end = list(layout.values())[-1].end
     content = np.ascontiguousarray(x[:end], "<f4").tobytes()
-    texts = {"model": msgspec.json.encode(described).decode(), "spec": spec.decode()}
+    texts = {"model": msgspec.json.encode(description).decode(), "spec": spec.decode()}
     if formats:
-        number = FORMAT_WITH_NUMBER_FORMATS
+        version = FORMAT_WITH_NUMBER_FORMATS
     elif backbone:
-        number = FORMAT_WITH_BACKBONE
+        version = FORMAT_WITH_BACKBONE
     else:
-        number = FORMAT_OF_PIXELS if dtype == "uint8" else FORMAT_OF_FEATURES
-    metadata = {"format": f"{FORMAT}{number}", "digest": _digest(texts, named_parameters(x, layout)), **texts}
+        version = FORMAT_OF_PIXELS if dtype == "uint8" else FORMAT_OF_FEATURES
+    metadata = {"format": f"{FORMAT}{version}", "digest": _digest(texts, named_parameters(x, layout)), **texts}
     table: dict[str, Any] = {"__metadata__": metadata}
     for name, slot in layout.items():
         table[name] = {"dtype": "F32", "shape": list(slot.shape), "data_offsets": [4 * slot.start, 4 * slot.end]}
@@ -225,47 +225,47 @@ def _model(header: dict[str, Any], path: Path, file: BinaryIO) -> PortableModel:
     """The model, from the header and the tensors behind it."""
     metadata = header.pop("__metadata__", None)
     metadata = metadata if isinstance(metadata, dict) else {}
-    number = _format_number(metadata, path)
-    described = _described(metadata, number, path)
+    version = _format_number(metadata, path)
+    description = _parse_description(metadata, version, path)
     try:
-        layers = resolve_layers(described.layers, described.input, len(described.classes))
+        layers = resolve_layers(description.layers, description.input, len(description.classes))
     except SpecError as error:
         raise SpecError(f"{path}: its layers do not fit together: {error}") from error
     layout = layout_of(layers)
     if not layout:
         raise SpecError(f"{path}: its layers have no parameters")
-    places = _places(header, layout, path)
-    size = max(end for _, end in places.values())
+    byte_ranges = _tensor_byte_ranges(header, layout, path)
+    size = max(end for _, end in byte_ranges.values())
     missing = size - (os.fstat(file.fileno()).st_size - file.tell())
     if missing:
-        what = f"truncated, {missing:,} bytes are missing" if missing > 0 else "longer than its header says"
-        raise SpecError(f"{path}: {what}; take another copy")
+        problem = f"truncated, {missing:,} bytes are missing" if missing > 0 else "longer than its header says"
+        raise SpecError(f"{path}: {problem}; take another copy")
     content = file.read(size)
     texts = {key: str(metadata.get(key, "")) for key in ("model", "spec")}
     x = np.empty(list(layout.values())[-1].end, np.float32)
     tensors = named_parameters(x, layout)
     for name, tensor in tensors.items():
-        start, end = places[name]
+        start, end = byte_ranges[name]
         tensor[...] = np.frombuffer(content[start:end], "<f4").reshape(tensor.shape)
         if not np.isfinite(tensor).all():
             raise SpecError(f"{path}: {name} is not finite: its run diverged, or the file is damaged")
-    if number > 1 and metadata.get("digest") != _digest(texts, tensors):
+    if version > 1 and metadata.get("digest") != _digest(texts, tensors):
         raise SpecError(f"{path}: damaged, its contents do not match its digest; take another copy")
     spec = texts["spec"].encode()
     return PortableModel(
         layers,
-        described.classes,
-        described.mean,
-        described.std,
+        description.classes,
+        description.mean,
+        description.std,
         x,
         spec,
-        described.columns,
-        described.label,
-        described.dtype,
-        described.backbone,
-        described.backbone_sha256,
-        described.formats,
-        described.privacy,
+        description.columns,
+        description.label,
+        description.dtype,
+        description.backbone,
+        description.backbone_sha256,
+        description.formats,
+        description.privacy,
     )
 
 
@@ -277,48 +277,50 @@ def _format_number(metadata: Mapping[str, Any], path: Path) -> int:
             f"{path}: a safetensors file, but not a model of gossip: its metadata does not say format = "
             f'"{FORMAT}{FORMAT_OF_PIXELS}"'
         )
-    if (number := int(digits)) > FORMAT_NUMBER:
+    if (version := int(digits)) > FORMAT_NUMBER:
         raise SpecError(
-            f"{path}: written by a newer gossip in format {number}, this one reads up to {FORMAT_NUMBER}; update gossip"
+            f"{path}: written by a newer gossip in format {version}, this one reads up to {FORMAT_NUMBER}; update gossip"
         )
-    return number
+    return version
 
 
-def _described(metadata: Mapping[str, Any], number: int, path: Path) -> Description:
+def _parse_description(metadata: Mapping[str, Any], version: int, path: Path) -> Description:
     try:
-        if number > 1:
+        if version > 1:
             return msgspec.json.decode(str(metadata["model"]), type=Description)
         spec = msgspec.json.decode(str(metadata["spec"]))  # the first format had the experiment and nothing else
         recipe = spec["recipe"]
-        known = {"layers": spec["layers"], "input": recipe["shape"]}
-        return msgspec.convert(known | {key: recipe[key] for key in ("classes", "mean", "std")}, Description)
+        fields = {"layers": spec["layers"], "input": recipe["shape"]}
+        return msgspec.convert(fields | {key: recipe[key] for key in ("classes", "mean", "std")}, Description)
     except (msgspec.DecodeError, KeyError, TypeError, RecursionError, UnicodeError) as error:
         raise SpecError(f"{path}: damaged, what it says of its model cannot be read ({error})") from error
 
 
-def _places(header: Mapping[str, Any], layout: Mapping[str, Slot], path: Path) -> dict[str, tuple[int, int]]:
+def _tensor_byte_ranges(
+    header: Mapping[str, Any], layout: Mapping[str, Slot], path: Path
+) -> dict[str, tuple[int, int]]:
     """(start, end) of each parameter's bytes behind the header. They may have any order, but no gaps."""
-    if lacking := [name for name in layout if name not in header]:
-        raise SpecError(f"{path}: its layers need {lacking[0]}, which is not in it; the file is damaged")
-    if foreign := [name for name in header if name not in layout]:
-        raise SpecError(f"{path}: holds {foreign[0]!r}, which none of its layers has; the file is damaged")
-    places: dict[str, tuple[int, int]] = {}
+    if missing_names := [name for name in layout if name not in header]:
+        raise SpecError(f"{path}: its layers need {missing_names[0]}, which is not in it; the file is damaged")
+    if unexpected_names := [name for name in header if name not in layout]:
+        raise SpecError(f"{path}: holds {unexpected_names[0]!r}, which none of its layers has; the file is damaged")
+    byte_ranges: dict[str, tuple[int, int]] = {}
     for name, slot in layout.items():
         entry = header[name] if isinstance(header[name], dict) else {}
         if entry.get("dtype") != "F32" or entry.get("shape") != list(slot.shape):
-            given = f"{entry.get('dtype')}{entry.get('shape')}"
-            raise SpecError(f"{path}: {name} is said to be {given}, its layer needs F32{list(slot.shape)}")
+            actual = f"{entry.get('dtype')}{entry.get('shape')}"
+            raise SpecError(f"{path}: {name} is said to be {actual}, its layer needs F32{list(slot.shape)}")
         match entry.get("data_offsets"):
             case [int(start), int(end)] if 0 <= start and end - start == 4 * (slot.end - slot.start):
-                places[name] = start, end
+                byte_ranges[name] = start, end
             case offsets:
                 raise SpecError(f"{path}: {name} does not lie where its header says ({offsets}); the file is damaged")
-    at = 0
-    for start, end in sorted(places.values()):
-        if start != at:
+    position = 0
+    for start, end in sorted(byte_ranges.values()):
+        if start != position:
             raise SpecError(f"{path}: its tensors overlap or leave gaps; the file is damaged")
-        at = end
-    return places
+        position = end
+    return byte_ranges
 
 
 def _digest(texts: Mapping[str, str], tensors: Mapping[str, np.ndarray]) -> str:

@@ -54,24 +54,26 @@ def is_address(text: str) -> bool:
 
 def are_addresses(text: str) -> bool:
     """Whether `text` is 1 to ADDRESSES_MAX addresses, separated by commas, ADDRESS_CHARS_MAX characters at most."""
-    found = text.split(",")
-    return len(text) <= ADDRESS_CHARS_MAX and len(found) <= ADDRESSES_MAX and all(map(is_address, found))
+    parts = text.split(",")
+    return len(text) <= ADDRESS_CHARS_MAX and len(parts) <= ADDRESSES_MAX and all(map(is_address, parts))
 
 
 def joined(addresses: Iterable[str]) -> str:
     """Join addresses with commas, skipping any that would exceed a node's limits on count and length."""
-    kept: list[str] = []
+    selected: list[str] = []
     for address in addresses:
-        if len(kept) < ADDRESSES_MAX and len(",".join([*kept, address])) <= ADDRESS_CHARS_MAX:
-            kept.append(address)
-    return ",".join(kept)
+        if len(selected) < ADDRESSES_MAX and len(",".join([*selected, address])) <= ADDRESS_CHARS_MAX:
+            selected.append(address)
+    return ",".join(selected)
 
 
 def with_meeting_points(addresses: str, points: Iterable[str]) -> str:
     """Append relayed addresses for the meeting points. If space runs out, drop the last direct addresses."""
-    last = joined(map(through, points))
-    kept = joined(filter(None, [*last.split(","), *addresses.split(",")])).removeprefix(last).removeprefix(",")
-    return ",".join(filter(None, (kept, last)))
+    relayed = joined(map(through, points))
+    selected = (
+        joined(filter(None, [*relayed.split(","), *addresses.split(",")])).removeprefix(relayed).removeprefix(",")
+    )
+    return ",".join(filter(None, (selected, relayed)))
 
 
 def typed_addresses(text: str) -> str:
@@ -79,20 +81,20 @@ def typed_addresses(text: str) -> str:
 
     Text that is no list of addresses is returned unchanged.
     """
-    spelled = ",".join(map(_typed_address, text.split(",")))
-    return spelled if spelled == NONE or are_addresses(spelled) else text
+    normalised = ",".join(map(_normalise_address, text.split(",")))
+    return normalised if normalised == NONE or are_addresses(normalised) else text
 
 
-def typed_meeting_points(given: str | Iterable[str], option: str = "--meet") -> tuple[str, ...]:
+def typed_meeting_points(values: str | Iterable[str], option: str = "--meet") -> tuple[str, ...]:
     """The meeting points that a user typed, with or without commas, as HOST:PORT each; or ("none",). Raises SpecError.
 
     `option` is the option's name for error messages.
     """
-    texts = list(given) if isinstance(given, Iterable) and not isinstance(given, str) else [given]
-    typed = [each.strip() for text in texts for each in str(text).split(",") if each.strip()]
+    texts = list(values) if isinstance(values, Iterable) and not isinstance(values, str) else [values]
+    typed = [part.strip() for text in texts for part in str(text).split(",") if part.strip()]
     if [text.lower() for text in typed] == [NONE]:
         return (NONE,)
-    points = tuple(dict.fromkeys(_typed_meeting_point(text, option) for text in typed))
+    points = tuple(dict.fromkeys(_normalise_meeting_point(text, option) for text in typed))
     if len(points) > MEETING_POINTS_MAX:
         raise SpecError(f"{option}: {len(points)} meeting points; expected {MEETING_POINTS_MAX} at most")
     if len(",".join(map(through, points))) > ADDRESS_CHARS_MAX:
@@ -100,11 +102,11 @@ def typed_meeting_points(given: str | Iterable[str], option: str = "--meet") -> 
     return points
 
 
-def _typed_meeting_point(text: str, option: str) -> str:
-    place = _bare(text)
-    if ip_of(f"{place}:0") is not None and ":" in place:  # an IPv6 address without a port
-        place = f"[{place.strip('[]')}]"
-    point = _typed_address(place if re.search(r":[^]]*$", place) else f"{place}:{MEETING_PORT}")
+def _normalise_meeting_point(text: str, option: str) -> str:
+    host_port = _bare(text)
+    if ip_of(f"{host_port}:0") is not None and ":" in host_port:  # an IPv6 address without a port
+        host_port = f"[{host_port.strip('[]')}]"
+    point = _normalise_address(host_port if re.search(r":[^]]*$", host_port) else f"{host_port}:{MEETING_PORT}")
     host = point.rpartition(":")[0]
     is_number = host.startswith("[") or host.replace(".", "").isdigit()
     ip = ip_of(point)
@@ -135,11 +137,16 @@ def are_for_one_network(addresses: Iterable[str]) -> bool:
 
     A global IPv6 address beside a private one does not count: home routers block connections to it (RFC 6092).
     """
-    members = [several.split(",") for several in addresses if several]
-    is_trial = all(is_loopback(meeting_point_of(address) or address) for own in members for address in own)
-    return not is_trial and all(
-        any(map(is_private, own)) and all(is_private(address) or address.startswith("[") for address in own)
-        for own in members
+    members = [address_list.split(",") for address_list in addresses if address_list]
+    is_single_machine = all(
+        is_loopback(meeting_point_of(address) or address)
+        for member_addresses in members
+        for address in member_addresses
+    )
+    return not is_single_machine and all(
+        any(map(is_private, member_addresses))
+        and all(is_private(address) or address.startswith("[") for address in member_addresses)
+        for member_addresses in members
     )
 
 
@@ -158,14 +165,14 @@ def typed_endpoint(text: str) -> str:
 
     Text that is no endpoint is returned unchanged.
     """
-    place = _bare(text)
-    if place.lower() == NONE:
+    host_port = _bare(text)
+    if host_port.lower() == NONE:
         return NONE
-    spelled = f"tcp://*:{place.removeprefix(':')}" if _PORT.fullmatch(place) else f"tcp://{place}"
-    return spelled if is_endpoint(spelled) else text
+    normalised = f"tcp://*:{host_port.removeprefix(':')}" if _PORT.fullmatch(host_port) else f"tcp://{host_port}"
+    return normalised if is_endpoint(normalised) else text
 
 
-def _typed_address(text: str) -> str:
+def _normalise_address(text: str) -> str:
     host, colon, port = _bare(text).lower().rpartition(":")
     if host.startswith("["):
         host = re.sub(r"%[^]]*", "", host)  # the interface, whose name is valid on this machine only
@@ -179,14 +186,14 @@ def _bare(text: str) -> str:
 
 def is_advertisable(text: str) -> bool:
     """Whether `text` may stand after --advertise."""
-    spelled = typed_addresses(text)
-    return spelled == NONE or are_addresses(spelled)
+    normalised = typed_addresses(text)
+    return normalised == NONE or are_addresses(normalised)
 
 
 def is_listenable(text: str) -> bool:
     """Whether `text` may stand after --listen."""
-    spelled = typed_endpoint(text)
-    return spelled == NONE or is_endpoint(spelled)
+    normalised = typed_endpoint(text)
+    return normalised == NONE or is_endpoint(normalised)
 
 
 def is_endpoint(text: str) -> bool:

@@ -22,15 +22,19 @@ from gossip.spec.head import NORMALISATION, suggested_head
 from gossip.spec.sections import ModelSpec, TrainSpec
 
 IMAGE_LAYERS = ("conv", "maxpool", "avgpool")
-ENDS = ("time", "target_accuracy", "plateau", "early_stop_after")  # keys of [train] that hold for any model
+STOPPING_KEYS = ("time", "target_accuracy", "plateau", "early_stop_after")  # keys of [train] that hold for any model
 
 
-def with_backbone_of(recipe: Recipe, model: ModelSpec, train: TrainSpec, beside: Path | None) -> ModelSpec:
+def with_backbone_of(recipe: Recipe, model: ModelSpec, train: TrainSpec, base_dir: Path | None) -> ModelSpec:
     """The section with the backbone's name and checksum; both are "" for none. Raises SpecError naming the key.
 
     base_dir: the folder to which a folder of weights is relative; None where the section came from a peer.
     """
-    name, sha256 = _of_features(recipe, model, beside) if recipe.backbone else _for_pixels(recipe, model, beside)
+    name, sha256 = (
+        _backbone_for_features(recipe, model, base_dir)
+        if recipe.backbone
+        else _backbone_for_pixels(recipe, model, base_dir)
+    )
     if name and model.torch:
         raise SpecError(
             f"model.backbone = {name!r}: expected layers after it, not a PyTorch model; make the pretrained network a "
@@ -82,13 +86,13 @@ def with_head(table: dict[str, Any], features: Recipe, shards: int) -> dict[str,
     """Replace an experiment's model and training settings with those suggested for a linear head."""
     head = suggested_head(features, shards)
     head["exchange"]["momentum"] = "off"  # a file must keep the hash it had in version 0.4.0, for its runs to resume
-    head["train"] |= {key: value for key, value in table.get("train", {}).items() if key in ENDS}
+    head["train"] |= {key: value for key, value in table.get("train", {}).items() if key in STOPPING_KEYS}
     return table | {section: values for section, values in head.items() if section != "data"}
 
 
-def _of_features(recipe: Recipe, model: ModelSpec, beside: Path | None) -> tuple[str, str]:
+def _backbone_for_features(recipe: Recipe, model: ModelSpec, base_dir: Path | None) -> tuple[str, str]:
     name, sha256 = recipe.backbone or "", recipe.backbone_sha256 or ""
-    if model.backbone not in ("", name) and not _means(model.backbone, name, beside):
+    if model.backbone not in ("", name) and not _refers_to(model.backbone, name, base_dir):
         raise SpecError(
             f"the backbone cannot be changed to {model.backbone!r} here, because data.recipe has the features that "
             f"{name} computed, not the photos; give their folder instead: gossip train PHOTOS --backbone "
@@ -102,18 +106,18 @@ def _of_features(recipe: Recipe, model: ModelSpec, beside: Path | None) -> tuple
     return name, sha256
 
 
-def _means(text: str, name: str, beside: Path | None) -> bool:
+def _refers_to(text: str, name: str, base_dir: Path | None) -> bool:
     """Whether a user's text is another way to name this backbone, such as a folder with its weights."""
     with contextlib.suppress(GossipError):
-        return beside is not None and _named(text, beside).name == name
+        return base_dir is not None and _lookup_backbone(text, base_dir).name == name
     return False
 
 
-def _for_pixels(recipe: Recipe, model: ModelSpec, beside: Path | None) -> tuple[str, str]:
+def _backbone_for_pixels(recipe: Recipe, model: ModelSpec, base_dir: Path | None) -> tuple[str, str]:
     if model.backbone.lower() in ("", NONE):
         return "", ""
     key = f"model.backbone = {model.backbone!r}"
-    if beside is None:
+    if base_dir is None:
         raise SpecError(f"{key}: expected a recipe of its features")
     if recipe.dtype != "uint8" or recipe.columns or recipe.shape[0] == 1:
         raise SpecError(f"{key}: a backbone reads photos, but {recipe.name} is a table; leave it out")
@@ -125,7 +129,7 @@ def _for_pixels(recipe: Recipe, model: ModelSpec, beside: Path | None) -> tuple[
             f"{model.backbone}"
         )
     try:
-        backbone = _named(model.backbone, beside)
+        backbone = _lookup_backbone(model.backbone, base_dir)
     except SpecError as error:
         raise SpecError(f"{key}: {error}") from error
     if model.backbone_sha256 not in ("", backbone.sha256):
@@ -136,13 +140,13 @@ def _for_pixels(recipe: Recipe, model: ModelSpec, beside: Path | None) -> tuple[
     return backbone.name, backbone.sha256
 
 
-def _named(text: str, beside: Path) -> Backbone:
-    """Find a backbone by name, or by a folder relative to `beside` or the working folder. Raises GossipError."""
+def _lookup_backbone(text: str, base_dir: Path) -> Backbone:
+    """Find a backbone by name, or by a folder relative to `base_dir` or the working folder. Raises GossipError."""
     with contextlib.suppress(SpecError):
         return find_backbone(text)
     from gossip.backbones import weights  # imports numpy
 
-    found = weights.named(str(beside / text) if os.path.exists(beside / text) else text)  # noqa: PTH110 - never raises
-    if found is None:
+    backbone = weights.named(str(base_dir / text) if os.path.exists(base_dir / text) else text)  # noqa: PTH110 - never raises
+    if backbone is None:
         raise SpecError("expected a backbone")
-    return found
+    return backbone

@@ -117,10 +117,15 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
 
         Members share one copy of the features, because locally computed ones would differ in their last bits.
         """
-        ours, theirs = (
-            (each.backbone_sha256, each.classes, each.train_samples) for each in (self.recipe_trained_on, swarms.recipe)
+        local_key, swarm_key = (
+            (recipe.backbone_sha256, recipe.classes, recipe.train_samples)
+            for recipe in (self.recipe_trained_on, swarms.recipe)
         )
-        return self.on_features(swarms.recipe, swarms.data.recipe) if self.lacks_features and ours == theirs else self
+        return (
+            self.on_features(swarms.recipe, swarms.data.recipe)
+            if self.lacks_features and local_key == swarm_key
+            else self
+        )
 
     def indices_of(self, shard: int, labels: NDArray[np.uint16]) -> NDArray[np.int64]:
         """Indices of the training samples in a shard, int64[m], sorted. The shards divide what data.sample selects.
@@ -131,13 +136,13 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         """
         classes = len(self.recipe.classes)
         sampled = self.sample.take(labels, classes, self.seed)
-        own = sampled[self.partition.shard(labels[sampled], classes, self.data.shards, shard, self.seed)]
+        shard_indices = sampled[self.partition.shard(labels[sampled], classes, self.data.shards, shard, self.seed)]
         if self.data.share == "":
-            return own
+            return shard_indices
         import numpy as np
 
         common = parse_sample(self.data.share).take(labels[sampled], classes, self.seed)
-        return np.union1d(own, sampled[common])
+        return np.union1d(shard_indices, sampled[common])
 
     @property
     def layers(self) -> tuple[Layer, ...]:
@@ -196,15 +201,15 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         stored: the run's copy of its experiment, from `to_toml`; it need not exist.
         """
         try:
-            known = tomllib.loads(read_text(stored)).get("train", {})
+            stored_train = tomllib.loads(read_text(stored)).get("train", {})
         except (SpecError, tomllib.TOMLDecodeError):
             return self
-        lacking: dict[str, Any] = {
-            key: old for section, key, old in ADDED_KEYS if section == "train" and key not in known
+        defaults: dict[str, Any] = {
+            key: old for section, key, old in ADDED_KEYS if section == "train" and key not in stored_train
         }
-        if "class_weights" in lacking and (self.train.class_weights == "balanced" or self.recipe.is_own):
-            lacking["weight_decay"] = known.get("weight_decay", 0.0)  # suggested together with the weights
-        return msgspec.structs.replace(self, train=msgspec.structs.replace(self.train, **lacking))
+        if "class_weights" in defaults and (self.train.class_weights == "balanced" or self.recipe.is_own):
+            defaults["weight_decay"] = stored_train.get("weight_decay", 0.0)  # suggested together with the weights
+        return msgspec.structs.replace(self, train=msgspec.structs.replace(self.train, **defaults))
 
     def on_this_machine(self, **options: str) -> Experiment:
         """Return a copy whose [node] settings are overridden by the non-empty `options`."""
@@ -296,12 +301,12 @@ def find_experiment(name_or_path: str | Path) -> Path:
     path = Path(name_or_path)
     if path.suffix == ".toml" or len(path.parts) != 1 or path.is_file():
         return path
-    known = {file.stem: file for file in sorted(experiment_folder().glob("*.toml"))}
+    built_in = {file.stem: file for file in sorted(experiment_folder().glob("*.toml"))}
     if len(path.name) > NAME_MAX:
         raise SpecError(f"{path.name[:16]}...: no such file; a ticket goes after --join: gossip node --join TICKET")
-    if path.name not in known:
-        raise SpecError(f"{path}: no such file, and no experiment of that name; known by name: {', '.join(known)}")
-    return known[path.name]
+    if path.name not in built_in:
+        raise SpecError(f"{path}: no such file, and no experiment of that name; known by name: {', '.join(built_in)}")
+    return built_in[path.name]
 
 
 def is_known(name: str | Path) -> bool:
@@ -348,8 +353,8 @@ def from_table(
     """
     flat = dict(by_dotted_key(changes or {}))
     head = with_suggested_head(table, flat, source, beside)
-    with _prefixed(f"{source}: "):
-        experiment = _experiment(_changed(head or table, flat), beside)
+    with _error_prefix(f"{source}: "):
+        experiment = _experiment(_apply_changes(head or table, flat), beside)
     if head is None:
         return experiment
     note = (
@@ -368,21 +373,21 @@ def with_suggested_head(
     """
     if str(changes.get("model.backbone") or NONE).lower() == NONE or {"model.layers", "model.preset"} & {*changes}:
         return None
-    with _prefixed(f"{source}: "):
+    with _error_prefix(f"{source}: "):
         model = _section(table, "model")
     if model.backbone.lower() not in ("", NONE) or model.init:
         return None
     if not (image_layer_of(model) or beside == experiment_folder()):
         return None
-    bare = {key: value for key, value in table.items() if key not in ("model", "train")}
-    of_data = {key: value for key, value in changes.items() if key.startswith("data.") or key == "model.backbone"}
-    with _prefixed(f"{source}: "):
-        found = _experiment(_changed(bare, of_data), beside)
+    base_table = {key: value for key, value in table.items() if key not in ("model", "train")}
+    data_changes = {key: value for key, value in changes.items() if key.startswith("data.") or key == "model.backbone"}
+    with _error_prefix(f"{source}: "):
+        base_experiment = _experiment(_apply_changes(base_table, data_changes), beside)
         _section(table, "train")
-    return with_head(dict(table), found.recipe_trained_on, found.data.shards)
+    return with_head(dict(table), base_experiment.recipe_trained_on, base_experiment.data.shards)
 
 
-def _changed(table: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+def _apply_changes(table: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
     """A copy of the values, with the changes by dotted key."""
     table = {key: dict(value) if isinstance(value, Mapping) else value for key, value in table.items()}
     table.setdefault("name", "experiment")
@@ -414,7 +419,7 @@ def from_canonical(text: bytes) -> Experiment:
         recipe = msgspec.convert(table.pop("recipe"), Recipe)
     except (ValueError, KeyError, AttributeError, TypeError) as error:
         raise SpecError(f"the swarm's spec cannot be read ({error}); is it another version of gossip?") from error
-    with _prefixed("the swarm's spec: "):
+    with _error_prefix("the swarm's spec: "):
         if "name" not in table:
             raise SpecError("name: missing; is it another version of gossip?")
         experiment = _experiment(table, recipe=recipe)
@@ -434,7 +439,7 @@ def _experiment(table: dict[str, Any], beside: Path | None = None, recipe: Recip
     model, data, node, train = sections["model"], sections["data"], sections["node"], sections["train"]
     for section, key, read in QUANTITIES:
         if value := getattr(sections[section], key):
-            with _prefixed(f"{section}.{key} = "):
+            with _error_prefix(f"{section}.{key} = "):
                 read(value)
     if train.optimizer == "adamw" and "learning_rate" not in table.get("train", {}):
         raise SpecError('train.optimizer = "adamw": expected a learning_rate beside it, such as 0.001')
@@ -457,19 +462,21 @@ def _experiment(table: dict[str, Any], beside: Path | None = None, recipe: Recip
         raise SpecError("[model] expects either preset or layers, one of the two")
     if beside is not None and data.recipe.endswith(".toml"):
         data = sections["data"] = msgspec.structs.replace(data, recipe=str((beside / data.recipe).resolve()))
-    with _prefixed(f"data.recipe = {data.recipe!r}: "):
+    with _error_prefix(f"data.recipe = {data.recipe!r}: "):
         recipe = recipe or find_recipe(data.recipe, beside)
     model = sections["model"] = with_backbone_of(recipe, model, train, beside)
-    with _prefixed(f"data.partition = {data.partition!r}: "):
+    with _error_prefix(f"data.partition = {data.partition!r}: "):
         parse_partition(data.partition).check(len(recipe.classes), data.shards)
-    with _prefixed(f"data.sample = {data.sample!r}: "):
+    with _error_prefix(f"data.sample = {data.sample!r}: "):
         parse_sample(data.sample).check(recipe.train_samples, len(recipe.classes), data.shards)
-    with _prefixed(f"data.share = {data.share!r}: "):
+    with _error_prefix(f"data.share = {data.share!r}: "):
         parse_sample(data.share).size(recipe.train_samples, len(recipe.classes))
-    with _prefixed(f"train.augment = {list(train.augment)}: "):
+    with _error_prefix(f"train.augment = {list(train.augment)}: "):
         train.augmentation.check(recipe.shape)
     experiment = Experiment(**top, **sections, recipe=recipe)
-    with _prefixed(f"model.preset = {model.preset!r}: " if model.preset else f"model.layers = {list(model.layers)}: "):
+    with _error_prefix(
+        f"model.preset = {model.preset!r}: " if model.preset else f"model.layers = {list(model.layers)}: "
+    ):
         layers = experiment.layers
     experiment = msgspec.structs.replace(experiment, model=checked(model, layers, beside))
     if len(experiment.canonical()) > CANONICAL_BYTES_MAX:
@@ -478,7 +485,7 @@ def _experiment(table: dict[str, Any], beside: Path | None = None, recipe: Recip
 
 
 @contextmanager
-def _prefixed(where: str) -> Iterator[None]:
+def _error_prefix(where: str) -> Iterator[None]:
     """Put a file's name, or a key and its value, before the text of a SpecError."""
     try:
         yield
@@ -502,10 +509,12 @@ def _field(value: Any, kind: Any, key: str) -> Any:
         raise SpecError(f"{key} = {value!r}: expected {expected}") from error
 
 
-def _refuse_unknown(table: Mapping[str, Any], known: tuple[str, ...], prefix: str) -> None:
+def _refuse_unknown(table: Mapping[str, Any], valid_keys: tuple[str, ...], prefix: str) -> None:
     for key, value in table.items():
-        if key not in known:
-            near = [f"{name}.{key}" for name, kind in SECTIONS.items() if key in kind.__struct_fields__]
-            near = near or [prefix + each for each in difflib.get_close_matches(key.lower(), known, n=1, cutoff=0.5)]
-            hint = f"did you mean {near[0]}?" if near else f"known keys: {', '.join(known)}"
+        if key not in valid_keys:
+            suggestions = [f"{name}.{key}" for name, kind in SECTIONS.items() if key in kind.__struct_fields__]
+            suggestions = suggestions or [
+                prefix + match for match in difflib.get_close_matches(key.lower(), valid_keys, n=1, cutoff=0.5)
+            ]
+            hint = f"did you mean {suggestions[0]}?" if suggestions else f"known keys: {', '.join(valid_keys)}"
             raise SpecError(f"{prefix}{key} = {value!r}: unknown key; {hint}")

@@ -32,13 +32,15 @@ class Features:
         self._backbone = find_backbone(experiment.model.backbone)
         dataset, classes = load_dataset(recipe, experiment.node.data_dir), recipe.classes
         train = experiment.sample.take(dataset.train_labels, len(classes), experiment.seed)
-        test = _some(dataset.test_labels, experiment.recipe_trained_on.test_samples, len(classes), experiment.seed)
+        test = _stratified_indices(
+            dataset.test_labels, experiment.recipe_trained_on.test_samples, len(classes), experiment.seed
+        )
         names = dataset.test_names or [f"held-out image {number}" for number in range(len(dataset.test_labels))]
         items = [Item(f"image {number}", classes[dataset.train_labels[number]], False) for number in train]
         items += [Item(names[number], classes[dataset.test_labels[number]], True) for number in test]
         self._images = Source(items, Pixels(np.concatenate([dataset.train_images[train], dataset.test_images[test]])))
-        mark = hashlib.sha256(msgspec.json.encode((recipe, train.tolist(), test.tolist()))).digest()
-        self.work = Preparation(with_backbone(self._images, self._backbone), recipe.name, mark, classes=classes)
+        fingerprint = hashlib.sha256(msgspec.json.encode((recipe, train.tolist(), test.tolist()))).digest()
+        self.work = Preparation(with_backbone(self._images, self._backbone), recipe.name, fingerprint, classes=classes)
 
     def seconds(self) -> float:
         """Estimate the time to compute the uncached features. This does not need the backbone's weights."""
@@ -46,9 +48,9 @@ class Features:
 
     def experiment_on(self, prepared: Prepared) -> Experiment:
         """Return the experiment that trains on the prepared features."""
-        found = self._experiment.on_features(prepared.recipe, str(prepared.folder / RECIPE))
+        experiment = self._experiment.on_features(prepared.recipe, str(prepared.folder / RECIPE))
         # data_dir pointed to the images, which are no longer needed.
-        return msgspec.structs.replace(found, node=msgspec.structs.replace(found.node, data_dir=""))
+        return msgspec.structs.replace(experiment, node=msgspec.structs.replace(experiment.node, data_dir=""))
 
 
 def with_features(
@@ -70,14 +72,14 @@ def with_features(
         return experiment
     if experiment.note:
         say(experiment.note)
-    features, whole, part = Features(experiment), experiment.recipe, experiment.recipe_trained_on
-    if part.train_samples < whole.train_samples:
+    features, full_set, subset = Features(experiment), experiment.recipe, experiment.recipe_trained_on
+    if subset.train_samples < full_set.train_samples:
         say(
-            f"a sample of {whole.name}: {part.train_samples:,} of {whole.train_samples:,} images to train on, and "
-            f"{part.test_samples:,} of {whole.test_samples:,} held out"
+            f"a sample of {full_set.name}: {subset.train_samples:,} of {full_set.train_samples:,} images to train on, and "
+            f"{subset.test_samples:,} of {full_set.test_samples:,} held out"
         )
     return features.experiment_on(features.work.result(say, report))
 
 
-def _some(labels: NDArray[np.uint16], count: int, classes: int, seed: int) -> NDArray[np.int64]:
+def _stratified_indices(labels: NDArray[np.uint16], count: int, classes: int, seed: int) -> NDArray[np.int64]:
     return (Sample(count=count) if count < len(labels) else Sample()).take(labels, classes, seed)

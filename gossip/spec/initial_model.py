@@ -43,14 +43,14 @@ def checked(model: ModelSpec, layers: Sequence[Layer], beside: Path | None) -> M
     if beside is None:
         raise SpecError(f"model.init = {model.init!r}: a path of another machine; a swarm shares a file's digest only")
     path = (beside / model.init).resolve()
-    found = msgspec.structs.replace(model, init=str(path), init_sha256=_digest(path))
-    if model.init_sha256 not in ("", found.init_sha256):
+    resolved = msgspec.structs.replace(model, init=str(path), init_sha256=_digest(path))
+    if model.init_sha256 not in ("", resolved.init_sha256):
         raise SpecError(
             f"model.init = {model.init!r}: the file has changed: its SHA-256 is now "
-            f"{found.init_sha256}; restore it or, for a new run, remove model.init_sha256"
+            f"{resolved.init_sha256}; restore it or, for a new run, remove model.init_sha256"
         )
-    start_parameters(found, layers)
-    return found
+    start_parameters(resolved, layers)
+    return resolved
 
 
 def start_parameters(
@@ -68,16 +68,16 @@ def start_parameters(
     from gossip.models.pretrained import start_of
 
     path = Path(model.init)
-    found = read(path)
+    saved_model = read(path)
     if _digest(path) != model.init_sha256:
         raise SpecError(f"model.init = {model.init!r}: has changed since the experiment was read; put it back")
-    if found.backbone_sha256 != model.backbone_sha256:
+    if saved_model.backbone_sha256 != model.backbone_sha256:
         raise SpecError(
-            f"model.init = {model.init!r}: its backbone is {found.backbone or 'none'}, and this experiment's is "
+            f"model.init = {model.init!r}: its backbone is {saved_model.backbone or 'none'}, and this experiment's is "
             f"{model.backbone or 'none'}; expected a model that was trained with the same one"
         )
     try:
-        return start_of(found, layers, classes).parameters
+        return start_of(saved_model, layers, classes).parameters
     except SpecError as error:
         raise SpecError(f"model.init = {model.init!r}: {error}") from error
 
@@ -91,17 +91,17 @@ def story(section: ModelSpec, recipe: Recipe, model: Model) -> dict[str, Any]:
     frozen = model.dim - sum(int(row["end"] - row["start"]) for row in model.segments)
     fields: dict[str, Any] = {"file": section.init, "sha256": section.init_sha256, "frozen": frozen}
     if model.start is None:
-        why = "the file is not on this machine: other members send all parameters, those of frozen layers in 8 bits"
-        return fields | {"why": why}
+        reason = "the file is not on this machine: other members send all parameters, those of frozen layers in 8 bits"
+        return fields | {"why": reason}
     if not section.init:
         return fields
     from gossip.models.portable import read
 
-    found = read(Path(section.init))
-    other = {"normalisation": (recipe.mean, recipe.std) != (found.mean, found.std)}
-    other["classes"] = sorted(recipe.classes) != sorted(found.classes)
+    saved_model = read(Path(section.init))
+    differences = {"normalisation": (recipe.mean, recipe.std) != (saved_model.mean, saved_model.std)}
+    differences["classes"] = sorted(recipe.classes) != sorted(saved_model.classes)
     fresh = [name for name in model.layout if name not in model.start]
-    return fields | {"fresh": fresh, "other": [name for name, differs in other.items() if differs]}
+    return fields | {"fresh": fresh, "other": [name for name, differs in differences.items() if differs]}
 
 
 def _digest(path: Path) -> str:

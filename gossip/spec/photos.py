@@ -19,11 +19,11 @@ from gossip.data.sources.source import Photos, Reader, Source
 from gossip.errors import DataError, GossipError, SpecError
 from gossip.platforms.limits import available_cores
 
-SIDE_LEAST = 64  # images whose median shorter side has fewer pixels get no backbone by default
-PATIENCE_S = 600.0  # a backbone that needs longer for the photos is chosen only if none is faster
-SAMPLED = 50  # photos sampled to estimate the image size and the cache hit rate
-COUNTED = 500  # photos that a time estimate looks up in the cache
-TIMED = 7  # uncached photos that a time estimate processes
+SIDE_MIN = 64  # images whose median shorter side has fewer pixels get no backbone by default
+EXTRACTION_BUDGET_S = 600.0  # a backbone that needs longer for the photos is chosen only if none is faster
+SAMPLE_SIZE = 50  # photos sampled to estimate the image size and the cache hit rate
+CACHE_LOOKUPS_MAX = 500  # photos that a time estimate looks up in the cache
+TIMED_PHOTOS = 7  # uncached photos that a time estimate processes
 TIMED_SIDE, TIMINGS = 384, 5  # matrix size and repetitions of the CPU benchmark
 
 
@@ -35,46 +35,53 @@ class Choice:
     note: str = ""
 
 
-def choose(source: Source, wish: str = "") -> Choice:
+def choose(source: Source, requested: str = "") -> Choice:
     """The backbone for these data, with its weights on this machine. Raises GossipError.
 
-    `wish` is a backbone's name, a folder with its weights, "none", or "" for the best one that is fast enough.
+    `requested` is a backbone's name, a folder with its weights, "none", or "" for the best one that is fast enough.
     The choice never depends on whether a download succeeds.
     """
-    if wish:
-        backbone = wished_backbone(wish)
+    if requested:
+        backbone = wished_backbone(requested)
         if backbone is None:
             return Choice()
         if source.dtype != "uint8" or source.columns:
-            raise SpecError(f"--backbone {wish}: a backbone reads photos, but these data are a table; leave it out")
+            raise SpecError(
+                f"--backbone {requested}: a backbone reads photos, but these data are a table; leave it out"
+            )
         weights.fetch(backbone)
         return Choice(backbone, _starts_from(backbone))
     if not are_photos(source):
         return Choice()
-    known = [*BACKBONES.values()]
-    best = known[0]
-    seconds = {each: expected_seconds(source, each) for each in known}
-    backbone = next((each for each in known if seconds[each] <= PATIENCE_S), min(known, key=seconds.__getitem__))
-    why = (
+    candidates = [*BACKBONES.values()]
+    best = candidates[0]
+    seconds = {candidate: expected_seconds(source, candidate) for candidate in candidates}
+    backbone = next(
+        (candidate for candidate in candidates if seconds[candidate] <= EXTRACTION_BUDGET_S),
+        min(candidates, key=seconds.__getitem__),
+    )
+    reason = (
         f"; {best.name} is more accurate, but would take {seconds[best] / 60:,.0f} min here" if backbone != best else ""
     )
     try:
         weights.fetch(backbone)
     except weights.WeightsError as error:
-        ways = [
-            f"--backbone {each.name} is here already" for each in known if each != backbone and weights.is_here(each)
+        alternatives = [
+            f"--backbone {candidate.name} is here already"
+            for candidate in candidates
+            if candidate != backbone and weights.is_here(candidate)
         ]
-        ways.append(f"--backbone {NONE} trains from nothing, which is far less accurate on photos")
-        raise weights.WeightsError("; ".join([str(error), *ways])) from error
-    return Choice(backbone, f"{_starts_from(backbone)}{why}; --backbone {NONE} trains from nothing")
+        alternatives.append(f"--backbone {NONE} trains from nothing, which is far less accurate on photos")
+        raise weights.WeightsError("; ".join([str(error), *alternatives])) from error
+    return Choice(backbone, f"{_starts_from(backbone)}{reason}; --backbone {NONE} trains from nothing")
 
 
-def wished_backbone(wish: str) -> Backbone | None:
+def wished_backbone(requested: str) -> Backbone | None:
     """The backbone that the option --backbone names; None for "none". Raises GossipError."""
     try:
-        return weights.named(wish)
+        return weights.named(requested)
     except SpecError as error:
-        raise SpecError(f"--backbone {wish}: {str(error).removeprefix(f'{wish}: ')}") from error
+        raise SpecError(f"--backbone {requested}: {str(error).removeprefix(f'{requested}: ')}") from error
 
 
 def _starts_from(backbone: Backbone) -> str:
@@ -85,15 +92,15 @@ def are_photos(source: Source) -> bool:
     """Whether it holds pictures that are large enough for a backbone to be the default."""
     if source.columns or source.dtype != "uint8":
         return False
-    sides = [min(shape[:2]) for shape in source.shapes(SAMPLED)]
-    return bool(sides) and statistics.median(sides) >= SIDE_LEAST
+    sides = [min(shape[:2]) for shape in source.shapes(SAMPLE_SIZE)]
+    return bool(sides) and statistics.median(sides) >= SIDE_MIN
 
 
 def expected_seconds(source: Source, backbone: Backbone) -> float:
     """About how long all cores take for the features that are not cached yet. Needs no weights."""
-    numbers = source.sampled(SAMPLED)
-    new = sum(map(_Features(source.reader, backbone).is_new, numbers))
-    return new / len(numbers) * len(source.items) * backbone.gflop / (gflops() * available_cores())
+    numbers = source.sampled(SAMPLE_SIZE)
+    uncached = sum(map(_Features(source.reader, backbone).is_new, numbers))
+    return uncached / len(numbers) * len(source.items) * backbone.gflop / (gflops() * available_cores())
 
 
 def forecast_of_features(source: Source) -> str:
@@ -103,24 +110,24 @@ def forecast_of_features(source: Source) -> str:
     """
     photos, count = source.photos, len(source.items)
     assert photos is not None
-    looked_up = range(0, count, -(-count // COUNTED))
-    new = [number for number in looked_up if photos.is_new(number)]
-    if not new:
+    looked_up = range(0, count, -(-count // CACHE_LOOKUPS_MAX))
+    uncached = [number for number in looked_up if photos.is_new(number)]
+    if not uncached:
         return f"{count:,} photos; reading their features by {photos.backbone} from the cache"
     photos.load()
     timings = []
-    for number in new[:: -(-len(new) // TIMED)]:
+    for number in uncached[:: -(-len(uncached) // TIMED_PHOTOS)]:
         began = time.perf_counter()
         with contextlib.suppress(DataError, OSError):  # reported when they are prepared
             source.reader.pixels(number, source.reader.shape(number), "photo")
         timings.append(time.perf_counter() - began)
-    to_do = round(len(new) / len(looked_up) * count)
+    to_do = round(len(uncached) / len(looked_up) * count)
     seconds = max(1, round(statistics.median_low(timings) * to_do / available_cores()))  # the first may compile kernels
     about = "about " if len(looked_up) < count else ""
-    which = "their features" if to_do == count else f"the features of {about}{to_do:,} of them"
-    length = f"{seconds} s" if seconds < 120 else f"{seconds / 60:,.0f} min"
+    subject = "their features" if to_do == count else f"the features of {about}{to_do:,} of them"
+    duration = f"{seconds} s" if seconds < 120 else f"{seconds / 60:,.0f} min"
     return (
-        f"{count:,} photos; computing {which} with {photos.backbone}, once, in about {length}; "
+        f"{count:,} photos; computing {subject} with {photos.backbone}, once, in about {duration}; "
         "Ctrl-C keeps what is done"
     )
 

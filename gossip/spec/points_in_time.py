@@ -24,27 +24,27 @@ def time_of(text: str, now: float) -> float:
     plain = text.strip()
     clock = _CLOCK.fullmatch(plain)
     try:
-        found = _on_the_clock(clock[1], clock[2], clock[3], now) if clock else now - _duration_s(plain)
+        timestamp = _parse_clock_time(clock[1], clock[2], clock[3], now) if clock else now - _duration_s(plain)
     except (ValueError, OverflowError, SpecError) as error:
         raise SpecError(f"{text!r}: expected {EXPECTED}") from error
-    if not 0 <= found <= now:
+    if not 0 <= timestamp <= now:
         raise SpecError(f"{text!r}: expected {EXPECTED}")
-    return found
+    return timestamp
 
 
 def clock_text(unix_s: float, now: float) -> str:
     """Format a Unix time as local time, including the date unless it is today."""
-    here, today = time.localtime(unix_s), time.localtime(now)
-    return time.strftime("%H:%M:%S" if here[:3] == today[:3] else "%Y-%m-%d %H:%M:%S", here)
+    local, today = time.localtime(unix_s), time.localtime(now)
+    return time.strftime("%H:%M:%S" if local[:3] == today[:3] else "%Y-%m-%d %H:%M:%S", local)
 
 
-def _on_the_clock(day: str | None, minute: str, second: str | None, now: float) -> float:
+def _parse_clock_time(day: str | None, minute: str, second: str | None, now: float) -> float:
     date = day or time.strftime("%Y-%m-%d", time.localtime(now))
-    found = time.mktime(time.strptime(f"{date} {minute}{second or ':00'}", "%Y-%m-%d %H:%M:%S"))
-    if day is None and found > now:  # use yesterday's date; subtracting 24 h is wrong across a DST change
+    timestamp = time.mktime(time.strptime(f"{date} {minute}{second or ':00'}", "%Y-%m-%d %H:%M:%S"))
+    if day is None and timestamp > now:  # use yesterday's date; subtracting 24 h is wrong across a DST change
         yesterday = datetime.date.fromisoformat(date) - datetime.timedelta(days=1)
-        return _on_the_clock(str(yesterday), minute, second, now)
-    return found
+        return _parse_clock_time(str(yesterday), minute, second, now)
+    return timestamp
 
 
 def _duration_s(text: str) -> float:

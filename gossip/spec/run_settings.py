@@ -41,5 +41,5 @@ def run_settings(experiment: Experiment, fragments: int) -> RunSettings:
 
 
 def _has_running_statistics(experiment: Experiment) -> bool:
-    is_told = any("running_var" in name for name in experiment.model.torch)
-    return is_told or any(layer.statistics for layer in experiment.layers)
+    has_torch_statistics = any("running_var" in name for name in experiment.model.torch)
+    return has_torch_statistics or any(layer.statistics for layer in experiment.layers)

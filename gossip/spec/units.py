@@ -73,11 +73,11 @@ def factor_of(text: str) -> float:
 def duration(seconds: float) -> str:
     """Seconds as text for a person, in two units at most: "8 s", "3 min 20 s", "2 h 5 min", "3 d 4 h"."""
     parts = ((86_400, "d"), (3600, "h"), (60, "min"), (1, "s"))
-    left, shown = int(max(0.0, seconds)), list[str]()
+    remaining, terms = int(max(0.0, seconds)), list[str]()
     for size, unit in parts:
-        count, left = divmod(left, size)
-        if count or (unit == "s" and not shown):
-            shown.append(f"{count} {unit}")
-        elif shown:
+        count, remaining = divmod(remaining, size)
+        if count or (unit == "s" and not terms):
+            terms.append(f"{count} {unit}")
+        elif terms:
             break
-    return " ".join(shown[:2])
+    return " ".join(terms[:2])

@@ -18,7 +18,7 @@ from gossip.ui.console import SwarmConsole, counted, share, table_that_fits
 COLUMNS = (
     "node", "end", "joined", "steps", "accu-\nracy", "MB up", "MB down", "ex-\nchanges", "failed", "longest\ngap",
 )  # fmt: skip
-FIRST_TO_GO = ("longest\ngap", "joined", "MB down", "failed", "ex-\nchanges", "MB up", "steps")  # for narrow screens
+DROP_ORDER = ("longest\ngap", "joined", "MB down", "failed", "ex-\nchanges", "MB up", "steps")  # for narrow screens
 # With more than ROWS_MAX nodes only the ROWS_FEW least accurate are listed. With more than CURVES_MAX the plot
 # summarises them.
 ROWS_MAX, ROWS_FEW, CURVES_MAX = 24, 8, 16
@@ -33,8 +33,8 @@ def save(
     parts = [f"{len(histories)} nodes", *([] if is_loop else [experiment.data.partition]), when]
     subtitle = ", ".join(parts) + (", on synthetic samples" if "epsilon" in result else "")
     shown = curves if len(curves) <= CURVES_MAX else gathered(curves)
-    alone = result.get("accuracy_alone_max")
-    run.save_picture(accuracy_picture(shown, experiment.name, subtitle, alone=alone, counts_steps=is_loop))
+    baseline = result.get("accuracy_alone_max")
+    run.save_picture(accuracy_picture(shown, experiment.name, subtitle, alone=baseline, counts_steps=is_loop))
     result["picture"] = str(run.picture)
     run.note(result=result)
 
@@ -44,8 +44,8 @@ def print_summary(result: dict[str, Any], console: SwarmConsole) -> None:
     terminal, nodes = console.console, result["nodes"]
     shown = nodes if len(nodes) <= ROWS_MAX else sorted(nodes, key=lambda node: node["accuracy"] or 0.0)[:ROWS_FEW]
     title = result["name"] if shown is nodes else f"{result['name']}: the {ROWS_FEW} least accurate of {len(nodes)}"
-    terminal.print(table_that_fits(title, COLUMNS, map(_cells, shown), FIRST_TO_GO, terminal, terminal.width))
-    console.say(_ends(nodes))
+    terminal.print(table_that_fits(title, COLUMNS, map(_cells, shown), DROP_ORDER, terminal, terminal.width))
+    console.say(_format_outcomes(nodes))
     for node in nodes:
         if node["why"]:
             console.say(f"{node['id']} failed: {node['why']}")
@@ -64,13 +64,13 @@ def print_summary(result: dict[str, Any], console: SwarmConsole) -> None:
         console.say(f"privacy  epsilon {result['epsilon']:g}, delta {result['delta']:g}, for each {unit}")
     if note := cut_off_note(result):
         console.say(f"cut off  {note}")
-    if instead := result.get("saved_instead"):
-        console.say(f"apart    the nodes' models have not come together, so {instead['node']}'s is saved, not the mean")
+    if best := result.get("saved_instead"):
+        console.say(f"apart    the nodes' models have not come together, so {best['node']}'s is saved, not the mean")
     for line in class_lines(result):
         console.say(line)
     console.say(f"{result['seconds']:.1f} s of training, {_traffic(result['bytes_by_kind'])}")
-    if between := result.get("bytes_between_regions"):
-        console.say(f"  {sum(between.values()) / 1e6:.2f} of them between regions")
+    if inter_region_bytes := result.get("bytes_between_regions"):
+        console.say(f"  {sum(inter_region_bytes.values()) / 1e6:.2f} of them between regions")
     console.say(f"picture  {result['picture']}")
 
 
@@ -91,7 +91,7 @@ def _cells(node: dict[str, Any]) -> list[str]:
     ]
 
 
-def _ends(nodes: list[dict[str, Any]]) -> str:
+def _format_outcomes(nodes: list[dict[str, Any]]) -> str:
     """How the nodes ended: "4 of 6 nodes finished, 1 killed, 1 left"."""
     ends = Counter(node["end"] for node in nodes)
     finished = ends.pop("finished", 0)
@@ -103,8 +103,8 @@ def _traffic(bytes_by_kind: dict[str, dict[str, int]]) -> str:
     sent = {kind: count["sent"] for kind, count in bytes_by_kind.items() if count["sent"]}
     if not sent:
         return "nothing sent"
-    words = {UNSORTED: "of nodes killed or failed"}
-    kinds = ", ".join(f"{words.get(kind, kind)} {count / 1e6:.2f}" for kind, count in sent.items())
+    labels = {UNSORTED: "of nodes killed or failed"}
+    kinds = ", ".join(f"{labels.get(kind, kind)} {count / 1e6:.2f}" for kind, count in sent.items())
     lines = textwrap.wrap(kinds, 78, initial_indent="  ", subsequent_indent="  ")
     return "\n".join([f"{sum(sent.values()) / 1e6:.2f} MB sent in all:", *lines])
 

@@ -56,56 +56,56 @@ class Publisher:
             raise SpecError(f"this key is not the owner's of that run, whose spec says {self._experiment.owner}")
         if self._experiment.model.torch:
             raise SpecError(f"{run.path}: its members train in programs of their own, so strangers could not join it")
-        self._title = _text("title", " ".join(title.split()), 1, TITLE_MAX)
-        self._description = _text("description", description.strip(), 0, DESCRIPTION_MAX)
+        self._title = _checked_text("title", " ".join(title.split()), 1, TITLE_MAX)
+        self._description = _checked_text("description", description.strip(), 0, DESCRIPTION_MAX)
 
-    def publish(self, places: Iterable[str], valid_s: float) -> Entry:
-        """Publish a current entry, valid for `valid_s` seconds, to each folder or URL in `places`.
+    def publish(self, destinations: Iterable[str], valid_s: float) -> Entry:
+        """Publish a current entry, valid for `valid_s` seconds, to each folder or URL in `destinations`.
 
         Raises:
             GossipError: If a destination fails. The other destinations still receive the entry.
         """
-        swarm, living = _survey(self._run)
+        swarm, live_members = _survey(self._run)
         now = time.time()
-        seeds = [(member.address, member.key) for member in living if member.address]
-        accuracies = [member.status.accuracy for member in living if member.status.accuracy >= 0]
+        seeds = [(member.address, member.key) for member in live_members if member.address]
+        accuracies = [member.status.accuracy for member in live_members if member.status.accuracy >= 0]
         return self._sign_and_send(
-            places,
+            destinations,
             parse_json(self._experiment.canonical()),
             description=self._description,
             ticket=ticket_of(self._run, seeds, valid_s, now).text(),
-            members=len(living),
+            members=len(live_members),
             until=None if swarm["ends_in_s"] is None else round(now + swarm["ends_in_s"]),
             expires=int(now + valid_s),
             accuracy=round(sum(accuracies) / len(accuracies), 4) if accuracies else None,
             curve=curve_of(self._run),
-            **speed_of(member.status for member in living),
-            **self._facts,
+            **speed_of(member.status for member in live_members),
+            **self._static_fields,
         )
 
-    def remove(self, places: Iterable[str]) -> Entry:
+    def remove(self, destinations: Iterable[str]) -> Entry:
         """Replace the entry with a tombstone. This works even if no member is running. Raises GossipError."""
         empty = {"description": "", "ticket": "NONE", "memory_bytes": 0, "disk_bytes": 0, "members": 0, "until": None}
-        return self._sign_and_send(places, {}, expires=REMOVED, **empty)
+        return self._sign_and_send(destinations, {}, expires=REMOVED, **empty)
 
-    def _sign_and_send(self, places: Iterable[str], experiment: dict[str, Any], **fields: Any) -> Entry:
+    def _sign_and_send(self, destinations: Iterable[str], experiment: dict[str, Any], **fields: Any) -> Entry:
         """Build an `Entry` from `fields`, sign it, and deliver it to all destinations."""
         swarm, now = swarm_of_run(self._run).swarm_id.hex(), time.time()
         unsigned = Entry(id="", title=self._title, swarm=swarm, made=round(now, 3), **fields)
         text = signed(unsigned, experiment, self._key)
         entry = read_entry(parse_json(text), now)
 
-        def deliver(place: str) -> None:
-            if is_url(place):
-                send(place, text)
+        def deliver(destination: str) -> None:
+            if is_url(destination):
+                send(destination, text)
             else:
-                write_atomically(folder_of(place) / f"{entry.id}.json", text)
+                write_atomically(folder_of(destination) / f"{entry.id}.json", text)
 
-        _at_each(places, deliver)
+        _try_all(destinations, deliver)
         return entry
 
     @cached_property
-    def _facts(self) -> dict[str, Any]:
+    def _static_fields(self) -> dict[str, Any]:
         """The entry's constant fields: model size, data set and resource requirements."""
         from gossip.training.building import model_of
 
@@ -131,56 +131,56 @@ class Publisher:
         }
 
 
-def report_members(run: RunFolder, places: Iterable[str]) -> str:
+def report_members(run: RunFolder, destinations: Iterable[str]) -> str:
     """Send the members' current addresses to directory servers, and return the run's id. Any member may do this.
 
     Raises GossipError, which says where that failed.
     """
-    known = [Contact(member.address, member.key.hex()) for member in _survey(run)[1] if member.address]
+    member_contacts = [Contact(member.address, member.key.hex()) for member in _survey(run)[1] if member.address]
     run_id = id_of(run.experiment().owner, swarm_of_run(run).swarm_id.hex())
-    _at_each(places, lambda place: contacts(place, run_id, report=known[:CONTACTS_MAX]))
+    _try_all(destinations, lambda destination: contacts(destination, run_id, report=member_contacts[:CONTACTS_MAX]))
     return run_id
 
 
 def _survey(run: RunFolder) -> tuple[dict[str, Any], list[Update]]:
     """The swarm's totals and its living members. Raises GossipError where nobody could join."""
-    found = swarm_of_run(run)
-    if found.permit is None:
+    location = swarm_of_run(run)
+    if location.permit is None:
         raise SpecError(f"{run.path}: no node has begun to train there yet, so nobody could join")
-    with client_of(found) as client:
+    with client_of(location) as client:
         client.refresh()
-        swarm, living = report_now(client, {})["swarm"], [seen.update for seen in client.living()]
-    if not any(member.address for member in living):
+        swarm, live_members = report_now(client, {})["swarm"], [record.update for record in client.living()]
+    if not any(member.address for member in live_members):
         raise NetworkError(f"{run.path}: no member accepts connections, so nobody could join; see --listen")
-    return swarm, living
+    return swarm, live_members
 
 
-def _at_each(places: Iterable[str], do: Callable[[str], object]) -> None:
-    """Call `do` for every destination, then raise one NetworkError if any call failed."""
+def _try_all(destinations: Iterable[str], action: Callable[[str], object]) -> None:
+    """Call `action` for every destination, then raise one NetworkError if any call failed."""
     failed, done = [], []
-    for place in places:
+    for destination in destinations:
         try:
-            do(place)
-            done.append(f"it has worked for {place.partition('?')[0]}")
+            action(destination)
+            done.append(f"it has worked for {destination.partition('?')[0]}")
         except GossipError as error:
             failed.append(str(error))
         except OSError as error:
-            failed.append(f"{place}: cannot be written ({cause(error)}); choose another folder")
+            failed.append(f"{destination}: cannot be written ({cause(error)}); choose another folder")
     if failed:
         raise NetworkError("; ".join(failed + done))
 
 
 def speed_of(members: Iterable[Status]) -> dict[str, Any]:
     """Return the entry's fields for median training speed and upload rate, to two significant digits."""
-    working = [each for each in members if each.samples and each.samples_per_s > 0]
+    working = [status for status in members if status.samples and status.samples_per_s > 0]
     rates = {
-        "samples_per_s": [each.samples_per_s for each in working],
+        "samples_per_s": [status.samples_per_s for status in working],
         # A single member has no exchange traffic, so its upload rate is meaningless.
         "upload_bytes_per_s": [
-            each.bytes_sent / each.samples * each.samples_per_s for each in working if len(working) > 1
+            status.bytes_sent / status.samples * status.samples_per_s for status in working if len(working) > 1
         ],
     }
-    return {name: min(RATE_MAX, float(f"{statistics.median(told):.2g}")) for name, told in rates.items() if told}
+    return {name: min(RATE_MAX, float(f"{statistics.median(values):.2g}")) for name, values in rates.items() if values}
 
 
 def is_local(address: str) -> bool:
@@ -192,10 +192,10 @@ def is_local(address: str) -> bool:
         return "." not in host or host.endswith(".local")
 
 
-def _text(name: str, given: str, least: int, most: int) -> str:
-    if not least <= len(given) <= most:
-        raise SpecError(f"--{name}: {len(given):,} characters, expected {least} to {most:,}")
-    return printable(given)
+def _checked_text(name: str, value: str, min_chars: int, max_chars: int) -> str:
+    if not min_chars <= len(value) <= max_chars:
+        raise SpecError(f"--{name}: {len(value):,} characters, expected {min_chars} to {max_chars:,}")
+    return printable(value)
 
 
 def curve_of(run: RunFolder) -> tuple[tuple[float, float], ...]:
@@ -213,5 +213,5 @@ def _points(node: NodeHistory) -> list[tuple[float, float]]:
     began = node.joined_at or node.began_at
     # A private node measures its final accuracy on real samples, so no final accuracy is published.
     points = [point for point in node.points if "accuracy" in point and point.get("event") != "finished"]
-    told = [(point["t"], point["accuracy"]) for point in points]
-    return [(round(max(0.0, at - began)), round(accuracy, 4)) for at, accuracy in told]
+    values = [(point["t"], point["accuracy"]) for point in points]
+    return [(round(max(0.0, timestamp - began)), round(accuracy, 4)) for timestamp, accuracy in values]
