@@ -1,4 +1,4 @@
-"""gossip from Python: what docs/python.md shows works as it stands there, and bad input gets one sentence."""
+"""Tests for the Python API, its error messages, and the examples in docs/python.md."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> gossip.Run:
 
 @pytest.mark.slow
 def test_a_run_is_plain_records(tmp_path: Path) -> None:
-    """Of real nodes. One line to pandas or matplotlib."""
+    """The records can be passed directly to pandas or matplotlib."""
     run = gossip.train(DIGITS, {"train.batch": 64}, nodes=2, folder=tmp_path / "digits")
     assert run.accuracy is not None and 0.3 < run.accuracy <= 1
     assert [node["end"] for node in run.nodes] == ["finished"] * 2
@@ -45,7 +45,7 @@ def test_a_run_is_plain_records(tmp_path: Path) -> None:
 
 
 def test_progress_goes_to_the_caller_and_nothing_is_printed(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    """A notebook shows what its author asked for; Ctrl-C is the caller's."""
+    """The API must not print into a notebook or replace the caller's SIGINT handler."""
     seen: list[gossip.Progress] = []
     handler = signal.getsignal(signal.SIGINT)
     gossip.simulate(DIGITS, FEW, nodes=2, step_s=0.05, folder=tmp_path / "run", on_progress=seen.append)
@@ -55,7 +55,7 @@ def test_progress_goes_to_the_caller_and_nothing_is_printed(tmp_path: Path, capf
 
 
 def test_a_model_reads_arrays_and_files(run: gossip.Run) -> None:
-    """As many as there are; a probability for each class."""
+    """Each sample gets a probability for every class."""
     model = gossip.load_model(run.folder)
     images = np.zeros((3, 28, 28), np.uint8)
     images[1, 8:20, 13:15] = 255
@@ -79,7 +79,7 @@ def test_a_model_reads_arrays_and_files(run: gossip.Run) -> None:
 
 
 def test_a_file_is_read_as_the_command_reads_it(run: gossip.Run, tmp_path: Path) -> None:
-    """Ink on paper, for a model that learnt light digits: the command swapped, and Python said something else."""
+    """A dark digit on paper must be inverted for a model that was trained on light digits."""
     pixels = np.full((28, 28), 255, np.uint8)
     pixels[6:22, 13:15] = 0
     Image.fromarray(pixels).save(tmp_path / "ink.png")
@@ -88,7 +88,7 @@ def test_a_file_is_read_as_the_command_reads_it(run: gossip.Run, tmp_path: Path)
 
 
 @pytest.mark.parametrize(
-    ("call", "why"),
+    ("call", "message"),
     [
         (lambda: gossip.train("mnist-mpl"), "no experiment of that name; known by name: .*mnist-mlp"),
         (lambda: gossip.train({"data": {"recipe": "glyph"}, "model": {"preset": "mlp"}}), "did you mean glyphs"),
@@ -111,14 +111,14 @@ def test_what_is_wrong_is_one_sentence(call: Any, why: str) -> None:
 
 
 def test_a_simulated_swarm_that_had_no_time_to_meet_says_so(tmp_path: Path) -> None:
-    """A notebook sees no line of a console."""
+    """The warning must be in the result, because the API prints nothing."""
     short = {"train.samples": 2_000}
     hasty = gossip.simulate(DIGITS, short, nodes=3, preset="home", step_s=0.001, folder=tmp_path / "hasty")
     assert any("never exchanged with another" in sentence for sentence in hasty.result["deviations"])
 
 
 def test_changes_may_be_nested(tmp_path: Path) -> None:
-    """They change what they name, and nothing beside it."""
+    """Other keys in the same section keep their values."""
     for changes in ({"train.batch": 64}, {"train": {"batch": np.int64(64)}}):
         train = gossip.experiment(DIGITS, changes).train
         assert (train.batch, train.samples, train.learning_rate) == (64, 40_000, 0.03)
@@ -132,7 +132,7 @@ def test_a_run_without_its_events_says_so(run: gossip.Run, tmp_path: Path) -> No
 
 @pytest.mark.slow
 def test_the_page_of_examples_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each block after the other, as a reader pastes them; with fewer samples, and without what needs more machines."""
+    """Run the code blocks in order with fewer samples, skipping those that need a running swarm."""
     pyplot = pytest.importorskip("matplotlib.pyplot")
     pyplot.switch_backend("agg")
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,4 @@
-"""The command line around the work: names, what is printed at the end, exit status."""
+"""Tests for the command line's argument validation, final output and exit status."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_node_has_a_plain_name(name: str) -> None:
 
 
 def test_an_empty_ticket_begins_no_swarm_of_its_own() -> None:
-    """As from a script whose variable is not set."""
+    """An unset shell variable must not start a new swarm."""
     result = run("node", "--join", "")
     assert result.exit_code == 2 and "the ticket is empty" in result.output
 
@@ -61,7 +61,7 @@ def test_the_json_is_read_by_everybody() -> None:
 
 
 def played(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, failed: list[str]) -> Result:
-    """`gossip train --json` of a swarm that has already ended."""
+    """Run `gossip train --json` with a stub launcher whose result lists the `failed` nodes."""
     ended = {"failed": failed, "nodes": [{}, {}], "run": "runs/small"}
 
     def run_it(self: Launcher, alone_steps: int) -> dict[str, Any]:
@@ -73,7 +73,7 @@ def played(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, failed: list[str]) -
 
 
 def test_a_node_that_failed_is_the_commands_failure(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """After everything is told, --json too."""
+    """The JSON result is still printed first."""
     result = played(monkeypatch, tmp_path, ["n1"])
     assert isinstance(result.exception, GossipError)
     assert str(result.exception) == "1 of 2 nodes failed: n1; more in runs/small/nodes/"
@@ -99,7 +99,7 @@ def test_a_node_says_where_its_model_is_and_what_to_do_with_it(
 
 
 def test_class_names_of_a_swarm_are_taken_as_they_are(capsys: pytest.CaptureFixture[str]) -> None:
-    """They come with the recipe, from whoever began the swarm."""
+    """Class names come from the swarm's founder, and may contain markup or terminal escapes."""
     _print_confusion(np.array([[3, 0], [1, 0]]), ("[/x]", "b\x1b[2J"))
     text = click.unstyle(capsys.readouterr().out)
     assert "[/x]" in text
@@ -116,7 +116,7 @@ def test_a_table_of_mistakes_loses_no_digits_in_a_narrow_terminal(
 
 
 def test_the_background_gets_every_word_that_was_given() -> None:
-    """Shard 0 is a shard, though Python's 0 equals False: without it a detached node drew one from its key."""
+    """`--shard 0` must be passed on, although 0 is falsy."""
     given = ["a.toml", "--shard", "0", "--fresh", "--upload", "1 mbit/s"]
     context = cli.node.make_context("node", [*given, "--detach"])
     assert sorted(words_of(context)) == sorted(given)
@@ -144,6 +144,6 @@ def test_a_machine_that_is_too_small_is_named(
 
 
 def test_help_has_each_command_once() -> None:
-    """By what one wants to do."""
+    """The help groups commands by task."""
     listed = [name for names in SECTIONS.values() for name in names]
     assert sorted(listed) == sorted(cli.cli.commands)

@@ -56,11 +56,15 @@ def checked(model: ModelSpec, layers: Sequence[Layer], beside: Path | None) -> M
 def start_parameters(
     model: ModelSpec, layers: Sequence[Layer], classes: Sequence[str] = ()
 ) -> Mapping[str, np.ndarray] | None:
-    """Initial parameters from the model file, by name. Parameters that do not fit are left out, and start untrained.
+    """Load the initial parameters from the model file. Parameters that do not fit are omitted, and start untrained.
 
-    classes: their names, by label. Where the file has the same ones in another order, the last layer follows this one.
+    If the file has the same `classes` in another order, the last layer is permuted to match.
 
-    {} where the experiment names no file; None where it names one that this machine lacks. Raises SpecError.
+    Returns:
+        The parameters by name; {} if the experiment names no file; None if this machine does not have the file.
+
+    Raises:
+        SpecError: If the file has changed or does not fit the layers.
     """
     if not model.init:
         return None if model.init_sha256 else {}

@@ -325,7 +325,7 @@ RENAMED = {
     "gossip.apps.volunteer.supervisor": {"Guest": "Supervisor"},
     "gossip.apps.volunteer.traffic": {"Book": "TrafficLog"},
 }
-# By a module's present name: what it held under its old name, and the module that has it now.
+# Names that moved out of a renamed module: its new name -> {name: the module that defines it now}.
 SPLIT_OFF = {"gossip.mixing.replica": {"warm_up": "gossip.mixing.warmup"}}
 
 
@@ -349,12 +349,12 @@ class _OldNames:
         return ModuleSpec(name, cast("Loader", self)) if _new_name(name) else None
 
     def get_code(self, name: str) -> CodeType | None:
-        """For `python -m OLD_NAME`: a queue's scheduler that outlives an upgrade starts its jobs that way."""
+        """Support `python -m OLD_NAME`, with which a scheduler started before an upgrade still launches its jobs."""
         new = _new_name(name)
         return importlib.util.find_spec(new).loader.get_code(new)  # type: ignore[union-attr]
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """None: Python makes an empty module, which `exec_module` replaces."""
+        """Let Python create an empty module, which `exec_module` replaces."""
 
     def exec_module(self, module: ModuleType) -> None:
         """Make the old name refer to the new module itself, so that a class is the same object under both names."""

@@ -3,7 +3,7 @@
 Stored models depend on them, so they never change.
 """
 
-# Widths of a column's usual range by which a feature can lie outside it. With more, outliers weigh more in a step; with
-# less, a member whose numbers lie beyond the first member's has less room to tell them apart.
+# A column's typical range is scaled to 0..1, and values outside it are squashed into (-REACH, 1 + REACH). A larger
+# value gives outliers more weight. A smaller one loses resolution for members whose values lie outside the range.
 REACH = 3.0
-SHARE_MAX = 1e9  # widths; larger numbers are taken for this one, so that none is infinite
+SHARE_MAX = 1e9  # scaled values are clipped to this magnitude before squashing, to keep them finite

@@ -21,7 +21,7 @@ ROWS = 700  # samples in a chunk: three chunks make a round
 
 
 def content_of(number: int, samples: int = ROWS) -> bytes:
-    """Each pixel tells the chunk's number, and the label the sample's."""
+    """Return a chunk in which every pixel equals the chunk's number."""
     images = np.full((samples, *SHAPE), number, np.uint8)
     return images.tobytes() + (np.arange(samples) % 5).astype("<u2").tobytes()
 
@@ -68,7 +68,7 @@ def sampler_of(data: ArrivingData, here: range, batch: int = 100, seed: int = 1)
 
 
 def seen(data: ArrivingData, sampler: ChunkSampler, batches: int, batch: int = 100) -> Counter[int]:
-    """How many samples of each chunk came."""
+    """Draw batches, and count how many samples come from each chunk."""
     counts: Counter[int] = Counter()
     for _ in range(batches):
         counts.update(data.train_images[sampler.next_batch(batch), 0, 0, 0].tolist())
@@ -77,7 +77,7 @@ def seen(data: ArrivingData, sampler: ChunkSampler, batches: int, batch: int = 1
 
 @pytest.mark.parametrize("memory", [1e9, 1.0])
 def test_every_sample_once_per_epoch(memory: float) -> None:
-    """Whether all chunks fit into memory, or two rounds of them."""
+    """This holds both if all chunks fit into memory and if only two rounds do."""
     data = ArrivingData(manifest_of(30, 1), (0.5,), memory)
     assert data.places == (30 if memory > 1 else 16)
     sampler = sampler_of(data, range(30))
@@ -107,7 +107,7 @@ def test_a_slow_disk_does_not_stop_training() -> None:
 
 
 def test_a_restart_goes_on_in_the_same_epoch() -> None:
-    """With the very same batches, where the same chunks are here."""
+    """The batches are identical as long as the same chunks are available."""
     manifest = manifest_of(30, 1)
     data = ArrivingData(manifest, (0.5,), 1e9)
     sampler = sampler_of(data, range(30))
@@ -158,7 +158,7 @@ def test_pieces_make_a_chunk_also_after_a_restart(tmp_path: Path) -> None:
     assert files.here() == [] and files.read(3) is None
     assert not files.receive(3, 0, content[:1000])
     assert not files.receive(3, 2000, content[2000:]), "not the next one"
-    again = files_in(tmp_path)  # a part is still open by the first: the new one reads it from the disk
+    again = files_in(tmp_path)  # `files` still has the partial file open
     assert again.begun() == {3: 1000}
     del files
     assert again.receive(3, 1000, content[1000:])
@@ -179,7 +179,7 @@ def test_damage_is_never_kept_nor_given(tmp_path: Path) -> None:
 
 
 def test_a_data_set_may_be_larger_than_memory() -> None:
-    """Only held-out samples are in memory as a whole: others come and go."""
+    """Only the held-out split must fit into memory."""
     recipe = recipe_of(manifest_of(6, 2))
     large = msgspec.to_builtins(recipe) | {"shape": (256, 256, 1), "train_samples": 2_000_000}
     assert msgspec.convert(large, Recipe).pixel_bytes > 100e9

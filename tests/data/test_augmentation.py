@@ -1,4 +1,4 @@
-"""The words of train.augment, and what is said where they are wrong."""
+"""Tests for parsing and validating train.augment."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def test_words() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "complaint"),
+    ("entries", "message"),
     [
         (["flop"], '"flop" is unknown; did you mean "flip"?'),
         (["crop4"], '"crop4" is unknown; did you mean "crop 4"?'),

@@ -1,4 +1,4 @@
-"""Which of a swarm's classes somebody's folder or label is."""
+"""Tests for matching a member's labels to the swarm's classes."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ SWARM = ["cat", "fox", "Küken", "butterfly", "bus", "red panda", "कि", "क
         ("buses", "bus"),
         ("Red_Panda", "red panda"),
         ("red-pandas", "red panda"),
-        ("क", "क"),  # the mark of the other one is a vowel, no accent
+        ("क", "क"),  # the mark in the similar class is a vowel, not an accent
         ("cattle", ""),
         ("wolf", ""),
     ],
 )
 def test_a_name_is_known_however_it_is_written(label: str, name: str) -> None:
-    """People name their folders themselves, on other systems and in other moods."""
+    """Members name their folders independently, on different systems."""
     assert same_class(label, SWARM) == name
 
 
 def test_what_is_only_probable_has_to_be_asked() -> None:
-    """A crow is no cow, but a girafe is a giraffe: only the person knows. Names with other numbers are different."""
+    """Only the user knows whether "crow" is a typo of "cow". Names with different numbers never match."""
     found = meant(["crow", "type 2", "Birds"], ["cow", "type 1", "bird"], {})
     assert (found.names, found.unsure) == ({"type 2": "", "Birds": "bird"}, {"crow": "cow"})
     assert meant(["crow"], ["cow"], {"Crow": ""}).names == {"crow": ""}
@@ -47,12 +47,12 @@ def test_what_is_only_probable_has_to_be_asked() -> None:
 
 @pytest.mark.parametrize("label", ["unhealthy", "Not healthy", "non-healthy"])
 def test_an_opposite_is_another_class(label: str) -> None:
-    """Though most of its letters are the same."""
+    """A name and its negation share most of their letters."""
     assert meant([label], ["healthy"], {}).names == {label: ""}
 
 
 def test_codes_are_never_certain() -> None:
-    """1 means sick here and healthy there. Ten digits mean the same everywhere."""
+    """1 may mean sick for one member and healthy for another. Ten digits mean the same everywhere."""
     found = meant(["0", "1"], ["0", "1"], {})
     assert (found.names, found.unsure) == ({}, {"0": "0", "1": "1"})
     assert meant(["0", "1"], ["0", "1"], {"0": "1", "1": "0"}).names == {"0": "1", "1": "0"}
@@ -62,7 +62,7 @@ def test_codes_are_never_certain() -> None:
 
 @pytest.mark.parametrize("answers", [{"dog": "cat"}, {"cats": "dog"}])
 def test_an_answer_about_nothing_is_refused(answers: dict[str, str]) -> None:
-    """Else a slip in --as would leave pictures out in silence."""
+    """Otherwise a typo in --as would silently drop pictures."""
     with pytest.raises(DataError, match="no class 'dog'"):
         meant(["cats"], ["cat", "fox"], answers)
 
@@ -130,7 +130,7 @@ def test_a_hyphen_is_a_sign_where_the_swarm_has_signs() -> None:
     assert same_class("x-1", ["x1", "x+1"]) == ""
 
 
-@pytest.mark.parametrize("place", ["{0}_{2}.png", "{1}_{0}/{2}.png", "{0}_{1}/{2}.png"])
+@pytest.mark.parametrize("path_pattern", ["{0}_{2}.png", "{1}_{0}/{2}.png", "{0}_{1}/{2}.png"])
 def test_signs_in_the_names_of_files_and_parts(tmp_path: Path, place: str) -> None:
     for name in ("a", "a+", "a-", "b+"):
         for number in range(4):

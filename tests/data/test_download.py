@@ -1,4 +1,4 @@
-"""Downloads over lines and from servers as they are: cut, busy, in between. All servers are ours, on loopback."""
+"""Tests for downloads with broken connections, busy servers and proxies. All servers run on loopback."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Answer = Callable[[BaseHTTPRequestHandler], None]
 
 
 class Server:
-    """Gives its answers in turn, the last one again and again, and remembers which ranges it was asked for."""
+    """An HTTP server that sends scripted responses, repeats the last one, and records the Range headers."""
 
     def __init__(self) -> None:
         self.answers: list[Answer] = []
@@ -50,7 +50,7 @@ class Server:
 
 
 def send(data: bytes = CONTENT, status: int = 200, most: int | None = None, **headers: str) -> Answer:
-    """An answer with this body; of a longer one than `most` bytes the connection ends in the middle."""
+    """Return a response with the body `data`. The connection breaks after `most` bytes."""
 
     def answer(handler: BaseHTTPRequestHandler) -> None:
         handler.send_response(status)
@@ -63,7 +63,7 @@ def send(data: bytes = CONTENT, status: int = 200, most: int | None = None, **he
 
 
 def send_rest(most: int | None = None) -> Answer:
-    """What a server does that honours a Range."""
+    """Return a response that honours the Range header."""
 
     def answer(handler: BaseHTTPRequestHandler) -> None:
         begin = int((handler.headers["Range"] or "bytes=0-").removeprefix("bytes=").removesuffix("-"))
@@ -84,14 +84,14 @@ def server() -> Iterator[Server]:
 
 @pytest.fixture
 def nobody() -> Iterator[str]:
-    """The url of a port of ours at which nobody listens."""
+    """Yield the URL of a reserved local port that refuses connections."""
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         yield f"http://127.0.0.1:{held.getsockname()[1]}/data.gz"
 
 
 class Fetching:
-    """One download after the other into one folder, with pauses that are written down instead of waited for."""
+    """Downloads into one folder, and records the retry delays instead of sleeping."""
 
     def __init__(self, folder: Path) -> None:
         self.part = folder / ".data.gz.part"
@@ -116,7 +116,7 @@ def fetch(tmp_path: Path) -> Fetching:
 def test_a_cut_connection_goes_on_where_it_broke(
     server: Server, fetch: Fetching, capsys: pytest.CaptureFixture
 ) -> None:
-    """Ten cuts are no reason to give up while something arrives in between; the user hears of each."""
+    """Retries continue as long as each makes progress, and each is reported."""
     server.answers = [send_rest(most=30_000)]
     assert fetch(server.url) == CONTENT
     assert server.ranges == [None, *(f"bytes={n}-" for n in range(30_000, len(CONTENT), 30_000))]
@@ -125,7 +125,7 @@ def test_a_cut_connection_goes_on_where_it_broke(
 
 
 def test_a_server_without_ranges_sends_everything_again(server: Server, fetch: Fetching) -> None:
-    """RFC 9110, 14.2: it answers 200, and what it sends begins at the beginning."""
+    """RFC 9110, 14.2: such a server answers 200 and sends the whole file."""
     server.answers = [send(most=100_000), send()]
     assert fetch(server.url) == CONTENT
 
@@ -144,13 +144,13 @@ def test_a_cut_is_seen_without_a_length(server: Server, fetch: Fetching) -> None
 
 @pytest.mark.parametrize("url", ["http://[::1/data.gz", "http://127.0.0.1:port/data.gz"])
 def test_what_is_no_address_is_passed_over(server: Server, fetch: Fetching, url: str) -> None:
-    """A slip in the recipe: the next url has its turn."""
+    """After a typo in the recipe, the next URL is tried."""
     server.answers = [send()]
     assert fetch(url, server.url) == CONTENT and not fetch.pauses
 
 
 def test_the_next_process_goes_on_too(server: Server, fetch: Fetching) -> None:
-    """Whoever starts again after a broken download has not waited in vain."""
+    """The bytes from a failed attempt stay on disk."""
     server.answers = [send_rest(most=200_000), send(b"", 404)]
     with pytest.raises(DataError, match=r"404 Not Found; 200\.0 of 300\.1 kB have arrived, and the next try goes on"):
         fetch(server.url)
@@ -159,7 +159,7 @@ def test_the_next_process_goes_on_too(server: Server, fetch: Fetching) -> None:
 
 
 def test_parts_of_two_versions_are_fetched_again(server: Server, fetch: Fetching) -> None:
-    """What lies there may be the beginning of something else, or all of it and more."""
+    """The partial file may belong to another file, or already have the full size."""
     server.answers = [send_rest()]
     for remains in (b"of another file", bytes(len(CONTENT)), CONTENT):
         fetch.part.write_bytes(remains)
@@ -174,14 +174,14 @@ def test_another_part_than_asked_for_is_not_believed(server: Server, fetch: Fetc
 
 
 def test_a_busy_server_is_asked_again(server: Server, fetch: Fetching) -> None:
-    """After as long as it says, or as we think."""
+    """The delay follows Retry-After if present, and the default back-off otherwise."""
     server.answers = [send(b"", 503), send(b"", 429, Retry_After="20"), send()]
     assert fetch(server.url) == CONTENT
     assert fetch.pauses == [PAUSES_S[0], 20.0]
 
 
 def test_a_server_that_stays_busy_is_given_up(server: Server, fetch: Fetching) -> None:
-    """And the next url has its turn."""
+    """The next URL is tried instead."""
     server.answers = [send(b"", 503)] * (len(PAUSES_S) + 1) + [send()]
     assert fetch(server.url, server.url) == CONTENT
     assert fetch.pauses == list(PAUSES_S)
@@ -198,7 +198,7 @@ def test_two_downloads_that_fail_at_once_leave_no_folder(tmp_path: Path) -> None
 
 
 def test_a_server_that_is_not_there_costs_no_pause(server: Server, fetch: Fetching, nobody: str) -> None:
-    """Most machines without the file are simply offline: they are told at once."""
+    """The machine is probably offline, so the error should come at once."""
     with pytest.raises(DataError, match=r"^127\.0\.0\.1: Connection refused$"):
         fetch(nobody)
     server.answers = [send()]
@@ -207,7 +207,7 @@ def test_a_server_that_is_not_there_costs_no_pause(server: Server, fetch: Fetchi
 
 @pytest.mark.parametrize("status", [200, 511])
 def test_a_login_page_in_between_is_called_that(server: Server, fetch: Fetching, status: int) -> None:
-    """Hotels answer for every server. What has arrived before stays."""
+    """Hotel networks answer every request with a login page. The partial download is kept."""
     server.answers = [send_rest(most=200_000), send(b"\n<!DOCTYPE html><title>Welcome</title>", status)]
     with pytest.raises(DataError, match="does this network want you to log in first"):
         fetch(server.url)
@@ -243,7 +243,7 @@ def test_a_folder_that_cannot_be_written_costs_nothing_but_the_rest(server: Serv
 def test_errors_name_the_proxy(
     server: Server, fetch: Fetching, status: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
 ) -> None:
-    """Its answer looks like the server's own."""
+    """A proxy's error response looks like the server's."""
     proxy = server.url.split("/")[2]
     monkeypatch.setenv("http_proxy", f"http://user:hunter2@{proxy}")
     server.answers = [send(b"", status)]

@@ -1,4 +1,4 @@
-"""Drawn digits: the same every time, and drawn again when the cache is spoilt."""
+"""Tests that the generated digits are deterministic, legible and cached."""
 
 from pathlib import Path
 
@@ -39,7 +39,7 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_the_cache_is_used_and_a_damaged_one_drawn_again(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A flipped bit, a cut file or an empty one costs a second, not a wrong training set."""
+    """A corrupted, truncated or empty cache file must never be used as training data."""
     first = store.load_dataset(SMALL)
     (file,) = cache.iterdir()
     sound = file.read_bytes()
@@ -61,6 +61,6 @@ def test_another_recipe_has_another_cache_file(cache: Path) -> None:
 
 
 def test_a_cache_that_cannot_be_written_is_no_obstacle(cache: Path) -> None:
-    """Read-only homes exist: here the cache folder's name is taken by a file."""
+    """A file in place of the cache folder simulates a read-only home."""
     cache.write_text("not a folder")
     assert len(store.load_dataset(SMALL).train_labels) == 60

@@ -1,4 +1,4 @@
-"""idx files: read as promised, refused when they lie about themselves."""
+"""Tests for parsing valid and malformed idx files."""
 
 import gzip
 import struct
@@ -16,14 +16,14 @@ PLAIN = struct.pack(">IIII", 0x0803, 2, 3, 4) + VALUES.tobytes()
 
 @pytest.mark.parametrize("data", [PLAIN, gzip.compress(PLAIN)], ids=["plain", "gzipped"])
 def test_values_come_back_in_shape(data: bytes) -> None:
-    """Zipped or not, the same array."""
+    """Plain and gzipped files give the same array."""
     array = parse_idx(data, (2, 3, 4))
     assert np.array_equal(array, VALUES) and array.dtype == np.uint8 and array.flags.c_contiguous
 
 
-@pytest.mark.parametrize("zip_it", [bytes, gzip.compress], ids=["plain", "gzipped"])
+@pytest.mark.parametrize("compress", [bytes, gzip.compress], ids=["plain", "gzipped"])
 @pytest.mark.parametrize(
-    ("data", "explained"),
+    ("data", "message"),
     [
         (b"", "holds nothing, expected 2 x 3 x 4 bytes"),
         (PLAIN[:7], "holds not an idx file, expected 2 x 3 x 4 bytes"),
@@ -45,14 +45,14 @@ def test_a_file_that_is_not_what_the_recipe_says_is_refused(zip_it, data: bytes,
     "damage", [lambda z: z[:-3], lambda z: z[:20], lambda z: z[:-8] + b"\0" * 8, lambda z: z[:12] + b"\xff" + z[13:]]
 )
 def test_a_damaged_gzip_file_is_named_as_such(damage) -> None:
-    """Cut short, a wrong checksum, a flipped byte: the same one-line error."""
+    """Truncation, a wrong checksum and a flipped byte all give the same error."""
     with pytest.raises(DataError, match="damaged gzip file") as caught:
         parse_idx(damage(gzip.compress(PLAIN)), (2, 3, 4))
-    assert "0x" not in str(caught.value), "a checksum tells nobody anything"
+    assert "0x" not in str(caught.value), "the message should not show checksums"
 
 
 def test_a_gzip_bomb_is_not_unpacked() -> None:
-    """64 MiB of zeros behind an honest header: no more than the promised 24 bytes matter."""
+    """The header declares 24 bytes, so the 64 MiB of zeros after them must not be decompressed."""
     bomb = gzip.compress(PLAIN + bytes(1 << 26))
     tracemalloc.start()
     with pytest.raises(DataError, match="more values"):
@@ -63,7 +63,7 @@ def test_a_gzip_bomb_is_not_unpacked() -> None:
 
 
 def test_a_header_that_promises_terabytes_allocates_nothing() -> None:
-    """Sizes are compared before they are believed."""
+    """The header is validated before any memory is allocated."""
     liar = gzip.compress(struct.pack(">IIII", 0x0803, 2**31, 2**10, 2**10))
     with pytest.raises(DataError, match="holds 2,147,483,648 x 1,024 x 1,024 bytes, expected 2 x 3 x 4"):
         parse_idx(liar, (2, 3, 4))

@@ -1,4 +1,4 @@
-"""A user's picture becomes an input of the recipe's shape, or one clear sentence."""
+"""Tests for converting picture files to model inputs, and for the errors on invalid files."""
 
 import struct
 import zlib
@@ -20,7 +20,7 @@ def save(path: Path, pixels: np.ndarray) -> Path:
 
 
 def test_ink_on_paper_stays_ink_on_paper(tmp_path: Path) -> None:
-    """What a model learnt from may be dark on light as well: only its training set knows."""
+    """The training images may be dark on light too, so the reader must not guess."""
     page = np.full((56, 56), 230, np.uint8)
     page[20:36, 20:36] = 20
     image = read_image(save(tmp_path / "page.png", page), GREY)
@@ -44,7 +44,7 @@ def test_proportions_are_kept(tmp_path: Path) -> None:
 
 
 def shades() -> np.ndarray:
-    """uint8[28, 28] from black to white; no way of turning it leaves it as it is."""
+    """Return a uint8[28, 28] gradient from black to white that has no rotational symmetry."""
     return np.linspace(0, 255, 28 * 28).round().astype(np.uint8).reshape(28, 28)
 
 
@@ -65,7 +65,7 @@ def shades() -> np.ndarray:
     ],
 )
 def test_any_depth_is_the_same_picture(tmp_path: Path, file_name: str, dtype: type, white: int) -> None:
-    """Pillow alone makes white of all above 255, and black of all below 1."""
+    """Pillow's own conversion maps values above 255 to white, and values below 1 to black."""
     values = shades() / 255 * white
     pixels = (values if dtype is np.float32 else values.round()).astype(dtype)
     image = read_image(save(tmp_path / file_name, pixels), GREY)[:, :, 0]
@@ -75,7 +75,7 @@ def test_any_depth_is_the_same_picture(tmp_path: Path, file_name: str, dtype: ty
 
 @pytest.mark.parametrize("values", [(-5.0, 3.0), (-1.0, 1.0), (0.0, 3.0), (0.0, 1e6)])
 def test_numbers_that_are_no_shades_are_refused(tmp_path: Path, values: tuple[float, float]) -> None:
-    """Heights, temperatures, inputs that are normalised already: what would be white?"""
+    """Heights, temperatures and normalised inputs have no defined white level."""
     path = save(tmp_path / "heights.tif", np.array([values], np.float32))
     with pytest.raises(DataError, match="its pixels are numbers from"):
         read_image(path, GREY)
@@ -90,19 +90,19 @@ def test_a_picture_with_holes_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize("mode", ["1", "L", "P", "RGB", "RGBA", "CMYK", "YCbCr"])
 @pytest.mark.parametrize("shape", [(28, 28, 1), (28, 28, 3)])
 def test_plain_pictures_keep_their_pixels_for_ever(tmp_path: Path, mode: str, shape: tuple[int, int, int]) -> None:
-    """Version 0.1.0 made them so: nodes compare data sets by their pixels."""
+    """Nodes compare data sets by their pixels, so decoding must not change between versions."""
     colours = np.dstack((shades(), shades().T, shades()[::-1]))
-    path = tmp_path / ("picture.jpg" if mode == "YCbCr" else "picture.tif" if mode == "CMYK" else "picture.png")
+    path = tmp_path / {"YCbCr": "picture.jpg", "CMYK": "picture.tif"}.get(mode, "picture.png")
     Image.fromarray(colours).convert(mode).save(path)
     with Image.open(path) as picture:
         before = np.asarray(picture.convert("L" if shape[2] == 1 else "RGB")).reshape(shape)
     assert np.array_equal(read_image(path, shape, exact=True), before)
 
 
-@pytest.mark.parametrize(("ink", "ground"), [(0, 255), (255, 0)])
+@pytest.mark.parametrize(("ink", "background"), [(0, 255), (255, 0)])
 @pytest.mark.parametrize("kind", ["RGBA", "LA", "P"])
 def test_a_drawing_on_nothing_can_be_seen(tmp_path: Path, ink: int, ground: int, kind: str) -> None:
-    """On white, like paper; white ink on black. What lies below "transparent" is often the ink's own colour."""
+    """Dropping the alpha channel would fail, since transparent pixels often have the ink's colour."""
     drawing = np.full((28, 28, 4), ink, np.uint8)
     drawing[..., 3] = 0
     drawing[10:20, 10:20, 3] = 255
@@ -116,7 +116,7 @@ def test_a_drawing_on_nothing_can_be_seen(tmp_path: Path, ink: int, ground: int,
 @pytest.mark.parametrize("suffix", ["png", "jpg", "tif", "webp"])
 @pytest.mark.parametrize("orientation", range(1, 9))
 def test_a_phone_held_in_any_way_takes_the_same_picture(tmp_path: Path, suffix: str, orientation: int) -> None:
-    """EXIF says how to turn it. Only the corners count: JPEG and WebP lose some of the rest."""
+    """Only the corners are compared, because JPEG and WebP are lossy."""
     marked = np.zeros((28, 28, 3), np.uint8)
     marked[:8, :8], marked[:8, -8:] = 250, 120
     stored = {
@@ -143,7 +143,7 @@ def test_of_an_animation_the_first_picture_counts(tmp_path: Path, suffix: str) -
 
 @pytest.mark.parametrize("content", [b"", b"just text", b"\x89PNG\r\n\x1a\n cut short"])
 def test_what_is_no_picture_is_refused(tmp_path: Path, content: bytes) -> None:
-    """Whatever Pillow makes of it, the user reads one sentence."""
+    """The message is the same for all of Pillow's exceptions."""
     path = tmp_path / "notes.png"
     path.write_bytes(content)
     with pytest.raises(DataError, match="not a readable picture"):
@@ -151,7 +151,7 @@ def test_what_is_no_picture_is_refused(tmp_path: Path, content: bytes) -> None:
 
 
 def test_a_missing_picture_is_said_to_be_missing(tmp_path: Path) -> None:
-    """Not "not a readable picture": a typing error is the likelier reason."""
+    """The likely cause is a mistyped path, so the error must not blame the content."""
     with pytest.raises(DataError, match="no such file"):
         read_image(tmp_path / "gone.png", GREY)
 

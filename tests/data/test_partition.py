@@ -56,7 +56,7 @@ def test_four_shards_of_three_hold_all_ten_digits() -> None:
 
 
 def test_a_partition_depends_on_its_seed_and_on_nothing_else() -> None:
-    """Nodes compute their shards alone, so two of them must agree; another seed deals anew."""
+    """Nodes compute their shards independently, so they must get the same result."""
     labels = np.arange(300, dtype=np.uint8) % 10
     for text in ("iid", "dirichlet(0.3)", "classes(3)"):
         first, again, other = (shards_of(text, labels, 10, 4, seed) for seed in (7, 7, 8))
@@ -65,7 +65,7 @@ def test_a_partition_depends_on_its_seed_and_on_nothing_else() -> None:
 
 
 def test_dirichlet_shards_are_equal_in_size_and_unequal_in_classes() -> None:
-    """Small alpha: few classes carry a shard. Large alpha: all do."""
+    """With a small alpha, a few classes dominate each shard. With a large one, shards are nearly IID."""
     labels = np.arange(4_000, dtype=np.uint8) % 10
 
     def largest_share(text: str) -> float:
@@ -89,14 +89,14 @@ def test_an_unknown_partition_lists_the_known_ones(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "shards", "explained"),
+    ("text", "shards", "message"),
     [
         ("classes(11)", 4, r"expected at most classes\(10\)"),
         ("classes(2)", 4, r"leave out 2 of the 10 classes; expected at least classes\(3\) or shards = 5"),
     ],
 )
 def test_an_impossible_partition_says_how_to_fix_it(text: str, shards: int, explained: str) -> None:
-    """Found when the spec is read, not when training starts."""
+    """The error is raised when the experiment is read, before training starts."""
     with pytest.raises(SpecError, match=explained):
         parse_partition(text).check(10, shards)
 
@@ -109,7 +109,7 @@ def test_fewer_samples_than_shards_is_refused() -> None:
 
 @given(st.binary(min_size=1, max_size=32), seeds, st.integers(1, 1000))
 def test_a_key_names_one_shard(key: bytes, seed: int, shards: int) -> None:
-    """Anybody can recompute it."""
+    """Any member can compute another member's shard."""
     assert 0 <= shard_of_key(key, seed, shards) == shard_of_key(key, seed, shards) < shards
 
 

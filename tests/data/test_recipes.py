@@ -1,4 +1,4 @@
-"""A recipe is found by one look-up, and a wrong one is explained in one line."""
+"""Tests for finding, reading and validating recipes."""
 
 import hashlib
 import json
@@ -49,7 +49,7 @@ def test_a_misspelt_name_gets_the_nearest_and_the_list() -> None:
 
 
 @pytest.mark.parametrize(
-    ("good", "bad", "explained"),
+    ("good", "bad", "message"),
     [
         ("std =", "stdd =", r"tiny\.toml: stdd: unknown key; expected one of name, format, shape"),
         ("bytes = 10", "size = 10", r"files\[0\]\.size: unknown key; expected one of role, name, bytes"),
@@ -86,7 +86,7 @@ def test_a_wrong_recipe_names_file_key_and_what_was_expected(
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
 @pytest.mark.parametrize("form", ["NFC", "NFD"])
 def test_a_recipe_is_read_as_editors_save_it(tmp_path: Path, encoding: str, form: Literal["NFC", "NFD"]) -> None:
-    """Marks and none, Windows' lines, a Mac's accents, capitals in a SHA-256, a space that does not break a line."""
+    """This covers byte order marks, CRLF, decomposed accents, upper-case hashes and non-breaking spaces."""
     text = GOOD.replace("0" * 64, "AB" * 32).replace("train_labels.gz", "Zeichen für alle (1).gz")
     text = unicodedata.normalize(form, text).replace("\n", "\r\n").replace("seed =", "seed\u00a0=")
     (tmp_path / "Tiny.TOML").write_bytes(text.encode(encoding))
@@ -95,7 +95,7 @@ def test_a_recipe_is_read_as_editors_save_it(tmp_path: Path, encoding: str, form
 
 
 def test_a_recipe_s_name_may_be_written_large() -> None:
-    """As papers do. The swarm's hash has the recipe's own name, whatever was typed."""
+    """The experiment's hash uses the recipe's own spelling, whatever the user typed."""
     assert find_recipe("MNIST") == find_recipe("mnist")
 
 
@@ -108,12 +108,12 @@ def test_a_recipe_s_name_may_be_written_large() -> None:
     ],
 )
 def test_shipped_recipes_are_what_they_were_in_0_1_0(name: str, digest: str) -> None:
-    """Nodes compare the hash of their experiments, recipe included: a key more, and old and new ones part."""
+    """The recipe is part of the experiment's hash, so a new key would make versions reject each other."""
     text = json.dumps(msgspec.to_builtins(find_recipe(name)), sort_keys=True)
     assert hashlib.sha256(text.encode()).hexdigest()[:16] == digest
 
 
 def test_a_recipe_that_is_not_there_is_a_spec_error(tmp_path: Path) -> None:
-    """Not a traceback."""
+    """The user must not get a traceback."""
     with pytest.raises(SpecError, match=r"gone\.toml: cannot read the recipe"):
         find_recipe("gone.toml", tmp_path)

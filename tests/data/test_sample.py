@@ -1,4 +1,4 @@
-"""A sample keeps every class' share, is the same for everybody, and is refused where it cannot be."""
+"""Tests for stratified subsampling of the training data."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CLASSES = 10
 
 @given(st.lists(st.integers(1, 60), min_size=2, max_size=12), st.integers(0, 2**32 - 1), st.data())
 def test_every_class_keeps_its_share_and_at_least_one(sizes: list[int], seed: int, data: st.DataObject) -> None:
-    """What is learnt from a sample must not be what a rare class' absence teaches."""
+    """Rare classes must not disappear from a subsample."""
     labels = np.random.RandomState(seed).permutation(np.repeat(np.arange(len(sizes)), sizes)).astype(np.uint8)
     size = data.draw(st.integers(len(sizes), len(labels)))
     taken = Sample(count=size).take(labels, len(sizes), seed)
@@ -24,12 +24,12 @@ def test_every_class_keeps_its_share_and_at_least_one(sizes: list[int], seed: in
     exact = np.array(sizes) * size / len(labels)
     assert (counts >= 1).all()
     assert (counts <= np.maximum(1, np.ceil(exact))).all()
-    lent = int((exact < 1).sum())  # a class that must have one gets it from another
+    lent = int((exact < 1).sum())  # each tiny class takes its one sample from another class's quota
     assert (counts >= np.floor(exact) - lent).all()
 
 
 def test_a_sample_depends_on_its_seed_and_on_nothing_else() -> None:
-    """Every node computes it alone."""
+    """Every node computes the sample independently."""
     labels = (np.arange(1000) % CLASSES).astype(np.uint8)
     sample = parse_sample("10%")
     assert sample.take(labels, CLASSES, 7).tolist() == sample.take(labels.copy(), CLASSES, 7).tolist()
@@ -43,7 +43,7 @@ def test_shares_and_numbers(text: str | int, size: int) -> None:
 
 
 def test_all_of_it_is_all_of_it() -> None:
-    """The default changes nothing for runs that know no samples."""
+    """Runs without data.sample use the whole training set."""
     labels = np.arange(7, dtype=np.uint8)
     assert parse_sample("").take(labels, 7, 1).tolist() == list(range(7))
     assert parse_sample("100%").is_all

@@ -12,7 +12,7 @@ from gossip.errors import DataError
 @settings(max_examples=60)
 @given(st.integers(1, 40), st.integers(1, 50), st.integers(0, 2**32 - 1))
 def test_every_epoch_deals_every_sample_once(m: int, batch: int, seed: int) -> None:
-    """Whatever the batch size, also one larger than the shard: no sample is favoured."""
+    """This holds for any batch size, even one larger than the shard."""
     sampler = Sampler(np.arange(100, 100 + m), batch, seed)
     dealt = np.concatenate([sampler.next_batch().copy() for _ in range(3 * m // batch + 3)])
     for epoch in range(len(dealt) // m):
@@ -33,7 +33,7 @@ def test_a_restored_sampler_goes_on_with_the_very_next_sample(m: int, batch: int
 
 
 def test_epochs_and_seeds_have_orders_of_their_own() -> None:
-    """The same order every epoch would be a cycle the optimizer can feel."""
+    """A fixed order would make the gradient noise periodic."""
     one, other = Sampler(np.arange(50), 50, 1), Sampler(np.arange(50), 50, 2)
     first, second, foreign = one.next_batch().copy(), one.next_batch().copy(), other.next_batch()
     assert not np.array_equal(first, second)
@@ -49,7 +49,7 @@ def test_batches_are_one_array_reused() -> None:
 
 
 def test_a_shard_that_has_shrunk_begins_its_next_epoch() -> None:
-    """Members' own pictures change between two starts of a node; it goes on training."""
+    """A member may delete pictures between two starts of its node."""
     sampler = Sampler(np.arange(10), 4, 1)
     sampler.restore({"epoch": 2, "position": 11})
     assert len(sampler.next_batch()) == 4
@@ -58,7 +58,7 @@ def test_a_shard_that_has_shrunk_begins_its_next_epoch() -> None:
 
 @pytest.mark.parametrize("state", [{}, {"epoch": 0, "position": 2**40}, {"epoch": -1, "position": 0}])
 def test_what_is_no_position_is_refused(state: dict[str, int]) -> None:
-    """A damaged checkpoint must not be carried on silently."""
+    """A damaged checkpoint must not be accepted silently."""
     sampler = Sampler(np.arange(10), 4, 1)
     with pytest.raises(DataError, match="no position"):
         sampler.restore(state)

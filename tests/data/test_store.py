@@ -1,4 +1,4 @@
-"""Data files: believed by hash only, found in the folders promised, fetched when missing."""
+"""Tests for finding, verifying, downloading and caching data files."""
 
 import gzip
 import hashlib
@@ -94,7 +94,7 @@ def server(tmp_path: Path) -> Iterator[str]:
 
 @pytest.mark.parametrize("place", ["given", "given/tiny", "environment", "environment/tiny", "cache", "cache/tiny"])
 def test_files_are_found_wherever_the_manual_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str) -> None:
-    """The folder given, $GOSSIP_DATA, the cache; in each also the recipe's own subfolder."""
+    """These are data_dir, $GOSSIP_DATA and the cache, each with the recipe's subfolder."""
     monkeypatch.setenv("GOSSIP_DATA", str(tmp_path / "environment"))
     write_files(tmp_path / place)
     dataset = load_dataset(tiny(), str(tmp_path / "given"))
@@ -105,14 +105,14 @@ def test_files_are_found_wherever_the_manual_says(tmp_path: Path, monkeypatch: p
 
 @pytest.fixture
 def nobody() -> Iterator[str]:
-    """The url of a port of ours at which nobody listens: an unreachable network."""
+    """Yield the URL of a reserved local port that refuses connections."""
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         yield f"http://127.0.0.1:{held.getsockname()[1]}"
 
 
 def test_missing_data_says_what_where_and_how_to_get_it(tmp_path: Path, cache: Path, nobody: str) -> None:
-    """One line, and the user knows what to do."""
+    """The message must be a single line."""
     with pytest.raises(DataError) as caught:
         load_dataset(tiny(nobody), str(tmp_path / "given"))
     text = str(caught.value)
@@ -136,7 +136,7 @@ def test_a_file_with_the_right_name_and_wrong_content_is_named(tmp_path: Path) -
 def test_a_sound_copy_elsewhere_makes_up_for_a_wrong_one(
     tmp_path: Path, cache: Path, capsys: pytest.CaptureFixture
 ) -> None:
-    """The hash decides, not the order of the folders. It is said: whoever named that folder may mean what it holds."""
+    """A warning is printed, because the user may have intended the files in the given folder."""
     given = tmp_path / "given"
     write_files(given)
     write_files(cache)
@@ -167,7 +167,7 @@ def test_labels_beyond_the_classes_are_refused(tmp_path: Path) -> None:
 
 
 def test_missing_files_are_downloaded_once(tmp_path: Path, server: str, cache: Path) -> None:
-    """Into the cache, watched, verified; the next start needs no network."""
+    """The files are verified and cached, so the next start needs no network."""
     write_files(tmp_path / "site")
     seen: list[tuple[str, int, int]] = []
     load_dataset(tiny(server), progress=lambda *report: seen.append(report))
@@ -187,7 +187,7 @@ def test_the_default_progress_goes_to_stderr(tmp_path: Path, server: str, capsys
 
 
 @pytest.mark.parametrize(
-    ("served", "explained"),
+    ("served", "message"),
     [
         (CONTENT["train_images"] + bytes(1 << 20), "more bytes"),
         (CONTENT["train_images"][:-1], "fewer bytes"),
@@ -199,7 +199,7 @@ def test_the_default_progress_goes_to_stderr(tmp_path: Path, server: str, capsys
 def test_a_wrong_download_leaves_nothing_behind(
     tmp_path: Path, server: str, cache: Path, served: bytes | None, explained: str
 ) -> None:
-    """A mirror may serve an error page, a cut file, or something made to look alike."""
+    """A mirror may serve an error page, a truncated file, or other content of the same size."""
     if served is not None:
         (tmp_path / "site" / "train_images.gz").write_bytes(served)
     with pytest.raises(DataError, match=explained):
@@ -208,7 +208,7 @@ def test_a_wrong_download_leaves_nothing_behind(
 
 
 def test_the_second_url_stands_in_for_the_first(tmp_path: Path, server: str, nobody: str) -> None:
-    """That is what mirrors are for."""
+    """A recipe may list mirrors."""
     write_files(tmp_path / "site")
     recipe = tiny(server)
     files = tuple(msgspec.structs.replace(file, urls=(f"{nobody}/gone", *file.urls)) for file in recipe.files)
@@ -217,33 +217,33 @@ def test_the_second_url_stands_in_for_the_first(tmp_path: Path, server: str, nob
 
 
 def as_renamed(folder: Path) -> None:
-    """A browser's second download, and a system that prefers capitals."""
+    """Write the files in upper case, with the suffix that browsers add to a repeated download."""
     for role, content in CONTENT.items():
         (folder / f"{role.upper()} (1).gz").write_bytes(content)
 
 
 def as_unzipped(folder: Path) -> None:
-    """What Safari and gunzip leave, named as in Kaggle's copy, two folders further down."""
+    """Write the files decompressed, two folders down, as in Kaggle's copy."""
     (folder / "MNIST" / "raw").mkdir(parents=True)
     for role, content in CONTENT.items():
         (folder / "MNIST" / "raw" / f"{role}.idx").write_bytes(gzip.decompress(content))
 
 
 def as_gzipped_again(folder: Path) -> None:
-    """The same content, other bytes."""
+    """Write the files with different gzip settings."""
     for role, content in CONTENT.items():
         (folder / f"{role}.gz").write_bytes(gzip.compress(gzip.decompress(content), 1, mtime=7))
 
 
 def as_zip(folder: Path) -> None:
-    """One archive of all, files unzipped."""
+    """Write the decompressed files into one zip archive."""
     with zipfile.ZipFile(folder / "archive.ZIP", "w", zipfile.ZIP_DEFLATED) as archive:
         for role, content in CONTENT.items():
             archive.writestr(f"data/{role}", gzip.decompress(content))
 
 
 def damaged_zip(size: int) -> bytes:
-    """Holds something of that size, compressed as few do: this damage has an error of its own."""
+    """Return a zip with a corrupt LZMA entry of `size` bytes, which raises LZMAError instead of a zip error."""
     file = io.BytesIO()
     with zipfile.ZipFile(file, "w", zipfile.ZIP_LZMA) as archive:
         archive.writestr("data", bytes(size))
@@ -252,11 +252,11 @@ def damaged_zip(size: int) -> bytes:
     return bytes(data)
 
 
-@pytest.mark.parametrize("bring", [as_renamed, as_unzipped, as_gzipped_again, as_zip])
+@pytest.mark.parametrize("write_variant", [as_renamed, as_unzipped, as_gzipped_again, as_zip])
 def test_files_are_taken_as_people_have_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bring: Callable[[Path], None]
 ) -> None:
-    """Their content says what they are; beside them lies what a data folder collects."""
+    """Names and packaging do not matter, and unrelated or damaged files are ignored."""
     for content in CONTENT.values():
         plain = gzip.decompress(content)
         monkeypatch.setitem(
@@ -274,7 +274,7 @@ def test_files_are_taken_as_people_have_them(
 
 
 def test_a_file_may_be_given_instead_of_its_folder(tmp_path: Path) -> None:
-    """--data-dir ~/Downloads/archive.zip is what one types without reading on."""
+    """Users often pass --data-dir ~/Downloads/archive.zip."""
     recipe = zipped(tmp_path / "data", train_samples=3)
     with zipfile.ZipFile(tmp_path / "all.zip", "w") as archive:
         for file in recipe.files:
@@ -283,7 +283,7 @@ def test_a_file_may_be_given_instead_of_its_folder(tmp_path: Path) -> None:
 
 
 def test_another_data_set_under_the_same_names_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Fashion-MNIST's files are called like MNIST's; people unzip them, too."""
+    """Fashion-MNIST has the same file names as MNIST, and users may have unzipped it."""
     plain = gzip.decompress(CONTENT["train_labels"])
     digest = hashlib.sha256(plain).hexdigest()
     monkeypatch.setitem(UNZIPPED, hashlib.sha256(CONTENT["train_labels"]).hexdigest(), (len(plain), digest))
@@ -299,7 +299,7 @@ def test_another_data_set_under_the_same_names_is_named(tmp_path: Path, monkeypa
 
 
 def test_what_cannot_be_checked_is_named(tmp_path: Path) -> None:
-    """An unzipped file is there, and the recipe knows nothing but the sha256 of the gzipped one."""
+    """The recipe has only the hash of the gzipped file."""
     write_files(tmp_path)
     (tmp_path / "train_labels.gz").rename(tmp_path / "train_labels")
     (tmp_path / "train_labels").write_bytes(gzip.decompress(CONTENT["train_labels"]))
@@ -312,7 +312,7 @@ def test_what_cannot_be_checked_is_named(tmp_path: Path) -> None:
 def test_a_download_is_kept_elsewhere_where_the_cache_cannot_be_written(
     tmp_path: Path, server: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
 ) -> None:
-    """A read-only cache is not the server's fault, and no reason for each node of a swarm to download again."""
+    """Otherwise every node of a local swarm would download the files again."""
     write_files(tmp_path / "site")
     (tmp_path / "file").touch()
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "file" / "cache"))
@@ -326,7 +326,7 @@ def test_a_download_is_kept_elsewhere_where_the_cache_cannot_be_written(
 def test_a_download_is_used_where_it_cannot_be_kept(
     tmp_path: Path, server: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
 ) -> None:
-    """Where nothing at all can be written, there is still memory."""
+    """The data are then kept in memory only."""
     write_files(tmp_path / "site")
     (tmp_path / "file").touch()
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "file"))
@@ -336,7 +336,7 @@ def test_a_download_is_used_where_it_cannot_be_kept(
 
 
 def test_a_user_without_a_home_has_no_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Containers run as users whom nobody has entered anywhere."""
+    """Containers often run as a user without a passwd entry."""
     monkeypatch.setenv("GOSSIP_CACHE", "~nobody-of-that-name/cache")
     write_files(tmp_path)
     assert load_dataset(tiny(), str(tmp_path)).test_labels.tolist() == [1]
@@ -344,7 +344,7 @@ def test_a_user_without_a_home_has_no_cache(tmp_path: Path, monkeypatch: pytest.
 
 @pytest.mark.posix("umask")
 def test_others_may_read_a_shared_cache(tmp_path: Path, server: str, cache: Path) -> None:
-    """As far as the user's umask lets them."""
+    """Several users may share a cache."""
     write_files(tmp_path / "site")
     before = os.umask(0o027)
     try:
@@ -385,7 +385,7 @@ def zipped(folder: Path, train_samples: int) -> Recipe:
 def test_a_recipe_that_counts_folders_too_is_right_about_its_files(
     tmp_path: Path, capsys: pytest.CaptureFixture
 ) -> None:
-    """Every node has the same pictures, by their sha256: there are as many as there are, and it is said."""
+    """The hashes prove that the files are right, so the actual number of pictures is used."""
     recipe = zipped(tmp_path / "data", train_samples=5)
     for _ in range(2):
         dataset = load_dataset(recipe, str(tmp_path / "data"))
@@ -401,7 +401,7 @@ def test_a_recipe_that_counts_folders_too_is_right_about_its_files(
 
 
 def test_pictures_that_version_0_1_0_read_are_read_anew(tmp_path: Path, cache: Path) -> None:
-    """Some of them were wrong: those with 16 bits a pixel, or a transparent ground."""
+    """That version decoded 16-bit and transparent pictures incorrectly."""
     recipe = zipped(tmp_path / "data", train_samples=3)
     key = hashlib.sha256(msgspec.json.encode((recipe, GENERATOR, PIL.__version__))).hexdigest()[:16]
     old = bytes([1] * 16 + [0, 0, 1, 0])
@@ -415,7 +415,7 @@ MNIST_FOLDER = os.environ.get("GOSSIP_DATA", "")
 
 @pytest.mark.skipif(not MNIST_FOLDER, reason="set GOSSIP_DATA to a folder that holds MNIST's four files")
 def test_mnist_is_the_mnist_everybody_knows() -> None:
-    """The counts per class and the mean that every paper rests on."""
+    """The class counts and the mean pixel value identify the data set."""
     recipe = find_recipe("mnist")
     dataset = load_dataset(recipe, MNIST_FOLDER)
     assert np.bincount(dataset.train_labels).tolist() == [

@@ -1,4 +1,4 @@
-"""Zipped folders of pictures: what is read, in which order, and what is refused before it is believed."""
+"""Tests for reading labelled pictures from zip files."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def zipped(members: dict[str, bytes]) -> bytes:
 
 
 def test_a_picture_s_folder_is_its_class() -> None:
-    """Class by class, then by name: the order must not depend on who zipped it."""
+    """Samples are sorted by class and name, independently of their order in the archive."""
     content = zipped(
         {
             "x/dog/1.png": picture(40),
@@ -59,7 +59,7 @@ def test_a_picture_s_folder_is_its_class() -> None:
 
 
 @pytest.mark.parametrize(
-    ("members", "complaint"),
+    ("members", "message"),
     [
         ({"cow/1.png": picture(1)}, r"holds 'cow/1\.png', expected a folder for each of cat, dog"),
         ({"cat/1.png": picture(1, (6, 5))}, r"cat/1\.png: 5x6 pixels, expected 4x6"),
@@ -75,7 +75,7 @@ def test_what_is_not_what_the_recipe_says(members: dict[str, bytes], complaint: 
 
 
 def test_litter_is_no_picture() -> None:
-    """What Macs, Windows, disk stations and people put beside them."""
+    """macOS, Windows, NAS devices and users all add files beside the pictures."""
     litter = [
         ".DS_Store",
         "__MACOSX/pets/cat/._1.png",
@@ -98,7 +98,7 @@ def test_litter_is_no_picture() -> None:
 
 
 def zipped_as(names: dict[str, bytes], encoding: str) -> bytes:
-    """Without the flag that says how names are encoded, as old tools and Macs do."""
+    """Return a zip whose names are in `encoding` without the UTF-8 flag, as old tools and macOS write them."""
     raw = {name.encode(encoding): data for name, data in names.items()}
     stand_ins = {f"{n:03}".ljust(len(name), "~"): name for n, name in enumerate(raw)}
     content = zipped(dict(zip(stand_ins, raw.values(), strict=True)))
@@ -123,7 +123,7 @@ def test_a_class_with_an_accent(encoding: str, form: Literal["NFC", "NFD"]) -> N
 
 @pytest.mark.parametrize("encoding", ["utf-8", "cp866", "cp1251"])
 def test_a_letter_is_not_taken_for_another(encoding: str) -> None:
-    """Byte E0 is one Russian letter in DOS, another one in Windows: all names together tell which."""
+    """Byte E0 is a different Cyrillic letter in cp866 and cp1251, so a single name is ambiguous."""
     letters = tuple("абвгдежзийклмнопрстуфхцчшщъыьэюя")
     content = zipped_as({f"{letter}/1.png": picture(n) for n, letter in enumerate(letters)}, encoding)
     images, labels = read_zip(content, letters, SHAPE, len(letters))
@@ -145,7 +145,7 @@ GREY = np.linspace(0, 250, 24).astype(np.uint8).reshape(4, 6)
 
 
 def upright(turned: bool = True) -> Image.Exif:
-    """What a phone writes that was held sideways."""
+    """Return the EXIF data of a photo that was taken sideways."""
     exif = Image.Exif()
     exif[0x0112] = 6 if turned else 1
     return exif
@@ -164,7 +164,7 @@ def upright(turned: bool = True) -> Image.Exif:
 def test_pictures_are_read_as_anywhere_else(
     tmp_path: Path, name: str, saved: np.ndarray, options: dict[str, Any]
 ) -> None:
-    """A model asked about a picture of its own training set gets the pixels it learnt from, whatever its format."""
+    """Training and prediction must get the same pixels from the same picture."""
     Image.fromarray(saved).save(tmp_path / name, **options)
     images, _ = read_zip(zipped({f"cat/{name}": (tmp_path / name).read_bytes()}), CLASSES, SHAPE, 1)
     assert np.array_equal(images[0], read_image(tmp_path / name, SHAPE))
@@ -204,7 +204,7 @@ def a_recipe(folder: Path, train_samples: int) -> Recipe:
 
 
 def test_a_data_set_of_zips_is_mixed_the_same_way_everywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Sorted by class, the first samples of anything would be of one class. Decoded once, then cached."""
+    """Without shuffling, the first samples would all have the same class."""
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
     recipe = a_recipe(tmp_path / "files", 80)
     dataset = load_dataset(recipe, str(tmp_path / "files"))
@@ -217,7 +217,7 @@ def test_a_data_set_of_zips_is_mixed_the_same_way_everywhere(tmp_path: Path, mon
 
 
 def test_pictures_to_test_with_are_not_those_trained_on(tmp_path: Path) -> None:
-    """One zip file with both folders, named twice, would have been judged by what was learnt of it."""
+    """The model would otherwise be evaluated on its training data."""
     recipe = a_recipe(tmp_path / "files", 80)
     trained = recipe.files[0]
     with pytest.raises(
@@ -238,7 +238,7 @@ def test_too_few_pictures_are_told(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 @pytest.mark.soak
 @pytest.mark.skipif(not FOLDER.is_dir(), reason="set GOSSIP_DATA to a folder that holds cifar10-jpg/")
 def test_cifar_has_as_many_of_each_and_the_mean_its_recipe_says() -> None:
-    """50,000 and 10,000 in ten classes; read through the user's cache, since decoding takes its time."""
+    """This uses the user's cache, because decoding 60,000 pictures is slow."""
     recipe = find_recipe("cifar10-jpg")
     dataset = load_dataset(recipe)
     assert np.bincount(dataset.train_labels).tolist() == [5_000] * 10

@@ -1,4 +1,4 @@
-"""Every parser that this project wrote: how valid input is made, how it is read, and the error that it documents.
+"""The fuzzing targets: each of the project's parsers, with valid inputs and the exception that it may raise.
 
 python tests/parsers/parser_table.py replay SEED NUMBER NAME     # as a failed test prints it
 """
@@ -108,7 +108,7 @@ def text(read: Callable[[str], object]) -> Callable[[bytes], object]:
 
 
 def file(name: str, read: Callable[[Path], object]) -> Callable[[bytes], object]:
-    """Reads a file of this content, alone in its folder."""
+    """Adapt a parser of files to take bytes, which are written to `name` in a separate folder."""
 
     def read_file(data: bytes) -> object:
         path = Path(name.partition(".")[0], name)
@@ -124,7 +124,7 @@ def given(*samples: str | bytes) -> Callable[[], Sequence[bytes]]:
 
 
 def written(name: str, write: Callable[[Path], object]) -> bytes:
-    """What `write` leaves in a file."""
+    """Call `write` on a temporary file, and return the file's content."""
     path = Path(name)
     path.parent.mkdir(parents=True, exist_ok=True)
     write(path)
@@ -156,7 +156,7 @@ def quantity(written: str) -> object:
     for read in reads:
         try:
             found.append(read(written))
-        except SpecError as error:  # one of them may know it
+        except SpecError as error:  # another parser may accept it
             refusal = error
     if not found:
         raise refusal
@@ -306,7 +306,7 @@ def tars() -> list[bytes]:
 
 
 def pixels(path: Path) -> object:
-    """The data as a run reads them: the table of contents, and every picture."""
+    """Open a data source, and decode its first 20 samples as a run would."""
     source = open_source(path)
     shape = source.reader.shape(0)
     return source.classes, [source.reader.pixels(number, shape, "pad") for number in range(min(20, len(source.items)))]
@@ -344,7 +344,7 @@ def tables_in_json() -> list[bytes]:
 
 
 def table_of_names(data: bytes) -> object:
-    """A table that names pictures beside it."""
+    """Parse `data` as a table that lists picture files."""
     for name, content in PICTURES.items():
         path = Path("named", name.replace("/", "_"))
         path.parent.mkdir(exist_ok=True)
@@ -362,7 +362,7 @@ COCO = {
 
 
 def pickles() -> list[bytes]:
-    """As Python 2 wrote CIFAR's: text and pixels are strings of bytes, and numpy describes the array."""
+    """Return pickles in the Python 2 format of CIFAR's files, with byte strings and a numpy array."""
     array = (
         b"cnumpy.core.multiarray\n_reconstruct\ncnumpy\nndarray\nK\x00\x85U\x01b\x87R(K\x01M\x06\x00M\x00\x0c\x86"
         b"cnumpy\ndtype\nU\x02u1K\x00K\x01\x87R(K\x03U\x01|NNNJ\xff\xff\xff\xffJ\xff\xff\xff\xffK\x00tb\x89T\x00H\x00\x00"
@@ -377,7 +377,7 @@ def pickles() -> list[bytes]:
 
 
 def labelled_idx(data: bytes) -> object:
-    """A folder with this file of images, and the labels that go with it."""
+    """Parse `data` as an idx image file, next to a valid label file."""
     Path("idx").mkdir(exist_ok=True)
     Path("idx/train-labels-idx1-ubyte").write_bytes(struct.pack(">II", 0x0801, 6) + bytes(n % 2 for n in range(6)))
     Path("idx/train-images-idx3-ubyte").write_bytes(data)
@@ -396,7 +396,7 @@ def npz_files() -> list[bytes]:
 
 
 def array_in_npz(data: bytes) -> object:
-    """An .npz file whose images are these bytes: its checksum would catch other damage."""
+    """Parse `data` as the image array of an .npz file. Mutating the archive itself would only fail its checksum."""
     labels = io.BytesIO()
     np.save(labels, np.arange(6) % 2)
     with zipfile.ZipFile("x.npz", "w") as archive:

@@ -1,4 +1,4 @@
-"""Damaged input ends in the parser's own error or in a value: no other exception, no hang, no end of the process."""
+"""Fuzzes all parsers. Each must return a value or raise its documented error, and never hang or crash."""
 
 from __future__ import annotations
 
@@ -16,6 +16,6 @@ SEED = 2
     "count", [pytest.param(100, marks=pytest.mark.slow), pytest.param(400, marks=pytest.mark.soak)]
 )
 def test_damage_ends_in_a_clear_error(count: int) -> None:
-    """`count` cases for each parser, all in one process: to start one for each would take longer than the cases."""
+    """Run `count` cases for each parser in one process, since starting a process takes longer than the cases."""
     found = failures(TABLE, list(PARSERS), SEED, count)
     assert not found, "\n".join(found)

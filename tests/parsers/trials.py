@@ -1,4 +1,4 @@
-"""Tries parsers with damaged copies of valid samples, in a process with little memory and little time.
+"""A mutation fuzzer that runs parsers in a subprocess with limits on memory and CPU time.
 
 Each case is drawn from the parser's name, a seed and a number. So a failure is replayed by these three alone, with the
 command that it prints.
@@ -21,18 +21,18 @@ from typing import NamedTuple, NoReturn
 if sys.platform != "win32":
     import resource
 
-BYTES_MOST = 120_000  # of a damaged sample
-SECONDS = 4.0  # of CPU time, for one sample
-MEMORY = 160 << 20  # that one sample may take
+BYTES_MOST = 120_000  # maximum size of a mutated sample
+SECONDS = 4.0  # per sample
+MEMORY = 160 << 20  # per sample
 ERROR_CHARS = 2_000
 QUIET = {"OPENBLAS_NUM_THREADS": "1", "NUMBA_NUM_THREADS": "1", "MALLOC_ARENA_MAX": "1"}  # threads take memory, too
 
-# What is put around a part of the sample, again and again: of JSON and TOML, of pickles, of msgpack.
+# Opening and closing delimiters that create deep nesting in JSON, TOML, pickle and msgpack.
 PAIRS = (
     (b"[", b"]"), (b'{"a":', b"}"), (b"{a=", b"}"), (b"(", b")"), (b'"', b'"'), (b"a.", b""), (b"]", b"a"),
     (b"(", b"t"), (b"(", b"l"), (b"}K\x01", b"s"), (b"", b"\x85"), (b"\x91", b""),
 )  # fmt: skip
-# What people and programs write now and then, and what numbers cannot hold.
+# Tokens to insert: separators, unusual characters, invalid encodings and out-of-range numbers.
 ODD = (
     b"9", b"-", b"-1", b"1e999", b"nan", b"0.", b" ", b"\t", b"\n", b"\r\n", b",", b";", b"=", b"/", b".", b"..",
     b"#", b"\\", b'"', b"'", b"\0", b"\x7f", b"\xff", b"\x80", b"\xff\xff\xff\xff",
@@ -42,7 +42,7 @@ ODD = (
 
 
 class Parser(NamedTuple):
-    """samples: makes valid ones, which `read` accepts. error: the only exception that `read` may raise for others."""
+    """A fuzzing target. `samples` returns valid inputs for `read`, and `error` is the only exception it may raise."""
 
     samples: Callable[[], Sequence[bytes]]
     read: Callable[[bytes], object]
@@ -51,14 +51,14 @@ class Parser(NamedTuple):
 
 
 class _TooSlowError(BaseException):
-    """Not an Exception, so that no parser takes it for its own."""
+    """Raised on a timeout. It is not an Exception, so that parsers cannot catch it by accident."""
 
 
 # -- Damage --------------------------------------------------------------------------------------------------------
 
 
 def damaged(samples: Sequence[bytes], rng: random.Random) -> bytes:
-    """A sample with parts cut out, repeated, nested or swapped, or with something odd in between."""
+    """Return a sample with parts deleted, repeated, nested or swapped, or with a special token inserted."""
     data = rng.choice(samples)
     for _ in range(rng.choice((1, 1, 2, 3))):
         first, second, third, last = _places(data, rng)
@@ -86,12 +86,12 @@ def damaged(samples: Sequence[bytes], rng: random.Random) -> bytes:
 
 
 def _times(part: bytes, times: int) -> bytes:
-    """Repeated, but not much beyond BYTES_MOST."""
+    """Repeat `part`, stopping shortly after `BYTES_MOST`."""
     return part * min(times, 1 + BYTES_MOST // max(1, len(part)))
 
 
 def _places(data: bytes, rng: random.Random) -> list[int]:
-    """Four places in order, near each other or not; half of the time at the borders of words."""
+    """Draw four sorted offsets into `data`. Half of the time they are moved to word boundaries."""
     start, reach = rng.randint(0, len(data)), rng.choice((2, 8, 40, len(data)))
     places = sorted(min(len(data), start + rng.randint(0, reach)) for _ in range(4))
     return [_border(data, place) for place in places] if rng.random() < 0.5 else places
@@ -107,7 +107,7 @@ def _border(data: bytes, place: int) -> int:
 
 
 def failures(table: Path, names: Sequence[str], seed: int, count: int) -> list[str]:
-    """What went wrong in `count` cases of each parser, and how to replay it. table: a script that calls `main`."""
+    """Run `count` cases of each parser, and return the failures with replay commands. `table` must call `main`."""
     found: list[str] = []
     begin = 0
     while begin < len(names) * count:
@@ -134,7 +134,7 @@ def _replay(table: Path, names: Sequence[str], seed: int, index: int) -> str:
 
 
 def main(parsers: Mapping[str, Parser]) -> None:
-    """What the table's script does: `batch SEED BEGIN COUNT NAME...`, or `replay SEED NUMBER NAME`."""
+    """Run the command line: `batch SEED BEGIN COUNT NAME...`, or `replay SEED NUMBER NAME`."""
     signal.signal(signal.SIGVTALRM, _stop)
     task, seed, number, *names = sys.argv[1:]
     if task == "replay":
@@ -145,7 +145,7 @@ def main(parsers: Mapping[str, Parser]) -> None:
     samples = {name: parsers[name].samples() for name in names}
     for name in names:
         for sample in samples[name]:
-            parsers[name].read(sample)  # the valid ones: without limits, since it also loads modules
+            parsers[name].read(sample)  # run valid samples without limits, because they trigger the imports
     for index in range(int(number), int(count) * len(names)):
         os.write(1, f"{index}\n".encode())
         turn, place = divmod(index, len(names))
@@ -166,7 +166,7 @@ def _replay_here(parser: Parser, case: str) -> None:
 
 
 def _problem(parser: Parser, data: bytes) -> str:
-    """What is wrong with how a parser takes this sample; "" where it reads it, or refuses it with its own error."""
+    """Run a parser, and describe its misbehaviour. Return "" if it succeeds or raises its documented error."""
     _limit(parser.memory)
     signal.setitimer(signal.ITIMER_VIRTUAL, SECONDS)
     try:
@@ -185,7 +185,7 @@ def _problem(parser: Parser, data: bytes) -> str:
 
 
 def _limit(memory: int) -> None:
-    """Memory and time of this process from now on. Code in C hears no alarm: the system ends the process instead."""
+    """Limit further memory and CPU time. The CPU limit kills native code, which the timer signal cannot stop."""
     pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[0])
     resource.setrlimit(resource.RLIMIT_AS, (pages * resource.getpagesize() + memory, resource.RLIM_INFINITY))
     used = resource.getrusage(resource.RUSAGE_SELF)

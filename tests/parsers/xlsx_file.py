@@ -14,7 +14,7 @@ PACKAGE = "http://schemas.openxmlformats.org/package/2006"
 def xlsx(
     sheets: dict[str, list[tuple[str | float, ...]]], states: dict[str, str] | None = None, last_cell: str = ""
 ) -> bytes:
-    """The least that a spreadsheet file must have.
+    """Return a minimal .xlsx file with these sheets.
 
     states: "hidden" or "veryHidden", by sheet. last_cell: the place of one more cell in each sheet, such as "Z9000".
     """

@@ -33,6 +33,7 @@ LARGE_BYTES = 1_000_000  # a larger file is stored as NAME.xz, and only a test t
 
 
 def answers(release: str) -> dict[str, Any]:
+    """Return the values that a release read from its own files, by query (see `readers.py`)."""
     return json.loads((STORED / f"{release}.json").read_text(encoding="utf-8"))
 
 
@@ -42,7 +43,7 @@ def contents(release: str) -> dict[str, bytes]:
 
 
 def extract_sources(release: str, folder: Path) -> None:
-    """The release's files from the git history, without its tests. Raises OSError or CalledProcessError."""
+    """Extract a release's sources, without tests, from the git history. Raises OSError or CalledProcessError."""
     archive = subprocess.check_output(["git", "archive", "--format=zip", release], cwd=CHECKOUT)
     with zipfile.ZipFile(io.BytesIO(archive)) as files:
         files.extractall(folder, [name for name in files.namelist() if not name.startswith("tests/")])

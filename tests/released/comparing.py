@@ -1,4 +1,4 @@
-"""Compares JSON with what a release gave. New keys are always allowed."""
+"""Compares JSON with the recorded output of a release. New keys are always allowed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ JSON_TYPES = {bool: "bool", int: "number", float: "number", str: "text"}
 
 
 def changed_values(old: Any, new: Any, tolerance: float = 0.0, path: str = "") -> Iterator[str]:
-    """Each value of `old` that `new` lacks or has changed. tolerance: absolute, for floats."""
+    """Describe each value of `old` that is missing or different in `new`. `tolerance` is absolute, for floats."""
     match old, new:
         case dict(), dict():
             yield from (f"{path}/{key}: missing" for key in old if key not in new)
@@ -28,7 +28,7 @@ def changed_values(old: Any, new: Any, tolerance: float = 0.0, path: str = "") -
 
 
 def changed_keys(schema: Any, values: list[Any], path: str = "") -> Iterator[str]:
-    """Each key of `schema` that none of `values` has, or that has another type. Null fits every type.
+    """Describe each key of `schema` that none of `values` has, or that has another type. Null fits every type.
 
     schema: "any", a name in JSON_TYPES, [schema], {key: schema}, or {"*": schema} where the keys are data.
     """
@@ -49,14 +49,14 @@ def changed_keys(schema: Any, values: list[Any], path: str = "") -> Iterator[str
 
 
 def assert_keys(name: str, *values: Any) -> None:
-    """Together, the values have all keys that `interface/outputs.json` lists under `name`."""
+    """Assert that the values together have all keys that `interface/outputs.json` lists under `name`."""
     assert values and None not in values, f"{name}: no output"
     changes = list(changed_keys(released("outputs")[name], list(values), name))
     assert not changes, "\n".join(changes)
 
 
 def assert_events(events: list[Any], *names: str) -> None:
-    """Events of each name occur, and have the fields that `interface/events.json` lists."""
+    """Assert that events of each name occur, and have the fields that `interface/events.json` lists."""
     schema = {name: released("events")[name] for name in names}
     changes = list(changed_keys(schema, [{}, *({event["event"]: event} for event in events)]))
     assert not changes, "\n".join(changes)

@@ -20,7 +20,7 @@ from tests.released.archives import unpacked
 
 @pytest.fixture
 def files(release: str, tmp_path: Path) -> Iterator[None]:
-    """The test runs in a copy of the files of its parameter `release`."""
+    """Run the test in a copy of the stored files of its `release` parameter."""
     if IS_WINDOWS:
         pytest.skip("needs POSIX: the paths in the stored files")
     with unpacked(release, tmp_path):
@@ -31,7 +31,7 @@ def files(release: str, tmp_path: Path) -> Iterator[None]:
 
 @pytest.fixture
 def slow_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nodes in this process use little CPU time while the test talks to them."""
+    """Slow down training steps, so that nodes in this process use little CPU time during the test."""
     from gossip.training.trainer import Trainer
 
     step = Trainer.step

@@ -47,7 +47,7 @@ def take_part(size: str, optimizer_name: str, folder: str, ticket: str) -> None:
     with gossip.torch.join(model, optimizer, ticket, steps=10**9, listen=ANY_PORT, folder=folder) as swarm:
         if not ticket:
             with torch.no_grad():
-                model.weight *= 0.95  # a lead that the newcomer has to download
+                model.weight *= 0.95  # differ from the initial weights, so that the newcomer must download them
             with swarm.mean():  # brings the node up to date without a step
                 pass
         say(ticket=swarm.ticket, sample=sample())

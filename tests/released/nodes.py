@@ -39,7 +39,7 @@ class Node:
         return wait_until(find)
 
     def result(self) -> dict[str, Any]:
-        """What `gossip node --json` prints. Waits for the node's end."""
+        """Wait for the node to end, and return its result as `gossip node --json` prints it."""
         return json.loads(strict_json(self._result.result(TIMEOUT_S)))
 
     def ticket(self, path: str) -> str:
@@ -50,7 +50,7 @@ class Node:
 
 @contextlib.contextmanager
 def resumed(run: str, peer: Node | None = None) -> Iterator[Node]:
-    """A node that has restored its checkpoint. peer: the other member, whose new port it has to be told."""
+    """Resume a stored node, and yield it once it is running. If given, `peer` replaces the stored peer address."""
     path = Path(run, "swarm.json")
     if peer:
         swarm = readers.read_json(path)

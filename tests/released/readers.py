@@ -34,7 +34,7 @@ def answer(question: str) -> Any:
 
 
 def plain(values: Any) -> Any:
-    """As JSON would hold them, with a digest for each array, and placeholders for this folder and for ports."""
+    """Convert values to JSON data, with a digest for each array and placeholders for this folder and for ports."""
     text = msgspec.json.encode(values, enc_hook=_encode).decode()
     return json.loads(
         with_placeholders(text, Path.cwd()),
@@ -55,7 +55,7 @@ def read_json(path: str | Path) -> Any:
 
 
 def output(*words: str, stdin: str | None = None) -> str:
-    """What a command prints. It runs in this process, and must succeed."""
+    """Run a command in this process, assert that it succeeds, and return its standard output."""
     from gossip.cli import cli
 
     result = CliRunner().invoke(cli, words, input=stdin, catch_exceptions=False)
@@ -64,7 +64,7 @@ def output(*words: str, stdin: str | None = None) -> str:
 
 
 def gossip(*words: str) -> Any:
-    """What a command prints with --json."""
+    """Run a command with --json, and return the parsed result."""
     return json.loads(output(*words, "--json").splitlines()[-1])
 
 
@@ -109,7 +109,9 @@ def samples(recipe: str) -> Any:
 
     found = read_recipe(Path(recipe))
     loaded = load_dataset(found, str(Path(recipe).parent))
-    labels = {name: getattr(loaded, name).astype(np.uint16) for name in ("train_labels", "test_labels")}  # once uint8
+    labels = {
+        name: getattr(loaded, name).astype(np.uint16) for name in ("train_labels", "test_labels")
+    }  # formerly uint8
     return {"recipe": found, "samples": replace(loaded, **labels)}
 
 

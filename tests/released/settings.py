@@ -1,4 +1,4 @@
-"""Describes options and keys of files in one form, and finds what a released one accepted and today's does not.
+"""Describes command-line options and configuration keys uniformly, and finds breaking changes since a release.
 
 The released descriptions are in `interface/`. Each release only added to the last, so one set of files serves all.
 """
@@ -39,7 +39,7 @@ class Setting:
 
 
 def breaking_changes(old: dict[str, Any], new: dict[str, Setting]) -> list[str]:
-    """Why a command line or file that was valid for `old` could fail, or mean something else, with `new`."""
+    """List the changes that could break or alter a command line or file that was valid for `old`."""
     changes = [f"{name}: removed" for name in old if name not in new]
     kept = {name: new[name] for name in old if name in new}
     for name, setting in new.items():
@@ -69,10 +69,11 @@ def _changes(old: Setting, new: Setting) -> Iterator[str]:
 
 
 def of_argparse(parser: argparse.ArgumentParser) -> dict[str, Setting]:
-    """Options under each of their spellings, and arguments by position."""
+    """Describe a parser's options under each of their spellings, and its arguments by position."""
     settings, position = {}, 0
     for action in parser._actions:
-        position += not action.option_strings
+        if not action.option_strings:
+            position += 1
         setting = Setting(
             default=_default(action.default),
             choices=list(map(str, action.choices or ())),
@@ -90,7 +91,8 @@ def of_click(command: Any, subcommands: Sequence[str]) -> dict[str, Setting]:
     settings, position = {}, 0
     for parameter in command.params:
         is_option = isinstance(parameter, click.Option)
-        position += not is_option
+        if not is_option:
+            position += 1
         info = parameter.to_info_dict()
         kind = info["type"]
         setting = Setting(
@@ -109,7 +111,7 @@ def of_click(command: Any, subcommands: Sequence[str]) -> dict[str, Setting]:
 
 
 def of_schema(schema: dict[str, Any], is_required: bool = False) -> Setting:
-    """A key of a file, from its JSON schema."""
+    """Describe a configuration key from its JSON schema."""
     alternatives = schema.get("anyOf", [schema])
 
     def values(*keywords: str) -> list[Any]:

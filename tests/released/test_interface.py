@@ -1,4 +1,4 @@
-"""Released commands, keys of files and Python names accept what they accepted, with the same defaults."""
+"""Tests that released commands, configuration keys and Python signatures stay compatible, including defaults."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_the_package_keeps_its_extras_and_its_command() -> None:
 
 
 def spelled(parameter: inspect.Parameter) -> str:
-    """As in interface/python.json: without its annotation, and the same on every system."""
+    """Format a parameter as interface/python.json does: without its annotation, and the same on every system."""
     if isinstance(parameter.default, Path):
         return f"{parameter.name}=Path({parameter.default.as_posix()!r})"
     if inspect.isfunction(parameter.default):
@@ -80,7 +80,7 @@ def changed_parameters(old: list[str], function: Any) -> Iterator[str]:
 
 
 def changes_of(module: Any, path: str, old: dict[str, Any]) -> Iterator[str]:
-    """path: a function, a class, or CLASS.MEMBER."""
+    """Yield the breaking changes of `path`, which names a function, a class, or CLASS.MEMBER."""
     parent, _, name = path.rpartition(".")
     owner = getattr(module, parent) if parent else module
     if not hasattr(owner, name):

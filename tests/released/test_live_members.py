@@ -23,8 +23,8 @@ from tests.released.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("released-live")]
 
 RELEASE = "a4f7bdc"
-EXCHANGES = 10  # that each member begins and completes, at least
-# Of how far a member has moved its own columns, the least share by which the other member's copy of them must follow.
+EXCHANGES = 10  # minimum number of completed exchanges per member
+# Each member trains half of the weight columns. At least this fraction of their change must reach the other member.
 # A short run exchanges only a few per cent of a streamed model.
 FOLLOWED = {"small": 0.1, "medium": 0.1, "streamed": 0.005}
 FAULTS = ("message_refused", "message_ignored", "payload_unreadable", "peer_cut_off")
@@ -54,7 +54,7 @@ class Members(contextlib.ExitStack):
         self._environments, self._folder, self._running = environments, folder, {}
 
     def start(self) -> dict[str, Member]:
-        """Starts them unless they are running."""
+        """Start both members unless they are already running."""
         if not self._running:
             self.callback(self._running.clear)
             self._running |= {name: self._start(each) for name, each in self._environments.items()}
@@ -94,12 +94,12 @@ def events(run: Path, *names: str) -> list[dict[str, Any]]:
 
 
 def distance(values: Any, wanted: Any) -> float:
-    """As a share of the length of `wanted`."""
+    """Return the distance between two vectors, relative to the norm of `wanted`."""
     return float(np.linalg.norm(np.subtract(values, wanted)) / np.linalg.norm(wanted))
 
 
 def have_mixed(runs: list[Path], share: float) -> bool:
-    """Whether each member follows the other one in the columns that only the other one trains."""
+    """Return whether each member has received at least `share` of the other member's weight changes."""
     logs = [run.with_suffix(".risen") for run in runs]
     if not all(log.exists() and log.stat().st_size for log in logs):
         return False

@@ -41,7 +41,7 @@ COMMANDS = [
 
 
 def printed_by(*words: str | Path) -> object:
-    """The JSON of a Python program that needs a process of its own."""
+    """Run a Python program with --json in a subprocess, and return the parsed result."""
     return json.loads(subprocess.check_output([sys.executable, *words, "--json"]).splitlines()[-1])
 
 
@@ -69,7 +69,7 @@ def test_a_live_run_keeps_its_result_and_events() -> None:
 
 @pytest.mark.parametrize("release", ["57cecc6"])
 def test_a_simulation_keeps_its_result_and_events() -> None:
-    """Events of rare faults are checked as far as this seed brings them about."""
+    """Events of rare faults are checked only if they occur with this seed."""
     words = "simulate short.toml --nodes 5 --preset hostile --step 2s --run-dir new"
     assert_keys("simulate", gossip(*words.split()))
     events = list(read_events(Path("new/events.jsonl")))
@@ -112,7 +112,8 @@ def test_the_stored_queue_takes_changes_and_keeps_its_keys(monkeypatch: pytest.M
     monkeypatch.setattr("gossip.apps.queue.scheduler.is_running", lambda: True)  # so none is started
     output("queue", "cancel", "4")
     output("queue", "add", "--", "true")
-    assert_keys("queue", printed := gossip("queue"))
+    printed = gossip("queue")
+    assert_keys("queue", printed)
     states = {job["id"]: job["state"] for job in printed["jobs"]}
     assert states == {1: "done", 2: "failed", 3: "cancelled", 4: "cancelled", 5: "waiting"}
 
@@ -126,5 +127,6 @@ def test_the_stored_deployment_is_inspected_and_collected(tmp_path: Path, monkey
     ssh.chmod(0o700)
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{Path(sys.executable).parent}", prepend=os.pathsep)
     assert_keys("deploy-status", gossip("deploy", "status", "--name", "lab"))
-    assert_keys("deploy-collect", collected := gossip("deploy", "collect", "collected", "--name", "lab"))
+    collected = gossip("deploy", "collect", "collected", "--name", "lab")
+    assert_keys("deploy-collect", collected)
     assert collected["best"] == "n0"

@@ -1,4 +1,4 @@
-"""The privacy budget that a release has spent stays spent, and is not spent again.
+"""Tests that a privacy budget spent under an earlier version is still accounted for, and is not spent twice.
 
 The stored ledger has two private releases of patients.csv, each at epsilon 8. Together they make 11.7.
 """

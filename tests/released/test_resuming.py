@@ -1,4 +1,4 @@
-"""Nodes and PyTorch loops that a release stopped go on from their whole state, and their old keys still work."""
+"""Tests that nodes and PyTorch loops from earlier releases resume with their full state and their keys."""
 
 from __future__ import annotations
 
@@ -71,12 +71,13 @@ def test_two_stopped_members_go_on_and_finish(release: str, name: str, restored:
 @pytest.mark.parametrize("release", ["57cecc6"])
 def test_an_old_owner_key_signs_commands(release: str) -> None:
     run = "runs/stopped"
-    for path in Path(run, "checkpoints").iterdir():  # their notes do not say when they were saved
+    for path in Path(run, "checkpoints").iterdir():  # this release stored no time in its checkpoints
         os.utime(path, (time.time() - 7200,) * 2)
     with resumed(run) as node:
         assert_keys("audit", gossip("audit", run))
         for words in (["pause"], ["set", "lr=0.001"], ["resume"]):
-            assert_keys(words[0], printed := gossip(*words, "--run", run))
+            printed = gossip(*words, "--run", run)
+            assert_keys(words[0], printed)
             node.wait_for("command", lambda event, sequence=printed["sequence"]: event["sequence"] == sequence)
         assert_keys("ticket", gossip("ticket", run))
         assert_keys("publish", gossip("publish", run, "--title", "Bands", "--into", "directory"))

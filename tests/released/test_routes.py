@@ -1,4 +1,4 @@
-"""The board and a directory answer at their released routes with their released keys, from stored files."""
+"""Tests that the dashboard and the directory server keep their released HTTP routes and JSON keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Loops with a large model or with Opacus go on with what a release has left in their run folders."""
+"""Tests that PyTorch loops with a large model or with Opacus resume from an earlier release's run folder."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def load(loop: Any, name: str) -> Any:
 
 @pytest.mark.parametrize("name", ["medium", "medium-bfloat16", "streamed"])
 def test_a_large_loop_goes_on_from_its_starting_weights(name: str) -> None:
-    """The stored model has moved from its start. A newcomer with the same start needs only the difference."""
+    """A newcomer with the same initial weights needs to download only the difference from them."""
     from tests.released.torch_loop import LargeLoop
 
     loop, expected = LargeLoop(name), LargeLoop(name)
@@ -73,9 +73,9 @@ def test_a_large_loop_goes_on_from_its_starting_weights(name: str) -> None:
     assert list(changed_values(same, read_json("again.pt.member"))) == []
 
 
-@pytest.mark.filterwarnings("ignore::UserWarning")  # of the public seed
+@pytest.mark.filterwarnings("ignore::UserWarning")  # the warning about the public seed
 def test_a_private_loop_counts_the_steps_that_it_made_after_saving() -> None:
-    """Only the run folder knows of them. Making them again would exceed the privacy budget."""
+    """Only the run folder records these steps. Repeating them would exceed the privacy budget."""
     pytest.importorskip("opacus")
     from tests.released.torch_loop import PRIVATE_STEPS, SAVED_STEPS, UNSAVED_STEPS, PrivateLoop
 

@@ -56,7 +56,7 @@ def test_a_file_reads_as_it_did(copies: Path, release: str, question: str) -> No
 
 
 def test_every_released_format_of_models_and_data_is_stored() -> None:
-    """Guards the maker: a run that silently chose another format would leave one untested."""
+    """This checks the fixtures: a run that silently chose another format would leave one untested."""
     stored = b"".join(content for release in RELEASES for content in contents(release).values())
     formats = {name.decode() for name in re.findall(rb'format"?\s*[:=]\s*"([\w-]+)"', stored)}
     assert formats >= {"gossip-1", "gossip-2", "gossip-3", "gossip-4", "gossip-checkpoint-1"}

@@ -1,4 +1,4 @@
-"""Copies outside the swarm: whole runs in a folder, or whatever a command does; failures are one word to the node."""
+"""Tests for backups to a folder or through a command, and for how their failures are reported."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Bench:
 
 
 def test_a_folder_gets_a_run_that_can_be_looked_at(tmp_path: Path) -> None:
-    """Spec, notes, model and the newest checkpoint; no key, no password, nothing of [node]."""
+    """It has the experiment, metadata, model and newest checkpoint, but no keys or [node] settings."""
     bench = Bench(tmp_path, str(tmp_path / "backup"))
     assert bench.copied(1, 0.0) == ""
     assert bench.copied(2, EVERY_S) == ""
@@ -62,7 +62,7 @@ def test_a_folder_gets_a_run_that_can_be_looked_at(tmp_path: Path) -> None:
 
 
 def test_not_every_checkpoint_is_copied(tmp_path: Path) -> None:
-    """Ten minutes apart; and at the end, whenever that is."""
+    """The final backup is exempt from the limit."""
     bench = Bench(tmp_path, str(tmp_path / "backup"))
     assert bench.copied(1, 0.0) == ""
     bench.backup.on_checkpoint(bench.save(2), EVERY_S - 1)
@@ -72,7 +72,7 @@ def test_not_every_checkpoint_is_copied(tmp_path: Path) -> None:
 
 
 def test_a_command_gets_the_models_file(tmp_path: Path) -> None:
-    """Without a shell: what a shell would make something of reaches the command as it is."""
+    """No shell is used, so special characters reach the command unchanged."""
     copy = tmp_path / "with blank; $HOME.safetensors"
     program = "import shutil, sys; shutil.copy(sys.argv[1], sys.argv[2])"
     bench = Bench(tmp_path, shlex.join([sys.executable, "-c", program, "{file}", str(copy)]))
@@ -91,7 +91,7 @@ def test_a_command_never_touches_the_runs_own_model(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_command_that_is_given_up_leaves_no_process(tmp_path: Path) -> None:
-    """Nor does what it started: the pipe that they all hold ends with the last of them."""
+    """The command and its children hold a pipe open, so its EOF proves that all have ended."""
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     bench = Bench(tmp_path, f"sh -c 'exec 3>{pipe}; echo ready >&3; sleep 120; true' {{file}}")
@@ -101,17 +101,17 @@ def test_a_command_that_is_given_up_leaves_no_process(tmp_path: Path) -> None:
         asked_at = time.perf_counter() - SHUTDOWN_TIMEOUT_S
         assert "it was not done within" in bench.backup.last(bench.save(2), lambda: asked_at)
         assert held.read() == ""
-    assert bench.said.empty(), "whoever waited tells"
+    assert bench.said.empty(), "only `last` reports the timeout"
 
 
 @pytest.mark.slow
 def test_whoever_waits_for_the_last_backup_may_lose_patience(tmp_path: Path) -> None:
-    """A run that is over waits for minutes where a copy needs them, and Ctrl-C still counts while it does."""
+    """The final backup may take minutes, and Ctrl-C must work during that time."""
     bench = Bench(tmp_path, "sh -c 'sleep 120; true' {file}")
     asked: list[float] = []
 
     def asked_at() -> float | None:
-        """Nobody asks at the first poll, somebody at the second: a while ago already."""
+        """Report no stop request at the first poll, and an already overdue one from then on."""
         asked.append(time.perf_counter() - SHUTDOWN_TIMEOUT_S)
         return asked[1] if len(asked) > 1 else None
 
@@ -121,7 +121,7 @@ def test_whoever_waits_for_the_last_backup_may_lose_patience(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(
-    ("target", "why"),
+    ("target", "message"),
     [
         (f"{sys.executable} -c 'import sys; sys.exit(\"first\\nno such bucket\")' {{file}}", "no such bucket"),
         (f"{sys.executable} -c 'import sys; sys.exit(3)' {{file}}", "exit status 3"),
@@ -129,7 +129,7 @@ def test_whoever_waits_for_the_last_backup_may_lose_patience(tmp_path: Path) -> 
     ],
 )
 def test_a_command_that_fails_says_why(tmp_path: Path, target: str, why: str) -> None:
-    """Its last line on standard error; the next one is tried all the same."""
+    """The message is the last line of stderr, and later backups are still attempted."""
     bench = Bench(tmp_path, target)
     assert why in bench.copied(1, 0.0)
     assert why in bench.copied(2, EVERY_S)

@@ -1,4 +1,4 @@
-"""Checkpoints: exact, whole, two of them, and never worse than before a save that failed."""
+"""Tests for checkpoints: exact round trips, retention, corruption, and atomicity when a save fails."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def checkpoints(tmp_path: Path) -> Checkpoints:
 
 @pytest.mark.parametrize("shape", [(0,), (3, 0), (), (1, 2)], ids=str)
 def test_an_array_may_be_of_any_size(checkpoints: Checkpoints, shape: tuple[int, ...]) -> None:
-    """None at all too: a model without normalisation has no statistics to keep."""
+    """This includes empty arrays: a model without normalisation layers has no running statistics."""
     given = {"none": np.zeros(shape, np.float32), "x": np.ones(3, np.float32)}
     found = read_checkpoint(checkpoints.save(1, given, NOTES))
     assert {name: array.shape for name, array in found.arrays.items()} == {"none": shape, "x": (3,)}
@@ -87,7 +87,7 @@ def test_it_comes_back_bit_for_bit_and_two_are_kept(checkpoints: Checkpoints) ->
 
 
 def test_older_ones_are_kept_the_sparser_the_older(tmp_path: Path) -> None:
-    """So that the owner can go back to before an attack that was noticed a day later. With one save a minute."""
+    """With one save a minute, the owner can still roll back an attack that is noticed a day later."""
     saved: list[int] = []
     for now in range(0, 3 * 86_400, 60):
         older = [saved[index] for index in sparse([now - at for at in saved[:-1]], OLDER_MAX)]
@@ -119,7 +119,7 @@ def test_a_live_node_keeps_older_checkpoints_until_the_run_is_over(tmp_path: Pat
 def test_older_checkpoints_take_a_twentieth_of_the_free_space_at_most(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room: float, steps: list[int]
 ) -> None:
-    """room: how many checkpoints fit into that. The oldest go first, and the two newest stay in any case."""
+    """`room` is that budget, in checkpoints. The oldest are deleted first, and the newest two always stay."""
     checkpoints = Checkpoints(tmp_path / "checkpoints", OLDER_MAX)
     size = checkpoints.save(1, arrays(1), NOTES).stat().st_size
     usage = shutil.disk_usage(tmp_path)._replace(free=round(20 * room * size))
@@ -131,7 +131,7 @@ def test_older_checkpoints_take_a_twentieth_of_the_free_space_at_most(
 
 
 def test_others_can_read_it_too(checkpoints: Checkpoints) -> None:
-    """It is plain safetensors: no tool of ours is needed to get at the parameters."""
+    """The parameters can be read without gossip."""
     import safetensors
 
     path = checkpoints.save(7, arrays(7), NOTES)
@@ -143,7 +143,7 @@ def test_others_can_read_it_too(checkpoints: Checkpoints) -> None:
 def test_what_changes_while_it_is_written_is_whole_all_the_same(
     checkpoints: Checkpoints, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A large state is not copied first: training goes on in it."""
+    """A large state is not copied first, and training continues while it is written."""
     monkeypatch.setattr(checkpoint, "PIECE_BYTES", 400)
     changing, pieces = arrays(1), checkpoint._pieces
 
@@ -154,7 +154,7 @@ def test_what_changes_while_it_is_written_is_whole_all_the_same(
 
     monkeypatch.setattr(checkpoint, "_pieces", while_training)
     found = read_checkpoint(checkpoints.save(1, changing, NOTES))
-    assert found.arrays["x"][0] < found.arrays["x"][-1], "a patchwork of steps"
+    assert found.arrays["x"][0] < found.arrays["x"][-1], "the file mixes values from several steps"
 
 
 def test_nothing_is_not_an_error(checkpoints: Checkpoints) -> None:
@@ -163,14 +163,14 @@ def test_nothing_is_not_an_error(checkpoints: Checkpoints) -> None:
 
 @pytest.mark.parametrize("where", ["start", "header", "notes", "tensor", "end", "cut", "empty"])
 def test_a_rotten_file_costs_one_interval(checkpoints: Checkpoints, where: str) -> None:
-    """Wherever a byte has changed or is missing, the one before is taken; and what was wrong is said."""
+    """The previous checkpoint is used, and the corruption is reported."""
     checkpoints.save(1, arrays(1), NOTES)
     path = checkpoints.save(2, arrays(2), NOTES)
     data = bytearray(path.read_bytes())
     at = {"start": 0, "header": 40, "notes": data.index(b"2.5"), "tensor": len(data) - 900, "end": len(data) - 1}
     if where in at:
         data[at[where]] ^= 0x10
-    path.write_bytes(data[:-7] if where == "cut" else b"" if where == "empty" else data)
+    path.write_bytes({"cut": data[:-7], "empty": b""}.get(where, data))
     found, wrong = checkpoints.load()
     assert found is not None and found.step == 1
     assert len(wrong) == 1 and "checkpoint-2.safetensors: damaged" in wrong[0]
@@ -193,7 +193,7 @@ def test_every_single_byte_counts(checkpoints: Checkpoints) -> None:
 
 
 def test_two_rotten_files_are_no_silent_fresh_start(checkpoints: Checkpoints) -> None:
-    """Hours of training are not to be thrown away without a word."""
+    """Starting from scratch silently would discard hours of training."""
     for step in (1, 2):
         checkpoints.save(step, arrays(step), NOTES).write_bytes(b"rotten")
     with pytest.raises(SpecError, match=r"(?s)checkpoint-2.*checkpoint-1.*start anew with --fresh"):
@@ -201,7 +201,7 @@ def test_two_rotten_files_are_no_silent_fresh_start(checkpoints: Checkpoints) ->
 
 
 def test_what_does_not_fit_is_refused_like_what_is_rotten(checkpoints: Checkpoints) -> None:
-    """A file of another model, copied here by hand."""
+    """For example, a user may have copied in the checkpoint of another model."""
     for step in (1, 2):
         checkpoints.save(step, arrays(step), NOTES)
 
@@ -214,7 +214,7 @@ def test_what_does_not_fit_is_refused_like_what_is_rotten(checkpoints: Checkpoin
 
 
 def test_a_refused_file_takes_no_good_ones_place(checkpoints: Checkpoints) -> None:
-    """After a fallback steps count from the older file: the rotten newer one must not be kept instead of it."""
+    """After a fallback, the corrupt file has the highest step, so it would otherwise be retained."""
     for step in (1, 2):
         checkpoints.save(step, arrays(step), NOTES)
     checkpoints.paths()[0].write_bytes(b"rotten")
@@ -242,14 +242,14 @@ def exchange(asker: Trainer, other: Trainer) -> None:
 
 
 def bits_of(trainer: Trainer) -> dict[str, Any]:
-    """Of the policy only the count of updates: its figures depend on a mean gradient, which a restart begins anew."""
+    """Return the trainer's exact state, except for policy statistics that a restart resets."""
     state = trainer.state()
     counters = {**state.counters, "policy": state.counters["policy"]["trust"]["updates"]}
     return {**{name: array.tobytes() for name, array in state.arrays.items()}, "counters": counters}
 
 
 def test_a_resumed_trainer_is_the_one_that_never_stopped(checkpoints: Checkpoints) -> None:
-    """Bit for bit: parameters, momentum, batches across an epoch's end, a newcomer's ramp, and exchanges."""
+    """This covers parameters, momentum, batches across epochs, a newcomer's warm-up, and exchanges."""
     trainer, peer = make_trainer(), make_trainer(order_seed=4)
     trainer.progress = 0.1
     trainer.begin(20)
@@ -279,7 +279,7 @@ def test_a_resumed_trainer_is_the_one_that_never_stopped(checkpoints: Checkpoint
 
 
 def test_a_batch_that_follows_the_speed_is_resumed() -> None:
-    """A slow node would otherwise take far too long over its first steps, a fast one stray from the others."""
+    """Otherwise a slow node's first steps would take too long, and a fast node would drift from its peers."""
     trainer = make_trainer(batch="auto")
     trainer.batch = 96
     again = make_trainer(batch="auto")
@@ -307,7 +307,7 @@ def test_a_state_that_does_not_fit_is_refused() -> None:
 def test_old_ones_go_also_where_a_folder_cannot_be_synced(
     checkpoints: Checkpoints, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each save failed there after its file was in place, and the disk filled up."""
+    """On file systems that cannot sync a directory, checkpoints must not pile up."""
     real_fsync = os.fsync
 
     def fsync(fd: int) -> None:
@@ -355,7 +355,7 @@ class Disk:
 
 
 class FailingFile(io.RawIOBase):
-    """Writes of which one fails, half done."""
+    """A file whose failing write stores only half of its data."""
 
     def __init__(self, disk: Disk, file: BinaryIO) -> None:
         self._disk, self._file = disk, file
@@ -408,7 +408,7 @@ def test_wherever_a_save_fails_the_last_good_one_stays(checkpoints: Checkpoints)
 
 @contextmanager
 def files_of_at_most(size: int) -> Iterator[None]:
-    """The kernel's own refusal, which needs no root: EFBIG beyond this size. (Python ignores SIGXFSZ.)"""
+    """Make writes beyond `size` fail with EFBIG. This needs no root, and Python ignores SIGXFSZ."""
     resource = pytest.importorskip("resource", reason="needs POSIX")
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, before[1]))
@@ -430,7 +430,7 @@ def test_a_file_that_may_not_grow_leaves_the_last_good_one(checkpoints: Checkpoi
 
 @pytest.mark.root
 def test_a_disk_that_is_full_leaves_the_last_good_one(tmp_path: Path) -> None:
-    """A small tmpfs, filled further and further, so that a save fails at every place there is."""
+    """A small tmpfs is filled gradually, so that saves fail at many different offsets."""
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=2m", "gossip-test", tmp_path], check=True)
     try:
         checkpoints = Checkpoints(tmp_path / "checkpoints")
@@ -458,7 +458,7 @@ def test_a_disk_that_is_full_leaves_the_last_good_one(tmp_path: Path) -> None:
 SAVES_FOR_EVER = """
 import array, sys, types
 from pathlib import Path
-sys.modules["gossip.runs"] = types.ModuleType("gossip.runs")  # without all that the package hands on: hundreds start
+sys.modules["gossip.runs"] = types.ModuleType("gossip.runs")  # skip the package's imports, for a fast start
 sys.modules["gossip.runs"].__path__ = ["gossip/runs"]
 from gossip.runs.checkpoint import Checkpoints
 
@@ -500,7 +500,8 @@ def kill_often(folder: Path, kills: int, seed: int, side_by_side: int = 8) -> No
                 saver.kill()
             saver.communicate()
         for lane in savers:
-            half_done += any(path.name.startswith(".") for path in lane.iterdir())
+            if any(path.name.startswith(".") for path in lane.iterdir()):
+                half_done += 1
             found, wrong = Checkpoints(lane).load()
             assert not wrong, f"seed {seed}, kill {first}: {wrong}"
             assert found is not None and found.step >= last[lane]
@@ -511,7 +512,7 @@ def kill_often(folder: Path, kills: int, seed: int, side_by_side: int = 8) -> No
 
 @pytest.mark.slow
 def test_a_process_killed_while_it_saves_leaves_a_whole_checkpoint(tmp_path: Path) -> None:
-    """The old file or the new one, whatever the moment."""
+    """Either the old or the new file must be complete."""
     kill_often(tmp_path, kills=16, seed=1)
 
 
@@ -528,7 +529,7 @@ def test_what_a_killed_process_left_is_swept_away(checkpoints: Checkpoints) -> N
 
 
 def test_notes_too_long_to_be_read_back_are_not_written(checkpoints: Checkpoints) -> None:
-    """A checkpoint that its own reader refuses would take the good ones' place."""
+    """An unreadable checkpoint would displace the valid ones."""
     checkpoints.save(1, arrays(1), {})
     with pytest.raises(OSError, match="can be read back"):
         checkpoints.save(2, arrays(2), {"long": "x" * HEADER_BYTES_MAX})

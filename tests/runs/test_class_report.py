@@ -1,4 +1,4 @@
-"""What results say of skewed classes, and of models that only know the largest one."""
+"""Tests for the warnings about class imbalance and about models that do not beat the majority baseline."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_a_guess_and_a_lost_class_are_reported_without_skew_too() -> None:
 
 
 def test_ordinary_results_have_no_notes() -> None:
-    """Neither mild skew, nor a tiny test set, nor a member that holds out a single class."""
+    """This includes mild skew, a tiny test set, and a member that holds out a single class."""
     assert not class_notes(class_report({"died": (95, 110), "survived": (45, 68)}))
     assert not class_notes(class_report({"a": (2, 2), "b": (2, 2), "c": (0, 2), "d": (2, 2)}))
     assert not class_notes(class_report({"cat": (40, 40)}))

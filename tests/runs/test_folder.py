@@ -1,4 +1,4 @@
-"""What a run leaves on disk, and what is said when that cannot be read again."""
+"""Tests for writing and reading a run's folder, including errors for damaged files."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_a_model_comes_back_bit_for_bit(run: RunFolder) -> None:
 
 
 def test_a_damaged_or_foreign_model_is_refused(run: RunFolder) -> None:
-    """Cut short, not a number, another architecture, not there at all."""
+    """The cases are a missing file, NaN, truncation and another architecture."""
     model = build_model(EXPERIMENT.layers, EXPERIMENT.recipe.mean, EXPERIMENT.recipe.std)
     with pytest.raises(SpecError, match=r"no such file; expected a model\.safetensors"):
         run.load_model(model)
@@ -98,7 +98,7 @@ def test_a_folder_that_cannot_be_made(tmp_path: Path) -> None:
 
 
 def test_a_folder_that_holds_a_run_is_not_written_over(tmp_path: Path) -> None:
-    """The launcher's own nodes get a folder that is there already, with no run in it."""
+    """An existing folder without a run is accepted, since a launcher creates those for its nodes."""
     (tmp_path / "nodes" / "n0").mkdir(parents=True)
     RunFolder.create(EXPERIMENT, tmp_path / "nodes" / "n0").note(result=3)
     with pytest.raises(SpecError, match="holds a run already; choose another --run-dir or remove it"):
@@ -131,7 +131,7 @@ CUSTOM_CLASSES = ("0", "[/x]", '"', "\\", "\x7f", "\x1b", "🐢", "a\nb", "#", "
 
 
 def test_a_run_with_a_recipe_of_ones_own_can_be_run_again(tmp_path: Path) -> None:
-    """Whoever wrote the recipe has it in a file; a joiner has it from the swarm alone. Both keep it with the run."""
+    """This holds both for the recipe's author and for a member that received it from the swarm."""
     recipe = msgspec.structs.replace(find_recipe("glyphs"), name="mine", classes=CUSTOM_CLASSES)
     folder = tmp_path / "🐢 \x7f"
     folder.mkdir()
@@ -167,12 +167,12 @@ def test_what_is_not_finite_becomes_null(run: RunFolder) -> None:
 
 
 def test_run_json_is_plain_json(run: RunFolder) -> None:
-    """Others read it too, and NaN is no JSON."""
+    """Other programs read the file, and standard JSON has no NaN."""
     json.loads((run.path / "run.json").read_text(), parse_constant=pytest.fail)
 
 
 def test_where_the_data_was_is_noted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`gossip eval RUN` said that a user's own files are nowhere, right after a run on them."""
+    """`gossip eval RUN` needs it to find the user's files."""
     monkeypatch.chdir(tmp_path)
     experiment = from_table({"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}, "node": {"data_dir": "mine"}})
     for given, expected in (("", tmp_path / "mine"), ("other", tmp_path / "other")):
@@ -184,7 +184,7 @@ def test_where_the_data_was_is_noted(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_a_log_with_lines_of_others_is_read_all_the_same(tmp_path: Path) -> None:
-    """A job may print what it likes into its events: times that are no numbers, and names that are lists."""
+    """A job can write anything to its log, such as non-numeric times or lists as names."""
     lines = [
         {"t": t, "node": node, "event": "status"} for t, node in (("x", "a"), (10**400, "a"), (1, ["a"]), (2, "b"))
     ]

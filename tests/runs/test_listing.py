@@ -1,4 +1,4 @@
-"""What the list of runs says of each kind of run is true: finished, stopped, cancelled, queued, long and strange."""
+"""Tests for the state and metrics that the list of runs shows."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def only_row(folder: Path) -> dict[str, Any]:
 
 
 def test_a_finished_run_has_the_loss_with_which_it_ended(tmp_path: Path) -> None:
-    """Version 0.1.0 wrote 0 into each status in which nothing was trained: for hours, where a run was paused."""
+    """Version 0.1.0 logged a loss of 0 in every status while a run was paused."""
     idle = [status(phase="paused", loss=0.0, samples_per_s=0.0)] * 600
     run = write(tmp_path / "a", status(loss=0.7), status(loss=0.25), *idle, finished(), result={"outcome": "finished"})
     row = only_row(tmp_path)
@@ -88,14 +88,14 @@ def test_how_a_swarm_of_this_machine_ended(tmp_path: Path, ends: list[str], has_
     ("counted", "samples", "progress"), [(500, 1_003, 1.0), (500, 520, 0.52), (1_000, 1_100, 0.55)]
 )
 def test_how_far_a_run_came(tmp_path: Path, counted: int, samples: int, progress: float) -> None:
-    """The last status is up to a second older than the end, which may be the owner's word. So may the run's samples."""
+    """The last status may be a second old, and the owner may have stopped the run or changed its length."""
     spec, result = {"train": {"samples": 1_000}}, {"outcome": "finished", "swarm_samples": samples}
     write(tmp_path / "a", status(swarm_samples=counted), finished(), spec=spec, result=result)
     assert only_row(tmp_path)["progress"] == progress
 
 
 def test_a_node_that_goes_on_is_not_over(tmp_path: Path) -> None:
-    """Its notes hold the result of its earlier start until it ends again."""
+    """run.json keeps the previous result until the node ends again."""
     run = write(tmp_path / "a", status(), finished(outcome="left"), result={"outcome": "left", "accuracy": 0.4})
     assert only_row(tmp_path)["state"] == "left"
     os.utime(run / "run.json", (time.time() - 60, time.time() - 60))
@@ -105,7 +105,7 @@ def test_a_node_that_goes_on_is_not_over(tmp_path: Path) -> None:
 
 
 def test_findings_count_however_long_ago(tmp_path: Path) -> None:
-    """Also those in full files that were replaced, and each once while the log grows."""
+    """Each finding counts once, however the log grows."""
     run = write(tmp_path / "a", FINDING, *[status()] * 1_000)
     listing = Listing(tmp_path)
     assert listing.rows()[0]["findings"] == 1
@@ -157,7 +157,7 @@ def test_a_program_that_trains_several_is_a_run_of_its_own(tmp_path: Path) -> No
 
 
 def test_what_was_not_measured_is_not_shown(tmp_path: Path) -> None:
-    """A loop of one's own that tells no accuracy has -1 in its result; its loss may be below 0."""
+    """A custom loop that reports no accuracy has -1 in its result. Its loss may really be negative."""
     result = {"outcome": "finished", "accuracy": -1.0}
     run = write(tmp_path / "a", status(loss=-3.5, accuracy=-1.0), finished(accuracy=-1.0), result=result)
     row = only_row(tmp_path)
@@ -189,4 +189,4 @@ def test_a_paused_run_is_called_so(tmp_path: Path) -> None:
     assert shown_state(only_row(tmp_path)) == "running"
     add(run / "events.jsonl", status(phase="paused"))
     assert shown_state(only_row(tmp_path)) == "paused"
-    assert only_row(tmp_path)["state"] == "running", "for the watch, which would take it for ended"
+    assert only_row(tmp_path)["state"] == "running", "monitoring treats any other state as ended"

@@ -1,4 +1,4 @@
-"""What a model gets wrong: which samples, how sure it is, and which values of a row mislead it."""
+"""Tests for the analysis of misclassified samples."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from gossip.spec.own_data import experiment_for
 
 @pytest.fixture
 def table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Rows that are "no" below an age of 50, and one that says otherwise."""
+    """Write a table whose label is "yes" from an age of 50, with one mislabelled row."""
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
     parts = ["train"] * 60 + ["test"] * 40
     rows = [
@@ -30,7 +30,7 @@ def table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def by_age(table: Path) -> Examination:
-    """What a model gets wrong that knows the rule."""
+    """Examine a linear model that is set up to classify by age alone."""
     experiment = experiment_for(table, nodes=1, changes={"model": {"layers": ["dense classes"]}})
     recipe, layers = experiment.recipe, experiment.layers
     x = np.zeros([*layout_of(layers).values()][-1].end, np.float32)
@@ -43,7 +43,7 @@ def by_age(table: Path) -> Examination:
 
 
 def test_the_row_with_the_wrong_label_is_found(table: Path) -> None:
-    """By its number, and with the value that speaks against its label; the ward says nothing, and is not told."""
+    """The age is reported as misleading. The ward has no effect, so it is omitted."""
     found = by_age(table)
     assert found.confusion.tolist() == [[19, 0], [1, 20]]
     [mistake] = found.mistakes

@@ -1,4 +1,4 @@
-"""A member learns when the common model fails on its samples, though it does well on the others'."""
+"""Tests for the warning that the averaged model does far worse on one member's samples than on the others'."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_only_the_member_with_swapped_labels_is_told() -> None:
     counts, causes = class_notes(found)[-2:]
     assert "sick (0 of 8 right, against 160 of 166)" in counts and "swapped" in causes
     assert not result(others, swapped)["worse_on_own"]
-    assert not result(swapped, others, are_last=False)["worse_on_own"]  # those are of the others' own copies
+    assert not result(swapped, others, are_last=False)["worse_on_own"]  # these scores are from local models
 
 
 @pytest.mark.parametrize(
@@ -42,7 +42,7 @@ def test_only_the_member_with_swapped_labels_is_told() -> None:
     [
         (((0, 0, 40),), ((1, 99, 100),)),  # a class that nobody else has
         (((0, 0, 2),), ((0, 90, 100),)),  # chance
-        (((0, 800, 1000),), ((0, 950, 1000),)),  # certain, but small
+        (((0, 800, 1000),), ((0, 950, 1000),)),  # significant, but small
     ],
 )
 def test_no_false_alarm(own: tuple[Score, ...], others: tuple[Score, ...]) -> None:

@@ -1,4 +1,4 @@
-"""Who runs here, and who only did."""
+"""Tests that node.pid identifies a running node, and that a stale file is ignored."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HOLDS += "with PidFile(Path(sys.argv[1])): print('ready', flush=True); sys.stdin
 
 
 def test_a_process_that_was_killed_is_not_running(tmp_path: Path) -> None:
-    """Its file stays, and the number in it may be anybody's by now."""
+    """Its file remains, and the pid may have been reused."""
     assert running_pid(tmp_path) == 0
     with subprocess.Popen(
         [sys.executable, "-c", HOLDS, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -36,7 +36,7 @@ def test_a_process_that_was_killed_is_not_running(tmp_path: Path) -> None:
 
 
 def test_it_works_where_files_cannot_be_locked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """NFS without a lock server: the node ran, but `gossip stop` said that none does."""
+    """`gossip stop` must find a node even on NFS without a lock server."""
     fcntl = pytest.importorskip("fcntl", reason="needs POSIX")
 
     def flock(fd: int, operation: int) -> None:

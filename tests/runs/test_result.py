@@ -1,4 +1,4 @@
-"""Adding up nodes, and what a shard is worth alone."""
+"""Tests for aggregating the nodes' results, and for the single-shard baseline."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_a_shard_of_three_digits_is_worth_three_digits(tmp_path: Path) -> None:
 
 
 def test_a_node_that_finished_reports_what_it_said_and_one_that_was_killed_what_was_last_heard() -> None:
-    """Nobody knows better: a killed node's row comes from its last status."""
+    """A killed node has no final result, so its row comes from its last status."""
     whole = result._node_result(child("n0", TRAINING, RESULT), 100.0)
     assert (whole["steps"], whole["accuracy"], whole["joined_at"], whole["left"]) == (10, 0.9, 1.5, None)
     killed = result._node_result(child("n1", TRAINING, STATUS, KILLED), 100.0)
@@ -85,7 +85,7 @@ def test_a_node_that_failed_says_why_and_one_that_never_trained_has_no_accuracy(
 
 
 def test_bytes_and_gains_add_up_over_nodes() -> None:
-    """Of a killed node only the sum is known."""
+    """A killed node reports only its total traffic."""
     children = [child("n0", RESULT), child("n1", RESULT), child("n2", STATUS, KILLED)]
     assert result._bytes_by_kind(children) == {
         "exchange": {"sent": 8, "received": 8},
@@ -104,13 +104,13 @@ def test_the_mean_of_models_is_summed_wide() -> None:
 
 
 @pytest.mark.parametrize(
-    ("own", "of_mean", "saved"),
+    ("accuracies", "mean_accuracy", "saved"),
     [((0.9, 0.95), 0.1, "n1"), ((0.9, 0.95), 0.88, ""), ((0.3, 0.95), 0.6, ""), ((None, 0.95), 0.1, "")],
 )
 def test_a_mean_that_is_far_worse_than_every_model_is_not_what_a_run_leaves(
     tmp_path: Path, own: tuple[float | None, float], of_mean: float, saved: str
 ) -> None:
-    """The mean of two good models that never met may be a guess. A node that was killed has no say."""
+    """The average of two diverged models may be at chance level. Killed nodes are ignored."""
     (tmp_path / "small.toml").write_text(SPEC)
     experiment = load(tmp_path / "small.toml")
     model, run = model_of(experiment), RunFolder.create(experiment, tmp_path / "run")

@@ -1,4 +1,4 @@
-"""swarm.json comes back as it was, is nobody else's to read, and says so when it is damaged."""
+"""Tests for swarm.json: round trips, permissions, and errors for damaged files."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FILE = SwarmFile(
 
 
 def test_it_comes_back_and_is_its_owners_alone(tmp_path: Path) -> None:
-    """It holds the swarm's key."""
+    """The file holds the swarm's secret key."""
     assert read_swarm_file(tmp_path) is None
     write_swarm_file(tmp_path, FILE)
     write_swarm_file(tmp_path, msgspec.structs.replace(FILE, incarnation=4))
@@ -37,12 +37,12 @@ def test_it_comes_back_and_is_its_owners_alone(tmp_path: Path) -> None:
 
 
 def test_members_are_knocked_at_before_the_tickets_seeds() -> None:
-    """Each once, under the address it was last seen at; never at our own endpoint."""
+    """Each peer appears once with its latest address, and this node is excluded."""
     assert FILE.endpoints() == (Endpoint("c:1", C), Endpoint("b:2", B), Endpoint("a:1", A))
 
 
 def test_a_file_of_version_0_1_0_has_the_swarms_first_key(tmp_path: Path) -> None:
-    """It says nothing of keys that a ban has brought, since that version knew no bans."""
+    """That version had no bans, so it never rotated the key."""
     old = msgspec.json.decode(msgspec.json.encode(FILE))
     del old["history"]
     (tmp_path / "swarm.json").write_bytes(msgspec.json.encode(old))
@@ -51,7 +51,7 @@ def test_a_file_of_version_0_1_0_has_the_swarms_first_key(tmp_path: Path) -> Non
 
 
 def test_the_key_that_a_ban_brings_comes_back_with_its_past(tmp_path: Path) -> None:
-    """A node needs the old key to know members that were away, and the owner's signature to give them the new one."""
+    """The old key authenticates members that were offline. The owner's signature lets them accept the new one."""
     ban, key = Command(7, "ban", A, b"s" * 64), SwarmKey(7, b"n" * 32, b"t" * 64)
     write_swarm_file(tmp_path, FILE.after_ban(ban, key))
     found = read_swarm_file(tmp_path)

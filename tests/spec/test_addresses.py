@@ -1,4 +1,4 @@
-"""Addresses as text: one, several, none."""
+"""Tests for validating and normalising addresses."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def test_a_node_may_have_several_addresses(text: str) -> None:
     "text", ["", ",", "a:1,", "a:1 b:1", "a:1,a", "a:1,b:1,c:1,d:1,e:1", f"a:1,{'h' * 124}:1", "*:1"]
 )
 def test_what_is_no_list_of_addresses_is_refused(text: str) -> None:
-    """An update carries 128 characters, and nothing but names, numbers and ports may reach libzmq."""
+    """A membership update has room for 128 characters, and only hosts and ports may reach libzmq."""
     assert not are_addresses(text) and not is_advertisable(text)
 
 
 def test_as_many_are_told_as_fit() -> None:
-    """The best ones first; a long one does not keep out a short one behind it."""
+    """The order is preserved, and a short address is still added after a long one was skipped."""
     long = "h" * 60 + ":7700"
     assert joined([long, long, "b:1", "c:1"]) == f"{long},b:1,c:1"
     assert joined(f"{letter}:1" for letter in "abcdef") == "a:1,b:1,c:1,d:1"
@@ -47,7 +47,7 @@ def test_a_node_may_say_that_nobody_can_dial_it() -> None:
 
 
 @pytest.mark.parametrize(
-    ("typed", "told"),
+    ("typed", "normalised"),
     [
         ("tcp://Example.org:7700/", "example.org:7700"),
         (" 192.0.2.7:7700\n", "192.0.2.7:7700"),
@@ -60,7 +60,7 @@ def test_a_node_may_say_that_nobody_can_dial_it() -> None:
     ],
 )
 def test_others_are_told_one_spelling_of_an_address(typed: str, told: str) -> None:
-    """People copy addresses from logs and browsers. What cannot be read stays as it is, for the error that shows it."""
+    """Users copy addresses from logs and browsers. Invalid text is left unchanged for the error message."""
     assert typed_addresses(typed) == told and is_advertisable(typed) == are_addresses(told)
 
 

@@ -43,7 +43,7 @@ def test_the_recipe_fills_in_the_backbone_and_its_checksum_is_hashed(tmp_path: P
 
 
 @pytest.mark.parametrize(
-    ("changes", "told"),
+    ("changes", "message"),
     [
         ({"model.backbone": "mobilenetv3-large"}, "future-net computed.*train PHOTOS --backbone mobilenetv3-large"),
         ({"model.backbone": "none"}, "gossip train PHOTOS --backbone none"),

@@ -1,4 +1,4 @@
-"""The experiment file: what it means, what is shared, and how a mistake is explained."""
+"""Tests for experiment files: parsing, the canonical form that a swarm shares, and error messages."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def with_node(experiment: Experiment, **settings: str) -> Experiment:
 
 @pytest.mark.parametrize("path", sorted((CHECKOUT / "deploy" / "experiments").glob("*.toml")), ids=lambda p: p.stem)
 def test_every_experiment_we_ship_loads_and_travels(path: Path) -> None:
-    """What a joiner is sent is the same experiment, by the only measure that counts: its hash."""
+    """A joining node must compute the same hash from what it receives."""
     experiment = load(path)
     assert experiment.name == path.stem
     assert from_canonical(experiment.canonical()).hash == experiment.hash
@@ -48,7 +48,7 @@ def test_what_is_left_out_has_a_default_and_the_file_names_the_experiment(tmp_pa
 
 
 def test_an_owner_makes_it_another_experiment_and_is_all_that_does(tmp_path: Path) -> None:
-    """Commands for one owner's swarm are not for another's; the file everybody has is still recognised."""
+    """Swarms of different owners must differ, but the original file must still be recognised."""
     experiment = load(written(tmp_path, SMALL))
     owned = experiment.owned_by("0f" * 32)
     assert owned.hash != experiment.hash
@@ -69,13 +69,13 @@ def test_a_written_out_experiment_is_the_same_experiment(tmp_path: Path) -> None
 
 
 def test_any_folder_can_be_written_down(tmp_path: Path) -> None:
-    """TOML knows no surrogate pairs and no bare DEL; JSON writes both."""
+    """JSON's escaping is not enough: TOML forbids surrogate pairs and a bare DEL."""
     experiment = with_node(load(written(tmp_path, SMALL)), data_dir='/🐢/\x7f\x1b\t"\\\n#')
     assert load(written(tmp_path, experiment.to_toml(), "small.toml")) == experiment
 
 
 def test_what_a_node_decides_for_itself_is_not_shared(tmp_path: Path) -> None:
-    """Another address or data folder is the same swarm; another learning rate is not."""
+    """An address or data folder does not affect the hash, but the learning rate does."""
     experiment = load(written(tmp_path, SMALL))
     private = with_node(experiment, listen="tcp://127.0.0.1:1", data_dir="/secret/place")
     assert private.node.data_dir == "/secret/place"
@@ -100,7 +100,7 @@ def test_a_recipe_beside_the_experiment_is_found_from_anywhere(tmp_path: Path, m
 
 @pytest.mark.parametrize("name", ["", "-x", "a/b", "a b", "a\\n", "x" * 65, "a\\u0000"])
 def test_a_name_that_would_not_make_a_folder_is_refused(tmp_path: Path, name: str) -> None:
-    """Among them one that ends in a line break, which `$` lets through."""
+    """This includes a trailing line break, which the regex anchor `$` would accept."""
     with pytest.raises(SpecError, match=r"name = .*: expected up to 64 letters"):
         load(written(tmp_path, f'name = "{name}"\n{SMALL}'))
 
@@ -148,7 +148,7 @@ def test_more_than_a_joiner_can_be_sent_is_refused_before_anybody_joins(tmp_path
     ).map(lambda value: json.dumps(value).encode())
 )
 def test_no_bytes_of_a_peer_break_the_reader(text: bytes) -> None:
-    """A swarm's spec comes from a stranger until we are in: SpecError, and nothing else."""
+    """The input comes from an untrusted peer, so it must raise only SpecError."""
     with pytest.raises(SpecError):
         from_canonical(text)
 
@@ -191,7 +191,7 @@ def test_what_an_optimizer_cannot_do_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("augment", "complaint"),
+    ("augment", "message"),
     [
         ('["flop"]', r"train\.augment = \['flop'\]: .flop. is unknown; did you mean .flip."),
         ('["crop 20"]', r"train\.augment = \['crop 20'\]: .crop 20. would move images of 28x28 by more than half"),
@@ -224,7 +224,7 @@ def test_a_sample_is_dealt_out_and_shared(tmp_path: Path) -> None:
 
 
 def test_a_share_of_all_data_may_be_common(tmp_path: Path) -> None:
-    """On top of shards that hold two classes each; without it, swarms of older versions are joined as before."""
+    """Without data.share the key is omitted, so swarms of older versions can still be joined."""
     text = '[data]\npartition = "classes(2)"\nshards = 5\n{}[model]\npreset = "mlp"\n'
     plain, common = (load(written(tmp_path, text.format(line))) for line in ("", 'share = "5%"\n'))
     labels = np.arange(12_000) % 10
@@ -266,14 +266,14 @@ def test_changes_win_over_the_file_and_are_checked_like_it(tmp_path: Path) -> No
     [("Mein Versuch", "Mein-Versuch"), ("größe (2)", "groe-2"), ("実験", "experiment"), ("a.b_c", "a.b_c")],
 )
 def test_a_file_may_be_called_anything(tmp_path: Path, file: str, name: str) -> None:
-    """It says no name, so it is not to blame for one."""
+    """The user did not set a name, so an unusual file name must not be an error."""
     path = tmp_path / f"{file}.toml"
     path.write_text('[model]\npreset = "mlp"\n', encoding="utf-8")
     assert load(path).name == name
 
 
 def test_a_founders_nested_spec_is_refused_in_one_sentence() -> None:
-    """Whoever founds a swarm writes what `gossip node --join` reads."""
+    """A swarm's founder controls the text that `gossip node --join` parses."""
     nested = b'{"layers":' + b"[" * 20_000 + b"]" * 20_000 + b"}"
     with pytest.raises(SpecError, match=r"the swarm's spec cannot be read .*nest too deeply"):
         from_canonical(nested)
@@ -282,7 +282,7 @@ def test_a_founders_nested_spec_is_refused_in_one_sentence() -> None:
 
 @pytest.mark.posix("sparse files")
 def test_a_file_of_another_kind_is_not_read_to_its_end(tmp_path: Path) -> None:
-    """Such as a model that was given for its experiment. With a hole, it takes no room here."""
+    """A user may pass a model instead of an experiment. The test file is sparse."""
     with (tmp_path / "model.toml").open("wb") as file:
         file.truncate(1 << 40)
     with pytest.raises(SpecError, match=r"model\.toml: cannot read the experiment file \(more than 1 MB\)"):
@@ -290,7 +290,7 @@ def test_a_file_of_another_kind_is_not_read_to_its_end(tmp_path: Path) -> None:
 
 
 def test_a_swarms_spec_without_a_name_is_refused() -> None:
-    """A file gives its experiment a name, but nothing names what a peer sends."""
+    """There is no file name to use as a default."""
     table = json.loads(EXPERIMENT.canonical())
     del table["name"]
     with pytest.raises(SpecError, match="name: missing"):

@@ -93,7 +93,7 @@ def test_a_backbone_before_a_shipped_model_brings_the_suggested_head() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "told"),
+    ("changes", "message"),
     [
         ({"model.preset": "lenet"}, "reads an image, but the backbone tiny gives a row of features"),
         ({"model.backbone": "tinny"}, "model.backbone = 'tinny': no such backbone or folder; did you mean tiny"),
@@ -144,7 +144,7 @@ def test_a_job_script_names_the_folder_of_the_features() -> None:
 
 @pytest.mark.slow
 def test_simulate_and_lr_find_train_on_features() -> None:
-    """Also where the backbone is the default for photos, or is asked for with a folder of prepared pixels."""
+    """This includes a backbone that is the default for photos, or is asked for with a folder of prepared pixels."""
     assert gossip.simulate(FILE, nodes=2).accuracy == 1
     assert run("lr-find", str(FILE))["samples"] == 24
     for data in (["photos"], ["pixels", "--backbone", "tiny"]):

@@ -1,4 +1,4 @@
-"""[model] init and freeze in an experiment: what is shared, what is refused, and what a network is made of then."""
+"""Tests for the keys model.init and model.freeze."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_other_classes_begin_afresh_and_it_is_said(tmp_path: Path) -> None:
 
 
 def test_the_digest_is_shared_and_the_path_is_not(tmp_path: Path, experiment: Experiment) -> None:
-    """The same file in another folder is the same swarm; another file is not."""
+    """The experiment's hash depends on the file's content, not on its location."""
     assert len(experiment.model.init_sha256) == 64 and str(tmp_path).encode() not in experiment.canonical()
     (tmp_path / "other").mkdir()
     write_model(tmp_path / "other" / "trained.safetensors")
@@ -71,7 +71,7 @@ def test_the_digest_is_shared_and_the_path_is_not(tmp_path: Path, experiment: Ex
 
 
 def test_a_joiner_without_the_file_knows_that_it_lacks_it(experiment: Experiment) -> None:
-    """It begins as the seed draws, which nobody will see: other members send its state."""
+    """Its random initial weights are replaced by the model that it downloads from peers."""
     joined = from_canonical(experiment.canonical())
     assert joined.hash == experiment.hash and joined.model.init == ""
     model = model_of(joined)
@@ -87,7 +87,7 @@ def test_no_peer_names_files_of_ours(experiment: Experiment) -> None:
 
 
 def test_a_run_keeps_a_copy(tmp_path: Path, experiment: Experiment) -> None:
-    """Whoever goes on with it needs no other file, and notices one that is not the same."""
+    """Resuming does not need the original file, and detects a modified copy."""
     run = RunFolder.create(experiment, tmp_path / "run")
     (tmp_path / "trained.safetensors").unlink()
     again = load(run.path / "spec.toml")

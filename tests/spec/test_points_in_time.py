@@ -1,4 +1,4 @@
-"""Points in time as the owner types them, by a clock that the test sets."""
+"""Tests for parsing and formatting points in time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Quantities as people write them."""
+"""Tests for parsing and formatting quantities with units."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_anything_else_is_named_with_what_was_expected(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("seconds", "said"),
+    ("seconds", "expected"),
     [
         (0.2, "0 s"),
         (59, "59 s"),

@@ -1,4 +1,4 @@
-"""Generates what a user would bring: pictures, tables, recipes, experiments and a hostfile."""
+"""Generates typical user inputs: pictures, tables, recipes, experiments and a hostfile."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def pictures(folder: str, count: int = 24, seed: int = 0, size: tuple[int, int] 
 
 
 def table(path: str, seed: int = 0, *, only_numbers: bool = False) -> None:
-    """Parcels, with a long-tailed column; unless `only_numbers`, also with gaps, words and dates."""
+    """Write a table of parcels with a long-tailed column. Unless `only_numbers`, add gaps, categories and dates."""
     rng, rows = np.random.default_rng(seed), []
     for number in range(36):
         label = number % 3
@@ -59,7 +59,7 @@ def table(path: str, seed: int = 0, *, only_numbers: bool = False) -> None:
 
 
 def recipes() -> None:
-    """data/idx.toml and data/zips.toml, with their files."""
+    """Write data/idx.toml and data/zips.toml, with their data files."""
     Path("data").mkdir()
     idx, zips = {}, {}
     for seed, (part, count) in enumerate([("train", 120), ("test", 30)]):

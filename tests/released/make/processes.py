@@ -17,7 +17,7 @@ PACED = Path(__file__).parents[2] / "system" / "paced.py"  # slow steps keep the
 
 @contextlib.contextmanager
 def running(*words: str) -> Iterator[subprocess.Popen[bytes]]:
-    """A command, which is stopped in order at the end of the block."""
+    """Run a gossip command, and stop it gracefully at the end of the block."""
     with subprocess.Popen([sys.executable, PACED, "python", "-m", "gossip", *words]) as process:
         try:
             yield process
@@ -27,7 +27,7 @@ def running(*words: str) -> Iterator[subprocess.Popen[bytes]]:
 
 @contextlib.contextmanager
 def node(name: str, *words: str) -> Iterator[subprocess.Popen[bytes]]:
-    """A node in runs/NAME that has started."""
+    """Run a node in runs/NAME, and wait until it has started."""
     with running("node", *words, "--listen", ANY_PORT, "--run-dir", f"runs/{name}") as process:
         wait_until(lambda: process.poll() is not None or count_events(f"runs/{name}", "status"))
         assert process.poll() is None, f"the node {name} has ended"
@@ -35,7 +35,7 @@ def node(name: str, *words: str) -> Iterator[subprocess.Popen[bytes]]:
 
 
 def count_events(runs: str, event: str) -> int:
-    """runs: a pattern of folders."""
+    """Count the events of one kind in all run folders that match the glob `runs`."""
     return sum(path.read_text().count(f'"event":"{event}"') for path in Path().glob(f"{runs}/events.jsonl"))
 
 
@@ -51,7 +51,7 @@ def save_ticket(run: str, name: str = "") -> str:
 
 
 def stopped_pair(name: str, first: list[str], second: list[str]) -> None:
-    """Two members, runs/NAME and runs/NAME-peer, that have exchanged and were then stopped."""
+    """Run two members, runs/NAME and runs/NAME-peer, and stop them after some exchanges."""
     with node(name, *first), node(f"{name}-peer", "--join", save_ticket(name), *second):
         wait_for_exchanges(f"runs/{name}-peer")
 

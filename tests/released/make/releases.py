@@ -1,4 +1,4 @@
-"""What each release stores: the formats that it introduced, and stopped nodes.
+"""Creates each release's test files: examples of the formats that it introduced, and folders of stopped nodes.
 
 This runs with the release's code, in an empty folder. So modules have the names that they had then.
 """
@@ -25,7 +25,7 @@ from tests.released.readers import board_client, gossip, output, read_json
 SHORT = {"samples": 3000}
 DATA = ["--data-dir", "data"]
 SWEEP = "sweep short.toml --grid train.momentum=0.5,0.9 --samples 500 --jobs 1 --folder sweep"
-# What each release is asked, in addition to `stages.QUESTIONS_BY_PATTERN`.
+# The queries (see readers.py) whose results are recorded, in addition to `stages.QUESTIONS_BY_PATTERN`.
 QUESTIONS = {
     "57cecc6": [
         "model format-1.safetensors",
@@ -98,7 +98,7 @@ def make_57cecc6() -> None:
 
 
 def first_model_format(source: str) -> None:
-    """Every release reads gossip-1, but none writes it. It has the same tensors, and the experiment as its metadata."""
+    """Convert a model to the gossip-1 format, which every release reads but none writes."""
     with safetensors.safe_open(source, "np") as file:
         metadata = {"format": "gossip-1", "spec": file.metadata()["spec"]}
     safetensors.numpy.save_file(safetensors.numpy.load_file(source), "format-1.safetensors", metadata)
@@ -247,9 +247,9 @@ def make_a4f7bdc() -> None:
 
 
 def private_swarm() -> None:
-    """A table that is released twice, and a stopped member that trains on the second release. Its peer is not private.
+    """Create two differentially private releases of a table, and a stopped member that trains on the second.
 
-    Both releases are made in this process, so that they can have few synthetic rows.
+    Its peer is not private. Both data releases are made in this process, so that their size can be patched down.
     """
     write_patients("patients.csv", 300)
     write_patients("other.csv", 60, seed=1)

@@ -1,4 +1,4 @@
-"""The two stages that run with a release's code: it writes its files, and then says what it reads from them."""
+"""The two stages that run with a release's code: write its files, then record the values that it reads from them."""
 
 from __future__ import annotations
 
