@@ -20,7 +20,7 @@ DIGITS: dict[str, Any] = {
     "model": {"preset": "mlp"},
     "train": {"samples": 40_000, "learning_rate": 0.03},
 }
-FEW = {"train.samples": 6_000}
+SHORT_RUN = {"train.samples": 6_000}
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +30,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> gossip.Run:
 
 
 @pytest.mark.slow
-def test_a_run_is_plain_records(tmp_path: Path) -> None:
+def test_train_returns_plain_records(tmp_path: Path) -> None:
     """The records can be passed directly to pandas or matplotlib."""
     run = gossip.train(DIGITS, {"train.batch": 64}, nodes=2, folder=tmp_path / "digits")
     assert run.accuracy is not None and 0.3 < run.accuracy <= 1
@@ -46,39 +46,39 @@ def test_a_run_is_plain_records(tmp_path: Path) -> None:
 
 def test_progress_goes_to_the_caller_and_nothing_is_printed(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     """The API must not print into a notebook or replace the caller's SIGINT handler."""
-    seen: list[gossip.Progress] = []
+    reports: list[gossip.Progress] = []
     handler = signal.getsignal(signal.SIGINT)
-    gossip.simulate(DIGITS, FEW, nodes=2, step_s=0.05, folder=tmp_path / "run", on_progress=seen.append)
-    assert seen and all(0 <= progress.share <= 1 for progress in seen)
-    assert "nodes training" in str(seen[-1])
+    gossip.simulate(DIGITS, SHORT_RUN, nodes=2, step_s=0.05, folder=tmp_path / "run", on_progress=reports.append)
+    assert reports and all(0 <= progress.share <= 1 for progress in reports)
+    assert "nodes training" in str(reports[-1])
     assert capfd.readouterr() == ("", "") and signal.getsignal(signal.SIGINT) is handler
 
 
-def test_a_model_reads_arrays_and_files(run: gossip.Run) -> None:
+def test_predict_accepts_arrays_and_files(run: gossip.Run) -> None:
     """Each sample gets a probability for every class."""
     model = gossip.load_model(run.folder)
     images = np.zeros((3, 28, 28), np.uint8)
     images[1, 8:20, 13:15] = 255
     labels, probabilities = model.predict(images)
     assert probabilities.shape == (3, 10) and probabilities.sum(axis=1) == pytest.approx([1, 1, 1])
-    assert labels == [model.classes[place] for place in probabilities.argmax(axis=1)]
+    assert labels == [model.classes[index] for index in probabilities.argmax(axis=1)]
     assert model.predict(images[1])[0] == labels[1:2]
     assert model.predict(CHECKOUT / "docs" / "digit.png")[1].shape == (1, 10)
     assert model.predict([images[0], images[1]])[0] == labels[:2]
-    for nothing in ([], object(), [images[0], "digit.png"]):
+    for invalid_input in ([], object(), [images[0], "digit.png"]):
         with pytest.raises(GossipError, match="expected image files"):
-            model.predict(nothing)  # type: ignore[arg-type]
-    found = model.evaluate(images, [int(label) for label in labels])
-    assert found.accuracy == 1.0
-    assert found.loss == pytest.approx(-np.log(probabilities.max(axis=1)).mean(), rel=1e-3)
-    for wrong in (images.astype(np.float32), images[:, :20], np.zeros((0, 28, 28), np.uint8)):
+            model.predict(invalid_input)  # type: ignore[arg-type]
+    evaluation = model.evaluate(images, [int(label) for label in labels])
+    assert evaluation.accuracy == 1.0
+    assert evaluation.loss == pytest.approx(-np.log(probabilities.max(axis=1)).mean(), rel=1e-3)
+    for invalid_array in (images.astype(np.float32), images[:, :20], np.zeros((0, 28, 28), np.uint8)):
         with pytest.raises(GossipError, match=r"expected uint8\[n, 28, 28, 1\]"):
-            model.predict(wrong)
+            model.predict(invalid_array)
     with pytest.raises(GossipError, match="expected 3 whole numbers from 0 to 9"):
         model.evaluate(images, [1, 2, 10])
 
 
-def test_a_file_is_read_as_the_command_reads_it(run: gossip.Run, tmp_path: Path) -> None:
+def test_predict_inverts_a_file_like_the_command(run: gossip.Run, tmp_path: Path) -> None:
     """A dark digit on paper must be inverted for a model that was trained on light digits."""
     pixels = np.full((28, 28), 255, np.uint8)
     pixels[6:22, 13:15] = 0
@@ -104,17 +104,17 @@ def test_a_file_is_read_as_the_command_reads_it(run: gossip.Run, tmp_path: Path)
         (lambda: gossip.connect("nothing"), "no run there"),
     ],
 )
-def test_what_is_wrong_is_one_sentence(call: Any, why: str) -> None:
-    with pytest.raises(GossipError, match=why) as raised:
+def test_invalid_arguments_raise_a_one_line_error(call: Any, message: str) -> None:
+    with pytest.raises(GossipError, match=message) as raised:
         call()
     assert "\n" not in str(raised.value)
 
 
-def test_a_simulated_swarm_that_had_no_time_to_meet_says_so(tmp_path: Path) -> None:
+def test_simulation_reports_nodes_that_never_exchanged(tmp_path: Path) -> None:
     """The warning must be in the result, because the API prints nothing."""
     short = {"train.samples": 2_000}
-    hasty = gossip.simulate(DIGITS, short, nodes=3, preset="home", step_s=0.001, folder=tmp_path / "hasty")
-    assert any("never exchanged with another" in sentence for sentence in hasty.result["deviations"])
+    short_run = gossip.simulate(DIGITS, short, nodes=3, preset="home", step_s=0.001, folder=tmp_path / "hasty")
+    assert any("never exchanged with another" in sentence for sentence in short_run.result["deviations"])
 
 
 def test_changes_may_be_nested(tmp_path: Path) -> None:
@@ -124,14 +124,14 @@ def test_changes_may_be_nested(tmp_path: Path) -> None:
         assert (train.batch, train.samples, train.learning_rate) == (64, 40_000, 0.03)
 
 
-def test_a_run_without_its_events_says_so(run: gossip.Run, tmp_path: Path) -> None:
+def test_curves_reports_a_missing_event_log(run: gossip.Run, tmp_path: Path) -> None:
     (tmp_path / "run.json").write_bytes((run.folder / "run.json").read_bytes())
     with pytest.raises(GossipError, match=r"events\.jsonl: cannot be read \("):
         gossip.open_run(tmp_path).curves()
 
 
 @pytest.mark.slow
-def test_the_page_of_examples_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run the code blocks in order with fewer samples, skipping those that need a running swarm."""
     pyplot = pytest.importorskip("matplotlib.pyplot")
     pyplot.switch_backend("agg")

@@ -26,30 +26,30 @@ from gossip.errors import GossipError
 SPEC = '[data]\nrecipe = "glyphs"\n[model]\npreset = "mlp"\n'
 
 
-def run(*words: str) -> Result:
-    return CliRunner().invoke(cli.cli, list(words))
+def run(*args: str) -> Result:
+    return CliRunner().invoke(cli.cli, list(args))
 
 
 @pytest.mark.parametrize("name", ["[/x]", "", "a" * 33, "a b", "ü", "a\n"])
-def test_a_node_has_a_plain_name(name: str) -> None:
+def test_invalid_node_name_is_rejected(name: str) -> None:
     result = run("node", "--name", name)
     assert result.exit_code == 2
     assert "expected 1 to 32 letters, digits, '.', '_' or '-'" in " ".join(result.output.split())
 
 
-def test_an_empty_ticket_begins_no_swarm_of_its_own() -> None:
+def test_empty_ticket_is_rejected() -> None:
     """An unset shell variable must not start a new swarm."""
     result = run("node", "--join", "")
     assert result.exit_code == 2 and "the ticket is empty" in result.output
 
 
-def test_a_ticket_without_its_option_is_told_from_an_experiment() -> None:
+def test_ticket_given_as_experiment_suggests_join() -> None:
     ticket = "AGWSTPRN47VOGQJSBDES7VPQTLCKWCAGSJA5HKNTGY7I4QAILBXAMT4FTVQ3ZZJW6EGY74NWZAGCMBTLFCFY6AIP"
     error = str(run("node", ticket).exception)
     assert "gossip node --join TICKET" in error and ticket not in error
 
 
-def test_the_json_is_read_by_everybody() -> None:
+def test_json_output_replaces_non_finite_numbers() -> None:
     @click.command()
     @as_json
     def command() -> None:
@@ -60,33 +60,31 @@ def test_the_json_is_read_by_everybody() -> None:
     assert not CliRunner().invoke(command, catch_exceptions=False).output
 
 
-def played(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, failed: list[str]) -> Result:
+def train_with_stub(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, failed: list[str]) -> Result:
     """Run `gossip train --json` with a stub launcher whose result lists the `failed` nodes."""
-    ended = {"failed": failed, "nodes": [{}, {}], "run": "runs/small"}
+    run_result = {"failed": failed, "nodes": [{}, {}], "run": "runs/small"}
 
-    def run_it(self: Launcher, alone_steps: int) -> dict[str, Any]:
-        return ended
+    def stub_run(self: Launcher, alone_steps: int) -> dict[str, Any]:
+        return run_result
 
-    monkeypatch.setattr(Launcher, "run", run_it)
+    monkeypatch.setattr(Launcher, "run", stub_run)
     (tmp_path / "small.toml").write_text(SPEC)
     return run("train", str(tmp_path / "small.toml"), "--run-dir", str(tmp_path / "run"), "--json")
 
 
-def test_a_node_that_failed_is_the_commands_failure(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_train_fails_if_a_node_failed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """The JSON result is still printed first."""
-    result = played(monkeypatch, tmp_path, ["n1"])
+    result = train_with_stub(monkeypatch, tmp_path, ["n1"])
     assert isinstance(result.exception, GossipError)
     assert str(result.exception) == "1 of 2 nodes failed: n1; more in runs/small/nodes/"
     assert json.loads(result.stdout.splitlines()[-1])["failed"] == ["n1"]
 
 
-def test_a_swarm_that_did_well_exits_with_zero(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    assert played(monkeypatch, tmp_path, []).exit_code == 0
+def test_train_exits_with_zero_on_success(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    assert train_with_stub(monkeypatch, tmp_path, []).exit_code == 0
 
 
-def test_a_node_says_where_its_model_is_and_what_to_do_with_it(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_node_prints_its_model_path_and_the_eval_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     cli._print_whereabouts(str(tmp_path))
     assert not capsys.readouterr().out, "it never trained"
     (tmp_path / "model.safetensors").touch()
@@ -98,7 +96,7 @@ def test_a_node_says_where_its_model_is_and_what_to_do_with_it(
     ]
 
 
-def test_class_names_of_a_swarm_are_taken_as_they_are(capsys: pytest.CaptureFixture[str]) -> None:
+def test_confusion_matrix_escapes_class_names(capsys: pytest.CaptureFixture[str]) -> None:
     """Class names come from the swarm's founder, and may contain markup or terminal escapes."""
     _print_confusion(np.array([[3, 0], [1, 0]]), ("[/x]", "b\x1b[2J"))
     text = click.unstyle(capsys.readouterr().out)
@@ -115,18 +113,18 @@ def test_a_table_of_mistakes_loses_no_digits_in_a_narrow_terminal(
     assert "0 (1234), 2 (1234), 3 (1234)" in " ".join(capsys.readouterr().out.split())
 
 
-def test_the_background_gets_every_word_that_was_given() -> None:
+def test_detached_node_receives_all_arguments() -> None:
     """`--shard 0` must be passed on, although 0 is falsy."""
-    given = ["a.toml", "--shard", "0", "--fresh", "--upload", "1 mbit/s"]
-    context = cli.node.make_context("node", [*given, "--detach"])
-    assert sorted(words_of(context)) == sorted(given)
+    arguments = ["a.toml", "--shard", "0", "--fresh", "--upload", "1 mbit/s"]
+    context = cli.node.make_context("node", [*arguments, "--detach"])
+    assert sorted(words_of(context)) == sorted(arguments)
 
 
 @pytest.mark.parametrize(
     ("error", "expected"),
     [(MemoryError(), "out of memory; gossip plan SPEC"), (RuntimeError("can't start new thread"), "ulimit -u")],
 )
-def test_a_machine_that_is_too_small_is_named(
+def test_resource_exhaustion_gives_a_clear_error(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], error: Exception, expected: str
 ) -> None:
     def fail(**_: Any) -> None:

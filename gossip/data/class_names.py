@@ -18,11 +18,11 @@ from itertools import groupby
 from gossip.errors import DataError
 from gossip.util.text import first_of, normalised
 
-NEAR = 0.8  # minimum difflib ratio for names to count as similar, such as cow and crow
-WORD_FROM = 3  # shorter words are not checked for plurals or typos: "type A" is not "type AS"
-CODES_MOST = 3  # up to this many numeric classes are arbitrary codes; more are digits, grades or years
-COMPARED_MOST = 1_000  # with more classes, a data set's splits are not matched by plurals or accents
-NAMES_KEPT = 1 << 17  # twice the maximum number of classes
+SIMILARITY_MIN = 0.8  # minimum difflib ratio for names to count as similar, such as cow and crow
+WORD_LENGTH_MIN = 3  # shorter words are not checked for plurals or typos: "type A" is not "type AS"
+CODE_CLASSES_MAX = 3  # up to this many numeric classes are arbitrary codes; more are digits, grades or years
+COMPARED_CLASSES_MAX = 1_000  # with more classes, a data set's splits are not matched by plurals or accents
+NAME_CACHE_SIZE = 1 << 17  # twice the maximum number of classes
 
 # Combining accents of Latin, Greek and Cyrillic. Other scripts' marks are significant, as is the stroke of "not equal".
 ACCENTS = re.compile("[\u0300-\u0337\u0339-\u036f]")
@@ -38,13 +38,27 @@ NUMBER = re.compile(r"[-+]?\d+(\.\d*)?")
 ROMAN = re.compile(r"[ivx]+[abc]?")
 # Negating prefixes and suffixes, normalised as by `_plain`. A name with an unlisted negation is never matched without
 # asking the user.
-NOT_BEFORE = (
+NEGATING_PREFIXES = (
     "a", "ab", "an", "anti", "de", "dis", "dys", "il", "im", "in", "ir", "mal", "mis", "no", "non", "not", "un",
     "without", "kein", "keine", "nicht", "ohne", "des", "pas", "sans", "sin", "nao", "sem", "senza", "on", "niet",
     "geen", "o", "u", "ikke", "inte", "ei", "epa", "ne", "nie", "bez", "tidak", "не", "без", "α", "μη",
     "不", "非", "无", "無", "未", "没有", "비", "불", "غير", "לא", "अ",
 )  # fmt: skip
-NOT_AFTER = ("less", "free", "neg", "negative", "los", "frei", "loos", "siz", "suz", "degil", "なし", "ない", "아님")
+NEGATING_SUFFIXES = (
+    "less",
+    "free",
+    "neg",
+    "negative",
+    "los",
+    "frei",
+    "loos",
+    "siz",
+    "suz",
+    "degil",
+    "なし",
+    "ない",
+    "아님",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,10 +89,11 @@ def meant(labels: Collection[str], classes: Sequence[str], answers: Mapping[str,
         DataError: If an answer names an unknown label or class.
     """
     confirmed = {
-        _found(label, labels, "your data have"): name and _found(name, classes, f"{label!r} can be one of")
+        _require_class(label, labels, "your data have"): name
+        and _require_class(name, classes, f"{label!r} can be one of")
         for label, name in answers.items()
     }
-    are_codes = len(classes) <= CODES_MOST and all(name.strip().isdecimal() for name in classes)
+    are_codes = len(classes) <= CODE_CLASSES_MAX and all(name.strip().isdecimal() for name in classes)
     matches = {label: same_class(label, classes) for label in labels if label not in confirmed}
     spellings: dict[str, set[str]] = {}  # of our labels, by the swarm's class
     for label, name in matches.items():
@@ -87,7 +102,7 @@ def meant(labels: Collection[str], classes: Sequence[str], answers: Mapping[str,
     names, unsure = dict(confirmed), {}
     for label, name in matches.items():
         if not name:
-            suggestion = _near(label, classes, taken=spellings)
+            suggestion = _suggest_class(label, classes, taken=spellings)
         elif len(spellings[name]) > 1 and _spelling(label) != _spelling(name):
             suggestion = ""
         else:
@@ -119,10 +134,10 @@ def same_class(label: str, classes: Sequence[str]) -> str:
 
 def further_classes(named: Sequence[str], present: Sequence[str]) -> list[str]:
     """Return the names in `named` that match no class in `present`. If both are named, glass and glasses differ."""
-    same = {name: same_class(name, present) for name in named}
-    exact = {found for name, found in same.items() if _spelling(name) == _spelling(found)}
+    matches = {name: same_class(name, present) for name in named}
+    exact = {match for name, match in matches.items() if _spelling(name) == _spelling(match)}
     return [
-        name for name, found in same.items() if not found or (found in exact and _spelling(name) != _spelling(found))
+        name for name, match in matches.items() if not match or (match in exact and _spelling(name) != _spelling(match))
     ]
 
 
@@ -131,29 +146,29 @@ def in_one_spelling(parts: Iterable[Collection[str]]) -> dict[str, str]:
 
     Labels of one part are the same class only if they differ in case or spaces: glass and glasses may be two.
     """
-    usual: dict[str, str] = {}
+    canonical: dict[str, str] = {}
     by_spelling: dict[str, str] = {}
     for labels in parts:
         present = {by_spelling.get(_spelling(label)) for label in labels}
-        absent = [*{*by_spelling.values()} - present] if len(by_spelling) <= COMPARED_MOST else []
+        absent = [*{*by_spelling.values()} - present] if len(by_spelling) <= COMPARED_CLASSES_MAX else []
         for label in labels:
             if (spelling := _spelling(label)) not in by_spelling:
                 by_spelling[spelling] = (len(spelling) > 1 and same_class(label, absent)) or label
-            usual[label] = by_spelling[spelling]
-    return usual
+            canonical[label] = by_spelling[spelling]
+    return canonical
 
 
-def _found(label: str, labels: Collection[str], whose: str) -> str:
-    found = same_class(label, [*labels])
-    if not found:
-        raise DataError(f"no class {label!r}: {whose} {first_of([*labels], 10)}")
-    return found
+def _require_class(label: str, labels: Collection[str], error_prefix: str) -> str:
+    match = same_class(label, [*labels])
+    if not match:
+        raise DataError(f"no class {label!r}: {error_prefix} {first_of([*labels], 10)}")
+    return match
 
 
 # -- Similar names ---------------------------------------------------------------------------------------------------
 
 
-def _near(label: str, classes: Sequence[str], taken: Collection[str]) -> str | None:
+def _suggest_class(label: str, classes: Sequence[str], taken: Collection[str]) -> str | None:
     """Suggest a class for an unmatched label. Return "" if that is ambiguous, and None if no class is similar.
 
     `taken` holds the classes that other local labels already match.
@@ -164,7 +179,11 @@ def _near(label: str, classes: Sequence[str], taken: Collection[str]) -> str | N
             similar.append(name)
         elif _signs(name) == _signs(label) and not _negates(label, name) and not _negates(name, label):
             matcher.set_seq1(_letters(name))
-            if matcher.real_quick_ratio() >= NEAR and matcher.quick_ratio() >= NEAR and matcher.ratio() >= NEAR:
+            if (
+                matcher.real_quick_ratio() >= SIMILARITY_MIN
+                and matcher.quick_ratio() >= SIMILARITY_MIN
+                and matcher.ratio() >= SIMILARITY_MIN
+            ):
                 similar += [] if _differ_in_a_code(label, name) else [name]
     probable = [name for name in similar if _are_one_number(label, name) or _is_mistyped(label, name)]
     if len(probable) == 1 and probable[0] not in taken:
@@ -188,10 +207,13 @@ def _negates(label: str, name: str) -> bool:
         for start in starts
         if longer.startswith(shorter[:start]) and longer.endswith(shorter[start:])
     ]
-    return any((word in NOT_BEFORE and at < len(shorter)) or (word in NOT_AFTER and at > 0) for word, at in insertions)
+    return any(
+        (word in NEGATING_PREFIXES and position < len(shorter)) or (word in NEGATING_SUFFIXES and position > 0)
+        for word, position in insertions
+    )
 
 
-def _other_word(label: str, name: str) -> tuple[str, str] | None:
+def _differing_words(label: str, name: str) -> tuple[str, str] | None:
     """Return the pair of differing words if the names differ in exactly one word, else None."""
     label_words, name_words = _words(label), _words(name)
     pairs = (
@@ -204,7 +226,7 @@ def _other_word(label: str, name: str) -> tuple[str, str] | None:
 
 def _differ_in_a_code(label: str, name: str) -> bool:
     """Return whether the names differ only in a single letter or Roman numeral, such as vitamin A and vitamin B."""
-    pair = _other_word(label, name)
+    pair = _differing_words(label, name)
     return pair is not None and all(word.isascii() and (len(word) == 1 or ROMAN.fullmatch(word)) for word in pair)
 
 
@@ -213,19 +235,22 @@ def _is_mistyped(label: str, name: str) -> bool:
 
     A last letter may be missing. But other first, second or last letters often make another word: micro and macro.
     """
-    pair = _other_word(label, name)
-    if pair is None or min(map(len, pair)) < WORD_FROM or not all(word.islower() for word in pair):
+    pair = _differing_words(label, name)
+    if pair is None or min(map(len, pair)) < WORD_LENGTH_MIN or not all(word.islower() for word in pair):
         return False  # in scripts without case, such as Chinese, one character may be a word
     short, long = sorted(pair, key=len)
-    at = next((place for place, letter in enumerate(short) if letter != long[place]), len(short))
+    position = next((index for index, letter in enumerate(short) if letter != long[index]), len(short))
     if long[:-1] == short:
         return not long.endswith("nt")  # can and cant
-    if not 0 < at < len(long) - 1:
+    if not 0 < position < len(long) - 1:
         return False
     if len(short) < len(long):
-        return short[at:] == long[at + 1 :]
-    is_swapped = short[at : at + 2] == long[at : at + 2][::-1] and short[at + 2 :] == long[at + 2 :]
-    return is_swapped or (at > 1 and short[at + 1 :] == long[at + 1 :])
+        return short[position:] == long[position + 1 :]
+    is_swapped = (
+        short[position : position + 2] == long[position : position + 2][::-1]
+        and short[position + 2 :] == long[position + 2 :]
+    )
+    return is_swapped or (position > 1 and short[position + 1 :] == long[position + 1 :])
 
 
 # -- Forms of a name, from the most exact to the least ---------------------------------------------------------------
@@ -236,7 +261,7 @@ def _normal(name: str) -> str:
     return normalised("NFKC", POWER.sub("^", name)).translate(SAME_SIGNS).strip()
 
 
-@lru_cache(NAMES_KEPT)
+@lru_cache(NAME_CACHE_SIZE)
 def _spelling(name: str) -> str:
     """Normalise case and spaces. Names made of one distinct letter, such as Aa and AA, keep their case."""
     text = re.sub(r"(?<!\d) | (?!\d)", "", " ".join(_normal(name).split())).rstrip(".")
@@ -247,26 +272,26 @@ def _without_accents(text: str) -> str:
     return normalised("NFC", ACCENTS.sub("", normalised("NFKD", text.casefold())))
 
 
-def _is_letter(char: str) -> bool:
+def _is_alphanumeric(char: str) -> bool:
     """Return whether a character is a letter, a combining mark or a digit."""
     return unicodedata.category(char)[0] in "LMN"
 
 
-@lru_cache(NAMES_KEPT)
+@lru_cache(NAME_CACHE_SIZE)
 def _plain(name: str) -> str:
     """Return the name in lower case, without accents, spaces and insignificant punctuation."""
     text = _without_accents(_normal(name))
-    if not any(map(_is_letter, text)) or INTERVAL.fullmatch(text):
+    if not any(map(_is_alphanumeric, text)) or INTERVAL.fullmatch(text):
         return "".join(text.split())
     text = text[1:-1] if text[0] == text[-1] == "'" else text
-    runs = ["", *("".join(run) for _, run in groupby(text, _is_letter)), ""]
+    runs = ["", *("".join(run) for _, run in groupby(text, _is_alphanumeric)), ""]
     return "".join(
-        run if _is_letter(run[0]) else _meaning(before[-1:], run, after[:1])
+        run if _is_alphanumeric(run[0]) else _significant_marks(before[-1:], run, after[:1])
         for before, run, after in zip(runs, runs[1:], runs[2:], strict=False)
     )
 
 
-def _meaning(before: str, marks: str, after: str) -> str:
+def _significant_marks(before: str, marks: str, after: str) -> str:
     """Return the significant part of the punctuation `marks`, given the adjacent characters ("" at either end)."""
     if before.isdecimal() and after.isdecimal():
         return "".join(marks.split()) or " "
@@ -276,29 +301,29 @@ def _meaning(before: str, marks: str, after: str) -> str:
     return PUNCTUATION.sub("", marks) + ("." if is_decimal_point else "")
 
 
-@lru_cache(NAMES_KEPT)
+@lru_cache(NAME_CACHE_SIZE)
 def _signs(name: str) -> tuple[str, ...]:
     """Return a name's numbers and symbols. Separators between numbers are dropped, so 18-25 equals 18_25."""
     text = re.sub(r"(?<=\d)[-.,/: ](?=\d)", " ", _plain(name))
-    return tuple(sign for sign in re.findall(r"\d+|\S", text) if sign.isdecimal() or not _is_letter(sign))
+    return tuple(sign for sign in re.findall(r"\d+|\S", text) if sign.isdecimal() or not _is_alphanumeric(sign))
 
 
-@lru_cache(NAMES_KEPT)
+@lru_cache(NAME_CACHE_SIZE)
 def _words(name: str) -> tuple[str, ...]:
     """The words and numbers in small letters, without accents: type, a, 1 for typeA1."""
     text = re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=\d)(?=\D)|(?<=\D)(?=\d)", " ", _normal(name))
-    return tuple("".join(run) for is_word, run in groupby(_without_accents(text), _is_letter) if is_word)
+    return tuple("".join(run) for is_word, run in groupby(_without_accents(text), _is_alphanumeric) if is_word)
 
 
-@lru_cache(NAMES_KEPT)
+@lru_cache(NAME_CACHE_SIZE)
 def _letters(name: str) -> str:
     return "".join(_words(name))
 
 
-@lru_cache(NAMES_KEPT)
+@lru_cache(NAME_CACHE_SIZE)
 def _plurals(name: str) -> tuple[str, ...]:
     """Return the possible English plurals of a name, normalised as by `_plain`."""
     plain, last = _plain(name), "".join(_words(name)[-1:])
-    if len(last) < WORD_FROM or not last.isalpha() or not plain.endswith(last):
+    if len(last) < WORD_LENGTH_MIN or not last.isalpha() or not plain.endswith(last):
         return ()
     return f"{plain}s", f"{plain}es", *([f"{plain[:-1]}ies"] if plain.endswith("y") else [])

@@ -335,28 +335,28 @@ def _unzip(recipe: Recipe, data_dir: str, progress: Progress | None) -> tuple[In
     """
     images, labels = [], []
     for role, expected in (("train_images", recipe.train_samples), ("test_images", recipe.test_samples)):
-        parts, local_file, entries = [], 0, 0
+        parts, image_count, entries = [], 0, 0
         for file in (file for file in recipe.files if file.role == role):
             content, path = obtain(recipe, file, data_dir, progress)
             try:
-                parts.append(read_zip(content, recipe.classes, recipe.shape, expected - local_file))
+                parts.append(read_zip(content, recipe.classes, recipe.shape, expected - image_count))
             except DataError as error:
                 raise DataError(f"{recipe.name}: {path} {error}") from error
-            local_file += len(parts[-1][1])
+            image_count += len(parts[-1][1])
             with zipfile.ZipFile(io.BytesIO(content)) as archive:
                 entries += len(archive.infolist())
-        if local_file < expected:
-            missing = f"{recipe.name}: {expected - local_file:,} of {expected:,} {role.replace('_', ' ')} are missing"
-            if not local_file or expected > entries:
+        if image_count < expected:
+            missing = f"{recipe.name}: {expected - image_count:,} of {expected:,} {role.replace('_', ' ')} are missing"
+            if not image_count or expected > entries:
                 raise DataError(f"{missing} in its zip files; does the recipe name them all?")
             # The hashes show that these are the right files. So the recipe has counted folders, .DS_Store and the like.
-            count = f"{role.replace('images', 'samples')} = {local_file}"
+            corrected_setting = f"{role.replace('images', 'samples')} = {image_count}"
             _warn_once(
-                f"{missing}: the recipe seems to count other files, too; continuing with {count}: correct "
+                f"{missing}: the recipe seems to count other files, too; continuing with {corrected_setting}: correct "
                 "the recipe to that"
             )
         # RandomState's stream is frozen (NEP 19): the order is the same on every machine.
-        order = np.random.RandomState(recipe.seed).permutation(local_file)
+        order = np.random.RandomState(recipe.seed).permutation(image_count)
         images.append(np.concatenate([part[0] for part in parts])[order])
         labels.append(np.concatenate([part[1] for part in parts])[order])
     return np.concatenate(images), np.concatenate(labels), len(labels[0])

@@ -21,11 +21,11 @@ from gossip.data.store import Dataset
 from gossip.runs.trained_model import TrainedModel
 
 MISTAKES_MAX = 100  # number of mistakes that are described in full
-VALUES_TOLD = 3  # misleading cells reported per row of a table
-LEAST_SHARE = 5  # a cell is reported if its effect is at least a fifth of the largest
-FAR = 100  # in multiples of a column's range; larger values cannot be decoded accurately
-OTHERS = 16  # rows from which replacement values are taken
-TRIED_MAX = 2_000  # per mistake; without a limit, a wide table would take seconds
+VALUES_REPORTED = 3  # misleading cells reported per row of a table
+EFFECT_RATIO_MAX = 5  # a cell is reported if its effect is at least a fifth of the largest
+SCALED_MAX = 100  # in multiples of a column's range; larger values cannot be decoded accurately
+REFERENCE_ROWS = 16  # rows from which replacement values are taken
+PERTURBED_ROWS_MAX = 2_000  # per mistake; without a limit, a wide table would take seconds
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,13 +83,13 @@ def examine(trained: TrainedModel, dataset: Dataset, labels: NDArray[np.uint16],
     evaluation = trained.evaluate(images, labels)
     confusion = np.zeros((len(trained.classes), len(trained.classes)), np.int64)
     np.add.at(confusion, (labels, evaluation.predictions), 1)
-    wrong, sure = np.flatnonzero(evaluation.predictions != labels), np.empty(0, np.float32)
+    wrong, confidence = np.flatnonzero(evaluation.predictions != labels), np.empty(0, np.float32)
     if wrong.size:
-        sure = trained.predict(images[wrong])[1][np.arange(len(wrong)), evaluation.predictions[wrong]]
-    order = np.argsort(-sure, kind="stable")[:most]
+        confidence = trained.predict(images[wrong])[1][np.arange(len(wrong)), evaluation.predictions[wrong]]
+    order = np.argsort(-confidence, kind="stable")[:most]
     features = _features_by_column(trained.columns)
     mistakes: list[Mistake] = []
-    for sample, probability in zip(wrong[order].tolist(), sure[order].tolist(), strict=True):
+    for sample, probability in zip(wrong[order].tolist(), confidence[order].tolist(), strict=True):
         name = dataset.test_names[sample] if dataset.test_names else ""
         mistake = Mistake(sample, name, int(labels[sample]), int(evaluation.predictions[sample]), probability, {})
         if features and len(mistakes) < MISTAKES_MAX:
@@ -104,10 +104,10 @@ def examine(trained: TrainedModel, dataset: Dataset, labels: NDArray[np.uint16],
 def _features_by_column(columns: Sequence[Column]) -> dict[str, list[int]]:
     """For each column of the table, the indices of the features that it became; {} for pictures."""
     names = [name for name, _, _ in columns]
-    found: dict[str, list[int]] = {}
+    indices_by_column: dict[str, list[int]] = {}
     for index, name in enumerate(names):
-        found.setdefault(source_of(name, names), []).append(index)
-    return found
+        indices_by_column.setdefault(source_of(name, names), []).append(index)
+    return indices_by_column
 
 
 def _misleading_values(
@@ -119,7 +119,7 @@ def _misleading_values(
     drop in the logit margin of the predicted class over the true class.
     """
     flat, titles = images.reshape(len(images), -1), list(features)
-    count = min(len(flat), max(1, min(OTHERS, TRIED_MAX // len(titles))))
+    count = min(len(flat), max(1, min(REFERENCE_ROWS, PERTURBED_ROWS_MAX // len(titles))))
     row, reference_rows = flat[mistake.sample], flat[np.linspace(0, len(flat) - 1, count).astype(int)]
     rows = np.tile(row, (len(titles), count, 1))
     for changed, indices in zip(rows, features.values(), strict=True):
@@ -127,27 +127,27 @@ def _misleading_values(
     logits = trained.network.logits(trained.found.x, np.vstack([row, *rows]).reshape(-1, *trained.shape))
     margins = logits[:, mistake.answer] - logits[:, mistake.label]
     effects = margins[0] - margins[1:].reshape(len(titles), count).mean(axis=1)
-    ranked = np.argsort(-effects, kind="stable")[:VALUES_TOLD].tolist()
-    worst = [titles[index] for index in ranked if effects[index] > max(0.0, effects.max() / LEAST_SHARE)]
-    return {title: _value(title, trained.columns, row, features[title]) for title in worst}
+    ranked = np.argsort(-effects, kind="stable")[:VALUES_REPORTED].tolist()
+    worst = [titles[index] for index in ranked if effects[index] > max(0.0, effects.max() / EFFECT_RATIO_MAX)]
+    return {title: _decode_cell(title, trained.columns, row, features[title]) for title in worst}
 
 
-def _value(title: str, columns: Sequence[Column], row: Inputs, indices: Sequence[int]) -> str:
+def _decode_cell(title: str, columns: Sequence[Column], row: Inputs, indices: Sequence[int]) -> str:
     """Reconstruct a cell's text approximately from the row's features at `indices`."""
     full_scale = 255 if row.dtype == np.uint8 else 1
-    if any(columns[place][0] == f"{title} is missing" and row[place] for place in indices):
+    if any(columns[index][0] == f"{title} is missing" and row[index] for index in indices):
         return "missing"
     name, low, high = columns[indices[0]]
     if name != title and full_scale == 1 and (dated := DATED.fullmatch(name)):
-        scaled = min(max(share_of(float(row[indices[0]]) / full_scale), -FAR), FAR)
+        scaled = min(max(share_of(float(row[indices[0]]) / full_scale), -SCALED_MAX), SCALED_MAX)
         value = low + scaled * (high - low)
         return f"about {np.datetime64(round(value), 'D')}" if dated[1] == "days" else f"{dated[1]} {value:.3g}"
     if name != title:  # a categorical column is one-hot encoded
-        categories = [columns[place][0].removeprefix(f"{title} = ") for place in indices if row[place] > full_scale / 2]
+        categories = [columns[index][0].removeprefix(f"{title} = ") for index in indices if row[index] > full_scale / 2]
         if not categories:
             return "another word"
         return "missing" if categories[0] == "nothing" else categories[0]
-    lower, upper = (0, 1) if full_scale == 255 else (-FAR, FAR)
+    lower, upper = (0, 1) if full_scale == 255 else (-SCALED_MAX, SCALED_MAX)
     scaled = min(max(share_of(float(row[indices[0]]) / full_scale), lower), upper)
     step = 1 / 255 / 2 if full_scale == 255 else 1e-5 * max(1, abs(scaled)) ** 2  # no more digits than are stored
     text = f"{round(low + scaled * (high - low), -ceil(log10((high - low) * step))) + 0.0:.15g}"

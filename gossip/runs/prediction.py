@@ -10,10 +10,10 @@ from numpy.typing import NDArray
 
 from gossip.data.sources.differences import Difference, Kind
 
-SHOWN = 3  # cells and rows, as examples
+EXAMPLES_MAX = 3  # cells and rows, as examples
 CHARS_MAX = 40  # of a cell
 # For each kind of problem in a cell: its short description, and a template for the explanation.
-WORDS: dict[Kind, tuple[str, str]] = {
+CELL_MESSAGES: dict[Kind, tuple[str, str]] = {
     "unknown word": ("unknown word", "the model knows {}"),
     "not a number": ("not a number", "treated as missing"),
     "not a date": ("not a date", "treated as missing"),
@@ -23,7 +23,7 @@ WORDS: dict[Kind, tuple[str, str]] = {
     "was constant": ("far from its constant", "it was always {} in the table that set the model's scales"),
 }
 # Templates for problems that concern a whole column instead of particular rows.
-NOTICE_WORDS: dict[Kind, str] = {
+COLUMN_MESSAGES: dict[Kind, str] = {
     "was constant": "it was always {} in the table that set the model's scales, so the model may make little use of "
     "it; if it matters, train again, beginning with a table in which it varies",
     "other date order": "these dates cannot be {} like the training data's, so all are read in the other order",
@@ -43,33 +43,39 @@ class Prediction(tuple[list[str], NDArray[np.float32]]):
     @property
     def problems(self) -> list[list[str]]:
         """For each sample, what makes its answer unreliable, such as "ward: unknown word"; mostly []."""
-        found: list[list[str]] = [[] for _ in self[0]]
-        for each in self.differences:
-            for row in each.rows:
-                found[row].append(f"{each.column}: {WORDS[each.kind][0]}")
-        return found
+        problems_by_row: list[list[str]] = [[] for _ in self[0]]
+        for difference in self.differences:
+            for row in difference.rows:
+                problems_by_row[row].append(f"{difference.column}: {CELL_MESSAGES[difference.kind][0]}")
+        return problems_by_row
 
     def report(self) -> list[str]:
         """Lines that count the problems, by column and kind; [] where there are none."""
         notices = [
-            f"{each.column}: {NOTICE_WORDS[each.kind].format(each.expected)}"
-            for each in self.differences
-            if not each.rows
+            f"{difference.column}: {COLUMN_MESSAGES[difference.kind].format(difference.expected)}"
+            for difference in self.differences
+            if not difference.rows
         ]
-        marked = [each for each in self.differences if each.rows]
-        if not marked:
+        row_differences = [difference for difference in self.differences if difference.rows]
+        if not row_differences:
             return notices
-        count = len({row for each in self.differences for row in each.rows})
+        count = len({row for difference in self.differences for row in difference.rows})
         lines = [f"{count:,} of {len(self[0]):,} rows are unlike the training data, so their answers may be wrong:"]
-        for each in marked:
-            what, so = WORDS[each.kind]
-            rows = _some([str(row + 1) for row in each.rows[: SHOWN + 1]])
-            cells = f": {_some([repr(cell) for cell in _examples(each)])}" if each.kind != "missing" else ""
-            s = "s" if len(each.rows) > 1 else ""
-            lines.append(
-                f"  {each.column}: {what} ({len(each.rows):,} row{s}{cells}; row{s} {rows}); {so.format(each.expected)}"
+        for difference in row_differences:
+            problem, explanation = CELL_MESSAGES[difference.kind]
+            rows = _abbreviate([str(row + 1) for row in difference.rows[: EXAMPLES_MAX + 1]])
+            cells = (
+                f": {_abbreviate([repr(cell) for cell in _examples(difference)])}"
+                if difference.kind != "missing"
+                else ""
             )
-        if self.is_of_members and any(each.kind in ("another unit", "far out of range") for each in self.differences):
+            s = "s" if len(difference.rows) > 1 else ""
+            lines.append(
+                f"  {difference.column}: {problem} ({len(difference.rows):,} row{s}{cells}; row{s} {rows}); {explanation.format(difference.expected)}"
+            )
+        if self.is_of_members and any(
+            difference.kind in ("another unit", "far out of range") for difference in self.differences
+        ):
             lines.append("  the ranges are the first member's; the answers hold if other members had such numbers")
         return lines + notices
 
@@ -77,13 +83,13 @@ class Prediction(tuple[list[str], NDArray[np.float32]]):
         """Return the problems of `report` as JSON-compatible records."""
         return [
             {
-                "column": each.column,
-                "kind": each.kind,
-                "rows": len(each.rows),
-                "examples": _examples(each)[:SHOWN],
-                "expected": each.expected,
+                "column": difference.column,
+                "kind": difference.kind,
+                "rows": len(difference.rows),
+                "examples": _examples(difference)[:EXAMPLES_MAX],
+                "expected": difference.expected,
             }
-            for each in self.differences
+            for difference in self.differences
         ]
 
 
@@ -91,5 +97,5 @@ def _examples(difference: Difference) -> list[str]:
     return [cell[:CHARS_MAX] for cell in dict.fromkeys(difference.cells)]
 
 
-def _some(texts: Sequence[str]) -> str:
-    return ", ".join(texts[:SHOWN]) + (" ..." if len(texts) > SHOWN else "")
+def _abbreviate(texts: Sequence[str]) -> str:
+    return ", ".join(texts[:EXAMPLES_MAX]) + (" ..." if len(texts) > EXAMPLES_MAX else "")

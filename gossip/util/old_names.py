@@ -361,8 +361,8 @@ class _OldNames:
         new = importlib.import_module(_new_name(module.__name__))
         for old_name, name in RENAMED.get(new.__name__, {}).items():
             setattr(new, old_name, getattr(new, name))
-        for name, place in SPLIT_OFF.get(new.__name__, {}).items():
-            setattr(new, name, getattr(importlib.import_module(place), name))
+        for name, module_name in SPLIT_OFF.get(new.__name__, {}).items():
+            setattr(new, name, getattr(importlib.import_module(module_name), name))
         sys.modules[module.__name__] = new
 
 

@@ -20,14 +20,14 @@ SHAPE = (2, 2, 1)
 ROWS = 700  # samples in a chunk: three chunks make a round
 
 
-def content_of(number: int, samples: int = ROWS) -> bytes:
+def chunk_content(number: int, samples: int = ROWS) -> bytes:
     """Return a chunk in which every pixel equals the chunk's number."""
     images = np.full((samples, *SHAPE), number, np.uint8)
     return images.tobytes() + (np.arange(samples) % 5).astype("<u2").tobytes()
 
 
-def manifest_of(train: int, test: int) -> Manifest:
-    contents = [content_of(number) for number in range(train + test)]
+def make_manifest(train: int, test: int) -> Manifest:
+    contents = [chunk_content(number) for number in range(train + test)]
     return Manifest(
         shape=SHAPE,
         classes=tuple("abcde"),
@@ -46,7 +46,7 @@ def manifest_of(train: int, test: int) -> Manifest:
     )
 
 
-def recipe_of(manifest: Manifest, *urls: str) -> Recipe:
+def make_recipe(manifest: Manifest, *urls: str) -> Recipe:
     return Recipe(
         name="numbers",
         format="chunks",
@@ -60,14 +60,14 @@ def recipe_of(manifest: Manifest, *urls: str) -> Recipe:
     )
 
 
-def sampler_of(data: ArrivingData, here: range, batch: int = 100, seed: int = 1) -> ChunkSampler:
-    sampler = ChunkSampler(data, here, content_of, batch, seed)
+def make_sampler(data: ArrivingData, available: range, batch: int = 100, seed: int = 1) -> ChunkSampler:
+    sampler = ChunkSampler(data, available, chunk_content, batch, seed)
     sampler.on_planned = sampler.load
     sampler.load()
     return sampler
 
 
-def seen(data: ArrivingData, sampler: ChunkSampler, batches: int, batch: int = 100) -> Counter[int]:
+def count_draws(data: ArrivingData, sampler: ChunkSampler, batches: int, batch: int = 100) -> Counter[int]:
     """Draw batches, and count how many samples come from each chunk."""
     counts: Counter[int] = Counter()
     for _ in range(batches):
@@ -76,111 +76,111 @@ def seen(data: ArrivingData, sampler: ChunkSampler, batches: int, batch: int = 1
 
 
 @pytest.mark.parametrize("memory", [1e9, 1.0])
-def test_every_sample_once_per_epoch(memory: float) -> None:
+def test_sampler_draws_every_sample_once_per_epoch(memory: float) -> None:
     """This holds both if all chunks fit into memory and if only two rounds do."""
-    data = ArrivingData(manifest_of(30, 1), (0.5,), memory)
+    data = ArrivingData(make_manifest(30, 1), (0.5,), memory)
     assert data.places == (30 if memory > 1 else 16)
-    sampler = sampler_of(data, range(30))
-    assert seen(data, sampler, 30 * ROWS // 100) == dict.fromkeys(range(30), ROWS)
-    assert seen(data, sampler, 30 * ROWS // 100) == dict.fromkeys(range(30), ROWS)
+    sampler = make_sampler(data, range(30))
+    assert count_draws(data, sampler, 30 * ROWS // 100) == dict.fromkeys(range(30), ROWS)
+    assert count_draws(data, sampler, 30 * ROWS // 100) == dict.fromkeys(range(30), ROWS)
 
 
-def test_it_begins_with_one_chunk_and_takes_the_others_as_they_come() -> None:
-    data = ArrivingData(manifest_of(30, 1), (0.5,), 1e9)
-    sampler = sampler_of(data, range(4, 5))
-    assert set(seen(data, sampler, 50)) == {4}
+def test_sampler_starts_with_one_chunk_and_adds_arriving_ones() -> None:
+    data = ArrivingData(make_manifest(30, 1), (0.5,), 1e9)
+    sampler = make_sampler(data, range(4, 5))
+    assert set(count_draws(data, sampler, 50)) == {4}
     sampler.assign(range(10))
     for number in range(5, 10):
         sampler.arrived(number)
-    assert set(seen(data, sampler, 2 * 6 * ROWS // 100)) == {4, 5, 6, 7, 8, 9}
+    assert set(count_draws(data, sampler, 2 * 6 * ROWS // 100)) == {4, 5, 6, 7, 8, 9}
 
 
 def test_a_slow_disk_does_not_stop_training() -> None:
     """The round is repeated until the next one is in memory."""
-    data = ArrivingData(manifest_of(30, 1), (0.5,), 1.0)
-    sampler = sampler_of(data, range(30))
+    data = ArrivingData(make_manifest(30, 1), (0.5,), 1.0)
+    sampler = make_sampler(data, range(30))
     sampler.on_planned = lambda: None
-    first = set(seen(data, sampler, 8 * ROWS // 100 * 5))
+    first = set(count_draws(data, sampler, 8 * ROWS // 100 * 5))
     assert len(first) <= 16
     sampler.load()
-    assert set(seen(data, sampler, 3 * 8 * ROWS // 100)) - first
+    assert set(count_draws(data, sampler, 3 * 8 * ROWS // 100)) - first
 
 
-def test_a_restart_goes_on_in_the_same_epoch() -> None:
+def test_restore_continues_the_epoch_with_the_same_batches() -> None:
     """The batches are identical as long as the same chunks are available."""
-    manifest = manifest_of(30, 1)
+    manifest = make_manifest(30, 1)
     data = ArrivingData(manifest, (0.5,), 1e9)
-    sampler = sampler_of(data, range(30))
-    done = seen(data, sampler, 77)
+    sampler = make_sampler(data, range(30))
+    done = count_draws(data, sampler, 77)
     state = sampler.state()
-    going_on = [data.train_images[sampler.next_batch(100), 0, 0, 0].copy() for _ in range(40)]
+    next_batches = [data.train_images[sampler.next_batch(100), 0, 0, 0].copy() for _ in range(40)]
     other = ArrivingData(manifest, (0.5,), 1e9)
-    again = sampler_of(other, range(30), seed=1)
-    again.restore(state)
-    for expected in going_on[:3]:
-        assert (other.train_images[again.next_batch(100), 0, 0, 0] == expected).all()
-    rest = seen(other, again, 30 * ROWS // 100 - 77 - 3)
-    total = done + rest + Counter(np.concatenate(going_on[:3]).tolist())
+    restarted = make_sampler(other, range(30), seed=1)
+    restarted.restore(state)
+    for expected in next_batches[:3]:
+        assert (other.train_images[restarted.next_batch(100), 0, 0, 0] == expected).all()
+    rest = count_draws(other, restarted, 30 * ROWS // 100 - 77 - 3)
+    total = done + rest + Counter(np.concatenate(next_batches[:3]).tolist())
     assert total == dict.fromkeys(range(30), ROWS)
     with pytest.raises(DataError, match="another version"):
-        again.restore({"epoch": 1, "position": 2})
+        restarted.restore({"epoch": 1, "position": 2})
 
 
-def test_chunks_that_are_gone_are_told() -> None:
-    data = ArrivingData(manifest_of(30, 1), (0.5,), 1.0)
-    gone: set[int] = set()
-    sampler = ChunkSampler(data, range(30), lambda number: None if number in gone else content_of(number), 100, 1)
-    gone |= set(range(0, 30, 2))
-    told: list[int] = []
-    sampler.on_planned = lambda: told.extend(sampler.load())
-    seen(data, sampler, 800)
-    assert len(told) == len(set(told)) and set(told) <= gone and len(told) > 8
-    assert set(seen(data, sampler, 400)) & set(range(1, 30, 2))
+def test_load_reports_deleted_chunks() -> None:
+    data = ArrivingData(make_manifest(30, 1), (0.5,), 1.0)
+    deleted: set[int] = set()
+    sampler = ChunkSampler(data, range(30), lambda number: None if number in deleted else chunk_content(number), 100, 1)
+    deleted |= set(range(0, 30, 2))
+    reported: list[int] = []
+    sampler.on_planned = lambda: reported.extend(sampler.load())
+    count_draws(data, sampler, 800)
+    assert len(reported) == len(set(reported)) and set(reported) <= deleted and len(reported) > 8
+    assert set(count_draws(data, sampler, 400)) & set(range(1, 30, 2))
 
 
 def test_held_out_samples_grow() -> None:
-    data = ArrivingData(manifest_of(3, 4), (0.5,), 1e9)
+    data = ArrivingData(make_manifest(3, 4), (0.5,), 1e9)
     assert len(data.test_labels) == 0
-    data.add_tests(5, content_of(5))
-    data.add_tests(3, content_of(3))
+    data.add_tests(5, chunk_content(5))
+    data.add_tests(3, chunk_content(3))
     assert data.test_images[[0, ROWS], 0, 0, 0].tolist() == [5, 3]
     with pytest.raises(DataError, match="holds the label 9, expected 0 to 4"):
-        data.add_tests(4, content_of(4)[: ROWS * 4] + np.full(ROWS, 9, "<u2").tobytes())
+        data.add_tests(4, chunk_content(4)[: ROWS * 4] + np.full(ROWS, 9, "<u2").tobytes())
 
 
-def files_in(cache: Path, *urls: str) -> ChunkFiles:
-    manifest = manifest_of(6, 2)
-    return ChunkFiles(recipe_of(manifest, *urls), manifest, b"{}", [cache])
+def open_chunk_files(cache: Path, *urls: str) -> ChunkFiles:
+    manifest = make_manifest(6, 2)
+    return ChunkFiles(make_recipe(manifest, *urls), manifest, b"{}", [cache])
 
 
-def test_pieces_make_a_chunk_also_after_a_restart(tmp_path: Path) -> None:
-    content, files = content_of(3), files_in(tmp_path)
+def test_partial_chunk_is_completed_after_a_restart(tmp_path: Path) -> None:
+    content, files = chunk_content(3), open_chunk_files(tmp_path)
     assert files.here() == [] and files.read(3) is None
     assert not files.receive(3, 0, content[:1000])
     assert not files.receive(3, 2000, content[2000:]), "not the next one"
-    again = files_in(tmp_path)  # `files` still has the partial file open
-    assert again.begun() == {3: 1000}
+    restarted = open_chunk_files(tmp_path)  # `files` still has the partial file open
+    assert restarted.begun() == {3: 1000}
     del files
-    assert again.receive(3, 1000, content[1000:])
-    assert again.read(3) == content and again.piece(3, 4000, 100) == content[4000:4100]
-    assert files_in(tmp_path).here() == [3] and files_in(tmp_path).begun() == {}
+    assert restarted.receive(3, 1000, content[1000:])
+    assert restarted.read(3) == content and restarted.piece(3, 4000, 100) == content[4000:4100]
+    assert open_chunk_files(tmp_path).here() == [3] and open_chunk_files(tmp_path).begun() == {}
 
 
-def test_damage_is_never_kept_nor_given(tmp_path: Path) -> None:
-    content, files = content_of(2), files_in(tmp_path)
+def test_damaged_chunk_is_neither_stored_nor_served(tmp_path: Path) -> None:
+    content, files = chunk_content(2), open_chunk_files(tmp_path)
     with pytest.raises(DamagedError):
         files.receive(2, 0, bytes(len(content)))
     assert files.here() == [] and files.begun() == {}
     assert files.receive(2, 0, content)
     path = tmp_path / chunk_name(2)
     path.write_bytes(bytes(len(content)))
-    fresh = files_in(tmp_path)
+    fresh = open_chunk_files(tmp_path)
     assert fresh.here() == [2] and fresh.piece(2, 0, 10) is None and fresh.read(2) is None
 
 
 def test_a_data_set_may_be_larger_than_memory() -> None:
     """Only the held-out split must fit into memory."""
-    recipe = recipe_of(manifest_of(6, 2))
+    recipe = make_recipe(make_manifest(6, 2))
     large = msgspec.to_builtins(recipe) | {"shape": (256, 256, 1), "train_samples": 2_000_000}
     assert msgspec.convert(large, Recipe).pixel_bytes > 100e9
     with pytest.raises(msgspec.ValidationError, match="bytes of pixels in memory"):

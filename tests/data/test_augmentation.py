@@ -8,7 +8,7 @@ from gossip.data.augmentation import Augmentation, parse_augment
 from gossip.errors import SpecError
 
 
-def test_words() -> None:
+def test_parse_augment_accepts_entries_in_any_order() -> None:
     assert parse_augment([]).is_none
     assert parse_augment(["flip", "crop 4"]) == parse_augment(["crop 4", "flip"]) == Augmentation(True, 4)
 
@@ -26,13 +26,13 @@ def test_words() -> None:
         ([""], '"" is unknown; expected a list'),
     ],
 )
-def test_a_wrong_word_is_named_with_the_nearest_right_one(words: list[str], complaint: str) -> None:
+def test_invalid_entry_error_suggests_a_correction(entries: list[str], message: str) -> None:
     with pytest.raises(SpecError) as caught:
-        parse_augment(words)
-    assert str(caught.value).startswith(complaint)
+        parse_augment(entries)
+    assert str(caught.value).startswith(message)
 
 
-def test_something_of_an_image_must_be_left() -> None:
+def test_crop_is_limited_to_half_the_image() -> None:
     parse_augment(["crop 14"]).check((28, 28, 1))
     with pytest.raises(SpecError, match=r'"crop 15" would move images of 28x28 .* expected at most "crop 14"'):
         parse_augment(["crop 15"]).check((28, 28, 1))

@@ -33,35 +33,35 @@ SWARM = ["cat", "fox", "Küken", "butterfly", "bus", "red panda", "कि", "क
         ("wolf", ""),
     ],
 )
-def test_a_name_is_known_however_it_is_written(label: str, name: str) -> None:
+def test_same_class_ignores_case_accents_and_plurals(label: str, name: str) -> None:
     """Members name their folders independently, on different systems."""
     assert same_class(label, SWARM) == name
 
 
-def test_what_is_only_probable_has_to_be_asked() -> None:
+def test_possible_typo_needs_confirmation() -> None:
     """Only the user knows whether "crow" is a typo of "cow". Names with different numbers never match."""
-    found = meant(["crow", "type 2", "Birds"], ["cow", "type 1", "bird"], {})
-    assert (found.names, found.unsure) == ({"type 2": "", "Birds": "bird"}, {"crow": "cow"})
+    matches = meant(["crow", "type 2", "Birds"], ["cow", "type 1", "bird"], {})
+    assert (matches.names, matches.unsure) == ({"type 2": "", "Birds": "bird"}, {"crow": "cow"})
     assert meant(["crow"], ["cow"], {"Crow": ""}).names == {"crow": ""}
 
 
 @pytest.mark.parametrize("label", ["unhealthy", "Not healthy", "non-healthy"])
-def test_an_opposite_is_another_class(label: str) -> None:
+def test_negated_name_is_another_class(label: str) -> None:
     """A name and its negation share most of their letters."""
     assert meant([label], ["healthy"], {}).names == {label: ""}
 
 
-def test_codes_are_never_certain() -> None:
+def test_numeric_codes_need_confirmation() -> None:
     """1 may mean sick for one member and healthy for another. Ten digits mean the same everywhere."""
-    found = meant(["0", "1"], ["0", "1"], {})
-    assert (found.names, found.unsure) == ({}, {"0": "0", "1": "1"})
+    matches = meant(["0", "1"], ["0", "1"], {})
+    assert (matches.names, matches.unsure) == ({}, {"0": "0", "1": "1"})
     assert meant(["0", "1"], ["0", "1"], {"0": "1", "1": "0"}).names == {"0": "1", "1": "0"}
     digits = [str(number) for number in range(10)]
     assert meant(digits, digits, {}).names == dict(zip(digits, digits, strict=True))
 
 
 @pytest.mark.parametrize("answers", [{"dog": "cat"}, {"cats": "dog"}])
-def test_an_answer_about_nothing_is_refused(answers: dict[str, str]) -> None:
+def test_answer_with_an_unknown_name_is_rejected(answers: dict[str, str]) -> None:
     """Otherwise a typo in --as would silently drop pictures."""
     with pytest.raises(DataError, match="no class 'dog'"):
         meant(["cats"], ["cat", "fox"], answers)
@@ -93,18 +93,18 @@ def both_ways(pairs: str) -> list[list[str]]:
 
 def test_signs_numbers_and_negations_distinguish_classes() -> None:
     for label, name in both_ways(DIFFERENT):
-        found = meant([label], [name, "other"], {})
-        assert (found.names, found.unsure) == ({label: ""}, {}), (label, name)
+        matches = meant([label], [name, "other"], {})
+        assert (matches.names, matches.unsure) == ({label: ""}, {}), (label, name)
 
 
-def test_nothing_is_proposed_for_what_may_be_an_opposite() -> None:
+def test_possible_antonym_is_not_suggested() -> None:
     """People accept what is proposed, and no list has the opposites of all languages."""
     for label, name in both_ways(DOUBTFUL):
-        found = meant([label], [name, "other"], {})
-        assert {**found.names, **found.unsure} == {label: ""}, (label, name)
+        matches = meant([label], [name, "other"], {})
+        assert {**matches.names, **matches.unsure} == {label: ""}, (label, name)
 
 
-def test_other_ways_to_write_a_sign_are_harmless() -> None:
+def test_equivalent_symbols_match() -> None:
     for label, name in both_ways(SAME):
         assert meant([label], [name, "other"], {}).names == {label: name}
 
@@ -115,9 +115,9 @@ def test_typing_errors_and_equal_numbers_are_proposed() -> None:
 
 
 @pytest.mark.parametrize(("name", "other"), [("glass", "glasses"), ("A", "a"), ("ano", "año"), ("x1", "x-1")])
-def test_what_a_member_keeps_apart_is_not_merged(name: str, other: str) -> None:
-    found = meant([name, other], [name, "z"], {})
-    assert (found.names, found.unsure) == ({name: name}, {other: ""})
+def test_distinct_local_labels_are_not_merged(name: str, other: str) -> None:
+    matches = meant([name, other], [name, "z"], {})
+    assert (matches.names, matches.unsure) == ({name: name}, {other: ""})
     assert further_classes([name, other], [name, "z"]) == [other]
 
 
@@ -126,21 +126,21 @@ def test_folders_that_differ_in_case_are_one_class() -> None:
     assert further_classes(["Cats", "fox"], ["cat"]) == ["fox"]
 
 
-def test_a_hyphen_is_a_sign_where_the_swarm_has_signs() -> None:
+def test_hyphen_is_significant_if_classes_differ_by_symbols() -> None:
     assert same_class("x-1", ["x1", "x+1"]) == ""
 
 
 @pytest.mark.parametrize("path_pattern", ["{0}_{2}.png", "{1}_{0}/{2}.png", "{0}_{1}/{2}.png"])
-def test_signs_in_the_names_of_files_and_parts(tmp_path: Path, place: str) -> None:
+def test_symbols_in_file_and_folder_names_are_preserved(tmp_path: Path, path_pattern: str) -> None:
     for name in ("a", "a+", "a-", "b+"):
         for number in range(4):
-            path = tmp_path / place.format(name, ("train", "test")[number % 2], number)
+            path = tmp_path / path_pattern.format(name, ("train", "test")[number % 2], number)
             path.parent.mkdir(exist_ok=True)
             Image.new("L", (4, 4)).save(path)
     assert open_source(tmp_path).classes == ("a", "a+", "a-", "b+")
 
 
-def test_members_with_signs_in_their_classes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_members_match_classes_that_contain_symbols(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
 
     def table(name: str, *labels: str) -> Path:
@@ -148,10 +148,10 @@ def test_members_with_signs_in_their_classes(tmp_path: Path, monkeypatch: pytest
         (tmp_path / name).write_text("\n".join(["a,b,label", *rows]))
         return tmp_path / name
 
-    form = begin_with(Own(data=table("1.csv", "CD4+", "hypotension")), ["CD4+", "CD4-", "<=5"]).recipe
-    assert {*form.classes} == {"CD4+", "CD4-", "hypotension", "<=5"}
+    recipe = begin_with(Own(data=table("1.csv", "CD4+", "hypotension")), ["CD4+", "CD4-", "<=5"]).recipe
+    assert {*recipe.classes} == {"CD4+", "CD4-", "hypotension", "<=5"}
     second = table("2.csv", "CD4-", "hypertension", "<=4")
     with pytest.raises(DataError, match='add --as "hypertension=THEIRS"; to leave'):
-        in_form(Own(data=second), form)
-    own = bring(second, ["hypertension=", "<=4=<=5"], "", "", INFER, may_ask=False)
-    assert counted(in_form(own, form)) == {"CD4-": 20, "<=5": 20}
+        in_form(Own(data=second), recipe)
+    local_data = bring(second, ["hypertension=", "<=4=<=5"], "", "", INFER, may_ask=False)
+    assert counted(in_form(local_data, recipe)) == {"CD4-": 20, "<=5": 20}

@@ -49,20 +49,20 @@ class Server:
         self._http.server_close()
 
 
-def send(data: bytes = CONTENT, status: int = 200, most: int | None = None, **headers: str) -> Answer:
-    """Return a response with the body `data`. The connection breaks after `most` bytes."""
+def send(data: bytes = CONTENT, status: int = 200, max_bytes: int | None = None, **headers: str) -> Answer:
+    """Return a response with the body `data`. The connection breaks after `max_bytes` bytes."""
 
     def answer(handler: BaseHTTPRequestHandler) -> None:
         handler.send_response(status)
         for name, value in ({"Content-Length": str(len(data))} | headers).items():
             handler.send_header(name.replace("_", "-"), value)
         handler.end_headers()
-        handler.wfile.write(data[:most])
+        handler.wfile.write(data[:max_bytes])
 
     return answer
 
 
-def send_rest(most: int | None = None) -> Answer:
+def send_rest(max_bytes: int | None = None) -> Answer:
     """Return a response that honours the Range header."""
 
     def answer(handler: BaseHTTPRequestHandler) -> None:
@@ -70,7 +70,7 @@ def send_rest(most: int | None = None) -> Answer:
         if begin >= len(CONTENT):
             return send(b"", 416, Content_Range=f"bytes */{len(CONTENT)}")(handler)
         part = f"bytes {begin}-{len(CONTENT) - 1}/{len(CONTENT)}"
-        return send(CONTENT[begin:], 206 if begin else 200, most, Content_Range=part)(handler)
+        return send(CONTENT[begin:], 206 if begin else 200, max_bytes, Content_Range=part)(handler)
 
     return answer
 
@@ -83,14 +83,14 @@ def server() -> Iterator[Server]:
 
 
 @pytest.fixture
-def nobody() -> Iterator[str]:
+def refusing_url() -> Iterator[str]:
     """Yield the URL of a reserved local port that refuses connections."""
-    with socket.socket() as held:
-        held.bind(("127.0.0.1", 0))
-        yield f"http://127.0.0.1:{held.getsockname()[1]}/data.gz"
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{reserved.getsockname()[1]}/data.gz"
 
 
-class Fetching:
+class Downloader:
     """Downloads into one folder, and records the retry delays instead of sleeping."""
 
     def __init__(self, folder: Path) -> None:
@@ -109,12 +109,12 @@ class Fetching:
 
 
 @pytest.fixture
-def fetch(tmp_path: Path) -> Fetching:
-    return Fetching(tmp_path)
+def fetch(tmp_path: Path) -> Downloader:
+    return Downloader(tmp_path)
 
 
-def test_a_cut_connection_goes_on_where_it_broke(
-    server: Server, fetch: Fetching, capsys: pytest.CaptureFixture
+def test_download_resumes_after_a_broken_connection(
+    server: Server, fetch: Downloader, capsys: pytest.CaptureFixture
 ) -> None:
     """Retries continue as long as each makes progress, and each is reported."""
     server.answers = [send_rest(most=30_000)]
@@ -124,32 +124,32 @@ def test_a_cut_connection_goes_on_where_it_broke(
     assert "127.0.0.1: the connection broke, at 30.0 of 300.1 kB; next try in 1 s" in capsys.readouterr().err
 
 
-def test_a_server_without_ranges_sends_everything_again(server: Server, fetch: Fetching) -> None:
+def test_download_restarts_without_range_support(server: Server, fetch: Downloader) -> None:
     """RFC 9110, 14.2: such a server answers 200 and sends the whole file."""
     server.answers = [send(most=100_000), send()]
     assert fetch(server.url) == CONTENT
 
 
-def test_a_cut_is_seen_without_a_length(server: Server, fetch: Fetching) -> None:
+def test_truncation_is_detected_without_content_length(server: Server, fetch: Downloader) -> None:
     """Some servers do not say how much they send: a broken connection then looks like the end."""
 
-    def cut(handler: BaseHTTPRequestHandler) -> None:
+    def send_truncated(handler: BaseHTTPRequestHandler) -> None:
         handler.send_response(200)
         handler.end_headers()
         handler.wfile.write(CONTENT[:200_000])
 
-    server.answers = [cut, send_rest()]
+    server.answers = [send_truncated, send_rest()]
     assert fetch(server.url) == CONTENT and server.ranges == [None, "bytes=200000-"]
 
 
 @pytest.mark.parametrize("url", ["http://[::1/data.gz", "http://127.0.0.1:port/data.gz"])
-def test_what_is_no_address_is_passed_over(server: Server, fetch: Fetching, url: str) -> None:
+def test_malformed_url_is_skipped(server: Server, fetch: Downloader, url: str) -> None:
     """After a typo in the recipe, the next URL is tried."""
     server.answers = [send()]
     assert fetch(url, server.url) == CONTENT and not fetch.pauses
 
 
-def test_the_next_process_goes_on_too(server: Server, fetch: Fetching) -> None:
+def test_later_download_resumes_the_partial_file(server: Server, fetch: Downloader) -> None:
     """The bytes from a failed attempt stay on disk."""
     server.answers = [send_rest(most=200_000), send(b"", 404)]
     with pytest.raises(DataError, match=r"404 Not Found; 200\.0 of 300\.1 kB have arrived, and the next try goes on"):
@@ -158,29 +158,29 @@ def test_the_next_process_goes_on_too(server: Server, fetch: Fetching) -> None:
     assert fetch(server.url) == CONTENT and server.ranges[-1] == "bytes=200000-"
 
 
-def test_parts_of_two_versions_are_fetched_again(server: Server, fetch: Fetching) -> None:
+def test_stale_partial_file_is_replaced(server: Server, fetch: Downloader) -> None:
     """The partial file may belong to another file, or already have the full size."""
     server.answers = [send_rest()]
-    for remains in (b"of another file", bytes(len(CONTENT)), CONTENT):
-        fetch.part.write_bytes(remains)
+    for partial_content in (b"of another file", bytes(len(CONTENT)), CONTENT):
+        fetch.part.write_bytes(partial_content)
         assert fetch(server.url) == CONTENT
 
 
-def test_another_part_than_asked_for_is_not_believed(server: Server, fetch: Fetching) -> None:
+def test_wrong_content_range_is_discarded(server: Server, fetch: Downloader) -> None:
     """RFC 9110, 15.3.7: Content-Range says what a 206 holds."""
     wrong = send(CONTENT[5:], 206, Content_Range=f"bytes 5-{len(CONTENT) - 1}/{len(CONTENT)}")
     server.answers = [send(most=100_000), wrong, send_rest()]
     assert fetch(server.url) == CONTENT
 
 
-def test_a_busy_server_is_asked_again(server: Server, fetch: Fetching) -> None:
+def test_busy_server_is_retried(server: Server, fetch: Downloader) -> None:
     """The delay follows Retry-After if present, and the default back-off otherwise."""
     server.answers = [send(b"", 503), send(b"", 429, Retry_After="20"), send()]
     assert fetch(server.url) == CONTENT
     assert fetch.pauses == [PAUSES_S[0], 20.0]
 
 
-def test_a_server_that_stays_busy_is_given_up(server: Server, fetch: Fetching) -> None:
+def test_persistently_busy_server_is_abandoned(server: Server, fetch: Downloader) -> None:
     """The next URL is tried instead."""
     server.answers = [send(b"", 503)] * (len(PAUSES_S) + 1) + [send()]
     assert fetch(server.url, server.url) == CONTENT
@@ -197,16 +197,16 @@ def test_two_downloads_that_fail_at_once_leave_no_folder(tmp_path: Path) -> None
     assert not list(tmp_path.iterdir())
 
 
-def test_a_server_that_is_not_there_costs_no_pause(server: Server, fetch: Fetching, nobody: str) -> None:
+def test_refused_connection_is_not_retried(server: Server, fetch: Downloader, refusing_url: str) -> None:
     """The machine is probably offline, so the error should come at once."""
     with pytest.raises(DataError, match=r"^127\.0\.0\.1: Connection refused$"):
-        fetch(nobody)
+        fetch(refusing_url)
     server.answers = [send()]
-    assert fetch(nobody, server.url) == CONTENT and not fetch.pauses
+    assert fetch(refusing_url, server.url) == CONTENT and not fetch.pauses
 
 
 @pytest.mark.parametrize("status", [200, 511])
-def test_a_login_page_in_between_is_called_that(server: Server, fetch: Fetching, status: int) -> None:
+def test_captive_portal_is_reported(server: Server, fetch: Downloader, status: int) -> None:
     """Hotel networks answer every request with a login page. The partial download is kept."""
     server.answers = [send_rest(most=200_000), send(b"\n<!DOCTYPE html><title>Welcome</title>", status)]
     with pytest.raises(DataError, match="does this network want you to log in first"):
@@ -215,23 +215,23 @@ def test_a_login_page_in_between_is_called_that(server: Server, fetch: Fetching,
 
 
 @pytest.mark.parametrize("body", [gzip.compress(CONTENT), CONTENT], ids=["zipped once more", "only said to be"])
-def test_content_encoding_changes_nothing(server: Server, fetch: Fetching, body: bytes) -> None:
+def test_content_encoding_changes_nothing(server: Server, fetch: Downloader, body: bytes) -> None:
     """Servers gzip what is gzipped already, or name the file's own compression as the transfer's."""
     server.answers = [send(body, Content_Encoding="gzip")]
     assert fetch(server.url) == CONTENT
 
 
-def test_an_unzipped_recipe_takes_a_gzipped_download(server: Server, fetch: Fetching) -> None:
+def test_an_unzipped_recipe_takes_a_gzipped_download(server: Server, fetch: Downloader) -> None:
     """One recipe serves those who have the file as it is and those who fetch it."""
     server.answers = [send()]
     plain = gzip.decompress(CONTENT)
     assert fetch(server.url, content=plain) == plain
 
 
-def test_a_folder_that_cannot_be_written_costs_nothing_but_the_rest(server: Server, tmp_path: Path) -> None:
+def test_download_works_in_an_unwritable_folder(server: Server, tmp_path: Path) -> None:
     """The download itself needs no disk."""
     (tmp_path / "file").touch()
-    fetch = Fetching(tmp_path / "file" / "folder")
+    fetch = Downloader(tmp_path / "file" / "folder")
     server.answers = [send_rest(most=200_000), send_rest()]
     assert fetch(server.url) == CONTENT
     server.answers = [send_rest(most=200_000), send(b"", 404)]
@@ -241,7 +241,7 @@ def test_a_folder_that_cannot_be_written_costs_nothing_but_the_rest(server: Serv
 
 @pytest.mark.parametrize("status", [403, 407, 503])
 def test_errors_name_the_proxy(
-    server: Server, fetch: Fetching, status: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
+    server: Server, fetch: Downloader, status: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
 ) -> None:
     """A proxy's error response looks like the server's."""
     proxy = server.url.split("/")[2]
@@ -253,7 +253,7 @@ def test_errors_name_the_proxy(
     assert (proxy in retries) == (status == 503) and "hunter2" not in f"{error.value}{retries}"
 
 
-def test_all_proxy_is_never_bypassed(server: Server, fetch: Fetching, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_proxy_is_never_bypassed(server: Server, fetch: Downloader, monkeypatch: pytest.MonkeyPatch) -> None:
     proxy = server.url.split("/")[2]
     monkeypatch.setenv("http_proxy", "")
     monkeypatch.setenv("all_proxy", f"http://{proxy}")

@@ -13,18 +13,18 @@ from gossip.data.recipes import find_recipe
 SMALL = msgspec.structs.replace(find_recipe("glyphs"), train_samples=60, test_samples=20)
 
 
-def test_two_drawings_are_equal_and_another_seed_differs() -> None:
+def test_glyphs_are_determined_by_the_seed() -> None:
     """Every node draws its own copy; they must be the same pictures."""
     images, labels = draw_glyphs(SMALL)
     assert images.shape == (80, 28, 28, 1) and images.dtype == labels.dtype == np.uint8
     assert np.bincount(labels).tolist() == [8] * 10
-    again, labels_again = draw_glyphs(SMALL)
-    assert np.array_equal(images, again) and np.array_equal(labels, labels_again)
+    images_again, labels_again = draw_glyphs(SMALL)
+    assert np.array_equal(images, images_again) and np.array_equal(labels, labels_again)
     other, _ = draw_glyphs(msgspec.structs.replace(SMALL, seed=2))
     assert not np.array_equal(images, other)
 
 
-def test_every_digit_can_be_seen() -> None:
+def test_every_digit_has_enough_contrast() -> None:
     """A digit shifted out of its picture or lost in noise would be a wrong label."""
     images, _ = draw_glyphs(SMALL)
     middle = images[:, 6:22, 6:22, 0].astype(int)
@@ -38,15 +38,15 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "cache"
 
 
-def test_the_cache_is_used_and_a_damaged_one_drawn_again(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cache_is_reused_and_regenerated_if_damaged(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A corrupted, truncated or empty cache file must never be used as training data."""
     first = store.load_dataset(SMALL)
     (file,) = cache.iterdir()
-    sound = file.read_bytes()
-    for damaged in (b"", sound[:-1], sound[:100] + bytes([sound[100] ^ 1]) + sound[101:]):
+    intact = file.read_bytes()
+    for damaged in (b"", intact[:-1], intact[:100] + bytes([intact[100] ^ 1]) + intact[101:]):
         file.write_bytes(damaged)
         assert np.array_equal(store.load_dataset(SMALL).train_images, first.train_images)
-        assert file.read_bytes() == sound
+        assert file.read_bytes() == intact
     monkeypatch.setattr(store, "draw_glyphs", lambda recipe: pytest.fail("drawn although it was cached"))
     cached = store.load_dataset(SMALL)
     assert np.array_equal(cached.test_images, first.test_images)
@@ -60,7 +60,7 @@ def test_another_recipe_has_another_cache_file(cache: Path) -> None:
     assert len(list(cache.iterdir())) == 2
 
 
-def test_a_cache_that_cannot_be_written_is_no_obstacle(cache: Path) -> None:
+def test_glyphs_load_with_an_unwritable_cache(cache: Path) -> None:
     """A file in place of the cache folder simulates a read-only home."""
     cache.write_text("not a folder")
     assert len(store.load_dataset(SMALL).train_labels) == 60

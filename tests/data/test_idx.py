@@ -15,7 +15,7 @@ PLAIN = struct.pack(">IIII", 0x0803, 2, 3, 4) + VALUES.tobytes()
 
 
 @pytest.mark.parametrize("data", [PLAIN, gzip.compress(PLAIN)], ids=["plain", "gzipped"])
-def test_values_come_back_in_shape(data: bytes) -> None:
+def test_parse_idx_returns_the_array(data: bytes) -> None:
     """Plain and gzipped files give the same array."""
     array = parse_idx(data, (2, 3, 4))
     assert np.array_equal(array, VALUES) and array.dtype == np.uint8 and array.flags.c_contiguous
@@ -35,16 +35,16 @@ def test_values_come_back_in_shape(data: bytes) -> None:
         (PLAIN + b"!", "more values than the 24"),
     ],
 )
-def test_a_file_that_is_not_what_the_recipe_says_is_refused(zip_it, data: bytes, explained: str) -> None:
+def test_file_that_differs_from_the_recipe_is_rejected(compress, data: bytes, message: str) -> None:
     """The recipe's shape decides, never the file's header."""
-    with pytest.raises(DataError, match=explained):
-        parse_idx(zip_it(data), (2, 3, 4))
+    with pytest.raises(DataError, match=message):
+        parse_idx(compress(data), (2, 3, 4))
 
 
 @pytest.mark.parametrize(
     "damage", [lambda z: z[:-3], lambda z: z[:20], lambda z: z[:-8] + b"\0" * 8, lambda z: z[:12] + b"\xff" + z[13:]]
 )
-def test_a_damaged_gzip_file_is_named_as_such(damage) -> None:
+def test_damaged_gzip_file_is_reported(damage) -> None:
     """Truncation, a wrong checksum and a flipped byte all give the same error."""
     with pytest.raises(DataError, match="damaged gzip file") as caught:
         parse_idx(damage(gzip.compress(PLAIN)), (2, 3, 4))
@@ -64,12 +64,12 @@ def test_a_gzip_bomb_is_not_unpacked() -> None:
 
 def test_a_header_that_promises_terabytes_allocates_nothing() -> None:
     """The header is validated before any memory is allocated."""
-    liar = gzip.compress(struct.pack(">IIII", 0x0803, 2**31, 2**10, 2**10))
+    oversized = gzip.compress(struct.pack(">IIII", 0x0803, 2**31, 2**10, 2**10))
     with pytest.raises(DataError, match="holds 2,147,483,648 x 1,024 x 1,024 bytes, expected 2 x 3 x 4"):
-        parse_idx(liar, (2, 3, 4))
+        parse_idx(oversized, (2, 3, 4))
 
 
 @pytest.mark.parametrize("length", range(1, 16))
-def test_a_file_that_ends_in_its_header(length: int) -> None:
+def test_truncated_header_is_rejected(length: int) -> None:
     with pytest.raises(DataError, match="holds not an idx file"):
         parse_idx(PLAIN[:length], (2, 3, 4))

@@ -19,7 +19,7 @@ def save(path: Path, pixels: np.ndarray) -> Path:
     return path
 
 
-def test_ink_on_paper_stays_ink_on_paper(tmp_path: Path) -> None:
+def test_dark_on_light_is_not_inverted(tmp_path: Path) -> None:
     """The training images may be dark on light too, so the reader must not guess."""
     page = np.full((56, 56), 230, np.uint8)
     page[20:36, 20:36] = 20
@@ -28,14 +28,14 @@ def test_ink_on_paper_stays_ink_on_paper(tmp_path: Path) -> None:
     assert image[0, 0, 0] == 230 and image[14, 14, 0] == 20
 
 
-def test_light_on_dark_stays_as_it_is(tmp_path: Path) -> None:
+def test_light_on_dark_is_unchanged(tmp_path: Path) -> None:
     """A picture of the data set itself goes through unchanged."""
     pixels = np.zeros((28, 28), np.uint8)
     pixels[5:20, 10:15] = 200
     assert np.array_equal(read_image(save(tmp_path / "digit.png", pixels), GREY)[:, :, 0], pixels)
 
 
-def test_proportions_are_kept(tmp_path: Path) -> None:
+def test_aspect_ratio_is_preserved(tmp_path: Path) -> None:
     """A wide picture is padded with its border's colour, not stretched."""
     wide = np.full((20, 80), 40, np.uint8)
     wide[:, 38:42] = 255
@@ -64,7 +64,7 @@ def shades() -> np.ndarray:
         ("long_float.tif", np.float32, 2**16 - 1),
     ],
 )
-def test_any_depth_is_the_same_picture(tmp_path: Path, file_name: str, dtype: type, white: int) -> None:
+def test_all_bit_depths_give_the_same_pixels(tmp_path: Path, file_name: str, dtype: type, white: int) -> None:
     """Pillow's own conversion maps values above 255 to white, and values below 1 to black."""
     values = shades() / 255 * white
     pixels = (values if dtype is np.float32 else values.round()).astype(dtype)
@@ -74,14 +74,14 @@ def test_any_depth_is_the_same_picture(tmp_path: Path, file_name: str, dtype: ty
 
 
 @pytest.mark.parametrize("values", [(-5.0, 3.0), (-1.0, 1.0), (0.0, 3.0), (0.0, 1e6)])
-def test_numbers_that_are_no_shades_are_refused(tmp_path: Path, values: tuple[float, float]) -> None:
+def test_implausible_value_range_is_rejected(tmp_path: Path, values: tuple[float, float]) -> None:
     """Heights, temperatures and normalised inputs have no defined white level."""
     path = save(tmp_path / "heights.tif", np.array([values], np.float32))
     with pytest.raises(DataError, match="its pixels are numbers from"):
         read_image(path, GREY)
 
 
-def test_a_picture_with_holes_is_refused(tmp_path: Path) -> None:
+def test_nan_pixels_are_rejected(tmp_path: Path) -> None:
     path = save(tmp_path / "clouds.tif", np.array([(0.0, float("nan"))], np.float32))
     with pytest.raises(DataError, match="has pixels that are not numbers"):
         read_image(path, GREY)
@@ -89,19 +89,19 @@ def test_a_picture_with_holes_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("mode", ["1", "L", "P", "RGB", "RGBA", "CMYK", "YCbCr"])
 @pytest.mark.parametrize("shape", [(28, 28, 1), (28, 28, 3)])
-def test_plain_pictures_keep_their_pixels_for_ever(tmp_path: Path, mode: str, shape: tuple[int, int, int]) -> None:
+def test_ordinary_pictures_decode_as_in_0_1_0(tmp_path: Path, mode: str, shape: tuple[int, int, int]) -> None:
     """Nodes compare data sets by their pixels, so decoding must not change between versions."""
     colours = np.dstack((shades(), shades().T, shades()[::-1]))
     path = tmp_path / {"YCbCr": "picture.jpg", "CMYK": "picture.tif"}.get(mode, "picture.png")
     Image.fromarray(colours).convert(mode).save(path)
     with Image.open(path) as picture:
-        before = np.asarray(picture.convert("L" if shape[2] == 1 else "RGB")).reshape(shape)
-    assert np.array_equal(read_image(path, shape, exact=True), before)
+        expected = np.asarray(picture.convert("L" if shape[2] == 1 else "RGB")).reshape(shape)
+    assert np.array_equal(read_image(path, shape, exact=True), expected)
 
 
 @pytest.mark.parametrize(("ink", "background"), [(0, 255), (255, 0)])
 @pytest.mark.parametrize("kind", ["RGBA", "LA", "P"])
-def test_a_drawing_on_nothing_can_be_seen(tmp_path: Path, ink: int, ground: int, kind: str) -> None:
+def test_transparency_becomes_a_contrasting_background(tmp_path: Path, ink: int, background: int, kind: str) -> None:
     """Dropping the alpha channel would fail, since transparent pixels often have the ink's colour."""
     drawing = np.full((28, 28, 4), ink, np.uint8)
     drawing[..., 3] = 0
@@ -110,12 +110,12 @@ def test_a_drawing_on_nothing_can_be_seen(tmp_path: Path, ink: int, ground: int,
     Image.fromarray(drawing).convert(kind).save(path)
     for shape in ((28, 28, 1), (28, 28, 3)):
         image = read_image(path, shape)
-        assert (image[0, 0] == ground).all() and (image[15, 15] == ink).all()
+        assert (image[0, 0] == background).all() and (image[15, 15] == ink).all()
 
 
 @pytest.mark.parametrize("suffix", ["png", "jpg", "tif", "webp"])
 @pytest.mark.parametrize("orientation", range(1, 9))
-def test_a_phone_held_in_any_way_takes_the_same_picture(tmp_path: Path, suffix: str, orientation: int) -> None:
+def test_exif_orientation_is_applied(tmp_path: Path, suffix: str, orientation: int) -> None:
     """Only the corners are compared, because JPEG and WebP are lossy."""
     marked = np.zeros((28, 28, 3), np.uint8)
     marked[:8, :8], marked[:8, -8:] = 250, 120
@@ -132,7 +132,7 @@ def test_a_phone_held_in_any_way_takes_the_same_picture(tmp_path: Path, suffix: 
 
 
 @pytest.mark.parametrize("suffix", ["gif", "png", "webp", "tif", "avif"])
-def test_of_an_animation_the_first_picture_counts(tmp_path: Path, suffix: str) -> None:
+def test_animation_yields_its_first_frame(tmp_path: Path, suffix: str) -> None:
     if suffix == "avif" and not features.check("avif"):
         pytest.skip("this Pillow reads no AVIF")
     frames = [Image.new("RGB", (28, 28), (shade,) * 3) for shade in (200, 20, 90)]
@@ -142,7 +142,7 @@ def test_of_an_animation_the_first_picture_counts(tmp_path: Path, suffix: str) -
 
 
 @pytest.mark.parametrize("content", [b"", b"just text", b"\x89PNG\r\n\x1a\n cut short"])
-def test_what_is_no_picture_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_non_image_file_is_rejected(tmp_path: Path, content: bytes) -> None:
     """The message is the same for all of Pillow's exceptions."""
     path = tmp_path / "notes.png"
     path.write_bytes(content)
@@ -150,7 +150,7 @@ def test_what_is_no_picture_is_refused(tmp_path: Path, content: bytes) -> None:
         read_image(path, GREY)
 
 
-def test_a_missing_picture_is_said_to_be_missing(tmp_path: Path) -> None:
+def test_missing_file_is_reported_as_missing(tmp_path: Path) -> None:
     """The likely cause is a mistyped path, so the error must not blame the content."""
     with pytest.raises(DataError, match="no such file"):
         read_image(tmp_path / "gone.png", GREY)
@@ -170,6 +170,6 @@ def test_an_image_bomb_is_not_unpacked(tmp_path: Path, side: int) -> None:
         read_image(path, GREY)
 
 
-def test_a_folder_is_no_picture(tmp_path: Path) -> None:
+def test_folder_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="a folder; expected a picture"):
         read_image(tmp_path, GREY)

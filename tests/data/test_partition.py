@@ -14,7 +14,7 @@ from gossip.errors import SpecError
 seeds = st.integers(0, 2**32 - 1)
 
 
-def shards_of(text: str, labels: np.ndarray, class_count: int, shards: int, seed: int) -> list[np.ndarray]:
+def make_shards(text: str, labels: np.ndarray, class_count: int, shards: int, seed: int) -> list[np.ndarray]:
     return [parse_partition(text).shard(labels, class_count, shards, k, seed) for k in range(shards)]
 
 
@@ -26,10 +26,10 @@ def test_shards_are_disjoint_cover_everything_and_are_never_empty(
     """A sample in two shards counts double, one in none is lost, and an empty shard cannot train."""
     values = st.lists(st.integers(0, class_count - 1), min_size=shards, max_size=80)
     labels = np.array(data.draw(values), np.uint8)
-    fewest = -(-class_count // shards)
-    k = data.draw(st.integers(fewest, class_count))
+    min_classes = -(-class_count // shards)
+    k = data.draw(st.integers(min_classes, class_count))
     text = data.draw(st.sampled_from(["iid", "dirichlet(0.001)", "dirichlet(0.3)", f"classes({k})"]))
-    parts = shards_of(text, labels, class_count, shards, seed)
+    parts = make_shards(text, labels, class_count, shards, seed)
     assert sorted(np.concatenate(parts).tolist()) == list(range(len(labels)))
     for part in parts:
         assert part.dtype == np.int64 and part.size and (np.diff(part) > 0).all()
@@ -38,9 +38,7 @@ def test_shards_are_disjoint_cover_everything_and_are_never_empty(
 
 
 @given(st.integers(2, 40), st.integers(1, 40), st.data())
-def test_every_class_has_a_holder_and_no_class_two_more_than_another(
-    class_count: int, shards: int, data: st.DataObject
-) -> None:
+def test_class_sets_cover_all_classes_evenly(class_count: int, shards: int, data: st.DataObject) -> None:
     """classes(k) promises k different classes per shard, every class somewhere, as evenly as can be."""
     k = data.draw(st.integers(min(class_count, -(-class_count // shards)), class_count))
     order = np.array(data.draw(st.permutations(range(class_count))))
@@ -55,12 +53,12 @@ def test_four_shards_of_three_hold_all_ten_digits() -> None:
     assert class_sets(10, 4, 3, np.arange(10)) == [[0, 1, 2], [3, 4, 5], [6, 7, 8], [9, 0, 3]]
 
 
-def test_a_partition_depends_on_its_seed_and_on_nothing_else() -> None:
+def test_partition_is_determined_by_the_seed() -> None:
     """Nodes compute their shards independently, so they must get the same result."""
     labels = np.arange(300, dtype=np.uint8) % 10
     for text in ("iid", "dirichlet(0.3)", "classes(3)"):
-        first, again, other = (shards_of(text, labels, 10, 4, seed) for seed in (7, 7, 8))
-        assert all(np.array_equal(a, b) for a, b in zip(first, again, strict=True))
+        first, repeated, other = (make_shards(text, labels, 10, 4, seed) for seed in (7, 7, 8))
+        assert all(np.array_equal(a, b) for a, b in zip(first, repeated, strict=True))
         assert not all(np.array_equal(a, b) for a, b in zip(first, other, strict=True))
 
 
@@ -69,7 +67,7 @@ def test_dirichlet_shards_are_equal_in_size_and_unequal_in_classes() -> None:
     labels = np.arange(4_000, dtype=np.uint8) % 10
 
     def largest_share(text: str) -> float:
-        parts = shards_of(text, labels, 10, 4, 1)
+        parts = make_shards(text, labels, 10, 4, 1)
         assert [part.size for part in parts] == [1_000] * 4
         return float(np.mean([np.bincount(labels[part]).max() / part.size for part in parts]))
 
@@ -95,9 +93,9 @@ def test_an_unknown_partition_lists_the_known_ones(text: str) -> None:
         ("classes(2)", 4, r"leave out 2 of the 10 classes; expected at least classes\(3\) or shards = 5"),
     ],
 )
-def test_an_impossible_partition_says_how_to_fix_it(text: str, shards: int, explained: str) -> None:
+def test_an_impossible_partition_says_how_to_fix_it(text: str, shards: int, message: str) -> None:
     """The error is raised when the experiment is read, before training starts."""
-    with pytest.raises(SpecError, match=explained):
+    with pytest.raises(SpecError, match=message):
         parse_partition(text).check(10, shards)
 
 
@@ -108,7 +106,7 @@ def test_fewer_samples_than_shards_is_refused() -> None:
 
 
 @given(st.binary(min_size=1, max_size=32), seeds, st.integers(1, 1000))
-def test_a_key_names_one_shard(key: bytes, seed: int, shards: int) -> None:
+def test_shard_of_key_is_deterministic_and_in_range(key: bytes, seed: int, shards: int) -> None:
     """Any member can compute another member's shard."""
     assert 0 <= shard_of_key(key, seed, shards) == shard_of_key(key, seed, shards) < shards
 

@@ -27,7 +27,7 @@ test_samples = 2
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in recipe_folder().glob("*.toml")))
-def test_every_shipped_recipe_reads_and_survives_the_way_to_a_joiner(name: str) -> None:
+def test_built_in_recipes_survive_a_json_round_trip(name: str) -> None:
     """The spec carries the recipe as JSON: what arrives must equal what was sent."""
     recipe = find_recipe(name)
     assert recipe.name == name
@@ -42,7 +42,7 @@ def test_a_path_is_relative_to_the_experiment_file(tmp_path: Path) -> None:
     assert find_recipe(str(tmp_path / "tiny.toml")).classes == ("dark", "light")
 
 
-def test_a_misspelt_name_gets_the_nearest_and_the_list() -> None:
+def test_unknown_name_error_suggests_known_recipes() -> None:
     """The user must not have to look for the names."""
     with pytest.raises(SpecError, match=r"mean mnist\? expected one of cifar10-jpg, glyphs, mnist, or the path"):
         find_recipe("mnits")
@@ -72,20 +72,18 @@ def test_a_misspelt_name_gets_the_nearest_and_the_list() -> None:
         ("std = [1.0]", "std = [1.0", r"tiny\.toml: not valid TOML"),
     ],
 )
-def test_a_wrong_recipe_names_file_key_and_what_was_expected(
-    tmp_path: Path, good: str, bad: str, explained: str
-) -> None:
+def test_invalid_recipe_error_names_the_file_and_key(tmp_path: Path, good: str, bad: str, message: str) -> None:
     """One line the author of a recipe can act on, whatever the mistake."""
     assert good in GOOD
     (tmp_path / "tiny.toml").write_text(GOOD.replace(good, bad, 1))
-    with pytest.raises(SpecError, match=explained) as caught:
+    with pytest.raises(SpecError, match=message) as caught:
         find_recipe("tiny.toml", tmp_path)
     assert "\n" not in str(caught.value)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
 @pytest.mark.parametrize("form", ["NFC", "NFD"])
-def test_a_recipe_is_read_as_editors_save_it(tmp_path: Path, encoding: str, form: Literal["NFC", "NFD"]) -> None:
+def test_recipe_is_read_in_common_text_encodings(tmp_path: Path, encoding: str, form: Literal["NFC", "NFD"]) -> None:
     """This covers byte order marks, CRLF, decomposed accents, upper-case hashes and non-breaking spaces."""
     text = GOOD.replace("0" * 64, "AB" * 32).replace("train_labels.gz", "Zeichen für alle (1).gz")
     text = unicodedata.normalize(form, text).replace("\n", "\r\n").replace("seed =", "seed\u00a0=")
@@ -94,7 +92,7 @@ def test_a_recipe_is_read_as_editors_save_it(tmp_path: Path, encoding: str, form
     assert files[0].sha256 == "ab" * 32 and files[1].name == "Zeichen für alle (1).gz"
 
 
-def test_a_recipe_s_name_may_be_written_large() -> None:
+def test_recipe_name_is_case_insensitive() -> None:
     """The experiment's hash uses the recipe's own spelling, whatever the user typed."""
     assert find_recipe("MNIST") == find_recipe("mnist")
 
@@ -107,13 +105,13 @@ def test_a_recipe_s_name_may_be_written_large() -> None:
         ("mnist", "82cf7824d493d3eb"),
     ],
 )
-def test_shipped_recipes_are_what_they_were_in_0_1_0(name: str, digest: str) -> None:
+def test_built_in_recipes_are_unchanged_since_0_1_0(name: str, digest: str) -> None:
     """The recipe is part of the experiment's hash, so a new key would make versions reject each other."""
     text = json.dumps(msgspec.to_builtins(find_recipe(name)), sort_keys=True)
     assert hashlib.sha256(text.encode()).hexdigest()[:16] == digest
 
 
-def test_a_recipe_that_is_not_there_is_a_spec_error(tmp_path: Path) -> None:
+def test_missing_recipe_file_raises_spec_error(tmp_path: Path) -> None:
     """The user must not get a traceback."""
     with pytest.raises(SpecError, match=r"gone\.toml: cannot read the recipe"):
         find_recipe("gone.toml", tmp_path)

@@ -11,7 +11,7 @@ from gossip.errors import DataError
 
 @settings(max_examples=60)
 @given(st.integers(1, 40), st.integers(1, 50), st.integers(0, 2**32 - 1))
-def test_every_epoch_deals_every_sample_once(m: int, batch: int, seed: int) -> None:
+def test_each_epoch_draws_every_sample_once(m: int, batch: int, seed: int) -> None:
     """This holds for any batch size, even one larger than the shard."""
     sampler = Sampler(np.arange(100, 100 + m), batch, seed)
     dealt = np.concatenate([sampler.next_batch().copy() for _ in range(3 * m // batch + 3)])
@@ -21,7 +21,7 @@ def test_every_epoch_deals_every_sample_once(m: int, batch: int, seed: int) -> N
 
 @settings(max_examples=60)
 @given(st.integers(1, 40), st.integers(1, 50), st.integers(0, 20))
-def test_a_restored_sampler_goes_on_with_the_very_next_sample(m: int, batch: int, steps: int) -> None:
+def test_restored_sampler_continues_with_the_next_sample(m: int, batch: int, steps: int) -> None:
     """A resumed run sees what the uninterrupted one would have seen."""
     first, second = Sampler(np.arange(m), batch, 5), Sampler(np.arange(m), batch, 5)
     for _ in range(steps):
@@ -32,7 +32,7 @@ def test_a_restored_sampler_goes_on_with_the_very_next_sample(m: int, batch: int
     assert first.state() == second.state()
 
 
-def test_epochs_and_seeds_have_orders_of_their_own() -> None:
+def test_order_differs_between_epochs_and_seeds() -> None:
     """A fixed order would make the gradient noise periodic."""
     one, other = Sampler(np.arange(50), 50, 1), Sampler(np.arange(50), 50, 2)
     first, second, foreign = one.next_batch().copy(), one.next_batch().copy(), other.next_batch()
@@ -41,14 +41,14 @@ def test_epochs_and_seeds_have_orders_of_their_own() -> None:
     assert (one.epoch, one.position) == (1, 50)
 
 
-def test_batches_are_one_array_reused() -> None:
+def test_next_batch_reuses_its_buffer() -> None:
     """The training step must not allocate."""
     sampler = Sampler(np.arange(10), 4, 1)
     assert sampler.next_batch() is sampler.next_batch()
     assert sampler.next_batch().dtype == np.int64
 
 
-def test_a_shard_that_has_shrunk_begins_its_next_epoch() -> None:
+def test_restore_beyond_a_smaller_shard_starts_the_next_epoch() -> None:
     """A member may delete pictures between two starts of its node."""
     sampler = Sampler(np.arange(10), 4, 1)
     sampler.restore({"epoch": 2, "position": 11})
@@ -57,7 +57,7 @@ def test_a_shard_that_has_shrunk_begins_its_next_epoch() -> None:
 
 
 @pytest.mark.parametrize("state", [{}, {"epoch": 0, "position": 2**40}, {"epoch": -1, "position": 0}])
-def test_what_is_no_position_is_refused(state: dict[str, int]) -> None:
+def test_restore_rejects_invalid_state(state: dict[str, int]) -> None:
     """A damaged checkpoint must not be accepted silently."""
     sampler = Sampler(np.arange(10), 4, 1)
     with pytest.raises(DataError, match="no position"):

@@ -33,7 +33,7 @@ CONTENT = {
 }
 
 
-def tiny(url: str = "") -> Recipe:
+def tiny_recipe(url: str = "") -> Recipe:
     """A recipe of four images; its files are at `url`/NAME if there is one."""
     files = tuple(
         RecipeFile(
@@ -93,60 +93,60 @@ def server(tmp_path: Path) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("place", ["given", "given/tiny", "environment", "environment/tiny", "cache", "cache/tiny"])
-def test_files_are_found_wherever_the_manual_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str) -> None:
+def test_files_are_found_in_all_documented_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str) -> None:
     """These are data_dir, $GOSSIP_DATA and the cache, each with the recipe's subfolder."""
     monkeypatch.setenv("GOSSIP_DATA", str(tmp_path / "environment"))
     write_files(tmp_path / place)
-    dataset = load_dataset(tiny(), str(tmp_path / "given"))
+    dataset = load_dataset(tiny_recipe(), str(tmp_path / "given"))
     assert dataset.train_images.shape == (3, 2, 2, 1) and dataset.train_images.flags.c_contiguous
     assert dataset.train_images.ravel().tolist() == list(range(12))
     assert dataset.train_labels.tolist() == [0, 1, 0] and dataset.test_labels.tolist() == [1]
 
 
 @pytest.fixture
-def nobody() -> Iterator[str]:
+def refusing_url() -> Iterator[str]:
     """Yield the URL of a reserved local port that refuses connections."""
-    with socket.socket() as held:
-        held.bind(("127.0.0.1", 0))
-        yield f"http://127.0.0.1:{held.getsockname()[1]}"
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{reserved.getsockname()[1]}"
 
 
-def test_missing_data_says_what_where_and_how_to_get_it(tmp_path: Path, cache: Path, nobody: str) -> None:
+def test_missing_file_error_names_the_folders_and_url(tmp_path: Path, cache: Path, refusing_url: str) -> None:
     """The message must be a single line."""
     with pytest.raises(DataError) as caught:
-        load_dataset(tiny(nobody), str(tmp_path / "given"))
+        load_dataset(tiny_recipe(refusing_url), str(tmp_path / "given"))
     text = str(caught.value)
     assert "tiny: train_images.gz" in text and str(tmp_path / "given") in text and str(cache) in text
-    assert f"get it from {nobody}/train_images.gz" in text and "--data-dir" in text
+    assert f"get it from {refusing_url}/train_images.gz" in text and "--data-dir" in text
     assert "\n" not in text
 
 
-def test_a_file_with_the_right_name_and_wrong_content_is_named(tmp_path: Path) -> None:
+def test_file_with_wrong_content_is_reported(tmp_path: Path) -> None:
     """Another version of the file must not be trained on, nor reported as missing."""
     write_files(tmp_path)
     size = len(CONTENT["train_labels"])
     (tmp_path / "train_labels.gz").write_bytes(CONTENT["train_labels"][:-1] + b"!")
     with pytest.raises(DataError, match=r"train_labels\.gz has the right size and another sha256: [0-9a-f]{64}"):
-        load_dataset(tiny(), str(tmp_path))
+        load_dataset(tiny_recipe(), str(tmp_path))
     (tmp_path / "train_labels.gz").write_bytes(b"cut short")
     with pytest.raises(DataError, match=rf"train_labels\.gz has the right name, but 9 bytes and not {size}"):
-        load_dataset(tiny(), str(tmp_path))
+        load_dataset(tiny_recipe(), str(tmp_path))
 
 
-def test_a_sound_copy_elsewhere_makes_up_for_a_wrong_one(
+def test_valid_copy_is_used_instead_of_a_damaged_one(
     tmp_path: Path, cache: Path, capsys: pytest.CaptureFixture
 ) -> None:
     """A warning is printed, because the user may have intended the files in the given folder."""
-    given = tmp_path / "given"
-    write_files(given)
+    data_dir = tmp_path / "given"
+    write_files(data_dir)
     write_files(cache)
-    (given / "train_labels.gz").write_bytes(b"wrong")
+    (data_dir / "train_labels.gz").write_bytes(b"wrong")
     for _ in range(2):
-        assert load_dataset(tiny(), str(given)).train_labels.tolist() == [0, 1, 0]
-    assert capsys.readouterr().err.count(f"tiny: ignored the files in {given}") == 1
-    assert load_dataset(tiny("http://127.0.0.1:1"), str(cache)).train_labels.tolist() == [0, 1, 0]
+        assert load_dataset(tiny_recipe(), str(data_dir)).train_labels.tolist() == [0, 1, 0]
+    assert capsys.readouterr().err.count(f"tiny: ignored the files in {data_dir}") == 1
+    assert load_dataset(tiny_recipe("http://127.0.0.1:1"), str(cache)).train_labels.tolist() == [0, 1, 0]
     assert not capsys.readouterr().err
-    load_dataset(tiny(), str(tmp_path / "givne"))
+    load_dataset(tiny_recipe(), str(tmp_path / "givne"))
     assert "givne: no such folder" in capsys.readouterr().err
 
 
@@ -155,7 +155,7 @@ def test_labels_beyond_the_classes_are_refused(tmp_path: Path) -> None:
     write_files(tmp_path)
     labels = gzip.compress(struct.pack(">2I", 0x0801, 3) + bytes([0, 2, 0]), mtime=0)
     (tmp_path / "train_labels.gz").write_bytes(labels)
-    recipe = tiny()
+    recipe = tiny_recipe()
     files = tuple(
         msgspec.structs.replace(file, bytes=len(labels), sha256=hashlib.sha256(labels).hexdigest())
         if file.role == "train_labels"
@@ -169,20 +169,20 @@ def test_labels_beyond_the_classes_are_refused(tmp_path: Path) -> None:
 def test_missing_files_are_downloaded_once(tmp_path: Path, server: str, cache: Path) -> None:
     """The files are verified and cached, so the next start needs no network."""
     write_files(tmp_path / "site")
-    seen: list[tuple[str, int, int]] = []
-    load_dataset(tiny(server), progress=lambda *report: seen.append(report))
+    reports: list[tuple[str, int, int]] = []
+    load_dataset(tiny_recipe(server), progress=lambda *report: reports.append(report))
     sizes = {f"{role}.gz": len(content) for role, content in CONTENT.items()}
-    assert {name: done for name, done, total in seen if done == total} == sizes
+    assert {name: done for name, done, total in reports if done == total} == sizes
     assert sorted(path.name for path in (cache / "tiny").iterdir()) == sorted(sizes)
-    seen.clear()
-    load_dataset(tiny(server), progress=lambda *report: seen.append(report))
-    assert not seen
+    reports.clear()
+    load_dataset(tiny_recipe(server), progress=lambda *report: reports.append(report))
+    assert not reports
 
 
 def test_the_default_progress_goes_to_stderr(tmp_path: Path, server: str, capsys: pytest.CaptureFixture) -> None:
     """stdout belongs to results."""
     write_files(tmp_path / "site")
-    load_dataset(tiny(server))
+    load_dataset(tiny_recipe(server))
     assert capsys.readouterr().out == ""
 
 
@@ -197,21 +197,21 @@ def test_the_default_progress_goes_to_stderr(tmp_path: Path, server: str, capsys
     ids=["long", "short", "other", "gone"],
 )
 def test_a_wrong_download_leaves_nothing_behind(
-    tmp_path: Path, server: str, cache: Path, served: bytes | None, explained: str
+    tmp_path: Path, server: str, cache: Path, served: bytes | None, message: str
 ) -> None:
     """A mirror may serve an error page, a truncated file, or other content of the same size."""
     if served is not None:
         (tmp_path / "site" / "train_images.gz").write_bytes(served)
-    with pytest.raises(DataError, match=explained):
-        load_dataset(tiny(server), progress=lambda *_: None)
+    with pytest.raises(DataError, match=message):
+        load_dataset(tiny_recipe(server), progress=lambda *_: None)
     assert not [path for path in cache.rglob("*") if path.is_file()]
 
 
-def test_the_second_url_stands_in_for_the_first(tmp_path: Path, server: str, nobody: str) -> None:
+def test_second_url_is_used_if_the_first_fails(tmp_path: Path, server: str, refusing_url: str) -> None:
     """A recipe may list mirrors."""
     write_files(tmp_path / "site")
-    recipe = tiny(server)
-    files = tuple(msgspec.structs.replace(file, urls=(f"{nobody}/gone", *file.urls)) for file in recipe.files)
+    recipe = tiny_recipe(server)
+    files = tuple(msgspec.structs.replace(file, urls=(f"{refusing_url}/gone", *file.urls)) for file in recipe.files)
     recipe = msgspec.structs.replace(recipe, files=files)
     assert load_dataset(recipe, progress=lambda *_: None).test_labels.tolist() == [1]
 
@@ -253,8 +253,8 @@ def damaged_zip(size: int) -> bytes:
 
 
 @pytest.mark.parametrize("write_variant", [as_renamed, as_unzipped, as_gzipped_again, as_zip])
-def test_files_are_taken_as_people_have_them(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bring: Callable[[Path], None]
+def test_files_are_recognised_by_content(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, write_variant: Callable[[Path], None]
 ) -> None:
     """Names and packaging do not matter, and unrelated or damaged files are ignored."""
     for content in CONTENT.values():
@@ -268,37 +268,37 @@ def test_files_are_taken_as_people_have_them(
     for name in ("empty.gz", "broken.zip", "notes.txt"):
         (folder / name).write_bytes(b"" if name == "empty.gz" else b"no archive")
     (folder / "itself").symlink_to(folder)
-    bring(folder)
-    dataset = load_dataset(tiny(), str(folder))
+    write_variant(folder)
+    dataset = load_dataset(tiny_recipe(), str(folder))
     assert dataset.train_images.ravel().tolist() == list(range(12)) and dataset.test_labels.tolist() == [1]
 
 
 def test_a_file_may_be_given_instead_of_its_folder(tmp_path: Path) -> None:
     """Users often pass --data-dir ~/Downloads/archive.zip."""
-    recipe = zipped(tmp_path / "data", train_samples=3)
+    recipe = zip_recipe(tmp_path / "data", train_samples=3)
     with zipfile.ZipFile(tmp_path / "all.zip", "w") as archive:
         for file in recipe.files:
             archive.write(tmp_path / "data" / file.name, file.name)
     assert load_dataset(recipe, str(tmp_path / "all.zip")).test_labels.tolist() == [1]
 
 
-def test_another_data_set_under_the_same_names_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_data_set_with_the_same_file_names_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Fashion-MNIST has the same file names as MNIST, and users may have unzipped it."""
     plain = gzip.decompress(CONTENT["train_labels"])
     digest = hashlib.sha256(plain).hexdigest()
     monkeypatch.setitem(UNZIPPED, hashlib.sha256(CONTENT["train_labels"]).hexdigest(), (len(plain), digest))
     write_files(tmp_path)
     (tmp_path / "train_labels.gz").unlink()
-    for content, explained in (
+    for content, message in (
         (plain[:-1] + b"!", "the right size and another sha256"),
         (plain[:-1], f"the right name, but {len(plain) - 1} bytes and not {len(plain)}"),
     ):
         (tmp_path / "train_labels").write_bytes(content)
-        with pytest.raises(DataError, match=f"train_labels has {explained}"):
-            load_dataset(tiny(), str(tmp_path))
+        with pytest.raises(DataError, match=f"train_labels has {message}"):
+            load_dataset(tiny_recipe(), str(tmp_path))
 
 
-def test_what_cannot_be_checked_is_named(tmp_path: Path) -> None:
+def test_unverifiable_unzipped_file_is_reported(tmp_path: Path) -> None:
     """The recipe has only the hash of the gzipped file."""
     write_files(tmp_path)
     (tmp_path / "train_labels.gz").rename(tmp_path / "train_labels")
@@ -306,24 +306,27 @@ def test_what_cannot_be_checked_is_named(tmp_path: Path) -> None:
     with pytest.raises(
         DataError, match=r"train_labels is there, but is not used: only the packed train_labels\.gz can be verified"
     ):
-        load_dataset(tiny(), str(tmp_path))
+        load_dataset(tiny_recipe(), str(tmp_path))
 
 
-def test_a_download_is_kept_elsewhere_where_the_cache_cannot_be_written(
+def test_unwritable_cache_falls_back_to_the_temporary_folder(
     tmp_path: Path, server: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
 ) -> None:
     """Otherwise every node of a local swarm would download the files again."""
     write_files(tmp_path / "site")
     (tmp_path / "file").touch()
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "file" / "cache"))
-    assert load_dataset(tiny(server)).test_labels.tolist() == [1]
-    told = capsys.readouterr().err
-    assert f"{tmp_path / 'file/cache'} cannot be written (" in told and "), so downloads are kept in" in told
-    assert told.count("GOSSIP_CACHE") == 1, "once for all four files"
-    assert load_dataset(tiny(), progress=lambda *_: None).test_labels.tolist() == [1] and not capsys.readouterr().err
+    assert load_dataset(tiny_recipe(server)).test_labels.tolist() == [1]
+    stderr = capsys.readouterr().err
+    assert f"{tmp_path / 'file/cache'} cannot be written (" in stderr and "), so downloads are kept in" in stderr
+    assert stderr.count("GOSSIP_CACHE") == 1, "once for all four files"
+    assert (
+        load_dataset(tiny_recipe(), progress=lambda *_: None).test_labels.tolist() == [1]
+        and not capsys.readouterr().err
+    )
 
 
-def test_a_download_is_used_where_it_cannot_be_kept(
+def test_download_is_used_if_no_folder_is_writable(
     tmp_path: Path, server: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
 ) -> None:
     """The data are then kept in memory only."""
@@ -331,30 +334,30 @@ def test_a_download_is_used_where_it_cannot_be_kept(
     (tmp_path / "file").touch()
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "file"))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "file"))
-    assert load_dataset(tiny(server)).test_labels.tolist() == [1]
+    assert load_dataset(tiny_recipe(server)).test_labels.tolist() == [1]
     assert "so the next start downloads again" in capsys.readouterr().err
 
 
-def test_a_user_without_a_home_has_no_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loading_works_without_a_home_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Containers often run as a user without a passwd entry."""
     monkeypatch.setenv("GOSSIP_CACHE", "~nobody-of-that-name/cache")
     write_files(tmp_path)
-    assert load_dataset(tiny(), str(tmp_path)).test_labels.tolist() == [1]
+    assert load_dataset(tiny_recipe(), str(tmp_path)).test_labels.tolist() == [1]
 
 
 @pytest.mark.posix("umask")
-def test_others_may_read_a_shared_cache(tmp_path: Path, server: str, cache: Path) -> None:
+def test_cached_files_follow_the_umask(tmp_path: Path, server: str, cache: Path) -> None:
     """Several users may share a cache."""
     write_files(tmp_path / "site")
     before = os.umask(0o027)
     try:
-        load_dataset(tiny(server))
+        load_dataset(tiny_recipe(server))
     finally:
         os.umask(before)
     assert {path.stat().st_mode & 0o777 for path in (cache / "tiny").iterdir()} == {0o640}
 
 
-def zipped(folder: Path, train_samples: int) -> Recipe:
+def zip_recipe(folder: Path, train_samples: int) -> Recipe:
     """A recipe of three pictures for training, in two folders, and one for tests."""
     folder.mkdir(exist_ok=True)
     files = []
@@ -382,27 +385,25 @@ def zipped(folder: Path, train_samples: int) -> Recipe:
     )
 
 
-def test_a_recipe_that_counts_folders_too_is_right_about_its_files(
-    tmp_path: Path, capsys: pytest.CaptureFixture
-) -> None:
+def test_sample_count_that_includes_folders_only_warns(tmp_path: Path, capsys: pytest.CaptureFixture) -> None:
     """The hashes prove that the files are right, so the actual number of pictures is used."""
-    recipe = zipped(tmp_path / "data", train_samples=5)
+    recipe = zip_recipe(tmp_path / "data", train_samples=5)
     for _ in range(2):
         dataset = load_dataset(recipe, str(tmp_path / "data"))
         assert sorted(dataset.train_images[:, 0, 0, 0].tolist()) == [10, 20, 30] and len(dataset.train_labels) == 3
         assert dataset.test_images[0, 0, 0, 0] == 40 and not dataset.train_images.flags.writeable
-    told = capsys.readouterr().err
-    assert told.count("2 of 5 train images are missing: the recipe seems to count other files, too") == 1
-    assert "continuing with train_samples = 3" in told
+    stderr = capsys.readouterr().err
+    assert stderr.count("2 of 5 train images are missing: the recipe seems to count other files, too") == 1
+    assert "continuing with train_samples = 3" in stderr
     with pytest.raises(
         DataError, match="3 of 6 train images are missing in its zip files; does the recipe name them all"
     ):
-        load_dataset(zipped(tmp_path / "data", train_samples=6), str(tmp_path / "data"))
+        load_dataset(zip_recipe(tmp_path / "data", train_samples=6), str(tmp_path / "data"))
 
 
-def test_pictures_that_version_0_1_0_read_are_read_anew(tmp_path: Path, cache: Path) -> None:
+def test_cache_from_0_1_0_is_ignored(tmp_path: Path, cache: Path) -> None:
     """That version decoded 16-bit and transparent pictures incorrectly."""
-    recipe = zipped(tmp_path / "data", train_samples=3)
+    recipe = zip_recipe(tmp_path / "data", train_samples=3)
     key = hashlib.sha256(msgspec.json.encode((recipe, GENERATOR, PIL.__version__))).hexdigest()[:16]
     old = bytes([1] * 16 + [0, 0, 1, 0])
     cache.mkdir()
@@ -414,7 +415,7 @@ MNIST_FOLDER = os.environ.get("GOSSIP_DATA", "")
 
 
 @pytest.mark.skipif(not MNIST_FOLDER, reason="set GOSSIP_DATA to a folder that holds MNIST's four files")
-def test_mnist_is_the_mnist_everybody_knows() -> None:
+def test_mnist_has_the_standard_statistics() -> None:
     """The class counts and the mean pixel value identify the data set."""
     recipe = find_recipe("mnist")
     dataset = load_dataset(recipe, MNIST_FOLDER)
@@ -426,7 +427,7 @@ def test_mnist_is_the_mnist_everybody_knows() -> None:
 
 
 @pytest.mark.skipif(not MNIST_FOLDER, reason="set GOSSIP_DATA to a folder that holds MNIST's four files")
-def test_mnist_unzipped_is_mnist(tmp_path: Path) -> None:
+def test_unzipped_mnist_is_recognised(tmp_path: Path) -> None:
     """The names are those of the archive most people find first."""
     recipe = find_recipe("mnist")
     recipe = msgspec.structs.replace(

@@ -39,7 +39,7 @@ def zipped(members: dict[str, bytes]) -> bytes:
     return stream.getvalue()
 
 
-def test_a_picture_s_folder_is_its_class() -> None:
+def test_folder_name_determines_the_label() -> None:
     """Samples are sorted by class and name, independently of their order in the archive."""
     content = zipped(
         {
@@ -68,15 +68,15 @@ def test_a_picture_s_folder_is_its_class() -> None:
         ({f"cat/{n}.png": picture(n) for n in range(5)}, r"holds 5 pictures, expected 4 at most"),
     ],
 )
-def test_what_is_not_what_the_recipe_says(members: dict[str, bytes], complaint: str) -> None:
-    with pytest.raises(DataError, match=complaint) as raised:
+def test_content_that_differs_from_the_recipe_is_rejected(members: dict[str, bytes], message: str) -> None:
+    with pytest.raises(DataError, match=message) as raised:
         read_zip(zipped(members), CLASSES, SHAPE, 4)
     assert "0x" not in str(raised.value)
 
 
-def test_litter_is_no_picture() -> None:
+def test_system_and_metadata_files_are_skipped() -> None:
     """macOS, Windows, NAS devices and users all add files beside the pictures."""
-    litter = [
+    extra_files = [
         ".DS_Store",
         "__MACOSX/pets/cat/._1.png",
         "pets/cat/._1.png",
@@ -89,7 +89,7 @@ def test_litter_is_no_picture() -> None:
         "pets/cat/Icon\r",
     ]
     images, labels = read_zip(
-        zipped(dict.fromkeys(litter, b"?") | {"pets/cat/1.png": picture(5), "pets/dog/1.png": picture(6)}),
+        zipped(dict.fromkeys(extra_files, b"?") | {"pets/cat/1.png": picture(5), "pets/dog/1.png": picture(6)}),
         CLASSES,
         SHAPE,
         2,
@@ -109,7 +109,7 @@ def zipped_as(names: dict[str, bytes], encoding: str) -> bytes:
 
 @pytest.mark.parametrize("form", ["NFC", "NFD"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8 with its flag", "cp437", "cp850", "cp1252", "mac_roman"])
-def test_a_class_with_an_accent(encoding: str, form: Literal["NFC", "NFD"]) -> None:
+def test_accented_class_names_match_in_any_encoding(encoding: str, form: Literal["NFC", "NFD"]) -> None:
     """A Mac writes e and an accent, Windows one letter, and old tools the letter of their country's code page."""
     classes = tuple(unicodedata.normalize(form, name) for name in ("thé", "café"))
     pictures = {f"x/{name}/é.png": picture(n) for n, name in enumerate(("thé", "café"))}
@@ -122,7 +122,7 @@ def test_a_class_with_an_accent(encoding: str, form: Literal["NFC", "NFD"]) -> N
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "cp866", "cp1251"])
-def test_a_letter_is_not_taken_for_another(encoding: str) -> None:
+def test_encoding_is_inferred_from_all_names(encoding: str) -> None:
     """Byte E0 is a different Cyrillic letter in cp866 and cp1251, so a single name is ambiguous."""
     letters = tuple("абвгдежзийклмнопрстуфхцчшщъыьэюя")
     content = zipped_as({f"{letter}/1.png": picture(n) for n, letter in enumerate(letters)}, encoding)
@@ -135,7 +135,7 @@ def test_a_letter_is_not_taken_for_another(encoding: str) -> None:
             )
 
 
-def test_backslashes_part_folders_too() -> None:
+def test_backslashes_separate_folders() -> None:
     """Old .NET programs write them."""
     _, labels = read_zip(zipped({"pets\\dog\\1.png": picture(1), "pets\\cat\\": b""}), CLASSES, SHAPE, 1)
     assert labels.tolist() == [1]
@@ -144,7 +144,7 @@ def test_backslashes_part_folders_too() -> None:
 GREY = np.linspace(0, 250, 24).astype(np.uint8).reshape(4, 6)
 
 
-def upright(turned: bool = True) -> Image.Exif:
+def rotated_exif(turned: bool = True) -> Image.Exif:
     """Return the EXIF data of a photo that was taken sideways."""
     exif = Image.Exif()
     exif[0x0112] = 6 if turned else 1
@@ -156,12 +156,12 @@ def upright(turned: bool = True) -> Image.Exif:
     [
         ("16 bits.png", GREY.astype(np.uint16) << 8, {}),
         ("on nothing.png", np.dstack([np.zeros((4, 6, 3), np.uint8), 255 - GREY]), {}),
-        ("sideways.tiff", np.rot90(GREY), {"exif": upright()}),
+        ("sideways.tiff", np.rot90(GREY), {"exif": rotated_exif()}),
         ("web.webp", GREY, {"lossless": True}),
         ("first of two.gif", GREY, {"save_all": True, "append_images": [Image.new("L", (6, 4), 9)]}),
     ],
 )
-def test_pictures_are_read_as_anywhere_else(
+def test_zipped_pictures_decode_like_single_files(
     tmp_path: Path, name: str, saved: np.ndarray, options: dict[str, Any]
 ) -> None:
     """Training and prediction must get the same pixels from the same picture."""
@@ -171,14 +171,14 @@ def test_pictures_are_read_as_anywhere_else(
     assert np.array_equal(images[0, :, :, 0], GREY)
 
 
-def test_a_damaged_zip_file() -> None:
+def test_damaged_zip_is_rejected() -> None:
     content = zipped({"cat/1.png": picture(1)})
     for bad in (content[:-10], b"", content.replace(picture(1), bytes(len(picture(1))))):
         with pytest.raises(DataError, match="is a damaged zip file"):
             read_zip(bad, CLASSES, SHAPE, 4)
 
 
-def a_recipe(folder: Path, train_samples: int) -> Recipe:
+def make_recipe(folder: Path, train_samples: int) -> Recipe:
     files = []
     for split, name, colours in (("train", "cat", range(40)), ("train", "dog", range(100, 140)), ("test", "dog", [99])):
         content = zipped({f"{split}/{name}/{colour:03}.png": picture(colour) for colour in colours})
@@ -203,41 +203,41 @@ def a_recipe(folder: Path, train_samples: int) -> Recipe:
     )
 
 
-def test_a_data_set_of_zips_is_mixed_the_same_way_everywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_zip_data_set_is_shuffled_and_cached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without shuffling, the first samples would all have the same class."""
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
-    recipe = a_recipe(tmp_path / "files", 80)
+    recipe = make_recipe(tmp_path / "files", 80)
     dataset = load_dataset(recipe, str(tmp_path / "files"))
     assert sorted(dataset.train_images[:, 0, 0, 0].tolist()) == [*range(40), *range(100, 140)]
     assert ((dataset.train_images[:, 0, 0, 0] >= 100) == dataset.train_labels).all()
     assert 0.2 < dataset.train_labels[:20].mean() < 0.8
     assert (dataset.test_labels.tolist(), dataset.mean) == ([1], (0.5, 0.5, 0.5))
-    again = load_dataset(recipe, str(tmp_path / "elsewhere"))
-    assert (again.train_images == dataset.train_images).all() and (again.train_labels == dataset.train_labels).all()
+    cached = load_dataset(recipe, str(tmp_path / "elsewhere"))
+    assert (cached.train_images == dataset.train_images).all() and (cached.train_labels == dataset.train_labels).all()
 
 
-def test_pictures_to_test_with_are_not_those_trained_on(tmp_path: Path) -> None:
+def test_same_zip_for_train_and_test_is_rejected(tmp_path: Path) -> None:
     """The model would otherwise be evaluated on its training data."""
-    recipe = a_recipe(tmp_path / "files", 80)
-    trained = recipe.files[0]
+    recipe = make_recipe(tmp_path / "files", 80)
+    train_file = recipe.files[0]
     with pytest.raises(
         ValueError, match=r"expected different files for training and testing, but cat\.zip is used for both"
     ):
         msgspec.structs.replace(
-            recipe, files=(*recipe.files, msgspec.structs.replace(trained, role="test_images", name="cat.zip"))
+            recipe, files=(*recipe.files, msgspec.structs.replace(train_file, role="test_images", name="cat.zip"))
         )
 
 
-def test_too_few_pictures_are_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_pictures_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
-    recipe = a_recipe(tmp_path / "files", 90)
+    recipe = make_recipe(tmp_path / "files", 90)
     with pytest.raises(DataError, match="pets: 10 of 90 train images are missing in its zip files"):
         load_dataset(recipe, str(tmp_path / "files"))
 
 
 @pytest.mark.soak
 @pytest.mark.skipif(not FOLDER.is_dir(), reason="set GOSSIP_DATA to a folder that holds cifar10-jpg/")
-def test_cifar_has_as_many_of_each_and_the_mean_its_recipe_says() -> None:
+def test_cifar_matches_its_recipe_statistics() -> None:
     """This uses the user's cache, because decoding 60,000 pictures is slow."""
     recipe = find_recipe("cifar10-jpg")
     dataset = load_dataset(recipe)

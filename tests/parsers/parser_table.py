@@ -103,11 +103,11 @@ SHAPE = (6, 6, 3)
 BLOCKS = 21
 
 
-def text(read: Callable[[str], object]) -> Callable[[bytes], object]:
+def from_text(read: Callable[[str], object]) -> Callable[[bytes], object]:
     return lambda data: read(data.decode(errors="replace"))
 
 
-def file(name: str, read: Callable[[Path], object]) -> Callable[[bytes], object]:
+def from_file(name: str, read: Callable[[Path], object]) -> Callable[[bytes], object]:
     """Adapt a parser of files to take bytes, which are written to `name` in a separate folder."""
 
     def read_file(data: bytes) -> object:
@@ -119,11 +119,11 @@ def file(name: str, read: Callable[[Path], object]) -> Callable[[bytes], object]
     return read_file
 
 
-def given(*samples: str | bytes) -> Callable[[], Sequence[bytes]]:
-    return lambda: [each.encode() if isinstance(each, str) else each for each in samples]
+def literals(*samples: str | bytes) -> Callable[[], Sequence[bytes]]:
+    return lambda: [item.encode() if isinstance(item, str) else item for item in samples]
 
 
-def written(name: str, write: Callable[[Path], object]) -> bytes:
+def written_bytes(name: str, write: Callable[[Path], object]) -> bytes:
     """Call `write` on a temporary file, and return the file's content."""
     path = Path(name)
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -136,7 +136,7 @@ def written(name: str, write: Callable[[Path], object]) -> bytes:
 # -- Experiments, hosts, and who may join --------------------------------------------------------------------------
 
 
-def spec_of_a_swarm() -> list[bytes]:
+def canonical_specs() -> list[bytes]:
     experiment = written_experiment()
     return [experiment, from_canonical(experiment).owned_by("0f" * 32).canonical()]
 
@@ -150,34 +150,34 @@ def sweep(path: Path) -> object:
     return read_sweep(path, (), {})
 
 
-def quantity(written: str) -> object:
-    reads = (units.seconds_of, units.bytes_per_s_of, units.bytes_of, units.share_of, units.factor_of)
-    found = []
-    for read in reads:
+def quantity(value: str) -> object:
+    parsers = (units.seconds_of, units.bytes_per_s_of, units.bytes_of, units.share_of, units.factor_of)
+    results = []
+    for read in parsers:
         try:
-            found.append(read(written))
+            results.append(read(value))
         except SpecError as error:  # another parser may accept it
-            refusal = error
-    if not found:
-        raise refusal
-    return found
+            last_error = error
+    if not results:
+        raise last_error
+    return results
 
 
-def a_ticket() -> tickets.Ticket:
+def make_ticket() -> tickets.Ticket:
     return tickets.mint(b"s" * 32, [("192.0.2.7:7700", b"k" * 32), ("a.example:1", b"l" * 32)], now=1e9)
 
 
 def ticket_content() -> list[bytes]:
-    letters = a_ticket().text()
+    letters = make_ticket().text()
     return [base64.b32decode(letters + "=" * (-len(letters) % 8))[:-4]]
 
 
-def sealed_ticket(body: bytes) -> object:
+def parse_ticket_body(body: bytes) -> object:
     return tickets.parse_ticket(base64.b32encode(tickets._with_checksum(body)).decode())
 
 
 def hellos() -> list[bytes]:
-    permit = a_ticket().permit
+    permit = make_ticket().permit
     return [security.make_hello(permit, b"a" * 32, b"b" * 32, b"{}", address) for address in ("", "a.example:7700")]
 
 
@@ -187,7 +187,7 @@ def swarm_file() -> SwarmFile:
 
 def saved_member() -> bytes:
     member = SavedMember(node_key="0" * 64, swarm=swarm_file(), experiment="{}", steps=3, notes={"a": [1]}, folder="x")
-    return written("a.member", member.write)
+    return written_bytes("a.member", member.write)
 
 
 def thanks_files() -> list[bytes]:
@@ -197,7 +197,7 @@ def thanks_files() -> list[bytes]:
     return [msgspec.json.encode(record)]
 
 
-def signed_words(path: Path) -> object:
+def read_signed_reports(path: Path) -> object:
     record = read_record(path)
     return record and record.signed()
 
@@ -208,8 +208,8 @@ def signed_words(path: Path) -> object:
 def control_messages() -> list[bytes]:
     update = messages.Update(b"k" * 32, "a.example:7700", 3, messages.State.ALIVE, messages.Status(9, speed=7))
     return [
-        wire.encode_message(each)
-        for each in (
+        wire.encode_message(item)
+        for item in (
             messages.Ping(7, (update,) * 3),
             messages.Members((update,) * 9),
             messages.Refusal(messages.PayloadKind.OFFER, 1, "BUSY", (update,)),
@@ -285,14 +285,14 @@ PICTURES = {f"{label}/{n}.png": picture(9 * n + ord(label[0])) for label in ("ca
 
 
 def zips() -> list[bytes]:
-    found = []
+    contents = []
     for method in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
         stream = io.BytesIO()
         with zipfile.ZipFile(stream, "w", method) as archive:
             for name, content in PICTURES.items():
                 archive.writestr(name, content)
-        found.append(stream.getvalue())
-    return found
+        contents.append(stream.getvalue())
+    return contents
 
 
 def tars() -> list[bytes]:
@@ -305,7 +305,7 @@ def tars() -> list[bytes]:
     return [stream.getvalue(), gzip.compress(stream.getvalue())]
 
 
-def pixels(path: Path) -> object:
+def read_samples(path: Path) -> object:
     """Open a data source, and decode its first 20 samples as a run would."""
     source = open_source(path)
     shape = source.reader.shape(0)
@@ -339,8 +339,8 @@ def tables_of_any_name() -> list[bytes]:
 def tables_in_json() -> list[bytes]:
     records = [{"label": "ab"[n % 2], "x": n * 1.5, "y": None if n % 5 else n} for n in range(20)]
     columns = {"label": [n % 2 for n in range(20)], "x": [n / 3 for n in range(20)]}
-    whole = [json.dumps(each).encode() for each in (records, columns, {"version": 1, "data": records})]
-    return [*whole, "\n".join(map(json.dumps, records)).encode()]
+    documents = [json.dumps(item).encode() for item in (records, columns, {"version": 1, "data": records})]
+    return [*documents, "\n".join(map(json.dumps, records)).encode()]
 
 
 def table_of_names(data: bytes) -> object:
@@ -349,7 +349,7 @@ def table_of_names(data: bytes) -> object:
         path = Path("named", name.replace("/", "_"))
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(content)
-    return file("named.csv", pixels)(data)
+    return from_file("named.csv", read_samples)(data)
 
 
 NAMES = "".join(f"{name.replace('/', '_')},{name[:3]},{n % 2}\n" for n, name in enumerate(PICTURES))
@@ -381,7 +381,7 @@ def labelled_idx(data: bytes) -> object:
     Path("idx").mkdir(exist_ok=True)
     Path("idx/train-labels-idx1-ubyte").write_bytes(struct.pack(">II", 0x0801, 6) + bytes(n % 2 for n in range(6)))
     Path("idx/train-images-idx3-ubyte").write_bytes(data)
-    return pixels(Path("idx"))
+    return read_samples(Path("idx"))
 
 
 def idx_files() -> list[bytes]:
@@ -402,16 +402,16 @@ def array_in_npz(data: bytes) -> object:
     with zipfile.ZipFile("x.npz", "w") as archive:
         archive.writestr("images.npy", data)
         archive.writestr("labels.npy", labels.getvalue())
-    return pixels(Path("x.npz"))
+    return read_samples(Path("x.npz"))
 
 
 def npy_files() -> list[bytes]:
-    found = []
+    contents = []
     for images in (np.zeros((6, 5, 5), np.uint8), np.ones((6, 5))):
         stream = io.BytesIO()
         np.save(stream, images)
-        found.append(stream.getvalue())
-    return found
+        contents.append(stream.getvalue())
+    return contents
 
 
 def parquet_files() -> list[bytes]:
@@ -420,52 +420,52 @@ def parquet_files() -> list[bytes]:
 
     images = [{"bytes": content, "path": None} for content in PICTURES.values()]
     numbers = {"x": [n / 3 for n in range(20)], "label": [n % 2 for n in range(20)]}
-    found = []
+    contents = []
     for columns in ({"image": images, "label": [n % 2 for n in range(6)]}, numbers):
         stream = io.BytesIO()
         parquet.write_table(pyarrow.table(columns), stream)
-        found.append(stream.getvalue())
-    return found
+        contents.append(stream.getvalue())
+    return contents
 
 
 def manifests() -> list[bytes]:
     chunk = {"part": "train", "samples": 2, "bytes": 2 * 110, "sha256": "a" * 64}
-    said = {"shape": SHAPE, "classes": ["cat", "dog"], "counts": {"train": [1, 1], "test": [1, 1]}}
-    said |= {"mean": [0.5] * 3, "std": [1.0] * 3, "chunks": [chunk, chunk | {"part": "test"}]}
-    return [json.dumps(said).encode()]
+    manifest = {"shape": SHAPE, "classes": ["cat", "dog"], "counts": {"train": [1, 1], "test": [1, 1]}}
+    manifest |= {"mean": [0.5] * 3, "std": [1.0] * 3, "chunks": [chunk, chunk | {"part": "test"}]}
+    return [json.dumps(manifest).encode()]
 
 
 PARSERS = {
-    "experiment": Parser(given(SPEC), file("test.toml", load), SpecError),
-    "swarm's spec": Parser(spec_of_a_swarm, from_canonical, SpecError),
-    "spec without owner": Parser(spec_of_a_swarm, without_owner, SpecError),
-    "recipe": Parser(given(RECIPE), file("recipe.toml", read_recipe), SpecError),
+    "experiment": Parser(literals(SPEC), from_file("test.toml", load), SpecError),
+    "swarm's spec": Parser(canonical_specs, from_canonical, SpecError),
+    "spec without owner": Parser(canonical_specs, without_owner, SpecError),
+    "recipe": Parser(literals(RECIPE), from_file("recipe.toml", read_recipe), SpecError),
     "sweep file": Parser(
-        given(
+        literals(
             'spec = "test.toml"\nsample = "10%"\n[grid]\ntrain.learning_rate = [0.03, 0.1]\ntrain.batch = [16, 32]\n'
         ),
-        file("sweep.toml", sweep),
+        from_file("sweep.toml", sweep),
         SpecError,
     ),
     "--grid": Parser(
-        given("train.learning_rate=0.03,0.1", "train.batch=16..256", "train.augment=[],['flip']"),
-        text(lambda word: read_words([word])),
+        literals("train.learning_rate=0.03,0.1", "train.batch=16..256", "train.augment=[],['flip']"),
+        from_text(lambda word: read_words([word])),
         SpecError,
     ),
-    "quantity": Parser(given("90 s", "1.5 mbit/s", "4 GB", "5%", "10x"), text(quantity), SpecError),
+    "quantity": Parser(literals("90 s", "1.5 mbit/s", "4 GB", "5%", "10x"), from_text(quantity), SpecError),
     "address": Parser(
-        given("tcp://a.example:7700/", "192.0.2.7:7700,[2001:db8::7]:7700", "[fe80::1%eth0]:1"),
-        text(lambda word: (is_advertisable(word), is_listenable(word))),
+        literals("tcp://a.example:7700/", "192.0.2.7:7700,[2001:db8::7]:7700", "[fe80::1%eth0]:1"),
+        from_text(lambda word: (is_advertisable(word), is_listenable(word))),
         SpecError,
     ),
-    "hostfile": Parser(given(HOSTS), text(lambda hosts: parse_hostfile(hosts, "hosts")), SpecError),
+    "hostfile": Parser(literals(HOSTS), from_text(lambda hosts: parse_hostfile(hosts, "hosts")), SpecError),
     "ticket": Parser(
-        lambda: [f"gossip node --join {a_ticket().text()} --listen :0\nvalid until".encode()],
-        text(tickets.parse_ticket),
+        lambda: [f"gossip node --join {make_ticket().text()} --listen :0\nvalid until".encode()],
+        from_text(tickets.parse_ticket),
         NetworkError,
     ),
-    "ticket's content": Parser(ticket_content, sealed_ticket, NetworkError),
-    "place of a swarm": Parser(lambda: [a_ticket().text().encode()], text(find_swarm), GossipError),
+    "ticket's content": Parser(ticket_content, parse_ticket_body, NetworkError),
+    "place of a swarm": Parser(lambda: [make_ticket().text().encode()], from_text(find_swarm), GossipError),
     "hello": Parser(hellos, security.parse_hello, PeerError),
     "welcome": Parser(
         lambda: [
@@ -476,23 +476,23 @@ PARSERS = {
         PeerError,
     ),
     "key file": Parser(
-        lambda: [written("a.key", lambda path: create_secret(path, "gossip test key 1: ", b"s" * 32))],
-        file("test.key", lambda path: (path.chmod(0o600), read_secret(path, "gossip test key 1: ", "a key"))),
+        lambda: [written_bytes("a.key", lambda path: create_secret(path, "gossip test key 1: ", b"s" * 32))],
+        from_file("test.key", lambda path: (path.chmod(0o600), read_secret(path, "gossip test key 1: ", "a key"))),
         NetworkError,
     ),
     "swarm.json": Parser(
-        lambda: [written(f"a/{NAME}", lambda path: write_swarm_file(path.parent, swarm_file()))],
-        file(NAME, lambda path: read_swarm_file(path.parent)),
+        lambda: [written_bytes(f"a/{NAME}", lambda path: write_swarm_file(path.parent, swarm_file()))],
+        from_file(NAME, lambda path: read_swarm_file(path.parent)),
         SpecError,
     ),
-    "thanks.json": Parser(thanks_files, file("thanks.json", signed_words), SpecError),
+    "thanks.json": Parser(thanks_files, from_file("thanks.json", read_signed_reports), SpecError),
     "audits.jsonl": Parser(
-        given(f'{{"t":1.5,"key":"{"ab" * 32}","verdict":"sound","samples":900}}\n' * 3),
-        file("audits.jsonl", lambda path: read_audits([path.parent])),
+        literals(f'{{"t":1.5,"key":"{"ab" * 32}","verdict":"sound","samples":900}}\n' * 3),
+        from_file("audits.jsonl", lambda path: read_audits([path.parent])),
         SpecError,
     ),
-    "phrase": Parser(given(phrase_of(b"a secret of ours"[:SECRET_BYTES])), text(read_phrase), SpecError),
-    "saved member": Parser(lambda: [saved_member()], file("x.member", read_saved_member), SpecError),
+    "phrase": Parser(literals(phrase_of(b"a secret of ours"[:SECRET_BYTES])), from_text(read_phrase), SpecError),
+    "saved member": Parser(lambda: [saved_member()], from_file("x.member", read_saved_member), SpecError),
     "control message": Parser(control_messages, wire.decode_message, PeerError),
     "payload header": Parser(
         lambda: [wire.encode_header(messages.Header(messages.PayloadKind.ANSWER, 7, 9, 8, 2, 77), b"the-spec")],
@@ -502,25 +502,25 @@ PARSERS = {
     "offer": Parser(offers, lambda data: decode_offer(data, BLOCKS), PeerError),
     "answer": Parser(answers, lambda data: decode_answer(data, OFFERED), PeerError),
     "fragment": Parser(fragments, lambda data: decode_fragment(data, BLOCKS, 0), PeerError),
-    "model file": Parser(models, file("model.safetensors", read_model), SpecError),
-    "checkpoint": Parser(checkpoints, file("checkpoint-1.safetensors", read_checkpoint), SpecError),
-    "event": Parser(given(*EVENTS.splitlines()), text(parse_event), GossipError),
-    "events.jsonl": Parser(given(EVENTS), file("events.jsonl", run_history), GossipError),
-    "table of numbers": Parser(tables_of_numbers, file("numbers.csv", pixels), DataError),
-    "table of any name": Parser(tables_of_any_name, file("table.data", pixels), DataError),
-    "table in JSON": Parser(tables_in_json, file("rows.json", pixels), DataError),
+    "model file": Parser(models, from_file("model.safetensors", read_model), SpecError),
+    "checkpoint": Parser(checkpoints, from_file("checkpoint-1.safetensors", read_checkpoint), SpecError),
+    "event": Parser(literals(*EVENTS.splitlines()), from_text(parse_event), GossipError),
+    "events.jsonl": Parser(literals(EVENTS), from_file("events.jsonl", run_history), GossipError),
+    "table of numbers": Parser(tables_of_numbers, from_file("numbers.csv", read_samples), DataError),
+    "table of any name": Parser(tables_of_any_name, from_file("table.data", read_samples), DataError),
+    "table in JSON": Parser(tables_in_json, from_file("rows.json", read_samples), DataError),
     "table of names": Parser(
-        given("file,class,fold\n" + NAMES, json.dumps(RECORDS), json.dumps(COCO)), table_of_names, DataError
+        literals("file,class,fold\n" + NAMES, json.dumps(RECORDS), json.dumps(COCO)), table_of_names, DataError
     ),
     "pickle": Parser(pickles, lambda data: read_plain_pickle(data, "data_batch_1"), DataError),
-    "CIFAR": Parser(pickles, file("data_batch_1", lambda path: pixels(path.parent)), DataError),
+    "CIFAR": Parser(pickles, from_file("data_batch_1", lambda path: read_samples(path.parent)), DataError),
     "idx of a recipe": Parser(idx_files, lambda data: parse_idx(data, (6, 3, 4)), DataError),
     "idx": Parser(idx_files, labelled_idx, DataError),
-    "npz": Parser(npz_files, file("arrays.npz", pixels), DataError),
+    "npz": Parser(npz_files, from_file("arrays.npz", read_samples), DataError),
     "array in npz": Parser(npy_files, array_in_npz, DataError),
     "zip of a recipe": Parser(zips, lambda data: read_zip(data, ("cat", "dog"), SHAPE, 99), DataError),
-    "zip": Parser(zips, file("pictures.zip", pixels), DataError),
-    "tar": Parser(tars, file("pictures.tar", pixels), DataError),
+    "zip": Parser(zips, from_file("pictures.zip", read_samples), DataError),
+    "tar": Parser(tars, from_file("pictures.tar", read_samples), DataError),
     "picture": Parser(
         lambda: [picture(200, kind) for kind in ("PNG", "JPEG", "GIF", "BMP", "TIFF", "PPM")],
         lambda data: read_image(data, SHAPE, name="a picture"),
@@ -528,8 +528,8 @@ PARSERS = {
         memory=16 * PIXELS_MAX,  # a short file may hold a large picture of one colour
     ),
     "manifest": Parser(manifests, lambda data: parse_manifest(data, "manifest.json"), DataError),
-    "spreadsheet": Parser(spreadsheets, file("table.xlsx", pixels), DataError),
-    "parquet": Parser(parquet_files, file("table.parquet", pixels), DataError),
+    "spreadsheet": Parser(spreadsheets, from_file("table.xlsx", read_samples), DataError),
+    "parquet": Parser(parquet_files, from_file("table.parquet", read_samples), DataError),
 }
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ SEED = 2
 @pytest.mark.parametrize(
     "count", [pytest.param(100, marks=pytest.mark.slow), pytest.param(400, marks=pytest.mark.soak)]
 )
-def test_damage_ends_in_a_clear_error(count: int) -> None:
+def test_parsers_handle_mutated_input(count: int) -> None:
     """Run `count` cases for each parser in one process, since starting a process takes longer than the cases."""
-    found = failures(TABLE, list(PARSERS), SEED, count)
-    assert not found, "\n".join(found)
+    problems = failures(TABLE, list(PARSERS), SEED, count)
+    assert not problems, "\n".join(problems)

@@ -21,19 +21,23 @@ from typing import NamedTuple, NoReturn
 if sys.platform != "win32":
     import resource
 
-BYTES_MOST = 120_000  # maximum size of a mutated sample
-SECONDS = 4.0  # per sample
-MEMORY = 160 << 20  # per sample
+SAMPLE_BYTES_MAX = 120_000  # maximum size of a mutated sample
+CPU_LIMIT_S = 4.0  # per sample
+MEMORY_LIMIT_BYTES = 160 << 20  # per sample
 ERROR_CHARS = 2_000
-QUIET = {"OPENBLAS_NUM_THREADS": "1", "NUMBA_NUM_THREADS": "1", "MALLOC_ARENA_MAX": "1"}  # threads take memory, too
+SINGLE_THREAD_ENV = {
+    "OPENBLAS_NUM_THREADS": "1",
+    "NUMBA_NUM_THREADS": "1",
+    "MALLOC_ARENA_MAX": "1",
+}  # threads take memory, too
 
 # Opening and closing delimiters that create deep nesting in JSON, TOML, pickle and msgpack.
-PAIRS = (
+DELIMITERS = (
     (b"[", b"]"), (b'{"a":', b"}"), (b"{a=", b"}"), (b"(", b")"), (b'"', b'"'), (b"a.", b""), (b"]", b"a"),
     (b"(", b"t"), (b"(", b"l"), (b"}K\x01", b"s"), (b"", b"\x85"), (b"\x91", b""),
 )  # fmt: skip
 # Tokens to insert: separators, unusual characters, invalid encodings and out-of-range numbers.
-ODD = (
+SPECIAL_TOKENS = (
     b"9", b"-", b"-1", b"1e999", b"nan", b"0.", b" ", b"\t", b"\n", b"\r\n", b",", b";", b"=", b"/", b".", b"..",
     b"#", b"\\", b'"', b"'", b"\0", b"\x7f", b"\xff", b"\x80", b"\xff\xff\xff\xff",
     b"\xed\xa0\x80", b"\\ud800", b"q\x01h\x01",
@@ -47,7 +51,7 @@ class Parser(NamedTuple):
     samples: Callable[[], Sequence[bytes]]
     read: Callable[[bytes], object]
     error: type[Exception]
-    memory: int = MEMORY
+    memory: int = MEMORY_LIMIT_BYTES
 
 
 class _TooSlowError(BaseException):
@@ -57,50 +61,50 @@ class _TooSlowError(BaseException):
 # -- Damage --------------------------------------------------------------------------------------------------------
 
 
-def damaged(samples: Sequence[bytes], rng: random.Random) -> bytes:
+def mutate(samples: Sequence[bytes], rng: random.Random) -> bytes:
     """Return a sample with parts deleted, repeated, nested or swapped, or with a special token inserted."""
     data = rng.choice(samples)
     for _ in range(rng.choice((1, 1, 2, 3))):
-        first, second, third, last = _places(data, rng)
-        before, one, middle, other, after = (
+        first, second, third, last = _random_offsets(data, rng)
+        before, span_a, middle, span_b, after = (
             data[:first], data[first:second], data[second:third], data[third:last], data[last:]
         )  # fmt: skip
-        times = int(BYTES_MOST ** rng.random())
+        times = int(SAMPLE_BYTES_MAX ** rng.random())
         match rng.choice(("cut", "repeat", "nest", "wrap", "swap", "mix", "odd", "odd")):
             case "cut":
-                data = before + middle + other + after if rng.random() < 0.5 else before
+                data = before + middle + span_b + after if rng.random() < 0.5 else before
             case "repeat":
-                data = before + _times(one, times) + middle + other + after
+                data = before + _repeat(span_a, times) + middle + span_b + after
             case "nest":
-                data = before + _times(one, times) + middle + _times(other, times) + after
+                data = before + _repeat(span_a, times) + middle + _repeat(span_b, times) + after
             case "wrap":
-                opening, closing = rng.choice(PAIRS)
-                data = before + _times(opening, times) + one + _times(closing, times) + middle + other + after
+                opening, closing = rng.choice(DELIMITERS)
+                data = before + _repeat(opening, times) + span_a + _repeat(closing, times) + middle + span_b + after
             case "swap":
-                data = before + other + middle + one + after
+                data = before + span_b + middle + span_a + after
             case "mix":
                 data = before + rng.choice(samples)[first:last] + after
             case _:
-                data = before + _times(rng.choice(ODD), rng.choice((1, 1, times))) + middle + other + after
-    return data[:BYTES_MOST]
+                data = before + _repeat(rng.choice(SPECIAL_TOKENS), rng.choice((1, 1, times))) + middle + span_b + after
+    return data[:SAMPLE_BYTES_MAX]
 
 
-def _times(part: bytes, times: int) -> bytes:
-    """Repeat `part`, stopping shortly after `BYTES_MOST`."""
-    return part * min(times, 1 + BYTES_MOST // max(1, len(part)))
+def _repeat(part: bytes, times: int) -> bytes:
+    """Repeat `part`, stopping shortly after `SAMPLE_BYTES_MAX`."""
+    return part * min(times, 1 + SAMPLE_BYTES_MAX // max(1, len(part)))
 
 
-def _places(data: bytes, rng: random.Random) -> list[int]:
+def _random_offsets(data: bytes, rng: random.Random) -> list[int]:
     """Draw four sorted offsets into `data`. Half of the time they are moved to word boundaries."""
     start, reach = rng.randint(0, len(data)), rng.choice((2, 8, 40, len(data)))
-    places = sorted(min(len(data), start + rng.randint(0, reach)) for _ in range(4))
-    return [_border(data, place) for place in places] if rng.random() < 0.5 else places
+    offsets = sorted(min(len(data), start + rng.randint(0, reach)) for _ in range(4))
+    return [_word_boundary(data, position) for position in offsets] if rng.random() < 0.5 else offsets
 
 
-def _border(data: bytes, place: int) -> int:
-    while 0 < place < len(data) and data[place - 1 : place + 1].isalnum():
-        place += 1
-    return place
+def _word_boundary(data: bytes, position: int) -> int:
+    while 0 < position < len(data) and data[position - 1 : position + 1].isalnum():
+        position += 1
+    return position
 
 
 # -- Trials --------------------------------------------------------------------------------------------------------
@@ -108,29 +112,29 @@ def _border(data: bytes, place: int) -> int:
 
 def failures(table: Path, names: Sequence[str], seed: int, count: int) -> list[str]:
     """Run `count` cases of each parser, and return the failures with replay commands. `table` must call `main`."""
-    found: list[str] = []
+    problems: list[str] = []
     begin = 0
     while begin < len(names) * count:
         with tempfile.TemporaryDirectory() as folder:
-            done = subprocess.run(
+            process = subprocess.run(
                 [sys.executable, str(table), "batch", str(seed), str(begin), str(count), *names],
-                cwd=folder, env=os.environ | QUIET, capture_output=True, text=True, check=False,
+                cwd=folder, env=os.environ | SINGLE_THREAD_ENV, capture_output=True, text=True, check=False,
             )  # fmt: skip
-        lines = done.stdout.splitlines()
-        found += [line for line in lines if not line.isdecimal()]
+        lines = process.stdout.splitlines()
+        problems += [line for line in lines if not line.isdecimal()]
         reached = max((int(line) for line in lines if line.isdecimal()), default=-1)
-        if done.returncode == 0:
+        if process.returncode == 0:
             break
         if reached < 0:
-            return [*found, done.stderr]
-        found.append(f"ended the process ({done.returncode}): {_replay(table, names, seed, reached)}")
+            return [*problems, process.stderr]
+        problems.append(f"ended the process ({process.returncode}): {_replay(table, names, seed, reached)}")
         begin = reached + 1
-    return found
+    return problems
 
 
 def _replay(table: Path, names: Sequence[str], seed: int, index: int) -> str:
-    number, place = divmod(index, len(names))
-    return f"{Path(sys.executable).name} {table} replay {seed} {number} {names[place]!r}"
+    number, position = divmod(index, len(names))
+    return f"{Path(sys.executable).name} {table} replay {seed} {number} {names[position]!r}"
 
 
 def main(parsers: Mapping[str, Parser]) -> None:
@@ -148,9 +152,9 @@ def main(parsers: Mapping[str, Parser]) -> None:
             parsers[name].read(sample)  # run valid samples without limits, because they trigger the imports
     for index in range(int(number), int(count) * len(names)):
         os.write(1, f"{index}\n".encode())
-        turn, place = divmod(index, len(names))
-        name = names[place]
-        data = damaged(samples[name], random.Random(f"{name} {seed} {turn}"))
+        case_number, position = divmod(index, len(names))
+        name = names[position]
+        data = mutate(samples[name], random.Random(f"{name} {seed} {case_number}"))
         if problem := _problem(parsers[name], data):
             line = f"{problem.splitlines()[-1][:300]}: {_replay(Path(sys.argv[0]), names, int(seed), index)}"
             os.write(1, f"{line}\n".encode(errors="replace"))
@@ -160,7 +164,7 @@ def _replay_here(parser: Parser, case: str) -> None:
     samples = parser.samples()
     for sample in samples:
         parser.read(sample)
-    data = damaged(samples, random.Random(case))
+    data = mutate(samples, random.Random(case))
     print(f"{len(data):,} bytes: {data[:400]!r}{' ...' if len(data) > 400 else ''}", flush=True)
     print(_problem(parser, data) or "as it should be")
 
@@ -168,7 +172,7 @@ def _replay_here(parser: Parser, case: str) -> None:
 def _problem(parser: Parser, data: bytes) -> str:
     """Run a parser, and describe its misbehaviour. Return "" if it succeeds or raises its documented error."""
     _limit(parser.memory)
-    signal.setitimer(signal.ITIMER_VIRTUAL, SECONDS)
+    signal.setitimer(signal.ITIMER_VIRTUAL, CPU_LIMIT_S)
     try:
         parser.read(data)
     except parser.error as error:
@@ -189,9 +193,9 @@ def _limit(memory: int) -> None:
     pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[0])
     resource.setrlimit(resource.RLIMIT_AS, (pages * resource.getpagesize() + memory, resource.RLIM_INFINITY))
     used = resource.getrusage(resource.RUSAGE_SELF)
-    seconds = int(used.ru_utime + used.ru_stime + 5 * SECONDS) + 1
+    seconds = int(used.ru_utime + used.ru_stime + 5 * CPU_LIMIT_S) + 1
     resource.setrlimit(resource.RLIMIT_CPU, (seconds, resource.RLIM_INFINITY))
 
 
 def _stop(number: int, frame: object) -> NoReturn:
-    raise _TooSlowError(f"more than {SECONDS:g} s")
+    raise _TooSlowError(f"more than {CPU_LIMIT_S:g} s")

@@ -42,11 +42,11 @@ def xlsx(
             f'<Relationships xmlns="{PACKAGE}/relationships"><Relationship Id="rId1" '
             f'Type="{OFFICE}/officeDocument" Target="xl/workbook.xml"/></Relationships>',
         )
-        named = "".join(
+        sheet_elements = "".join(
             f'<sheet name="{name}" state="{(states or {}).get(name, "visible")}" sheetId="{n}" r:id="rId{n}"/>'
             for n, name in enumerate(sheets, 1)
         )
-        book = f'<workbook xmlns="{MAIN}" xmlns:r="{OFFICE}"><sheets>{named}</sheets></workbook>'
+        book = f'<workbook xmlns="{MAIN}" xmlns:r="{OFFICE}"><sheets>{sheet_elements}</sheets></workbook>'
         file.writestr("xl/workbook.xml", book)
         links = "".join(
             f'<Relationship Id="rId{n}" Type="{OFFICE}/worksheet" Target="worksheets/sheet{n}.xml"/>' for n in numbers

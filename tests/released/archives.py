@@ -75,7 +75,7 @@ def expand(folder: Path) -> None:
 @contextlib.contextmanager
 def working_in(folder: Path) -> Iterator[None]:
     """Make `folder` the working directory, and the place of everything that gossip keeps for a user."""
-    places = {
+    paths = {
         "GOSSIP_CACHE": "cache",
         "GOSSIP_DATA": "data",
         "GOSSIP_QUEUE": "queue.sqlite",
@@ -83,7 +83,7 @@ def working_in(folder: Path) -> Iterator[None]:
         "XDG_CONFIG_HOME": "config",
         "XDG_STATE_HOME": "state",
     }
-    variables = {variable: str(folder / name) for variable, name in places.items()}
+    variables = {variable: str(folder / name) for variable, name in paths.items()}
     # A volunteer must not depend on this machine's desktop.
     variables |= {f"DBUS_{bus}_BUS_ADDRESS": f"unix:path={folder}/none" for bus in ("SYSTEM", "SESSION")}
     with contextlib.chdir(folder), patch.dict(os.environ, variables, DISPLAY="", WAYLAND_DISPLAY=""):

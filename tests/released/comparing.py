@@ -36,16 +36,16 @@ def changed_keys(schema: Any, values: list[Any], path: str = "") -> Iterator[str
     if schema == "any" or not values:
         return
     expected = schema if isinstance(schema, str) else type(schema)
-    if wrong := [value for value in values if JSON_TYPES.get(type(value), type(value)) != expected]:
-        yield f"{path}: {wrong[0]!r}, expected {expected}"
+    if mistyped := [value for value in values if JSON_TYPES.get(type(value), type(value)) != expected]:
+        yield f"{path}: {mistyped[0]!r}, expected {expected}"
     elif isinstance(schema, list):
         yield from changed_keys(schema[0], [item for value in values for item in value], f"{path}/*")
     elif isinstance(schema, dict):
         for key, inner in schema.items():
-            found = [item for value in values for name, item in value.items() if key in ("*", name)]
-            if not found and key != "*":
+            children = [item for value in values for name, item in value.items() if key in ("*", name)]
+            if not children and key != "*":
                 yield f"{path}/{key}: missing"
-            yield from changed_keys(inner, found, f"{path}/{key}")
+            yield from changed_keys(inner, children, f"{path}/{key}")
 
 
 def assert_keys(name: str, *values: Any) -> None:

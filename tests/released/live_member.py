@@ -22,8 +22,8 @@ from tests.released.torch_loop import SIDES
 OPTIMIZERS = {"sgd": partial(torch.optim.SGD, lr=2e-5, momentum=0.9), "adam": partial(torch.optim.Adam, lr=1e-4)}
 
 
-def say(**facts: Any) -> None:
-    print(json.dumps(facts), flush=True)
+def report(**fields: Any) -> None:
+    print(json.dumps(fields), flush=True)
 
 
 def take_part(size: str, optimizer_name: str, folder: str, ticket: str) -> None:
@@ -50,21 +50,23 @@ def take_part(size: str, optimizer_name: str, folder: str, ticket: str) -> None:
                 model.weight *= 0.95  # differ from the initial weights, so that the newcomer must download them
             with swarm.mean():  # brings the node up to date without a step
                 pass
-        say(ticket=swarm.ticket, sample=sample())
+        report(ticket=swarm.ticket, sample=sample())
         sys.stdin.readline()
-        at_first = means()
+        initial_means = means()
         while not swarm.is_over:
             optimizer.zero_grad()
             (-model(torch.rand(4, side) * own_columns).mean(0).sum()).backward()
             optimizer.step()
             with Path(f"{folder}.risen").open("a") as file:
-                print(json.dumps((means() - at_first).tolist()), file=file)
+                print(json.dumps((means() - initial_means).tolist()), file=file)
             time.sleep(0.005)  # leaves the cores to the others
-    digest = hashlib.sha256(b"".join(each.detach().numpy().tobytes() for each in model.parameters())).hexdigest()
-    say(sample=sample(), digest=digest)
+    digest = hashlib.sha256(
+        b"".join(parameter.detach().numpy().tobytes() for parameter in model.parameters())
+    ).hexdigest()
+    report(sample=sample(), digest=digest)
 
 
 if __name__ == "__main__":
-    say(source=gossip.__file__)
+    report(source=gossip.__file__)
     while line := sys.stdin.readline():
         take_part(**json.loads(line))

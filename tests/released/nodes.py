@@ -27,14 +27,14 @@ class Node:
         options = NodeOptions(run_dir=Path(run), listen=ANY_PORT)
         self._result = pool.submit(run_node, None, options, Mock(Console, on_event=self.events.append))
 
-    def wait_for(self, name: str, holds: Callable[[dict[str, Any]], Any] = bool) -> dict[str, Any]:
-        """The first event of this name for which `holds` is true."""
+    def wait_for(self, name: str, predicate: Callable[[dict[str, Any]], Any] = bool) -> dict[str, Any]:
+        """The first event of this name for which `predicate` is true."""
 
         def find() -> dict[str, Any] | None:
             has_ended = self._result.done()
-            found = next((event for event in self.events if event["event"] == name and holds(event)), None)
-            assert found or not has_ended, f"the node ended without the event {name}: {self.result()}"
-            return found
+            match = next((event for event in self.events if event["event"] == name and predicate(event)), None)
+            assert match or not has_ended, f"the node ended without the event {name}: {self.result()}"
+            return match
 
         return wait_until(find)
 

@@ -38,7 +38,7 @@ def plain(values: Any) -> Any:
     text = msgspec.json.encode(values, enc_hook=_encode).decode()
     return json.loads(
         with_placeholders(text, Path.cwd()),
-        object_hook=lambda found: {key: value for key, value in found.items() if key not in UNSTABLE_KEYS},
+        object_hook=lambda fields: {key: value for key, value in fields.items() if key not in UNSTABLE_KEYS},
     )
 
 
@@ -54,18 +54,18 @@ def read_json(path: str | Path) -> Any:
     return json.loads(Path(path).read_text(encoding="utf-8"))
 
 
-def output(*words: str, stdin: str | None = None) -> str:
+def output(*args: str, stdin: str | None = None) -> str:
     """Run a command in this process, assert that it succeeds, and return its standard output."""
     from gossip.cli import cli
 
-    result = CliRunner().invoke(cli, words, input=stdin, catch_exceptions=False)
+    result = CliRunner().invoke(cli, args, input=stdin, catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.stdout
 
 
-def gossip(*words: str) -> Any:
+def gossip(*args: str) -> Any:
     """Run a command with --json, and return the parsed result."""
-    return json.loads(output(*words, "--json").splitlines()[-1])
+    return json.loads(output(*args, "--json").splitlines()[-1])
 
 
 # -- Since 57cecc6 ----------------------------------------------------------------------------------
@@ -74,8 +74,8 @@ def gossip(*words: str) -> Any:
 def experiment(path: str) -> Any:
     from gossip.spec import load
 
-    found = load(Path(path))
-    return {"hash": found.hash.hex(), "values": found}
+    spec = load(Path(path))
+    return {"hash": spec.hash.hex(), "values": spec}
 
 
 def run(path: str) -> Any:
@@ -98,21 +98,21 @@ def checkpoint(run: str) -> Any:
 def model(path: str) -> Any:
     from gossip.models.portable import read
 
-    found = read(Path(path))
+    portable = read(Path(path))
     names = ("x", "classes", "mean", "std", "columns", "label", "dtype", "backbone", "backbone_sha256")
-    return {name: getattr(found, name) for name in names if hasattr(found, name)}
+    return {name: getattr(portable, name) for name in names if hasattr(portable, name)}
 
 
 def samples(recipe: str) -> Any:
     from gossip.data.recipes import read_recipe
     from gossip.data.store import load_dataset
 
-    found = read_recipe(Path(recipe))
-    loaded = load_dataset(found, str(Path(recipe).parent))
+    parsed_recipe = read_recipe(Path(recipe))
+    loaded = load_dataset(parsed_recipe, str(Path(recipe).parent))
     labels = {
         name: getattr(loaded, name).astype(np.uint16) for name in ("train_labels", "test_labels")
     }  # formerly uint8
-    return {"recipe": found, "samples": replace(loaded, **labels)}
+    return {"recipe": parsed_recipe, "samples": replace(loaded, **labels)}
 
 
 def owner_key(path: str) -> str:
@@ -144,7 +144,7 @@ def exported(run: str) -> Any:
     dtype = helper.tensor_dtype_to_np_dtype(source.type.tensor_type.elem_type)
     values = np.arange(np.prod(shape)).reshape(shape).astype(dtype)
     (logits,) = ReferenceEvaluator(network).run(None, {source.name: values})
-    names = [each.name for each in (source, *network.graph.output)]
+    names = [item.name for item in (source, *network.graph.output)]
     return {"names": names, "classes": printed["classes"], "logits": logits.tolist()}
 
 
@@ -203,18 +203,18 @@ def identity() -> Any:
     from gossip.identity.person import identity_file, read_person
 
     stored = read_person()
-    kept = identity_file().rename("identity.kept")
+    backup = identity_file().rename("identity.kept")
     output("identity", "--restore", stdin=stored.phrase)
     secrets = [person.node_secret(b"swarm id", 1) for person in (stored, read_person())]
-    kept.replace(identity_file())
+    backup.replace(identity_file())
     return {"name": stored.name, "phrase": stored.phrase, "node_secrets": secrets}
 
 
 @contextlib.contextmanager
 def time_of_publication() -> Iterator[None]:
     """Set the clock to when the entries in `directory/` were signed, since they expire within a month."""
-    made = max(read_json(path)["made"] for path in Path("directory").glob("*.json"))
-    with patch("time.time", return_value=made + 1):
+    signed_at = max(read_json(path)["made"] for path in Path("directory").glob("*.json"))
+    with patch("time.time", return_value=signed_at + 1):
         yield
 
 
@@ -265,12 +265,12 @@ def ledger() -> Any:
 
     def digested(value: Any) -> Any:
         if isinstance(value, msgspec.Struct):
-            return {name: digested(each) for name, each in msgspec.structs.asdict(value).items()}
+            return {name: digested(item) for name, item in msgspec.structs.asdict(value).items()}
         if isinstance(value, frozenset):
             return np.frombuffer(b"".join(sorted(value)), np.uint8)
         if isinstance(value, list):
             return list(map(digested, value))
         return np.frombuffer(value, np.uint8) if isinstance(value, bytes) else value
 
-    found = list(releases())
-    return {"releases": digested(found), "total": total_of([each.budget for each in found])}
+    entries_in_ledger = list(releases())
+    return {"releases": digested(entries_in_ledger), "total": total_of([item.budget for item in entries_in_ledger])}

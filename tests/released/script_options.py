@@ -32,7 +32,7 @@ def stop(parser: Any, *_: Any, **__: Any) -> NoReturn:
     raise ParserReached(parser)
 
 
-def parser_of(script: Path) -> Any:
+def capture_parser(script: Path) -> Any:
     """The script's argparse parser or click command. It finds only the modules that `python SCRIPT` would find."""
     with (
         patch.object(argparse.ArgumentParser, "parse_known_args", stop),
@@ -59,9 +59,9 @@ def forget_modules_in(folder: Path) -> None:
 
 def check(name: str) -> list[str]:
     path, *subcommands = name.split()
-    parser = parser_of(CHECKOUT / path)
+    parser = capture_parser(CHECKOUT / path)
     is_click = isinstance(parser, click.Command)
-    options = settings.of_click(parser, subcommands) if is_click else settings.of_argparse(parser)
+    options = settings.click_settings(parser, subcommands) if is_click else settings.argparse_settings(parser)
     return settings.breaking_changes(settings.released("scripts")[name], options)
 
 

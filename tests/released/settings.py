@@ -41,11 +41,11 @@ class Setting:
 def breaking_changes(old: dict[str, Any], new: dict[str, Setting]) -> list[str]:
     """List the changes that could break or alter a command line or file that was valid for `old`."""
     changes = [f"{name}: removed" for name in old if name not in new]
-    kept = {name: new[name] for name in old if name in new}
+    common = {name: new[name] for name in old if name in new}
     for name, setting in new.items():
-        if name in kept:
+        if name in common:
             changes += [f"{name}: {change}" for change in _changes(Setting(**old[name]), setting)]
-        elif setting.is_required and not any(setting is alias for alias in kept.values()):
+        elif setting.is_required and not any(setting is alias for alias in common.values()):
             changes.append(f"{name}: new and required")
     return changes
 
@@ -56,8 +56,8 @@ def _changes(old: Setting, new: Setting) -> Iterator[str]:
     for kind in old.types:
         if not {kind, "text", *WIDER_TYPES.get(kind, ())} & set(new.types):
             yield f"no longer accepts the type {kind}"
-    if new.choices and (lost := set(old.choices) - set(new.choices)):
-        yield f"no longer accepts {sorted(lost)}"
+    if new.choices and (removed := set(old.choices) - set(new.choices)):
+        yield f"no longer accepts {sorted(removed)}"
     if new.minimum > old.minimum or new.maximum < old.maximum:
         yield f"the range shrank from {old.minimum}..{old.maximum} to {new.minimum}..{new.maximum}"
     if new.is_required and not old.is_required:
@@ -68,7 +68,7 @@ def _changes(old: Setting, new: Setting) -> Iterator[str]:
         yield "can no longer be repeated"
 
 
-def of_argparse(parser: argparse.ArgumentParser) -> dict[str, Setting]:
+def argparse_settings(parser: argparse.ArgumentParser) -> dict[str, Setting]:
     """Describe a parser's options under each of their spellings, and its arguments by position."""
     settings, position = {}, 0
     for action in parser._actions:
@@ -84,8 +84,8 @@ def of_argparse(parser: argparse.ArgumentParser) -> dict[str, Setting]:
     return settings
 
 
-def of_click(command: Any, subcommands: Sequence[str]) -> dict[str, Setting]:
-    """Like `of_argparse`, for the command that the words `subcommands` select."""
+def click_settings(command: Any, subcommands: Sequence[str]) -> dict[str, Setting]:
+    """Like `argparse_settings`, for the command that the words `subcommands` select."""
     for word in subcommands:
         command = command.commands[word]
     settings, position = {}, 0
@@ -110,12 +110,12 @@ def of_click(command: Any, subcommands: Sequence[str]) -> dict[str, Setting]:
     return settings
 
 
-def of_schema(schema: dict[str, Any], is_required: bool = False) -> Setting:
+def schema_setting(schema: dict[str, Any], is_required: bool = False) -> Setting:
     """Describe a configuration key from its JSON schema."""
     alternatives = schema.get("anyOf", [schema])
 
     def values(*keywords: str) -> list[Any]:
-        return [each[keyword] for each in alternatives for keyword in keywords if keyword in each]
+        return [variant[keyword] for variant in alternatives for keyword in keywords if keyword in variant]
 
     return Setting(
         default=_default(schema.get("default")),

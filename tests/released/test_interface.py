@@ -17,32 +17,37 @@ from gossip.apps.sweep import sweep_file
 from gossip.cli import cli
 from gossip.data.recipes import Recipe, RecipeFile
 from gossip.models.presets import PRESETS
-from tests.released.settings import Setting, breaking_changes, of_click, of_schema, released
+from tests.released.settings import Setting, breaking_changes, click_settings, schema_setting, released
 
 
 @pytest.mark.parametrize("command", released("commands"))
 def test_a_command_keeps_its_options(command: str) -> None:
-    assert breaking_changes(released("commands")[command], of_click(cli, command.split()[1:])) == []
+    assert breaking_changes(released("commands")[command], click_settings(cli, command.split()[1:])) == []
 
 
-def keys_of(struct: type, prefix: str = "") -> dict[str, Setting]:
+def struct_settings(struct: type, prefix: str = "") -> dict[str, Setting]:
     schema = msgspec.json.schema(struct)["$defs"][struct.__name__]
-    return {prefix + key: of_schema(value, key in schema["required"]) for key, value in schema["properties"].items()}
+    return {
+        prefix + key: schema_setting(value, key in schema["required"]) for key, value in schema["properties"].items()
+    }
 
 
 def keys_by_type(types: dict[str, Any]) -> dict[str, Setting]:
-    return {key: of_schema(msgspec.json.schema(kind)) for key, kind in types.items()}
+    return {key: schema_setting(msgspec.json.schema(kind)) for key, kind in types.items()}
 
 
 def test_experiments_keep_their_keys() -> None:
     keys = keys_by_type(spec.TOP_LEVEL)
     for name, section in spec.SECTIONS.items():
-        keys |= keys_of(section, f"{name}.")
+        keys |= struct_settings(section, f"{name}.")
     assert breaking_changes(released("keys")["experiment"], keys) == []
 
 
 def test_recipes_keep_their_keys() -> None:
-    assert breaking_changes(released("keys")["recipe"], keys_of(Recipe) | keys_of(RecipeFile, "files.")) == []
+    assert (
+        breaking_changes(released("keys")["recipe"], struct_settings(Recipe) | struct_settings(RecipeFile, "files."))
+        == []
+    )
 
 
 def test_sweep_files_keep_their_keys() -> None:
@@ -60,7 +65,7 @@ def test_the_package_keeps_its_extras_and_its_command() -> None:
     assert set(released("package")["entry_points"]) <= set(project["scripts"])
 
 
-def spelled(parameter: inspect.Parameter) -> str:
+def format_parameter(parameter: inspect.Parameter) -> str:
     """Format a parameter as interface/python.json does: without its annotation, and the same on every system."""
     if isinstance(parameter.default, Path):
         return f"{parameter.name}=Path({parameter.default.as_posix()!r})"
@@ -70,16 +75,20 @@ def spelled(parameter: inspect.Parameter) -> str:
 
 
 def changed_parameters(old: list[str], function: Any) -> Iterator[str]:
-    new = {spelled(each): each.kind for each in inspect.signature(function).parameters.values() if each.name != "self"}
-    yield from (f"no longer takes {each}" for each in old if each not in ("*", *new))
-    yield from (f"now requires {each}" for each in new if each not in old and each.isidentifier())
-    count = next((index for index, each in enumerate(old) if each.startswith("*")), len(old))
-    positional = [each for each, kind in new.items() if kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD]
+    new = {
+        format_parameter(param): param.kind
+        for param in inspect.signature(function).parameters.values()
+        if param.name != "self"
+    }
+    yield from (f"no longer takes {param}" for param in old if param not in ("*", *new))
+    yield from (f"now requires {param}" for param in new if param not in old and param.isidentifier())
+    count = next((index for index, param in enumerate(old) if param.startswith("*")), len(old))
+    positional = [param for param, kind in new.items() if kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD]
     if positional[:count] != old[:count]:
         yield f"the positional parameters {old[:count]} became {positional}"
 
 
-def changes_of(module: Any, path: str, old: dict[str, Any]) -> Iterator[str]:
+def api_changes(module: Any, path: str, old: dict[str, Any]) -> Iterator[str]:
     """Yield the breaking changes of `path`, which names a function, a class, or CLASS.MEMBER."""
     parent, _, name = path.rpartition(".")
     owner = getattr(module, parent) if parent else module
@@ -87,14 +96,14 @@ def changes_of(module: Any, path: str, old: dict[str, Any]) -> Iterator[str]:
         if not (old.get("is_value") and name in inspect.get_annotations(owner)):  # a field without a default
             yield "removed"
         return
-    found = getattr(owner, name)
-    if old.get("is_value") and callable(found):
+    attribute = getattr(owner, name)
+    if old.get("is_value") and callable(attribute):
         yield "became a method"
     for base in old.get("bases", ()):
-        if not base.startswith("_") and base not in [each.__name__ for each in found.__mro__]:
+        if not base.startswith("_") and base not in [cls.__name__ for cls in attribute.__mro__]:
             yield f"no longer inherits from {base}"
     if "parameters" in old:
-        yield from changed_parameters(old["parameters"], found)
+        yield from changed_parameters(old["parameters"], attribute)
 
 
 @pytest.mark.parametrize(
@@ -104,4 +113,4 @@ def test_a_module_keeps_its_names_and_signatures(name: str) -> None:
     if "torch" in name:
         pytest.importorskip("torch")
     module, names = importlib.import_module(name), released("python")[name]
-    assert [f"{path}: {change}" for path, old in names.items() for change in changes_of(module, path, old)] == []
+    assert [f"{path}: {change}" for path, old in names.items() for change in api_changes(module, path, old)] == []

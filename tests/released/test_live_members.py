@@ -26,7 +26,7 @@ RELEASE = "a4f7bdc"
 EXCHANGES = 10  # minimum number of completed exchanges per member
 # Each member trains half of the weight columns. At least this fraction of their change must reach the other member.
 # A short run exchanges only a few per cent of a streamed model.
-FOLLOWED = {"small": 0.1, "medium": 0.1, "streamed": 0.005}
+TRANSFER_FRACTION_MIN = {"small": 0.1, "medium": 0.1, "streamed": 0.005}
 FAULTS = ("message_refused", "message_ignored", "payload_unreadable", "peer_cut_off")
 
 
@@ -57,7 +57,7 @@ class Members(contextlib.ExitStack):
         """Start both members unless they are already running."""
         if not self._running:
             self.callback(self._running.clear)
-            self._running |= {name: self._start(each) for name, each in self._environments.items()}
+            self._running |= {name: self._start(env) for name, env in self._environments.items()}
             for name, member in self._running.items():
                 source = self._environments[name]["PYTHONPATH"].split(os.pathsep)[0]
                 assert Path(member.read()["source"]).is_relative_to(Path(source, "gossip"))
@@ -85,17 +85,17 @@ def members(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureReq
     old = common | {"PYTHONPATH": f"{sources}{os.pathsep}{CHECKOUT}"}
     if cache := getattr(request.config, "cache", None):
         old["NUMBA_CACHE_DIR"] = str(cache.mkdir("kernels-of-0.5.0"))
-    with Members({"old": old, "new": new}, folder) as both:
-        yield both
+    with Members({"old": old, "new": new}, folder) as member_pair:
+        yield member_pair
 
 
 def events(run: Path, *names: str) -> list[dict[str, Any]]:
     return list(read_events(run / "events.jsonl", names=names))
 
 
-def distance(values: Any, wanted: Any) -> float:
-    """Return the distance between two vectors, relative to the norm of `wanted`."""
-    return float(np.linalg.norm(np.subtract(values, wanted)) / np.linalg.norm(wanted))
+def relative_error(values: Any, reference: Any) -> float:
+    """Return the distance between two vectors, relative to the norm of `reference`."""
+    return float(np.linalg.norm(np.subtract(values, reference)) / np.linalg.norm(reference))
 
 
 def have_mixed(runs: list[Path], share: float) -> bool:
@@ -120,7 +120,7 @@ def train(pair: list[Member], runs: list[Path], size: str, optimizer: str) -> tu
     def have_exchanged() -> bool:
         assert all(member.process.poll() is None for member in pair), "a member has ended; see its standard error"
         counts = [len(events(run, "exchange_mixed")) for run in runs]
-        return min(counts) >= EXCHANGES and have_mixed(runs, FOLLOWED[size])
+        return min(counts) >= EXCHANGES and have_mixed(runs, TRANSFER_FRACTION_MIN[size])
 
     wait_until(have_exchanged, every_s=0.2, timeout_s=90.0)
     with gossip.connect(runs[0]) as swarm:
@@ -149,7 +149,7 @@ def test_members_of_0_5_0_train_with_new_ones(
         joined, ended = train([running[founder], running[joiner]], runs, size, optimizer)
         on_failure.pop_all()
 
-    assert distance(joined[1]["sample"], joined[0]["sample"]) < 0.01
+    assert relative_error(joined[1]["sample"], joined[0]["sample"]) < 0.01
 
     mixed, failed, faults = (
         [event for run in runs for event in events(run, *names)]
@@ -160,6 +160,6 @@ def test_members_of_0_5_0_train_with_new_ones(
     assert sum(event["blocks_failed"] for event in mixed) <= 0.25 * sum(event["blocks"] for event in mixed)
 
     if size == "small":  # averaging in pairs leaves rounding errors
-        assert distance(ended[1]["sample"], ended[0]["sample"]) < 0.005
+        assert relative_error(ended[1]["sample"], ended[0]["sample"]) < 0.005
     else:
         assert ended[0]["digest"] == ended[1]["digest"]

@@ -40,9 +40,9 @@ COMMANDS = [
 ]
 
 
-def printed_by(*words: str | Path) -> object:
+def run_for_json(*args: str | Path) -> object:
     """Run a Python program with --json in a subprocess, and return the parsed result."""
-    return json.loads(subprocess.check_output([sys.executable, *words, "--json"]).splitlines()[-1])
+    return json.loads(subprocess.check_output([sys.executable, *args, "--json"]).splitlines()[-1])
 
 
 @pytest.mark.parametrize(("release", "name", "command"), COMMANDS, ids=[name for _, name, _ in COMMANDS])
@@ -55,7 +55,7 @@ def test_a_command_keeps_its_keys(name: str, command: str) -> None:
 @pytest.mark.parametrize("release", ["57cecc6"])
 @pytest.mark.parametrize("script", [name for name in released("outputs") if name.endswith(".py")])
 def test_a_script_keeps_its_keys(script: str) -> None:
-    assert_keys(script, printed_by(CHECKOUT / script, "runs/simulated"))
+    assert_keys(script, run_for_json(CHECKOUT / script, "runs/simulated"))
 
 
 @pytest.mark.parametrize("release", ["57cecc6"])
@@ -70,8 +70,8 @@ def test_a_live_run_keeps_its_result_and_events() -> None:
 @pytest.mark.parametrize("release", ["57cecc6"])
 def test_a_simulation_keeps_its_result_and_events() -> None:
     """Events of rare faults are checked only if they occur with this seed."""
-    words = "simulate short.toml --nodes 5 --preset hostile --step 2s --run-dir new"
-    assert_keys("simulate", gossip(*words.split()))
+    args = "simulate short.toml --nodes 5 --preset hostile --step 2s --run-dir new"
+    assert_keys("simulate", gossip(*args.split()))
     events = list(read_events(Path("new/events.jsonl")))
     assert_events(events, "training", "status", "pacing", "evaluated", "checkpoint_saved", "leaving")
     assert_events(events, "link_up", "link_down", "member_alive", "member_suspect", "reachability")
@@ -83,7 +83,7 @@ def test_a_simulation_keeps_its_result_and_events() -> None:
 def test_a_node_in_the_background_keeps_its_keys() -> None:
     log = Path("runs/stopped/events.jsonl")
     log.write_text("")
-    started = printed_by("-m", "gossip", "node", "--run-dir", "runs/stopped", "--listen", ANY_PORT, "--detach")
+    started = run_for_json("-m", "gossip", "node", "--run-dir", "runs/stopped", "--listen", ANY_PORT, "--detach")
     try:
         wait_until(lambda: list(read_events(log, names=["status"])))
     finally:

@@ -18,11 +18,11 @@ METHODS = ("init", "step", "offer", "exchange", "weights", "controls", "reset")
 
 
 @pytest.fixture(autouse=True)
-def no_calls() -> None:
+def reset_call_counts() -> None:
     CALLS.clear()
 
 
-def test_a_simulation_learns_with_an_own_rule_and_compressor(tmp_path: Path) -> None:
+def test_simulation_learns_with_a_custom_rule_and_compressor(tmp_path: Path) -> None:
     rule = Repeating(name="repeating", codec=Halves())
     run = gossip.simulate(DIGITS, nodes=3, step_s=0.02, rule=rule, folder=tmp_path / "run")
     mixed = list(read_events(tmp_path / "run" / "events.jsonl", names=["exchange_mixed"]))
@@ -32,7 +32,7 @@ def test_a_simulation_learns_with_an_own_rule_and_compressor(tmp_path: Path) -> 
 
 
 @pytest.mark.usefixtures("patient_loops")
-def test_loops_exchange_with_an_own_rule_and_compressor(tmp_path: Path) -> None:
+def test_loops_exchange_with_a_custom_rule_and_compressor(tmp_path: Path) -> None:
     pytest.importorskip("torch").set_num_threads(1)
     from tests.released.torch_loop import Loop
 
@@ -42,18 +42,18 @@ def test_loops_exchange_with_an_own_rule_and_compressor(tmp_path: Path) -> None:
         first.join(steps=10**9, folder=tmp_path / "first", rule=rule) as swarm,
         second.join(swarm.ticket, folder=tmp_path / "second", rule=rule),
     ):
-        joined_with = second.model[0].weight.detach().clone()
+        initial_weight = second.model[0].weight.detach().clone()
 
-        def has_followed() -> bool:
+        def has_received_updates() -> bool:
             first.train(1)
             second.train(1)
-            return CALLS["exchange"] >= 10 and (second.model[0].weight - joined_with).abs().max() > 0.05
+            return CALLS["exchange"] >= 10 and (second.model[0].weight - initial_weight).abs().max() > 0.05
 
-        wait_until(has_followed, every_s=0.005)
+        wait_until(has_received_updates, every_s=0.005)
 
 
 @pytest.mark.usefixtures("patient_loops")
-def test_an_own_rule_changes_the_model_of_a_loop(tmp_path: Path) -> None:
+def test_custom_rule_changes_the_model_of_a_loop(tmp_path: Path) -> None:
     pytest.importorskip("torch").set_num_threads(1)
     from tests.released.torch_loop import Loop
 

@@ -39,8 +39,8 @@ def test_a_private_member_resumes_with_its_budget(release: str) -> None:
 
 def test_a_new_run_uses_the_stored_release_again(release: str) -> None:
     shutil.rmtree("cache")  # so the synthetic samples have to come from the ledger
-    words = "train patients.csv --epsilon 8 --nodes 1 --alone-steps 0 --run-dir new"
-    assert_nothing_more_is_spent(release, gossip(*words.split()))
+    command = "train patients.csv --epsilon 8 --nodes 1 --alone-steps 0 --run-dir new"
+    assert_nothing_more_is_spent(release, gossip(*command.split()))
 
 
 def test_a_part_of_the_released_rows_is_recognised_under_another_name() -> None:

@@ -46,7 +46,7 @@ def restored(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 @pytest.mark.parametrize(("release", "name"), PAIRS)
-def test_two_stopped_members_go_on_and_finish(release: str, name: str, restored: list[Any]) -> None:
+def test_two_stopped_members_resume_and_finish(release: str, name: str, restored: list[Any]) -> None:
     runs = [f"runs/{name}", f"runs/{name}-peer"]
     saved = [answers(release)[f"checkpoint {run}"][0] for run in runs]
     with resumed(runs[0]) as first, resumed(runs[1], first) as second:
@@ -75,9 +75,9 @@ def test_an_old_owner_key_signs_commands(release: str) -> None:
         os.utime(path, (time.time() - 7200,) * 2)
     with resumed(run) as node:
         assert_keys("audit", gossip("audit", run))
-        for words in (["pause"], ["set", "lr=0.001"], ["resume"]):
-            printed = gossip(*words, "--run", run)
-            assert_keys(words[0], printed)
+        for args in (["pause"], ["set", "lr=0.001"], ["resume"]):
+            printed = gossip(*args, "--run", run)
+            assert_keys(args[0], printed)
             node.wait_for("command", lambda event, sequence=printed["sequence"]: event["sequence"] == sequence)
         assert_keys("ticket", gossip("ticket", run))
         assert_keys("publish", gossip("publish", run, "--title", "Bands", "--into", "directory"))
@@ -89,7 +89,7 @@ def test_an_old_owner_key_signs_commands(release: str) -> None:
 
 
 @pytest.mark.parametrize("release", ["57cecc6"])
-def test_a_swarm_from_before_bans_can_ban(release: str) -> None:
+def test_ban_works_in_a_swarm_from_a_release_without_bans(release: str) -> None:
     with resumed("runs/stopped") as owner, resumed("runs/stopped-peer", owner) as peer:
         owner.wait_for("exchange_mixed")
         assert_keys("ban", gossip("ban", "runs/stopped", read_json("runs/stopped-peer/swarm.json")["key"]))
@@ -97,15 +97,15 @@ def test_a_swarm_from_before_bans_can_ban(release: str) -> None:
 
 
 @pytest.mark.parametrize("release", ["b820ec1"])
-def test_a_ban_and_the_thanks_outlast_the_upgrade(release: str) -> None:
+def test_bans_and_contribution_records_survive_the_upgrade(release: str) -> None:
     with resumed("runs/stopped") as node:
         status = gossip("status", node.ticket("stopped.ticket"))
         with pytest.raises(GossipError, match="banned"):
             gossip("status", node.ticket("before-ban.ticket"))
     assert_keys("status TICKET", status)
-    assert [each["key"] for each in status["swarm"]["banned"]] == [read_json("runs/banned/swarm.json")["key"]]
+    assert [ban["key"] for ban in status["swarm"]["banned"]] == [read_json("runs/banned/swarm.json")["key"]]
     question = "checkpoint runs/stopped"
-    before, after = (found[0]["notes"]["node"] for found in (answers(release)[question], answer(question)))
+    before, after = (loaded[0]["notes"]["node"] for loaded in (answers(release)[question], answer(question)))
     assert after["incarnation"] > before["incarnation"]
     assert before["vouched"] and after["vouched"] == before["vouched"]
 
@@ -120,7 +120,7 @@ def test_the_board_pauses_a_resumed_node(release: str) -> None:
 
 @pytest.mark.usefixtures("patient_loops")
 @pytest.mark.parametrize("release", RELEASES[1:])
-def test_a_saved_loop_goes_on_as_the_same_member(release: str) -> None:
+def test_saved_loop_resumes_as_the_same_member(release: str) -> None:
     pytest.importorskip("torch")
     from tests.released.torch_loop import Loop
 

@@ -37,7 +37,7 @@ def load(loop: Any, name: str) -> Any:
 
 
 @pytest.mark.parametrize("name", ["medium", "medium-bfloat16", "streamed"])
-def test_a_large_loop_goes_on_from_its_starting_weights(name: str) -> None:
+def test_large_loop_resumes_with_its_stored_initial_weights(name: str) -> None:
     """A newcomer with the same initial weights needs to download only the difference from them."""
     from tests.released.torch_loop import LargeLoop
 
@@ -47,42 +47,46 @@ def test_a_large_loop_goes_on_from_its_starting_weights(name: str) -> None:
     (start,) = Path(name, "run").glob("start-*.weights")
     os.utime(start, (1e9, 1e9))
 
-    def error_of(each: LargeLoop) -> float:
-        wanted = expected.model.weight.detach().float()
-        return float((each.model.weight.detach() - wanted).norm() / wanted.norm())
+    def relative_error(candidate: LargeLoop) -> float:
+        reference = expected.model.weight.detach().float()
+        return float((candidate.model.weight.detach() - reference).norm() / reference.norm())
 
     def bytes_for_newcomer(ticket: str, *, has_same_start: bool) -> int:
         newcomer = LargeLoop(name)
         if not has_same_start:
             newcomer.model.weight.detach().neg_()
-        with newcomer.join(ticket, folder=f"newcomer-{has_same_start}") as theirs:
-            assert error_of(newcomer) < 0.01  # the start is 0.02 away
-            least = newcomer.model.weight.numel() / 100  # a status from before the download has less
-            wait_until(lambda: theirs.status()[0]["bytes_received"] > least)
-            return int(theirs.status()[0]["bytes_received"])
+        with newcomer.join(ticket, folder=f"newcomer-{has_same_start}") as newcomer_swarm:
+            assert relative_error(newcomer) < 0.01  # the start is 0.02 away
+            min_bytes = newcomer.model.weight.numel() / 100  # a status from before the download has less
+            wait_until(lambda: newcomer_swarm.status()[0]["bytes_received"] > min_bytes)
+            return int(newcomer_swarm.status()[0]["bytes_received"])
 
     with loop.join(member) as swarm:
-        assert error_of(loop) < 1e-6
-        as_difference, whole = (bytes_for_newcomer(swarm.ticket, has_same_start=each) for each in (True, False))
+        assert relative_error(loop) < 1e-6
+        delta_bytes, full_bytes = (
+            bytes_for_newcomer(swarm.ticket, has_same_start=is_same) for is_same in (True, False)
+        )
         loop.train(2)
         loop.save("again.pt", swarm)
 
-    assert as_difference < 0.75 * whole
+    assert delta_bytes < 0.75 * full_bytes
     assert list(Path(name, "run").glob("start-*")) == [start] and start.stat().st_mtime == 1e9
-    same = {key: before[key] for key in ("node_key", "owner_key", "experiment")} | {"steps": before["steps"] + 2}
-    assert list(changed_values(same, read_json("again.pt.member"))) == []
+    expected_fields = {key: before[key] for key in ("node_key", "owner_key", "experiment")} | {
+        "steps": before["steps"] + 2
+    }
+    assert list(changed_values(expected_fields, read_json("again.pt.member"))) == []
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # the warning about the public seed
-def test_a_private_loop_counts_the_steps_that_it_made_after_saving() -> None:
+def test_private_loop_counts_steps_made_after_saving() -> None:
     """Only the run folder records these steps. Repeating them would exceed the privacy budget."""
     pytest.importorskip("opacus")
     from tests.released.torch_loop import PRIVATE_STEPS, SAVED_STEPS, UNSAVED_STEPS, PrivateLoop
 
-    loop, left = PrivateLoop(), PRIVATE_STEPS - SAVED_STEPS - UNSAVED_STEPS
+    loop, remaining_steps = PrivateLoop(), PRIVATE_STEPS - SAVED_STEPS - UNSAVED_STEPS
     with loop.join(load(loop, "opacus"), private_steps=PRIVATE_STEPS) as swarm:
-        loop.train(left - 1)
+        loop.train(remaining_steps - 1)
         assert not swarm.is_over
         loop.train(3)
         assert swarm.is_over
-    assert sum(steps for _, _, steps in loop.engine.accountant.history) == left
+    assert sum(steps for _, _, steps in loop.engine.accountant.history) == remaining_steps

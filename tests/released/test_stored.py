@@ -45,13 +45,13 @@ def copies() -> Iterator[Path]:
 
 @pytest.mark.posix("the paths in the stored files")
 @pytest.mark.parametrize(("release", "question"), cases())
-def test_a_file_reads_as_it_did(copies: Path, release: str, question: str) -> None:
+def test_stored_file_gives_the_recorded_values(copies: Path, release: str, question: str) -> None:
     if package := PACKAGE_BY_READER.get(question.split()[0]):
         pytest.importorskip(package)
     with working_in(copies / release):
-        found = readers.answer(question)
+        actual = readers.answer(question)
     tolerance = TOLERANCE if question.startswith(COMPUTED) else 0.0
-    changes = sorted(set(changed_values(answers(release)[question], found, tolerance)) - INTENDED)
+    changes = sorted(set(changed_values(answers(release)[question], actual, tolerance)) - INTENDED)
     assert not changes, "\n".join(changes)
 
 

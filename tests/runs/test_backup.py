@@ -25,7 +25,7 @@ PADDED = -(-MODEL.dim // 256) * 256
 SECRET = "curl -u me:password"
 
 
-class Bench:
+class BackupFixture:
     """A run with a checkpoint, and its backup."""
 
     def __init__(self, tmp_path: Path, target: str) -> None:
@@ -34,24 +34,24 @@ class Bench:
         self.run.note(node={"data_dir": SECRET}, result={"outcome": "left"})
         (self.run.path / "node.key").write_text(SECRET)
         (self.run.path / "swarm.json").write_text(SECRET)
-        self.said: queue.SimpleQueue[str] = queue.SimpleQueue()
-        self.backup = Backup(target, self.run, experiment, MODEL, "run-node-00", self.said.put)
+        self.results: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self.backup = Backup(target, self.run, experiment, MODEL, "run-node-00", self.results.put)
 
     def save(self, step: int) -> Path:
         x = np.zeros(PADDED, np.float32)
         x[: MODEL.dim] = step
         return self.run.checkpoints.save(step, {"x": x}, {"node": {}})
 
-    def copied(self, step: int, now: float) -> str:
+    def back_up(self, step: int, now: float) -> str:
         self.backup.on_checkpoint(self.save(step), now)
-        return self.said.get(timeout=30)
+        return self.results.get(timeout=30)
 
 
-def test_a_folder_gets_a_run_that_can_be_looked_at(tmp_path: Path) -> None:
+def test_folder_backup_is_a_readable_run_without_secrets(tmp_path: Path) -> None:
     """It has the experiment, metadata, model and newest checkpoint, but no keys or [node] settings."""
-    bench = Bench(tmp_path, str(tmp_path / "backup"))
-    assert bench.copied(1, 0.0) == ""
-    assert bench.copied(2, EVERY_S) == ""
+    fixture = BackupFixture(tmp_path, str(tmp_path / "backup"))
+    assert fixture.back_up(1, 0.0) == ""
+    assert fixture.back_up(2, EVERY_S) == ""
     copy = RunFolder.open(tmp_path / "backup" / "run-node-00")
     assert copy.experiment().hash == EXPERIMENT.hash and load(copy.path / "spec.toml").hash == EXPERIMENT.hash
     assert (copy.load_model(MODEL) == 2).all()
@@ -61,62 +61,62 @@ def test_a_folder_gets_a_run_that_can_be_looked_at(tmp_path: Path) -> None:
     assert not {"node.key", "swarm.json"} & {path.name for path in copy.path.iterdir()}
 
 
-def test_not_every_checkpoint_is_copied(tmp_path: Path) -> None:
+def test_backups_are_rate_limited(tmp_path: Path) -> None:
     """The final backup is exempt from the limit."""
-    bench = Bench(tmp_path, str(tmp_path / "backup"))
-    assert bench.copied(1, 0.0) == ""
-    bench.backup.on_checkpoint(bench.save(2), EVERY_S - 1)
-    assert bench.backup.last(bench.save(3)) == ""
-    assert bench.said.get(timeout=30) == "" and bench.said.empty()
+    fixture = BackupFixture(tmp_path, str(tmp_path / "backup"))
+    assert fixture.back_up(1, 0.0) == ""
+    fixture.backup.on_checkpoint(fixture.save(2), EVERY_S - 1)
+    assert fixture.backup.last(fixture.save(3)) == ""
+    assert fixture.results.get(timeout=30) == "" and fixture.results.empty()
     assert (RunFolder(tmp_path / "backup" / "run-node-00").load_model(MODEL) == 3).all()
 
 
-def test_a_command_gets_the_models_file(tmp_path: Path) -> None:
+def test_command_receives_the_model_file(tmp_path: Path) -> None:
     """No shell is used, so special characters reach the command unchanged."""
     copy = tmp_path / "with blank; $HOME.safetensors"
     program = "import shutil, sys; shutil.copy(sys.argv[1], sys.argv[2])"
-    bench = Bench(tmp_path, shlex.join([sys.executable, "-c", program, "{file}", str(copy)]))
-    assert bench.copied(1, 0.0) == ""
+    fixture = BackupFixture(tmp_path, shlex.join([sys.executable, "-c", program, "{file}", str(copy)]))
+    assert fixture.back_up(1, 0.0) == ""
     assert (load_parameters(copy, MODEL) == 1).all()
 
 
-def test_a_command_never_touches_the_runs_own_model(tmp_path: Path) -> None:
+def test_command_backup_does_not_overwrite_the_run_model(tmp_path: Path) -> None:
     """The checkpoint may be older than the model that was saved at the very end."""
-    bench = Bench(tmp_path, shlex.join([sys.executable, "-c", "", "{file}"]))
+    fixture = BackupFixture(tmp_path, shlex.join([sys.executable, "-c", "", "{file}"]))
     newer = np.full(PADDED, 9, np.float32)
-    bench.run.save_model(MODEL, newer, EXPERIMENT)
-    assert bench.copied(1, 0.0) == ""
-    assert (bench.run.load_model(MODEL) == 9).all()
+    fixture.run.save_model(MODEL, newer, EXPERIMENT)
+    assert fixture.back_up(1, 0.0) == ""
+    assert (fixture.run.load_model(MODEL) == 9).all()
 
 
 @pytest.mark.slow
-def test_a_command_that_is_given_up_leaves_no_process(tmp_path: Path) -> None:
+def test_aborted_command_leaves_no_process(tmp_path: Path) -> None:
     """The command and its children hold a pipe open, so its EOF proves that all have ended."""
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    bench = Bench(tmp_path, f"sh -c 'exec 3>{pipe}; echo ready >&3; sleep 120; true' {{file}}")
-    bench.backup.on_checkpoint(bench.save(1), 0.0)
-    with pipe.open() as held:
-        assert held.readline() == "ready\n"
+    fixture = BackupFixture(tmp_path, f"sh -c 'exec 3>{pipe}; echo ready >&3; sleep 120; true' {{file}}")
+    fixture.backup.on_checkpoint(fixture.save(1), 0.0)
+    with pipe.open() as reader:
+        assert reader.readline() == "ready\n"
         asked_at = time.perf_counter() - SHUTDOWN_TIMEOUT_S
-        assert "it was not done within" in bench.backup.last(bench.save(2), lambda: asked_at)
-        assert held.read() == ""
-    assert bench.said.empty(), "only `last` reports the timeout"
+        assert "it was not done within" in fixture.backup.last(fixture.save(2), lambda: asked_at)
+        assert reader.read() == ""
+    assert fixture.results.empty(), "only `last` reports the timeout"
 
 
 @pytest.mark.slow
-def test_whoever_waits_for_the_last_backup_may_lose_patience(tmp_path: Path) -> None:
+def test_stop_request_shortens_the_wait_for_the_final_backup(tmp_path: Path) -> None:
     """The final backup may take minutes, and Ctrl-C must work during that time."""
-    bench = Bench(tmp_path, "sh -c 'sleep 120; true' {file}")
-    asked: list[float] = []
+    fixture = BackupFixture(tmp_path, "sh -c 'sleep 120; true' {file}")
+    poll_times: list[float] = []
 
     def asked_at() -> float | None:
         """Report no stop request at the first poll, and an already overdue one from then on."""
-        asked.append(time.perf_counter() - SHUTDOWN_TIMEOUT_S)
-        return asked[1] if len(asked) > 1 else None
+        poll_times.append(time.perf_counter() - SHUTDOWN_TIMEOUT_S)
+        return poll_times[1] if len(poll_times) > 1 else None
 
     began = time.perf_counter()
-    assert "it was not done within" in bench.backup.last(bench.save(1), asked_at)
+    assert "it was not done within" in fixture.backup.last(fixture.save(1), asked_at)
     assert time.perf_counter() - began < 30
 
 
@@ -128,14 +128,14 @@ def test_whoever_waits_for_the_last_backup_may_lose_patience(tmp_path: Path) -> 
         ("no-such-command {file}", "no-such-command: cannot be run"),
     ],
 )
-def test_a_command_that_fails_says_why(tmp_path: Path, target: str, why: str) -> None:
+def test_failed_command_reports_its_error(tmp_path: Path, target: str, message: str) -> None:
     """The message is the last line of stderr, and later backups are still attempted."""
-    bench = Bench(tmp_path, target)
-    assert why in bench.copied(1, 0.0)
-    assert why in bench.copied(2, EVERY_S)
+    fixture = BackupFixture(tmp_path, target)
+    assert message in fixture.back_up(1, 0.0)
+    assert message in fixture.back_up(2, EVERY_S)
 
 
 @pytest.mark.posix("ENOTDIR")
-def test_a_folder_that_cannot_be_written_says_why(tmp_path: Path) -> None:
+def test_unwritable_folder_reports_its_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    assert "Not a directory" in Bench(tmp_path, str(tmp_path / "file" / "backup")).copied(1, 0.0)
+    assert "Not a directory" in BackupFixture(tmp_path, str(tmp_path / "file" / "backup")).back_up(1, 0.0)

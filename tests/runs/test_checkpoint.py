@@ -51,7 +51,7 @@ def arrays(step: int) -> dict[str, np.ndarray]:
     return {"x": np.full(1000, step, np.float32), "mixed_at": np.arange(step, step + 10, dtype=np.int32)}
 
 
-def steps_of(checkpoints: Checkpoints) -> list[int]:
+def saved_steps(checkpoints: Checkpoints) -> list[int]:
     return [read_checkpoint(path).step for path in checkpoints.paths()]
 
 
@@ -64,21 +64,21 @@ def checkpoints(tmp_path: Path) -> Checkpoints:
 
 
 @pytest.mark.parametrize("shape", [(0,), (3, 0), (), (1, 2)], ids=str)
-def test_an_array_may_be_of_any_size(checkpoints: Checkpoints, shape: tuple[int, ...]) -> None:
+def test_arrays_of_any_shape_round_trip(checkpoints: Checkpoints, shape: tuple[int, ...]) -> None:
     """This includes empty arrays: a model without normalisation layers has no running statistics."""
-    given = {"none": np.zeros(shape, np.float32), "x": np.ones(3, np.float32)}
-    found = read_checkpoint(checkpoints.save(1, given, NOTES))
-    assert {name: array.shape for name, array in found.arrays.items()} == {"none": shape, "x": (3,)}
+    inputs = {"none": np.zeros(shape, np.float32), "x": np.ones(3, np.float32)}
+    loaded = read_checkpoint(checkpoints.save(1, inputs, NOTES))
+    assert {name: array.shape for name, array in loaded.arrays.items()} == {"none": shape, "x": (3,)}
 
 
-def test_it_comes_back_bit_for_bit_and_two_are_kept(checkpoints: Checkpoints) -> None:
+def test_round_trip_is_exact_and_two_checkpoints_are_kept(checkpoints: Checkpoints) -> None:
     for step in (5, 9, 10, 100):
         checkpoints.save(step, arrays(step), NOTES)
-    assert steps_of(checkpoints) == [100, 10]
-    found, wrong = checkpoints.load()
-    assert found is not None and not wrong
-    assert (found.step, found.notes) == (100, NOTES)
-    assert {name: array.tobytes() for name, array in found.arrays.items()} == {
+    assert saved_steps(checkpoints) == [100, 10]
+    loaded, errors = checkpoints.load()
+    assert loaded is not None and not errors
+    assert (loaded.step, loaded.notes) == (100, NOTES)
+    assert {name: array.tobytes() for name, array in loaded.arrays.items()} == {
         name: array.tobytes() for name, array in arrays(100).items()
     }
     assert (
@@ -86,13 +86,13 @@ def test_it_comes_back_bit_for_bit_and_two_are_kept(checkpoints: Checkpoints) ->
     )
 
 
-def test_older_ones_are_kept_the_sparser_the_older(tmp_path: Path) -> None:
+def test_retention_gaps_grow_with_age(tmp_path: Path) -> None:
     """With one save a minute, the owner can still roll back an attack that is noticed a day later."""
     saved: list[int] = []
     for now in range(0, 3 * 86_400, 60):
-        older = [saved[index] for index in sparse([now - at for at in saved[:-1]], OLDER_MAX)]
+        older = [saved[index] for index in sparse([now - save_time for save_time in saved[:-1]], OLDER_MAX)]
         saved = [*older, *saved[-1:], now]
-        ages = [now - at for at in saved]
+        ages = [now - save_time for save_time in saved]
         assert len(saved) <= KEPT + OLDER_MAX and (ages[0] > 86_400 or ages[0] == now)
         assert all(a <= 3 * b for a, b in itertools.pairwise(ages[:-1]))
 
@@ -110,9 +110,9 @@ def test_a_live_node_keeps_older_checkpoints_until_the_run_is_over(tmp_path: Pat
         path = checkpoints.save(step, arrays(step), NOTES | {"saved_at": 7.0 * step})
         assert saved_at(path, read_notes(path)) == 7.0 * step
         pass_time_after(step, checkpoints)
-    assert steps_of(checkpoints) == [5, 4, 3, 1]
+    assert saved_steps(checkpoints) == [5, 4, 3, 1]
     checkpoints.forget_older()
-    assert steps_of(checkpoints) == [5, 4]
+    assert saved_steps(checkpoints) == [5, 4]
 
 
 @pytest.mark.parametrize(("room", "steps"), [(2.1, [5, 4, 3, 1]), (1.9, [5, 4, 3]), (0.9, [5, 4])])
@@ -127,10 +127,10 @@ def test_older_checkpoints_take_a_twentieth_of_the_free_space_at_most(
     for step in range(2, 6):
         pass_time_after(step - 1, checkpoints)
         checkpoints.save(step, arrays(step), NOTES)
-    assert steps_of(checkpoints) == steps
+    assert saved_steps(checkpoints) == steps
 
 
-def test_others_can_read_it_too(checkpoints: Checkpoints) -> None:
+def test_checkpoint_is_a_standard_safetensors_file(checkpoints: Checkpoints) -> None:
     """The parameters can be read without gossip."""
     import safetensors
 
@@ -140,43 +140,43 @@ def test_others_can_read_it_too(checkpoints: Checkpoints) -> None:
         assert json.loads(file.metadata()["notes"]) == NOTES
 
 
-def test_what_changes_while_it_is_written_is_whole_all_the_same(
+def test_checkpoint_is_valid_if_arrays_change_during_the_save(
     checkpoints: Checkpoints, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A large state is not copied first, and training continues while it is written."""
     monkeypatch.setattr(checkpoint, "PIECE_BYTES", 400)
     changing, pieces = arrays(1), checkpoint._pieces
 
-    def while_training(*words: Any) -> Iterator[bytes]:
-        for piece in pieces(*words):
+    def while_training(*args: Any) -> Iterator[bytes]:
+        for piece in pieces(*args):
             changing["x"] += 1
             yield piece
 
     monkeypatch.setattr(checkpoint, "_pieces", while_training)
-    found = read_checkpoint(checkpoints.save(1, changing, NOTES))
-    assert found.arrays["x"][0] < found.arrays["x"][-1], "the file mixes values from several steps"
+    loaded = read_checkpoint(checkpoints.save(1, changing, NOTES))
+    assert loaded.arrays["x"][0] < loaded.arrays["x"][-1], "the file mixes values from several steps"
 
 
-def test_nothing_is_not_an_error(checkpoints: Checkpoints) -> None:
+def test_load_returns_none_without_checkpoints(checkpoints: Checkpoints) -> None:
     assert checkpoints.load() == (None, [])
 
 
 @pytest.mark.parametrize("where", ["start", "header", "notes", "tensor", "end", "cut", "empty"])
-def test_a_rotten_file_costs_one_interval(checkpoints: Checkpoints, where: str) -> None:
+def test_load_falls_back_from_a_corrupt_checkpoint(checkpoints: Checkpoints, where: str) -> None:
     """The previous checkpoint is used, and the corruption is reported."""
     checkpoints.save(1, arrays(1), NOTES)
     path = checkpoints.save(2, arrays(2), NOTES)
     data = bytearray(path.read_bytes())
-    at = {"start": 0, "header": 40, "notes": data.index(b"2.5"), "tensor": len(data) - 900, "end": len(data) - 1}
-    if where in at:
-        data[at[where]] ^= 0x10
+    offsets = {"start": 0, "header": 40, "notes": data.index(b"2.5"), "tensor": len(data) - 900, "end": len(data) - 1}
+    if where in offsets:
+        data[offsets[where]] ^= 0x10
     path.write_bytes({"cut": data[:-7], "empty": b""}.get(where, data))
-    found, wrong = checkpoints.load()
-    assert found is not None and found.step == 1
-    assert len(wrong) == 1 and "checkpoint-2.safetensors: damaged" in wrong[0]
+    loaded, errors = checkpoints.load()
+    assert loaded is not None and loaded.step == 1
+    assert len(errors) == 1 and "checkpoint-2.safetensors: damaged" in errors[0]
 
 
-def test_every_single_byte_counts(checkpoints: Checkpoints) -> None:
+def test_no_flipped_byte_silently_changes_the_state(checkpoints: Checkpoints) -> None:
     """A changed byte anywhere is noticed, or changes nothing that is read."""
     small = {"x": np.arange(4, dtype=np.float32)}
     path = checkpoints.save(1, small, {"n": 1})
@@ -186,13 +186,13 @@ def test_every_single_byte_counts(checkpoints: Checkpoints) -> None:
         changed[position] ^= 0x01
         path.write_bytes(changed)
         try:
-            found = read_checkpoint(path)
+            loaded = read_checkpoint(path)
         except SpecError:
             continue
-        assert found.notes == {"n": 1} and found.arrays["x"].tobytes() == small["x"].tobytes(), position
+        assert loaded.notes == {"n": 1} and loaded.arrays["x"].tobytes() == small["x"].tobytes(), position
 
 
-def test_two_rotten_files_are_no_silent_fresh_start(checkpoints: Checkpoints) -> None:
+def test_load_raises_if_all_checkpoints_are_corrupt(checkpoints: Checkpoints) -> None:
     """Starting from scratch silently would discard hours of training."""
     for step in (1, 2):
         checkpoints.save(step, arrays(step), NOTES).write_bytes(b"rotten")
@@ -200,7 +200,7 @@ def test_two_rotten_files_are_no_silent_fresh_start(checkpoints: Checkpoints) ->
         checkpoints.load()
 
 
-def test_what_does_not_fit_is_refused_like_what_is_rotten(checkpoints: Checkpoints) -> None:
+def test_load_falls_back_from_a_rejected_checkpoint(checkpoints: Checkpoints) -> None:
     """For example, a user may have copied in the checkpoint of another model."""
     for step in (1, 2):
         checkpoints.save(step, arrays(step), NOTES)
@@ -209,21 +209,21 @@ def test_what_does_not_fit_is_refused_like_what_is_rotten(checkpoints: Checkpoin
         if checkpoint.step == 2:
             raise DataError("another model's")
 
-    found, wrong = checkpoints.load(accept)
-    assert found is not None and found.step == 1 and "another model's" in wrong[0]
+    loaded, errors = checkpoints.load(accept)
+    assert loaded is not None and loaded.step == 1 and "another model's" in errors[0]
 
 
-def test_a_refused_file_takes_no_good_ones_place(checkpoints: Checkpoints) -> None:
+def test_corrupt_checkpoint_does_not_displace_a_valid_one(checkpoints: Checkpoints) -> None:
     """After a fallback, the corrupt file has the highest step, so it would otherwise be retained."""
     for step in (1, 2):
         checkpoints.save(step, arrays(step), NOTES)
     checkpoints.paths()[0].write_bytes(b"rotten")
-    found, _ = checkpoints.load()
-    assert found is not None
-    checkpoints.set_aside(newer_than=found.step)
-    assert steps_of(checkpoints) == [1]
+    loaded, _ = checkpoints.load()
+    assert loaded is not None
+    checkpoints.set_aside(newer_than=loaded.step)
+    assert saved_steps(checkpoints) == [1]
     checkpoints.save(2, arrays(2), NOTES)
-    assert steps_of(checkpoints) == [2, 1]
+    assert saved_steps(checkpoints) == [2, 1]
 
 
 # -- Resuming exactly ---------------------------------------------------------------------------------
@@ -237,18 +237,20 @@ def make_trainer(order_seed: int = 3, **changed: Any) -> Trainer:
     return Trainer(train, EXPERIMENT.seed, model, dataset, shard, order_seed=order_seed)
 
 
-def exchange(asker: Trainer, other: Trainer) -> None:
-    assert replica.exchange(asker.replica, other.replica, 0.3, with_moments=True, with_projections=False) is not None
+def exchange(initiator: Trainer, other: Trainer) -> None:
+    assert (
+        replica.exchange(initiator.replica, other.replica, 0.3, with_moments=True, with_projections=False) is not None
+    )
 
 
-def bits_of(trainer: Trainer) -> dict[str, Any]:
+def exact_state(trainer: Trainer) -> dict[str, Any]:
     """Return the trainer's exact state, except for policy statistics that a restart resets."""
     state = trainer.state()
     counters = {**state.counters, "policy": state.counters["policy"]["trust"]["updates"]}
     return {**{name: array.tobytes() for name, array in state.arrays.items()}, "counters": counters}
 
 
-def test_a_resumed_trainer_is_the_one_that_never_stopped(checkpoints: Checkpoints) -> None:
+def test_resumed_trainer_matches_an_uninterrupted_one(checkpoints: Checkpoints) -> None:
     """This covers parameters, momentum, batches across epochs, a newcomer's warm-up, and exchanges."""
     trainer, peer = make_trainer(), make_trainer(order_seed=4)
     trainer.progress = 0.1
@@ -261,33 +263,33 @@ def test_a_resumed_trainer_is_the_one_that_never_stopped(checkpoints: Checkpoint
     checkpoints.save(trainer.steps, state.arrays, {"trainer": state.counters})
     peer_state = peer.state()
 
-    def go_on(one: Trainer, other: Trainer) -> dict[str, Any]:
+    def train_further(subject: Trainer, other: Trainer) -> dict[str, Any]:
         for _ in range(15):
-            one.step()
-            exchange(one, other)
-            exchange(other, one)
-        return bits_of(one)
+            subject.step()
+            exchange(subject, other)
+            exchange(other, subject)
+        return exact_state(subject)
 
-    never_stopped = go_on(trainer, peer)
-    found, _ = checkpoints.load()
-    assert found is not None
-    again, other = make_trainer(), make_trainer(order_seed=4)
-    again.restore(TrainerState(found.arrays, found.notes["trainer"]))
+    never_stopped = train_further(trainer, peer)
+    loaded, _ = checkpoints.load()
+    assert loaded is not None
+    restored, other = make_trainer(), make_trainer(order_seed=4)
+    restored.restore(TrainerState(loaded.arrays, loaded.notes["trainer"]))
     other.restore(peer_state)
-    assert go_on(again, other) == never_stopped
-    assert again.steps == 27 and again.batches.sampler.epoch > 0
+    assert train_further(restored, other) == never_stopped
+    assert restored.steps == 27 and restored.batches.sampler.epoch > 0
 
 
-def test_a_batch_that_follows_the_speed_is_resumed() -> None:
+def test_automatic_batch_size_is_restored() -> None:
     """Otherwise a slow node's first steps would take too long, and a fast node would drift from its peers."""
     trainer = make_trainer(batch="auto")
     trainer.batch = 96
-    again = make_trainer(batch="auto")
-    again.restore(trainer.state())
-    assert again.batch == 96
+    restored = make_trainer(batch="auto")
+    restored.restore(trainer.state())
+    assert restored.batch == 96
 
 
-def test_a_state_that_does_not_fit_is_refused() -> None:
+def test_restore_rejects_an_incompatible_state() -> None:
     state = make_trainer().state()
     with pytest.raises(DataError, match="another key"):
         make_trainer(order_seed=5).restore(state)
@@ -304,7 +306,7 @@ def test_a_state_that_does_not_fit_is_refused() -> None:
 # -- Disks that cannot do everything --------------------------------------------------------------------
 
 
-def test_old_ones_go_also_where_a_folder_cannot_be_synced(
+def test_old_checkpoints_are_deleted_without_directory_fsync(
     checkpoints: Checkpoints, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On file systems that cannot sync a directory, checkpoints must not pile up."""
@@ -318,7 +320,7 @@ def test_old_ones_go_also_where_a_folder_cannot_be_synced(
     monkeypatch.setattr(os, "fsync", fsync)
     for step in (1, 2, 3):
         checkpoints.save(step, arrays(step), NOTES)
-    assert steps_of(checkpoints) == [3, 2]
+    assert saved_steps(checkpoints) == [3, 2]
 
 
 # -- Disks that fill up -------------------------------------------------------------------------------
@@ -383,7 +385,7 @@ class FailingFile(io.RawIOBase):
         self._file.close()
 
 
-def test_wherever_a_save_fails_the_last_good_one_stays(checkpoints: Checkpoints) -> None:
+def test_failed_save_preserves_the_previous_checkpoint(checkpoints: Checkpoints) -> None:
     """Opening, every write, flushing, syncing, renaming, syncing the folder: fail each in turn."""
     checkpoints.save(1, arrays(1), NOTES)
     total = 99
@@ -397,17 +399,17 @@ def test_wherever_a_save_fails_the_last_good_one_stays(checkpoints: Checkpoints)
             else:
                 total = fails_at
                 break
-        found, wrong = checkpoints.load()
+        loaded, errors = checkpoints.load()
         # Only the very last operation, syncing the folder, comes after the rename: the new file is whole then.
-        assert found is not None and not wrong and found.step in (1, 2)
+        assert loaded is not None and not errors and loaded.step in (1, 2)
         assert not [path for path in checkpoints.folder.iterdir() if path not in checkpoints.paths()]
-        if found.step == 2:
-            found.path.unlink()
-    assert 7 < total == disk.operations + 1 and steps_of(checkpoints) == [2, 1]
+        if loaded.step == 2:
+            loaded.path.unlink()
+    assert 7 < total == disk.operations + 1 and saved_steps(checkpoints) == [2, 1]
 
 
 @contextmanager
-def files_of_at_most(size: int) -> Iterator[None]:
+def file_size_limit(size: int) -> Iterator[None]:
     """Make writes beyond `size` fail with EFBIG. This needs no root, and Python ignores SIGXFSZ."""
     resource = pytest.importorskip("resource", reason="needs POSIX")
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -418,18 +420,18 @@ def files_of_at_most(size: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
-def test_a_file_that_may_not_grow_leaves_the_last_good_one(checkpoints: Checkpoints) -> None:
+def test_file_size_limit_preserves_the_previous_checkpoint(checkpoints: Checkpoints) -> None:
     path = checkpoints.save(1, arrays(1), NOTES)
     size = path.stat().st_size
     for limit in range(0, size, 97):
-        with files_of_at_most(limit), pytest.raises(OSError):
+        with file_size_limit(limit), pytest.raises(OSError):
             checkpoints.save(2, arrays(2), NOTES)
-        assert steps_of(checkpoints) == [1]
+        assert saved_steps(checkpoints) == [1]
         assert list(checkpoints.folder.iterdir()) == [path]
 
 
 @pytest.mark.root
-def test_a_disk_that_is_full_leaves_the_last_good_one(tmp_path: Path) -> None:
+def test_full_disk_preserves_the_previous_checkpoint(tmp_path: Path) -> None:
     """A small tmpfs is filled gradually, so that saves fail at many different offsets."""
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=2m", "gossip-test", tmp_path], check=True)
     try:
@@ -445,8 +447,8 @@ def test_a_disk_that_is_full_leaves_the_last_good_one(tmp_path: Path) -> None:
             except OSError as error:
                 assert error.errno == errno.ENOSPC
                 failed += 1
-            found, wrong = checkpoints.load()
-            assert found is not None and not wrong
+            loaded, errors = checkpoints.load()
+            assert loaded is not None and not errors
             assert not [path for path in checkpoints.folder.iterdir() if path not in checkpoints.paths()]
         assert 20 < failed < 450
     finally:
@@ -473,45 +475,45 @@ while True:
 """
 
 
-def kill_often(folder: Path, kills: int, seed: int, side_by_side: int = 8) -> None:
+def kill_often(folder: Path, kills: int, seed: int, workers: int = 8) -> None:
     """Start processes that do nothing but save, kill each at a random moment, and load what is there, each time."""
-    draw = random.Random(seed)
-    lanes = [folder / f"lane{number}" for number in range(side_by_side)]
-    for lane in lanes:
-        Checkpoints(lane).save(0, {"x": array.array("f", [0.0])}, {"step": 0})
-    last, half_done = dict.fromkeys(lanes, 0), 0
-    for first in range(0, kills, side_by_side):
+    rng = random.Random(seed)
+    worker_dirs = [folder / f"lane{number}" for number in range(workers)]
+    for worker_dir in worker_dirs:
+        Checkpoints(worker_dir).save(0, {"x": array.array("f", [0.0])}, {"step": 0})
+    last, interrupted_saves = dict.fromkeys(worker_dirs, 0), 0
+    for first in range(0, kills, workers):
         savers = {
-            lane: subprocess.Popen(
-                [sys.executable, "-S", "-E", "-c", SAVES_FOR_EVER, lane, str(last[lane])],
+            worker_dir: subprocess.Popen(
+                [sys.executable, "-S", "-E", "-c", SAVES_FOR_EVER, worker_dir, str(last[worker_dir])],
                 stdout=subprocess.PIPE,
                 cwd=Path(__file__).parents[2],
             )
-            for lane in lanes[: kills - first]
+            for worker_dir in worker_dirs[: kills - first]
         }
         for saver in savers.values():
             assert saver.stdout is not None and select.select([saver.stdout], [], [], 30.0)[0]
-        for lane in draw.sample(list(savers), len(savers)):
-            saver = savers[lane]
+        for worker_dir in rng.sample(list(savers), len(savers)):
+            saver = savers[worker_dir]
             try:
-                saver.wait(draw.uniform(0.0, 0.02))  # a save takes some milliseconds
+                saver.wait(rng.uniform(0.0, 0.02))  # a save takes some milliseconds
                 pytest.fail("it ended by itself")
             except subprocess.TimeoutExpired:
                 saver.kill()
             saver.communicate()
-        for lane in savers:
-            if any(path.name.startswith(".") for path in lane.iterdir()):
-                half_done += 1
-            found, wrong = Checkpoints(lane).load()
-            assert not wrong, f"seed {seed}, kill {first}: {wrong}"
-            assert found is not None and found.step >= last[lane]
-            assert all((array == found.step).all() for array in found.arrays.values())
-            last[lane] = found.step
-    assert half_done > kills // 10, "hardly any of them was killed while it wrote: this proves nothing"
+        for worker_dir in savers:
+            if any(path.name.startswith(".") for path in worker_dir.iterdir()):
+                interrupted_saves += 1
+            loaded, errors = Checkpoints(worker_dir).load()
+            assert not errors, f"seed {seed}, kill {first}: {errors}"
+            assert loaded is not None and loaded.step >= last[worker_dir]
+            assert all((array == loaded.step).all() for array in loaded.arrays.values())
+            last[worker_dir] = loaded.step
+    assert interrupted_saves > kills // 10, "hardly any of them was killed while it wrote: this proves nothing"
 
 
 @pytest.mark.slow
-def test_a_process_killed_while_it_saves_leaves_a_whole_checkpoint(tmp_path: Path) -> None:
+def test_kill_during_save_leaves_a_valid_checkpoint(tmp_path: Path) -> None:
     """Either the old or the new file must be complete."""
     kill_often(tmp_path, kills=16, seed=1)
 
@@ -521,16 +523,16 @@ def test_many_kills_corrupt_nothing(tmp_path: Path) -> None:
     kill_often(tmp_path, kills=160, seed=2)
 
 
-def test_what_a_killed_process_left_is_swept_away(checkpoints: Checkpoints) -> None:
+def test_leftover_temporary_files_are_removed(checkpoints: Checkpoints) -> None:
     checkpoints.save(1, arrays(1), NOTES)
     (checkpoints.folder / ".checkpoint-2.safetensors.123").write_bytes(b"half")
     checkpoints.sweep()
     assert [path.name for path in checkpoints.folder.iterdir()] == ["checkpoint-1.safetensors"]
 
 
-def test_notes_too_long_to_be_read_back_are_not_written(checkpoints: Checkpoints) -> None:
+def test_save_rejects_oversized_metadata(checkpoints: Checkpoints) -> None:
     """An unreadable checkpoint would displace the valid ones."""
     checkpoints.save(1, arrays(1), {})
     with pytest.raises(OSError, match="can be read back"):
         checkpoints.save(2, arrays(2), {"long": "x" * HEADER_BYTES_MAX})
-    assert steps_of(checkpoints) == [1]
+    assert saved_steps(checkpoints) == [1]

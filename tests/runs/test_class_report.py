@@ -8,7 +8,7 @@ from gossip.runs.class_report import class_lines, class_notes, class_report, sco
 from gossip.runs.node_result import over_everybodys
 
 
-def test_a_model_that_always_answers_the_majority_is_named_as_such() -> None:
+def test_majority_predictor_is_reported() -> None:
     result = class_report({"ill": (0, 30), "well": (570, 570)})
     assert result["balanced_accuracy"] == 0.5
     assert class_lines(result) == [
@@ -29,7 +29,7 @@ def test_a_model_that_finds_the_rare_class_beats_the_majority_with_a_lower_accur
     assert "always answering well has an accuracy of 95.0%, and a balanced accuracy of 50.0%" in class_notes(result)[1]
 
 
-def test_a_guess_and_a_lost_class_are_reported_without_skew_too() -> None:
+def test_chance_accuracy_and_missed_classes_are_reported_without_skew() -> None:
     assert class_notes(class_report({"a": (52, 100), "b": (51, 100)})) == [
         "the model is not measurably better than always answering a (50.0%)"
     ]
@@ -38,7 +38,7 @@ def test_a_guess_and_a_lost_class_are_reported_without_skew_too() -> None:
     ]
 
 
-def test_ordinary_results_have_no_notes() -> None:
+def test_ordinary_results_have_no_warnings() -> None:
     """This includes mild skew, a tiny test set, and a member that holds out a single class."""
     assert not class_notes(class_report({"died": (95, 110), "survived": (45, 68)}))
     assert not class_notes(class_report({"a": (2, 2), "b": (2, 2), "c": (0, 2), "d": (2, 2)}))
@@ -51,7 +51,7 @@ def test_a_class_without_held_out_samples_is_named() -> None:
     assert class_notes(result) == ["not tested, since no held-out sample has the class: ill"]
 
 
-def test_members_with_their_own_data_report_on_everybodys_samples() -> None:
+def test_pooled_accuracy_includes_a_class_report() -> None:
     result = over_everybodys({0: (0, 30), 1: (570, 570)}, ("ill", "well"), own_accuracy=1.0)
     assert result["balanced_accuracy"] == 0.5 and result["class_report"]["never_predicted"] == ["ill"]
 
@@ -63,7 +63,7 @@ def test_models_are_ranked_by_balanced_accuracy_if_classes_are_skewed() -> None:
     assert score_to_rank(majority) < score_to_rank(useful) < score_to_rank({"accuracy": 0.8})
 
 
-def test_held_out_counts_that_equal_classes_give_by_chance_are_not_skewed() -> None:
+def test_sampling_noise_is_not_reported_as_skew() -> None:
     """Members hold out each photo with a chance of a fifth, and one of each class at least."""
 
     def is_skewed(*samples: int) -> bool:

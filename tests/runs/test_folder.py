@@ -29,27 +29,27 @@ def run(tmp_path: Path) -> RunFolder:
     return RunFolder.create(EXPERIMENT, tmp_path / "run")
 
 
-def test_a_second_run_of_an_experiment_gets_a_folder_of_its_own(tmp_path: Path) -> None:
+def test_repeated_runs_get_numbered_folders(tmp_path: Path) -> None:
     names = [RunFolder.create(EXPERIMENT, under=tmp_path).path.name for _ in range(3)]
     assert names == ["two-machines", "two-machines-2", "two-machines-3"]
 
 
-def test_a_run_says_what_it_takes_to_run_it_again(run: RunFolder) -> None:
-    notes = run.notes()
-    assert {"gossip", "commit", "machine", "versions", "spec"} <= notes.keys()
-    assert notes["versions"]["numpy"] == np.__version__
+def test_create_records_the_experiment_and_environment(run: RunFolder) -> None:
+    metadata = run.notes()
+    assert {"gossip", "commit", "machine", "versions", "spec"} <= metadata.keys()
+    assert metadata["versions"]["numpy"] == np.__version__
     assert run.experiment().hash == EXPERIMENT.hash
     assert load(run.path / "spec.toml").hash == EXPERIMENT.hash
 
 
-def test_notes_add_up(run: RunFolder) -> None:
+def test_metadata_updates_accumulate(run: RunFolder) -> None:
     run.note(result={"steps": 3})
     run.note(nodes=[1, 2])
     assert (run.notes()["result"], run.notes()["nodes"]) == ({"steps": 3}, [1, 2])
     assert not [path.name for path in run.path.iterdir() if path.name.startswith(".")], "a temporary file stayed"
 
 
-def test_a_model_comes_back_bit_for_bit(run: RunFolder) -> None:
+def test_model_round_trip_is_exact(run: RunFolder) -> None:
     model = build_model(EXPERIMENT.layers, EXPERIMENT.recipe.mean, EXPERIMENT.recipe.std)
     x = model.init(3)
     run.save_model(model, x, EXPERIMENT)
@@ -85,19 +85,19 @@ def test_a_run_is_found_by_its_name_and_by_its_folder(tmp_path: Path, monkeypatc
 
 
 @pytest.mark.parametrize("text", ["{", "[]", "{}", '{"spec": 3}', '{"spec": {"layers": []}}', "\xff"])
-def test_a_damaged_run_json_is_explained(run: RunFolder, text: str) -> None:
+def test_damaged_run_json_raises_spec_error(run: RunFolder, text: str) -> None:
     (run.path / "run.json").write_text(text, encoding="latin-1")
     with pytest.raises(SpecError):
         run.experiment()
 
 
-def test_a_folder_that_cannot_be_made(tmp_path: Path) -> None:
+def test_create_reports_an_unwritable_folder(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(SpecError, match="cannot make the run's folder"):
         RunFolder.create(EXPERIMENT, tmp_path / "file" / "run")
 
 
-def test_a_folder_that_holds_a_run_is_not_written_over(tmp_path: Path) -> None:
+def test_create_does_not_overwrite_a_run(tmp_path: Path) -> None:
     """An existing folder without a run is accepted, since a launcher creates those for its nodes."""
     (tmp_path / "nodes" / "n0").mkdir(parents=True)
     RunFolder.create(EXPERIMENT, tmp_path / "nodes" / "n0").note(result=3)
@@ -106,17 +106,17 @@ def test_a_folder_that_holds_a_run_is_not_written_over(tmp_path: Path) -> None:
     assert RunFolder.open(tmp_path / "nodes" / "n0").notes()["result"] == 3
 
 
-def test_two_starts_at_once_get_a_folder_each(tmp_path: Path) -> None:
+def test_concurrent_starts_get_separate_folders(tmp_path: Path) -> None:
     with ThreadPoolExecutor(8) as pool:
         runs = list(pool.map(lambda _: RunFolder.create(EXPERIMENT, under=tmp_path), range(8)))
     assert len({run.path for run in runs}) == 8
 
 
-def test_a_full_disk_is_one_line(run: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
-    def full(path: Path, data: bytes) -> None:
+def test_full_disk_raises_spec_error(run: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+    def raise_disk_full(path: Path, data: bytes) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr("gossip.runs.folder.write_atomically", full)
+    monkeypatch.setattr("gossip.runs.folder.write_atomically", raise_disk_full)
     model = build_model(EXPERIMENT.layers, EXPERIMENT.recipe.mean, EXPERIMENT.recipe.std)
     for name, save in {
         "model.safetensors": lambda: run.save_model(model, model.init(1), EXPERIMENT),
@@ -130,23 +130,23 @@ def test_a_full_disk_is_one_line(run: RunFolder, monkeypatch: pytest.MonkeyPatch
 CUSTOM_CLASSES = ("0", "[/x]", '"', "\\", "\x7f", "\x1b", "🐢", "a\nb", "#", "'")
 
 
-def test_a_run_with_a_recipe_of_ones_own_can_be_run_again(tmp_path: Path) -> None:
+def test_custom_recipe_is_stored_with_the_run(tmp_path: Path) -> None:
     """This holds both for the recipe's author and for a member that received it from the swarm."""
     recipe = msgspec.structs.replace(find_recipe("glyphs"), name="mine", classes=CUSTOM_CLASSES)
     folder = tmp_path / "🐢 \x7f"
     folder.mkdir()
     (folder / "mine.toml").write_text(recipe_to_toml(recipe), encoding="utf-8")
     (folder / "spec.toml").write_text('[data]\nrecipe = "mine.toml"\n[model]\npreset = "mlp"\n', encoding="utf-8")
-    ours = load(folder / "spec.toml")
-    assert ours.recipe == recipe
-    for experiment in (ours, from_canonical(ours.canonical())):
+    original = load(folder / "spec.toml")
+    assert original.recipe == recipe
+    for experiment in (original, from_canonical(original.canonical())):
         run = RunFolder.create(experiment, under=tmp_path / "runs")
-        assert load(run.path / "spec.toml").hash == ours.hash
-        again = RunFolder.create(load(run.path / "spec.toml"), run.path / "nodes" / "n0")
-        assert load(again.path / "spec.toml").hash == ours.hash
+        assert load(run.path / "spec.toml").hash == original.hash
+        node_run = RunFolder.create(load(run.path / "spec.toml"), run.path / "nodes" / "n0")
+        assert load(node_run.path / "spec.toml").hash == original.hash
 
 
-def test_a_recipe_with_the_name_of_ours_and_other_contents_is_kept(tmp_path: Path) -> None:
+def test_modified_built_in_recipe_is_stored(tmp_path: Path) -> None:
     recipe = msgspec.structs.replace(find_recipe("glyphs"), seed=77)
     experiment = msgspec.structs.replace(EXPERIMENT, recipe=recipe)
     run = RunFolder.create(experiment, tmp_path / "run")
@@ -155,12 +155,12 @@ def test_a_recipe_with_the_name_of_ours_and_other_contents_is_kept(tmp_path: Pat
 
 
 @pytest.mark.parametrize("name", ["glyphs", "mnist"])
-def test_a_recipe_survives_being_written(tmp_path: Path, name: str) -> None:
+def test_recipe_survives_a_toml_round_trip(tmp_path: Path, name: str) -> None:
     (tmp_path / "copy.toml").write_text(recipe_to_toml(find_recipe(name)), encoding="utf-8")
     assert find_recipe("copy.toml", tmp_path) == find_recipe(name)
 
 
-def test_what_is_not_finite_becomes_null(run: RunFolder) -> None:
+def test_non_finite_numbers_become_null(run: RunFolder) -> None:
     assert strict_json({"a": [math.nan, 1.5], "b": (math.inf,)}) == '{"a":[null,1.5],"b":[null]}'
     run.note(loss=math.nan)
     assert run.notes()["loss"] is None
@@ -171,19 +171,19 @@ def test_run_json_is_plain_json(run: RunFolder) -> None:
     json.loads((run.path / "run.json").read_text(), parse_constant=pytest.fail)
 
 
-def test_where_the_data_was_is_noted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_folder_is_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """`gossip eval RUN` needs it to find the user's files."""
     monkeypatch.chdir(tmp_path)
     experiment = from_table({"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}, "node": {"data_dir": "mine"}})
-    for given, expected in (("", tmp_path / "mine"), ("other", tmp_path / "other")):
+    for data_dir, expected in (("", tmp_path / "mine"), ("other", tmp_path / "other")):
         for run in (
-            RunFolder.create(experiment.on_this_machine(data_dir=given)),
-            RunFolder.create(experiment, data_dir=given),
+            RunFolder.create(experiment.on_this_machine(data_dir=data_dir)),
+            RunFolder.create(experiment, data_dir=data_dir),
         ):
             assert run.notes()["data_dir"] == str(expected)
 
 
-def test_a_log_with_lines_of_others_is_read_all_the_same(tmp_path: Path) -> None:
+def test_history_skips_malformed_events(tmp_path: Path) -> None:
     """A job can write anything to its log, such as non-numeric times or lists as names."""
     lines = [
         {"t": t, "node": node, "event": "status"} for t, node in (("x", "a"), (10**400, "a"), (1, ["a"]), (2, "b"))

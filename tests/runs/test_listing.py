@@ -18,10 +18,10 @@ pytestmark = pytest.mark.usefixtures("runs_stay_alive")
 FINDING = {"event": "finding", "kind": "no progress", "saw": "a", "means": "b", "try": "c"}
 
 
-def write(run: Path, *events: dict[str, Any], **notes: Any) -> Path:
+def write(run: Path, *events: dict[str, Any], **metadata: Any) -> Path:
     run.mkdir(parents=True, exist_ok=True)
     add(run / "events.jsonl", *events)
-    (run / "run.json").write_text(json.dumps(notes))  # last: events long after a result would mean a restart
+    (run / "run.json").write_text(json.dumps(metadata))  # last: events long after a result would mean a restart
     return run
 
 
@@ -31,12 +31,12 @@ def add(log: Path, *events: dict[str, Any]) -> None:
             file.write(json.dumps({"t": time.time(), "node": "n0", **event}, separators=(",", ":")) + "\n")
 
 
-def status(**more: Any) -> dict[str, Any]:
-    return {"event": "status", "phase": "training", "step": 9, "samples": 90, "loss": 0.5, "progress": 0.5, **more}
+def status(**fields: Any) -> dict[str, Any]:
+    return {"event": "status", "phase": "training", "step": 9, "samples": 90, "loss": 0.5, "progress": 0.5, **fields}
 
 
-def finished(**more: Any) -> dict[str, Any]:
-    return {"event": "finished", "outcome": "finished", "accuracy": 0.9, **more}
+def finished(**fields: Any) -> dict[str, Any]:
+    return {"event": "finished", "outcome": "finished", "accuracy": 0.9, **fields}
 
 
 def only_row(folder: Path) -> dict[str, Any]:
@@ -44,7 +44,7 @@ def only_row(folder: Path) -> dict[str, Any]:
     return row
 
 
-def test_a_finished_run_has_the_loss_with_which_it_ended(tmp_path: Path) -> None:
+def test_finished_run_shows_its_last_training_loss(tmp_path: Path) -> None:
     """Version 0.1.0 logged a loss of 0 in every status while a run was paused."""
     idle = [status(phase="paused", loss=0.0, samples_per_s=0.0)] * 600
     run = write(tmp_path / "a", status(loss=0.7), status(loss=0.25), *idle, finished(), result={"outcome": "finished"})
@@ -53,7 +53,7 @@ def test_a_finished_run_has_the_loss_with_which_it_ended(tmp_path: Path) -> None
     log = RunHistory(run / "events.jsonl")
     log.update()
     assert log.figures["loss"] == 0.25
-    assert [told["loss"] for told in log.nodes["n0"].statuses if "loss" in told] == [0.7, 0.25]
+    assert [record["loss"] for record in log.nodes["n0"].statuses if "loss" in record] == [0.7, 0.25]
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_a_finished_run_has_the_loss_with_which_it_ended(tmp_path: Path) -> None
         ({"outcome": "finished", "why": "", "status": 0}, "finished"),
     ],
 )
-def test_how_a_job_ended(tmp_path: Path, result: dict[str, Any], state: str) -> None:
+def test_job_state_follows_its_result(tmp_path: Path, result: dict[str, Any], state: str) -> None:
     write(tmp_path / "a", {"event": "started"}, job={"command": "sleep 5", "began": 5.0}, result=result)
     assert only_row(tmp_path)["state"] == state
 
@@ -78,7 +78,7 @@ def test_how_a_job_ended(tmp_path: Path, result: dict[str, Any], state: str) -> 
         (["failed", "killed"], False, "failed"),
     ],
 )
-def test_how_a_swarm_of_this_machine_ended(tmp_path: Path, ends: list[str], has_result: bool, state: str) -> None:
+def test_local_swarm_state_follows_its_nodes(tmp_path: Path, ends: list[str], has_result: bool, state: str) -> None:
     nodes = [{"end": end} for end in ends]
     write(tmp_path / "a", status(), nodes=nodes, **({"result": {"nodes": nodes}} if has_result else {}))
     assert only_row(tmp_path)["state"] == state
@@ -87,14 +87,14 @@ def test_how_a_swarm_of_this_machine_ended(tmp_path: Path, ends: list[str], has_
 @pytest.mark.parametrize(
     ("counted", "samples", "progress"), [(500, 1_003, 1.0), (500, 520, 0.52), (1_000, 1_100, 0.55)]
 )
-def test_how_far_a_run_came(tmp_path: Path, counted: int, samples: int, progress: float) -> None:
+def test_progress_uses_the_final_sample_count(tmp_path: Path, counted: int, samples: int, progress: float) -> None:
     """The last status may be a second old, and the owner may have stopped the run or changed its length."""
     spec, result = {"train": {"samples": 1_000}}, {"outcome": "finished", "swarm_samples": samples}
     write(tmp_path / "a", status(swarm_samples=counted), finished(), spec=spec, result=result)
     assert only_row(tmp_path)["progress"] == progress
 
 
-def test_a_node_that_goes_on_is_not_over(tmp_path: Path) -> None:
+def test_restarted_node_is_shown_as_running(tmp_path: Path) -> None:
     """run.json keeps the previous result until the node ends again."""
     run = write(tmp_path / "a", status(), finished(outcome="left"), result={"outcome": "left", "accuracy": 0.4})
     assert only_row(tmp_path)["state"] == "left"
@@ -104,7 +104,7 @@ def test_a_node_that_goes_on_is_not_over(tmp_path: Path) -> None:
     assert (row["state"], row["accuracy"]) == ("running", 0.6)
 
 
-def test_findings_count_however_long_ago(tmp_path: Path) -> None:
+def test_findings_are_counted_across_log_rotation(tmp_path: Path) -> None:
     """Each finding counts once, however the log grows."""
     run = write(tmp_path / "a", FINDING, *[status()] * 1_000)
     listing = Listing(tmp_path)
@@ -116,7 +116,7 @@ def test_findings_count_however_long_ago(tmp_path: Path) -> None:
     assert listing.rows()[0]["findings"] == 3 == Listing(tmp_path).rows()[0]["findings"]
 
 
-def test_a_long_story_keeps_its_findings(tmp_path: Path) -> None:
+def test_long_history_keeps_its_findings(tmp_path: Path) -> None:
     others = [{"event": "member_dead", "peer": "ab"}] * 10
     run = write(tmp_path / "a", *[event for _ in range(MOMENTS_MAX // 4) for event in (FINDING, *others)])
     log = RunHistory(run / "events.jsonl")
@@ -126,20 +126,20 @@ def test_a_long_story_keeps_its_findings(tmp_path: Path) -> None:
 
 
 @pytest.mark.posix("gossip queue")
-def test_a_queued_training_is_one_run(tmp_path: Path) -> None:
+def test_queue_job_is_merged_with_its_run(tmp_path: Path) -> None:
     """The job has a folder for what it prints, beside that of the run."""
     runs = tmp_path / "runs"
-    notes = {"command": "gossip train x.toml", "folder": str(tmp_path), "began": 5.0}
-    job = write(runs / "gossip", {"event": "started"}, job=notes)
+    metadata = {"command": "gossip train x.toml", "folder": str(tmp_path), "began": 5.0}
+    job = write(runs / "gossip", {"event": "started"}, job=metadata)
     listing = Listing(runs)
     assert [row["id"] for row in listing.rows()] == ["gossip"], "as long as it prepares"
     mark(job, tags=["best"])
     (job / "output.log").write_text("# Made for x\nrun folder runs/x\n  0%\n")
     write(runs / "x", status())
     (row,) = listing.rows()
-    assert (row["id"], row["command"], row["state"], row["tags"]) == ("x", notes["command"], "running", ["best"])
+    assert (row["id"], row["command"], row["state"], row["tags"]) == ("x", metadata["command"], "running", ["best"])
     assert (listing.shown_as("gossip"), listing.job_of("x"), listing.row("x")["state"]) == ("x", "gossip", "running")
-    write(job, job=notes, result={"outcome": "failed", "why": "cancelled"})
+    write(job, job=metadata, result={"outcome": "failed", "why": "cancelled"})
     assert listing.rows()[0]["state"] == "cancelled", "the run itself wrote no result"
     write(runs / "x", nodes=[{"end": "failed"}])
     assert listing.rows()[0]["state"] == "cancelled", "its nodes failed because of that"
@@ -147,7 +147,7 @@ def test_a_queued_training_is_one_run(tmp_path: Path) -> None:
     assert listing.rows()[0]["state"] == "finished", "it was over by then"
 
 
-def test_a_program_that_trains_several_is_a_run_of_its_own(tmp_path: Path) -> None:
+def test_job_with_several_runs_is_listed_separately(tmp_path: Path) -> None:
     runs = tmp_path / "runs"
     job = write(runs / "all", {"event": "started"}, job={"command": "sh all.sh", "folder": str(tmp_path)})
     (job / "output.log").write_text("run folder runs/x\nrun folder runs/y\n")
@@ -156,7 +156,7 @@ def test_a_program_that_trains_several_is_a_run_of_its_own(tmp_path: Path) -> No
     assert {row["id"] for row in Listing(runs).rows()} == {"all", "x", "y"}
 
 
-def test_what_was_not_measured_is_not_shown(tmp_path: Path) -> None:
+def test_unmeasured_metrics_are_omitted(tmp_path: Path) -> None:
     """A custom loop that reports no accuracy has -1 in its result. Its loss may really be negative."""
     result = {"outcome": "finished", "accuracy": -1.0}
     run = write(tmp_path / "a", status(loss=-3.5, accuracy=-1.0), finished(accuracy=-1.0), result=result)
@@ -168,14 +168,14 @@ def test_what_was_not_measured_is_not_shown(tmp_path: Path) -> None:
     assert "held_out_loss" not in log.figures, "it is the loss with which the loop trains"
 
 
-def test_the_dead_do_not_count(tmp_path: Path) -> None:
+def test_accuracy_ignores_killed_nodes(tmp_path: Path) -> None:
     run = write(tmp_path / "a", status(accuracy=0.1), {"event": "killed"}, status(node="n1", accuracy=0.9))
     log = RunHistory(run / "events.jsonl")
     log.update()
     assert log.figures["accuracy"] == 0.9
 
 
-def test_a_run_that_gets_its_data_has_not_stopped(tmp_path: Path) -> None:
+def test_run_without_events_is_preparing_until_the_timeout(tmp_path: Path) -> None:
     run = write(tmp_path / "a")
     (run / "events.jsonl").unlink()
     assert only_row(tmp_path)["state"] == "preparing"
@@ -183,7 +183,7 @@ def test_a_run_that_gets_its_data_has_not_stopped(tmp_path: Path) -> None:
     assert only_row(tmp_path)["state"] == "stopped"
 
 
-def test_a_paused_run_is_called_so(tmp_path: Path) -> None:
+def test_paused_run_is_shown_as_paused(tmp_path: Path) -> None:
     """Before the first step nodes are in the same phase, and only wait for each other."""
     run = write(tmp_path / "a", status(phase="paused", samples=0))
     assert shown_state(only_row(tmp_path)) == "running"

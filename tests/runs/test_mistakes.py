@@ -11,7 +11,7 @@ from gossip.data.sources.scaling import scaled
 from gossip.data.store import load_dataset
 from gossip.models.layout import layout_of, named_parameters
 from gossip.models.portable import PortableModel
-from gossip.runs.mistakes import Examination, _value, examine
+from gossip.runs.mistakes import Examination, _decode_cell, examine
 from gossip.runs.trained_model import TrainedModel
 from gossip.spec.own_data import experiment_for
 
@@ -29,7 +29,7 @@ def table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "t.csv"
 
 
-def by_age(table: Path) -> Examination:
+def examine_age_model(table: Path) -> Examination:
     """Examine a linear model that is set up to classify by age alone."""
     experiment = experiment_for(table, nodes=1, changes={"model": {"layers": ["dense classes"]}})
     recipe, layers = experiment.recipe, experiment.layers
@@ -42,16 +42,19 @@ def by_age(table: Path) -> Examination:
     return examine(trained, dataset, dataset.test_labels, most=10)
 
 
-def test_the_row_with_the_wrong_label_is_found(table: Path) -> None:
+def test_examine_finds_the_mislabelled_row(table: Path) -> None:
     """The age is reported as misleading. The ward has no effect, so it is omitted."""
-    found = by_age(table)
-    assert found.confusion.tolist() == [[19, 0], [1, 20]]
-    [mistake] = found.mistakes
+    examination = examine_age_model(table)
+    assert examination.confusion.tolist() == [[19, 0], [1, 20]]
+    [mistake] = examination.mistakes
     assert mistake.title == "t.csv row 95" and mistake.values == {"age": "40"}
     assert (mistake.label, mistake.answer) == (1, 0) and 0.5 < mistake.probability < 1
 
 
-def test_dates_and_numbers_beyond_the_range_are_told_as_they_were() -> None:
+def test_decode_cell_recovers_dates_and_out_of_range_numbers() -> None:
     columns = [("days(seen - 1970-01-01)", 20_000.0, 20_100.0), ("age", 18.0, 40.0)]
     row = scaled(np.array([[20_089.0, 87.5]]), columns).ravel()
-    assert [_value("seen", columns, row, [0]), _value("age", columns, row, [1])] == ["about 2025-01-01", "87.5"]
+    assert [_decode_cell("seen", columns, row, [0]), _decode_cell("age", columns, row, [1])] == [
+        "about 2025-01-01",
+        "87.5",
+    ]

@@ -18,20 +18,20 @@ from gossip.runs.own_errors import worse_on_own
 CLASSES = ("sick", "well")
 
 
-def result(own: tuple[Score, ...], others: tuple[Score, ...], *, are_last: bool = True) -> dict[str, Any]:
+def result(own: tuple[Score, ...], others: tuple[Score, ...], *, are_final: bool = True) -> dict[str, Any]:
     membership, peer = Membership(b"a" * 32, "h:1", random.Random(1)), b"b" * 32
-    status = Status(sequence=1, phase=Phase.SETTLING, scores=others, has_last_scores=are_last)
+    status = Status(sequence=1, phase=Phase.SETTLING, scores=others, has_last_scores=are_final)
     membership.on_updates(peer, (Update(peer, "h:2", 0, State.ALIVE, status),), 0.0)
     scores = Scores(membership)
     scores.on_evaluated(own, is_last=True)
     return with_own_data(scores, CLASSES, 0.0, {label for label, _, _ in own})
 
 
-def test_only_the_member_with_swapped_labels_is_told() -> None:
+def test_only_the_member_with_swapped_labels_is_warned() -> None:
     swapped, others = ((0, 0, 8), (1, 0, 14)), ((0, 160, 166), (1, 76, 77))
-    found = result(swapped, others)
-    assert found["worse_on_own"]["well"] == {"right": 0, "samples": 14, "others_right": 76, "others_samples": 77}
-    counts, causes = class_notes(found)[-2:]
+    fields = result(swapped, others)
+    assert fields["worse_on_own"]["well"] == {"right": 0, "samples": 14, "others_right": 76, "others_samples": 77}
+    counts, causes = class_notes(fields)[-2:]
     assert "sick (0 of 8 right, against 160 of 166)" in counts and "swapped" in causes
     assert not result(others, swapped)["worse_on_own"]
     assert not result(swapped, others, are_last=False)["worse_on_own"]  # these scores are from local models
@@ -46,10 +46,10 @@ def test_only_the_member_with_swapped_labels_is_told() -> None:
     ],
 )
 def test_no_false_alarm(own: tuple[Score, ...], others: tuple[Score, ...]) -> None:
-    found = result(own, others)
-    assert not found["worse_on_own"] and "your samples" not in "".join(class_notes(found))
+    fields = result(own, others)
+    assert not fields["worse_on_own"] and "your samples" not in "".join(class_notes(fields))
 
 
-def test_members_with_the_same_kind_of_data_are_hardly_ever_told() -> None:
+def test_false_alarm_rate_is_low_with_iid_data() -> None:
     draws = np.random.default_rng(1).binomial((8, 100), 0.7, (2000, 2)).tolist()
     assert sum(bool(worse_on_own({0: (a, 8)}, {0: (a + b, 108)}, CLASSES)) for a, b in draws) <= 4

@@ -13,15 +13,15 @@ import pytest
 from gossip.runs import RunLock
 from gossip.runs.pidfile import PidFile, running_pid
 
-HOLDS = "import sys; from gossip.runs.pidfile import PidFile; from pathlib import Path\n"
-HOLDS += "with PidFile(Path(sys.argv[1])): print('ready', flush=True); sys.stdin.read()"
+HOLDER_SCRIPT = "import sys; from gossip.runs.pidfile import PidFile; from pathlib import Path\n"
+HOLDER_SCRIPT += "with PidFile(Path(sys.argv[1])): print('ready', flush=True); sys.stdin.read()"
 
 
 def test_a_process_that_was_killed_is_not_running(tmp_path: Path) -> None:
     """Its file remains, and the pid may have been reused."""
     assert running_pid(tmp_path) == 0
     with subprocess.Popen(
-        [sys.executable, "-c", HOLDS, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        [sys.executable, "-c", HOLDER_SCRIPT, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as process:
         assert process.stdout is not None
         process.stdout.readline()
@@ -35,7 +35,7 @@ def test_a_process_that_was_killed_is_not_running(tmp_path: Path) -> None:
     assert not (tmp_path / "node.pid").exists()
 
 
-def test_it_works_where_files_cannot_be_locked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pid_file_and_run_lock_work_without_flock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """`gossip stop` must find a node even on NFS without a lock server."""
     fcntl = pytest.importorskip("fcntl", reason="needs POSIX")
 

@@ -26,11 +26,11 @@ learning_rate = 0.03
 """
 
 
-def child(name: str, *events: dict[str, Any]) -> NodeHistory:
-    made = NodeHistory(name, 0, began_at=100.0)
+def make_history(name: str, *events: dict[str, Any]) -> NodeHistory:
+    history = NodeHistory(name, 0, began_at=100.0)
     for event in events:
-        made.on_event(event)
-    return made
+        history.on_event(event)
+    return history
 
 
 TRAINING = {"event": "training", "t": 101.5}
@@ -56,7 +56,7 @@ KILLED = {"event": "killed", "t": 105.0}
 FAILED = {"event": "failed", "t": 101.0, "why": "the loss became nan"}
 
 
-def test_a_shard_of_three_digits_is_worth_three_digits(tmp_path: Path) -> None:
+def test_training_alone_on_three_digits_reaches_about_30_percent(tmp_path: Path) -> None:
     (tmp_path / "small.toml").write_text(SPEC)
     experiment = load(tmp_path / "small.toml")
     dataset = load_dataset(experiment.recipe)
@@ -64,38 +64,38 @@ def test_a_shard_of_three_digits_is_worth_three_digits(tmp_path: Path) -> None:
     assert 0.2 < accuracy <= 0.35
 
 
-def test_a_node_that_finished_reports_what_it_said_and_one_that_was_killed_what_was_last_heard() -> None:
+def test_node_result_uses_the_last_reported_metrics() -> None:
     """A killed node has no final result, so its row comes from its last status."""
-    whole = result._node_result(child("n0", TRAINING, RESULT), 100.0)
-    assert (whole["steps"], whole["accuracy"], whole["joined_at"], whole["left"]) == (10, 0.9, 1.5, None)
-    killed = result._node_result(child("n1", TRAINING, STATUS, KILLED), 100.0)
+    finished = result._node_result(make_history("n0", TRAINING, RESULT), 100.0)
+    assert (finished["steps"], finished["accuracy"], finished["joined_at"], finished["left"]) == (10, 0.9, 1.5, None)
+    killed = result._node_result(make_history("n1", TRAINING, STATUS, KILLED), 100.0)
     assert (killed["steps"], killed["samples"], killed["bytes_sent"]) == (5, 160, 2)
     assert (killed["accuracy"], killed["left"]) == (None, 5.0)
-    never = result._node_result(child("n2", FAILED), 100.0)
-    assert (never["steps"], never["joined_at"]) == (0, None)
+    never_joined = result._node_result(make_history("n2", FAILED), 100.0)
+    assert (never_joined["steps"], never_joined["joined_at"]) == (0, None)
 
 
-def test_a_node_that_failed_says_why_and_one_that_never_trained_has_no_accuracy() -> None:
-    failed = result._node_result(child("n1", FAILED), 100.0)
+def test_node_result_has_the_failure_reason_and_no_accuracy_without_steps() -> None:
+    failed = result._node_result(make_history("n1", FAILED), 100.0)
     assert failed["why"] == "the loss became nan"
     idle = result._node_result(
-        child("n2", RESULT | {"outcome": "left", "why": "stopped", "steps": 0, "accuracy": 0.0975}), 100.0
+        make_history("n2", RESULT | {"outcome": "left", "why": "stopped", "steps": 0, "accuracy": 0.0975}), 100.0
     )
     assert (idle["accuracy"], idle["why"]) == (None, "")
 
 
-def test_bytes_and_gains_add_up_over_nodes() -> None:
+def test_traffic_and_compression_are_summed_over_nodes() -> None:
     """A killed node reports only its total traffic."""
-    children = [child("n0", RESULT), child("n1", RESULT), child("n2", STATUS, KILLED)]
-    assert result._bytes_by_kind(children) == {
+    histories = [make_history("n0", RESULT), make_history("n1", RESULT), make_history("n2", STATUS, KILLED)]
+    assert result._bytes_by_kind(histories) == {
         "exchange": {"sent": 8, "received": 8},
         "state": {"sent": 6, "received": 8},
         "unsorted": {"sent": 2, "received": 1},
     }
-    assert result._gains(children) == {"planes": {"raw": 200, "stored": 50, "ratio": 4.0}}
+    assert result._compression_by_kind(histories) == {"planes": {"raw": 200, "stored": 50, "ratio": 4.0}}
 
 
-def test_the_mean_of_models_is_summed_wide() -> None:
+def test_model_mean_accumulates_in_float64() -> None:
     """Half of float32's digits would be lost in a long sum of equal numbers."""
     models = [np.full(4, 1.0 + 2.0**-23, np.float32)] * 1000
     mean = result._mean(models)
@@ -107,8 +107,8 @@ def test_the_mean_of_models_is_summed_wide() -> None:
     ("accuracies", "mean_accuracy", "saved"),
     [((0.9, 0.95), 0.1, "n1"), ((0.9, 0.95), 0.88, ""), ((0.3, 0.95), 0.6, ""), ((None, 0.95), 0.1, "")],
 )
-def test_a_mean_that_is_far_worse_than_every_model_is_not_what_a_run_leaves(
-    tmp_path: Path, own: tuple[float | None, float], of_mean: float, saved: str
+def test_best_model_replaces_a_much_worse_mean(
+    tmp_path: Path, accuracies: tuple[float | None, float], mean_accuracy: float, saved: str
 ) -> None:
     """The average of two diverged models may be at chance level. Killed nodes are ignored."""
     (tmp_path / "small.toml").write_text(SPEC)
@@ -117,8 +117,11 @@ def test_a_mean_that_is_far_worse_than_every_model_is_not_what_a_run_leaves(
     models = {"n0": model.init(1), "n1": model.init(2)}
     mean = result._mean(list(models.values()))
     run.save_model(model, mean, experiment)
-    nodes = [{"id": name, "accuracy": each} for name, each in zip(("n0", "n1", "killed"), (*own, 0.99), strict=True)]
-    found = {"nodes": nodes, "accuracy_of_mean_model": of_mean}
-    told = result.keep_best_if_apart(found, experiment, run, models, model, load_dataset(experiment.recipe))
-    assert told.get("saved_instead") == ({"node": saved, "accuracy": 0.95} if saved else None)
+    nodes = [
+        {"id": name, "accuracy": accuracy_value}
+        for name, accuracy_value in zip(("n0", "n1", "killed"), (*accuracies, 0.99), strict=True)
+    ]
+    run_result = {"nodes": nodes, "accuracy_of_mean_model": mean_accuracy}
+    fields = result.keep_best_if_apart(run_result, experiment, run, models, model, load_dataset(experiment.recipe))
+    assert fields.get("saved_instead") == ({"node": saved, "accuracy": 0.95} if saved else None)
     assert np.array_equal(run.load_model(model), models.get(saved, mean))

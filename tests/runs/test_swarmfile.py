@@ -25,40 +25,40 @@ FILE = SwarmFile(
 )
 
 
-def test_it_comes_back_and_is_its_owners_alone(tmp_path: Path) -> None:
+def test_swarm_file_round_trips_and_is_private(tmp_path: Path) -> None:
     """The file holds the swarm's secret key."""
     assert read_swarm_file(tmp_path) is None
     write_swarm_file(tmp_path, FILE)
     write_swarm_file(tmp_path, msgspec.structs.replace(FILE, incarnation=4))
-    found = read_swarm_file(tmp_path)
-    assert found == msgspec.structs.replace(FILE, incarnation=4)
+    loaded = read_swarm_file(tmp_path)
+    assert loaded == msgspec.structs.replace(FILE, incarnation=4)
     assert is_private(tmp_path / "swarm.json")
     assert [path.name for path in tmp_path.iterdir()] == ["swarm.json"]
 
 
-def test_members_are_knocked_at_before_the_tickets_seeds() -> None:
+def test_endpoints_list_members_before_seeds() -> None:
     """Each peer appears once with its latest address, and this node is excluded."""
     assert FILE.endpoints() == (Endpoint("c:1", C), Endpoint("b:2", B), Endpoint("a:1", A))
 
 
-def test_a_file_of_version_0_1_0_has_the_swarms_first_key(tmp_path: Path) -> None:
+def test_file_from_0_1_0_has_an_empty_key_history(tmp_path: Path) -> None:
     """That version had no bans, so it never rotated the key."""
     old = msgspec.json.decode(msgspec.json.encode(FILE))
     del old["history"]
     (tmp_path / "swarm.json").write_bytes(msgspec.json.encode(old))
-    found = read_swarm_file(tmp_path)
-    assert found == FILE and found.kept_keys() == KeptKeys(key=bytes(32))
+    loaded = read_swarm_file(tmp_path)
+    assert loaded == FILE and loaded.kept_keys() == KeptKeys(key=bytes(32))
 
 
-def test_the_key_that_a_ban_brings_comes_back_with_its_past(tmp_path: Path) -> None:
+def test_key_history_round_trips_after_a_ban(tmp_path: Path) -> None:
     """The old key authenticates members that were offline. The owner's signature lets them accept the new one."""
     ban, key = Command(7, "ban", A, b"s" * 64), SwarmKey(7, b"n" * 32, b"t" * 64)
     write_swarm_file(tmp_path, FILE.after_ban(ban, key))
-    found = read_swarm_file(tmp_path)
-    assert found is not None
-    kept = found.kept_keys()
-    assert kept == KeptKeys(key=key.key, told=key, earlier=(EarlierKey(bytes(32), 0),), commands=(ban,))
-    assert KeyHistory.of(kept) == found.history
+    loaded = read_swarm_file(tmp_path)
+    assert loaded is not None
+    keys = loaded.kept_keys()
+    assert keys == KeptKeys(key=key.key, told=key, earlier=(EarlierKey(bytes(32), 0),), commands=(ban,))
+    assert KeyHistory.of(keys) == loaded.history
     for history in ({"began": 7}, {"earlier": [["00", 0]]}, {"commands": [[0, "ban", A, "00"]]}, {"met": {"x": 1.0}}):
         write_swarm_file(tmp_path, msgspec.structs.replace(FILE, history=msgspec.convert(history, KeyHistory)))
         with pytest.raises(SpecError, match=r"swarm\.json: damaged"):
@@ -66,14 +66,14 @@ def test_the_key_that_a_ban_brings_comes_back_with_its_past(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("damage", [b"", b"{", b"[]", b"{}", b'{"format": 1}', b"\xff"])
-def test_a_damaged_file_is_one_sentence(tmp_path: Path, damage: bytes) -> None:
+def test_damaged_file_raises_spec_error(tmp_path: Path, damage: bytes) -> None:
     (tmp_path / "swarm.json").write_bytes(damage)
     with pytest.raises(SpecError, match=r"swarm\.json: damaged .*; remove it"):
         read_swarm_file(tmp_path)
 
 
-def test_another_version_and_cut_keys_are_refused(tmp_path: Path) -> None:
-    for wrong in ({"format": 2}, {"swarm_key": "00"}, {"members": (Endpoint("c:1", "00"),)}):
-        write_swarm_file(tmp_path, msgspec.structs.replace(FILE, **wrong))
+def test_unknown_format_and_truncated_keys_are_rejected(tmp_path: Path) -> None:
+    for invalid_fields in ({"format": 2}, {"swarm_key": "00"}, {"members": (Endpoint("c:1", "00"),)}):
+        write_swarm_file(tmp_path, msgspec.structs.replace(FILE, **invalid_fields))
         with pytest.raises(SpecError, match="not of this version"):
             read_swarm_file(tmp_path)

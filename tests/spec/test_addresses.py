@@ -28,12 +28,12 @@ def test_a_node_may_have_several_addresses(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["", ",", "a:1,", "a:1 b:1", "a:1,a", "a:1,b:1,c:1,d:1,e:1", f"a:1,{'h' * 124}:1", "*:1"]
 )
-def test_what_is_no_list_of_addresses_is_refused(text: str) -> None:
+def test_invalid_address_list_is_rejected(text: str) -> None:
     """A membership update has room for 128 characters, and only hosts and ports may reach libzmq."""
     assert not are_addresses(text) and not is_advertisable(text)
 
 
-def test_as_many_are_told_as_fit() -> None:
+def test_address_list_keeps_as_many_as_fit() -> None:
     """The order is preserved, and a short address is still added after a long one was skipped."""
     long = "h" * 60 + ":7700"
     assert joined([long, long, "b:1", "c:1"]) == f"{long},b:1,c:1"
@@ -41,7 +41,7 @@ def test_as_many_are_told_as_fit() -> None:
     assert len(joined([long] * 4)) <= ADDRESS_CHARS_MAX and joined([]) == ""
 
 
-def test_a_node_may_say_that_nobody_can_dial_it() -> None:
+def test_none_is_valid_for_advertise_and_listen() -> None:
     assert is_advertisable("none") and is_listenable("none") and is_listenable("tcp://[::]:0")
     assert typed_addresses(" None") == typed_endpoint("None ") == "none" and not is_listenable("")
 
@@ -59,9 +59,9 @@ def test_a_node_may_say_that_nobody_can_dial_it() -> None:
         ("a b:1", "a b:1"),
     ],
 )
-def test_others_are_told_one_spelling_of_an_address(typed: str, told: str) -> None:
+def test_addresses_are_normalised(typed: str, normalised: str) -> None:
     """Users copy addresses from logs and browsers. Invalid text is left unchanged for the error message."""
-    assert typed_addresses(typed) == told and is_advertisable(typed) == are_addresses(told)
+    assert typed_addresses(typed) == normalised and is_advertisable(typed) == are_addresses(normalised)
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_others_are_told_one_spelling_of_an_address(typed: str, told: str) -> No
         ("udp://a:1", "udp://a:1"),
     ],
 )
-def test_where_to_listen_may_be_typed_as_an_address_or_a_port(typed: str, endpoint: str) -> None:
+def test_endpoint_accepts_an_address_or_a_port(typed: str, endpoint: str) -> None:
     assert typed_endpoint(typed) == endpoint and is_listenable(typed) == is_endpoint(endpoint)
 
 
@@ -92,7 +92,7 @@ def test_where_to_listen_may_be_typed_as_an_address_or_a_port(typed: str, endpoi
         ("None", ["none"]),
     ],
 )
-def test_meeting_points_are_read_as_people_type_them(typed: str, points: list[str]) -> None:
+def test_meeting_points_are_normalised(typed: str, points: list[str]) -> None:
     assert list(typed_meeting_points(typed)) == points
 
 
@@ -100,7 +100,7 @@ def test_meeting_points_are_read_as_people_type_them(typed: str, points: list[st
     "typed",
     ["7701", ":7701", "a:", "a:0", "a:70000", "a b", "0.0.0.0", "300.1.1.1", "[:::]:1", "a,none", "a,b,c,d", "a/b"],
 )
-def test_what_is_no_meeting_point_is_refused(typed: str) -> None:
+def test_invalid_meeting_point_is_rejected(typed: str) -> None:
     with pytest.raises(SpecError, match=r"^--meet.*expected"):
         typed_meeting_points(typed)
 
@@ -121,5 +121,5 @@ def test_what_is_no_meeting_point_is_refused(typed: str) -> None:
         (["127.0.0.1:7700", "localhost:7701"], False),
     ],
 )
-def test_private_addresses_are_for_one_network(addresses: list[str], expected: bool) -> None:
+def test_private_addresses_count_as_lan_only(addresses: list[str], expected: bool) -> None:
     assert are_for_one_network(addresses) == expected

@@ -13,7 +13,7 @@ from gossip.data.recipes import Recipe
 from gossip.errors import SpecError
 
 
-def on_features(folder: Path, changes: dict[str, Any] | None = None, sha256: str = "a" * 64) -> spec.Experiment:
+def feature_experiment(folder: Path, changes: dict[str, Any] | None = None, sha256: str = "a" * 64) -> spec.Experiment:
     """An experiment on the features of a backbone that the catalog lacks."""
     recipe = Recipe(
         name="photos",
@@ -33,13 +33,13 @@ def on_features(folder: Path, changes: dict[str, Any] | None = None, sha256: str
 
 
 def test_the_recipe_fills_in_the_backbone_and_its_checksum_is_hashed(tmp_path: Path) -> None:
-    experiment = on_features(tmp_path)
+    experiment = feature_experiment(tmp_path)
     shared = json.loads(experiment.canonical())["model"]
     assert (shared["backbone"], shared["backbone_sha256"]) == ("future-net", "a" * 64)
     assert spec.from_canonical(experiment.canonical()).hash == experiment.hash
     assert spec.parse(experiment.to_toml(), tmp_path / "spec.toml").hash == experiment.hash
-    assert on_features(tmp_path, {"model.backbone": "future-net"}).hash == experiment.hash
-    assert on_features(tmp_path, sha256="b" * 64).hash != experiment.hash
+    assert feature_experiment(tmp_path, {"model.backbone": "future-net"}).hash == experiment.hash
+    assert feature_experiment(tmp_path, sha256="b" * 64).hash != experiment.hash
 
 
 @pytest.mark.parametrize(
@@ -52,9 +52,11 @@ def test_the_recipe_fills_in_the_backbone_and_its_checksum_is_hashed(tmp_path: P
         ({"model.layers": [], "model.torch": ["weight 2x24"]}, "not a PyTorch model"),
     ],
 )
-def test_what_does_not_go_with_features_is_refused(tmp_path: Path, changes: dict[str, Any], told: str) -> None:
-    with pytest.raises(SpecError, match=told):
-        on_features(tmp_path, changes)
+def test_settings_incompatible_with_features_are_rejected(
+    tmp_path: Path, changes: dict[str, Any], message: str
+) -> None:
+    with pytest.raises(SpecError, match=message):
+        feature_experiment(tmp_path, changes)
 
 
 def test_an_experiment_without_a_backbone_does_not_mention_one() -> None:

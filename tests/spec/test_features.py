@@ -47,22 +47,22 @@ def pixels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     FILE.write_text(SPEC)
 
 
-def run(*words: str) -> Any:
-    result = CliRunner().invoke(cli, [*words, "--json"], catch_exceptions=False)
+def run(*args: str) -> Any:
+    result = CliRunner().invoke(cli, [*args, "--json"], catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return json.loads(result.stdout.splitlines()[-1])
 
 
 def test_features_keep_the_split_and_are_computed_once() -> None:
-    lacking, said = spec.load(FILE), []
-    assert lacking.lacks_features and Network.calls == 0
-    ready = with_features(lacking, said.append)
-    assert "30 photos" in said[0] and Network.calls == 30
+    on_pixels, messages = spec.load(FILE), []
+    assert on_pixels.lacks_features and Network.calls == 0
+    ready = with_features(on_pixels, messages.append)
+    assert "30 photos" in messages[0] and Network.calls == 30
     assert with_features(spec.load(FILE)) == ready and Network.calls == 30
     assert spec.from_canonical(ready.canonical()).hash == ready.hash
 
-    images, features = load_dataset(lacking.recipe, "pixels"), load_dataset(ready.recipe, ready.node.data_dir)
-    assert ready.recipe.classes == lacking.recipe.classes and sorted(features.test_names) == sorted(images.test_names)
+    images, features = load_dataset(on_pixels.recipe, "pixels"), load_dataset(ready.recipe, ready.node.data_dir)
+    assert ready.recipe.classes == on_pixels.recipe.classes and sorted(features.test_names) == sorted(images.test_names)
     for name, row, label in zip(features.test_names, features.test_images, features.test_labels, strict=True):
         number = images.test_names.index(name)
         assert label == images.test_labels[number]
@@ -76,20 +76,20 @@ def test_only_the_sample_is_computed() -> None:
 
 
 def test_a_folder_of_weights_is_relative_to_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    named = spec.load(FILE)
+    by_name = spec.load(FILE)
     shutil.move("tiny", "weights")
     FILE.write_text(SPEC.replace('"tiny"', '"weights"'))
     monkeypatch.chdir("photos")
-    assert spec.load(tmp_path / FILE).model == named.model
+    assert spec.load(tmp_path / FILE).model == by_name.model
 
 
-def test_a_backbone_before_a_shipped_model_brings_the_suggested_head() -> None:
-    found = spec.load("cifar10", {"model.backbone": "tiny", "train.batch": 7})
-    assert [layer.input for layer in found.layers][:1] == [(1, TINY.features, 1)]
-    assert (found.train.augment, found.train.batch) == ((), 7) and "suggested layers" in found.note
+def test_backbone_replaces_a_built_in_model_with_the_suggested_head() -> None:
+    built_in = spec.load("cifar10", {"model.backbone": "tiny", "train.batch": 7})
+    assert [layer.input for layer in built_in.layers][:1] == [(1, TINY.features, 1)]
+    assert (built_in.train.augment, built_in.train.batch) == ((), 7) and "suggested layers" in built_in.note
     FILE.write_text(SPEC.replace('backbone = "tiny"', 'layers = ["dense 5", "relu", "dense classes"]'))
-    own = spec.load(FILE, {"model.backbone": "tiny"})
-    assert len(own.layers) == 3 and not own.note
+    custom = spec.load(FILE, {"model.backbone": "tiny"})
+    assert len(custom.layers) == 3 and not custom.note
 
 
 @pytest.mark.parametrize(
@@ -101,10 +101,10 @@ def test_a_backbone_before_a_shipped_model_brings_the_suggested_head() -> None:
         ({"data.recipe": "table/recipe.toml"}, "a backbone reads photos, but rows is a table"),
     ],
 )
-def test_what_cannot_follow_a_backbone_is_refused(changes: dict[str, Any], told: str) -> None:
+def test_settings_incompatible_with_a_backbone_are_rejected(changes: dict[str, Any], message: str) -> None:
     Path("rows.csv").write_text("a,b,kind\n" + "".join(f"{n},{n * n % 7},{'xy'[n % 2]}\n" for n in range(20)))
     preparation_of(Path("rows.csv"), folder=Path("table")).run()
-    with pytest.raises(SpecError, match=told):
+    with pytest.raises(SpecError, match=message):
         spec.load(FILE, changes)
 
 
@@ -155,9 +155,9 @@ def test_simulate_and_lr_find_train_on_features() -> None:
 @pytest.mark.slow
 def test_a_sweep_computes_its_sample_and_promotes_the_backbone() -> None:
     FILE.write_text(SPEC.replace('backbone = "tiny"', 'layers = ["conv 4 3x3", "relu", "dense classes"]'))
-    words = "--backbone tiny --grid train.learning_rate=0.01,0.03 --sample 50% --samples 1000 --jobs 1"
-    found = run("sweep", str(FILE), *words.split())
-    assert found["is_whole"] and found["rows"][0]["accuracy"] == 1 and Network.calls == 12 + 6
-    assert CliRunner().invoke(cli, ["sweep", "promote", found["folder"], "best.toml"]).exit_code == 0
+    args = "--backbone tiny --grid train.learning_rate=0.01,0.03 --sample 50% --samples 1000 --jobs 1"
+    sweep = run("sweep", str(FILE), *args.split())
+    assert sweep["is_whole"] and sweep["rows"][0]["accuracy"] == 1 and Network.calls == 12 + 6
+    assert CliRunner().invoke(cli, ["sweep", "promote", sweep["folder"], "best.toml"]).exit_code == 0
     best = spec.load("best.toml")
     assert best.lacks_features and best.sample.is_all

@@ -41,22 +41,22 @@ def experiment(tmp_path: Path) -> Experiment:
     return load(write_spec(tmp_path))
 
 
-def test_a_network_begins_with_the_file(tmp_path: Path, experiment: Experiment) -> None:
+def test_model_is_initialised_from_the_file(tmp_path: Path, experiment: Experiment) -> None:
     x = write_model(tmp_path / "trained.safetensors")
     assert model_of(experiment).init(5).tobytes() == x.tobytes()
-    told = initial_model.story(experiment.model, experiment.recipe, model_of(experiment))
-    assert told["fresh"] == [] and told["frozen"] == 0 and told["other"] == ["normalisation", "classes"]
+    fields = initial_model.story(experiment.model, experiment.recipe, model_of(experiment))
+    assert fields["fresh"] == [] and fields["frozen"] == 0 and fields["other"] == ["normalisation", "classes"]
 
 
-def test_other_classes_begin_afresh_and_it_is_said(tmp_path: Path) -> None:
+def test_other_class_count_reinitialises_the_last_layer(tmp_path: Path) -> None:
     x = write_model(tmp_path / "trained.safetensors", classes=7)
     experiment = load(write_spec(tmp_path, 'init = "trained.safetensors"\nfreeze = ["conv", "2.*"]'))
     model = model_of(experiment)
-    told = initial_model.story(experiment.model, experiment.recipe, model)
-    assert told["fresh"] == ["4.dense.weight", "4.dense.bias"]
-    kept = model.layout["4.dense.weight"].start
-    assert told["frozen"] == kept and np.array_equal(model.init(1)[:kept], x[:kept])
-    assert model.segments["start"].tolist() == [kept]
+    fields = initial_model.story(experiment.model, experiment.recipe, model)
+    assert fields["fresh"] == ["4.dense.weight", "4.dense.bias"]
+    head_start = model.layout["4.dense.weight"].start
+    assert fields["frozen"] == head_start and np.array_equal(model.init(1)[:head_start], x[:head_start])
+    assert model.segments["start"].tolist() == [head_start]
 
 
 def test_the_digest_is_shared_and_the_path_is_not(tmp_path: Path, experiment: Experiment) -> None:
@@ -70,41 +70,41 @@ def test_the_digest_is_shared_and_the_path_is_not(tmp_path: Path, experiment: Ex
     assert load(write_spec(tmp_path, "")).hash != experiment.hash
 
 
-def test_a_joiner_without_the_file_knows_that_it_lacks_it(experiment: Experiment) -> None:
+def test_newcomer_without_the_file_reports_it_missing(experiment: Experiment) -> None:
     """Its random initial weights are replaced by the model that it downloads from peers."""
-    joined = from_canonical(experiment.canonical())
-    assert joined.hash == experiment.hash and joined.model.init == ""
-    model = model_of(joined)
+    received = from_canonical(experiment.canonical())
+    assert received.hash == experiment.hash and received.model.init == ""
+    model = model_of(received)
     assert not model.knows_start and model_of(experiment).knows_start
-    assert "the file is not on this machine" in initial_model.story(joined.model, joined.recipe, model)["why"]
+    assert "the file is not on this machine" in initial_model.story(received.model, received.recipe, model)["why"]
 
 
-def test_no_peer_names_files_of_ours(experiment: Experiment) -> None:
+def test_init_path_from_a_peer_is_rejected(experiment: Experiment) -> None:
     table = json.loads(experiment.canonical())
     table["model"]["init"] = "/etc/passwd"
     with pytest.raises(SpecError, match=r"model\.init = '/etc/passwd': a path of another machine"):
         from_canonical(json.dumps(table).encode())
 
 
-def test_a_run_keeps_a_copy(tmp_path: Path, experiment: Experiment) -> None:
+def test_run_keeps_a_copy_of_the_initial_model(tmp_path: Path, experiment: Experiment) -> None:
     """Resuming does not need the original file, and detects a modified copy."""
     run = RunFolder.create(experiment, tmp_path / "run")
     (tmp_path / "trained.safetensors").unlink()
-    again = load(run.path / "spec.toml")
-    assert again.hash == experiment.hash == run.experiment().hash
-    assert again.model.init == str(run.path / "init.safetensors")
-    run.write_spec(again)
-    assert model_of(again).knows_start
+    reloaded = load(run.path / "spec.toml")
+    assert reloaded.hash == experiment.hash == run.experiment().hash
+    assert reloaded.model.init == str(run.path / "init.safetensors")
+    run.write_spec(reloaded)
+    assert model_of(reloaded).knows_start
     write_model(run.path / "init.safetensors", seed=2)
     with pytest.raises(SpecError, match="the file has changed"):
         load(run.path / "spec.toml")
     with pytest.raises(SpecError, match="has changed since"):
-        model_of(again)
+        model_of(reloaded)
 
 
-def test_the_run_of_one_who_lacks_it_can_be_gone_on_with(tmp_path: Path, experiment: Experiment) -> None:
-    joined = from_canonical(experiment.canonical())
-    run = RunFolder.create(joined, tmp_path / "run")
+def test_run_without_the_file_can_be_reloaded(tmp_path: Path, experiment: Experiment) -> None:
+    received = from_canonical(experiment.canonical())
+    run = RunFolder.create(received, tmp_path / "run")
     assert load(run.path / "spec.toml").hash == experiment.hash
     assert not (run.path / "init.safetensors").exists()
 
@@ -124,22 +124,22 @@ def test_the_run_of_one_who_lacks_it_can_be_gone_on_with(tmp_path: Path, experim
         ('freeze = "conv"', CHAIN, r"model\.freeze = 'conv': expected a list of patterns"),
     ],
 )
-def test_a_mistake_names_file_and_key(tmp_path: Path, extra: str, chain: tuple[str, ...], expected: str) -> None:
+def test_error_names_the_file_and_key(tmp_path: Path, extra: str, chain: tuple[str, ...], expected: str) -> None:
     write_model(tmp_path / "trained.safetensors")
     with pytest.raises(SpecError, match=expected) as caught:
         load(write_spec(tmp_path, extra, chain))
     assert str(caught.value).startswith(f"{tmp_path / 'again.toml'}: ")
 
 
-def test_nobody_can_begin_a_swarm_without_the_file(tmp_path: Path, experiment: Experiment) -> None:
+def test_starting_a_swarm_requires_the_file(tmp_path: Path, experiment: Experiment) -> None:
     from gossip.live.node_start import enter
 
-    lacking = msgspec.structs.replace(experiment, model=msgspec.structs.replace(experiment.model, init=""))
+    without_file = msgspec.structs.replace(experiment, model=msgspec.structs.replace(experiment.model, init=""))
     with pytest.raises(SpecError, match=r"a model file that is not here: put its path into model\.init"):
-        enter(None, lacking, None)  # type: ignore[arg-type]
+        enter(None, without_file, None)  # type: ignore[arg-type]
 
 
-def test_frozen_by_name_in_the_file_is_frozen_in_the_vector(tmp_path: Path) -> None:
+def test_frozen_layers_are_excluded_from_the_trained_segments(tmp_path: Path) -> None:
     experiment = load(write_spec(tmp_path, 'freeze = ["conv"]'))
     model = model_of(experiment)
     frozen = named_parameters(np.arange(model.dim, dtype=np.float32), model.layout)

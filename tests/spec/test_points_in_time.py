@@ -28,20 +28,20 @@ NOW = time.mktime((2026, 3, 4, 15, 0, 0, 0, 0, -1))
         ("90 s", 90),
     ],
 )
-def test_a_time_means_the_last_one_that_has_passed(text: str, ago_s: float) -> None:
+def test_time_resolves_to_its_latest_past_occurrence(text: str, ago_s: float) -> None:
     assert time_of(text, NOW) == NOW - ago_s
 
 
 @pytest.mark.parametrize(
     "text", ["", "ago", "now", "25:00", "2026-02-30 10:00", "2026-03-05 10:00", "-5 min", "20", "50%"]
 )
-def test_anything_else_is_named_with_what_was_expected(text: str) -> None:
+def test_invalid_time_error_shows_the_expected_format(text: str) -> None:
     with pytest.raises(SpecError) as error:
         time_of(text, NOW)
     assert str(error.value) == f"{text!r}: expected {EXPECTED}"
 
 
-def test_the_date_is_shown_where_it_is_another() -> None:
+def test_clock_text_includes_the_date_unless_it_is_today() -> None:
     assert clock_text(NOW - 60, NOW) == "14:59:00" and clock_text(NOW - DAY_S, NOW) == "2026-03-03 15:00:00"
 
 

@@ -11,7 +11,7 @@ from gossip.spec.units import bytes_per_s_of, duration, seconds_of
 @pytest.mark.parametrize(
     ("text", "seconds"), [("90 s", 90), ("1.5min", 90), ("2 h", 7200), ("3 days", 259_200), (" 1 Hour ", 3600)]
 )
-def test_a_duration_is_read_as_people_write_it(text: str, seconds: float) -> None:
+def test_duration_is_parsed_in_common_units(text: str, seconds: float) -> None:
     assert seconds_of(text) == seconds
 
 
@@ -26,13 +26,13 @@ def test_a_duration_is_read_as_people_write_it(text: str, seconds: float) -> Non
         ("1 byte/s", 1),
     ],
 )
-def test_a_rate_tells_bits_from_bytes(text: str, bytes_per_s: float) -> None:
+def test_data_rate_distinguishes_bits_from_bytes(text: str, bytes_per_s: float) -> None:
     """Eight times too much would empty a volunteer's data plan."""
     assert bytes_per_s_of(text) == bytes_per_s
 
 
 @pytest.mark.parametrize("text", ["", "fast", "1", "-1 s", "0 s", "1 mbit", "1e3 s", "1 parsec", "1 s s"])
-def test_anything_else_is_named_with_what_was_expected(text: str) -> None:
+def test_invalid_quantity_error_shows_the_expected_format(text: str) -> None:
     with pytest.raises(SpecError, match="expected a number above 0 and a unit"):
         seconds_of(text)
     with pytest.raises(SpecError, match="expected a number and a unit"):
@@ -52,5 +52,5 @@ def test_anything_else_is_named_with_what_was_expected(text: str) -> None:
         (-3, "0 s"),
     ],
 )
-def test_a_duration_is_told_in_two_parts(seconds: float, said: str) -> None:
-    assert duration(seconds) == said
+def test_duration_is_formatted_with_at_most_two_units(seconds: float, expected: str) -> None:
+    assert duration(seconds) == expected

@@ -16,9 +16,9 @@ PACED = Path(__file__).parents[2] / "system" / "paced.py"  # slow steps keep the
 
 
 @contextlib.contextmanager
-def running(*words: str) -> Iterator[subprocess.Popen[bytes]]:
+def running(*args: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run a gossip command, and stop it gracefully at the end of the block."""
-    with subprocess.Popen([sys.executable, PACED, "python", "-m", "gossip", *words]) as process:
+    with subprocess.Popen([sys.executable, PACED, "python", "-m", "gossip", *args]) as process:
         try:
             yield process
         finally:
@@ -26,9 +26,9 @@ def running(*words: str) -> Iterator[subprocess.Popen[bytes]]:
 
 
 @contextlib.contextmanager
-def node(name: str, *words: str) -> Iterator[subprocess.Popen[bytes]]:
+def node(name: str, *args: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run a node in runs/NAME, and wait until it has started."""
-    with running("node", *words, "--listen", ANY_PORT, "--run-dir", f"runs/{name}") as process:
+    with running("node", *args, "--listen", ANY_PORT, "--run-dir", f"runs/{name}") as process:
         wait_until(lambda: process.poll() is not None or count_events(f"runs/{name}", "status"))
         assert process.poll() is None, f"the node {name} has ended"
         yield process
@@ -56,5 +56,5 @@ def stopped_pair(name: str, first: list[str], second: list[str]) -> None:
         wait_for_exchanges(f"runs/{name}-peer")
 
 
-def finished_run(name: str, *words: str) -> None:
-    gossip("train", *words, "--nodes", "1", "--alone-steps", "0", "--run-dir", f"runs/{name}")
+def finished_run(name: str, *args: str) -> None:
+    gossip("train", *args, "--nodes", "1", "--alone-steps", "0", "--run-dir", f"runs/{name}")

@@ -41,9 +41,9 @@ def write_files(release: str, folder: Path) -> None:
             remove = shutil.rmtree if path.is_dir() and not path.is_symlink() else Path.unlink
             remove(path)
     for path in folder.rglob("run.json"):
-        notes = readers.read_json(path)
-        notes["machine"]["system"] = "Linux"  # without the build of this machine's kernel
-        path.write_text(json.dumps(notes, indent=1))
+        metadata = readers.read_json(path)
+        metadata["machine"]["system"] = "Linux"  # without the build of this machine's kernel
+        path.write_text(json.dumps(metadata, indent=1))
     archives.pack(folder, release)
 
 
