@@ -24,7 +24,7 @@ FOLDER = Path(__file__).parent / "reference"
 
 
 def prose(text: str) -> str:
-    """Plain text as one line of Markdown. Options become code, and what is code already stays as it is."""
+    """Convert plain text to one line of Markdown, with options as code. Existing code spans are unchanged."""
     parts = re.split(r"(`[^`]+`)", " ".join(text.split()))
     for n in range(0, len(parts), 2):
         parts[n] = re.sub(r"(?<![\w-])--[a-z][a-z0-9-]*", r"`\g<0>`", re.sub(r"[*<\\$]", r"\\\g<0>", parts[n]))

@@ -543,13 +543,13 @@ class Swarm:
         return self._client
 
     def status(self) -> dict[str, Any]:
-        """The current state, as `gossip status --json` prints it: "swarm" as a whole, and "nodes"."""
+        """Return the current state, as `gossip status --json` prints it: "swarm" as a whole, and "nodes"."""
         self._connected.refresh()
         self._connected.collect_names()
         return report_now(self._connected, names_in(self._location.run))
 
     def members(self) -> list[dict[str, Any]]:
-        """A record for each node: name, state, phase, step, samples, accuracy, bytes_sent ..."""
+        """Return a record for each node: name, state, phase, step, samples, accuracy, bytes_sent ..."""
         return self.status()["nodes"]
 
     def pause(self) -> Told:

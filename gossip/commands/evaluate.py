@@ -224,7 +224,7 @@ def _draw_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, .
 
 
 def _photos(samples: Sequence[int], previews: Previews) -> NDArray[np.uint8]:
-    """The photos in the size of a sheet's tiles. Those that are not on this machine are grey, and a line says why."""
+    """Return a thumbnail for each sample. Missing photos become grey tiles, and a message explains why."""
     shape = CAPTIONED_TILE, CAPTIONED_TILE, 3
     photos = [previews(sample, shape) for sample in samples]
     if any(photo is None for photo in photos):

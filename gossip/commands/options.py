@@ -51,7 +51,7 @@ def option(
 
 
 def text_option(usage: str, help: str, **kwargs: Any) -> Decorator:
-    """An option that is "" unless it is given."""
+    """Return an option that is "" unless it is given."""
     return option(usage, help, default="", **kwargs)
 
 
@@ -65,7 +65,7 @@ def json_flag(help: str) -> Decorator:
 
 
 def is_given(name: str) -> bool:
-    """Whether this parameter of the running command was typed, and is not just its default."""
+    """Return whether this parameter of the running command was typed, and is not just its default."""
     return click.get_current_context().get_parameter_source(name) == ParameterSource.COMMANDLINE
 
 
@@ -91,7 +91,7 @@ def fraction(text: str) -> float:
 
 
 def checked_by(reader: Callable[[str], object]) -> Callable[[str], str]:
-    """A reader that only checks the text, and keeps it as it was typed."""
+    """Return a reader that only checks the text, and keeps it as it was typed."""
 
     def check(text: str) -> str:
         reader(text)
@@ -101,7 +101,7 @@ def checked_by(reader: Callable[[str], object]) -> Callable[[str], str]:
 
 
 def part(text: str) -> str | int:
-    """The option's text as a value of data.sample: an int where it is a number of samples, else the text."""
+    """Return the option's text as a value of data.sample: an int where it is a number of samples, else the text."""
     return int(text) if text.isascii() and text.isdigit() else text
 
 

@@ -37,7 +37,7 @@ Answers = tuple[list[str], Prediction, dict[str, str]]  # names, their answers, 
 
 
 def are_many(path: Path) -> bool:
-    """Whether a path is a folder or an archive of pictures, or a table."""
+    """Return whether a path is a folder or an archive of pictures, or a table."""
     return _is_collection(path) or is_table(path)
 
 
@@ -101,7 +101,7 @@ def predict_many(
 
 
 def _answer_rows(names: Sequence[str], prediction: Prediction, classes: Sequence[str]) -> Iterator[list[str]]:
-    """The heading and the rows of --out. With a last column for the rows' problems, if there are any."""
+    """Yield the header and rows for --out, with a column of problems if any row has one."""
     has_problems = any(difference.rows for difference in prediction.differences)
     header = ["name", "class", *classes]
     if has_problems:

@@ -104,12 +104,12 @@ class ChunkSampler(BatchSampler):
         self._available = set(available)
         self._assigned = sorted(self._available)
         self._done: set[int] = set()  # chunks of this epoch that were trained on, are now, or are planned
-        self._slots: dict[int, tuple[int, int]] = {}  # chunk in memory -> its slot, and number of samples
+        self._places: dict[int, tuple[int, int]] = {}  # chunk in memory -> its slot, and number of samples
         self._round: list[int] = []
         self._planned = self._plan()
-        while self._planned and not self._slots:
+        while self._planned and not self._places:
             self.load()
-        if not self._slots:
+        if not self._places:
             raise DataError("none of the data that is here can be read")
         self._next_order()
 
@@ -125,7 +125,7 @@ class ChunkSampler(BatchSampler):
         self._order = self._shuffled_indices(self._round)
 
     def here(self) -> NDArray[np.int64]:
-        """Indices of the samples of this round."""
+        """Return the sample indices of the current round."""
         return self._order
 
     def state(self) -> dict[str, Any]:
@@ -162,7 +162,7 @@ class ChunkSampler(BatchSampler):
         if self._planned != current or not current:
             return
         self.load()
-        if all(chunk in self._slots for chunk in current):
+        if all(chunk in self._places for chunk in current):
             self._round, self._order = current, self._shuffled_indices(current)
             self.position = min(position, len(self._order))
             with self._lock:
@@ -172,14 +172,14 @@ class ChunkSampler(BatchSampler):
     def _next_order(self) -> None:
         """Advance to the planned round if it is loaded. Otherwise repeat the current round."""
         with self._lock:
-            if self._planned and all(chunk in self._slots for chunk in self._planned):
+            if self._planned and all(chunk in self._places for chunk in self._planned):
                 self._round, self._planned = self._planned, []
             elif not self._round:  # the first round starts with the chunks that are loaded
-                self._round = [chunk for chunk in self._planned if chunk in self._slots]
-                self._planned = [chunk for chunk in self._planned if chunk not in self._slots]
+                self._round = [chunk for chunk in self._planned if chunk in self._places]
+                self._planned = [chunk for chunk in self._planned if chunk not in self._places]
             self.rounds += 1
             self._planned = self._planned or self._plan()
-            is_loaded = all(chunk in self._slots for chunk in self._planned)
+            is_loaded = all(chunk in self._places for chunk in self._planned)
         self._order, self.position = self._shuffled_indices(self._round), 0
         if not is_loaded:
             self.on_planned()
@@ -201,7 +201,7 @@ class ChunkSampler(BatchSampler):
 
     def _shuffled_indices(self, chunks: Iterable[int]) -> NDArray[np.int64]:
         rows = self._data.rows
-        slots = [self._slots[chunk] for chunk in chunks]
+        slots = [self._places[chunk] for chunk in chunks]
         indices = np.concatenate([np.arange(slot * rows, slot * rows + count) for slot, count in slots])
         return self._draw(indices, np.random.RandomState([self._seed, self.rounds % 2**32]))
 
@@ -223,7 +223,7 @@ class ChunkSampler(BatchSampler):
         lost: list[int] = []
         while True:
             with self._lock:
-                chunk = next((chunk for chunk in self._planned if chunk not in self._slots), None)
+                chunk = next((chunk for chunk in self._planned if chunk not in self._places), None)
                 slot = None if chunk is None else self._free_slot()
             if chunk is None or slot is None:
                 return lost
@@ -231,18 +231,18 @@ class ChunkSampler(BatchSampler):
             count = self._data.put(slot, chunk, content) if content is not None else 0
             with self._lock:
                 if count:
-                    self._slots[chunk] = slot, count
+                    self._places[chunk] = slot, count
                     continue
                 lost.append(chunk)
                 self._available.discard(chunk)
                 self._planned = [other for other in self._planned if other != chunk]
 
     def _free_slot(self) -> int | None:
-        occupied = {slot for slot, _ in self._slots.values()}
+        occupied = {slot for slot, _ in self._places.values()}
         free = next((slot for slot in range(self._data.places) if slot not in occupied), None)
         if free is not None:
             return free
-        for chunk in self._slots:
+        for chunk in self._places:
             if chunk not in self._round and chunk not in self._planned:
-                return self._slots.pop(chunk)[0]
+                return self._places.pop(chunk)[0]
         return None

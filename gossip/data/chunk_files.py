@@ -41,7 +41,7 @@ class ChunkFiles:
         return bool(self._files[0].urls)
 
     def here(self) -> list[int]:
-        """The chunks whose file is on this machine and has the right size."""
+        """Return the chunks whose file is on this machine and has the right size."""
         for folder in reversed(self._folders):
             for number, path in self._files_in(folder, r"(\d{5,6})\.bin"):
                 self._add(number, path)
@@ -54,7 +54,7 @@ class ChunkFiles:
         return {number: size for number, size in sizes.items() if 0 < size < self._files[number].bytes}
 
     def read(self, number: int) -> bytes | None:
-        """A chunk's content; None where it is not here, or damaged."""
+        """Return a chunk's content; None where it is not here, or damaged."""
         if number not in self._paths:
             self._add(number, self._cache_path(number))  # another process of this machine may have received it
         try:
@@ -137,7 +137,7 @@ class ChunkFiles:
         self._checked.add(number)
 
     def _files_in(self, folder: Path, pattern: str) -> Iterator[tuple[int, Path]]:
-        """(chunk, path) of the files whose name matches. The pattern's group is the chunk's number."""
+        """Yield (chunk number, path) for each file that matches `pattern`, whose first group is the number."""
         with suppress(OSError):
             for path in (folder / "chunks").iterdir():
                 if (match := re.fullmatch(pattern, path.name)) and int(match[1]) < len(self._files):

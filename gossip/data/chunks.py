@@ -73,7 +73,7 @@ def sample_bytes(shape: Shape, dtype: Dtype) -> int:
 
 
 def chunk_name(number: int) -> str:
-    """A chunk's path beside the manifest."""
+    """Return a chunk's path beside the manifest."""
     return f"chunks/{number:05}.bin"
 
 
@@ -93,7 +93,7 @@ def parse_manifest(content: bytes, where: object) -> Manifest:
 
 
 def manifest_in(folder: Path) -> Manifest:
-    """The manifest of a prepared data set. Raises DataError."""
+    """Return the manifest of a prepared data set. Raises DataError."""
     path = folder / MANIFEST
     try:
         return parse_manifest(path.read_bytes(), path)
@@ -133,7 +133,7 @@ def chunk_files(recipe: Recipe, manifest: Manifest) -> list[RecipeFile]:
 
 
 def samples_in(content: bytes, shape: Shape, dtype: Dtype = "uint8") -> tuple[Inputs, NDArray[np.uint16]]:
-    """Views of a chunk's images, dtype[n, *shape], and labels, uint16[n]."""
+    """Return views of a chunk's images, dtype[n, *shape], and labels, uint16[n]."""
     count = len(content) // sample_bytes(shape, dtype)
     images = np.frombuffer(content, np.dtype(dtype).newbyteorder("<"), count * prod(shape)).reshape(count, *shape)
     return images, np.frombuffer(content, "<u2", count, images.nbytes)

@@ -197,7 +197,7 @@ def _are_one_number(label: str, name: str) -> bool:
 
 
 def _negates(label: str, name: str) -> bool:
-    """Whether the label is the name with a negation: unhealthy, "cell, not infected", nicht reif, sugar-free."""
+    """Return whether the label is the name with a negation: unhealthy, "cell, not infected", nicht reif, sugar-free."""
     longer, shorter = _letters(label), _letters(name)
     if len(longer) <= len(shorter):
         return False
@@ -231,7 +231,7 @@ def _differ_in_a_code(label: str, name: str) -> bool:
 
 
 def _is_mistyped(label: str, name: str) -> bool:
-    """Whether one letter inside a word is missing, added, wrong, or swapped with the next.
+    """Return whether one letter inside a word is missing, added, wrong, or swapped with the next.
 
     A last letter may be missing. But other first, second or last letters often make another word: micro and macro.
     """
@@ -310,7 +310,7 @@ def _signs(name: str) -> tuple[str, ...]:
 
 @lru_cache(NAME_CACHE_SIZE)
 def _words(name: str) -> tuple[str, ...]:
-    """The words and numbers in small letters, without accents: type, a, 1 for typeA1."""
+    """Return the words and numbers in small letters, without accents: type, a, 1 for typeA1."""
     text = re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=\d)(?=\D)|(?<=\D)(?=\d)", " ", _normal(name))
     return tuple("".join(run) for is_word, run in groupby(_without_accents(text), _is_alphanumeric) if is_word)
 

@@ -149,7 +149,7 @@ def download(file: RecipeFile, path: Path, report: Progress, pause: Callable[[fl
 
 @contextmanager
 def progress_bar() -> Iterator[Progress]:
-    """A progress bar on standard error, removed when the download ends. Without a terminal, a line now and then."""
+    """Show a temporary progress bar on standard error, or periodic lines if that is not a terminal."""
     from rich.console import Console
     from rich.progress import BarColumn, DownloadColumn, TextColumn, TimeRemainingColumn, TransferSpeedColumn
     from rich.progress import Progress as Bar
@@ -275,7 +275,7 @@ def _format_progress(done: int, total: int) -> str:
 
 
 def _reason(error: Exception) -> str:
-    """The cause of an error in words. A URLError has it in its attribute `reason`."""
+    """Return the cause of an error in words. A URLError has it in its attribute `reason`."""
     error = getattr(error, "reason", error)
     if isinstance(error, http.client.IncompleteRead):
         return BROKEN

@@ -24,10 +24,7 @@ LEVELS_MAX = 4  # folder levels searched: those of DATA/MNIST/raw/FILE, and one 
 
 
 def recognise(data: bytes | bytearray, contents: Mapping[int, str]) -> bytes | None:
-    """`data` itself, or its decompressed content, whichever is a known file; None if neither is.
-
-    contents: size in bytes -> SHA-256 of the known files.
-    """
+    """Return `data` or its gunzipped form, whichever matches `contents` (size in bytes -> SHA-256), else None."""
     if _is_known(data, contents):
         return bytes(data)
     try:
@@ -39,9 +36,10 @@ def recognise(data: bytes | bytearray, contents: Mapping[int, str]) -> bytes | N
 
 
 def search(folder: Path, contents: Mapping[int, str]) -> tuple[bytes, Path] | None:
-    """(content, path) of the first known file in a folder, its subfolders and their zip files; None if there is none.
+    """Search a folder, its subfolders and their zip files for a file that matches `contents` (size -> SHA-256).
 
-    contents: as for `recognise`.
+    Returns:
+        The content and path of the first match, or None.
     """
     for path in islice(_entries(folder), ENTRIES_MAX):
         with suppress(*DAMAGE):  # a damaged archive, which need not have anything to do with the data set
@@ -56,7 +54,7 @@ def _is_known(data: bytes | bytearray, contents: Mapping[int, str]) -> bool:
 
 
 def _entries(folder: Path) -> Iterator[Path]:
-    """All files and folders below `folder` that are not hidden, level by level; the file itself, if it is one."""
+    """Yield all non-hidden paths below `folder`, breadth first. If `folder` is a file, yield only that."""
     if os.path.isfile(folder):  # noqa: PTH113 - Path.is_file raises without permission, and for a name too long
         yield folder
     level = [folder]
@@ -70,7 +68,7 @@ def _entries(folder: Path) -> Iterator[Path]:
 
 
 def _candidates(path: Path, contents: Mapping[int, str]) -> Iterator[tuple[bytes, Path]]:
-    """(content, path) of whatever in a file has the size of a known file: itself, or members of a zip."""
+    """Yield (content, path) for the file or its zip entries, if their size is in `contents`."""
     if not path.is_file():
         return
     size, name = path.stat().st_size, path.name.lower()
@@ -84,7 +82,7 @@ def _candidates(path: Path, contents: Mapping[int, str]) -> Iterator[tuple[bytes
 
 
 def _unzipped_size(path: Path) -> int:
-    """The size of a gzipped file's content, from its last four bytes (RFC 1952). It may be wrong: the hash decides."""
+    """Read the uncompressed size from a gzip trailer (RFC 1952). It is only a hint; the hash is checked later."""
     with path.open("rb") as file:
         file.seek(-4, io.SEEK_END)
         return int.from_bytes(file.read(), "little")

@@ -23,7 +23,7 @@ CHUNK = 500  # images drawn at a time, so that temporary arrays fit the CPU's ca
 
 
 def draw_glyphs(recipe: Recipe) -> tuple[NDArray[np.uint8], NDArray[np.uint8]]:
-    """The recipe's images uint8[n, 28, 28, 1] and labels uint8[n], n = train_samples + test_samples.
+    """Return the recipe's images uint8[n, 28, 28, 1] and labels uint8[n], n = train_samples + test_samples.
 
     Classes are equally frequent. The training samples come first, then the test samples. The order matters, because
     each image depends on the random numbers drawn before it.
@@ -72,7 +72,7 @@ def _draw(masters: NDArray[np.float32], labels: NDArray[np.uint8], rng: np.rando
 
 
 def _masters() -> NDArray[np.float32]:
-    """Every digit in every stroke width, then a stroke and a dot, float32[42, 64, 64], 0..1, white on black."""
+    """Render the templates, float32[42, 64, 64] in 0..1: each digit in each stroke width, a stroke and a dot."""
     font = ImageFont.load_default(46)
     centre = MASTER_SIDE / 2
     masters = []
@@ -94,9 +94,9 @@ def _masters() -> NDArray[np.float32]:
 def _matrices(
     rng: np.random.RandomState, n: int, size: tuple[float, float], turn: float, slant: float
 ) -> NDArray[np.float64]:
-    """Random linear maps from image to master, float64[n, 2, 2]: each axis scaled separately, slanted, then turned.
+    """Draw linear maps from image to template, float64[n, 2, 2], that scale each axis, shear and rotate.
 
-    size: range of the scale. turn, slant: greatest angle in radians, greatest shear.
+    `size` is the range of the scale, `turn` the maximum angle in radians, and `slant` the maximum shear.
     """
     angle, shear = rng.uniform(-turn, turn, n), rng.uniform(-slant, slant, n)
     cos, sin = np.cos(angle), np.sin(angle)
@@ -115,11 +115,14 @@ def _warp_masters(
     shifts: NDArray[np.float64],
     bends: NDArray[np.float64],
 ) -> NDArray[np.float32]:
-    """Images float32[n, 28, 28] of the chosen masters, sampled bilinearly; black outside a master.
+    """Sample templates bilinearly into images, float32[n, 28, 28]. The area outside a template is black.
 
-    chosen: int[n]. matrices: [n, 2, 2], from image to master (row, column), relative to their centres. shifts: [n, 2]
-    in image pixels. bends: [n, 4], sine waves that displace rows and columns: two amplitudes in master pixels, then two
-    phases in radians.
+    Args:
+        masters: All templates.
+        master_indices: int[n], the template of each image.
+        matrices: [n, 2, 2], from image to template (row, column), relative to their centres.
+        shifts: [n, 2], in image pixels.
+        bends: [n, 4], sine waves that displace rows and columns: two amplitudes in template pixels, then two phases.
     """
     axis = np.arange(SIDE) - (SIDE - 1) / 2
     grid = np.stack(np.meshgrid(axis, axis, indexing="ij")).reshape(2, -1)

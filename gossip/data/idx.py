@@ -24,7 +24,7 @@ GZIP_MAGIC = b"\x1f\x8b"
 
 
 def parse_idx(data: bytes, shape: tuple[int, ...]) -> NDArray[np.uint8]:
-    """The values of an idx file, gzipped or not, as read-only uint8[shape], C-contiguous.
+    """Return the values of an idx file, gzipped or not, as read-only uint8[shape], C-contiguous.
 
     Decompresses at most one byte more than the shape needs. Raises DataError for any other content.
     """

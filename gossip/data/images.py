@@ -129,7 +129,7 @@ def picture_shape(content: bytes, name: str) -> Shape:
 
 
 def has_more_frames(content: bytes) -> bool:
-    """Whether a file has several pages or frames, of which `read_image` reads the first."""
+    """Return whether a file has several pages or frames, of which `read_image` reads the first."""
     try:
         with warnings.catch_warnings(action="ignore"), Image.open(io.BytesIO(content), formats=_formats()) as file:
             return bool(getattr(file, "is_animated", False))
@@ -155,7 +155,7 @@ def background_colour(pixels: NDArray[np.uint8]) -> tuple[int, ...]:
 
 
 def picture_content(path: Path) -> bytes:
-    """A picture file's bytes. Raises DataError."""
+    """Return a picture file's bytes. Raises DataError."""
     try:
         return path.read_bytes()
     except FileNotFoundError as error:
@@ -168,7 +168,7 @@ def picture_content(path: Path) -> bytes:
 
 @cache
 def _formats() -> tuple[str, ...]:
-    """The FORMATS that the installed Pillow reads: AVIF came with 11.3."""
+    """Return the FORMATS that the installed Pillow reads: AVIF came with 11.3."""
     Image.init()
     return tuple(name for name in FORMATS if name in Image.OPEN)
 
@@ -225,7 +225,7 @@ def _with_8_bits(picture: Image.Image, name: str) -> Image.Image:
 
 
 def _upright(picture: Image.Image, file: Image.Image) -> Image.Image:
-    """The picture turned as the file's EXIF data say; unchanged where these are damaged."""
+    """Return the picture turned as the file's EXIF data say; unchanged where these are damaged."""
     file.load()  # Pillow turns TIFF files itself when it loads them, and then removes the tag
     try:
         turn = UPRIGHT.get(file.getexif().get(ORIENTATION, 1))
@@ -253,7 +253,7 @@ def _flatten_transparency(picture: Image.Image, mode: str) -> Image.Image:
 
 
 def _contrast(picture: Image.Image) -> float:
-    """The largest standard deviation of any channel. A few stray pixels change it little."""
+    """Return the largest standard deviation of any channel. A few stray pixels change it little."""
     return max(ImageStat.Stat(picture).stddev)
 
 
@@ -261,7 +261,7 @@ def _contrast(picture: Image.Image) -> float:
 
 
 def _resized(picture: Image.Image, size: tuple[int, int], fit: Fit) -> Image.Image:
-    """The picture resized to (width, height), its proportions kept; unchanged where it has that size already."""
+    """Return the picture resized to (width, height), its proportions kept; unchanged where it has that size already."""
     if picture.size == size:
         return picture
     if fit in ("crop", "photo"):
@@ -277,7 +277,7 @@ def _resized(picture: Image.Image, size: tuple[int, int], fit: Fit) -> Image.Ima
 
 
 def _centred(picture: Image.Image, size: tuple[int, int]) -> Image.Image | None:
-    """A grey drawing with its centre of mass in the middle, DIGIT_SHARE as large as the image.
+    """Return a grey drawing with its centre of mass in the middle, DIGIT_SHARE as large as the image.
 
     None where the picture shows no single drawing: nothing, or something that goes on beyond its border.
     """

@@ -55,7 +55,7 @@ class Partition:
     def shard(
         self, labels: NDArray[np.uint16], class_count: int, shards: int, shard: int, seed: int
     ) -> NDArray[np.int64]:
-        """The sorted indices of the samples in one shard: int64[m], m >= 1.
+        """Return the sorted indices of the samples in one shard: int64[m], m >= 1.
 
         labels: uint16[n], each below class_count. The shards 0 .. shards - 1 of one seed are disjoint and
         cover every sample. With more nodes than shards the caller takes the node's number modulo `shards`.
@@ -81,7 +81,7 @@ class Partition:
 
 
 def parse_partition(text: str) -> Partition:
-    """A Partition from "iid", "dirichlet(0.3)" or "classes(3)". Raises SpecError."""
+    """Return a Partition from "iid", "dirichlet(0.3)" or "classes(3)". Raises SpecError."""
     match = re.fullmatch(r"\s*(iid|(dirichlet|classes)\s*\(\s*([0-9][0-9.e+-]*)\s*\))\s*", text)
     if match and match[1] == "iid":
         return Partition("iid")
@@ -94,7 +94,7 @@ def parse_partition(text: str) -> Partition:
 
 
 def shard_of_key(public_key: bytes, seed: int, shards: int) -> int:
-    """A node's shard, computed from its public key and the experiment alone.
+    """Return a node's shard, computed from its public key and the experiment alone.
 
     The choice is random: with as many nodes as shards, some shards belong to no node and others to two. Nodes that are
     numbered can do better.
@@ -106,7 +106,7 @@ def shard_of_key(public_key: bytes, seed: int, shards: int) -> int:
 def _split_dirichlet(
     labels: NDArray[np.uint16], class_count: int, shards: int, alpha: float, rng: np.random.RandomState
 ) -> NDArray[np.int64]:
-    """The shard of every sample, int64[n]. One shard after the other draws its class mix, and takes samples by it.
+    """Assign each sample to a shard, int64[n]. Each shard in turn draws a class mix and takes samples accordingly.
 
     As in Hsu et al., a class without samples left is removed from the mixes of later shards.
     """
@@ -131,7 +131,7 @@ def _split_dirichlet(
 
 
 def _dirichlet(alpha: float, size: int, rng: np.random.RandomState) -> NDArray[np.float64]:
-    """One draw from Dirichlet(alpha, ..., alpha), float64[size], computed from the logarithms of gamma variates.
+    """Draw from Dirichlet(alpha, ..., alpha), float64[size], computed from the logarithms of gamma variates.
 
     G(alpha) = G(alpha + 1) U^(1/alpha) (Marsaglia and Tsang 2000). With logarithms, a small alpha cannot give 0/0.
     """
@@ -145,7 +145,7 @@ def _dirichlet(alpha: float, size: int, rng: np.random.RandomState) -> NDArray[n
 def _split_classes(
     labels: NDArray[np.uint16], class_count: int, shards: int, classes_max: int, rng: np.random.RandomState
 ) -> NDArray[np.int64]:
-    """The shard of every sample, int64[n]. The shards that hold a class split it equally.
+    """Return the shard of every sample, int64[n]. The shards that hold a class split it equally.
 
     A shard may end up empty, where its classes have fewer samples than shards. It gets one sample of the largest shard.
     """
@@ -169,7 +169,7 @@ def _split_classes(
 
 
 def class_sets(class_count: int, shards: int, classes_max: int, order: NDArray[np.int64]) -> list[list[int]]:
-    """The classes of each shard. One shard after the other takes the classes that the fewest shards have so far.
+    """Return the classes of each shard. One shard after the other takes the classes that the fewest shards have so far.
 
     Among classes with equally many shards, those that another shard took first are preferred, so that the last shards
     share classes with many others. The numbers of shards per class differ by one at most.

@@ -36,7 +36,7 @@ def write_previews(folder: Path, previews: Iterable[bytes]) -> None:
 
 
 def previews_beside(folder: Path) -> Callable[[int], bytes | None]:
-    """A function that gives the JPEG of a held-out photo by its number, or None where the folder has none."""
+    """Return a function that gives the JPEG of a held-out photo by its number, or None where the folder has none."""
     try:
         archive = zipfile.ZipFile(io.BytesIO((folder / PREVIEWS).read_bytes()))
     except DAMAGE:

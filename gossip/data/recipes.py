@@ -1,6 +1,6 @@
 """Reads and checks recipes. A recipe is a small TOML file that describes a data set and says where its files come from.
 
-A recipe has only metadata: names, shapes, classes, hashes and URLs. This does not import numpy, because every `gossip`
+A recipe has only metadata: names, shapes, classes, hashes and URLs. This module avoids numpy, because every `gossip`
 command reads the recipe. Joining nodes receive the recipe as JSON, inside the spec. So all limits are part of the
 types: they hold for a peer's recipe as for a local file.
 """
@@ -195,7 +195,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 def find_recipe(name_or_path: str, beside: Path | None = None) -> Recipe:
-    """The recipe of that name, or in that .toml file (relative to `beside`, else to the working folder).
+    """Return the recipe of that name, or in that .toml file (relative to `beside`, else to the working folder).
 
     Raises SpecError: no such recipe, or one that cannot be read.
     """
@@ -228,7 +228,7 @@ def read_recipe(path: Path) -> Recipe:
 
 
 def _normalise_files(table: dict[str, Any]) -> dict[str, Any]:
-    """The table with hashes in small letters and file names in Unicode's composed form (NFC).
+    """Return the table with hashes in small letters and file names in Unicode's composed form (NFC).
 
     PowerShell prints a SHA-256 in capitals. Macs store an accent as a character of its own, after its letter.
     """
@@ -242,7 +242,7 @@ def _normalise_files(table: dict[str, Any]) -> dict[str, Any]:
 
 
 def _explain(text: str) -> str:
-    """msgspec's error as users read it, with the key first: "files[0].bytes: expected int, got str"."""
+    """Rewrite a msgspec error for users, with the key first: "files[0].bytes: expected int, got str"."""
     problem, _, location = text.replace("`", "").partition(" - at $")
     location = location.lstrip(".")
     for pattern, words in PATTERN_DESCRIPTIONS.items():

@@ -32,7 +32,7 @@ class Sample:
         return self.count == 0 and self.share == 1.0
 
     def size(self, available: int, class_count: int) -> int:
-        """The sample's size. Raises SpecError where it is above `available`, or below the number of classes."""
+        """Return the sample's size. Raises SpecError where it is above `available`, or below the number of classes."""
         size = self.count or round(self.share * available)
         if size > available:
             raise SpecError(f"expected at most {available:,}: the data set has no more training samples")
@@ -51,7 +51,7 @@ class Sample:
             )
 
     def take(self, labels: NDArray[np.uint16], class_count: int, seed: int) -> NDArray[np.int64]:
-        """The indices of the sample, int64[size], sorted. Raises SpecError as `size` does.
+        """Return the indices of the sample, int64[size], sorted. Raises SpecError as `size` does.
 
         labels: uint16[n], each below class_count. Every class keeps its share, rounded, and at least one sample where
         it has any. With the same seed, a larger sample contains nearly all of a smaller one.
@@ -84,7 +84,7 @@ def parse_sample(value: str | int) -> Sample:
 
 
 def _apportion(sizes: NDArray[np.int64], size: int) -> NDArray[np.int64]:
-    """How many samples to take of each class, `size` in all, int64[classes]. Shares are kept by largest remainders.
+    """Divide `size` among the classes in proportion to `sizes`, by the largest remainder method.
 
     Every class that has samples gets at least one, taken from the class that gets most.
     """

@@ -32,7 +32,7 @@ class BatchSampler(ABC):
         self._batch, self._order = np.empty(batch, np.int64), np.empty(0, np.int64)
 
     def next_batch(self, batch: int | None = None) -> NDArray[np.int64]:
-        """The indices of the next batch, int64[batch]. The next call overwrites them.
+        """Return the indices of the next batch, int64[batch]. The next call overwrites them.
 
         `batch` defaults to the maximum batch size, and must not exceed it.
         """

@@ -160,14 +160,14 @@ def _load_chunks(
 
 
 def cache_of(recipe: Recipe) -> Path:
-    """The folder for the recipe's files: in the cache, or in the temporary folder where that cannot be written."""
+    """Return the recipe's folder in the cache, or in the temporary folder if the cache is not writable."""
     folder = cache_folder() / local_name(recipe.name)
     existing_parent = next(candidate for candidate in (folder, *folder.parents) if candidate.exists())
     return folder if os.access(existing_parent, os.W_OK) else spare_folder() / local_name(recipe.name)
 
 
 def cache_folder() -> Path:
-    """The folder for downloads: $GOSSIP_CACHE, else datasets/ in the user's cache. It may not exist yet."""
+    """Return the folder for downloads: $GOSSIP_CACHE, else datasets/ in the user's cache. It may not exist yet."""
     try:
         return Path(os.environ.get("GOSSIP_CACHE") or user_cache() / "datasets").expanduser()
     except RuntimeError:  # no home folder
@@ -185,7 +185,7 @@ def _expanded(text: str) -> Path:
 
 
 def find_here(recipe: Recipe, file: RecipeFile, data_dir: str = "") -> tuple[bytes, Path] | None:
-    """(verified content, path) of one file; None if this machine does not have it."""
+    """Return a file's verified content and path, or None if this machine does not have it."""
     results = (search(folder, file.contents) for folder in _folders(data_dir))
     return _find_by_name(recipe, file, data_dir) or next(filter(None, results), None)
 
@@ -200,7 +200,7 @@ def _find_by_name(recipe: Recipe, file: RecipeFile, data_dir: str) -> tuple[byte
 
 
 def find_local_manifest(recipe: Recipe, data_dir: str = "") -> Manifest | None:
-    """The manifest of a prepared data set, where it lies in one of the usual places; None where there is none."""
+    """Return the manifest of a prepared data set if it is at one of the standard paths, else None."""
     if recipe.is_chunked and (local_file := _find_by_name(recipe, recipe.files[0], data_dir)):
         with suppress(DataError):
             return parse_manifest(*local_file)
@@ -208,7 +208,7 @@ def find_local_manifest(recipe: Recipe, data_dir: str = "") -> Manifest | None:
 
 
 def obtain(recipe: Recipe, file: RecipeFile, data_dir: str, progress: Progress | None = None) -> tuple[bytes, Path]:
-    """(verified content, path) of one file, which is downloaded where it is missing. Raises DataError."""
+    """Return a file's verified content and path, downloading it if necessary. Raises DataError on failure."""
     if data_dir and not _expanded(data_dir).exists():
         _warn_once(f"{data_dir}: no such folder, so data files are looked for elsewhere")
     local_file = find_here(recipe, file, data_dir)
@@ -247,7 +247,7 @@ def _folders(data_dir: str) -> list[Path]:
 
 
 def spare_folder() -> Path:
-    """The folder for downloads where the cache cannot be written.
+    """Return the folder for downloads where the cache cannot be written.
 
     Other users may be able to write there too; this is safe, because every file is verified by its hash.
     """
@@ -329,7 +329,7 @@ def _load_cached(recipe: Recipe, data_dir: str, progress: Progress | None) -> Da
 
 
 def _unzip(recipe: Recipe, data_dir: str, progress: Progress | None) -> tuple[Inputs, NDArray[Any], int]:
-    """(images, labels, how many of them are for training) of all zip files. Raises DataError.
+    """Return (images, labels, how many of them are for training) of all zip files. Raises DataError.
 
     Training and test samples are shuffled separately, because zip files hold one class after the other.
     """
@@ -363,7 +363,7 @@ def _unzip(recipe: Recipe, data_dir: str, progress: Progress | None) -> tuple[In
 
 
 def _read_verified(path: Path, size: int) -> bytes | None:
-    """The content of a cached file: `size` bytes, followed by their SHA-256. None if it is missing or damaged."""
+    """Read a cache file of `size` bytes followed by their SHA-256. Return None if it is missing or damaged."""
     try:
         content = path.read_bytes() if path.stat().st_size == size + 32 else b""
     except OSError:
@@ -373,7 +373,7 @@ def _read_verified(path: Path, size: int) -> bytes | None:
 
 
 def _key(recipe: Recipe) -> str:
-    """The cache's key. It covers everything on which the pixels depend.
+    """Return the cache's key. It covers everything on which the pixels depend.
 
     These are the recipe, the version of the code that makes the images, and Pillow's, whose font or decoders it uses.
     """

@@ -50,7 +50,7 @@ LabelledEntries = list[tuple[int | None, str, zipfile.ZipInfo]]  # label, decode
 def read_zip(
     content: bytes, classes: tuple[str, ...], shape: tuple[int, int, int], max_count: int
 ) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
-    """(images uint8[n, *shape], labels uint16[n]), sorted by class, then by name.
+    """Decode a zip file into (images uint8[n, *shape], labels uint16[n]), sorted by class, then by name.
 
     Raises:
         DataError: If there are more than `max_count` pictures, a picture has another size, a folder matches no class,
@@ -74,7 +74,7 @@ def read_zip(
 
 
 def _pictures(archive: zipfile.ZipFile, classes: tuple[str, ...]) -> list[tuple[int, str, zipfile.ZipInfo]]:
-    """(label, name, member) of each picture, sorted by label and by the name in the file. Raises DataError."""
+    """Return (label, name, member) of each picture, sorted by label and by the name in the file. Raises DataError."""
     labels = _labels(classes)
     members = [member for member in archive.infolist() if member.file_size or not member.external_attr & FOLDER]
     encodings = ENCODINGS if any(map(has_unknown_encoding, members)) else ENCODINGS[:1]
@@ -108,12 +108,12 @@ def _read(archive: zipfile.ZipFile, member: zipfile.ZipInfo, name: str) -> bytes
 
 
 def has_unknown_encoding(member: zipfile.ZipInfo) -> bool:
-    """Whether the zip file leaves the name's encoding open. zipfile then decodes it as cp437."""
+    """Return whether the zip file leaves the name's encoding open. zipfile then decodes it as cp437."""
     return not (member.flag_bits & UTF_8 or member.filename.isascii()) and member.filename == member.orig_filename
 
 
 def _labelled(members: list[zipfile.ZipInfo], encoding: str, labels: dict[str, int]) -> LabelledEntries:
-    """The pictures among the members, with names decoded. The label is None where the folder is no class."""
+    """Return the pictures among the members, with names decoded. The label is None where the folder is no class."""
     entries: LabelledEntries = []
     for member in members:
         name = member.filename
@@ -127,18 +127,18 @@ def _labelled(members: list[zipfile.ZipInfo], encoding: str, labels: dict[str, i
 
 
 def _is_ignored(path: PurePosixPath, labels: dict[str, int]) -> bool:
-    """Whether the name alone shows that a file is no picture."""
+    """Return whether the name alone shows that a file is no picture."""
     is_note = path.suffix.lower() in NOTES_SUFFIXES or path.name.lower() in NOTES
     return is_note or any(is_hidden(part) for part in path.parts if part not in labels)
 
 
 def is_hidden(name: str) -> bool:
-    """Whether a file or folder of this name is hidden, or put there by a system and not by a person."""
+    """Return whether a file or folder of this name is hidden, or put there by a system and not by a person."""
     return (name.startswith(".") and name != "..") or name.lower() in IGNORED_NAMES
 
 
 def _labels(classes: tuple[str, ...]) -> dict[str, int]:
-    """Folder name -> label: each class's name, and also in small letters where that is not ambiguous."""
+    """Map folder names to labels. Lower-case forms are included unless they are ambiguous."""
     names = [normalised("NFC", name) for name in classes]
     lowercase = [name.casefold() for name in names]
     labels = {name: label for label, name in enumerate(lowercase) if lowercase.count(name) == 1}

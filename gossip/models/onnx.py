@@ -39,7 +39,7 @@ EPSILON = 1e-5  # of every normalisation, as kernels/norm.py has it
 
 
 def to_onnx(portable: PortableModel, name: str = "gossip") -> ModelProto:
-    """The model as an ONNX graph, checked.
+    """Return the model as an ONNX graph, checked.
 
     Raises MissingExtraError if onnx is not installed. With a backbone: SpecError if it is unknown or has no graph,
     WeightsError if its weights are unavailable.
@@ -69,7 +69,7 @@ def to_onnx(portable: PortableModel, name: str = "gossip") -> ModelProto:
 
 
 def input_of(portable: PortableModel) -> tuple[str, str, tuple[int, ...]]:
-    """(name, dtype, shape without n) of what the graph reads. Raises SpecError for an unknown backbone."""
+    """Return (name, dtype, shape without n) of what the graph reads. Raises SpecError for an unknown backbone."""
     if portable.backbone:
         return "images", "uint8", find_backbone(portable.backbone, portable.backbone_sha256).shape
     if portable.columns:
@@ -210,7 +210,7 @@ class _ModelGraph(Graph):
         self.add("Add", self.constant(params["bias"].reshape(-1, 1, 1)))
 
     def _shortcut(self, layer: Layer) -> str:
-        """The marked tensor, reduced to every `stride`-th row and column, and padded with channels of zeros."""
+        """Return the marked tensor, reduced to every `stride`-th row and column, and padded with channels of zeros."""
         shortcut, newest = self._marked[layer.name], self.newest
         if layer.stride > 1:
             ends = np.iinfo(np.int64).max

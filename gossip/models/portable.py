@@ -125,7 +125,7 @@ class PortableModel:
         return named_parameters(self.x, layout_of(self.layers))
 
     def build(self) -> Model:
-        """The model, to be called with x."""
+        """Return the model, to be called with x."""
         from gossip.models.model import build_model
 
         return build_model(self.layers, self.mean, self.std, batch=32)  # for evaluation, so a small batch is enough
@@ -186,7 +186,7 @@ def pack(
 
 
 def read(path: Path) -> PortableModel:
-    """The model in a file. Raises SpecError, one sentence: what is wrong with the file, and what to do."""
+    """Return the model in a file. Raises SpecError, one sentence: what is wrong with the file, and what to do."""
     try:
         if not path.is_file():
             raise SpecError(f"{path}: no such file; expected a model.safetensors, which a run leaves at its end")
@@ -201,7 +201,7 @@ def read(path: Path) -> PortableModel:
 
 
 def _header(start: bytes, path: Path, file: BinaryIO) -> dict[str, Any]:
-    """The JSON header, which says where each tensor is. Never reads more than HEADER_BYTES_MAX."""
+    """Return the JSON header, which says where each tensor is. Never reads more than HEADER_BYTES_MAX."""
     length = _LENGTH.unpack(start)[0] if len(start) == _LENGTH.size else 0
     head = file.read(min(length, HEADER_BYTES_MAX))
     if length < 2 or not head.startswith(b"{"):
@@ -222,7 +222,7 @@ def _header(start: bytes, path: Path, file: BinaryIO) -> dict[str, Any]:
 
 
 def _model(header: dict[str, Any], path: Path, file: BinaryIO) -> PortableModel:
-    """The model, from the header and the tensors behind it."""
+    """Return the model, from the header and the tensors behind it."""
     metadata = header.pop("__metadata__", None)
     metadata = metadata if isinstance(metadata, dict) else {}
     version = _format_number(metadata, path)
@@ -279,7 +279,8 @@ def _format_number(metadata: Mapping[str, Any], path: Path) -> int:
         )
     if (version := int(digits)) > FORMAT_NUMBER:
         raise SpecError(
-            f"{path}: written by a newer gossip in format {version}, this one reads up to {FORMAT_NUMBER}; update gossip"
+            f"{path}: written by a newer gossip in format {version}, "
+            f"this one reads up to {FORMAT_NUMBER}; update gossip"
         )
     return version
 
@@ -299,7 +300,7 @@ def _parse_description(metadata: Mapping[str, Any], version: int, path: Path) ->
 def _tensor_byte_ranges(
     header: Mapping[str, Any], layout: Mapping[str, Slot], path: Path
 ) -> dict[str, tuple[int, int]]:
-    """(start, end) of each parameter's bytes behind the header. They may have any order, but no gaps."""
+    """Return (start, end) of each parameter's bytes behind the header. They may have any order, but no gaps."""
     if missing_names := [name for name in layout if name not in header]:
         raise SpecError(f"{path}: its layers need {missing_names[0]}, which is not in it; the file is damaged")
     if unexpected_names := [name for name in header if name not in layout]:

@@ -130,7 +130,7 @@ class Checkpoints:
         return None, []
 
     def paths(self) -> list[Path]:
-        """The files, newest first."""
+        """Return the files, newest first."""
         return sorted((path for path in self._files() if _NAME.fullmatch(path.name)), key=step_of, reverse=True)
 
     def set_aside(self, newer_than: int) -> None:
@@ -161,7 +161,7 @@ class Checkpoints:
 
 
 def sparse(ages: Sequence[float], count: int) -> list[int]:
-    """The indices of checkpoints to keep, at most `count`. ages: in seconds, falling.
+    """Return the indices of checkpoints to keep, at most `count`. ages: in seconds, falling.
 
     The gaps between them grow with their age. Applied after every save, it always leaves some of each age.
     """
@@ -182,7 +182,7 @@ def saved_at(path: Path, notes: Mapping[str, Any]) -> float:
 
 
 def read_notes(path: Path) -> dict[str, Any]:
-    """The notes of a checkpoint, without its arrays. Raises SpecError."""
+    """Return the notes of a checkpoint, without its arrays. Raises SpecError."""
     try:
         with path.open("rb") as file:
             length = file.read(_LENGTH.size)
@@ -213,7 +213,7 @@ def read_checkpoint(path: Path) -> Checkpoint:
 
 
 def _pieces(buffers: Mapping[str, memoryview], digest: hashlib.blake2b) -> Iterator[bytes]:
-    """The bytes of all buffers, PIECE_BYTES at a time. Updates `digest`.
+    """Yield the bytes of all buffers, PIECE_BYTES at a time. Updates `digest`.
 
     Each piece is copied first: the trainer may change the buffer between hashing and writing.
     """
@@ -226,7 +226,7 @@ def _pieces(buffers: Mapping[str, memoryview], digest: hashlib.blake2b) -> Itera
 
 
 def _header(buffers: Mapping[str, memoryview], text: str, digest: str) -> bytes:
-    """The header of a safetensors file: its length, and JSON with the type, shape and offsets of each tensor.
+    """Return the header of a safetensors file: its length, and JSON with the type, shape and offsets of each tensor.
 
     The safetensors library is not used for this, because it would copy whole tensors.
     """
@@ -245,7 +245,7 @@ def _header(buffers: Mapping[str, memoryview], text: str, digest: str) -> bytes:
 
 
 def _read_header(data: bytes) -> dict[str, Any]:
-    """The header's JSON. Raises ValueError, struct.error."""
+    """Return the header's JSON. Raises ValueError, struct.error."""
     (length,) = _LENGTH.unpack_from(data)
     if length > min(HEADER_BYTES_MAX, len(data)):
         raise ValueError("its header is longer than the file")
@@ -256,7 +256,7 @@ def _read_header(data: bytes) -> dict[str, Any]:
 
 
 def _compute_digest(notes: str, contents: Mapping[str, memoryview] = MappingProxyType({})) -> hashlib.blake2b:
-    """blake2b over the notes and each tensor's name, length and bytes."""
+    """Compute BLAKE2b over the notes and each tensor's name, length and bytes."""
     digest = hashlib.blake2b(digest_size=16)
     for name, content in {"": memoryview(notes.encode()), **contents}.items():
         digest.update(_label(name, content.nbytes))
@@ -265,7 +265,7 @@ def _compute_digest(notes: str, contents: Mapping[str, memoryview] = MappingProx
 
 
 def _byte_view(buffer: memoryview) -> memoryview:
-    """A view of the same memory as bytes. `cast` refuses empty buffers whose items have several bytes."""
+    """Return a view of the same memory as bytes. `cast` refuses empty buffers whose items have several bytes."""
     return buffer.cast("B") if buffer.nbytes else memoryview(b"")
 
 

@@ -32,7 +32,7 @@ def counts_of(labels: NDArray[np.uint16], predictions: NDArray[np.uint16], class
 
 
 def class_report(counts: Counts) -> dict[str, Any]:
-    """A result's keys `balanced_accuracy` and `class_report` (docs/data.md); none without any sample.
+    """Return a result's keys `balanced_accuracy` and `class_report` (docs/data.md); none without any sample.
 
     Classes with 0 samples are named as untested. The report's `notes` are warnings for the user, if any.
     """
@@ -60,7 +60,7 @@ def score_to_rank(result: Mapping[str, Any]) -> float:
 
 
 def class_notes(result: Mapping[str, Any]) -> list[str]:
-    """The sentences of a result's report; none for a result without one."""
+    """Return the sentences of a result's report; none for a result without one."""
     return list(result.get("class_report", {}).get("notes", ()))
 
 
@@ -70,7 +70,7 @@ def class_lines(result: Mapping[str, Any]) -> list[str]:
 
 
 def _are_skewed(samples: Sequence[int]) -> bool:
-    """Whether held-out counts are skewed, and differ more than those of equal classes do by chance.
+    """Return whether held-out counts are skewed, and differ more than those of equal classes do by chance.
 
     A member holds out each sample by chance, so of 20 in each class it may hold out 1 here and 6 there. This is a
     binomial test of the smallest count against the largest, with Bonferroni's correction for all pairs of classes.
@@ -84,7 +84,7 @@ def _are_skewed(samples: Sequence[int]) -> bool:
 
 
 def _beats_majority(counts: Sequence[tuple[int, int]]) -> bool:
-    """Whether the accuracy or the balanced accuracy is measurably above that of always answering the largest class.
+    """Return whether the accuracy or the balanced accuracy is significantly above the majority baseline's.
 
     Either will do: a model that was trained with class weights gives up accuracy to find the rare classes.
     """

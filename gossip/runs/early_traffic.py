@@ -28,7 +28,7 @@ class EarlyTraffic:
             self._path.write_bytes(_line((0, 0)))
 
     def read(self) -> tuple[int, int]:
-        """Bytes sent and received since the node's process began; zeros where that is unknown."""
+        """Return the bytes sent and received since the node's process began; zeros where that is unknown."""
         try:
             sent, received, checksum = map(int, self._path.read_bytes().split())
         except (OSError, ValueError):

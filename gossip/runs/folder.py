@@ -81,7 +81,7 @@ class RunFolder:
 
     @classmethod
     def open(cls, path: str | Path) -> RunFolder:
-        """An existing run, by its folder or its name under runs/. Raises SpecError."""
+        """Return an existing run, by its folder or its name under runs/. Raises SpecError."""
         for candidate in (Path(path), Path("runs") / path):
             try:
                 if (candidate / "run.json").is_file():
@@ -118,7 +118,7 @@ class RunFolder:
         return self.path.parents[1].name if self.path.parent.name == "nodes" else self.path.name
 
     def with_nodes(self) -> list[Path]:
-        """This folder, then those of the nodes that a launcher has started in it."""
+        """Return this folder, then those of the nodes that a launcher has started in it."""
         return [self.path, *sorted(self.path.glob("nodes/*/"))]
 
     @property
@@ -150,7 +150,7 @@ class RunFolder:
         return self.path / "accuracy.svg"
 
     def experiment(self) -> Experiment:
-        """The experiment that the nodes ran, from run.json. Raises SpecError."""
+        """Return the experiment that the nodes ran, from run.json. Raises SpecError."""
         try:
             canonical = json.dumps(self.notes()["spec"], sort_keys=True, separators=(",", ":")).encode()
         except (KeyError, TypeError) as error:
@@ -160,7 +160,7 @@ class RunFolder:
         return from_canonical(canonical)
 
     def notes(self) -> dict[str, Any]:
-        """The content of run.json. Raises SpecError."""
+        """Return the content of run.json. Raises SpecError."""
         try:
             return parse_json(read_file(self.path / "run.json").decode())
         except (OSError, ValueError) as error:
@@ -208,7 +208,7 @@ class RunFolder:
         self._write(self.model.name, data)
 
     def load_model(self, model: Model) -> np.ndarray:
-        """The saved parameters, float32[model.dim]. Raises SpecError where the file is missing or does not fit."""
+        """Load the saved parameters as float32[model.dim]. Raises SpecError if the file is missing or does not fit."""
         return load_parameters(self.model, model)
 
     def write_spec(self, experiment: Experiment) -> None:
@@ -281,33 +281,34 @@ def _encoded(text: str) -> bytes:
 
 
 def load_parameters(path: Path, model: Model) -> np.ndarray:
-    """The parameters in a model file, float32[model.dim]. Raises SpecError: what is wrong, or does not fit."""
+    """Return the parameters in a model file, float32[model.dim]. Raises SpecError: what is wrong, or does not fit."""
     from gossip.models import portable
 
     saved_model = portable.read(path)
     texts, expected = ([layer.text for layer in layers] for layers in (saved_model.layers, model.layers))
     if texts != expected or saved_model.shape != model.layers[0].input:
         raise SpecError(
-            f"{path}: another architecture: it holds {_describe_layers(saved_model.layers)}, expected {_describe_layers(model.layers)}"
+            f"{path}: another architecture: it holds {_describe_layers(saved_model.layers)}, "
+            f"expected {_describe_layers(model.layers)}"
         )
     return saved_model.x
 
 
 def _describe_layers(layers: Sequence[Layer]) -> str:
-    """An architecture as text: its layers, and the size of its images."""
+    """Return an architecture as text: its layers, and the size of its images."""
     height, width, channels = layers[0].input
     return f"{', '.join(layer.text for layer in layers)} on {height}x{width}x{channels}"
 
 
 def _environment() -> dict[str, Any]:
-    """Commit, machine and versions, for reproducing the run."""
+    """Return the commit, machine and versions, for reproducing the run."""
     versions = {name: importlib.metadata.version(name) for name in PACKAGES}
     machine = {"system": platform.platform(), "processor": platform.machine(), "python": platform.python_version()}
     return {"gossip": __version__, "commit": _commit(), "machine": machine, "versions": versions}
 
 
 def _commit() -> str | None:
-    """The checkout's commit; None where gossip does not run from one."""
+    """Return the checkout's commit; None where gossip does not run from one."""
     command = ["git", "-C", str(Path(__file__).parent), "rev-parse", "HEAD"]
     try:
         return subprocess.run(command, capture_output=True, text=True, timeout=5, check=True).stdout.strip()

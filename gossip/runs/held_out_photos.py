@@ -50,7 +50,7 @@ def previews_of(recipe: Recipe, data_dir: str, dataset: Dataset) -> Previews:
 
 
 def are_new_photos(path: Path, recipe: Recipe | None) -> bool:
-    """Whether a path may hold labelled photos, and is not just the place of the recipe's prepared files."""
+    """Return whether a path may hold labelled photos, and is not just the place of the recipe's prepared files."""
     if is_prepared(path) or not is_own_data(path):
         return False
     manifest_file = find_here(recipe, recipe.files[0], str(path)) if recipe and recipe.files and path.is_dir() else None

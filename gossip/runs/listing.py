@@ -52,7 +52,7 @@ class Listing:
         return _merge_job(row, self._current_row(job)) if job else row
 
     def job_of(self, name: str) -> str:
-        """The id of the queue's job that trains a run, as of the last `rows`; "" where none does."""
+        """Return the id of the queue's job that trains a run, as of the last `rows`; "" where none does."""
         return next((job for job, run in self._run_by_job.items() if run == name), "")
 
     def shown_as(self, name: str) -> str:
@@ -99,7 +99,7 @@ class Listing:
         return run_by_job
 
     def path(self, name: str) -> Path | None:
-        """The folder of a run by its id; None unless it is one of this folder's runs."""
+        """Return the folder of a run by its id; None unless it is one of this folder's runs."""
         relative = Path(name)  # links in the folder are followed, as in the list: runs may lie on another disk
         if not name or relative.is_absolute() or ".." in relative.parts:
             return None
@@ -107,7 +107,7 @@ class Listing:
 
 
 def _runs(folder: Path, depth: int) -> Iterator[Path]:
-    """Folders with run.json. Those of a launcher's nodes lie in the launcher's, and are not listed."""
+    """Yield the folders that contain run.json, without descending into them."""
     try:
         paths = [Path(entry.path) for entry in os.scandir(folder) if entry.is_dir() and not entry.name.startswith(".")]
     except OSError:

@@ -1,4 +1,4 @@
-"""Reads photos in parallel for a trained model, with bounded prefetching. An unreadable photo does not stop the rest."""
+"""Reads photos in parallel for a trained model, with bounded prefetching, and continues past unreadable ones."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from gossip.data.sources.source import Reader
 from gossip.errors import DataError
 from gossip.platforms.limits import available_cores
 
-PREFETCH_PER_CORE = 8  # photos queued per core, so that one large file does not leave other cores idle
+AHEAD = 8  # photos queued per core, so that one large file does not leave other cores idle
 
 
 def read_all(read: Callable[[int], Inputs], count: int, report: Report) -> Generator[Inputs | str, None, None]:
@@ -34,7 +34,7 @@ def read_all(read: Callable[[int], Inputs], count: int, report: Report) -> Gener
     pool, pending = ThreadPoolExecutor(cores), deque[Future[Inputs | str]]()
     try:
         for done in range(count):
-            while len(pending) < min(PREFETCH_PER_CORE * cores, count - done):
+            while len(pending) < min(AHEAD * cores, count - done):
                 pending.append(pool.submit(attempt, done + len(pending)))
             sample = pending.popleft().result()
             report(done + 1, count)
@@ -44,7 +44,7 @@ def read_all(read: Callable[[int], Inputs], count: int, report: Report) -> Gener
 
 
 def cached_features(photos: Reader, extractor: Extractor) -> Callable[[int], NDArray[np.float32]]:
-    """A function that gives a photo's features by its number. Raises DataError if the weights cannot be loaded.
+    """Return a function that gives a photo's features by its number. Raises DataError if the weights cannot be loaded.
 
     The features are cached, so an interrupted command goes on where it stopped.
     """

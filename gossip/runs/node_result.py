@@ -29,7 +29,7 @@ def node_result(
     longest_gap_s: float,
     failed_share: float,
 ) -> dict[str, Any]:
-    """The result as plain data.
+    """Return the result as plain data.
 
     outcome: finished, left or failed; the first becomes "cut off" where the node has lost all links. steps, samples:
     this node's own. accuracy: a fraction, on `looked_at` held-out samples; the result has None if there is no model.

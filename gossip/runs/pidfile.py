@@ -39,7 +39,7 @@ class PidFile:
 
 
 def running_pid(folder: Path) -> int:
-    """The id of the process that runs this folder's node; 0 where none does."""
+    """Return the id of the process that runs this folder's node; 0 where none does."""
     try:
         with (folder / NAME).open("rb") as file:
             return int(file.read(32) or 0) if is_locked(file.fileno()) else 0

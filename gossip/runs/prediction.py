@@ -50,7 +50,7 @@ class Prediction(tuple[list[str], NDArray[np.float32]]):
         return problems_by_row
 
     def report(self) -> list[str]:
-        """Lines that count the problems, by column and kind; [] where there are none."""
+        """Return lines that count the problems, by column and kind; [] where there are none."""
         notices = [
             f"{difference.column}: {COLUMN_MESSAGES[difference.kind].format(difference.expected)}"
             for difference in self.differences
@@ -71,7 +71,8 @@ class Prediction(tuple[list[str], NDArray[np.float32]]):
             )
             s = "s" if len(difference.rows) > 1 else ""
             lines.append(
-                f"  {difference.column}: {problem} ({len(difference.rows):,} row{s}{cells}; row{s} {rows}); {explanation.format(difference.expected)}"
+                f"  {difference.column}: {problem} ({len(difference.rows):,} row{s}{cells}; row{s} {rows}); "
+                f"{explanation.format(difference.expected)}"
             )
         if self.is_of_members and any(
             difference.kind in ("another unit", "far out of range") for difference in self.differences

@@ -32,7 +32,7 @@ DIVERGED_ACCURACY_GAP = 0.05
 
 
 def began_training(histories: Sequence[NodeHistory]) -> float:
-    """When the first node started to train; where none did, when the first one was started."""
+    """Return when the first node began to train, or when the first node started if none trained."""
     return min((s.joined_at for s in histories if s.joined_at is not None), default=min(s.began_at for s in histories))
 
 
@@ -44,7 +44,7 @@ def when_it_began(histories: Sequence[NodeHistory]) -> str:
 def add_up(
     experiment: Experiment, run: RunFolder, histories: Sequence[NodeHistory], survivors: Sequence[NodeHistory]
 ) -> dict[str, Any]:
-    """The run's figures over all nodes; also writes each node's to run.json. Raises GossipError without survivors."""
+    """Aggregate the nodes' metrics, and write each node's to run.json. Raises GossipError if none finished."""
     began_at = began_training(histories)
     nodes = [_node_result(history, began_at) for history in histories]
     run.note(nodes=nodes)
@@ -124,12 +124,12 @@ def _counts(experiment: Experiment, x: np.ndarray, model: FlatModel, dataset: Da
 
 
 def _mean(models: Sequence[np.ndarray]) -> np.ndarray:
-    """The mean of float32[dim] vectors, summed in float64."""
+    """Return the mean of float32[dim] vectors, summed in float64."""
     return np.asarray(np.mean(list(models), axis=0, dtype=np.float64), np.float32)
 
 
 def _node_result(history: NodeHistory, began_at: float) -> dict[str, Any]:
-    """One row of `nodes`. Times are seconds since the first node began to train."""
+    """Return one node's entry in the result. Times are seconds since the first node began to train."""
     figures = history.figures
     ended_early = history.end not in COMPLETED and history.ended_at is not None
     return {
@@ -152,7 +152,7 @@ def _node_result(history: NodeHistory, began_at: float) -> dict[str, Any]:
 
 
 def _bytes_by_kind(histories: Sequence[NodeHistory]) -> dict[str, dict[str, int]]:
-    """Bytes on the wire by kind of message. Those of a killed node, which reports no kinds, are UNSORTED."""
+    """Sum the traffic by message kind. Killed nodes report no kinds, so their bytes count as UNSORTED."""
     totals: dict[str, Counter[str]] = {}
     for history in histories:
         unsorted = {direction: history.figures.get(f"bytes_{direction}", 0) for direction in ("sent", "received")}
@@ -163,7 +163,7 @@ def _bytes_by_kind(histories: Sequence[NodeHistory]) -> dict[str, dict[str, int]
 
 
 def _compression_by_kind(histories: Sequence[NodeHistory]) -> dict[str, dict[str, float]]:
-    """lz4's compression of each kind of message part: bytes before and after, and their ratio."""
+    """Return lz4's compression of each kind of message part: bytes before and after, and their ratio."""
     raw: Counter[str] = Counter()
     stored: Counter[str] = Counter()
     for history in histories:
@@ -182,7 +182,7 @@ def _compression_by_kind(histories: Sequence[NodeHistory]) -> dict[str, dict[str
 def accuracy_alone(
     experiment: Experiment, dataset: Dataset, survivors: Sequence[NodeHistory], steps_max: int
 ) -> dict[str, Any]:
-    """Held-out accuracy of the survivors' shards without the swarm.
+    """Measure the held-out accuracy of the survivors' shards without the swarm.
 
     Each shard is trained for as many steps as its node took, steps_max at most; 0 trains nothing. Shards are trained in
     parallel, on as many threads as there are cores.
@@ -202,7 +202,7 @@ def accuracy_alone(
 
 
 def train_alone(experiment: Experiment, dataset: Dataset, shard: int, steps: int) -> float:
-    """Held-out accuracy after `steps` steps on one shard alone. The learning rate decays over these steps."""
+    """Train on one shard for `steps` steps with a full learning rate schedule, and return the held-out accuracy."""
     indices = experiment.indices_of(shard, dataset.train_labels)
     model = model_of(experiment)
     trainer = Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=shard)

@@ -112,7 +112,7 @@ def _is_tabular(spec: Mapping[str, Any]) -> bool:
 
 
 def _trained_by(path: Path, job: Mapping[str, Any]) -> str:
-    """The folder of the run that a job trains, where its command is gossip's; "" where it does not."""
+    """Return the folder of the run that a job trains, where its command is gossip's; "" where it does not."""
     try:
         words = shlex.split(str(job.get("command", "")))
         if not any(Path(word).name == "gossip" for word in words[:3]):  # also after python -m
@@ -137,7 +137,7 @@ def _read_log_tail(events: Path, max_bytes: int) -> RunHistory:
 
 
 def read_object(path: Path) -> dict[str, Any]:
-    """The JSON object in a file; {} where it is missing or damaged."""
+    """Return the JSON object in a file; {} where it is missing or damaged."""
     try:
         return _decode(read_file(path))
     except (OSError, msgspec.DecodeError):
@@ -150,7 +150,7 @@ def _as_dict(value: Any) -> dict[str, Any]:
 
 
 def time_of(path: str) -> int:
-    """When a file was last written, in ns; 0 where there is none."""
+    """Return a file's modification time in nanoseconds, or 0 if it does not exist."""
     try:
         return os.stat(path).st_mtime_ns  # noqa: PTH116 - a Path for each file takes as long as all the rest
     except OSError:

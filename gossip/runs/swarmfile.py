@@ -78,7 +78,7 @@ class SwarmFile(msgspec.Struct, frozen=True, kw_only=True):
         return bytes.fromhex(self.swarm_key)
 
     def kept_keys(self, unix_s: float = 0.0) -> KeptKeys:
-        """The keys, for a node whose clock shows 0 at `unix_s`. Raises ValueError where they are malformed."""
+        """Return the keys, for a node whose clock shows 0 at `unix_s`. Raises ValueError where they are malformed."""
         key, history = self.swarm_key_bytes, self.history
         signature = bytes.fromhex(history.signature)
         return KeptKeys(
@@ -110,7 +110,7 @@ class SwarmFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_swarm_file(folder: Path) -> SwarmFile | None:
-    """The content of the folder's swarm.json; None where there is none. Raises SpecError, one sentence."""
+    """Return the content of the folder's swarm.json; None where there is none. Raises SpecError, one sentence."""
     path = folder / NAME
     try:
         data = read_file(path)

@@ -145,7 +145,7 @@ class TrainedModel:
         return prediction
 
     def read(self, picture: str | Path | bytes) -> NDArray[np.uint8]:
-        """A picture file, by its path or its content, in the size and the colours of the training images.
+        """Return a picture file, by its path or its content, in the size and the colours of the training images.
 
         The pixels are not inverted: see `sees_inverted`. Raises DataError.
         """
@@ -190,7 +190,7 @@ class TrainedModel:
         return self.network.evaluate(self.found.x, batch, label_array.astype(np.uint16))
 
     def _as_rows(self, inputs: Any) -> tuple[Inputs, list[Difference]]:
-        """Rows of a table as the model reads them, and how they differ from its training data. Raises DataError."""
+        """Encode a table's rows, and list how they differ from the training data. Raises DataError."""
         if isinstance(inputs, str | Path):
             if is_picture(str(inputs)):
                 self.read(inputs)  # raises
@@ -213,7 +213,7 @@ class TrainedModel:
         return new_rows([titles, *cells], self.columns, "rows", self.found.dtype, self.found.formats)
 
     def _as_batch(self, images: Images) -> tuple[Inputs, list[Difference]]:
-        """(the samples as [n, height, width, channels], how rows differ from the training data). Raises DataError."""
+        """Convert any input to [n, height, width, channels], with differences as in `_as_rows`. Raises DataError."""
         if self.backbone:
             return as_features(images, self.extractor), []
         has_floats = self.found.dtype == "float32"
@@ -227,7 +227,7 @@ class TrainedModel:
         return self._as_rows(images) if self.columns else (self._as_pixels(images), [])
 
     def _as_pixels(self, images: Images) -> NDArray[np.uint8]:
-        """The images as uint8[n, height, width, channels]. Raises DataError."""
+        """Return the images as uint8[n, height, width, channels]. Raises DataError."""
         if isinstance(images, str | Path | bytes):
             images = [images]
         if not isinstance(images, np.ndarray):
@@ -277,12 +277,12 @@ def open_checkpoint(path: Path, checkpoint: Path) -> TrainedModel:
 
 
 def model_file(name: str | Path) -> Path:
-    """The model file that `name` stands for, as for `open_model`. Raises SpecError."""
+    """Return the model file that `name` stands for, as for `open_model`. Raises SpecError."""
     return Path(name) if Path(name).is_file() else RunFolder.open(name).model
 
 
 def is_dark_on_light(pixels: np.ndarray) -> bool:
-    """Whether the drawing is darker than the image's border.
+    """Return whether the drawing is darker than the image's border.
 
     Sums the cubed differences from the border's colour. Cubes keep the sign; they let strokes outweigh many pixels of
     faint shade, and a few of glare.
@@ -291,7 +291,7 @@ def is_dark_on_light(pixels: np.ndarray) -> bool:
 
 
 def _trained_on_light_digits(recipe: Recipe | None) -> bool:
-    """Whether the training images are known to be digits light on dark: true for glyphs and MNIST only.
+    """Return whether the training images are known to be digits light on dark: true for glyphs and MNIST only.
 
     The recipe's mean does not prove it: another recipe may have copied it from one of these two.
     """

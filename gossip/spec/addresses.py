@@ -47,7 +47,7 @@ _PRIVATE_DOMAINS = (".local", ".home.arpa", ".internal", ".lan", ".localdomain",
 
 
 def is_address(text: str) -> bool:
-    """Whether `text` reads HOST:PORT, with an IPv6 host in brackets."""
+    """Return whether `text` reads HOST:PORT, with an IPv6 host in brackets."""
     match = _ADDRESS.fullmatch(text) if len(text) <= ADDRESS_CHARS_MAX else None
     return match is not None and 1 <= int(match["port"]) <= _PORT_MAX
 
@@ -77,16 +77,16 @@ def with_meeting_points(addresses: str, points: Iterable[str]) -> str:
 
 
 def typed_addresses(text: str) -> str:
-    """Addresses that a user typed, in the form that is sent to others: "tcp://Host:7700/" becomes "host:7700".
+    """Normalise addresses that a user typed: "tcp://Host:7700/" becomes "host:7700".
 
-    Text that is no list of addresses is returned unchanged.
+    Text that is not a list of addresses is returned unchanged.
     """
     normalised = ",".join(map(_normalise_address, text.split(",")))
     return normalised if normalised == NONE or are_addresses(normalised) else text
 
 
 def typed_meeting_points(values: str | Iterable[str], option: str = "--meet") -> tuple[str, ...]:
-    """The meeting points that a user typed, with or without commas, as HOST:PORT each; or ("none",). Raises SpecError.
+    """Normalise a list or comma-separated text of meeting points to HOST:PORT, or ("none",). Raises SpecError.
 
     `option` is the option's name for error messages.
     """
@@ -121,13 +121,13 @@ def _normalise_meeting_point(text: str, option: str) -> str:
 
 
 def is_loopback(address: str) -> bool:
-    """Whether HOST:PORT works on one machine only."""
+    """Return whether HOST:PORT works on one machine only."""
     ip = ip_of(address)
     return ip.is_loopback if ip is not None else f".{_host_of(address)}".endswith(".localhost")
 
 
 def is_private(address: str) -> bool:
-    """Whether HOST:PORT works only inside one network or machine. A relayed address is judged by its relay."""
+    """Return whether HOST:PORT works only inside one network or machine. A relayed address is judged by its relay."""
     address = meeting_point_of(address) or address
     return targets.is_local(address) or targets.is_private(address) or _host_of(address).endswith(_PRIVATE_DOMAINS)
 
@@ -161,9 +161,9 @@ def _host_of(address: str) -> str:
 
 
 def typed_endpoint(text: str) -> str:
-    """An endpoint that a user typed, in the form tcp://HOST:PORT. A port alone means every address of the machine.
+    """Normalise an endpoint to tcp://HOST:PORT. A port alone means every address of the machine.
 
-    Text that is no endpoint is returned unchanged.
+    Text that is not an endpoint is returned unchanged.
     """
     host_port = _bare(text)
     if host_port.lower() == NONE:
@@ -180,23 +180,23 @@ def _normalise_address(text: str) -> str:
 
 
 def _bare(text: str) -> str:
-    """HOST:PORT without the spaces, scheme and final slash that mails, logs and browsers put around it."""
+    """Strip spaces, a URL scheme and a trailing slash from a pasted address."""
     return re.sub(r"^(tcp|https?)://", "", text.strip(), flags=re.IGNORECASE).removesuffix("/")
 
 
 def is_advertisable(text: str) -> bool:
-    """Whether `text` may stand after --advertise."""
+    """Return whether `text` may stand after --advertise."""
     normalised = typed_addresses(text)
     return normalised == NONE or are_addresses(normalised)
 
 
 def is_listenable(text: str) -> bool:
-    """Whether `text` may stand after --listen."""
+    """Return whether `text` may stand after --listen."""
     normalised = typed_endpoint(text)
     return normalised == NONE or is_endpoint(normalised)
 
 
 def is_endpoint(text: str) -> bool:
-    """Whether `text` reads tcp://HOST:PORT; port 0 picks a free one. libzmq would take 99999 as another port."""
+    """Return whether `text` reads tcp://HOST:PORT; port 0 picks a free one. libzmq would take 99999 as another port."""
     match = _ENDPOINT.fullmatch(text) if len(text) <= len("tcp://") + ADDRESS_CHARS_MAX else None
     return match is not None and int(match["port"]) <= _PORT_MAX

@@ -26,7 +26,7 @@ STOPPING_KEYS = ("time", "target_accuracy", "plateau", "early_stop_after")  # ke
 
 
 def with_backbone_of(recipe: Recipe, model: ModelSpec, train: TrainSpec, base_dir: Path | None) -> ModelSpec:
-    """The section with the backbone's name and checksum; both are "" for none. Raises SpecError naming the key.
+    """Return the section with the backbone's name and checksum; both are "" for none. Raises SpecError naming the key.
 
     base_dir: the folder to which a folder of weights is relative; None where the section came from a peer.
     """
@@ -55,7 +55,7 @@ def with_backbone_of(recipe: Recipe, model: ModelSpec, train: TrainSpec, base_di
 
 
 def image_layer_of(model: ModelSpec) -> str:
-    """The first of its layers that needs an image; "" for none."""
+    """Return the first of its layers that needs an image; "" for none."""
     texts: Sequence[str] = PRESETS.get(model.preset, model.layers)
     return next((text for text in texts if text.strip().startswith(IMAGE_LAYERS)), "")
 
@@ -107,7 +107,7 @@ def _backbone_for_features(recipe: Recipe, model: ModelSpec, base_dir: Path | No
 
 
 def _refers_to(text: str, name: str, base_dir: Path | None) -> bool:
-    """Whether a user's text is another way to name this backbone, such as a folder with its weights."""
+    """Return whether a user's text is another way to name this backbone, such as a folder with its weights."""
     with contextlib.suppress(GossipError):
         return base_dir is not None and _lookup_backbone(text, base_dir).name == name
     return False

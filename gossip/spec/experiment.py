@@ -128,7 +128,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def indices_of(self, shard: int, labels: NDArray[np.uint16]) -> NDArray[np.int64]:
-        """Indices of the training samples in a shard, int64[m], sorted. The shards divide what data.sample selects.
+        """Return a shard's sorted sample indices, int64[m]. The shards divide what data.sample selects.
 
         With data.share, every shard also includes the same shared subset.
 
@@ -153,7 +153,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         return resolve_layers(texts, self.recipe_trained_on.shape, len(self.recipe.classes))
 
     def canonical(self) -> bytes:
-        """The part that a swarm shares, as JSON with sorted keys. It is hashed, and sent to joining nodes."""
+        """Return the part that a swarm shares, as JSON with sorted keys. It is hashed, and sent to joining nodes."""
         shared = msgspec.to_builtins(self)
         del shared["node"], shared["note"]
         shared["data"]["recipe"] = self.recipe.name  # not its path, which is private; `recipe` holds its content
@@ -166,7 +166,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         return _canonical_json(shared)
 
     def to_toml(self, recipe: str = "", init: str = "") -> str:
-        """The experiment as TOML that `load` reads, with defaults written out.
+        """Return the experiment as TOML that `load` reads, with defaults written out.
 
         recipe, init: values for data.recipe and model.init that replace the experiment's own.
         """
@@ -186,7 +186,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         return hash_of(self.canonical())
 
     def owned_by(self, owner: str) -> Experiment:
-        """The same experiment with another owner; "" for none, as in the file that the swarm was founded with."""
+        """Return a copy with this owner key; "" for none, as in the file from which the swarm was founded."""
         return msgspec.structs.replace(self, owner=owner)
 
     @property
@@ -217,12 +217,12 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def hash_of(canonical: bytes) -> bytes:
-    """First 8 bytes of the SHA-256 of a canonical form."""
+    """Return the first 8 bytes of the SHA-256 of a canonical form."""
     return hashlib.sha256(canonical).digest()[:8]
 
 
 def without_owner(canonical: bytes) -> bytes:
-    """The canonical form without its owner: that of the original file, which a joining node may have been started with.
+    """Remove the owner from a canonical form, so that it matches the original file that a joining node may have.
 
     Text that cannot be read is returned unchanged.
     """
@@ -233,7 +233,7 @@ def without_owner(canonical: bytes) -> bytes:
 
 
 def backbone_in(canonical: bytes) -> str:
-    """The name of a canonical form's backbone; "" for none, and for text that cannot be read."""
+    """Return the name of a canonical form's backbone; "" for none, and for text that cannot be read."""
     try:
         return str(parse_json(canonical)["model"]["backbone"])[:NAME_MAX]
     except (ValueError, TypeError, KeyError):
@@ -265,7 +265,7 @@ TOP_LEVEL = {
 
 
 def recipe_to_toml(recipe: Recipe) -> str:
-    """The recipe as a file `read_recipe` reads."""
+    """Return the recipe as a file `read_recipe` reads."""
     values = msgspec.to_builtins(recipe)
     files = values.pop("files")
     lines = _toml_lines(values)
@@ -294,7 +294,7 @@ def load(path: str | Path, changes: Mapping[str, Any] | None = None) -> Experime
 
 
 def find_experiment(name_or_path: str | Path) -> Path:
-    """The path of an experiment file, given as a path or as the name of an experiment that gossip comes with.
+    """Return the path of an experiment file, given as a path or as the name of an experiment that gossip comes with.
 
     A file of that name in the working folder comes first. Raises SpecError where a name is unknown.
     """
@@ -310,12 +310,12 @@ def find_experiment(name_or_path: str | Path) -> Path:
 
 
 def is_known(name: str | Path) -> bool:
-    """Whether gossip comes with an experiment of this name."""
+    """Return whether gossip comes with an experiment of this name."""
     return len(Path(name).parts) == 1 and (experiment_folder() / f"{name}.toml").is_file()
 
 
 def read_text(path: Path) -> str:
-    """The text of an experiment file. Raises SpecError."""
+    """Return the text of an experiment file. Raises SpecError."""
     try:
         if path.stat().st_size > TEXT_BYTES_MAX:
             raise ValueError(f"more than {TEXT_BYTES_MAX >> 20} MB")
@@ -325,7 +325,7 @@ def read_text(path: Path) -> str:
 
 
 def parse(text: str, path: Path, changes: Mapping[str, Any] | None = None) -> Experiment:
-    """The experiment that `text`, from the file `path`, describes; `changes` as for `load`. Raises SpecError."""
+    """Return the experiment that `text`, from the file `path`, describes; `changes` as for `load`. Raises SpecError."""
     try:
         table = parse_toml(text)
     except tomllib.TOMLDecodeError as error:
@@ -346,7 +346,7 @@ def from_table(
     source: str = "the experiment",
     beside: Path = Path(),
 ) -> Experiment:
-    """The experiment with these values, nested as in an experiment file: {"data": {"recipe": "mnist"}, ...}.
+    """Return the experiment with these values, nested as in an experiment file: {"data": {"recipe": "mnist"}, ...}.
 
     changes: as for `load`. source: its name in errors. beside: the folder to which paths in it are relative.
     Raises SpecError.
@@ -367,7 +367,7 @@ def from_table(
 def with_suggested_head(
     table: Mapping[str, Any], changes: Mapping[str, Any], source: str, beside: Path = Path()
 ) -> dict[str, Any] | None:
-    """The values with the suggested head, where the changes put a backbone before a model of pixels; else None.
+    """Return the values with the suggested head, where the changes put a backbone before a model of pixels; else None.
 
     changes: by dotted key. Raises SpecError.
     """
@@ -388,7 +388,7 @@ def with_suggested_head(
 
 
 def _apply_changes(table: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    """A copy of the values, with the changes by dotted key."""
+    """Return a copy of the values, with the changes by dotted key."""
     table = {key: dict(value) if isinstance(value, Mapping) else value for key, value in table.items()}
     table.setdefault("name", "experiment")
     for key, value in changes.items():
@@ -410,7 +410,7 @@ def by_dotted_key(changes: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 
 
 def from_canonical(text: bytes) -> Experiment:
-    """The experiment that a swarm has sent to this joining node. Raises SpecError."""
+    """Return the experiment that a swarm has sent to this joining node. Raises SpecError."""
     if len(text) > CANONICAL_BYTES_MAX:
         raise SpecError(f"the swarm's spec: {len(text)} bytes, expected at most {CANONICAL_BYTES_MAX}")
     try:

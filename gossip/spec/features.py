@@ -75,7 +75,8 @@ def with_features(
     features, full_set, subset = Features(experiment), experiment.recipe, experiment.recipe_trained_on
     if subset.train_samples < full_set.train_samples:
         say(
-            f"a sample of {full_set.name}: {subset.train_samples:,} of {full_set.train_samples:,} images to train on, and "
+            f"a sample of {full_set.name}: {subset.train_samples:,} of {full_set.train_samples:,} "
+            "images to train on, and "
             f"{subset.test_samples:,} of {full_set.test_samples:,} held out"
         )
     return features.experiment_on(features.work.result(say, report))

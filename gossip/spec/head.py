@@ -32,7 +32,7 @@ OWN_TIMING = {"time": "4 min", "early_stop_after": "1 min", "warmup": 0.04}
 
 
 def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
-    """The sections of an experiment for a recipe with a backbone, except [data]."""
+    """Return the sections of an experiment for a recipe with a backbone, except [data]."""
     classes, photos = len(recipe.classes), recipe.train_samples
     exchanges = BUDGET_BYTES / (BYTES_PER_PARAMETER * classes * (math.prod(recipe.shape) + 1))
     train = {
@@ -51,5 +51,5 @@ def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
 
 
 def timing_of_members(has_time: bool) -> dict[str, Any]:
-    """Keys of [train] for members with their own photos. has_time: whether the user has set the run's length."""
+    """Return the [train] timing for members with their own photos. `has_time` means that the user set a duration."""
     return {"steps_per_s": OWN_STEPS_PER_S} | ({} if has_time else OWN_TIMING)

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 def checked(model: ModelSpec, layers: Sequence[Layer], beside: Path | None) -> ModelSpec:
-    """The section with init as an absolute path and its SHA-256 filled in.
+    """Return the section with init as an absolute path and its SHA-256 filled in.
 
     beside: the folder to which init is relative; None where the section came from a peer. Raises SpecError naming the
     key: the file is no model, does not fit the layers or has another SHA-256, or a pattern of freeze matches nothing.
@@ -87,10 +87,10 @@ def start_parameters(
 
 
 def story(section: ModelSpec, recipe: Recipe, model: Model) -> dict[str, Any]:
-    """Fields of the event `started_from`: the file, and how many parameters are frozen.
+    """Return the fields of the `started_from` event, which describes the initial model.
 
-    fresh: parameters that the file does not provide. other: what differs from the file's model, among its normalisation
-    and its classes.
+    "frozen" counts the frozen parameters. "fresh" names the parameters that the file does not provide. "other" lists
+    which of "normalisation" and "classes" differ from the file's.
     """
     frozen = model.dim - sum(int(row["end"] - row["start"]) for row in model.segments)
     fields: dict[str, Any] = {"file": section.init, "sha256": section.init_sha256, "frozen": frozen}

@@ -19,7 +19,7 @@ from gossip.data.sources.source import Photos, Reader, Source
 from gossip.errors import DataError, GossipError, SpecError
 from gossip.platforms.limits import available_cores
 
-SIDE_MIN = 64  # images whose median shorter side has fewer pixels get no backbone by default
+SIDE_LEAST = 64  # images whose median shorter side has fewer pixels get no backbone by default
 EXTRACTION_BUDGET_S = 600.0  # a backbone that needs longer for the photos is chosen only if none is faster
 SAMPLE_SIZE = 50  # photos sampled to estimate the image size and the cache hit rate
 CACHE_LOOKUPS_MAX = 500  # photos that a time estimate looks up in the cache
@@ -36,7 +36,7 @@ class Choice:
 
 
 def choose(source: Source, requested: str = "") -> Choice:
-    """The backbone for these data, with its weights on this machine. Raises GossipError.
+    """Return the backbone for these data, with its weights on this machine. Raises GossipError.
 
     `requested` is a backbone's name, a folder with its weights, "none", or "" for the best one that is fast enough.
     The choice never depends on whether a download succeeds.
@@ -77,7 +77,7 @@ def choose(source: Source, requested: str = "") -> Choice:
 
 
 def wished_backbone(requested: str) -> Backbone | None:
-    """The backbone that the option --backbone names; None for "none". Raises GossipError."""
+    """Return the backbone that the option --backbone names; None for "none". Raises GossipError."""
     try:
         return weights.named(requested)
     except SpecError as error:
@@ -89,11 +89,11 @@ def _starts_from(backbone: Backbone) -> str:
 
 
 def are_photos(source: Source) -> bool:
-    """Whether it holds pictures that are large enough for a backbone to be the default."""
+    """Return whether it holds pictures that are large enough for a backbone to be the default."""
     if source.columns or source.dtype != "uint8":
         return False
     sides = [min(shape[:2]) for shape in source.shapes(SAMPLE_SIZE)]
-    return bool(sides) and statistics.median(sides) >= SIDE_MIN
+    return bool(sides) and statistics.median(sides) >= SIDE_LEAST
 
 
 def expected_seconds(source: Source, backbone: Backbone) -> float:
@@ -143,7 +143,7 @@ def gflops() -> float:
 
 
 def with_backbone(source: Source, backbone: Backbone) -> Source:
-    """The same items, read as the features that the backbone computes of them. These are cached."""
+    """Return the same items, read as the features that the backbone computes of them. These are cached."""
     reader = _Features(source.reader, backbone)
     photos = Photos(source.reader, backbone.name, backbone.sha256, reader.load, reader.is_new)
     return replace(source, reader=reader, dtype="float32", photos=photos)

@@ -27,7 +27,7 @@ _RATE = re.compile(r"([kmgKMG]?)(bit|bits|Bit|b|B|byte|bytes|Byte)(/s|ps)")
 
 
 def seconds_of(text: str) -> float:
-    """A duration in seconds. Raises SpecError, which names `text` and what was expected."""
+    """Return a duration in seconds. Raises SpecError, which names `text` and what was expected."""
     match = _QUANTITY.fullmatch(text)
     unit = _SECONDS.get(match[2].lower()) if match else None
     if match is None or unit is None or not 0 < float(match[1]) < NUMBER_MAX:
@@ -36,7 +36,7 @@ def seconds_of(text: str) -> float:
 
 
 def bytes_per_s_of(text: str) -> float:
-    """A data rate in bytes per second. Raises SpecError, which names `text` and what was expected."""
+    """Return a data rate in bytes per second. Raises SpecError, which names `text` and what was expected."""
     match = _QUANTITY.fullmatch(text)
     unit = _RATE.fullmatch(match[2]) if match else None
     if match is None or unit is None or not 0 < float(match[1]) < NUMBER_MAX:
@@ -46,7 +46,7 @@ def bytes_per_s_of(text: str) -> float:
 
 
 def bytes_of(text: str) -> float:
-    """A size in bytes. Raises SpecError, which names `text` and what was expected."""
+    """Return a size in bytes. Raises SpecError, which names `text` and what was expected."""
     match = _QUANTITY.fullmatch(text)
     unit = _SIZE.fullmatch(match[2]) if match else None
     if match is None or unit is None or not 0 < float(match[1]) < NUMBER_MAX:
@@ -55,7 +55,7 @@ def bytes_of(text: str) -> float:
 
 
 def share_of(text: str) -> float:
-    """A percentage as a fraction, 0 to 1. Raises SpecError, which names `text` and what was expected."""
+    """Return a percentage as a fraction, 0 to 1. Raises SpecError, which names `text` and what was expected."""
     match = _SHARE.fullmatch(text)
     if match is None or float(match[1]) > 100:
         raise SpecError(f"{text!r}: expected {SHARE_EXPECTED}")
@@ -63,7 +63,7 @@ def share_of(text: str) -> float:
 
 
 def factor_of(text: str) -> float:
-    """A factor of at least 1. Raises SpecError, which names `text` and what was expected."""
+    """Return a factor of at least 1. Raises SpecError, which names `text` and what was expected."""
     match = _FACTOR.fullmatch(text)
     if match is None or not 1 <= float(match[1]) < NUMBER_MAX:
         raise SpecError(f"{text!r}: expected {FACTOR_EXPECTED}")
@@ -71,7 +71,7 @@ def factor_of(text: str) -> float:
 
 
 def duration(seconds: float) -> str:
-    """Seconds as text for a person, in two units at most: "8 s", "3 min 20 s", "2 h 5 min", "3 d 4 h"."""
+    """Format a duration in two units at most: "8 s", "3 min 20 s", "2 h 5 min", "3 d 4 h"."""
     parts = ((86_400, "d"), (3600, "h"), (60, "min"), (1, "s"))
     remaining, terms = int(max(0.0, seconds)), list[str]()
     for size, unit in parts:

@@ -75,7 +75,7 @@ def print_summary(result: dict[str, Any], console: SwarmConsole) -> None:
 
 
 def _cells(node: dict[str, Any]) -> list[str]:
-    """A row's cells, one for each of COLUMNS."""
+    """Return a row's cells, one for each of COLUMNS."""
     joined = f"{node['joined_at']:.1f} s" if node["joined_at"] is not None else "never"
     return [
         node["id"],
@@ -92,7 +92,7 @@ def _cells(node: dict[str, Any]) -> list[str]:
 
 
 def _format_outcomes(nodes: list[dict[str, Any]]) -> str:
-    """How the nodes ended: "4 of 6 nodes finished, 1 killed, 1 left"."""
+    """Summarise how the nodes ended: "4 of 6 nodes finished, 1 killed, 1 left"."""
     ends = Counter(node["end"] for node in nodes)
     finished = ends.pop("finished", 0)
     others = "".join(f", {count} {end}" for end, count in sorted(ends.items()))
@@ -110,7 +110,7 @@ def _traffic(bytes_by_kind: dict[str, dict[str, int]]) -> str:
 
 
 def _curve(history: NodeHistory) -> Curve:
-    """A node's accuracy over the swarm's samples and the node's own bytes."""
+    """Return a node's accuracy over the swarm's samples and the node's own bytes."""
     evaluated = [point for point in history.points if "accuracy" in point]  # a user's loop may log none
     points = [(point["swarm_samples"], point["bytes_sent"], point["accuracy"]) for point in evaluated]
     return Curve(history.name, points, joined=history.is_late, end=history.end)

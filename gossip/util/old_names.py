@@ -330,7 +330,7 @@ SPLIT_OFF = {"gossip.mixing.replica": {"warm_up": "gossip.mixing.warmup"}}
 
 
 def _new_name(name: str) -> str:
-    """The present name of a module that has moved; "" for any other."""
+    """Return the present name of a module that has moved; "" for any other."""
     package, _, module = name.rpartition(".")
     if name in MOVED or package not in MOVED_PACKAGES:
         return MOVED.get(name, "")

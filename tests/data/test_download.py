@@ -117,7 +117,7 @@ def test_download_resumes_after_a_broken_connection(
     server: Server, fetch: Downloader, capsys: pytest.CaptureFixture
 ) -> None:
     """Retries continue as long as each makes progress, and each is reported."""
-    server.answers = [send_rest(most=30_000)]
+    server.answers = [send_rest(max_bytes=30_000)]
     assert fetch(server.url) == CONTENT
     assert server.ranges == [None, *(f"bytes={n}-" for n in range(30_000, len(CONTENT), 30_000))]
     assert fetch.pauses == [PAUSES_S[0]] * 10 and not fetch.part.exists()
@@ -126,7 +126,7 @@ def test_download_resumes_after_a_broken_connection(
 
 def test_download_restarts_without_range_support(server: Server, fetch: Downloader) -> None:
     """RFC 9110, 14.2: such a server answers 200 and sends the whole file."""
-    server.answers = [send(most=100_000), send()]
+    server.answers = [send(max_bytes=100_000), send()]
     assert fetch(server.url) == CONTENT
 
 
@@ -151,7 +151,7 @@ def test_malformed_url_is_skipped(server: Server, fetch: Downloader, url: str) -
 
 def test_later_download_resumes_the_partial_file(server: Server, fetch: Downloader) -> None:
     """The bytes from a failed attempt stay on disk."""
-    server.answers = [send_rest(most=200_000), send(b"", 404)]
+    server.answers = [send_rest(max_bytes=200_000), send(b"", 404)]
     with pytest.raises(DataError, match=r"404 Not Found; 200\.0 of 300\.1 kB have arrived, and the next try goes on"):
         fetch(server.url)
     server.answers = [send_rest()]
@@ -169,7 +169,7 @@ def test_stale_partial_file_is_replaced(server: Server, fetch: Downloader) -> No
 def test_wrong_content_range_is_discarded(server: Server, fetch: Downloader) -> None:
     """RFC 9110, 15.3.7: Content-Range says what a 206 holds."""
     wrong = send(CONTENT[5:], 206, Content_Range=f"bytes 5-{len(CONTENT) - 1}/{len(CONTENT)}")
-    server.answers = [send(most=100_000), wrong, send_rest()]
+    server.answers = [send(max_bytes=100_000), wrong, send_rest()]
     assert fetch(server.url) == CONTENT
 
 
@@ -208,7 +208,7 @@ def test_refused_connection_is_not_retried(server: Server, fetch: Downloader, re
 @pytest.mark.parametrize("status", [200, 511])
 def test_captive_portal_is_reported(server: Server, fetch: Downloader, status: int) -> None:
     """Hotel networks answer every request with a login page. The partial download is kept."""
-    server.answers = [send_rest(most=200_000), send(b"\n<!DOCTYPE html><title>Welcome</title>", status)]
+    server.answers = [send_rest(max_bytes=200_000), send(b"\n<!DOCTYPE html><title>Welcome</title>", status)]
     with pytest.raises(DataError, match="does this network want you to log in first"):
         fetch(server.url)
     assert fetch.part.stat().st_size == 200_000
@@ -232,9 +232,9 @@ def test_download_works_in_an_unwritable_folder(server: Server, tmp_path: Path) 
     """The download itself needs no disk."""
     (tmp_path / "file").touch()
     fetch = Downloader(tmp_path / "file" / "folder")
-    server.answers = [send_rest(most=200_000), send_rest()]
+    server.answers = [send_rest(max_bytes=200_000), send_rest()]
     assert fetch(server.url) == CONTENT
-    server.answers = [send_rest(most=200_000), send(b"", 404)]
+    server.answers = [send_rest(max_bytes=200_000), send(b"", 404)]
     with pytest.raises(DataError, match=r"404 Not Found$"):
         fetch(server.url)
 

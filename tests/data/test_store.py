@@ -34,7 +34,7 @@ CONTENT = {
 
 
 def tiny_recipe(url: str = "") -> Recipe:
-    """A recipe of four images; its files are at `url`/NAME if there is one."""
+    """Return a recipe of four images; its files are at `url`/NAME if there is one."""
     files = tuple(
         RecipeFile(
             role=role,
@@ -358,7 +358,7 @@ def test_cached_files_follow_the_umask(tmp_path: Path, server: str, cache: Path)
 
 
 def zip_recipe(folder: Path, train_samples: int) -> Recipe:
-    """A recipe of three pictures for training, in two folders, and one for tests."""
+    """Return a recipe of three pictures for training, in two folders, and one for tests."""
     folder.mkdir(exist_ok=True)
     files = []
     for role, shades in (("train_images", (10, 20, 30)), ("test_images", (40,))):

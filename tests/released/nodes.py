@@ -28,7 +28,7 @@ class Node:
         self._result = pool.submit(run_node, None, options, Mock(Console, on_event=self.events.append))
 
     def wait_for(self, name: str, predicate: Callable[[dict[str, Any]], Any] = bool) -> dict[str, Any]:
-        """The first event of this name for which `predicate` is true."""
+        """Return the first event of this name for which `predicate` is true."""
 
         def find() -> dict[str, Any] | None:
             has_ended = self._result.done()
@@ -43,7 +43,7 @@ class Node:
         return json.loads(strict_json(self._result.result(TIMEOUT_S)))
 
     def ticket(self, path: str) -> str:
-        """A stored ticket, with the port at which this node listens now."""
+        """Return a stored ticket, with the port at which this node listens now."""
         ticket, address = readers.ticket(path), self.wait_for("started")["address"]
         return replace(ticket, seeds=((address, ticket.seeds[0][1]),)).text()
 

@@ -133,7 +133,7 @@ def promoted(sweep: str) -> Any:
 
 
 def exported(run: str) -> Any:
-    """The inputs and outputs of a new ONNX export, which users' programs rely on."""
+    """Return the inputs and outputs of a new ONNX export, which users' programs rely on."""
     from onnx import helper, load
     from onnx.reference import ReferenceEvaluator
 
@@ -159,7 +159,7 @@ def queue() -> Any:
 
 
 def board_client() -> Any:
-    """A browser that has opened the board of `runs/` with its stored key."""
+    """Return a browser that has opened the board of `runs/` with its stored key."""
     from gossip.web.access import board_key
     from gossip.web.app import application
     from starlette.testclient import TestClient
@@ -199,7 +199,7 @@ def saved_loop(path: str) -> Any:
 
 
 def identity() -> Any:
-    """The stored identity, and the one that its phrase restores on an empty disk."""
+    """Return the stored identity, and the one that its phrase restores on an empty disk."""
     from gossip.identity.person import identity_file, read_person
 
     stored = read_person()
@@ -246,7 +246,7 @@ def volunteer() -> Any:
 
 
 def cached_photo(run: str, photo: str) -> Any:
-    """A photo's cached features, and the model's answer to them. Needs no weights of the backbone."""
+    """Return a photo's cached features, and the model's answer to them. Needs no weights of the backbone."""
     from gossip import load_model
     from gossip.backbones.cache import FeatureCache
     from gossip.backbones.catalog import find_backbone

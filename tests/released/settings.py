@@ -20,7 +20,7 @@ WIDER_TYPES = {"integer": {"float", "number"}}
 
 
 def released(part: str) -> dict[str, Any]:
-    """The contents of one file in `interface/`."""
+    """Return the contents of one file in `interface/`."""
     return json.loads((Path(__file__).parent / "interface" / f"{part}.json").read_text(encoding="utf-8"))
 
 

@@ -17,7 +17,7 @@ from gossip.apps.sweep import sweep_file
 from gossip.cli import cli
 from gossip.data.recipes import Recipe, RecipeFile
 from gossip.models.presets import PRESETS
-from tests.released.settings import Setting, breaking_changes, click_settings, schema_setting, released
+from tests.released.settings import Setting, breaking_changes, click_settings, released, schema_setting
 
 
 @pytest.mark.parametrize("command", released("commands"))

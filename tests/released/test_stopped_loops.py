@@ -29,7 +29,7 @@ def one_thread() -> None:
 
 
 def load(loop: Any, name: str) -> Any:
-    """The member that is stored in the folder `name`. It will listen at any free port."""
+    """Return the member that is stored in the folder `name`. It will listen at any free port."""
     expand(Path(name))
     path = Path(name, "loop.pt.member")
     path.write_text(json.dumps(read_json(path) | {"port": 0}))

@@ -34,7 +34,7 @@ def test_only_the_member_with_swapped_labels_is_warned() -> None:
     counts, causes = class_notes(fields)[-2:]
     assert "sick (0 of 8 right, against 160 of 166)" in counts and "swapped" in causes
     assert not result(others, swapped)["worse_on_own"]
-    assert not result(swapped, others, are_last=False)["worse_on_own"]  # these scores are from local models
+    assert not result(swapped, others, are_final=False)["worse_on_own"]  # these scores are from local models
 
 
 @pytest.mark.parametrize(

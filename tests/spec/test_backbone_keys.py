@@ -14,7 +14,7 @@ from gossip.errors import SpecError
 
 
 def feature_experiment(folder: Path, changes: dict[str, Any] | None = None, sha256: str = "a" * 64) -> spec.Experiment:
-    """An experiment on the features of a backbone that the catalog lacks."""
+    """Return an experiment on the features of a backbone that the catalog lacks."""
     recipe = Recipe(
         name="photos",
         format="float-own",

@@ -27,7 +27,7 @@ def write_spec(tmp_path: Path, text: str, name: str = "small.toml") -> Path:
 
 
 def with_node(experiment: Experiment, **settings: str) -> Experiment:
-    """The same experiment on a machine with other settings of its own."""
+    """Return the same experiment on a machine with other settings of its own."""
     return msgspec.structs.replace(experiment, node=msgspec.structs.replace(experiment.node, **settings))
 
 

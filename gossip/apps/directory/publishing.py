@@ -143,7 +143,7 @@ def report_members(run: RunFolder, destinations: Iterable[str]) -> str:
 
 
 def _survey(run: RunFolder) -> tuple[dict[str, Any], list[Update]]:
-    """The swarm's totals and its living members. Raises GossipError where nobody could join."""
+    """Return the swarm's totals and its living members. Raises GossipError where nobody could join."""
     location = swarm_of_run(run)
     if location.permit is None:
         raise SpecError(f"{run.path}: no node has begun to train there yet, so nobody could join")
@@ -184,7 +184,7 @@ def speed_of(members: Iterable[Status]) -> dict[str, Any]:
 
 
 def is_local(address: str) -> bool:
-    """Whether HOST:PORT surely cannot be reached from the internet."""
+    """Return whether HOST:PORT surely cannot be reached from the internet."""
     host = (meeting_point_of(address) or address).rpartition(":")[0].strip("[]")
     try:
         return not ipaddress.ip_address(host).is_global
@@ -199,7 +199,7 @@ def _checked_text(name: str, value: str, min_chars: int, max_chars: int) -> str:
 
 
 def curve_of(run: RunFolder) -> tuple[tuple[float, float], ...]:
-    """(seconds since the start, accuracy) of the run's node with the longest curve, POINTS_MAX points at most."""
+    """Return the longest of the nodes' (seconds, accuracy) curves, downsampled to at most POINTS_MAX points."""
     try:
         nodes = run.history().nodes.values()
     except GossipError:  # the curve is optional
