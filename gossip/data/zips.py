@@ -28,7 +28,7 @@ IGNORED_NAMES = {
     "__macosx", "icon\r", "$recycle.bin", "system volume information", "lost+found",
     "@eadir", "#recycle", "#snapshot", "@recycle", "@recently-snapshot", "@__thumb",  # of Synology's and QNAP's servers
 }  # fmt: skip
-NOTES = {"readme", "license", "licence", "copying"}
+METADATA_NAMES = {"readme", "license", "licence", "copying"}
 NOTES_SUFFIXES = {
     ".db", ".ini", ".txt", ".md", ".csv", ".tsv", ".json", ".xml", ".yaml", ".yml", ".toml",
     ".html", ".htm", ".pdf", ".url", ".lnk",
@@ -128,8 +128,8 @@ def _labelled(members: list[zipfile.ZipInfo], encoding: str, labels: dict[str, i
 
 def _is_ignored(path: PurePosixPath, labels: dict[str, int]) -> bool:
     """Return whether the name alone shows that a file is no picture."""
-    is_note = path.suffix.lower() in NOTES_SUFFIXES or path.name.lower() in NOTES
-    return is_note or any(is_hidden(part) for part in path.parts if part not in labels)
+    is_metadata = path.suffix.lower() in NOTES_SUFFIXES or path.name.lower() in METADATA_NAMES
+    return is_metadata or any(is_hidden(part) for part in path.parts if part not in labels)
 
 
 def is_hidden(name: str) -> bool:

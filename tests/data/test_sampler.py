@@ -14,9 +14,9 @@ from gossip.errors import DataError
 def test_each_epoch_draws_every_sample_once(m: int, batch: int, seed: int) -> None:
     """This holds for any batch size, even one larger than the shard."""
     sampler = Sampler(np.arange(100, 100 + m), batch, seed)
-    dealt = np.concatenate([sampler.next_batch().copy() for _ in range(3 * m // batch + 3)])
-    for epoch in range(len(dealt) // m):
-        assert sorted(dealt[epoch * m : (epoch + 1) * m].tolist()) == list(range(100, 100 + m))
+    drawn = np.concatenate([sampler.next_batch().copy() for _ in range(3 * m // batch + 3)])
+    for epoch in range(len(drawn) // m):
+        assert sorted(drawn[epoch * m : (epoch + 1) * m].tolist()) == list(range(100, 100 + m))
 
 
 @settings(max_examples=60)
@@ -34,11 +34,11 @@ def test_restored_sampler_continues_with_the_next_sample(m: int, batch: int, ste
 
 def test_order_differs_between_epochs_and_seeds() -> None:
     """A fixed order would make the gradient noise periodic."""
-    one, other = Sampler(np.arange(50), 50, 1), Sampler(np.arange(50), 50, 2)
-    first, second, foreign = one.next_batch().copy(), one.next_batch().copy(), other.next_batch()
+    seed_1, seed_2 = Sampler(np.arange(50), 50, 1), Sampler(np.arange(50), 50, 2)
+    first, second, other_seed_batch = seed_1.next_batch().copy(), seed_1.next_batch().copy(), seed_2.next_batch()
     assert not np.array_equal(first, second)
-    assert not np.array_equal(first, foreign)
-    assert (one.epoch, one.position) == (1, 50)
+    assert not np.array_equal(first, other_seed_batch)
+    assert (seed_1.epoch, seed_1.position) == (1, 50)
 
 
 def test_next_batch_reuses_its_buffer() -> None:
