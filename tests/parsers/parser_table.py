@@ -32,6 +32,7 @@ from gossip.data.images import PIXELS_MAX, read_image
 from gossip.data.recipes import read_recipe
 from gossip.data.sources.opening import open_source
 from gossip.data.sources.plain_pickle import read_plain_pickle
+from gossip.data.sources.schema import load_schema
 from gossip.data.zips import read_zip
 from gossip.deploy.ssh.hostfile import parse_hostfile
 from gossip.errors import DataError, GossipError, NetworkError, PeerError, SpecError
@@ -91,6 +92,20 @@ test_samples = 10
     f'[[files]]\nrole = "{role}"\nname = "{role} (1).zip"\nbytes = 9\nsha256 = "{digit * 64}"\nurls = ["http://a.example/b"]\n'
     for role, digit in (("train_images", "a"), ("test_images", "b"))
 )
+TABLE_SCHEMA = """\
+classes = ["ill", "well"]
+[dialect]
+delimiter = ";"
+encoding = "utf-8"
+header = true
+[columns]
+patient = { role = "group" }
+weight = { type = "number", decimal = ",", unit = "kg", missing = ["-999"] }
+ward = { type = "category" }
+seen = { type = "date", order = "day/month" }
+diagnosis = { role = "label" }
+"""
+PHOTO_SCHEMA = 'classes = ["lotus", "rose"]\n[photos]\n'
 HOSTS = """\
 lab1                                    # a name
 ada@lab2  slots=2, python="~/env/bin/python"
@@ -440,6 +455,7 @@ PARSERS = {
     "swarm's spec": Parser(canonical_specs, from_canonical, SpecError),
     "spec without owner": Parser(canonical_specs, without_owner, SpecError),
     "recipe": Parser(literals(RECIPE), from_file("recipe.toml", read_recipe), SpecError),
+    "schema": Parser(literals(TABLE_SCHEMA, PHOTO_SCHEMA), from_file("schema.toml", load_schema), SpecError),
     "sweep file": Parser(
         literals(
             'spec = "test.toml"\nsample = "10%"\n[grid]\ntrain.learning_rate = [0.03, 0.1]\ntrain.batch = [16, 32]\n'
