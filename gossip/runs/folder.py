@@ -182,10 +182,10 @@ class RunFolder:
             if is_temporary(path):
                 path.unlink(missing_ok=True)
 
-    def note(self, **fields: Any) -> None:
+    def note(self, **facts: Any) -> None:
         """Add or update fields of run.json."""
         existing = self.notes() if (self.path / "run.json").exists() else {}
-        self._write("run.json", strict_json(existing | fields, indent=1).encode())
+        self._write("run.json", strict_json(existing | facts, indent=1).encode())
 
     def save_picture(self, svg: str) -> None:
         self._write(self.picture.name, svg.encode())
