@@ -103,5 +103,7 @@ def unpacked(release: str, folder: Path) -> Iterator[None]:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(content)
             path.chmod(0o600)  # gossip refuses keys that others can read
+            if path.suffix == ".release":  # the privacy ledger is sorted by modification time, then by name
+                os.utime(path, (1e9, 1e9))
         with working_in(folder):
             yield
