@@ -116,7 +116,8 @@ def keys() -> Iterator[str]:
         inspect.getdoc(sections) or "", TOP_LEVEL, defaults_of(default_experiment, TOP_LEVEL) | {"name": "file name"}
     )
     for name, section in spec.SECTIONS.items():
-        docstring, kinds = inspect.getdoc(section) or "", get_type_hints(section, include_extras=True)
+        docstring = inspect.getdoc(section) or ""
+        kinds = get_type_hints(section, include_extras=True)
         yield f"## [{name}]"
         yield docstring.partition("\n\n")[0]
         yield key_table(docstring, kinds, defaults_of(section(), kinds), f"{name}.")

@@ -518,7 +518,8 @@ class Swarm:
     """A connection to a running swarm, made by `connect`. Commands reach every living node within seconds."""
 
     def __init__(self, where: str, owner_key: Path | None) -> None:
-        self._location, self._owner_key = find_swarm(where), owner_key
+        self._location = find_swarm(where)
+        self._owner_key = owner_key
         if self._location.permit is None:
             raise SpecError(f"{where}: no swarm.json there, so nobody can be reached; give a ticket")
         self._client: SwarmClient | None = client_of(self._location)
@@ -527,7 +528,8 @@ class Swarm:
         return self
 
     def __exit__(self, *_: object) -> None:
-        client, self._client = self._client, None
+        client = self._client
+        self._client = None
         if client is not None:
             client.__exit__()
 

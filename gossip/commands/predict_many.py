@@ -66,7 +66,8 @@ def predict_many(
     trained = open_model(name)
     if out is not None and not out.parent.is_dir():  # fail early, because many photos take minutes
         raise SpecError(f"{out}: cannot be written (there is no folder {out.parent}); choose another file")
-    paths, data_issues = [path, *more], Oddities()
+    paths = [path, *more]
+    data_issues = Oddities()
     names, prediction, unreadable = (
         _predict_rows(trained, paths) if trained.columns else _predict_pictures(trained, paths, invert, data_issues)
     )
@@ -133,7 +134,8 @@ def _predict_pictures(
             "use the machine that has the prepared data"
         )
     pictures = _pictures_in(paths, data_issues)
-    names, read = [*pictures], _reader(trained, pictures, invert)
+    names = [*pictures]
+    read = _reader(trained, pictures, invert)
     unreadable: dict[str, str] = {}
     parts = []
     with progress("classifying") as report, closing(read_all(read, len(names), report)) as results:
@@ -164,7 +166,8 @@ def _pictures_in(paths: Sequence[Path], data_issues: Oddities) -> Files:
         if not path.exists():
             raise DataError(f"{path}: no such file or folder; expected a picture, or a folder of pictures")
         if _is_collection(path):
-            tree, prefix = open_tree(path), f"{path}/" if len(paths) > 1 else ""
+            tree = open_tree(path)
+            prefix = f"{path}/" if len(paths) > 1 else ""
             pictures |= {prefix + name: partial(tree.read, name) for name in tree.pictures}
             skipped |= {prefix + name: reason for name, reason in tree.survey().take_left_out().items()}
             data_issues.extend(tree.odd)

@@ -163,7 +163,8 @@ class ChunkSampler(BatchSampler):
             return
         self.load()
         if all(chunk in self._places for chunk in current):
-            self._round, self._order = current, self._shuffled_indices(current)
+            self._round = current
+            self._order = self._shuffled_indices(current)
             self.position = min(position, len(self._order))
             with self._lock:
                 self._planned = self._plan()
@@ -173,14 +174,16 @@ class ChunkSampler(BatchSampler):
         """Advance to the planned round if it is loaded. Otherwise repeat the current round."""
         with self._lock:
             if self._planned and all(chunk in self._places for chunk in self._planned):
-                self._round, self._planned = self._planned, []
+                self._round = self._planned
+                self._planned = []
             elif not self._round:  # the first round starts with the chunks that are loaded
                 self._round = [chunk for chunk in self._planned if chunk in self._places]
                 self._planned = [chunk for chunk in self._planned if chunk not in self._places]
             self.rounds += 1
             self._planned = self._planned or self._plan()
             is_loaded = all(chunk in self._places for chunk in self._planned)
-        self._order, self.position = self._shuffled_indices(self._round), 0
+        self._order = self._shuffled_indices(self._round)
+        self.position = 0
         if not is_loaded:
             self.on_planned()
 

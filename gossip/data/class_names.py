@@ -99,7 +99,8 @@ def meant(labels: Collection[str], classes: Sequence[str], answers: Mapping[str,
     for label, name in matches.items():
         if name:
             spellings.setdefault(name, set()).add(_spelling(label))
-    names, unsure = dict(confirmed), {}
+    names = dict(confirmed)
+    unsure = {}
     for label, name in matches.items():
         if not name:
             suggestion = _suggest_class(label, classes, taken=spellings)
@@ -173,7 +174,8 @@ def _suggest_class(label: str, classes: Sequence[str], taken: Collection[str]) -
 
     `taken` holds the classes that other local labels already match.
     """
-    matcher, similar = SequenceMatcher(b=_letters(label), autojunk=False), []
+    matcher = SequenceMatcher(b=_letters(label), autojunk=False)
+    similar = []
     for name in classes:
         if _are_one_number(label, name):
             similar.append(name)
@@ -323,7 +325,8 @@ def _letters(name: str) -> str:
 @lru_cache(NAME_CACHE_SIZE)
 def _plurals(name: str) -> tuple[str, ...]:
     """Return the possible English plurals of a name, normalised as by `_plain`."""
-    plain, last = _plain(name), "".join(_words(name)[-1:])
+    plain = _plain(name)
+    last = "".join(_words(name)[-1:])
     if len(last) < WORD_LENGTH_MIN or not last.isalpha() or not plain.endswith(last):
         return ()
     return f"{plain}s", f"{plain}es", *([f"{plain[:-1]}ies"] if plain.endswith("y") else [])

@@ -126,7 +126,8 @@ def download(file: RecipeFile, path: Path, report: Progress, pause: Callable[[fl
     Raises:
         DownloadError: If all URLs fail. The message gives the reason for each.
     """
-    part, errors = Part(path), []
+    part = Part(path)
+    errors = []
     try:
         for url in file.urls:
             host: str | None = url
@@ -185,7 +186,8 @@ def _fetch(
     initial_bytes = furthest = len(part.content)
     pauses = iter(PAUSES_S)
     while True:
-        is_continued, retry_after_s = bool(part.content), 0.0
+        is_continued = bool(part.content)
+        retry_after_s = 0.0
         try:
             is_complete = _receive(web, url, file, part, report)
             if verified_content := recognise(part.content, file.contents):
@@ -208,7 +210,8 @@ def _fetch(
             if is_unreachable or isinstance(error, http.client.InvalidURL):
                 raise DownloadError(reason) from error
         if len(part.content) > furthest:
-            furthest, pauses = len(part.content), iter(PAUSES_S)
+            furthest = len(part.content)
+            pauses = iter(PAUSES_S)
         pause_s = next(pauses, None)
         if pause_s is None or retry_after_s > PAUSE_MAX_S:
             reason += ", again and again" if pause_s is None else f" for {retry_after_s:.0f} s"

@@ -59,7 +59,8 @@ def _entries(folder: Path) -> Iterator[Path]:
         yield folder
     level = [folder]
     for _ in range(LEVELS_MAX):
-        folders, level = filter(os.path.isdir, level), []
+        folders = filter(os.path.isdir, level)
+        level = []
         for directory in folders:
             with suppress(OSError):
                 children = sorted((path for path in directory.iterdir() if not path.name.startswith(".")), key=str)
@@ -71,7 +72,8 @@ def _candidates(path: Path, contents: Mapping[int, str]) -> Iterator[tuple[bytes
     """Yield (content, path) for the file or its zip entries, if their size is in `contents`."""
     if not path.is_file():
         return
-    size, name = path.stat().st_size, path.name.lower()
+    size = path.stat().st_size
+    name = path.name.lower()
     if size in contents or (name.endswith(".gz") and _unzipped_size(path) in contents):
         yield path.read_bytes(), path
     elif name.endswith(".zip"):

@@ -99,7 +99,8 @@ def _matrices(
     `size` is the range of the scale, `turn` the maximum angle in radians, and `slant` the maximum shear.
     """
     angle, shear = rng.uniform(-turn, turn, n), rng.uniform(-slant, slant, n)
-    cos, sin = np.cos(angle), np.sin(angle)
+    cos = np.cos(angle)
+    sin = np.sin(angle)
     rotation = np.stack([np.stack([cos, -sin], axis=-1), np.stack([sin, cos], axis=-1)], axis=-2)
     shear_matrix = np.zeros((n, 2, 2))
     shear_matrix[:, 0, 0] = shear_matrix[:, 1, 1] = 1
@@ -137,7 +138,8 @@ def _warp_masters(
     last = np.float32(MASTER_SIDE - 1.001)
     rows = np.clip(rows + (MASTER_SIDE - 1) / 2, 0, last)
     columns = np.clip(columns + (MASTER_SIDE - 1) / 2, 0, last)
-    top, left = rows.astype(np.int32), columns.astype(np.int32)
+    top = rows.astype(np.int32)
+    left = columns.astype(np.int32)
     down, right = rows - top, columns - left
     corner = np.asarray(master_indices, dtype=np.int32)[:, None] * MASTER_SIDE**2 + top * MASTER_SIDE + left
     flat = masters.ravel()

@@ -146,7 +146,8 @@ def _load_chunks(
     if (manifest.shape, manifest.classes, manifest.dtype) != (recipe.shape, recipe.classes, recipe.dtype):
         raise DataError(f"{path}: its images are not those of the recipe {recipe.name}")
     files = ChunkFiles(recipe, manifest, content, [cache_of(recipe), path.parent])
-    available, recipe_files = set(files.here()), chunk_files(recipe, manifest)
+    available = set(files.here())
+    recipe_files = chunk_files(recipe, manifest)
 
     def read(number: int) -> bytes | None:
         chunk = files.read(number) if number in available else None
@@ -310,7 +311,8 @@ def _warn_once(text: str) -> None:
 
 def _load_cached(recipe: Recipe, data_dir: str, progress: Progress | None) -> Dataset:
     """Load generated or unzipped images through a cache file, which holds pixels, labels and their SHA-256."""
-    samples, train = recipe.train_samples + recipe.test_samples, recipe.train_samples
+    samples = recipe.train_samples + recipe.test_samples
+    train = recipe.train_samples
     size = samples * (math.prod(recipe.shape) + 1)
     path = cache_folder() / f"{recipe.name}-{_key(recipe)}.bin"
     content = _read_verified(path, size)
@@ -319,12 +321,14 @@ def _load_cached(recipe: Recipe, data_dir: str, progress: Progress | None) -> Da
             images, labels = draw_glyphs(recipe)
         else:
             images, labels, train = _unzip(recipe, data_dir, progress)
-        content, samples = images.tobytes() + labels.astype(np.uint8).tobytes(), len(labels)
+        content = images.tobytes() + labels.astype(np.uint8).tobytes()
+        samples = len(labels)
         if len(content) == size:  # else the recipe's counts are wrong: not cached, so that every start reports it
             with suppress(OSError):  # without a cache every start takes some seconds longer, no more
                 write_atomically(path, content + hashlib.sha256(content).digest(), durable=False)
     values = np.frombuffer(content, dtype=np.uint8)
-    images, classes = values[:-samples].reshape(-1, *recipe.shape), values[-samples:].astype(np.uint16)
+    images = values[:-samples].reshape(-1, *recipe.shape)
+    classes = values[-samples:].astype(np.uint16)
     return Dataset(images[:train], classes[:train], images[train:], classes[train:], recipe.mean)
 
 
@@ -335,7 +339,9 @@ def _unzip(recipe: Recipe, data_dir: str, progress: Progress | None) -> tuple[In
     """
     images, labels = [], []
     for role, expected in (("train_images", recipe.train_samples), ("test_images", recipe.test_samples)):
-        parts, image_count, entries = [], 0, 0
+        parts = []
+        image_count = 0
+        entries = 0
         for file in (file for file in recipe.files if file.role == role):
             content, path = obtain(recipe, file, data_dir, progress)
             try:

@@ -211,7 +211,8 @@ class _ModelGraph(Graph):
 
     def _shortcut(self, layer: Layer) -> str:
         """Return the marked tensor, reduced to every `stride`-th row and column, and padded with channels of zeros."""
-        shortcut, newest = self._marked[layer.name], self.newest
+        shortcut = self._marked[layer.name]
+        newest = self.newest
         if layer.stride > 1:
             ends = np.iinfo(np.int64).max
             numbers = ([0, 0], [ends, ends], [2, 3], [layer.stride, layer.stride])

@@ -233,7 +233,8 @@ def _header(buffers: Mapping[str, memoryview], text: str, digest: str) -> bytes:
     table: dict[str, Any] = {"__metadata__": {"format": FORMAT, "digest": digest, "notes": text}}
     end = 0
     for name, buffer in buffers.items():
-        first, end = end, end + buffer.nbytes
+        first = end
+        end = end + buffer.nbytes
         table[name] = {"dtype": DTYPES[buffer.format], "shape": list(buffer.shape or ()), "data_offsets": [first, end]}
     header = json.dumps(table, separators=(",", ":")).encode()
     header += b" " * (-len(header) % 8)

@@ -263,7 +263,8 @@ def _next_free(under: Path, name: str) -> Path:
     Raises OSError.
     """
     name = portable_name(name)
-    path, number = under / name, 1
+    path = under / name
+    number = 1
     while True:
         try:
             path.mkdir(parents=True)

@@ -86,7 +86,8 @@ def held_out_photos(path: Path, trained: TrainedModel, report: Report) -> tuple[
     if not samples:
         raise DataError(f"{path}: none of its photos can be read; {results[indices[0]]}")
     source.odd.leave_out(UNREADABLE, *(source.items[n].name for n in indices if n not in samples))
-    items, images = [source.items[number] for number in samples], np.stack([*samples.values()])
+    items = [source.items[number] for number in samples]
+    images = np.stack([*samples.values()])
     labels = np.array([trained.classes.index(names[item.label]) for item in items], np.uint16)
     dataset = Dataset(images[:0], labels[:0], images, labels, test_names=tuple(item.name for item in items))
     scope = f"the photos in the test part of {path}" if test_indices else f"all photos in {path}"
@@ -96,7 +97,8 @@ def held_out_photos(path: Path, trained: TrainedModel, report: Report) -> tuple[
 
 def with_features(dataset: Dataset, trained: TrainedModel, report: Report) -> tuple[Dataset, Previews]:
     """Replace the held-out images by their features. Return the data set and its thumbnails. Raises DataError."""
-    reader, count = Pixels(dataset.test_images), len(dataset.test_images)
+    reader = Pixels(dataset.test_images)
+    count = len(dataset.test_images)
     features = np.stack([*read_all(cached_features(reader, trained.extractor), count, report)])
     return replace(dataset, test_images=features), _previews_from(reader, range(count))
 

@@ -48,7 +48,8 @@ class Listing:
 
     def row(self, name: str) -> Row:
         """Return one run's current row without scanning the others, since the dashboard polls every second."""
-        row, job = self._current_row(name), self.job_of(name)
+        row = self._current_row(name)
+        job = self.job_of(name)
         return _merge_job(row, self._current_row(job)) if job else row
 
     def job_of(self, name: str) -> str:
@@ -122,9 +123,11 @@ def _runs(folder: Path, depth: int) -> Iterator[Path]:
 def _count(word: bytes, path: str, start: int, end: int) -> int:
     """Count the occurrences of `word` that end between the offsets `start` and `end` of a non-empty file."""
     with open(path, "rb", buffering=0) as file, mmap.mmap(file.fileno(), end, access=mmap.ACCESS_READ) as data:  # noqa: PTH123
-        count, offset = 0, data.find(word, max(0, start - len(word) + 1), end)
+        count = 0
+        offset = data.find(word, max(0, start - len(word) + 1), end)
         while offset >= 0:
-            count, offset = count + 1, data.find(word, offset + 1, end)
+            count = count + 1
+            offset = data.find(word, offset + 1, end)
         return count
 
 

@@ -31,7 +31,8 @@ def read_all(read: Callable[[int], Inputs], count: int, report: Report) -> Gener
             return str(error)
 
     cores = available_cores()
-    pool, pending = ThreadPoolExecutor(cores), deque[Future[Inputs | str]]()
+    pool = ThreadPoolExecutor(cores)
+    pending = deque[Future[Inputs | str]]()
     try:
         for done in range(count):
             while len(pending) < min(AHEAD * cores, count - done):

@@ -83,7 +83,8 @@ def examine(trained: TrainedModel, dataset: Dataset, labels: NDArray[np.uint16],
     evaluation = trained.evaluate(images, labels)
     confusion = np.zeros((len(trained.classes), len(trained.classes)), np.int64)
     np.add.at(confusion, (labels, evaluation.predictions), 1)
-    wrong, confidence = np.flatnonzero(evaluation.predictions != labels), np.empty(0, np.float32)
+    wrong = np.flatnonzero(evaluation.predictions != labels)
+    confidence = np.empty(0, np.float32)
     if wrong.size:
         confidence = trained.predict(images[wrong])[1][np.arange(len(wrong)), evaluation.predictions[wrong]]
     order = np.argsort(-confidence, kind="stable")[:most]
@@ -118,7 +119,8 @@ def _misleading_values(
     As in permutation importance, each column in turn is replaced with values from other rows. Its effect is the mean
     drop in the logit margin of the predicted class over the true class.
     """
-    flat, titles = images.reshape(len(images), -1), list(features)
+    flat = images.reshape(len(images), -1)
+    titles = list(features)
     count = min(len(flat), max(1, min(REFERENCE_ROWS, PERTURBED_ROWS_MAX // len(titles))))
     row, reference_rows = flat[mistake.sample], flat[np.linspace(0, len(flat) - 1, count).astype(int)]
     rows = np.tile(row, (len(titles), count, 1))

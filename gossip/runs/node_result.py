@@ -35,7 +35,8 @@ def node_result(
     this node's own. accuracy: a fraction, on `looked_at` held-out samples; the result has None if there is no model.
     failed_share: share of the recently exchanged blocks that failed.
     """
-    traffic, is_trained = ledger.totals(), steps > 0 or node.life.holds_the_swarms
+    traffic = ledger.totals()
+    is_trained = steps > 0 or node.life.holds_the_swarms
     return {
         "id": name,
         "key": node.settings.key.hex()[:8],  # the name that peers use for it
@@ -108,7 +109,8 @@ def with_own_data(
           members' local models last classified correctly, and whether other samples of the class were evaluated.
         - "worse_on_own": The classes with far lower accuracy on this member's samples than on the others'.
     """
-    counts, missing = scores.final(unsent), scores.missing()
+    counts = scores.final(unsent)
+    missing = scores.missing()
     tested = counts or own
     untested = {}
     for label, name in enumerate(classes):

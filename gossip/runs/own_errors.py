@@ -59,7 +59,8 @@ def worse_notes(worse: Worse) -> list[str]:
 
 def _p_value(correct: int, samples: int, all_correct: int, all_samples: int) -> float:
     """Return the p-value of at most `correct` correct among `samples`, by Fisher's one-sided exact test."""
-    wrong, log_combinations = all_samples - all_correct, _log_choose(all_samples, samples)
+    wrong = all_samples - all_correct
+    log_combinations = _log_choose(all_samples, samples)
     return sum(
         math.exp(_log_choose(all_correct, count) + _log_choose(wrong, samples - count) - log_combinations)
         for count in range(max(0, samples - wrong), correct + 1)

@@ -103,7 +103,8 @@ def keep_best_if_apart(
     accuracies = {node["id"]: node["accuracy"] for node in result["nodes"] if node["id"] in models}
     if None in accuracies.values():
         return {}
-    scores, mean_model_score = accuracies, result["accuracy_of_mean_model"]
+    scores = accuracies
+    mean_model_score = result["accuracy_of_mean_model"]
     if result.get("class_report", {}).get("is_skewed"):
         scores = {
             name: balanced_accuracy(_counts(experiment, models[name], model, dataset).values()) for name in accuracies

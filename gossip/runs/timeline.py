@@ -26,7 +26,8 @@ def moments_of(events: Iterable[Event], figure: str = "accuracy") -> list[Moment
 
     figure: the field of the events that takes the place of the accuracy, such as "held_out_loss".
     """
-    clock, now = _TrainingClock(), 0.0
+    clock = _TrainingClock()
+    now = 0.0
     moments: list[Moment] = []
     samples: dict[str, int] = {}  # by node, as everything below
     bytes_sent: dict[str, int] = {}

@@ -139,7 +139,8 @@ class TrainedModel:
         exponentials = np.exp(logits - logits.max(axis=1, keepdims=True))
         probabilities = (exponentials / exponentials.sum(axis=1, keepdims=True)).astype(np.float32)
         prediction = Prediction(([self.classes[label] for label in probabilities.argmax(axis=1)], probabilities))
-        prediction.differences, prediction.is_of_members = differences, self.recipe is not None and self.recipe.is_own
+        prediction.differences = differences
+        prediction.is_of_members = self.recipe is not None and self.recipe.is_own
         if warn and differences:
             warnings.warn("\n".join(prediction.report()), DataWarning, stacklevel=2)
         return prediction
@@ -266,7 +267,8 @@ def open_model(name: str | Path) -> TrainedModel:
 def open_checkpoint(path: Path, checkpoint: Path) -> TrainedModel:
     """Load a model from a checkpoint of the run in `path`, which may still be training. Raises SpecError."""
     run = RunFolder(path)
-    experiment, x = run.experiment(), read_checkpoint(checkpoint).arrays["x"]
+    experiment = run.experiment()
+    x = read_checkpoint(checkpoint).arrays["x"]
     recipe, size = experiment.recipe, [*layout_of(experiment.layers).values()][-1].end
     model = PortableModel(experiment.layers, recipe.classes, recipe.mean, recipe.std, x[:size], experiment.canonical())
     model = replace(

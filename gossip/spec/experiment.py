@@ -494,7 +494,8 @@ def _error_prefix(where: str) -> Iterator[None]:
 
 
 def _section(table: Mapping[str, Any], name: str) -> Any:
-    values, hints = table.get(name, {}), get_type_hints(SECTIONS[name], include_extras=True)
+    values = table.get(name, {})
+    hints = get_type_hints(SECTIONS[name], include_extras=True)
     if not isinstance(values, Mapping):
         raise SpecError(f"{name} = {values!r}: expected a table [{name}]")
     _refuse_unknown(values, tuple(hints), f"{name}.")

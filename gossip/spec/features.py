@@ -28,9 +28,11 @@ class Features:
     """Sets up feature extraction for the images that an experiment's data.sample selects. Raises DataError."""
 
     def __init__(self, experiment: Experiment) -> None:
-        self._experiment, recipe = experiment, experiment.recipe
+        self._experiment = experiment
+        recipe = experiment.recipe
         self._backbone = find_backbone(experiment.model.backbone)
-        dataset, classes = load_dataset(recipe, experiment.node.data_dir), recipe.classes
+        dataset = load_dataset(recipe, experiment.node.data_dir)
+        classes = recipe.classes
         train = experiment.sample.take(dataset.train_labels, len(classes), experiment.seed)
         test = _stratified_indices(
             dataset.test_labels, experiment.recipe_trained_on.test_samples, len(classes), experiment.seed
@@ -72,7 +74,9 @@ def with_features(
         return experiment
     if experiment.note:
         say(experiment.note)
-    features, full_set, subset = Features(experiment), experiment.recipe, experiment.recipe_trained_on
+    features = Features(experiment)
+    full_set = experiment.recipe
+    subset = experiment.recipe_trained_on
     if subset.train_samples < full_set.train_samples:
         say(
             f"a sample of {full_set.name}: {subset.train_samples:,} of {full_set.train_samples:,} "

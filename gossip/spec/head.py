@@ -33,7 +33,8 @@ OWN_TIMING = {"time": "4 min", "early_stop_after": "1 min", "warmup": 0.04}
 
 def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
     """Return the sections of an experiment for a recipe with a backbone, except [data]."""
-    classes, photos = len(recipe.classes), recipe.train_samples
+    classes = len(recipe.classes)
+    photos = recipe.train_samples
     exchanges = BUDGET_BYTES / (BYTES_PER_PARAMETER * classes * (math.prod(recipe.shape) + 1))
     train = {
         "samples": max(nodes * STEPS * BATCH, EPOCHS * photos),

@@ -108,7 +108,8 @@ def forecast_of_features(source: Source) -> str:
 
     `source` must come from `with_backbone`. A few photos are processed to measure the speed. Raises GossipError.
     """
-    photos, count = source.photos, len(source.items)
+    photos = source.photos
+    count = len(source.items)
     assert photos is not None
     looked_up = range(0, count, -(-count // CACHE_LOOKUPS_MAX))
     uncached = [number for number in looked_up if photos.is_new(number)]
@@ -134,7 +135,8 @@ def forecast_of_features(source: Source) -> str:
 
 def gflops() -> float:
     """Measure one core's GFLOP/s. This uses CPU time, so other programs do not affect the result."""
-    matrix, seconds = np.ones((TIMED_SIDE, TIMED_SIDE), np.float32), []
+    matrix = np.ones((TIMED_SIDE, TIMED_SIDE), np.float32)
+    seconds = []
     for _ in range(TIMINGS):
         began = time.process_time()
         np.matmul(matrix, matrix.copy())
@@ -154,7 +156,8 @@ class _Features:
 
     def __init__(self, photos: Reader, backbone: Backbone) -> None:
         self._photos, self._backbone = photos, backbone
-        self._extractor, self._cache = Extractor(backbone), FeatureCache(backbone)
+        self._extractor = Extractor(backbone)
+        self._cache = FeatureCache(backbone)
 
     def load(self) -> None:
         """Load the backbone. Failures raise a plain GossipError, since callers treat DataError as a bad photo."""

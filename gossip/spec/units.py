@@ -73,7 +73,8 @@ def factor_of(text: str) -> float:
 def duration(seconds: float) -> str:
     """Format a duration in two units at most: "8 s", "3 min 20 s", "2 h 5 min", "3 d 4 h"."""
     parts = ((86_400, "d"), (3600, "h"), (60, "min"), (1, "s"))
-    remaining, terms = int(max(0.0, seconds)), list[str]()
+    remaining = int(max(0.0, seconds))
+    terms = list[str]()
     for size, unit in parts:
         count, remaining = divmod(remaining, size)
         if count or (unit == "s" and not terms):

@@ -41,7 +41,8 @@ def save(
 
 def print_summary(result: dict[str, Any], console: SwarmConsole) -> None:
     """Print the table and the result."""
-    terminal, nodes = console.console, result["nodes"]
+    terminal = console.console
+    nodes = result["nodes"]
     shown = nodes if len(nodes) <= ROWS_MAX else sorted(nodes, key=lambda node: node["accuracy"] or 0.0)[:ROWS_FEW]
     title = result["name"] if shown is nodes else f"{result['name']}: the {ROWS_FEW} least accurate of {len(nodes)}"
     terminal.print(table_that_fits(title, COLUMNS, map(_cells, shown), DROP_ORDER, terminal, terminal.width))

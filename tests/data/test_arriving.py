@@ -154,7 +154,8 @@ def open_chunk_files(cache: Path, *urls: str) -> ChunkFiles:
 
 
 def test_partial_chunk_is_completed_after_a_restart(tmp_path: Path) -> None:
-    content, files = chunk_content(3), open_chunk_files(tmp_path)
+    content = chunk_content(3)
+    files = open_chunk_files(tmp_path)
     assert files.here() == [] and files.read(3) is None
     assert not files.receive(3, 0, content[:1000])
     assert not files.receive(3, 2000, content[2000:]), "not the next one"
@@ -167,7 +168,8 @@ def test_partial_chunk_is_completed_after_a_restart(tmp_path: Path) -> None:
 
 
 def test_damaged_chunk_is_neither_stored_nor_served(tmp_path: Path) -> None:
-    content, files = chunk_content(2), open_chunk_files(tmp_path)
+    content = chunk_content(2)
+    files = open_chunk_files(tmp_path)
     with pytest.raises(DamagedError):
         files.receive(2, 0, bytes(len(content)))
     assert files.here() == [] and files.begun() == {}

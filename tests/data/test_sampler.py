@@ -35,7 +35,9 @@ def test_restored_sampler_continues_with_the_next_sample(m: int, batch: int, ste
 def test_order_differs_between_epochs_and_seeds() -> None:
     """A fixed order would make the gradient noise periodic."""
     seed_1, seed_2 = Sampler(np.arange(50), 50, 1), Sampler(np.arange(50), 50, 2)
-    first, second, other_seed_batch = seed_1.next_batch().copy(), seed_1.next_batch().copy(), seed_2.next_batch()
+    first = seed_1.next_batch().copy()
+    second = seed_1.next_batch().copy()
+    other_seed_batch = seed_2.next_batch()
     assert not np.array_equal(first, second)
     assert not np.array_equal(first, other_seed_batch)
     assert (seed_1.epoch, seed_1.position) == (1, 50)

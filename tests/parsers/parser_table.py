@@ -238,7 +238,8 @@ def control_messages() -> list[bytes]:
 def offers() -> list[bytes]:
     blocks = np.arange(0, BLOCKS, 2, dtype=np.int32)
     symbols = np.arange(blocks.size * BLOCK).astype(np.uint8)
-    codes, checks = np.full(blocks.size, 90, np.uint8), np.arange(blocks.size, dtype=np.uint16)
+    codes = np.full(blocks.size, 90, np.uint8)
+    checks = np.arange(blocks.size, dtype=np.uint16)
     return [
         encode_offer(Offer(blocks, codes, checks, symbols & (2**bits - 1), bits=bits), BLOCKS).body
         for bits in (3, 4, 8)

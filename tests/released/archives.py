@@ -56,11 +56,13 @@ def with_placeholders(text: str, folder: Path) -> str:
 def pack(folder: Path, release: str) -> None:
     with zipfile.ZipFile(STORED / f"{release}.zip", "w") as archive:
         for path in sorted(filter(Path.is_file, folder.rglob("*"))):
-            name, content = path.relative_to(folder).as_posix(), path.read_bytes()
+            name = path.relative_to(folder).as_posix()
+            content = path.read_bytes()
             if path.suffix in TEXT_SUFFIXES:
                 content = with_placeholders(content.decode(), folder).encode()
             elif len(content) > LARGE_BYTES:
-                name, content = f"{name}.xz", lzma.compress(content)
+                name = f"{name}.xz"
+                content = lzma.compress(content)
             archive.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED)
 
 

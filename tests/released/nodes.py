@@ -44,7 +44,8 @@ class Node:
 
     def ticket(self, path: str) -> str:
         """Return a stored ticket, with the port at which this node listens now."""
-        ticket, address = readers.ticket(path), self.wait_for("started")["address"]
+        ticket = readers.ticket(path)
+        address = self.wait_for("started")["address"]
         return replace(ticket, seeds=((address, ticket.seeds[0][1]),)).text()
 
 

@@ -70,7 +70,8 @@ def _changes(old: Setting, new: Setting) -> Iterator[str]:
 
 def argparse_settings(parser: argparse.ArgumentParser) -> dict[str, Setting]:
     """Describe a parser's options under each of their spellings, and its arguments by position."""
-    settings, position = {}, 0
+    settings = {}
+    position = 0
     for action in parser._actions:
         if not action.option_strings:
             position += 1
@@ -88,7 +89,8 @@ def click_settings(command: Any, subcommands: Sequence[str]) -> dict[str, Settin
     """Like `argparse_settings`, for the command that the words `subcommands` select."""
     for word in subcommands:
         command = command.commands[word]
-    settings, position = {}, 0
+    settings = {}
+    position = 0
     for parameter in command.params:
         is_option = isinstance(parameter, click.Option)
         if not is_option:

@@ -112,5 +112,6 @@ def api_changes(module: Any, path: str, old: dict[str, Any]) -> Iterator[str]:
 def test_a_module_keeps_its_names_and_signatures(name: str) -> None:
     if "torch" in name:
         pytest.importorskip("torch")
-    module, names = importlib.import_module(name), released("python")[name]
+    module = importlib.import_module(name)
+    names = released("python")[name]
     assert [f"{path}: {change}" for path, old in names.items() for change in api_changes(module, path, old)] == []

@@ -51,7 +51,9 @@ class Members(contextlib.ExitStack):
 
     def __init__(self, environments: dict[str, dict[str, str]], folder: Path) -> None:
         super().__init__()
-        self._environments, self._folder, self._running = environments, folder, {}
+        self._environments = environments
+        self._folder = folder
+        self._running = {}
 
     def start(self) -> dict[str, Member]:
         """Start both members unless they are already running."""
@@ -64,7 +66,8 @@ class Members(contextlib.ExitStack):
         return self._running
 
     def _start(self, environment: dict[str, str]) -> Member:
-        command, pipe = [sys.executable, "-m", "tests.released.live_member"], subprocess.PIPE
+        command = [sys.executable, "-m", "tests.released.live_member"]
+        pipe = subprocess.PIPE
         process = subprocess.Popen(command, cwd=self._folder, env=environment, stdin=pipe, stdout=pipe, text=True)
         self.enter_context(process)
         self.callback(process.kill)

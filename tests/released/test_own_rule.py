@@ -36,7 +36,9 @@ def test_loops_exchange_with_a_custom_rule_and_compressor(tmp_path: Path) -> Non
     pytest.importorskip("torch").set_num_threads(1)
     from tests.released.torch_loop import Loop
 
-    rule, first, second = Repeating(name="repeating", codec=Halves()), Loop(), Loop()
+    rule = Repeating(name="repeating", codec=Halves())
+    first = Loop()
+    second = Loop()
     second.optimizer.param_groups[0]["lr"] = 0.0  # so only exchanges move its parameters
     with (
         first.join(steps=10**9, folder=tmp_path / "first", rule=rule) as swarm,

@@ -35,7 +35,8 @@ NOT_RESTORED = re.compile(r"/counters/policy/(alignment|trust/peers/\d+/1/(seen_
 @pytest.fixture
 def restored(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """The state of each trainer directly after it has restored a checkpoint."""
-    states, restore = [], Trainer.restore
+    states = []
+    restore = Trainer.restore
 
     def restore_and_record(trainer: Trainer, state: TrainerState) -> None:
         restore(trainer, state)
@@ -124,7 +125,8 @@ def test_saved_loop_resumes_as_the_same_member(release: str) -> None:
     pytest.importorskip("torch")
     from tests.released.torch_loop import Loop
 
-    before, loop = read_json("loop.pt.member"), Loop()
+    before = read_json("loop.pt.member")
+    loop = Loop()
     Path("loop.pt.member").write_text(json.dumps(before | {"port": 0}))
     with loop.join(loop.load("loop.pt")) as swarm:
         assert loop.state() == answers(release)["saved_loop loop.pt"]["state"]

@@ -22,7 +22,8 @@ def test_the_board_keeps_its_routes(monkeypatch: pytest.MonkeyPatch) -> None:
     with Path("runs/stopped/events.jsonl").open("r+") as log:  # the node was stopped before its first evaluation
         last = json.loads(log.readlines()[-1])
         print(json.dumps(last | {"event": "evaluated", "held_out_loss": 1.0, "step": last["steps"]}), file=log)
-    board, runs = board_client(), ("finished", "stopped")
+    board = board_client()
+    runs = ("finished", "stopped")
     for route in ("/api/runs", "/api/run", "/api/compare", "/api/log", "/api/model", "/api/queue"):
         replies = [board.get(route, params={"id": run, "ids": run}).raise_for_status() for run in runs]
         assert_keys(route, *(reply.json() for reply in replies))
@@ -40,7 +41,8 @@ def test_the_board_keeps_its_routes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("release", ["b17fee4"])
 def test_the_board_keeps_its_list_of_mistakes() -> None:
-    board, route = board_client(), "/api/mistakes?id=finished"
+    board = board_client()
+    route = "/api/mistakes?id=finished"
     wait_until(lambda: not board.get(route).json()["is_working"], every_s=0.3)
     assert_keys("/api/mistakes", board.get(route).json())
 

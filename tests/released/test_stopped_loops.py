@@ -43,7 +43,8 @@ def test_large_loop_resumes_with_its_stored_initial_weights(name: str) -> None:
 
     loop, expected = LargeLoop(name), LargeLoop(name)
     expected.train(1)
-    member, before = load(loop, name), read_json(f"{name}/loop.pt.member")
+    member = load(loop, name)
+    before = read_json(f"{name}/loop.pt.member")
     (start,) = Path(name, "run").glob("start-*.weights")
     os.utime(start, (1e9, 1e9))
 
@@ -83,7 +84,8 @@ def test_private_loop_counts_steps_made_after_saving() -> None:
     pytest.importorskip("opacus")
     from tests.released.torch_loop import PRIVATE_STEPS, SAVED_STEPS, UNSAVED_STEPS, PrivateLoop
 
-    loop, remaining_steps = PrivateLoop(), PRIVATE_STEPS - SAVED_STEPS - UNSAVED_STEPS
+    loop = PrivateLoop()
+    remaining_steps = PRIVATE_STEPS - SAVED_STEPS - UNSAVED_STEPS
     with loop.join(load(loop, "opacus"), private_steps=PRIVATE_STEPS) as swarm:
         loop.train(remaining_steps - 1)
         assert not swarm.is_over

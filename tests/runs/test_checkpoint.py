@@ -145,7 +145,8 @@ def test_checkpoint_is_valid_if_arrays_change_during_the_save(
 ) -> None:
     """A large state is not copied first, and training continues while it is written."""
     monkeypatch.setattr(checkpoint, "PIECE_BYTES", 400)
-    changing, pieces = arrays(1), checkpoint._pieces
+    changing = arrays(1)
+    pieces = checkpoint._pieces
 
     def while_training(*args: Any) -> Iterator[bytes]:
         for piece in pieces(*args):
@@ -438,7 +439,8 @@ def test_full_disk_preserves_the_previous_checkpoint(tmp_path: Path) -> None:
         checkpoints = Checkpoints(tmp_path / "checkpoints")
         big = {"x": np.ones(60_000, np.float32)}
         checkpoints.save(1, big, NOTES)
-        ballast, failed = tmp_path / "ballast", 0
+        ballast = tmp_path / "ballast"
+        failed = 0
         for kilobytes in range(0, 1800, 4):
             with suppress(OSError):  # as much as there is room for
                 ballast.write_bytes(bytes(1024 * kilobytes))
@@ -481,7 +483,8 @@ def kill_often(folder: Path, kills: int, seed: int, workers: int = 8) -> None:
     worker_dirs = [folder / f"lane{number}" for number in range(workers)]
     for worker_dir in worker_dirs:
         Checkpoints(worker_dir).save(0, {"x": array.array("f", [0.0])}, {"step": 0})
-    last, interrupted_saves = dict.fromkeys(worker_dirs, 0), 0
+    last = dict.fromkeys(worker_dirs, 0)
+    interrupted_saves = 0
     for first in range(0, kills, workers):
         savers = {
             worker_dir: subprocess.Popen(

@@ -19,7 +19,8 @@ CLASSES = ("sick", "well")
 
 
 def result(own: tuple[Score, ...], others: tuple[Score, ...], *, are_final: bool = True) -> dict[str, Any]:
-    membership, peer = Membership(b"a" * 32, "h:1", random.Random(1)), b"b" * 32
+    membership = Membership(b"a" * 32, "h:1", random.Random(1))
+    peer = b"b" * 32
     status = Status(sequence=1, phase=Phase.SETTLING, scores=others, has_last_scores=are_final)
     membership.on_updates(peer, (Update(peer, "h:2", 0, State.ALIVE, status),), 0.0)
     scores = Scores(membership)

@@ -113,7 +113,8 @@ def test_best_model_replaces_a_much_worse_mean(
     """The average of two diverged models may be at chance level. Killed nodes are ignored."""
     (tmp_path / "small.toml").write_text(SPEC)
     experiment = load(tmp_path / "small.toml")
-    model, run = model_of(experiment), RunFolder.create(experiment, tmp_path / "run")
+    model = model_of(experiment)
+    run = RunFolder.create(experiment, tmp_path / "run")
     models = {"n0": model.init(1), "n1": model.init(2)}
     mean = result._mean(list(models.values()))
     run.save_model(model, mean, experiment)

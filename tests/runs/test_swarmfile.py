@@ -52,7 +52,8 @@ def test_file_from_0_1_0_has_an_empty_key_history(tmp_path: Path) -> None:
 
 def test_key_history_round_trips_after_a_ban(tmp_path: Path) -> None:
     """The old key authenticates members that were offline. The owner's signature lets them accept the new one."""
-    ban, key = Command(7, "ban", A, b"s" * 64), SwarmKey(7, b"n" * 32, b"t" * 64)
+    ban = Command(7, "ban", A, b"s" * 64)
+    key = SwarmKey(7, b"n" * 32, b"t" * 64)
     write_swarm_file(tmp_path, FILE.after_ban(ban, key))
     loaded = read_swarm_file(tmp_path)
     assert loaded is not None

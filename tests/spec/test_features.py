@@ -54,7 +54,8 @@ def run(*args: str) -> Any:
 
 
 def test_features_keep_the_split_and_are_computed_once() -> None:
-    on_pixels, messages = spec.load(FILE), []
+    on_pixels = spec.load(FILE)
+    messages = []
     assert on_pixels.lacks_features and Network.calls == 0
     ready = with_features(on_pixels, messages.append)
     assert "30 photos" in messages[0] and Network.calls == 30

@@ -50,7 +50,8 @@ class Publisher:
         Raises:
             GossipError: If the key is not the owner's, or the run needs a custom training program.
         """
-        self._run, self._experiment = run, run.experiment()
+        self._run = run
+        self._experiment = run.experiment()
         self._key = owner_key_of(swarm_of_run(run), key_file)
         if self._experiment.owner != self._key.public:
             raise SpecError(f"this key is not the owner's of that run, whose spec says {self._experiment.owner}")
@@ -90,7 +91,8 @@ class Publisher:
 
     def _sign_and_send(self, destinations: Iterable[str], experiment: dict[str, Any], **fields: Any) -> Entry:
         """Build an `Entry` from `fields`, sign it, and deliver it to all destinations."""
-        swarm, now = swarm_of_run(self._run).swarm_id.hex(), time.time()
+        swarm = swarm_of_run(self._run).swarm_id.hex()
+        now = time.time()
         unsigned = Entry(id="", title=self._title, swarm=swarm, made=round(now, 3), **fields)
         text = signed(unsigned, experiment, self._key)
         entry = read_entry(parse_json(text), now)
@@ -111,7 +113,8 @@ class Publisher:
 
         experiment = self._experiment
         recipe, parameters = experiment.recipe, model_of(experiment).dim
-        memory, disk = memory_needed(experiment), sum(file.bytes for file in recipe.files) or recipe.pixel_bytes
+        memory = memory_needed(experiment)
+        disk = sum(file.bytes for file in recipe.files) or recipe.pixel_bytes
         if backbone := backbone_to_run(experiment):
             disk += backbone.bytes
         if recipe.is_chunked:  # a member holds as much of the training data as it has room for
@@ -149,7 +152,8 @@ def _survey(run: RunFolder) -> tuple[dict[str, Any], list[Update]]:
         raise SpecError(f"{run.path}: no node has begun to train there yet, so nobody could join")
     with client_of(location) as client:
         client.refresh()
-        swarm, live_members = report_now(client, {})["swarm"], [record.update for record in client.living()]
+        swarm = report_now(client, {})["swarm"]
+        live_members = [record.update for record in client.living()]
     if not any(member.address for member in live_members):
         raise NetworkError(f"{run.path}: no member accepts connections, so nobody could join; see --listen")
     return swarm, live_members

@@ -47,7 +47,8 @@ def pictures(folder: str, count: int = 24, seed: int = 0, size: tuple[int, int] 
 
 def table(path: str, seed: int = 0, *, only_numbers: bool = False) -> None:
     """Write a table of parcels with a long-tailed column. Unless `only_numbers`, add gaps, categories and dates."""
-    rng, rows = np.random.default_rng(seed), []
+    rng = np.random.default_rng(seed)
+    rows = []
     for number in range(36):
         label = number % 3
         row = {"length": f"{rng.normal(30 + 5 * label, 6):.1f}", "value": f"{rng.lognormal(3 + label, 2):.2f}"}
