@@ -1,4 +1,4 @@
-"""What several commands share: how options are declared, common options, a port to listen on, and compiling kernels."""
+"""Helpers shared by commands: option declarations and parsers, a listening socket, and kernel compilation."""
 
 from __future__ import annotations
 
@@ -22,12 +22,16 @@ FOLDER = click.Path(path_type=Path, file_okay=False)
 
 
 def option(
-    usage: str, help: str, *, name: str = "", read: Callable[[Any], Any] | None = None, **more: Any
+    usage: str, help: str, *, name: str = "", read: Callable[[Any], Any] | None = None, **kwargs: Any
 ) -> Decorator:
-    """A `click.option`, declared as --help shows it: "--join TICKET". A default is shown unless it is empty or 0.
+    """Declare a `click.option`. Its default is shown in --help unless it is empty or 0.
 
-    name: of the command's parameter, if not the option's own. read: checks and converts the value, unless that is None
-    or an empty default; its SpecError becomes a usage error.
+    Args:
+        usage: The option as --help shows it, such as "--join TICKET".
+        help: The help text.
+        name: The name of the command's parameter, if it differs from the option's.
+        read: Parses the value unless it is None or an empty default. A SpecError becomes a usage error.
+        **kwargs: Passed to `click.option`.
     """
 
     def callback(context: click.Context, parameter: click.Parameter, value: Any) -> Any:
@@ -37,22 +41,22 @@ def option(
         except SpecError as error:
             raise click.BadParameter(str(error)) from error
 
-    word, _, metavar = usage.partition(" ")
+    option_name, _, metavar = usage.partition(" ")
     settings: dict[str, Any] = {
         "metavar": metavar or None,
         "callback": callback,
-        "show_default": bool(more.get("default")),
+        "show_default": bool(kwargs.get("default")),
     }
-    return click.option(*filter(None, (word, name)), help=help, **settings | more)
+    return click.option(*filter(None, (option_name, name)), help=help, **settings | kwargs)
 
 
-def text_option(usage: str, help: str, **more: Any) -> Decorator:
-    """An option that is "" unless it is given."""
-    return option(usage, help, default="", **more)
+def text_option(usage: str, help: str, **kwargs: Any) -> Decorator:
+    """Return an option that is "" unless it is given."""
+    return option(usage, help, default="", **kwargs)
 
 
-def flag(usage: str, help: str, **more: Any) -> Decorator:
-    return option(usage, help, is_flag=True, **more)
+def flag(usage: str, help: str, **kwargs: Any) -> Decorator:
+    return option(usage, help, is_flag=True, **kwargs)
 
 
 def json_flag(help: str) -> Decorator:
@@ -61,7 +65,7 @@ def json_flag(help: str) -> Decorator:
 
 
 def is_given(name: str) -> bool:
-    """Whether this parameter of the running command was typed, and is not just its default."""
+    """Return whether this parameter of the running command was typed, and is not just its default."""
     return click.get_current_context().get_parameter_source(name) == ParameterSource.COMMANDLINE
 
 
@@ -87,7 +91,7 @@ def fraction(text: str) -> float:
 
 
 def checked_by(reader: Callable[[str], object]) -> Callable[[str], str]:
-    """A reader that only checks the text, and keeps it as it was typed."""
+    """Return a reader that only checks the text, and keeps it as it was typed."""
 
     def check(text: str) -> str:
         reader(text)
@@ -97,7 +101,7 @@ def checked_by(reader: Callable[[str], object]) -> Callable[[str], str]:
 
 
 def part(text: str) -> str | int:
-    """The option's text as a value of data.sample: an int where it is a number of samples, else the text."""
+    """Return the option's text as a value of data.sample: an int where it is a number of samples, else the text."""
     return int(text) if text.isascii() and text.isdigit() else text
 
 
@@ -135,24 +139,24 @@ open_port = option(
 
 
 def listener(host: str, port: int) -> socket.socket:
-    """Listens from now on, so that an address works as soon as it is printed. Raises NetworkError."""
+    """Open a listening socket, so that its address works as soon as it is printed. Raises NetworkError."""
     import socket
 
     from gossip.platforms.network import socket_error_text
 
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        made = socket.create_server((host, port), family=family, backlog=128)
+        server = socket.create_server((host, port), family=family, backlog=128)
     except OSError as error:
-        why = socket_error_text(error.errno or 0)
-        raise NetworkError(f"port {port} cannot be used ({why}); choose another with --port") from error
-    # Connections inherit it. Without it an answer's body waits 40 ms for the client to confirm the head.
-    made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return made
+        reason = socket_error_text(error.errno or 0)
+        raise NetworkError(f"port {port} cannot be used ({reason}); choose another with --port") from error
+    # Accepted connections inherit TCP_NODELAY. Without it, a response body waits 40 ms for the ACK of the headers.
+    server.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return server
 
 
 def warm_up(title: str) -> None:
-    """Compile the kernels or load them from disk, and show the progress. title: of the console."""
+    """Compile the kernels or load them from disk, and show the progress under `title`."""
     from gossip.training.warmup import compile_kernels
     from gossip.ui.console import SwarmConsole
 

@@ -27,7 +27,7 @@ class Augmentation:
         return not self.is_flipped and self.margin == 0
 
     def check(self, shape: tuple[int, int, int]) -> None:
-        """Raises SpecError where images may be shifted by more than half. shape: height, width, channels."""
+        """Raise SpecError if images of `shape` (height, width, channels) could be shifted by more than half."""
         shorter = min(shape[:2])
         if self.margin > shorter // 2:
             raise SpecError(
@@ -37,7 +37,7 @@ class Augmentation:
 
 
 def parse_augment(words: Sequence[str]) -> Augmentation:
-    """An Augmentation from words such as "flip" and "crop 4". Raises SpecError: the wrong word, and a similar one."""
+    """Parse entries such as "flip" and "crop 4". Raises SpecError for an unknown or repeated entry."""
     is_flipped, margin = False, 0
     for word in words:
         crop = re.fullmatch(r"crop ([1-9][0-9]{0,2})", word)
@@ -48,12 +48,12 @@ def parse_augment(words: Sequence[str]) -> Augmentation:
         elif word == "flip" or crop:
             raise SpecError(f'"{word}" repeats an earlier entry; expected flip and crop at most once each')
         else:
-            raise SpecError(f'"{word}" is unknown; {_nearest(word)}')
+            raise SpecError(f'"{word}" is unknown; {_correction_hint(word)}')
     return Augmentation(is_flipped, margin)
 
 
-def _nearest(word: str) -> str:
+def _correction_hint(word: str) -> str:
     if word.split()[:1] == ["crop"]:
         return 'expected a whole number of pixels from 1 to 999 after it, such as "crop 4"'
-    near = difflib.get_close_matches(word, ("flip", "crop 4"), n=1, cutoff=0.4)
-    return f'did you mean "{near[0]}"?' if near else f"expected {AUGMENT_EXPECTED}"
+    matches = difflib.get_close_matches(word, ("flip", "crop 4"), n=1, cutoff=0.4)
+    return f'did you mean "{matches[0]}"?' if matches else f"expected {AUGMENT_EXPECTED}"

@@ -25,10 +25,10 @@ class DamagedError(DataError):
 
 
 class ChunkFiles:
-    """manifest_content: the manifest as its file has it."""
+    """The local chunk files of one data set. `manifest_content` holds the raw bytes of its manifest."""
 
     def __init__(self, recipe: Recipe, manifest: Manifest, manifest_content: bytes, folders: Sequence[Path]) -> None:
-        """folders: where chunks may be, in a folder chunks/ of each. The first is the cache's, and takes new ones."""
+        """Use the chunks/ subfolder of each of `folders`. The first folder is the cache, and receives new chunks."""
         self.manifest_content = manifest_content
         self._files: list[RecipeFile] = chunk_files(recipe, manifest)
         self._folders = list(dict.fromkeys(folders))
@@ -41,22 +41,22 @@ class ChunkFiles:
         return bool(self._files[0].urls)
 
     def here(self) -> list[int]:
-        """The chunks whose file is on this machine and has the right size."""
+        """Return the chunks whose file is on this machine and has the right size."""
         for folder in reversed(self._folders):
             for number, path in self._files_in(folder, r"(\d{5,6})\.bin"):
                 self._add(number, path)
         return sorted(self._paths)
 
     def begun(self) -> dict[int, int]:
-        """Chunk -> bytes of it that an earlier process has received."""
+        """Return the bytes received so far for each chunk whose download an earlier process left unfinished."""
         parts = self._files_in(self._folders[0], r"\.(\d{5,6})\.bin\.part")
-        found = {number: self.kept(number) for number, _ in parts if number not in self._paths}
-        return {number: size for number, size in found.items() if 0 < size < self._files[number].bytes}
+        sizes = {number: self.kept(number) for number, _ in parts if number not in self._paths}
+        return {number: size for number, size in sizes.items() if 0 < size < self._files[number].bytes}
 
     def read(self, number: int) -> bytes | None:
-        """A chunk's content; None where it is not here, or damaged."""
+        """Return a chunk's content; None where it is not here, or damaged."""
         if number not in self._paths:
-            self._add(number, self._goal(number))  # another process of this machine may have received it
+            self._add(number, self._cache_path(number))  # another process of this machine may have received it
         try:
             content = self._paths[number].read_bytes()
         except (KeyError, OSError):
@@ -68,7 +68,7 @@ class ChunkFiles:
         return content or None
 
     def piece(self, number: int, offset: int, size: int) -> bytes | None:
-        """So many bytes of a chunk, fewer at its end; None where it is not here, or damaged."""
+        """Read up to `size` bytes of a chunk at `offset`. Return None if the chunk is missing or damaged."""
         if number not in self._checked and self.read(number) is None:
             return None
         try:
@@ -80,14 +80,18 @@ class ChunkFiles:
             return None
 
     def receive(self, number: int, offset: int, body: bytes) -> bool:
-        """Append a piece, which begins at `offset`. Returns whether the chunk is whole now, and kept.
+        """Append `body` to a chunk that is being received. It is ignored unless `offset` is the current end.
 
-        Raises DamagedError for a whole one with another SHA-256, OSError where it cannot be written. A piece that does
-        not go on where the one before ended is ignored.
+        Returns:
+            Whether the chunk is now complete and stored.
+
+        Raises:
+            DamagedError: If the complete chunk has the wrong SHA-256.
+            OSError: If it cannot be written.
         """
         part = self._parts.get(number)
         if part is None:
-            part = self._parts[number] = Part(self._part_of(number))
+            part = self._parts[number] = Part(self._partial_path(number))
         if offset != len(part.content):
             return False
         part.append(body)
@@ -100,7 +104,7 @@ class ChunkFiles:
         part.close()
         if hashlib.sha256(content).hexdigest() != file.sha256:
             raise DamagedError(f"{file.name}: damaged")
-        self._keep(number, content)
+        self._store(number, content)
         return True
 
     def download(self, number: int) -> None:
@@ -109,29 +113,31 @@ class ChunkFiles:
         if part is not None:
             part.close()
         if self.read(number) is None:
-            self._keep(number, download(self._files[number], self._part_of(number), lambda name, done, total: None))
+            self._store(
+                number, download(self._files[number], self._partial_path(number), lambda name, done, total: None)
+            )
 
     def kept(self, number: int) -> int:
-        """Bytes of an arriving chunk that are on the disk, or in memory where that is full."""
+        """Return how many bytes of an incomplete chunk have been received."""
         if number in self._parts:
             return len(self._parts[number].content)
         try:
-            return self._part_of(number).stat().st_size
+            return self._partial_path(number).stat().st_size
         except OSError:
             return 0
 
     def delete(self, number: int) -> None:
-        """Free the disk of a chunk in the cache. Other folders are the user's own."""
+        """Delete a chunk from the cache. Copies in the user's own folders are never deleted."""
         self._forget(number)
-        self._goal(number).unlink(missing_ok=True)
+        self._cache_path(number).unlink(missing_ok=True)
 
-    def _keep(self, number: int, content: bytes) -> None:
-        write_atomically(self._goal(number), content, durable=False)
-        self._paths[number] = self._goal(number)
+    def _store(self, number: int, content: bytes) -> None:
+        write_atomically(self._cache_path(number), content, durable=False)
+        self._paths[number] = self._cache_path(number)
         self._checked.add(number)
 
     def _files_in(self, folder: Path, pattern: str) -> Iterator[tuple[int, Path]]:
-        """(chunk, path) of the files whose name matches. The pattern's group is the chunk's number."""
+        """Yield (chunk number, path) for each file that matches `pattern`, whose first group is the number."""
         with suppress(OSError):
             for path in (folder / "chunks").iterdir():
                 if (match := re.fullmatch(pattern, path.name)) and int(match[1]) < len(self._files):
@@ -146,9 +152,9 @@ class ChunkFiles:
         self._paths.pop(number, None)
         self._checked.discard(number)
 
-    def _goal(self, number: int) -> Path:
+    def _cache_path(self, number: int) -> Path:
         return self._folders[0] / chunk_name(number)
 
-    def _part_of(self, number: int) -> Path:
-        goal = self._goal(number)
-        return goal.with_name(f".{goal.name}.part")
+    def _partial_path(self, number: int) -> Path:
+        cache_path = self._cache_path(number)
+        return cache_path.with_name(f".{cache_path.name}.part")

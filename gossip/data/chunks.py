@@ -1,4 +1,4 @@
-"""Reads prepared data sets: a manifest, and chunks of samples that each are a fair sample of the whole.
+"""Reads prepared data sets: a manifest, and chunks of samples that are each a random sample of the whole.
 
     manifest.json       shape, classes, mean, and for each chunk its size and SHA-256
     chunks/00000.bin    uint8[n, height, width, channels], then n labels as little-endian uint16;
@@ -47,7 +47,7 @@ class Chunk(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a prepared data set holds. columns: of a table, each number's name and its usual range."""
+    """The index of a prepared data set. For a table, `columns` has each feature's name and typical range."""
 
     format: Literal[1, 2] = 1  # 1: pixels; 2: float32 features
     shape: tuple[Side, Width, Channels]
@@ -68,17 +68,17 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 def sample_bytes(shape: Shape, dtype: Dtype) -> int:
-    """What a sample and its label take in a chunk."""
+    """Return the size of one sample and its label in a chunk."""
     return prod(shape) * VALUE_BYTES[dtype] + LABEL_BYTES
 
 
 def chunk_name(number: int) -> str:
-    """A chunk's path beside the manifest."""
+    """Return a chunk's path beside the manifest."""
     return f"chunks/{number:05}.bin"
 
 
 def parse_manifest(content: bytes, where: object) -> Manifest:
-    """Raises DataError. where: its name in errors."""
+    """Decode and validate a manifest. Raises DataError, with `where` as the file's name, if it is invalid."""
     try:
         manifest = msgspec.json.decode(content, type=Manifest)
     except (msgspec.DecodeError, RecursionError) as error:
@@ -93,7 +93,7 @@ def parse_manifest(content: bytes, where: object) -> Manifest:
 
 
 def manifest_in(folder: Path) -> Manifest:
-    """The manifest of a prepared data set. Raises DataError."""
+    """Return the manifest of a prepared data set. Raises DataError."""
     path = folder / MANIFEST
     try:
         return parse_manifest(path.read_bytes(), path)
@@ -102,24 +102,24 @@ def manifest_in(folder: Path) -> Manifest:
 
 
 def encoded_names(names: Sequence[str], manifest_content: bytes) -> bytes:
-    """The content of NAMES: what the held-out samples of this manifest were called, in its order."""
+    """Encode held-out.json: the original names of the held-out samples, in the manifest's order."""
     return json.dumps({"manifest": hashlib.sha256(manifest_content).hexdigest(), "names": names}, indent=0).encode()
 
 
 def names_beside(path: Path, manifest_content: bytes) -> tuple[str, ...]:
-    """The held-out samples' names from the folder of a manifest; () where it has none, or those of another manifest."""
+    """Read the held-out samples' names from a manifest's folder. Return () if they are missing or outdated."""
     try:
-        found = parse_json((path.parent / NAMES).read_text(encoding="utf-8"))
-        is_its_own = found["manifest"] == hashlib.sha256(manifest_content).hexdigest()
-        return tuple(map(str, found["names"])) if is_its_own else ()
+        document = parse_json((path.parent / NAMES).read_text(encoding="utf-8"))
+        matches_manifest = document["manifest"] == hashlib.sha256(manifest_content).hexdigest()
+        return tuple(map(str, document["names"])) if matches_manifest else ()
     except (OSError, ValueError, KeyError, TypeError):
         return ()
 
 
 def chunk_files(recipe: Recipe, manifest: Manifest) -> list[RecipeFile]:
-    """The chunks as files of the recipe, to be had where its manifest is."""
-    (listed,) = recipe.files
-    folders = [url.rpartition("/")[0] for url in listed.urls]
+    """Return a `RecipeFile` for each chunk, with URLs relative to the manifest's."""
+    (manifest_file,) = recipe.files
+    folders = [url.rpartition("/")[0] for url in manifest_file.urls]
     return [
         RecipeFile(
             role="manifest",
@@ -133,7 +133,7 @@ def chunk_files(recipe: Recipe, manifest: Manifest) -> list[RecipeFile]:
 
 
 def samples_in(content: bytes, shape: Shape, dtype: Dtype = "uint8") -> tuple[Inputs, NDArray[np.uint16]]:
-    """Views of a chunk's images, dtype[n, *shape], and labels, uint16[n]."""
+    """Return views of a chunk's images, dtype[n, *shape], and labels, uint16[n]."""
     count = len(content) // sample_bytes(shape, dtype)
     images = np.frombuffer(content, np.dtype(dtype).newbyteorder("<"), count * prod(shape)).reshape(count, *shape)
     return images, np.frombuffer(content, "<u2", count, images.nbytes)
@@ -144,42 +144,45 @@ def dtype_of(images: Inputs) -> Dtype:
 
 
 def are_bounded(images: Inputs) -> bool:
-    """Whether they are pixels, or features within FEATURE_MAX of 0."""
+    """Return whether the values are valid: uint8 pixels, or features of magnitude at most FEATURE_MAX."""
     return images.dtype == np.uint8 or bool((np.abs(images) <= FEATURE_MAX).all())
 
 
 def joined(
     manifest: Manifest, part: Part, read: Callable[[int], bytes | None] | None
 ) -> tuple[Inputs, NDArray[np.uint16]]:
-    """Images and labels of a part, in memory. read: the content of a chunk, None to leave it out; or None for nothing.
+    """Concatenate the chunks of the train or test split into (images, labels).
 
-    Raises DataError for labels that are no classes.
+    `read` returns a chunk's content, or None to skip it. If `read` itself is None, the arrays are empty.
+
+    Raises:
+        DataError: If a label or feature is out of range.
     """
-    most = manifest.samples(part) if read is not None else 0
-    images, labels = np.empty((most, *manifest.shape), manifest.dtype), np.empty(most, np.uint16)
+    capacity = manifest.samples(part) if read is not None else 0
+    images, labels = np.empty((capacity, *manifest.shape), manifest.dtype), np.empty(capacity, np.uint16)
     filled = 0
     for number, chunk in enumerate(manifest.chunks):
         content = read(number) if read is not None and chunk.part == part else None
         if content is not None:
-            place = slice(filled, filled + chunk.samples)
-            images[place], labels[place] = checked_samples(content, manifest, number)
+            rows = slice(filled, filled + chunk.samples)
+            images[rows], labels[rows] = checked_samples(content, manifest, number)
             filled += chunk.samples
     return images[:filled], labels[:filled]
 
 
 def checked_samples(content: bytes, manifest: Manifest, number: int) -> tuple[Inputs, NDArray[np.uint16]]:
-    """`samples_in` a chunk. Raises DataError for labels that are no classes, and features beyond FEATURE_MAX."""
+    """Decode a chunk into (images, labels). Raises DataError if a label or feature is out of range."""
     images, labels = samples_in(content, manifest.shape, manifest.dtype)
     if not are_bounded(images):
         raise DataError(f"{chunk_name(number)} holds a feature that is not a number within ±{FEATURE_MAX:g}")
     if labels.max() >= len(manifest.classes):
-        most = len(manifest.classes) - 1
-        raise DataError(f"{chunk_name(number)} holds the label {labels.max()}, expected 0 to {most}")
+        max_label = len(manifest.classes) - 1
+        raise DataError(f"{chunk_name(number)} holds the label {labels.max()}, expected 0 to {max_label}")
     return images, labels
 
 
 def damaged_chunks(folder: Path) -> Iterator[tuple[str, str]]:
-    """(name, what is wrong) of each chunk that is not as the manifest in the folder says. Raises DataError."""
+    """Yield (name, problem) for each chunk that does not match the folder's manifest. Raises DataError."""
     for number, chunk in enumerate(manifest_in(folder).chunks):
         name = chunk_name(number)
         try:

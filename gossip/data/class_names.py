@@ -1,7 +1,7 @@
-"""Finds out which of a swarm's classes a person means: Cat, cats and "cat " are one class, CD4+ and CD4- are two.
+"""Matches a user's labels to a swarm's classes: Cat, cats and "cat " are one class, CD4+ and CD4- are two.
 
 Members name their folders and labels themselves. Names that differ in case, spaces or accents are matched. Names that
-differ in a sign, a number or a negation are different classes. About other similar names the person is asked, and an
+differ in a sign, a number or a negation are different classes. The user is asked about other similar names, and an
 answer is proposed only for what looks like a typing error: opposites often share most of their letters.
 """
 
@@ -18,143 +18,174 @@ from itertools import groupby
 from gossip.errors import DataError
 from gossip.util.text import first_of, normalised
 
-NEAR = 0.8  # of two names' letters are the same, in the same order: cow and crow, or a typing error
-WORD_FROM = 3  # letters, from which on a word has a plural or a typing error: "type A" and "type AS" are two names
-CODES_MOST = 3  # classes that are only numbers; more of them are digits, grades or years, and mean the same everywhere
-COMPARED_MOST = 1_000  # classes among which a plural or an accent is looked for in one data set
-NAMES_KEPT = 1 << 17  # whose plain form is remembered: twice the most classes of a swarm
+SIMILARITY_MIN = 0.8  # minimum difflib ratio for names to count as similar, such as cow and crow
+WORD_LENGTH_MIN = 3  # shorter words are not checked for plurals or typos: "type A" is not "type AS"
+CODE_CLASSES_MAX = 3  # up to this many numeric classes are arbitrary codes; more are digits, grades or years
+COMPARED_CLASSES_MAX = 1_000  # with more classes, a data set's splits are not matched by plurals or accents
+NAME_CACHE_SIZE = 1 << 17  # twice the maximum number of classes
 
-# Of Latin, Greek and Cyrillic letters; other scripts' marks are letters, and U+0338 is the stroke of "not equal".
+# Combining accents of Latin, Greek and Cyrillic. Other scripts' marks are significant, as is the stroke of "not equal".
 ACCENTS = re.compile("[\u0300-\u0337\u0339-\u036f]")
 SAME_SIGNS = str.maketrans(
     dict.fromkeys("\u2010\u2011\u2012\u2013\u2014\u2212", "-")
     | dict.fromkeys("\u00ad\u200b\u200e\u200f\u2060\ufe0f\ufeff", "")
     | {"≤": "<=", "≥": ">=", "\u2019": "'", "\u2018": "'", "\u2032": "'", "_": " "}
 )
-PUNCTUATION = re.compile(r"""[\s.,;:"“”„«»()\[\]{}/\\、。・]""")  # which means nothing, except beside numbers
+PUNCTUATION = re.compile(r"""[\s.,;:"“”„«»()\[\]{}/\\、。・]""")  # ignored, except next to numbers
 POWER = re.compile(r"(?<=\d)(?=[⁰¹²³⁴-⁹])")
 INTERVAL = re.compile(r"[][(]\s*[-+]?(\d|inf).*[][)]")  # (0, 10] and [0, 10) are different
 NUMBER = re.compile(r"[-+]?\d+(\.\d*)?")
 ROMAN = re.compile(r"[ivx]+[abc]?")
-# Before or after a name, as a word or a part of one, in plain form. Names with a negation that is not listed are asked
-# about, or not similar at all.
-NOT_BEFORE = (
+# Negating prefixes and suffixes, normalised as by `_plain`. A name with an unlisted negation is never matched without
+# asking the user.
+NEGATING_PREFIXES = (
     "a", "ab", "an", "anti", "de", "dis", "dys", "il", "im", "in", "ir", "mal", "mis", "no", "non", "not", "un",
     "without", "kein", "keine", "nicht", "ohne", "des", "pas", "sans", "sin", "nao", "sem", "senza", "on", "niet",
     "geen", "o", "u", "ikke", "inte", "ei", "epa", "ne", "nie", "bez", "tidak", "не", "без", "α", "μη",
     "不", "非", "无", "無", "未", "没有", "비", "불", "غير", "לא", "अ",
 )  # fmt: skip
-NOT_AFTER = ("less", "free", "neg", "negative", "los", "frei", "loos", "siz", "suz", "degil", "なし", "ない", "아님")
+NEGATING_SUFFIXES = (
+    "less",
+    "free",
+    "neg",
+    "negative",
+    "los",
+    "frei",
+    "loos",
+    "siz",
+    "suz",
+    "degil",
+    "なし",
+    "ない",
+    "아님",
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Meant:
-    """What is known of our labels.
+class LabelMatches:
+    """The result of matching local labels to the swarm's classes.
 
-    names: the swarm's class for each label, "" for one that it does not have. unsure: the labels to ask about, each
-    with the probable answer, or with "" where none may be proposed.
+    Attributes:
+        names: The swarm's class for each resolved label, or "" if the swarm has no such class.
+        unsure: The labels that the user must confirm, each with a suggested class or "".
     """
 
     names: Mapping[str, str]
     unsure: Mapping[str, str]
 
 
-def meant(labels: Collection[str], classes: Sequence[str], answers: Mapping[str, str]) -> Meant:
-    """Which of the swarm's classes these labels are. answers: what somebody has said, by label.
+def meant(labels: Collection[str], classes: Sequence[str], answers: Mapping[str, str]) -> LabelMatches:
+    """Match local labels to the swarm's classes.
 
-    Where the classes are 0 and 1, these are codes, which other data may use the other way round: that is never certain.
-    Nor is it certain that two labels are one class, as glass and glasses, unless they differ only in case or spaces.
-    Raises DataError where an answer names a label or a class that does not exist.
+    Numeric codes such as 0 and 1 always need confirmation, because other members may use them the other way round. So
+    do two labels that match one class, such as glass and glasses, unless they differ only in case or spaces.
+
+    Args:
+        labels: The labels in the local data.
+        classes: The swarm's class names.
+        answers: The classes that the user has already chosen, by label.
+
+    Raises:
+        DataError: If an answer names an unknown label or class.
     """
-    given = {
-        _found(label, labels, "your data have"): name and _found(name, classes, f"{label!r} can be one of")
+    confirmed = {
+        _require_class(label, labels, "your data have"): name
+        and _require_class(name, classes, f"{label!r} can be one of")
         for label, name in answers.items()
     }
-    are_codes = len(classes) <= CODES_MOST and all(name.strip().isdecimal() for name in classes)
-    same = {label: same_class(label, classes) for label in labels if label not in given}
+    are_codes = len(classes) <= CODE_CLASSES_MAX and all(name.strip().isdecimal() for name in classes)
+    matches = {label: same_class(label, classes) for label in labels if label not in confirmed}
     spellings: dict[str, set[str]] = {}  # of our labels, by the swarm's class
-    for label, name in same.items():
+    for label, name in matches.items():
         if name:
             spellings.setdefault(name, set()).add(_spelling(label))
-    names, unsure = dict(given), {}
-    for label, name in same.items():
+    names = dict(confirmed)
+    unsure = {}
+    for label, name in matches.items():
         if not name:
-            near = _near(label, classes, taken=spellings)
+            suggestion = _suggest_class(label, classes, taken=spellings)
         elif len(spellings[name]) > 1 and _spelling(label) != _spelling(name):
-            near = ""
+            suggestion = ""
         else:
-            near = name if are_codes else None
-        if near is None:
+            suggestion = name if are_codes else None
+        if suggestion is None:
             names[label] = name
         else:
-            unsure[label] = near
-    return Meant(names, unsure)
+            unsure[label] = suggestion
+    return LabelMatches(names, unsure)
 
 
 def same_class(label: str, classes: Sequence[str]) -> str:
-    """The class of that name, however it is written; "" where there is none, or more than one."""
+    """Return the class that matches `label` up to spelling, or "" if there is no unique match."""
     if label in classes:
         return label
-    own = _plain(label)
-    alike = [name for name in classes if _letters(name) == _letters(label)]
-    if len(alike) > 1:  # x1 and x+1: every mark counts among these, so x-1 is neither
-        found = [name for name in alike if _spelling(name) == _spelling(label)]
-        found = found or [name for name in alike if _plain(name) == own and name.count("-") == label.count("-")]
-    else:
-        found = [name for name in alike if _plain(name) == own] or [
-            name for name in classes if _plain(name) in _plurals(label) or own in _plurals(name)
+    plain_label = _plain(label)
+    candidates = [name for name in classes if _letters(name) == _letters(label)]
+    if len(candidates) > 1:  # if classes differ only in symbols (x1, x+1), these must match too
+        matches = [name for name in candidates if _spelling(name) == _spelling(label)]
+        matches = matches or [
+            name for name in candidates if _plain(name) == plain_label and name.count("-") == label.count("-")
         ]
-    return found[0] if len(found) == 1 else ""
+    else:
+        matches = [name for name in candidates if _plain(name) == plain_label] or [
+            name for name in classes if _plain(name) in _plurals(label) or plain_label in _plurals(name)
+        ]
+    return matches[0] if len(matches) == 1 else ""
 
 
 def further_classes(named: Sequence[str], present: Sequence[str]) -> list[str]:
-    """Those of the named classes that are not present. Who names both glass and glasses means two classes."""
-    same = {name: same_class(name, present) for name in named}
-    exact = {found for name, found in same.items() if _spelling(name) == _spelling(found)}
+    """Return the names in `named` that match no class in `present`. If both are named, glass and glasses differ."""
+    matches = {name: same_class(name, present) for name in named}
+    exact = {match for name, match in matches.items() if _spelling(name) == _spelling(match)}
     return [
-        name for name, found in same.items() if not found or (found in exact and _spelling(name) != _spelling(found))
+        name for name, match in matches.items() if not match or (match in exact and _spelling(name) != _spelling(match))
     ]
 
 
 def in_one_spelling(parts: Iterable[Collection[str]]) -> dict[str, str]:
-    """The first name of each label's class. parts: the labels of each part of a data set, such as train and test.
+    """Map each label to the first spelling of its class. `parts` has the labels of each split, such as train.
 
     Labels of one part are the same class only if they differ in case or spaces: glass and glasses may be two.
     """
-    usual: dict[str, str] = {}
+    canonical: dict[str, str] = {}
     by_spelling: dict[str, str] = {}
     for labels in parts:
         present = {by_spelling.get(_spelling(label)) for label in labels}
-        absent = [*{*by_spelling.values()} - present] if len(by_spelling) <= COMPARED_MOST else []
+        absent = [*{*by_spelling.values()} - present] if len(by_spelling) <= COMPARED_CLASSES_MAX else []
         for label in labels:
             if (spelling := _spelling(label)) not in by_spelling:
                 by_spelling[spelling] = (len(spelling) > 1 and same_class(label, absent)) or label
-            usual[label] = by_spelling[spelling]
-    return usual
+            canonical[label] = by_spelling[spelling]
+    return canonical
 
 
-def _found(label: str, labels: Collection[str], whose: str) -> str:
-    found = same_class(label, [*labels])
-    if not found:
-        raise DataError(f"no class {label!r}: {whose} {first_of([*labels], 10)}")
-    return found
+def _require_class(label: str, labels: Collection[str], error_prefix: str) -> str:
+    match = same_class(label, [*labels])
+    if not match:
+        raise DataError(f"no class {label!r}: {error_prefix} {first_of([*labels], 10)}")
+    return match
 
 
 # -- Similar names ---------------------------------------------------------------------------------------------------
 
 
-def _near(label: str, classes: Sequence[str], taken: Collection[str]) -> str | None:
-    """The class to propose; "" where the label may be one of them, but it is open which; None where it is none.
+def _suggest_class(label: str, classes: Sequence[str], taken: Collection[str]) -> str | None:
+    """Suggest a class for an unmatched label. Return "" if that is ambiguous, and None if no class is similar.
 
-    taken: the classes that other labels of the same data are.
+    `taken` holds the classes that other local labels already match.
     """
-    matcher, similar = SequenceMatcher(b=_letters(label), autojunk=False), []
+    matcher = SequenceMatcher(b=_letters(label), autojunk=False)
+    similar = []
     for name in classes:
         if _are_one_number(label, name):
             similar.append(name)
         elif _signs(name) == _signs(label) and not _negates(label, name) and not _negates(name, label):
             matcher.set_seq1(_letters(name))
-            if matcher.real_quick_ratio() >= NEAR and matcher.quick_ratio() >= NEAR and matcher.ratio() >= NEAR:
+            if (
+                matcher.real_quick_ratio() >= SIMILARITY_MIN
+                and matcher.quick_ratio() >= SIMILARITY_MIN
+                and matcher.ratio() >= SIMILARITY_MIN
+            ):
                 similar += [] if _differ_in_a_code(label, name) else [name]
     probable = [name for name in similar if _are_one_number(label, name) or _is_mistyped(label, name)]
     if len(probable) == 1 and probable[0] not in taken:
@@ -163,68 +194,78 @@ def _near(label: str, classes: Sequence[str], taken: Collection[str]) -> str | N
 
 
 def _are_one_number(label: str, name: str) -> bool:
-    """1, 01 and 1.0."""
+    """Return whether both names spell the same number, such as 1, 01 and 1.0."""
     return bool(NUMBER.fullmatch(label) and NUMBER.fullmatch(name)) and float(label) == float(name)
 
 
 def _negates(label: str, name: str) -> bool:
-    """Whether the label is the name with a negation: unhealthy, "cell, not infected", nicht reif, sugar-free."""
-    own, other = _letters(label), _letters(name)
-    if len(own) <= len(other):
+    """Return whether the label is the name with a negation: unhealthy, "cell, not infected", nicht reif, sugar-free."""
+    longer, shorter = _letters(label), _letters(name)
+    if len(longer) <= len(shorter):
         return False
     starts = [len("".join(_words(name)[:count])) for count in range(len(_words(name)) + 1)]
-    added = [
-        (own[start : start + len(own) - len(other)], start)
+    insertions = [
+        (longer[start : start + len(longer) - len(shorter)], start)
         for start in starts
-        if own.startswith(other[:start]) and own.endswith(other[start:])
+        if longer.startswith(shorter[:start]) and longer.endswith(shorter[start:])
     ]
-    return any((word in NOT_BEFORE and at < len(other)) or (word in NOT_AFTER and at > 0) for word, at in added)
+    return any(
+        (word in NEGATING_PREFIXES and position < len(shorter)) or (word in NEGATING_SUFFIXES and position > 0)
+        for word, position in insertions
+    )
 
 
-def _other_word(label: str, name: str) -> tuple[str, str] | None:
-    """The one word of each in which two names differ; None where they differ otherwise."""
-    own, other = _words(label), _words(name)
-    pairs = [(a, b) for a, b in zip(own, other, strict=True) if a != b] if len(own) == len(other) else []
+def _differing_words(label: str, name: str) -> tuple[str, str] | None:
+    """Return the pair of differing words if the names differ in exactly one word, else None."""
+    label_words, name_words = _words(label), _words(name)
+    pairs = (
+        [(a, b) for a, b in zip(label_words, name_words, strict=True) if a != b]
+        if len(label_words) == len(name_words)
+        else []
+    )
     return pairs[0] if len(pairs) == 1 else None
 
 
 def _differ_in_a_code(label: str, name: str) -> bool:
-    """Vitamin A and vitamin B, stage II and stage III."""
-    pair = _other_word(label, name)
+    """Return whether the names differ only in a single letter or Roman numeral, such as vitamin A and vitamin B."""
+    pair = _differing_words(label, name)
     return pair is not None and all(word.isascii() and (len(word) == 1 or ROMAN.fullmatch(word)) for word in pair)
 
 
 def _is_mistyped(label: str, name: str) -> bool:
-    """Whether one letter inside a word is missing, added, wrong, or swapped with the next.
+    """Return whether one letter inside a word is missing, added, wrong, or swapped with the next.
 
     A last letter may be missing. But other first, second or last letters often make another word: micro and macro.
     """
-    pair = _other_word(label, name)
-    if pair is None or min(map(len, pair)) < WORD_FROM or not all(word.islower() for word in pair):
+    pair = _differing_words(label, name)
+    if pair is None or min(map(len, pair)) < WORD_LENGTH_MIN or not all(word.islower() for word in pair):
         return False  # in scripts without case, such as Chinese, one character may be a word
     short, long = sorted(pair, key=len)
-    at = next((place for place, letter in enumerate(short) if letter != long[place]), len(short))
+    position = next((index for index, letter in enumerate(short) if letter != long[index]), len(short))
     if long[:-1] == short:
         return not long.endswith("nt")  # can and cant
-    if not 0 < at < len(long) - 1:
+    if not 0 < position < len(long) - 1:
         return False
     if len(short) < len(long):
-        return short[at:] == long[at + 1 :]
-    is_swapped = short[at : at + 2] == long[at : at + 2][::-1] and short[at + 2 :] == long[at + 2 :]
-    return is_swapped or (at > 1 and short[at + 1 :] == long[at + 1 :])
+        return short[position:] == long[position + 1 :]
+    is_swapped = (
+        short[position : position + 2] == long[position : position + 2][::-1]
+        and short[position + 2 :] == long[position + 2 :]
+    )
+    return is_swapped or (position > 1 and short[position + 1 :] == long[position + 1 :])
 
 
 # -- Forms of a name, from the most exact to the least ---------------------------------------------------------------
 
 
 def _normal(name: str) -> str:
-    """With one character for each that Unicode has several for."""
+    """Normalise Unicode variants of the same character."""
     return normalised("NFKC", POWER.sub("^", name)).translate(SAME_SIGNS).strip()
 
 
-@lru_cache(NAMES_KEPT)
+@lru_cache(NAME_CACHE_SIZE)
 def _spelling(name: str) -> str:
-    """Without differences of case and spaces. Case counts where there is one letter only: a and A, Aa and AA."""
+    """Normalise case and spaces. Names made of one distinct letter, such as Aa and AA, keep their case."""
     text = re.sub(r"(?<!\d) | (?!\d)", "", " ".join(_normal(name).split())).rstrip(".")
     return text.casefold() if len({*text.casefold()}) > 1 else text
 
@@ -233,58 +274,59 @@ def _without_accents(text: str) -> str:
     return normalised("NFC", ACCENTS.sub("", normalised("NFKD", text.casefold())))
 
 
-def _is_letter(sign: str) -> bool:
-    """Or a digit."""
-    return unicodedata.category(sign)[0] in "LMN"
+def _is_alphanumeric(char: str) -> bool:
+    """Return whether a character is a letter, a combining mark or a digit."""
+    return unicodedata.category(char)[0] in "LMN"
 
 
-@lru_cache(NAMES_KEPT)
+@lru_cache(NAME_CACHE_SIZE)
 def _plain(name: str) -> str:
-    """In small letters, without accents, spaces, and punctuation that means nothing."""
+    """Return the name in lower case, without accents, spaces and insignificant punctuation."""
     text = _without_accents(_normal(name))
-    if not any(map(_is_letter, text)) or INTERVAL.fullmatch(text):
+    if not any(map(_is_alphanumeric, text)) or INTERVAL.fullmatch(text):
         return "".join(text.split())
     text = text[1:-1] if text[0] == text[-1] == "'" else text
-    runs = ["", *("".join(run) for _, run in groupby(text, _is_letter)), ""]
+    runs = ["", *("".join(run) for _, run in groupby(text, _is_alphanumeric)), ""]
     return "".join(
-        run if _is_letter(run[0]) else _meaning(before[-1:], run, after[:1])
+        run if _is_alphanumeric(run[0]) else _significant_marks(before[-1:], run, after[:1])
         for before, run, after in zip(runs, runs[1:], runs[2:], strict=False)
     )
 
 
-def _meaning(before: str, marks: str, after: str) -> str:
-    """What counts of the marks between two letters or digits. before, after: these; "" at a name's ends."""
+def _significant_marks(before: str, marks: str, after: str) -> str:
+    """Return the significant part of the punctuation `marks`, given the adjacent characters ("" at either end)."""
     if before.isdecimal() and after.isdecimal():
         return "".join(marks.split()) or " "
     if before and after and marks in ("-", " - ", "'"):  # red-panda, COVID-19
         return ""
     is_decimal_point = after.isdecimal() and marks.endswith(".") and (not before or len(marks) > 1)
-    return PUNCTUATION.sub("", marks) + "." * is_decimal_point
+    return PUNCTUATION.sub("", marks) + ("." if is_decimal_point else "")
 
 
-@lru_cache(NAMES_KEPT)
+@lru_cache(NAME_CACHE_SIZE)
 def _signs(name: str) -> tuple[str, ...]:
-    """A name's numbers and signs, whatever separates two numbers: 18-25 may be 18_25."""
+    """Return a name's numbers and symbols. Separators between numbers are dropped, so 18-25 equals 18_25."""
     text = re.sub(r"(?<=\d)[-.,/: ](?=\d)", " ", _plain(name))
-    return tuple(sign for sign in re.findall(r"\d+|\S", text) if sign.isdecimal() or not _is_letter(sign))
+    return tuple(sign for sign in re.findall(r"\d+|\S", text) if sign.isdecimal() or not _is_alphanumeric(sign))
 
 
-@lru_cache(NAMES_KEPT)
+@lru_cache(NAME_CACHE_SIZE)
 def _words(name: str) -> tuple[str, ...]:
-    """The words and numbers in small letters, without accents: type, a, 1 for typeA1."""
+    """Return the words and numbers in small letters, without accents: type, a, 1 for typeA1."""
     text = re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=\d)(?=\D)|(?<=\D)(?=\d)", " ", _normal(name))
-    return tuple("".join(run) for is_word, run in groupby(_without_accents(text), _is_letter) if is_word)
+    return tuple("".join(run) for is_word, run in groupby(_without_accents(text), _is_alphanumeric) if is_word)
 
 
-@lru_cache(NAMES_KEPT)
+@lru_cache(NAME_CACHE_SIZE)
 def _letters(name: str) -> str:
     return "".join(_words(name))
 
 
-@lru_cache(NAMES_KEPT)
+@lru_cache(NAME_CACHE_SIZE)
 def _plurals(name: str) -> tuple[str, ...]:
-    """What may be a name's English plural, in plain form."""
-    plain, last = _plain(name), "".join(_words(name)[-1:])
-    if len(last) < WORD_FROM or not last.isalpha() or not plain.endswith(last):
+    """Return the possible English plurals of a name, normalised as by `_plain`."""
+    plain = _plain(name)
+    last = "".join(_words(name)[-1:])
+    if len(last) < WORD_LENGTH_MIN or not last.isalpha() or not plain.endswith(last):
         return ()
     return f"{plain}s", f"{plain}es", *([f"{plain[:-1]}ies"] if plain.endswith("y") else [])

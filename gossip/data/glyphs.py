@@ -23,7 +23,7 @@ CHUNK = 500  # images drawn at a time, so that temporary arrays fit the CPU's ca
 
 
 def draw_glyphs(recipe: Recipe) -> tuple[NDArray[np.uint8], NDArray[np.uint8]]:
-    """The recipe's images uint8[n, 28, 28, 1] and labels uint8[n], n = train_samples + test_samples.
+    """Return the recipe's images uint8[n, 28, 28, 1] and labels uint8[n], n = train_samples + test_samples.
 
     Classes are equally frequent. The training samples come first, then the test samples. The order matters, because
     each image depends on the random numbers drawn before it.
@@ -44,7 +44,7 @@ def _draw(masters: NDArray[np.float32], labels: NDArray[np.uint8], rng: np.rando
     """Draw one image per label, uint8[n, 28, 28]."""
     n = len(labels)
     widths = len(STROKE_WIDTHS)
-    image = _place(
+    image = _warp_masters(
         masters,
         labels * widths + rng.randint(widths, size=n),
         _matrices(rng, n, size=(0.9, 1.25), turn=0.25, slant=0.25),
@@ -53,17 +53,17 @@ def _draw(masters: NDArray[np.float32], labels: NDArray[np.uint8], rng: np.rando
     )
     image *= rng.uniform(0.5, 1.0, (n, 1, 1)).astype(np.float32)
     for _ in range(2):
-        # The centre of a scrap lies just outside the image, so that only its edge is visible.
+        # The centre of a distractor lies just outside the image, so that only its edge is visible.
         angle, radius = rng.uniform(0, 2 * np.pi, n), rng.uniform(16, 20, n)
-        scrap = _place(
+        distractor = _warp_masters(
             masters,
             rng.randint(len(masters), size=n),
             _matrices(rng, n, size=(0.6, 1.1), turn=np.pi, slant=0.3),
             radius[:, None] * np.stack([np.cos(angle), np.sin(angle)], axis=1),
             np.zeros((n, 4)),
         )
-        scrap *= rng.uniform(0.0, 0.9, (n, 1, 1)).astype(np.float32)
-        np.maximum(image, scrap, out=image)
+        distractor *= rng.uniform(0.0, 0.9, (n, 1, 1)).astype(np.float32)
+        np.maximum(image, distractor, out=image)
     noise = rng.standard_normal(image.shape).astype(np.float32)
     noise *= rng.uniform(0.0, 0.12, (n, 1, 1)).astype(np.float32)
     image += noise
@@ -72,7 +72,7 @@ def _draw(masters: NDArray[np.float32], labels: NDArray[np.uint8], rng: np.rando
 
 
 def _masters() -> NDArray[np.float32]:
-    """Every digit in every stroke width, then a stroke and a dot, float32[42, 64, 64], 0..1, white on black."""
+    """Render the templates, float32[42, 64, 64] in 0..1: each digit in each stroke width, a stroke and a dot."""
     font = ImageFont.load_default(46)
     centre = MASTER_SIDE / 2
     masters = []
@@ -94,37 +94,41 @@ def _masters() -> NDArray[np.float32]:
 def _matrices(
     rng: np.random.RandomState, n: int, size: tuple[float, float], turn: float, slant: float
 ) -> NDArray[np.float64]:
-    """Random linear maps from image to master, float64[n, 2, 2]: each axis scaled separately, slanted, then turned.
+    """Draw linear maps from image to template, float64[n, 2, 2], that scale each axis, shear and rotate.
 
-    size: range of the scale. turn, slant: greatest angle in radians, greatest shear.
+    `size` is the range of the scale, `turn` the maximum angle in radians, and `slant` the maximum shear.
     """
-    angle, lean = rng.uniform(-turn, turn, n), rng.uniform(-slant, slant, n)
-    cos, sin = np.cos(angle), np.sin(angle)
-    turned = np.stack([np.stack([cos, -sin], axis=-1), np.stack([sin, cos], axis=-1)], axis=-2)
-    slanted = np.zeros((n, 2, 2))
-    slanted[:, 0, 0] = slanted[:, 1, 1] = 1
-    slanted[:, 1, 0] = lean
+    angle, shear = rng.uniform(-turn, turn, n), rng.uniform(-slant, slant, n)
+    cos = np.cos(angle)
+    sin = np.sin(angle)
+    rotation = np.stack([np.stack([cos, -sin], axis=-1), np.stack([sin, cos], axis=-1)], axis=-2)
+    shear_matrix = np.zeros((n, 2, 2))
+    shear_matrix[:, 0, 0] = shear_matrix[:, 1, 1] = 1
+    shear_matrix[:, 1, 0] = shear
     scale = 2 / rng.uniform(*size, (n, 2, 1))  # master pixels per picture pixel
-    return (scale * slanted) @ turned
+    return (scale * shear_matrix) @ rotation
 
 
-def _place(
+def _warp_masters(
     masters: NDArray[np.float32],
-    chosen: NDArray[np.int64],
+    master_indices: NDArray[np.int64],
     matrices: NDArray[np.float64],
     shifts: NDArray[np.float64],
     bends: NDArray[np.float64],
 ) -> NDArray[np.float32]:
-    """Images float32[n, 28, 28] of the chosen masters, sampled bilinearly; black outside a master.
+    """Sample templates bilinearly into images, float32[n, 28, 28]. The area outside a template is black.
 
-    chosen: int[n]. matrices: [n, 2, 2], from image to master (row, column), relative to their centres. shifts: [n, 2]
-    in image pixels. bends: [n, 4], sine waves that displace rows and columns: two amplitudes in master pixels, then two
-    phases in radians.
+    Args:
+        masters: All templates.
+        master_indices: int[n], the template of each image.
+        matrices: [n, 2, 2], from image to template (row, column), relative to their centres.
+        shifts: [n, 2], in image pixels.
+        bends: [n, 4], sine waves that displace rows and columns: two amplitudes in template pixels, then two phases.
     """
     axis = np.arange(SIDE) - (SIDE - 1) / 2
     grid = np.stack(np.meshgrid(axis, axis, indexing="ij")).reshape(2, -1)
-    where = (matrices @ (grid - shifts[:, :, None])).astype(np.float32)
-    rows, columns = where[:, 0], where[:, 1]
+    coordinates = (matrices @ (grid - shifts[:, :, None])).astype(np.float32)
+    rows, columns = coordinates[:, 0], coordinates[:, 1]
     wave = np.float32(WAVES * 2 * np.pi / MASTER_SIDE)
     by_row, by_column, row_phase, column_phase = bends.astype(np.float32).T[:, :, None]
     rows, columns = (
@@ -134,9 +138,10 @@ def _place(
     last = np.float32(MASTER_SIDE - 1.001)
     rows = np.clip(rows + (MASTER_SIDE - 1) / 2, 0, last)
     columns = np.clip(columns + (MASTER_SIDE - 1) / 2, 0, last)
-    top, left = rows.astype(np.int32), columns.astype(np.int32)
+    top = rows.astype(np.int32)
+    left = columns.astype(np.int32)
     down, right = rows - top, columns - left
-    corner = np.asarray(chosen, dtype=np.int32)[:, None] * MASTER_SIDE**2 + top * MASTER_SIDE + left
+    corner = np.asarray(master_indices, dtype=np.int32)[:, None] * MASTER_SIDE**2 + top * MASTER_SIDE + left
     flat = masters.ravel()
     upper = flat[corner] * (1 - right) + flat[corner + 1] * right
     lower = flat[corner + MASTER_SIDE] * (1 - right) + flat[corner + MASTER_SIDE + 1] * right

@@ -1,6 +1,6 @@
 """Divides the training samples into shards. Every node computes the same division, so nobody has to assign them.
 
-Knows labels, shards and a seed. Does not know pixels or peers. Only the sharding itself imports numpy: an experiment
+The division depends only on the labels, the number of shards and a seed. numpy is imported lazily, so an experiment
 with an error is refused before anything heavy is imported.
 """
 
@@ -46,16 +46,16 @@ class Partition:
         if k > class_count:
             raise SpecError(f"expected at most classes({class_count}): the data set has {class_count} classes")
         if shards * k < class_count:
-            fewest = f"classes({-(-class_count // shards)}) or shards = {-(-class_count // k)}"
+            suggestion = f"classes({-(-class_count // shards)}) or shards = {-(-class_count // k)}"
             raise SpecError(
                 f"{shards} shards of {k} classes leave out {class_count - shards * k} of the {class_count}"
-                f" classes; expected at least {fewest}"
+                f" classes; expected at least {suggestion}"
             )
 
     def shard(
         self, labels: NDArray[np.uint16], class_count: int, shards: int, shard: int, seed: int
     ) -> NDArray[np.int64]:
-        """The sorted indices of the samples in one shard: int64[m], m >= 1.
+        """Return the sorted indices of the samples in one shard: int64[m], m >= 1.
 
         labels: uint16[n], each below class_count. The shards 0 .. shards - 1 of one seed are disjoint and
         cover every sample. With more nodes than shards the caller takes the node's number modulo `shards`.
@@ -72,16 +72,16 @@ class Partition:
         # numpy compute the same shards.
         rng = np.random.RandomState([seed, 0x73686172])
         if self.kind == "iid":
-            shard_of = rng.permutation(np.arange(len(labels)) % shards)  # sizes differ by at most one
+            assignment = rng.permutation(np.arange(len(labels)) % shards)  # sizes differ by at most one
         elif self.kind == "dirichlet":
-            shard_of = _split_dirichlet(labels, class_count, shards, self.alpha, rng)
+            assignment = _split_dirichlet(labels, class_count, shards, self.alpha, rng)
         else:
-            shard_of = _split_classes(labels, class_count, shards, self.classes_max, rng)
-        return np.flatnonzero(shard_of == shard)
+            assignment = _split_classes(labels, class_count, shards, self.classes_max, rng)
+        return np.flatnonzero(assignment == shard)
 
 
 def parse_partition(text: str) -> Partition:
-    """A Partition from "iid", "dirichlet(0.3)" or "classes(3)". Raises SpecError."""
+    """Return a Partition from "iid", "dirichlet(0.3)" or "classes(3)". Raises SpecError."""
     match = re.fullmatch(r"\s*(iid|(dirichlet|classes)\s*\(\s*([0-9][0-9.e+-]*)\s*\))\s*", text)
     if match and match[1] == "iid":
         return Partition("iid")
@@ -94,7 +94,7 @@ def parse_partition(text: str) -> Partition:
 
 
 def shard_of_key(public_key: bytes, seed: int, shards: int) -> int:
-    """A node's shard, computed from its public key and the experiment alone.
+    """Return a node's shard, computed from its public key and the experiment alone.
 
     The choice is random: with as many nodes as shards, some shards belong to no node and others to two. Nodes that are
     numbered can do better.
@@ -106,32 +106,32 @@ def shard_of_key(public_key: bytes, seed: int, shards: int) -> int:
 def _split_dirichlet(
     labels: NDArray[np.uint16], class_count: int, shards: int, alpha: float, rng: np.random.RandomState
 ) -> NDArray[np.int64]:
-    """The shard of every sample, int64[n]. One shard after the other draws its class mix, and takes samples by it.
+    """Assign each sample to a shard, int64[n]. Each shard in turn draws a class mix and takes samples accordingly.
 
     As in Hsu et al., a class without samples left is removed from the mixes of later shards.
     """
     import numpy as np
 
-    piles = [rng.permutation(np.flatnonzero(labels == c)) for c in range(class_count)]
-    left = np.array([pile.size for pile in piles])
-    shard_of = np.empty(len(labels), dtype=np.int64)
+    indices_by_class = [rng.permutation(np.flatnonzero(labels == c)) for c in range(class_count)]
+    remaining = np.array([class_indices.size for class_indices in indices_by_class])
+    assignment = np.empty(len(labels), dtype=np.int64)
     for shard in range(shards):
         mix = _dirichlet(alpha, class_count, rng)
-        wanted = len(labels) * (shard + 1) // shards - len(labels) * shard // shards
-        while wanted:
-            weights = np.where(left > 0, mix, 0.0)
+        needed = len(labels) * (shard + 1) // shards - len(labels) * shard // shards
+        while needed:
+            weights = np.where(remaining > 0, mix, 0.0)
             if not weights.any():  # no samples are left of the classes in this mix
-                weights = left.astype(np.float64)
-            taken = np.minimum(rng.multinomial(wanted, weights / weights.sum()), left)
-            for c in np.flatnonzero(taken):
-                shard_of[piles[c][left[c] - taken[c] : left[c]]] = shard
-            left -= taken
-            wanted -= int(taken.sum())
-    return shard_of
+                weights = remaining.astype(np.float64)
+            counts = np.minimum(rng.multinomial(needed, weights / weights.sum()), remaining)
+            for c in np.flatnonzero(counts):
+                assignment[indices_by_class[c][remaining[c] - counts[c] : remaining[c]]] = shard
+            remaining -= counts
+            needed -= int(counts.sum())
+    return assignment
 
 
 def _dirichlet(alpha: float, size: int, rng: np.random.RandomState) -> NDArray[np.float64]:
-    """One draw from Dirichlet(alpha, ..., alpha), float64[size], computed from the logarithms of gamma variates.
+    """Draw from Dirichlet(alpha, ..., alpha), float64[size], computed from the logarithms of gamma variates.
 
     G(alpha) = G(alpha + 1) U^(1/alpha) (Marsaglia and Tsang 2000). With logarithms, a small alpha cannot give 0/0.
     """
@@ -145,7 +145,7 @@ def _dirichlet(alpha: float, size: int, rng: np.random.RandomState) -> NDArray[n
 def _split_classes(
     labels: NDArray[np.uint16], class_count: int, shards: int, classes_max: int, rng: np.random.RandomState
 ) -> NDArray[np.int64]:
-    """The shard of every sample, int64[n]. The shards that hold a class split it equally.
+    """Return the shard of every sample, int64[n]. The shards that hold a class split it equally.
 
     A shard may end up empty, where its classes have fewer samples than shards. It gets one sample of the largest shard.
     """
@@ -155,21 +155,21 @@ def _split_classes(
     for shard, classes in enumerate(class_sets(class_count, shards, classes_max, rng.permutation(class_count))):
         for c in classes:
             holders[c].append(shard)
-    shard_of = np.empty(len(labels), dtype=np.int64)
+    assignment = np.empty(len(labels), dtype=np.int64)
     for c, shards_of_class in enumerate(holders):
-        pile = rng.permutation(np.flatnonzero(labels == c))
-        shard_of[pile] = np.array(shards_of_class)[np.arange(pile.size) % len(shards_of_class)]
-    sizes = np.bincount(shard_of, minlength=shards)
+        class_indices = rng.permutation(np.flatnonzero(labels == c))
+        assignment[class_indices] = np.array(shards_of_class)[np.arange(class_indices.size) % len(shards_of_class)]
+    sizes = np.bincount(assignment, minlength=shards)
     for empty in np.flatnonzero(sizes == 0):
         largest = sizes.argmax()
-        shard_of[np.flatnonzero(shard_of == largest)[0]] = empty
+        assignment[np.flatnonzero(assignment == largest)[0]] = empty
         sizes[largest] -= 1
         sizes[empty] += 1
-    return shard_of
+    return assignment
 
 
 def class_sets(class_count: int, shards: int, classes_max: int, order: NDArray[np.int64]) -> list[list[int]]:
-    """The classes of each shard. One shard after the other takes the classes that the fewest shards have so far.
+    """Return the classes of each shard. One shard after the other takes the classes that the fewest shards have so far.
 
     Among classes with equally many shards, those that another shard took first are preferred, so that the last shards
     share classes with many others. The numbers of shards per class differ by one at most.
@@ -177,12 +177,12 @@ def class_sets(class_count: int, shards: int, classes_max: int, order: NDArray[n
     order: a permutation of the classes, drawn from the seed. Example: ten classes and 4 shards of 3, in the order 0..9,
     give 0-2, 3-5, 6-8, and 9 with 0 and 3.
     """
-    holders, place = [0] * class_count, [0] * class_count
+    holders, last_position = [0] * class_count, [0] * class_count
     sets = []
     for _ in range(shards):
-        chosen = sorted(order.tolist(), key=lambda c: (holders[c], place[c]))[:classes_max]
+        chosen = sorted(order.tolist(), key=lambda c: (holders[c], last_position[c]))[:classes_max]
         for position, c in enumerate(chosen):
             holders[c] += 1
-            place[c] = position
+            last_position[c] = position
         sets.append(chosen)
     return sets

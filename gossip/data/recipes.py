@@ -1,6 +1,6 @@
 """Reads and checks recipes. A recipe is a small TOML file that describes a data set and says where its files come from.
 
-Knows names, shapes, classes, hashes and urls. Does not know pixels, and does not import numpy, because every `gossip`
+A recipe has only metadata: names, shapes, classes, hashes and URLs. This module avoids numpy, because every `gossip`
 command reads the recipe. Joining nodes receive the recipe as JSON, inside the spec. So all limits are part of the
 types: they hold for a peer's recipe as for a local file.
 """
@@ -29,7 +29,7 @@ FILE_NAME = r"^([^\W_][\w .()+-]{0,63}/){0,2}[^\W_][\w .()+-]{0,127}\Z"
 RECIPE_NAME = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z"
 URL = r"^https?://[!-~]{1,500}\Z"
 SHA256 = r"^[0-9a-f]{64}\Z"
-IN_WORDS = {
+PATTERN_DESCRIPTIONS = {
     FILE_NAME: "a file name of letters, digits, spaces and . _ - ( ) +, in two folders at most, with / between them",
     RECIPE_NAME: "up to 64 letters, digits, '.', '_', '-'",
     URL: "a url that begins with http:// or https://, without spaces",
@@ -50,10 +50,10 @@ ColumnName = Annotated[str, Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
 Columns = Annotated[tuple[tuple[ColumnName, float, float], ...], Meta(max_length=4096)]
 ClassName = Annotated[str, Meta(min_length=1, max_length=64)]
 Role = Literal["train_images", "train_labels", "test_images", "test_labels", "manifest"]
-# Both kinds of chunks are read in one way; they say how pictures of other shapes became images. That is no key of its
-# own, because nodes compare their recipes, and version 0.1.0 refuses one with an additional key.
-# "own" has no files: each member trains on data of its own, in this form.
-# "float-" holds float32 features in place of pixels. Versions before 0.4.0 refuse a format that they do not know.
+# "cropped-": pictures were cropped to size instead of padded. This is not a separate key, because nodes compare their
+# recipes, and version 0.1.0 rejects unknown keys.
+# "own": there are no files. Each member trains on its own data, in the shape that the recipe describes.
+# "float-": samples are float32 features instead of pixels. Versions before 0.4.0 reject these formats.
 Format = Literal["glyphs", "idx", "zips", "chunks", "cropped-chunks", "own", "cropped-own", "float-chunks", "float-own"]
 Dtype = Literal["uint8", "float32"]  # of a sample's values: pixels, or features
 VALUE_BYTES: dict[Dtype, int] = {"uint8": 1, "float32": 4}
@@ -116,8 +116,8 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     test_samples: Samples
     seed: Annotated[int, Meta(ge=0, lt=2**32)] = 0  # for drawing images, or for shuffling
     files: Annotated[tuple[RecipeFile, ...], Meta(max_length=FILES_MAX)] = ()
-    # Of members' own tables: each number's name with its usual range, and the column of the classes. Left out
-    # of every other recipe, because nodes compare them, and those before version 0.3.0 do not know these keys.
+    # Set only if members train on their own tables: each feature's name and typical range, and the label column. Other
+    # recipes omit these keys, because nodes compare recipes and versions before 0.3.0 do not know them.
     columns: Columns | UnsetType = UNSET
     label: Annotated[str, Meta(max_length=COLUMN_CHARS_MAX)] | UnsetType = UNSET
     formats: ColumnFormats | UnsetType = UNSET  # units and codes of those columns, if any; 0.5.0 refuses this key
@@ -127,12 +127,12 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     @property
     def is_own(self) -> bool:
-        """Whether it only describes data that each member brings, and keeps."""
+        """Whether each member trains on its own local data, so that the recipe only describes their form."""
         return self.format.endswith("own")
 
     @property
     def dtype(self) -> Dtype:
-        """Of its samples' values."""
+        """The data type of a sample's values."""
         return "float32" if self.format.startswith("float") else "uint8"
 
     @property
@@ -152,7 +152,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     @property
     def fit(self) -> Literal["pad", "crop"]:
-        """How pictures of other shapes become images: gossip.data.images."""
+        """How pictures of another aspect ratio are resized: see `gossip.data.images.read_image`."""
         return "crop" if self.format.startswith("cropped") else "pad"
 
     def __post_init__(self) -> None:
@@ -164,7 +164,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             raise ValueError(f"expected mean and std with one number per channel ({channels})")
         if len(set(self.classes)) != len(self.classes):
             raise ValueError("expected every class once in classes")
-        # Of chunks only what is held out is in memory as a whole.
+        # A chunked data set needs only its held-out split in memory at once.
         in_memory = self.test_samples * self.image_bytes if self.is_chunked else self.pixel_bytes
         if in_memory > PIXEL_BYTES_MAX:
             raise ValueError(f"expected at most {PIXEL_BYTES_MAX} bytes of pixels in memory")
@@ -188,25 +188,25 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             raise ValueError("expected backbone and backbone_sha256 together, with float32 features and no columns")
         if any(not low < high for _, low, high in self.columns or ()):
             raise ValueError("expected columns with two numbers, the lower one first")
-        trained_on = {file.sha256 for file in self.files if file.role == "train_images"}
+        train_hashes = {file.sha256 for file in self.files if file.role == "train_images"}
         for file in self.files:
-            if self.format == "zips" and file.role == "test_images" and file.sha256 in trained_on:
+            if self.format == "zips" and file.role == "test_images" and file.sha256 in train_hashes:
                 raise ValueError(f"expected different files for training and testing, but {file.name} is used for both")
 
 
 def find_recipe(name_or_path: str, beside: Path | None = None) -> Recipe:
-    """The recipe of that name, or in that .toml file (relative to `beside`, else to the working folder).
+    """Return the recipe of that name, or in that .toml file (relative to `beside`, else to the working folder).
 
     Raises SpecError: no such recipe, or one that cannot be read.
     """
     if name_or_path.lower().endswith(".toml"):
         return read_recipe((beside or Path()) / name_or_path)
-    known = {path.stem: path for path in sorted(recipe_folder().glob("*.toml"))}
-    if name_or_path.lower() in known:  # people write MNIST
-        return read_recipe(known[name_or_path.lower()])
-    near = difflib.get_close_matches(name_or_path.lower(), known, n=1, cutoff=0.5)
-    hint = f"did you mean {near[0]}? " if near else ""
-    raise SpecError(f"no such recipe; {hint}expected one of {', '.join(known)}, or the path of a .toml file")
+    built_in = {path.stem: path for path in sorted(recipe_folder().glob("*.toml"))}
+    if name_or_path.lower() in built_in:  # people write MNIST
+        return read_recipe(built_in[name_or_path.lower()])
+    matches = difflib.get_close_matches(name_or_path.lower(), built_in, n=1, cutoff=0.5)
+    hint = f"did you mean {matches[0]}? " if matches else ""
+    raise SpecError(f"no such recipe; {hint}expected one of {', '.join(built_in)}, or the path of a .toml file")
 
 
 def read_recipe(path: Path) -> Recipe:
@@ -222,13 +222,13 @@ def read_recipe(path: Path) -> Recipe:
     except ValueError as error:
         raise SpecError(f"{path}: {error}") from error
     try:
-        return msgspec.convert(_as_meant(table), Recipe)
+        return msgspec.convert(_normalise_files(table), Recipe)
     except msgspec.ValidationError as error:
         raise SpecError(f"{path}: {_explain(str(error))}") from error
 
 
-def _as_meant(table: dict[str, Any]) -> dict[str, Any]:
-    """The table with hashes in small letters and file names in Unicode's composed form (NFC).
+def _normalise_files(table: dict[str, Any]) -> dict[str, Any]:
+    """Return the table with hashes in small letters and file names in Unicode's composed form (NFC).
 
     PowerShell prints a SHA-256 in capitals. Macs store an accent as a character of its own, after its letter.
     """
@@ -242,20 +242,20 @@ def _as_meant(table: dict[str, Any]) -> dict[str, Any]:
 
 
 def _explain(text: str) -> str:
-    """msgspec's error as users read it, with the key first: "files[0].bytes: expected int, got str"."""
-    what, _, where = text.replace("`", "").partition(" - at $")
-    where = where.lstrip(".")
-    for pattern, words in IN_WORDS.items():
-        what = what.replace(f"str matching regex {pattern!r}", words)
-    if what.startswith("Invalid enum value"):
-        what += f"; expected one of {', '.join(ROLES if where.endswith('role') else FORMATS)}"
-    unknown = re.fullmatch(r"Object contains unknown field (\S+)", what)
+    """Rewrite a msgspec error for users, with the key first: "files[0].bytes: expected int, got str"."""
+    problem, _, location = text.replace("`", "").partition(" - at $")
+    location = location.lstrip(".")
+    for pattern, words in PATTERN_DESCRIPTIONS.items():
+        problem = problem.replace(f"str matching regex {pattern!r}", words)
+    if problem.startswith("Invalid enum value"):
+        problem += f"; expected one of {', '.join(ROLES if location.endswith('role') else FORMATS)}"
+    unknown = re.fullmatch(r"Object contains unknown field (\S+)", problem)
     if unknown:
-        key = f"{where}.{unknown[1]}" if where else unknown[1]
-        known = (RecipeFile if where.startswith("files") else Recipe).__struct_fields__
-        return f"{key}: unknown key; expected one of {', '.join(known)}"
-    missing = re.fullmatch(r"Object missing required field (\S+)", what)
+        key = f"{location}.{unknown[1]}" if location else unknown[1]
+        valid_keys = (RecipeFile if location.startswith("files") else Recipe).__struct_fields__
+        return f"{key}: unknown key; expected one of {', '.join(valid_keys)}"
+    missing = re.fullmatch(r"Object missing required field (\S+)", problem)
     if missing:
-        return f"{where}.{missing[1]}: missing".lstrip(".") + "; expected this key"
-    what = what[:1].lower() + what[1:]
-    return f"{where}: {what}" if where else what
+        return f"{location}.{missing[1]}: missing".lstrip(".") + "; expected this key"
+    problem = problem[:1].lower() + problem[1:]
+    return f"{location}: {problem}" if location else problem

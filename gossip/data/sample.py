@@ -1,6 +1,6 @@
 """Selects a part of the training data for quick trials: a stratified sample, in which every class keeps its share.
 
-Knows labels and a seed. Does not know pixels or shards. Only taking the sample imports numpy: an experiment with an
+The selection depends only on the labels and a seed. numpy is imported lazily, so that an experiment with an
 error is refused before anything heavy is imported.
 """
 
@@ -32,7 +32,7 @@ class Sample:
         return self.count == 0 and self.share == 1.0
 
     def size(self, available: int, class_count: int) -> int:
-        """The sample's size. Raises SpecError where it is above `available`, or below the number of classes."""
+        """Return the sample's size. Raises SpecError where it is above `available`, or below the number of classes."""
         size = self.count or round(self.share * available)
         if size > available:
             raise SpecError(f"expected at most {available:,}: the data set has no more training samples")
@@ -51,7 +51,7 @@ class Sample:
             )
 
     def take(self, labels: NDArray[np.uint16], class_count: int, seed: int) -> NDArray[np.int64]:
-        """The indices of the sample, int64[size], sorted. Raises SpecError as `size` does.
+        """Return the indices of the sample, int64[size], sorted. Raises SpecError as `size` does.
 
         labels: uint16[n], each below class_count. Every class keeps its share, rounded, and at least one sample where
         it has any. With the same seed, a larger sample contains nearly all of a smaller one.
@@ -63,13 +63,15 @@ class Sample:
         sizes = np.bincount(labels, minlength=class_count)
         # RandomState, as for shards: its stream is the same in every version of numpy.
         rng = np.random.RandomState([seed, _SAMPLING])
-        piles = [rng.permutation(np.flatnonzero(labels == c)) for c in range(class_count)]
+        indices_by_class = [rng.permutation(np.flatnonzero(labels == c)) for c in range(class_count)]
         counts = _apportion(sizes, self.size(len(labels), class_count))
-        return np.sort(np.concatenate([pile[:count] for pile, count in zip(piles, counts, strict=True)]))
+        return np.sort(
+            np.concatenate([indices[:count] for indices, count in zip(indices_by_class, counts, strict=True)])
+        )
 
 
 def parse_sample(value: str | int) -> Sample:
-    """A Sample from "10%", 2000 or "2000"; all of the data from "". Raises SpecError."""
+    """Parse "10%", 2000 or "2000". An empty string selects all data. Raises SpecError for other values."""
     if value == "":
         return Sample()
     match = re.fullmatch(r"\s*([0-9]{1,15}(?:\.[0-9]+)?)\s*(%?)\s*", str(value), re.ASCII)
@@ -82,7 +84,7 @@ def parse_sample(value: str | int) -> Sample:
 
 
 def _apportion(sizes: NDArray[np.int64], size: int) -> NDArray[np.int64]:
-    """How many samples to take of each class, `size` in all, int64[classes]. Shares are kept by largest remainders.
+    """Divide `size` among the classes in proportion to `sizes`, by the largest remainder method.
 
     Every class that has samples gets at least one, taken from the class that gets most.
     """

@@ -3,9 +3,8 @@
 The tensors have their names in the layout. The file's metadata holds, as JSON, all else that is needed to use them: the
 layers, the size of an image, the classes and the normalisation; for a model of a table, also how its columns become
 features; for a model of photos, the backbone before its layers. It also holds the experiment, for information, and a
-digest over all of it. So a file can be loaded without its run folder, on another machine, or by a later version; if
-not, one sentence says why. An earlier version ignores what it does not know of in the description. Knows bytes and
-layers; does not know run folders or data sets.
+digest over all of it. So a file can be loaded without its run folder, on another machine, or by a later version; an
+earlier version ignores unknown fields of the description.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ _LENGTH = struct.Struct("<Q")
 Side = Annotated[int, Meta(ge=1, le=1024)]
 Width = Annotated[int, Meta(ge=1, le=FEATURES_MAX)]
 Numbers = Annotated[tuple[float, ...], Meta(min_length=1, max_length=4)]
-Column = tuple[str, float, float]  # of a table: a number's name, and its usual range
+Column = tuple[str, float, float]  # a table feature's name and typical range
 Dtype = Literal["uint8", "float32"]
 
 
@@ -57,11 +56,15 @@ class Privacy(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Description(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a file says of its model. mean, std: of pixels between 0 and 1, one number per channel.
+    """The model's metadata in the file.
 
-    columns: of the table that it was trained on, a value each; () for pictures. label: the column with the classes.
-    dtype: of the samples that it was trained on, pixels or features. backbone, backbone_sha256: the frozen network that
-    turns a photo into the layers' input, and the checksum of its weights, which are not in the file; "" for none.
+    Attributes:
+        mean, std: The normalisation for each channel, for pixels scaled to 0..1.
+        columns: The features of a tabular model; () for images.
+        label: The name of the table's label column.
+        dtype: The type of the training samples: uint8 pixels or float32 features.
+        backbone, backbone_sha256: The frozen feature extractor and the checksum of its weights, which are not in the
+            file; "" for none.
     """
 
     layers: Annotated[tuple[str, ...], Meta(min_length=1, max_length=256)]
@@ -113,7 +116,7 @@ class PortableModel:
 
     @property
     def shape(self) -> Shape:
-        """Of the layers' input: height, width, channels. With a backbone: 1, its features, 1."""
+        """The first layer's input shape: (height, width, channels), or (1, features, 1) after a backbone."""
         return self.layers[0].input
 
     @property
@@ -122,7 +125,7 @@ class PortableModel:
         return named_parameters(self.x, layout_of(self.layers))
 
     def build(self) -> Model:
-        """The model, to be called with x."""
+        """Return the model, to be called with x."""
         from gossip.models.model import build_model
 
         return build_model(self.layers, self.mean, self.std, batch=32)  # for evaluation, so a small batch is enough
@@ -143,11 +146,11 @@ def pack(
     formats: Sequence[ColumnFormat] = (),
     privacy: Privacy | None = None,
 ) -> bytes:
-    """The file's bytes. x: float32, at least as long as the layers need. From columns on: as in Description.
+    """Serialise a model. `x` is the flat float32 parameter vector; `Description` documents the metadata arguments.
 
-    Columns that the header has no room for, some 20,000, are left out: then their scales are only in the prepared data.
+    If the columns overflow the header (at about 20,000), they are omitted, and only the prepared data have them.
     """
-    described = Description(
+    description = Description(
         layers=tuple(layer.text for layer in layers),
         input=layers[0].input,
         classes=tuple(classes),
@@ -164,14 +167,14 @@ def pack(
     layout = layout_of(layers)
     end = list(layout.values())[-1].end
     content = np.ascontiguousarray(x[:end], "<f4").tobytes()
-    texts = {"model": msgspec.json.encode(described).decode(), "spec": spec.decode()}
+    texts = {"model": msgspec.json.encode(description).decode(), "spec": spec.decode()}
     if formats:
-        number = FORMAT_WITH_COLUMN_FORMATS
+        version = FORMAT_WITH_COLUMN_FORMATS
     elif backbone:
-        number = FORMAT_WITH_BACKBONE
+        version = FORMAT_WITH_BACKBONE
     else:
-        number = FORMAT_OF_PIXELS if dtype == "uint8" else FORMAT_OF_FEATURES
-    metadata = {"format": f"{FORMAT}{number}", "digest": _digest(texts, named_parameters(x, layout)), **texts}
+        version = FORMAT_OF_PIXELS if dtype == "uint8" else FORMAT_OF_FEATURES
+    metadata = {"format": f"{FORMAT}{version}", "digest": _digest(texts, named_parameters(x, layout)), **texts}
     table: dict[str, Any] = {"__metadata__": metadata}
     for name, slot in layout.items():
         table[name] = {"dtype": "F32", "shape": list(slot.shape), "data_offsets": [4 * slot.start, 4 * slot.end]}
@@ -183,7 +186,7 @@ def pack(
 
 
 def read(path: Path) -> PortableModel:
-    """The model in a file. Raises SpecError, one sentence: what is wrong with the file, and what to do."""
+    """Return the model in a file. Raises SpecError, one sentence: what is wrong with the file, and what to do."""
     try:
         if not path.is_file():
             raise SpecError(f"{path}: no such file; expected a model.safetensors, which a run leaves at its end")
@@ -198,7 +201,7 @@ def read(path: Path) -> PortableModel:
 
 
 def _header(start: bytes, path: Path, file: BinaryIO) -> dict[str, Any]:
-    """The JSON header, which says where each tensor is. Never reads more than HEADER_BYTES_MAX."""
+    """Return the JSON header, which says where each tensor is. Never reads more than HEADER_BYTES_MAX."""
     length = _LENGTH.unpack(start)[0] if len(start) == _LENGTH.size else 0
     head = file.read(min(length, HEADER_BYTES_MAX))
     if length < 2 or not head.startswith(b"{"):
@@ -219,50 +222,50 @@ def _header(start: bytes, path: Path, file: BinaryIO) -> dict[str, Any]:
 
 
 def _model(header: dict[str, Any], path: Path, file: BinaryIO) -> PortableModel:
-    """The model, from the header and the tensors behind it."""
+    """Return the model, from the header and the tensors behind it."""
     metadata = header.pop("__metadata__", None)
     metadata = metadata if isinstance(metadata, dict) else {}
-    number = _format_number(metadata, path)
-    described = _described(metadata, number, path)
+    version = _format_number(metadata, path)
+    description = _parse_description(metadata, version, path)
     try:
-        layers = resolve_layers(described.layers, described.input, len(described.classes))
+        layers = resolve_layers(description.layers, description.input, len(description.classes))
     except SpecError as error:
         raise SpecError(f"{path}: its layers do not fit together: {error}") from error
     layout = layout_of(layers)
     if not layout:
         raise SpecError(f"{path}: its layers have no parameters")
-    places = _places(header, layout, path)
-    size = max(end for _, end in places.values())
+    byte_ranges = _tensor_byte_ranges(header, layout, path)
+    size = max(end for _, end in byte_ranges.values())
     missing = size - (os.fstat(file.fileno()).st_size - file.tell())
     if missing:
-        what = f"truncated, {missing:,} bytes are missing" if missing > 0 else "longer than its header says"
-        raise SpecError(f"{path}: {what}; take another copy")
+        problem = f"truncated, {missing:,} bytes are missing" if missing > 0 else "longer than its header says"
+        raise SpecError(f"{path}: {problem}; take another copy")
     content = file.read(size)
     texts = {key: str(metadata.get(key, "")) for key in ("model", "spec")}
     x = np.empty(list(layout.values())[-1].end, np.float32)
     tensors = named_parameters(x, layout)
     for name, tensor in tensors.items():
-        start, end = places[name]
+        start, end = byte_ranges[name]
         tensor[...] = np.frombuffer(content[start:end], "<f4").reshape(tensor.shape)
         if not np.isfinite(tensor).all():
             raise SpecError(f"{path}: {name} is not finite: its run diverged, or the file is damaged")
-    if number > 1 and metadata.get("digest") != _digest(texts, tensors):
+    if version > 1 and metadata.get("digest") != _digest(texts, tensors):
         raise SpecError(f"{path}: damaged, its contents do not match its digest; take another copy")
     spec = texts["spec"].encode()
     return PortableModel(
         layers,
-        described.classes,
-        described.mean,
-        described.std,
+        description.classes,
+        description.mean,
+        description.std,
         x,
         spec,
-        described.columns,
-        described.label,
-        described.dtype,
-        described.backbone,
-        described.backbone_sha256,
-        described.formats,
-        described.privacy,
+        description.columns,
+        description.label,
+        description.dtype,
+        description.backbone,
+        description.backbone_sha256,
+        description.formats,
+        description.privacy,
     )
 
 
@@ -274,48 +277,51 @@ def _format_number(metadata: Mapping[str, Any], path: Path) -> int:
             f"{path}: a safetensors file, but not a model of gossip: its metadata does not say format = "
             f'"{FORMAT}{FORMAT_OF_PIXELS}"'
         )
-    if (number := int(digits)) > FORMAT_NUMBER:
+    if (version := int(digits)) > FORMAT_NUMBER:
         raise SpecError(
-            f"{path}: written by a newer gossip in format {number}, this one reads up to {FORMAT_NUMBER}; update gossip"
+            f"{path}: written by a newer gossip in format {version}, "
+            f"this one reads up to {FORMAT_NUMBER}; update gossip"
         )
-    return number
+    return version
 
 
-def _described(metadata: Mapping[str, Any], number: int, path: Path) -> Description:
+def _parse_description(metadata: Mapping[str, Any], version: int, path: Path) -> Description:
     try:
-        if number > 1:
+        if version > 1:
             return msgspec.json.decode(str(metadata["model"]), type=Description)
         spec = msgspec.json.decode(str(metadata["spec"]))  # the first format had the experiment and nothing else
         recipe = spec["recipe"]
-        known = {"layers": spec["layers"], "input": recipe["shape"]}
-        return msgspec.convert(known | {key: recipe[key] for key in ("classes", "mean", "std")}, Description)
+        fields = {"layers": spec["layers"], "input": recipe["shape"]}
+        return msgspec.convert(fields | {key: recipe[key] for key in ("classes", "mean", "std")}, Description)
     except (msgspec.DecodeError, KeyError, TypeError, RecursionError, UnicodeError) as error:
         raise SpecError(f"{path}: damaged, what it says of its model cannot be read ({error})") from error
 
 
-def _places(header: Mapping[str, Any], layout: Mapping[str, Slot], path: Path) -> dict[str, tuple[int, int]]:
-    """(start, end) of each parameter's bytes behind the header. They may have any order, but no gaps."""
-    if lacking := [name for name in layout if name not in header]:
-        raise SpecError(f"{path}: its layers need {lacking[0]}, which is not in it; the file is damaged")
-    if foreign := [name for name in header if name not in layout]:
-        raise SpecError(f"{path}: holds {foreign[0]!r}, which none of its layers has; the file is damaged")
-    places: dict[str, tuple[int, int]] = {}
+def _tensor_byte_ranges(
+    header: Mapping[str, Any], layout: Mapping[str, Slot], path: Path
+) -> dict[str, tuple[int, int]]:
+    """Return (start, end) of each parameter's bytes behind the header. They may have any order, but no gaps."""
+    if missing_names := [name for name in layout if name not in header]:
+        raise SpecError(f"{path}: its layers need {missing_names[0]}, which is not in it; the file is damaged")
+    if unexpected_names := [name for name in header if name not in layout]:
+        raise SpecError(f"{path}: holds {unexpected_names[0]!r}, which none of its layers has; the file is damaged")
+    byte_ranges: dict[str, tuple[int, int]] = {}
     for name, slot in layout.items():
         entry = header[name] if isinstance(header[name], dict) else {}
         if entry.get("dtype") != "F32" or entry.get("shape") != list(slot.shape):
-            given = f"{entry.get('dtype')}{entry.get('shape')}"
-            raise SpecError(f"{path}: {name} is said to be {given}, its layer needs F32{list(slot.shape)}")
+            actual = f"{entry.get('dtype')}{entry.get('shape')}"
+            raise SpecError(f"{path}: {name} is said to be {actual}, its layer needs F32{list(slot.shape)}")
         match entry.get("data_offsets"):
             case [int(start), int(end)] if 0 <= start and end - start == 4 * (slot.end - slot.start):
-                places[name] = start, end
+                byte_ranges[name] = start, end
             case offsets:
                 raise SpecError(f"{path}: {name} does not lie where its header says ({offsets}); the file is damaged")
-    at = 0
-    for start, end in sorted(places.values()):
-        if start != at:
+    position = 0
+    for start, end in sorted(byte_ranges.values()):
+        if start != position:
             raise SpecError(f"{path}: its tensors overlap or leave gaps; the file is damaged")
-        at = end
-    return places
+        position = end
+    return byte_ranges
 
 
 def _digest(texts: Mapping[str, str], tensors: Mapping[str, np.ndarray]) -> str:

@@ -1,9 +1,8 @@
 """Saves and loads checkpoints: a node's whole state in one file, checkpoints/checkpoint-STEP.safetensors.
 
-The tensors are the trainer's arrays. The metadata holds the notes, a JSON text, and a digest over the notes and the
-bytes of every tensor. A file is written under a temporary name and then renamed, so a checkpoint is either complete or
-absent. Two are kept: if one is damaged on disk, the run loses one interval only. A live node also keeps older ones, to
-which the swarm's owner can go back. Knows files and buffers; does not know what they mean.
+The tensors are the trainer's arrays. All other state is stored as JSON under the metadata key "notes". A digest covers
+both. Files are written atomically. The newest two are kept, so a damaged file costs only one checkpoint interval. A
+live node also keeps some older ones, to which the swarm's owner can roll back.
 """
 
 from __future__ import annotations
@@ -36,8 +35,9 @@ KEPT = 2
 # Further checkpoints of a live node. With one every minute they reach back 34 hours or more, and each is at most three
 # times as old as the next.
 OLDER_MAX = 12
-OLDER_GAP_S, OLDER_GAP_SHARE = 30.0, 0.5  # least time between two of them, also as a share of the later one's age
-OLDER_DISK_SHARE = 0.05  # of the free disk space, for all older ones together
+OLDER_GAP_S = 30.0  # minimum time between two older checkpoints
+OLDER_GAP_SHARE = 0.5  # the gap must also be this fraction of the later checkpoint's age
+OLDER_DISK_SHARE = 0.05  # fraction of the free disk space that older checkpoints may use
 PIECE_BYTES = 4 * 2**20  # copied, hashed and written at a time
 HEADER_BYTES_MAX = 16 * 2**20  # ample: the notes of 4,096 members are below 1 MiB
 _LONG_BITS = 8 * struct.calcsize("l")  # 32 on Windows
@@ -50,7 +50,7 @@ _NAME = re.compile(r"checkpoint-(\d{1,19})\.safetensors")
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """A checkpoint that was read. arrays: read-only views of the file's bytes. notes: as they were given to `save`."""
+    """A loaded checkpoint. `arrays` are read-only views of the file, and `notes` is the non-tensor state."""
 
     path: Path
     step: int
@@ -62,7 +62,7 @@ class Checkpoints:
     """The checkpoints of one run, in a folder of their own."""
 
     def __init__(self, folder: Path, older_max: int = 0) -> None:
-        """older_max: how many to keep beside the newest KEPT, the older the sparser."""
+        """Keep the newest KEPT checkpoints, and up to `older_max` older ones at growing intervals."""
         self.folder = folder
         self._older_max = older_max
 
@@ -77,54 +77,60 @@ class Checkpoints:
         path = self.folder / f"checkpoint-{step}.safetensors"
         buffers = {name: memoryview(array) for name, array in sorted(arrays.items())}
         text = json.dumps(notes, separators=(",", ":"), allow_nan=False)
-        digest = _digest_of(text)
+        digest = _compute_digest(text)
         # The digest is known only after all parts are written. This header has the final length, and is replaced then.
         header = _header(buffers, text, digest.hexdigest())
         parts = itertools.chain((header,), _pieces(buffers, digest))
         write_parts_atomically(path, parts, lambda: _header(buffers, text, digest.hexdigest()))
-        self._thin_out([old for old in self.paths() if old != path][KEPT - 1 :])
+        self._prune([old for old in self.paths() if old != path][KEPT - 1 :])
         return path
 
     def forget_older(self) -> None:
         """Delete all but the newest KEPT: the run is over."""
         self._older_max = 0
-        self._thin_out(self.paths()[KEPT:])
+        self._prune(self.paths()[KEPT:])
 
-    def _thin_out(self, older: list[Path]) -> None:
-        """Delete the checkpoints that are not to be kept, of these, which come newest first."""
+    def _prune(self, older: list[Path]) -> None:
+        """Apply the retention policy to `older`, which is sorted newest first."""
         with contextlib.suppress(OSError):  # what is left does no harm; the next save tries again
-            found = [(path, path.stat()) for path in reversed(older)]
-            ages = [time.time() - status.st_mtime for _, status in found]
-            kept = sparse(ages, self._older_max)
-            room = OLDER_DISK_SHARE * shutil.disk_usage(self.folder).free if kept else 0.0
-            for index, (path, status) in reversed(list(enumerate(found))):
-                room -= status.st_size if index in kept else 0
-                if index not in kept or room < 0:
+            files = [(path, path.stat()) for path in reversed(older)]
+            ages = [time.time() - status.st_mtime for _, status in files]
+            retained = sparse(ages, self._older_max)
+            budget_bytes = OLDER_DISK_SHARE * shutil.disk_usage(self.folder).free if retained else 0.0
+            for index, (path, status) in reversed(list(enumerate(files))):
+                budget_bytes -= status.st_size if index in retained else 0
+                if index not in retained or budget_bytes < 0:
                     path.unlink()
 
     def load(self, accept: Callable[[Checkpoint], None] = lambda _: None) -> tuple[Checkpoint | None, list[str]]:
-        """Returns (the newest valid checkpoint, errors of the newer ones, one sentence each).
+        """Load the newest valid checkpoint.
 
-        accept: raises GossipError for a checkpoint that does not belong to this run. Returns (None, []) where there is
-        no file. Raises SpecError where there are files, but none is valid.
+        Args:
+            accept: Raises GossipError for a checkpoint that does not belong to this run.
+
+        Returns:
+            The checkpoint, or None if there are no files, and an error message for each newer file that was rejected.
+
+        Raises:
+            SpecError: If there are files, but none is valid.
         """
-        wrong: list[str] = []
+        errors: list[str] = []
         for path in self.paths():
             try:
                 checkpoint = read_checkpoint(path)
                 accept(checkpoint)
-                return checkpoint, wrong
+                return checkpoint, errors
             except GossipError as error:
-                wrong.append(str(error) if str(path) in str(error) else f"{path}: {error}")
-        if wrong:
+                errors.append(str(error) if str(path) in str(error) else f"{path}: {error}")
+        if errors:
             raise SpecError(
-                f"{'; '.join(wrong)}. Put a copy of one of them back (a backup has the newest), or start anew with "
+                f"{'; '.join(errors)}. Put a copy of one of them back (a backup has the newest), or start anew with "
                 "--fresh"
             )
         return None, []
 
     def paths(self) -> list[Path]:
-        """The files, newest first."""
+        """Return the files, newest first."""
         return sorted((path for path in self._files() if _NAME.fullmatch(path.name)), key=step_of, reverse=True)
 
     def set_aside(self, newer_than: int) -> None:
@@ -142,9 +148,9 @@ class Checkpoints:
 
         Files that were set aside are deleted too, as soon as there are KEPT others again.
         """
-        is_well = len(self.paths()) >= KEPT
+        has_enough = len(self.paths()) >= KEPT
         for path in self._files():
-            if path.name.startswith(".checkpoint-") or (is_well and path.suffix == ".damaged"):
+            if path.name.startswith(".checkpoint-") or (has_enough and path.suffix == ".damaged"):
                 path.unlink(missing_ok=True)
 
     def _files(self) -> list[Path]:
@@ -155,15 +161,15 @@ class Checkpoints:
 
 
 def sparse(ages: Sequence[float], count: int) -> list[int]:
-    """The indices of checkpoints to keep, at most `count`. ages: in seconds, falling.
+    """Return the indices of checkpoints to keep, at most `count`. ages: in seconds, falling.
 
     The gaps between them grow with their age. Applied after every save, it always leaves some of each age.
     """
-    kept: list[int] = []
+    retained: list[int] = []
     for index, age in enumerate(ages):
-        if not kept or ages[kept[-1]] - age >= max(OLDER_GAP_S, OLDER_GAP_SHARE * age):
-            kept.append(index)
-    return kept[-count:] if count else []
+        if not retained or ages[retained[-1]] - age >= max(OLDER_GAP_S, OLDER_GAP_SHARE * age):
+            retained.append(index)
+    return retained[-count:] if count else []
 
 
 def step_of(path: Path) -> int:
@@ -171,12 +177,12 @@ def step_of(path: Path) -> int:
 
 
 def saved_at(path: Path, notes: Mapping[str, Any]) -> float:
-    """When a checkpoint was made: Unix time. Before version 0.3.0 its notes did not say so. Raises OSError."""
+    """Return a checkpoint's Unix time. For files from before 0.3.0, use the modification time. Raises OSError."""
     return float(notes.get("saved_at", 0.0)) or path.stat().st_mtime
 
 
 def read_notes(path: Path) -> dict[str, Any]:
-    """The notes of a checkpoint, without its arrays. Raises SpecError."""
+    """Return the notes of a checkpoint, without its arrays. Raises SpecError."""
     try:
         with path.open("rb") as file:
             length = file.read(_LENGTH.size)
@@ -200,34 +206,35 @@ def read_checkpoint(path: Path) -> Checkpoint:
         raise SpecError(f"{path}: cannot be read ({error.strerror})") from error
     except (ValueError, KeyError, TypeError, struct.error, safetensors.SafetensorError) as error:
         raise SpecError(f"{path}: damaged, no checkpoint of this version ({str(error) or 'empty'})") from error
-    contents = {name: _bytes_of(memoryview(array.data)) for name, array in sorted(arrays.items())}
-    if digest != _digest_of(notes, contents).hexdigest():
+    contents = {name: _byte_view(memoryview(array.data)) for name, array in sorted(arrays.items())}
+    if digest != _compute_digest(notes, contents).hexdigest():
         raise SpecError(f"{path}: damaged, its contents do not match its digest")
     return Checkpoint(path, step_of(path), arrays, parse_json(notes))
 
 
 def _pieces(buffers: Mapping[str, memoryview], digest: hashlib.blake2b) -> Iterator[bytes]:
-    """The bytes of all buffers, PIECE_BYTES at a time. Updates `digest`.
+    """Yield the bytes of all buffers, PIECE_BYTES at a time. Updates `digest`.
 
     Each piece is copied first: the trainer may change the buffer between hashing and writing.
     """
     for name, buffer in buffers.items():
         digest.update(_label(name, buffer.nbytes))
         for first in range(0, buffer.nbytes, PIECE_BYTES):
-            piece = bytes(_bytes_of(buffer)[first : first + PIECE_BYTES])
+            piece = bytes(_byte_view(buffer)[first : first + PIECE_BYTES])
             digest.update(piece)
             yield piece
 
 
 def _header(buffers: Mapping[str, memoryview], text: str, digest: str) -> bytes:
-    """The header of a safetensors file: its length, and JSON with the type, shape and offsets of each tensor.
+    """Return the header of a safetensors file: its length, and JSON with the type, shape and offsets of each tensor.
 
     The safetensors library is not used for this, because it would copy whole tensors.
     """
     table: dict[str, Any] = {"__metadata__": {"format": FORMAT, "digest": digest, "notes": text}}
     end = 0
     for name, buffer in buffers.items():
-        first, end = end, end + buffer.nbytes
+        first = end
+        end = end + buffer.nbytes
         table[name] = {"dtype": DTYPES[buffer.format], "shape": list(buffer.shape or ()), "data_offsets": [first, end]}
     header = json.dumps(table, separators=(",", ":")).encode()
     header += b" " * (-len(header) % 8)
@@ -239,7 +246,7 @@ def _header(buffers: Mapping[str, memoryview], text: str, digest: str) -> bytes:
 
 
 def _read_header(data: bytes) -> dict[str, Any]:
-    """The header's JSON. Raises ValueError, struct.error."""
+    """Return the header's JSON. Raises ValueError, struct.error."""
     (length,) = _LENGTH.unpack_from(data)
     if length > min(HEADER_BYTES_MAX, len(data)):
         raise ValueError("its header is longer than the file")
@@ -249,8 +256,8 @@ def _read_header(data: bytes) -> dict[str, Any]:
     return header
 
 
-def _digest_of(notes: str, contents: Mapping[str, memoryview] = MappingProxyType({})) -> hashlib.blake2b:
-    """blake2b over the notes and each tensor's name, length and bytes."""
+def _compute_digest(notes: str, contents: Mapping[str, memoryview] = MappingProxyType({})) -> hashlib.blake2b:
+    """Compute BLAKE2b over the notes and each tensor's name, length and bytes."""
     digest = hashlib.blake2b(digest_size=16)
     for name, content in {"": memoryview(notes.encode()), **contents}.items():
         digest.update(_label(name, content.nbytes))
@@ -258,8 +265,8 @@ def _digest_of(notes: str, contents: Mapping[str, memoryview] = MappingProxyType
     return digest
 
 
-def _bytes_of(buffer: memoryview) -> memoryview:
-    """A view of the same memory as bytes. `cast` refuses empty buffers whose items have several bytes."""
+def _byte_view(buffer: memoryview) -> memoryview:
+    """Return a view of the same memory as bytes. `cast` refuses empty buffers whose items have several bytes."""
     return buffer.cast("B") if buffer.nbytes else memoryview(b"")
 
 

@@ -1,4 +1,4 @@
-"""Says what an accuracy hides: skewed classes, classes that are never predicted, a model that only knows the majority.
+"""Reports class imbalance, classes that are never predicted, and models that do not beat the majority baseline.
 
 Every result gets these keys and sentences from here: that of a node, of a swarm, and of `gossip eval`.
 """
@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 from gossip.protocol.interface.class_balance import balanced_accuracy, is_skewed
 from gossip.util.text import first_of
 
-MISSED_FROM = 3  # held-out samples of a class; a good model may miss all of fewer by chance
+CLASS_SAMPLES_MIN = 3  # needed to report a class as never predicted; fewer may all be missed by chance
 SIGMAS = 2.0  # standard errors by which a model has to beat the majority class
-CHANCE = 0.05  # at most this share of data sets with equal classes is called skewed
+SIGNIFICANCE_LEVEL = 0.05  # false-positive rate of the test for class imbalance
 NAMES_SHOWN = 5
 
 Counts = Mapping[str, tuple[int, int]]
@@ -25,16 +25,16 @@ Counts = Mapping[str, tuple[int, int]]
 
 
 def counts_of(labels: NDArray[np.uint16], predictions: NDArray[np.uint16], classes: Sequence[str]) -> Counts:
-    """labels, predictions: uint16[n], indices into `classes`."""
+    """Count (correct, total) for each class. `labels` and `predictions` are uint16[n] indices into `classes`."""
     samples = np.bincount(labels, minlength=len(classes)).tolist()
-    right = np.bincount(labels[predictions == labels], minlength=len(classes)).tolist()
-    return {name: (right[label], samples[label]) for label, name in enumerate(classes)}
+    correct = np.bincount(labels[predictions == labels], minlength=len(classes)).tolist()
+    return {name: (correct[label], samples[label]) for label, name in enumerate(classes)}
 
 
 def class_report(counts: Counts) -> dict[str, Any]:
-    """A result's keys `balanced_accuracy` and `class_report` (docs/data.md); none without any sample.
+    """Return a result's keys `balanced_accuracy` and `class_report` (docs/data.md); none without any sample.
 
-    Classes with 0 samples are named as untested. The report's `notes` are empty where the accuracy hides nothing.
+    Classes with 0 samples are named as untested. The report's `notes` are warnings for the user, if any.
     """
     tested = {name: count for name, count in counts.items() if count[1]}
     if not tested:
@@ -45,7 +45,9 @@ def class_report(counts: Counts) -> dict[str, Any]:
         "majority_class": majority,
         "majority_accuracy": tested[majority][1] / sum(samples for _, samples in tested.values()),
         "beats_majority": _beats_majority(list(tested.values())) if len(tested) > 1 else None,
-        "never_predicted": [name for name, (right, samples) in tested.items() if not right and samples >= MISSED_FROM],
+        "never_predicted": [
+            name for name, (correct, samples) in tested.items() if not correct and samples >= CLASS_SAMPLES_MIN
+        ],
         "untested": [name for name in counts if name not in tested],
     }
     balanced = balanced_accuracy(tested.values())
@@ -53,66 +55,66 @@ def class_report(counts: Counts) -> dict[str, Any]:
 
 
 def score_to_rank(result: Mapping[str, Any]) -> float:
-    """A node's accuracy, but the balanced one if classes are skewed: else a model that knows one class is the best."""
+    """Return the score for ranking nodes: balanced accuracy if classes are skewed, and accuracy otherwise."""
     return float(result["balanced_accuracy" if result.get("class_report", {}).get("is_skewed") else "accuracy"])
 
 
 def class_notes(result: Mapping[str, Any]) -> list[str]:
-    """The sentences of a result's report; none for a result without one."""
+    """Return the sentences of a result's report; none for a result without one."""
     return list(result.get("class_report", {}).get("notes", ()))
 
 
 def class_lines(result: Mapping[str, Any]) -> list[str]:
-    """The same as lines of a summary."""
+    """Format the result's class warnings as lines of the run summary."""
     return [f"{'' if number else 'classes':<9}{note}" for number, note in enumerate(class_notes(result))]
 
 
 def _are_skewed(samples: Sequence[int]) -> bool:
-    """Whether held-out counts are skewed, and differ more than those of equal classes do by chance.
+    """Return whether held-out counts are skewed, and differ more than those of equal classes do by chance.
 
     A member holds out each sample by chance, so of 20 in each class it may hold out 1 here and 6 there. This is a
     binomial test of the smallest count against the largest, with Bonferroni's correction for all pairs of classes.
     """
     if not is_skewed(samples):
         return False
-    both = min(samples) + max(samples)
-    log_none = math.lgamma(both + 1) - both * math.log(2)
-    tail = sum(math.exp(log_none - math.lgamma(k + 1) - math.lgamma(both - k + 1)) for k in range(min(samples) + 1))
-    return tail * len(samples) * (len(samples) - 1) < CHANCE
+    trials = min(samples) + max(samples)
+    log_factor = math.lgamma(trials + 1) - trials * math.log(2)
+    tail = sum(math.exp(log_factor - math.lgamma(k + 1) - math.lgamma(trials - k + 1)) for k in range(min(samples) + 1))
+    return tail * len(samples) * (len(samples) - 1) < SIGNIFICANCE_LEVEL
 
 
 def _beats_majority(counts: Sequence[tuple[int, int]]) -> bool:
-    """Whether the accuracy or the balanced accuracy is measurably above that of always answering the largest class.
+    """Return whether the accuracy or the balanced accuracy is significantly above the majority baseline's.
 
     Either will do: a model that was trained with class weights gives up accuracy to find the rare classes.
     """
-    variances = [right / samples * (1 - right / samples) for right, samples in counts]
+    variances = [correct / samples * (1 - correct / samples) for correct, samples in counts]
     sizes = [samples for _, samples in counts]
     error = math.sqrt(sum(variance * size for variance, size in zip(variances, sizes, strict=True)))
-    if sum(right for right, _ in counts) > max(sizes) + SIGMAS * error:
+    if sum(correct for correct, _ in counts) > max(sizes) + SIGMAS * error:
         return True
     error = math.sqrt(sum(variance / size for variance, size in zip(variances, sizes, strict=True)))
-    return sum(right / samples for right, samples in counts) > 1 + SIGMAS * error
+    return sum(correct / samples for correct, samples in counts) > 1 + SIGMAS * error
 
 
 def _notes(tested: Counts, balanced: float, report: Mapping[str, Any]) -> list[str]:
-    def shown(name: str) -> str:
+    def describe(name: str) -> str:
         return f"{name} ({tested[name][0]:,} of {tested[name][1]:,})"
 
     notes = []
-    always = f"always answering {report['majority_class']}"
+    baseline = f"always answering {report['majority_class']}"
     if report["is_skewed"]:
         weakest = min(tested, key=lambda name: (tested[name][0] / tested[name][1], tested[name][1]))
-        notes.append(f"balanced accuracy {balanced:.1%}, the mean over the classes; the lowest is {shown(weakest)}")
+        notes.append(f"balanced accuracy {balanced:.1%}, the mean over the classes; the lowest is {describe(weakest)}")
     if report["beats_majority"] is False:
-        notes.append(f"the model is not measurably better than {always} ({report['majority_accuracy']:.1%})")
+        notes.append(f"the model is not measurably better than {baseline} ({report['majority_accuracy']:.1%})")
     elif report["is_skewed"]:
         notes.append(
-            f"the classes are skewed: {always} has an accuracy of {report['majority_accuracy']:.1%}, and a balanced "
+            f"the classes are skewed: {baseline} has an accuracy of {report['majority_accuracy']:.1%}, and a balanced "
             f"accuracy of {1 / len(tested):.1%}"
         )
     if missed := report["never_predicted"]:
-        notes.append(f"never predicted correctly: {first_of([shown(name) for name in missed], NAMES_SHOWN)}")
+        notes.append(f"never predicted correctly: {first_of([describe(name) for name in missed], NAMES_SHOWN)}")
     if report["untested"]:
         notes.append(f"not tested, since no held-out sample has the class: {first_of(report['untested'], NAMES_SHOWN)}")
     return notes

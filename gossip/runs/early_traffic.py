@@ -17,23 +17,23 @@ WRITE_EVERY_S = 0.1
 
 
 class EarlyTraffic:
-    """The file of one run folder. Where it cannot be written, traffic is known only from the node's first status on."""
+    """A run's traffic file. If it cannot be written, traffic is unknown until the node's first status event."""
 
     def __init__(self, run_dir: Path) -> None:
         self._path = run_dir.parent / f"{run_dir.name}.traffic"
 
     def request(self) -> None:
-        """Before the node starts."""
+        """Create the file, which asks the node to report its traffic. Call this before the node starts."""
         with contextlib.suppress(OSError):
             self._path.write_bytes(_line((0, 0)))
 
     def read(self) -> tuple[int, int]:
-        """Bytes sent and received since the node's process began; zeros where that is unknown."""
+        """Return the bytes sent and received since the node's process began; zeros where that is unknown."""
         try:
-            sent, received, check = map(int, self._path.read_bytes().split())
+            sent, received, checksum = map(int, self._path.read_bytes().split())
         except (OSError, ValueError):
             return 0, 0
-        return (sent, received) if check == sent + received else (0, 0)  # else it was read in the middle of a write
+        return (sent, received) if checksum == sent + received else (0, 0)  # else it was read in the middle of a write
 
     def end(self) -> None:
         with contextlib.suppress(OSError):
@@ -41,25 +41,26 @@ class EarlyTraffic:
 
     @contextlib.contextmanager
     def reporting(self, totals: Callable[[], Iterable[int]]) -> Iterator[None]:
-        """The node's side; does nothing unless requested. totals: bytes sent and received; called on another thread."""
-        is_over = threading.Event()
+        """Write `totals()`, the bytes sent and received, from a background thread for as long as the file exists."""
+        stop_event = threading.Event()
 
         def report() -> None:
             with contextlib.suppress(OSError), os.fdopen(open_descriptor(self._path, os.O_RDWR), "r+b", 0) as file:
                 written, is_last = b"", False
                 while not is_last and os.fstat(file.fileno()).st_nlink:
-                    is_last = is_over.wait(WRITE_EVERY_S)
+                    is_last = stop_event.wait(WRITE_EVERY_S)
                     with contextlib.suppress(RuntimeError):  # a counter was added while they were summed
                         if (line := _line(totals())) != written:
                             file.seek(0)
-                            file.write(written := line)
+                            file.write(line)
+                            written = line
 
         thread = threading.Thread(target=report, name="early traffic", daemon=True)
         thread.start()
         try:
             yield
         finally:
-            is_over.set()
+            stop_event.set()
             thread.join()
 
 

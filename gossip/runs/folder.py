@@ -1,7 +1,7 @@
 """Writes and reads a run's folder, runs/NAME/.
 
 It holds spec.toml, run.json (commit, machine, versions, the canonical spec, the result), events.jsonl,
-model.safetensors and accuracy.svg. Knows files; does not know sockets or processes.
+model.safetensors and accuracy.svg.
 """
 
 from __future__ import annotations
@@ -53,10 +53,17 @@ class RunFolder:
         data_dir: str = "",
         name: str = "",
     ) -> RunFolder:
-        """Create a folder: `wanted`, or the first free one of runs/NAME, runs/NAME-2, ...
+        """Create a run folder, and record the experiment and the environment in it.
 
-        Notes where the data files are, so that the model can be evaluated: data_dir, or where the experiment says.
-        name: in place of the experiment's. Raises SpecError where it cannot be made, or holds a run already.
+        Args:
+            experiment: The experiment to run.
+            wanted: The folder to use. Default: the first free one of NAME, NAME-2, ... in `under`.
+            under: The parent of the default folder.
+            data_dir: Overrides the experiment's data folder, which is recorded for later evaluation.
+            name: Overrides the experiment's name as NAME.
+
+        Raises:
+            SpecError: If the folder cannot be created, or already holds a run.
         """
         name = name or experiment.name
         try:
@@ -74,7 +81,7 @@ class RunFolder:
 
     @classmethod
     def open(cls, path: str | Path) -> RunFolder:
-        """An existing run, by its folder or its name under runs/. Raises SpecError."""
+        """Return an existing run, by its folder or its name under runs/. Raises SpecError."""
         for candidate in (Path(path), Path("runs") / path):
             try:
                 if (candidate / "run.json").is_file():
@@ -92,18 +99,18 @@ class RunFolder:
         return self.path / "events.jsonl"
 
     def open_events(self) -> EventFile:
-        """events.jsonl, to append to. Raises SpecError."""
+        """Open events.jsonl for appending. Raises SpecError."""
         with writing_to(self.events, "choose another folder"):
             return EventFile(self.events)
 
     def history(self, only_present: bool = False) -> RunHistory:
-        """What its events tell. only_present: as for RunHistory. Raises GossipError."""
-        found = RunHistory(self.events, only_present)
+        """Read the event log into a `RunHistory`, which documents `only_present`. Raises GossipError."""
+        history = RunHistory(self.events, only_present)
         try:
-            found.update()
+            history.update()
         except OSError as error:
             raise unreadable(self.events, error) from error
-        return found
+        return history
 
     @property
     def name(self) -> str:
@@ -111,7 +118,7 @@ class RunFolder:
         return self.path.parents[1].name if self.path.parent.name == "nodes" else self.path.name
 
     def with_nodes(self) -> list[Path]:
-        """This folder, then those of the nodes that a launcher has started in it."""
+        """Return this folder, then those of the nodes that a launcher has started in it."""
         return [self.path, *sorted(self.path.glob("nodes/*/"))]
 
     @property
@@ -143,7 +150,7 @@ class RunFolder:
         return self.path / "accuracy.svg"
 
     def experiment(self) -> Experiment:
-        """The experiment that the nodes ran, from run.json. Raises SpecError."""
+        """Return the experiment that the nodes ran, from run.json. Raises SpecError."""
         try:
             canonical = json.dumps(self.notes()["spec"], sort_keys=True, separators=(",", ":")).encode()
         except (KeyError, TypeError) as error:
@@ -153,7 +160,7 @@ class RunFolder:
         return from_canonical(canonical)
 
     def notes(self) -> dict[str, Any]:
-        """The content of run.json. Raises SpecError."""
+        """Return the content of run.json. Raises SpecError."""
         try:
             return parse_json(read_file(self.path / "run.json").decode())
         except (OSError, ValueError) as error:
@@ -164,8 +171,8 @@ class RunFolder:
 
         Call it with the run's lock held. Raises SpecError.
         """
-        began = any((self.path / name).exists() for name in ("events.jsonl", "swarm.json", "checkpoints"))
-        if (self.path / "run.json").exists() and not began and "result" not in self.notes():
+        has_started = any((self.path / name).exists() for name in ("events.jsonl", "swarm.json", "checkpoints"))
+        if (self.path / "run.json").exists() and not has_started and "result" not in self.notes():
             for name in ("run.json", "spec.toml", "recipe.toml", "owner.key", "init.safetensors"):
                 (self.path / name).unlink(missing_ok=True)
 
@@ -176,9 +183,9 @@ class RunFolder:
                 path.unlink(missing_ok=True)
 
     def note(self, **facts: Any) -> None:
-        """Add facts to run.json."""
-        known = self.notes() if (self.path / "run.json").exists() else {}
-        self._write("run.json", strict_json(known | facts, indent=1).encode())
+        """Add or update fields of run.json."""
+        existing = self.notes() if (self.path / "run.json").exists() else {}
+        self._write("run.json", strict_json(existing | facts, indent=1).encode())
 
     def save_picture(self, svg: str) -> None:
         self._write(self.picture.name, svg.encode())
@@ -186,13 +193,13 @@ class RunFolder:
     def save_model(self, model: Model, x: np.ndarray, experiment: Experiment) -> None:
         """Write model.safetensors. x: the parameters, float32, at least model.dim long."""
         from gossip.models import portable
-        from gossip.runs.table_columns import column_formats_here, columns_here
+        from gossip.runs.table_columns import columns_here, local_column_formats
         from gossip.spec.private_data import guarantee_of
 
         recipe = experiment.recipe
         columns, label = columns_here(recipe, experiment.node.data_dir)
         inputs = columns, label, recipe.dtype, recipe.backbone or "", recipe.backbone_sha256 or ""
-        formats = column_formats_here(recipe, experiment.node.data_dir)
+        formats = local_column_formats(recipe, experiment.node.data_dir)
         guarantee = guarantee_of(recipe, experiment.node.data_dir)
         privacy = guarantee.for_model() if guarantee else None
         data = portable.pack(
@@ -201,7 +208,7 @@ class RunFolder:
         self._write(self.model.name, data)
 
     def load_model(self, model: Model) -> np.ndarray:
-        """The saved parameters, float32[model.dim]. Raises SpecError where the file is missing or does not fit."""
+        """Load the saved parameters as float32[model.dim]. Raises SpecError if the file is missing or does not fit."""
         return load_parameters(self.model, model)
 
     def write_spec(self, experiment: Experiment) -> None:
@@ -211,13 +218,13 @@ class RunFolder:
         """
         name = experiment.recipe.name
         try:
-            is_ours = not name.endswith(".toml") and find_recipe(name) == experiment.recipe
+            is_built_in = not name.endswith(".toml") and find_recipe(name) == experiment.recipe
         except SpecError:
-            is_ours = False
-        if not is_ours:
+            is_built_in = False
+        if not is_built_in:
             self._write("recipe.toml", _encoded(recipe_to_toml(experiment.recipe)))
         init = self._copy_initial_model(experiment) if experiment.model.init else ""
-        self._write("spec.toml", _encoded(experiment.to_toml(name if is_ours else "recipe.toml", init)))
+        self._write("spec.toml", _encoded(experiment.to_toml(name if is_built_in else "recipe.toml", init)))
 
     def _copy_initial_model(self, experiment: Experiment) -> str:
         """Copy the model that the run starts from into the folder, once, so that the run can be resumed without it.
@@ -246,7 +253,7 @@ class RunLock(Lock):
 
     @classmethod
     def take(cls, folder: Path) -> RunLock:
-        """Raises BlockingIOError where another process holds it, OSError where it cannot be made."""
+        """Lock the folder. Raises BlockingIOError if another process holds the lock, and OSError on other failures."""
         return cls(open_descriptor(folder / cls.NAME, os.O_RDWR | os.O_CREAT, 0o666))
 
 
@@ -256,7 +263,8 @@ def _next_free(under: Path, name: str) -> Path:
     Raises OSError.
     """
     name = portable_name(name)
-    path, number = under / name, 1
+    path = under / name
+    number = 1
     while True:
         try:
             path.mkdir(parents=True)
@@ -274,33 +282,34 @@ def _encoded(text: str) -> bytes:
 
 
 def load_parameters(path: Path, model: Model) -> np.ndarray:
-    """The parameters in a model file, float32[model.dim]. Raises SpecError: what is wrong, or does not fit."""
+    """Return the parameters in a model file, float32[model.dim]. Raises SpecError: what is wrong, or does not fit."""
     from gossip.models import portable
 
-    found = portable.read(path)
-    texts, expected = ([layer.text for layer in layers] for layers in (found.layers, model.layers))
-    if texts != expected or found.shape != model.layers[0].input:
+    saved_model = portable.read(path)
+    texts, expected = ([layer.text for layer in layers] for layers in (saved_model.layers, model.layers))
+    if texts != expected or saved_model.shape != model.layers[0].input:
         raise SpecError(
-            f"{path}: another architecture: it holds {_chain(found.layers)}, expected {_chain(model.layers)}"
+            f"{path}: another architecture: it holds {_describe_layers(saved_model.layers)}, "
+            f"expected {_describe_layers(model.layers)}"
         )
-    return found.x
+    return saved_model.x
 
 
-def _chain(layers: Sequence[Layer]) -> str:
-    """An architecture as text: its layers, and the size of its images."""
+def _describe_layers(layers: Sequence[Layer]) -> str:
+    """Return an architecture as text: its layers, and the size of its images."""
     height, width, channels = layers[0].input
     return f"{', '.join(layer.text for layer in layers)} on {height}x{width}x{channels}"
 
 
 def _environment() -> dict[str, Any]:
-    """Commit, machine and versions, for reproducing the run."""
+    """Return the commit, machine and versions, for reproducing the run."""
     versions = {name: importlib.metadata.version(name) for name in PACKAGES}
     machine = {"system": platform.platform(), "processor": platform.machine(), "python": platform.python_version()}
     return {"gossip": __version__, "commit": _commit(), "machine": machine, "versions": versions}
 
 
 def _commit() -> str | None:
-    """The checkout's commit; None where gossip does not run from one."""
+    """Return the checkout's commit; None where gossip does not run from one."""
     command = ["git", "-C", str(Path(__file__).parent), "rev-parse", "HEAD"]
     try:
         return subprocess.run(command, capture_output=True, text=True, timeout=5, check=True).stdout.strip()

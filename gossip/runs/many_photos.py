@@ -1,4 +1,4 @@
-"""Reads many photos for a trained model: on all cores, a few at a time, and past those that cannot be read."""
+"""Reads photos in parallel for a trained model, with bounded prefetching, and continues past unreadable ones."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from gossip.data.sources.source import Reader
 from gossip.errors import DataError
 from gossip.platforms.limits import available_cores
 
-AHEAD = 8  # photos for each core that are begun before the caller takes the next; so one large file stalls no core
+AHEAD = 8  # photos queued per core, so that one large file does not leave other cores idle
 
 
 def read_all(read: Callable[[int], Inputs], count: int, report: Report) -> Generator[Inputs | str, None, None]:
-    """read(0) to read(count - 1), in this order; in place of each DataError its message."""
+    """Yield read(0) to read(count - 1) in order. If a call raises DataError, yield its message instead."""
 
     def attempt(number: int) -> Inputs | str:
         try:
@@ -31,12 +31,13 @@ def read_all(read: Callable[[int], Inputs], count: int, report: Report) -> Gener
             return str(error)
 
     cores = available_cores()
-    pool, coming = ThreadPoolExecutor(cores), deque[Future[Inputs | str]]()
+    pool = ThreadPoolExecutor(cores)
+    pending = deque[Future[Inputs | str]]()
     try:
         for done in range(count):
-            while len(coming) < min(AHEAD * cores, count - done):
-                coming.append(pool.submit(attempt, done + len(coming)))
-            sample = coming.popleft().result()
+            while len(pending) < min(AHEAD * cores, count - done):
+                pending.append(pool.submit(attempt, done + len(pending)))
+            sample = pending.popleft().result()
             report(done + 1, count)
             yield sample
     finally:
@@ -44,20 +45,20 @@ def read_all(read: Callable[[int], Inputs], count: int, report: Report) -> Gener
 
 
 def cached_features(photos: Reader, extractor: Extractor) -> Callable[[int], NDArray[np.float32]]:
-    """A function that gives a photo's features by its number. Raises DataError if the weights cannot be loaded.
+    """Return a function that gives a photo's features by its number. Raises DataError if the weights cannot be loaded.
 
     The features are cached, so an interrupted command goes on where it stopped.
     """
-    extractor.load()  # now, or its error would be taken for each photo's
+    extractor.load()  # fail here, so that missing weights are not reported as unreadable photos
     cache = FeatureCache(extractor.backbone)
 
     def features(number: int) -> NDArray[np.float32]:
         content = photos.content(number)
-        found = cache.get(content)
-        if found is None:
-            found = extractor.features(photos.pixels(number, extractor.backbone.shape, "photo"))
+        vector = cache.get(content)
+        if vector is None:
+            vector = extractor.features(photos.pixels(number, extractor.backbone.shape, "photo"))
             with suppress(OSError):  # a full or read-only disk only costs time
-                cache.put(content, found)
-        return found
+                cache.put(content, vector)
+        return vector
 
     return features

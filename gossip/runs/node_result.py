@@ -29,19 +29,20 @@ def node_result(
     longest_gap_s: float,
     failed_share: float,
 ) -> dict[str, Any]:
-    """The result as plain data.
+    """Return the result as plain data.
 
     outcome: finished, left or failed; the first becomes "cut off" where the node has lost all links. steps, samples:
     this node's own. accuracy: a fraction, on `looked_at` held-out samples; the result has None if there is no model.
     failed_share: share of the recently exchanged blocks that failed.
     """
-    traffic, is_trained = ledger.totals(), steps > 0 or node.life.holds_the_swarms
+    traffic = ledger.totals()
+    is_trained = steps > 0 or node.life.holds_the_swarms
     return {
         "id": name,
         "key": node.settings.key.hex()[:8],  # the name that peers use for it
         "outcome": "cut off" if outcome == "finished" and node.membership.cut_off_from else outcome,
         "why": why,
-        "cut_off_from": node.membership.cut_off_from,  # members; if any, the model is not the swarm's
+        "cut_off_from": node.membership.cut_off_from,  # number of unreachable members; 0 if connected
         "steps": steps,
         "has_model": is_trained,
         "samples": samples,
@@ -51,7 +52,9 @@ def node_result(
         "bytes_sent": ledger.total_bytes("sent"),
         "bytes_received": ledger.total_bytes("received"),
         "bytes_by_kind": {
-            kind: {way: traffic[way][kind].bytes if kind in traffic[way] else 0 for way in traffic}
+            kind: {
+                direction: traffic[direction][kind].bytes if kind in traffic[direction] else 0 for direction in traffic
+            }
             for kind in sorted({*traffic["sent"], *traffic["received"]})
         },
         "bytes_sent_by_peer": {peer.hex()[:8]: sent for peer, sent in ledger.sent_to().items()},
@@ -67,19 +70,19 @@ def node_result(
 def over_everybodys(
     counts: Mapping[int, tuple[int, int]], classes: Sequence[str], own_accuracy: float
 ) -> dict[str, Any]:
-    """What replaces a result's accuracy where each member holds out samples of its own.
+    """Return the accuracy fields of a result, pooled over the held-out samples of all members.
 
     counts: by class, how many of everybody's held-out samples the model gets right, and how many there are.
     own_accuracy: on this member's own samples.
     """
-    samples = sum(each for _, each in counts.values())
+    samples = sum(total for _, total in counts.values())
     return {
-        "accuracy": sum(right for right, _ in counts.values()) / samples,
+        "accuracy": sum(correct for correct, _ in counts.values()) / samples,
         "looked_at": samples,
         "own_accuracy": own_accuracy,
         "by_class": {
-            classes[label]: {"right": right, "samples": each}
-            for label, (right, each) in counts.items()
+            classes[label]: {"right": correct, "samples": total}
+            for label, (correct, total) in counts.items()
             if label < len(classes)
         },
         **class_report({classes[label]: count for label, count in counts.items() if label < len(classes)}),
@@ -89,26 +92,36 @@ def over_everybodys(
 def with_own_data(
     scores: Scores, classes: Sequence[str], own_accuracy: float, own: Collection[int], unsent: Counts | None = None
 ) -> dict[str, Any]:
-    """`over_everybodys` where the common model was tested, and in any case what the accuracy leaves out.
+    """Return the accuracy fields for a swarm whose members have their own data.
 
-    own: the classes of the samples on which `own_accuracy` was measured. unsent: a private member's counts.
-    "accuracy_of" is "common_model", or "own_copy" where this member has ended without the final evaluation.
-    "untested" has each class of which held-out samples are missing, or of which nobody has told of any: their number,
-    how many of them their members' own copies last got right, and whether other samples of the class were tested.
-    "worse_on_own" has the classes in which the common model does far worse on this member's samples than on the rest.
+    Args:
+        scores: The members' evaluation counts.
+        classes: The class names.
+        own_accuracy: The accuracy on this member's held-out samples.
+        own: The classes of those samples.
+        unsent: This member's counts, if it withheld them for privacy.
+
+    Returns:
+        The fields of `over_everybodys` if the averaged model was evaluated, and always these:
+
+        - "accuracy_of": "common_model", or "own_copy" if this member missed the final evaluation.
+        - "untested": For each class that was not fully evaluated, the number of missing samples, how many of them their
+          members' local models last classified correctly, and whether other samples of the class were evaluated.
+        - "worse_on_own": The classes with far lower accuracy on this member's samples than on the others'.
     """
-    counts, missing = scores.final(unsent), scores.missing()
+    counts = scores.final(unsent)
+    missing = scores.missing()
     tested = counts or own
     untested = {}
     for label, name in enumerate(classes):
-        right, samples = missing.get(label, (0, 0))
+        correct, samples = missing.get(label, (0, 0))
         if samples or label not in tested:
-            untested[name] = {"samples": samples, "last_right": right, "in_part": label in tested}
-    found = over_everybodys(counts, classes, own_accuracy) if counts else {}
+            untested[name] = {"samples": samples, "last_right": correct, "in_part": label in tested}
+    fields = over_everybodys(counts, classes, own_accuracy) if counts else {}
     worse = worse_on_own(unsent or scores.own_counts(), counts, classes) if counts else {}
     if worse:
-        found["class_report"]["notes"] += worse_notes(worse)
-    return found | {
+        fields["class_report"]["notes"] += worse_notes(worse)
+    return fields | {
         "accuracy_of": "common_model" if counts else "own_copy",
         "untested": untested,
         "worse_on_own": worse,

@@ -26,25 +26,25 @@ from gossip.training.trainer import Trainer
 
 UNSORTED = "unsorted"  # kind of the bytes of nodes that ended without reporting their traffic by kind
 
-# Accuracy by which the mean of some models is below the worst of them where they have not come together. In a run that
-# has ended with the final averaging, they are within a point of each other.
-APART = 0.05
+# Models count as diverged if their average is this much less accurate than the worst of them. After final averaging,
+# the accuracies are normally within one percentage point.
+DIVERGED_ACCURACY_GAP = 0.05
 
 
 def began_training(histories: Sequence[NodeHistory]) -> float:
-    """When the first node started to train; where none did, when the first one was started."""
+    """Return when the first node began to train, or when the first node started if none trained."""
     return min((s.joined_at for s in histories if s.joined_at is not None), default=min(s.began_at for s in histories))
 
 
 def when_it_began(histories: Sequence[NodeHistory]) -> str:
-    """`began_training` as local time, for a person."""
+    """Format the start of training as local time."""
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(began_training(histories)))
 
 
 def add_up(
     experiment: Experiment, run: RunFolder, histories: Sequence[NodeHistory], survivors: Sequence[NodeHistory]
 ) -> dict[str, Any]:
-    """The run's figures over all nodes; also writes each node's to run.json. Raises GossipError without survivors."""
+    """Aggregate the nodes' metrics, and write each node's to run.json. Raises GossipError if none finished."""
     began_at = began_training(histories)
     nodes = [_node_result(history, began_at) for history in histories]
     run.note(nodes=nodes)
@@ -67,7 +67,7 @@ def add_up(
         "cut_off": [history.name for history in survivors if history.figures.get("cut_off_from")],
         "nodes": nodes,
         "bytes_by_kind": _bytes_by_kind(histories),
-        "lz4_gain_by_kind": _gains(histories),
+        "lz4_gain_by_kind": _compression_by_kind(histories),
     }
 
 
@@ -78,9 +78,9 @@ def mean_model(
     mean = _mean(models)
     if isinstance(model, Model):
         run.save_model(model, mean, experiment)
-    found = model.evaluate(mean, dataset.test_images, dataset.test_labels)
-    counts = counts_of(dataset.test_labels, found.predictions, experiment.recipe.classes)
-    return {"accuracy_of_mean_model": found.accuracy, **class_report(counts)}
+    evaluation = model.evaluate(mean, dataset.test_images, dataset.test_labels)
+    counts = counts_of(dataset.test_labels, evaluation.predictions, experiment.recipe.classes)
+    return {"accuracy_of_mean_model": evaluation.accuracy, **class_report(counts)}
 
 
 def keep_best_if_apart(
@@ -91,26 +91,32 @@ def keep_best_if_apart(
     model: FlatModel,
     dataset: Dataset,
 ) -> dict[str, Any]:
-    """Where the mean model is much worse than every survivor's own, save the best of these in its place.
+    """Save the best node's model instead of the average, if the average is much worse than every node's model.
 
-    Models that were trained apart, as on two sides of a split network, may each be good and their mean a guess.
-    Where classes are skewed, models are compared by balanced accuracy: a guess of the largest class is accurate.
-    result: with the keys of `mean_model`. models: float32[dim], by name. Returns what the result has to tell of that.
+    Models that diverged, as during a network partition, may each be good while their average is at chance level. With
+    skewed classes, models are compared by balanced accuracy. `result` must have the keys from `mean_model`, and
+    `models` maps node names to float32[dim].
+
+    Returns:
+        The fields to add to the result; {} if the average is kept.
     """
-    own = {node["id"]: node["accuracy"] for node in result["nodes"] if node["id"] in models}
-    if None in own.values():
+    accuracies = {node["id"]: node["accuracy"] for node in result["nodes"] if node["id"] in models}
+    if None in accuracies.values():
         return {}
-    scores, of_mean = own, result["accuracy_of_mean_model"]
+    scores = accuracies
+    mean_model_score = result["accuracy_of_mean_model"]
     if result.get("class_report", {}).get("is_skewed"):
-        scores = {name: balanced_accuracy(_counts(experiment, models[name], model, dataset).values()) for name in own}
-        of_mean = result["balanced_accuracy"]
-    if of_mean >= min(scores.values()) - APART:
+        scores = {
+            name: balanced_accuracy(_counts(experiment, models[name], model, dataset).values()) for name in accuracies
+        }
+        mean_model_score = result["balanced_accuracy"]
+    if mean_model_score >= min(scores.values()) - DIVERGED_ACCURACY_GAP:
         return {}
     best = max(scores, key=scores.__getitem__)
     if isinstance(model, Model):
         run.save_model(model, models[best], experiment)
     report = class_report(_counts(experiment, models[best], model, dataset))
-    return {"saved_instead": {"node": best, "accuracy": own[best]}, **report}
+    return {"saved_instead": {"node": best, "accuracy": accuracies[best]}, **report}
 
 
 def _counts(experiment: Experiment, x: np.ndarray, model: FlatModel, dataset: Dataset) -> Counts:
@@ -119,12 +125,12 @@ def _counts(experiment: Experiment, x: np.ndarray, model: FlatModel, dataset: Da
 
 
 def _mean(models: Sequence[np.ndarray]) -> np.ndarray:
-    """The mean of float32[dim] vectors, summed in float64."""
+    """Return the mean of float32[dim] vectors, summed in float64."""
     return np.asarray(np.mean(list(models), axis=0, dtype=np.float64), np.float32)
 
 
 def _node_result(history: NodeHistory, began_at: float) -> dict[str, Any]:
-    """One row of `nodes`. Times are seconds since the first node began to train."""
+    """Return one node's entry in the result. Times are seconds since the first node began to train."""
     figures = history.figures
     ended_early = history.end not in COMPLETED and history.ended_at is not None
     return {
@@ -147,18 +153,18 @@ def _node_result(history: NodeHistory, began_at: float) -> dict[str, Any]:
 
 
 def _bytes_by_kind(histories: Sequence[NodeHistory]) -> dict[str, dict[str, int]]:
-    """Bytes on the wire by kind of message. Those of a killed node, which reports no kinds, are UNSORTED."""
+    """Sum the traffic by message kind. Killed nodes report no kinds, so their bytes count as UNSORTED."""
     totals: dict[str, Counter[str]] = {}
     for history in histories:
-        unsorted = {way: history.figures.get(f"bytes_{way}", 0) for way in ("sent", "received")}
+        unsorted = {direction: history.figures.get(f"bytes_{direction}", 0) for direction in ("sent", "received")}
         by_kind = history.result["bytes_by_kind"] if history.result else {UNSORTED: unsorted}
-        for kind, ways in by_kind.items():
-            totals.setdefault(kind, Counter()).update(ways)
+        for kind, by_direction in by_kind.items():
+            totals.setdefault(kind, Counter()).update(by_direction)
     return {kind: dict(count) for kind, count in sorted(totals.items())}
 
 
-def _gains(histories: Sequence[NodeHistory]) -> dict[str, dict[str, float]]:
-    """lz4's compression of each kind of message part: bytes before and after, and their ratio."""
+def _compression_by_kind(histories: Sequence[NodeHistory]) -> dict[str, dict[str, float]]:
+    """Return lz4's compression of each kind of message part: bytes before and after, and their ratio."""
     raw: Counter[str] = Counter()
     stored: Counter[str] = Counter()
     for history in histories:
@@ -171,13 +177,13 @@ def _gains(histories: Sequence[NodeHistory]) -> dict[str, dict[str, float]]:
     }
 
 
-# -- What a shard is worth alone --------------------------------------------------------------------
+# -- Baseline without exchanges --------------------------------------------------------------------
 
 
 def accuracy_alone(
     experiment: Experiment, dataset: Dataset, survivors: Sequence[NodeHistory], steps_max: int
 ) -> dict[str, Any]:
-    """Held-out accuracy of the survivors' shards without the swarm.
+    """Measure the held-out accuracy of the survivors' shards without the swarm.
 
     Each shard is trained for as many steps as its node took, steps_max at most; 0 trains nothing. Shards are trained in
     parallel, on as many threads as there are cores.
@@ -197,7 +203,7 @@ def accuracy_alone(
 
 
 def train_alone(experiment: Experiment, dataset: Dataset, shard: int, steps: int) -> float:
-    """Held-out accuracy after `steps` steps on one shard alone. The learning rate decays over these steps."""
+    """Train on one shard for `steps` steps with a full learning rate schedule, and return the held-out accuracy."""
     indices = experiment.indices_of(shard, dataset.train_labels)
     model = model_of(experiment)
     trainer = Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=shard)

@@ -38,10 +38,10 @@ Door = Endpoint  # its name up to version 0.3.0
 
 
 class KeyHistory(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node knows of the swarm's keys, and of the owner's commands, some of which brought a new key."""
+    """The swarm's past keys and the owner's commands, as known to this node. Each ban rotates the key."""
 
     began: int = 0  # sequence number of the ban that `swarm_key` came with; 0 for the swarm's first key
-    signature: str = ""  # the owner's, of `swarm_key`
+    signature: str = ""  # the owner's signature of `swarm_key`
     earlier: tuple[tuple[str, int], ...] = ()  # keys before it, each with the number of its ban, latest first
     commands: tuple[tuple[int, str, str, str], ...] = ()  # sequence number, name, value, signature in hex
     met: dict[str, float] = {}  # a member's public key -> when this node first met it, as Unix time
@@ -52,7 +52,9 @@ class KeyHistory(msgspec.Struct, frozen=True, kw_only=True):
             began=keys.began,
             signature=keys.told.signature.hex() if keys.told is not None else "",
             earlier=tuple((earlier.key.hex(), earlier.began) for earlier in keys.earlier),
-            commands=tuple((each.sequence, each.name, each.value, each.signature.hex()) for each in keys.commands),
+            commands=tuple(
+                (command.sequence, command.name, command.value, command.signature.hex()) for command in keys.commands
+            ),
             met={peer.hex(): met_at for peer, met_at in keys.met.items()},
         )
 
@@ -76,20 +78,22 @@ class SwarmFile(msgspec.Struct, frozen=True, kw_only=True):
         return bytes.fromhex(self.swarm_key)
 
     def kept_keys(self, unix_s: float = 0.0) -> KeptKeys:
-        """The keys, for a node whose clock shows 0 at `unix_s`. Raises ValueError where they are malformed."""
+        """Return the keys, for a node whose clock shows 0 at `unix_s`. Raises ValueError where they are malformed."""
         key, history = self.swarm_key_bytes, self.history
         signature = bytes.fromhex(history.signature)
         return KeptKeys(
             key=key,
             told=SwarmKey(history.began, key, signature) if history.began else None,
             earlier=tuple(EarlierKey(bytes.fromhex(earlier), began) for earlier, began in history.earlier),
-            commands=tuple(Command(*told[:3], bytes.fromhex(told[3])) for told in history.commands),
+            commands=tuple(
+                Command(*command_fields[:3], bytes.fromhex(command_fields[3])) for command_fields in history.commands
+            ),
             met={bytes.fromhex(peer): met_at for peer, met_at in history.met.items()},
             unix_s=unix_s,
         )
 
     def after_ban(self, ban: Command, key: SwarmKey) -> SwarmFile:
-        """The same with the key that came with a ban."""
+        """Return a copy that records a ban and the new swarm key that came with it."""
         history = msgspec.structs.replace(
             self.history,
             began=key.sequence,
@@ -100,13 +104,13 @@ class SwarmFile(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, swarm_key=key.key.hex(), history=history)
 
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """Whom to dial: members first, then the ticket's seeds; each key once, without this node's own."""
-        first = {endpoint.key: endpoint for endpoint in (*self.seeds, *reversed(self.members))}
-        return tuple(endpoint for endpoint in reversed(first.values()) if endpoint.key != self.key)
+        """Return the peers to dial without duplicates: known members first, then the ticket's seeds."""
+        by_key = {endpoint.key: endpoint for endpoint in (*self.seeds, *reversed(self.members))}
+        return tuple(endpoint for endpoint in reversed(by_key.values()) if endpoint.key != self.key)
 
 
 def read_swarm_file(folder: Path) -> SwarmFile | None:
-    """The content of the folder's swarm.json; None where there is none. Raises SpecError, one sentence."""
+    """Return the content of the folder's swarm.json; None where there is none. Raises SpecError, one sentence."""
     path = folder / NAME
     try:
         data = read_file(path)
@@ -115,15 +119,17 @@ def read_swarm_file(folder: Path) -> SwarmFile | None:
     except OSError as error:
         raise SpecError(f"{path}: cannot be read ({error.strerror}); give its owner read access") from error
     try:
-        found = msgspec.json.decode(decode(data), type=SwarmFile)
-        lengths = [len(bytes.fromhex(text)) for text in (found.swarm_id, found.swarm_key, found.spec_hash, found.key)]
-        endpoints = [len(endpoint.key_bytes) for endpoint in (*found.seeds, *found.members)]
-        found.kept_keys()
+        content = msgspec.json.decode(decode(data), type=SwarmFile)
+        lengths = [
+            len(bytes.fromhex(text)) for text in (content.swarm_id, content.swarm_key, content.spec_hash, content.key)
+        ]
+        key_lengths = [len(endpoint.key_bytes) for endpoint in (*content.seeds, *content.members)]
+        content.kept_keys()
     except (ValueError, RecursionError) as error:
         raise SpecError(f"{path}: damaged ({error}); remove it, and the node joins with a ticket again") from error
-    if found.format != FORMAT or lengths != [8, 32, 8, 32] or any(length != 32 for length in endpoints):
+    if content.format != FORMAT or lengths != [8, 32, 8, 32] or any(length != 32 for length in key_lengths):
         raise SpecError(f"{path}: not of this version of gossip; remove it, and the node joins with a ticket again")
-    return found
+    return content
 
 
 def write_swarm_file(folder: Path, content: SwarmFile) -> None:

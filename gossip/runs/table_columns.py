@@ -1,4 +1,4 @@
-"""How a table's columns became the features that a model was trained on, from the prepared data on this machine."""
+"""Looks up how a table's columns were encoded as features, in the prepared data on this machine."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from pathlib import Path
 
 from gossip.data.recipes import Recipe
 from gossip.data.sources.scaling import Column, sides_of
-from gossip.data.store import cache_of, manifest_here
+from gossip.data.store import cache_of, find_local_manifest
 from gossip.errors import GossipError
 from gossip.spec.own_data import is_prepared, open_prepared
 from gossip.util.column_format import ColumnFormat
 
 
 def columns_here(recipe: Recipe, data_dir: str = "") -> tuple[tuple[Column, ...], str]:
-    """(the columns, the name of the one with the classes); () and "" for pictures, and where they are not known here.
+    """Return the feature columns and the label column's name, or ((), "") for images and if they are unknown.
 
     The name is known only where the table was prepared, not where its chunks came from other machines.
     """
@@ -22,19 +22,19 @@ def columns_here(recipe: Recipe, data_dir: str = "") -> tuple[tuple[Column, ...]
         return (), ""
     if recipe.columns:  # of a swarm whose members each have their own table
         return recipe.columns, recipe.label or ""
-    manifest = manifest_here(recipe, data_dir)
-    if manifest is None or recipe.shape != (*sides_of(len(manifest.columns)), 1):  # a row was made larger or smaller
+    manifest = find_local_manifest(recipe, data_dir)
+    if manifest is None or recipe.shape != (*sides_of(len(manifest.columns)), 1):  # the samples were resized
         return (), ""
     for folder in (Path(data_dir).expanduser(), cache_of(recipe)):
         with suppress(GossipError):
-            if is_prepared(folder) and (found := open_prepared(folder)).recipe.files == recipe.files:
-                return manifest.columns, found.label
+            if is_prepared(folder) and (prepared := open_prepared(folder)).recipe.files == recipe.files:
+                return manifest.columns, prepared.label
     return manifest.columns, ""
 
 
-def column_formats_here(recipe: Recipe, data_dir: str = "") -> tuple[ColumnFormat, ...]:
+def local_column_formats(recipe: Recipe, data_dir: str = "") -> tuple[ColumnFormat, ...]:
     """Return the units and missing-value codes of a table's columns, from its recipe or its manifest."""
     if recipe.is_own or recipe.backbone:
         return recipe.formats or ()
-    manifest = manifest_here(recipe, data_dir)
+    manifest = find_local_manifest(recipe, data_dir)
     return (manifest.formats or ()) if manifest else ()

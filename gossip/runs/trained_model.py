@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from gossip.backbones.catalog import find_backbone
 from gossip.backbones.extractor import Extractor, Photo
 from gossip.data.chunks import Inputs
-from gossip.data.images import Fit, ground_of, read_image
+from gossip.data.images import Fit, background_colour, read_image
 from gossip.data.recipes import Recipe, find_recipe
 from gossip.data.sources.differences import Difference
 from gossip.data.sources.features import source_of
@@ -35,7 +35,7 @@ from gossip.runs.checkpoint import read_checkpoint
 from gossip.runs.folder import RunFolder
 from gossip.runs.given_photos import as_features
 from gossip.runs.prediction import Prediction
-from gossip.runs.table_columns import column_formats_here, columns_here
+from gossip.runs.table_columns import columns_here, local_column_formats
 from gossip.spec import from_canonical
 
 Images = Inputs | str | Path | bytes | Sequence[Photo]
@@ -46,7 +46,7 @@ class TrainedModel:
     """A model's parameters and everything needed to use them. Made by `open_model`."""
 
     path: Path  # the run's folder, or the file
-    found: PortableModel
+    found: PortableModel  # the content of the model file
     recipe: Recipe | None  # the data it was trained on; None where the file does not name it
     data_dir: str = ""
 
@@ -57,7 +57,7 @@ class TrainedModel:
 
     @property
     def shape(self) -> tuple[int, int, int]:
-        """Of an input image: height, width, channels. With a backbone, of the image that the backbone reads."""
+        """The input image's height, width and channels. With a backbone, this is the backbone's input."""
         return self.extractor.backbone.shape if self.backbone else self.found.shape
 
     @property
@@ -80,7 +80,7 @@ class TrainedModel:
 
     @cached_property
     def fit(self) -> Fit:
-        """How pictures of other sizes become images, as those did that it was trained on: see `read_image`."""
+        """The resize mode that was used for the training images: see `read_image`."""
         if self.backbone:
             return "photo"
         if self.recipe is None:
@@ -89,14 +89,14 @@ class TrainedModel:
 
     @cached_property
     def columns(self) -> tuple[Column, ...]:
-        """Where it was trained on a table: the name of each number, and its usual range; () where not known."""
+        """The name and typical range of each feature of a tabular model; () for images or if unknown."""
         if self.found.columns or self.recipe is None:
             return self.found.columns
         return columns_here(self.recipe, self.data_dir)[0]  # a file of an earlier version does not have them
 
     @property
     def is_of_table(self) -> bool:
-        """Whether it was trained on the rows of a table, and so cannot tell what a picture shows."""
+        """Whether the model was trained on tabular data instead of images."""
         # A row of up to 1,024 numbers lies in one line of pixels.
         return not self.backbone and (bool(self.columns) or self.shape[0] == 1)
 
@@ -111,34 +111,44 @@ class TrainedModel:
         return self.found.build()
 
     def predict(self, images: Images, *, warn: bool = True) -> Prediction:
-        """Returns (the likeliest class's name for each image or row, probabilities as float32[n, classes]).
+        """Classify images, or the rows of a table.
 
-        images: uint8[n, height, width, channels], pixels as in the training data. A single image may leave out n, grey
-        images their channel. Or image files of any size and format, by their paths or as bytes. For a model that was
-        trained on a table: rows with a number for each of `columns`, or the path of a table. DataFrames, Series,
-        dicts, namedtuples, structured arrays and lists of them are read by name. Raises DataError.
+        A model of images accepts uint8[n, height, width, channels], with pixels as in the training data. A single image
+        may omit n, and grey images their channel. It also accepts image files of any size, as paths or bytes.
 
-        A model with a backbone takes PIL images, and arrays of any size, grey or colour, also in a list of different
-        sizes; or the backbone's features, float32[n, features]. It refuses [3 or 4, height, width], which may be one
-        photo or several. It downloads the backbone's weights if they are not on this machine.
+        A tabular model accepts rows with a number for each of `columns`, or the path of a table. DataFrames, Series,
+        dicts, namedtuples, structured arrays and lists of them are read by column name.
 
-        The pair also has `problems`: for each row a list of its unknown words, unreadable or missing cells, and numbers
-        that are far out of range or in another unit. warn: whether a DataWarning counts them.
+        A model with a backbone also accepts PIL images, grey or colour arrays of any size, lists of these, and features
+        as float32[n, features]. It rejects [3 or 4, height, width], which may be one photo or several. It downloads the
+        backbone's weights if necessary.
+
+        Args:
+            images: The samples, in one of the forms above.
+            warn: Whether to issue a DataWarning for rows that differ from the training data.
+
+        Returns:
+            The pair (predicted class names, probabilities as float32[n, classes]). Its attribute `problems` lists each
+            row's unknown categories, unreadable or missing cells, and numbers far out of range or in another unit.
+
+        Raises:
+            DataError: If the input cannot be read or does not fit the model.
         """
         batch, differences = self._as_batch(images)
         logits = self.network.logits(self.found.x, batch).astype(np.float64)
-        powers = np.exp(logits - logits.max(axis=1, keepdims=True))
-        probabilities = (powers / powers.sum(axis=1, keepdims=True)).astype(np.float32)
-        answer = Prediction(([self.classes[label] for label in probabilities.argmax(axis=1)], probabilities))
-        answer.differences, answer.is_of_members = differences, self.recipe is not None and self.recipe.is_own
+        exponentials = np.exp(logits - logits.max(axis=1, keepdims=True))
+        probabilities = (exponentials / exponentials.sum(axis=1, keepdims=True)).astype(np.float32)
+        prediction = Prediction(([self.classes[label] for label in probabilities.argmax(axis=1)], probabilities))
+        prediction.differences = differences
+        prediction.is_of_members = self.recipe is not None and self.recipe.is_own
         if warn and differences:
-            warnings.warn("\n".join(answer.report()), DataWarning, stacklevel=2)
-        return answer
+            warnings.warn("\n".join(prediction.report()), DataWarning, stacklevel=2)
+        return prediction
 
     def read(self, picture: str | Path | bytes) -> NDArray[np.uint8]:
-        """A picture file, by its path or its content, in the size and the colours of the training images.
+        """Return a picture file, by its path or its content, in the size and the colours of the training images.
 
-        Dark and bright are as in the file: see `sees_inverted`. Raises DataError.
+        The pixels are not inverted: see `sees_inverted`. Raises DataError.
         """
         if self.is_of_table:
             name = "the picture" if isinstance(picture, bytes) else picture
@@ -149,45 +159,54 @@ class TrainedModel:
         return read_image(picture, self.shape, fit=self.fit)
 
     def seen(self, picture: str | Path | bytes) -> NDArray[np.uint8]:
-        """The pixels from which the model judges a picture file. Raises DataError."""
+        """Return a picture file's pixels as the model receives them, inverted if necessary. Raises DataError."""
         pixels = self.read(picture)
         return 255 - pixels if self.sees_inverted(pixels) else pixels
 
     def sees_inverted(self, pixels: NDArray[np.uint8]) -> bool:
-        """Whether dark and bright must be swapped first: a digit dark on light, and a model trained on light digits.
-
-        Only where that is certain: for `glyphs` and `mnist`.
-        """
+        """Return whether a dark-on-light image must be inverted, because the model learnt `glyphs` or `mnist`."""
         return is_dark_on_light(pixels) and _trained_on_light_digits(self.recipe)
 
     def evaluate(self, images: Images, labels: Sequence[int] | NDArray[np.integer]) -> Evaluation:
-        """Loss, accuracy, predictions. images: as for `predict`. labels: indices into `classes`. Raises DataError."""
-        (batch, differences), numbers = self._as_batch(images), np.asarray(labels)
+        """Evaluate the model on labelled samples.
+
+        Args:
+            images: The samples, as for `predict`.
+            labels: An index into `classes` for each sample.
+
+        Returns:
+            The loss, the accuracy and the predictions.
+
+        Raises:
+            DataError: If the samples or labels do not fit the model.
+        """
+        batch, differences = self._as_batch(images)
+        label_array = np.asarray(labels)
         if differences:
             self.predict(images)  # warns
-        if numbers.shape != (len(batch),) or not ((numbers >= 0) & (numbers < len(self.classes))).all():
+        if label_array.shape != (len(batch),) or not ((label_array >= 0) & (label_array < len(self.classes))).all():
             raise DataError(
                 f"labels: expected {len(batch)} whole numbers from 0 to {len(self.classes) - 1}, one per image"
             )
-        return self.network.evaluate(self.found.x, batch, numbers.astype(np.uint16))
+        return self.network.evaluate(self.found.x, batch, label_array.astype(np.uint16))
 
-    def _as_rows(self, given: Any) -> tuple[Inputs, list[Difference]]:
-        """Rows of a table as the model reads them, and how they differ from its training data. Raises DataError."""
-        if isinstance(given, str | Path):
-            if is_picture(str(given)):
-                self.read(given)  # raises
+    def _as_rows(self, inputs: Any) -> tuple[Inputs, list[Difference]]:
+        """Encode a table's rows, and list how they differ from the training data. Raises DataError."""
+        if isinstance(inputs, str | Path):
+            if is_picture(str(inputs)):
+                self.read(inputs)  # raises
             return new_rows(
-                rows_in(Path(given), Oddities()), self.columns, str(given), self.found.dtype, self.found.formats
+                rows_in(Path(inputs), Oddities()), self.columns, str(inputs), self.found.dtype, self.found.formats
             )
         names = [name for name, _, _ in self.columns]
         titles = [*dict.fromkeys(source_of(name, names) for name in names)]
-        given = [*given] if isinstance(given, Iterator) else given
-        heads, named = columns_of(given)
-        if heads:  # it may have other columns, too, in any order
+        inputs = [*inputs] if isinstance(inputs, Iterator) else inputs
+        headers, column_values = columns_of(inputs)
+        if headers:  # it may have other columns, too, in any order
             return new_columns(
-                in_place_of(heads, titles), named, self.columns, "rows", self.found.dtype, self.found.formats
+                in_place_of(headers, titles), column_values, self.columns, "rows", self.found.dtype, self.found.formats
             )
-        table = np.asarray(given, object)
+        table = np.asarray(inputs, object)
         table = table[np.newaxis] if table.ndim == 1 else table
         if table.ndim != 2 or table.shape[1] != len(titles) or not len(table):
             raise DataError(f"rows: {list(table.shape)}, expected [n, {len(titles)}]: {', '.join(titles)}")
@@ -195,7 +214,7 @@ class TrainedModel:
         return new_rows([titles, *cells], self.columns, "rows", self.found.dtype, self.found.formats)
 
     def _as_batch(self, images: Images) -> tuple[Inputs, list[Difference]]:
-        """(the samples as [n, height, width, channels], how rows differ from the training data). Raises DataError."""
+        """Convert any input to [n, height, width, channels], with differences as in `_as_rows`. Raises DataError."""
         if self.backbone:
             return as_features(images, self.extractor), []
         has_floats = self.found.dtype == "float32"
@@ -209,16 +228,16 @@ class TrainedModel:
         return self._as_rows(images) if self.columns else (self._as_pixels(images), [])
 
     def _as_pixels(self, images: Images) -> NDArray[np.uint8]:
-        """The images as uint8[n, height, width, channels]. Raises DataError."""
+        """Return the images as uint8[n, height, width, channels]. Raises DataError."""
         if isinstance(images, str | Path | bytes):
             images = [images]
         if not isinstance(images, np.ndarray):
-            given = list(images) if isinstance(images, Sequence) else []
-            files = [each for each in given if isinstance(each, str | Path | bytes)]
-            arrays = [each for each in given if isinstance(each, np.ndarray)]
-            if files and len(files) == len(given):
+            inputs = list(images) if isinstance(images, Sequence) else []
+            files = [item for item in inputs if isinstance(item, str | Path | bytes)]
+            arrays = [item for item in inputs if isinstance(item, np.ndarray)]
+            if files and len(files) == len(inputs):
                 return np.stack([self.seen(file) for file in files])
-            if not arrays or len(arrays) < len(given) or len({each.shape for each in arrays}) > 1:
+            if not arrays or len(arrays) < len(inputs) or len({item.shape for item in arrays}) > 1:
                 raise DataError("images: expected image files, one at least, or arrays of one shape")
             images = np.stack(arrays)
         height, width, channels = self.shape
@@ -235,48 +254,46 @@ class TrainedModel:
 def open_model(name: str | Path) -> TrainedModel:
     """Open a model. name: a run's folder, its name under runs/, or a model file. Raises SpecError."""
     if Path(name).is_file():
-        found = read(Path(name))
+        model = read(Path(name))
         try:
-            return TrainedModel(Path(name), found, from_canonical(found.spec).recipe)
+            return TrainedModel(Path(name), model, from_canonical(model.spec).recipe)
         except SpecError:  # the file names no experiment, or one of another version
-            return TrainedModel(Path(name), found, None)
+            return TrainedModel(Path(name), model, None)
     run = RunFolder.open(name)
     experiment = run.experiment()
     return TrainedModel(run.path, read(run.model), experiment.recipe, run.notes().get("data_dir", ""))
 
 
 def open_checkpoint(path: Path, checkpoint: Path) -> TrainedModel:
-    """The model of a run that may still go on, as one of its nodes last saved it. path: the run's folder.
-
-    Raises SpecError.
-    """
+    """Load a model from a checkpoint of the run in `path`, which may still be training. Raises SpecError."""
     run = RunFolder(path)
-    experiment, x = run.experiment(), read_checkpoint(checkpoint).arrays["x"]
+    experiment = run.experiment()
+    x = read_checkpoint(checkpoint).arrays["x"]
     recipe, size = experiment.recipe, [*layout_of(experiment.layers).values()][-1].end
-    found = PortableModel(experiment.layers, recipe.classes, recipe.mean, recipe.std, x[:size], experiment.canonical())
-    found = replace(
-        found, dtype=recipe.dtype, backbone=recipe.backbone or "", backbone_sha256=recipe.backbone_sha256 or ""
+    model = PortableModel(experiment.layers, recipe.classes, recipe.mean, recipe.std, x[:size], experiment.canonical())
+    model = replace(
+        model, dtype=recipe.dtype, backbone=recipe.backbone or "", backbone_sha256=recipe.backbone_sha256 or ""
     )
     data_dir = run.notes().get("data_dir", "")
-    return TrainedModel(path, replace(found, formats=column_formats_here(recipe, data_dir)), recipe, data_dir)
+    return TrainedModel(path, replace(model, formats=local_column_formats(recipe, data_dir)), recipe, data_dir)
 
 
 def model_file(name: str | Path) -> Path:
-    """The model file that `name` stands for, as for `open_model`. Raises SpecError."""
+    """Return the model file that `name` stands for, as for `open_model`. Raises SpecError."""
     return Path(name) if Path(name).is_file() else RunFolder.open(name).model
 
 
 def is_dark_on_light(pixels: np.ndarray) -> bool:
-    """Whether the drawing is darker than the image's border.
+    """Return whether the drawing is darker than the image's border.
 
     Sums the cubed differences from the border's colour. Cubes keep the sign; they let strokes outweigh many pixels of
     faint shade, and a few of glare.
     """
-    return bool(((pixels.astype(float) - ground_of(pixels)) ** 3).sum() < 0)
+    return bool(((pixels.astype(float) - background_colour(pixels)) ** 3).sum() < 0)
 
 
 def _trained_on_light_digits(recipe: Recipe | None) -> bool:
-    """Whether the training images are known to be digits light on dark: true for glyphs and MNIST only.
+    """Return whether the training images are known to be digits light on dark: true for glyphs and MNIST only.
 
     The recipe's mean does not prove it: another recipe may have copied it from one of these two.
     """

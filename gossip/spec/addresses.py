@@ -47,52 +47,54 @@ _PRIVATE_DOMAINS = (".local", ".home.arpa", ".internal", ".lan", ".localdomain",
 
 
 def is_address(text: str) -> bool:
-    """Whether `text` reads HOST:PORT, with an IPv6 host in brackets."""
+    """Return whether `text` reads HOST:PORT, with an IPv6 host in brackets."""
     match = _ADDRESS.fullmatch(text) if len(text) <= ADDRESS_CHARS_MAX else None
     return match is not None and 1 <= int(match["port"]) <= _PORT_MAX
 
 
 def are_addresses(text: str) -> bool:
     """Whether `text` is 1 to ADDRESSES_MAX addresses, separated by commas, ADDRESS_CHARS_MAX characters at most."""
-    found = text.split(",")
-    return len(text) <= ADDRESS_CHARS_MAX and len(found) <= ADDRESSES_MAX and all(map(is_address, found))
+    parts = text.split(",")
+    return len(text) <= ADDRESS_CHARS_MAX and len(parts) <= ADDRESSES_MAX and all(map(is_address, parts))
 
 
 def joined(addresses: Iterable[str]) -> str:
-    """As many of these addresses as a node may have, in order, with commas. Those that no longer fit are skipped."""
-    kept: list[str] = []
+    """Join addresses with commas, skipping any that would exceed a node's limits on count and length."""
+    selected: list[str] = []
     for address in addresses:
-        if len(kept) < ADDRESSES_MAX and len(",".join([*kept, address])) <= ADDRESS_CHARS_MAX:
-            kept.append(address)
-    return ",".join(kept)
+        if len(selected) < ADDRESSES_MAX and len(",".join([*selected, address])) <= ADDRESS_CHARS_MAX:
+            selected.append(address)
+    return ",".join(selected)
 
 
 def with_meeting_points(addresses: str, points: Iterable[str]) -> str:
-    """A node's addresses, then those through its meeting points. Where not all fit, the last of the former give way."""
-    last = joined(map(through, points))
-    kept = joined(filter(None, [*last.split(","), *addresses.split(",")])).removeprefix(last).removeprefix(",")
-    return ",".join(filter(None, (kept, last)))
+    """Append relayed addresses for the meeting points. If space runs out, drop the last direct addresses."""
+    relayed = joined(map(through, points))
+    selected = (
+        joined(filter(None, [*relayed.split(","), *addresses.split(",")])).removeprefix(relayed).removeprefix(",")
+    )
+    return ",".join(filter(None, (selected, relayed)))
 
 
 def typed_addresses(text: str) -> str:
-    """Addresses that a user typed, in the form that is sent to others: "tcp://Host:7700/" becomes "host:7700".
+    """Normalise addresses that a user typed: "tcp://Host:7700/" becomes "host:7700".
 
-    Text that is no list of addresses is returned unchanged.
+    Text that is not a list of addresses is returned unchanged.
     """
-    spelled = ",".join(map(_typed_address, text.split(",")))
-    return spelled if spelled == NONE or are_addresses(spelled) else text
+    normalised = ",".join(map(_normalise_address, text.split(",")))
+    return normalised if normalised == NONE or are_addresses(normalised) else text
 
 
-def typed_meeting_points(given: str | Iterable[str], option: str = "--meet") -> tuple[str, ...]:
-    """The meeting points that a user typed, with or without commas, as HOST:PORT each; or ("none",). Raises SpecError.
+def typed_meeting_points(values: str | Iterable[str], option: str = "--meet") -> tuple[str, ...]:
+    """Normalise a list or comma-separated text of meeting points to HOST:PORT, or ("none",). Raises SpecError.
 
-    option: its name in an error.
+    `option` is the option's name for error messages.
     """
-    texts = [given] if isinstance(given, str) else list(given) if isinstance(given, Iterable) else [given]
-    typed = [each.strip() for text in texts for each in str(text).split(",") if each.strip()]
+    texts = list(values) if isinstance(values, Iterable) and not isinstance(values, str) else [values]
+    typed = [part.strip() for text in texts for part in str(text).split(",") if part.strip()]
     if [text.lower() for text in typed] == [NONE]:
         return (NONE,)
-    points = tuple(dict.fromkeys(_typed_meeting_point(text, option) for text in typed))
+    points = tuple(dict.fromkeys(_normalise_meeting_point(text, option) for text in typed))
     if len(points) > MEETING_POINTS_MAX:
         raise SpecError(f"{option}: {len(points)} meeting points; expected {MEETING_POINTS_MAX} at most")
     if len(",".join(map(through, points))) > ADDRESS_CHARS_MAX:
@@ -100,11 +102,11 @@ def typed_meeting_points(given: str | Iterable[str], option: str = "--meet") -> 
     return points
 
 
-def _typed_meeting_point(text: str, option: str) -> str:
-    place = _bare(text)
-    if ip_of(f"{place}:0") is not None and ":" in place:  # an IPv6 address without a port
-        place = f"[{place.strip('[]')}]"
-    point = _typed_address(place if re.search(r":[^]]*$", place) else f"{place}:{MEETING_PORT}")
+def _normalise_meeting_point(text: str, option: str) -> str:
+    host_port = _bare(text)
+    if ip_of(f"{host_port}:0") is not None and ":" in host_port:  # an IPv6 address without a port
+        host_port = f"[{host_port.strip('[]')}]"
+    point = _normalise_address(host_port if re.search(r":[^]]*$", host_port) else f"{host_port}:{MEETING_PORT}")
     host = point.rpartition(":")[0]
     is_number = host.startswith("[") or host.replace(".", "").isdigit()
     ip = ip_of(point)
@@ -119,34 +121,39 @@ def _typed_meeting_point(text: str, option: str) -> str:
 
 
 def is_loopback(address: str) -> bool:
-    """Whether HOST:PORT works on one machine only."""
+    """Return whether HOST:PORT works on one machine only."""
     ip = ip_of(address)
     return ip.is_loopback if ip is not None else f".{_host_of(address)}".endswith(".localhost")
 
 
 def is_private(address: str) -> bool:
-    """Whether HOST:PORT works only inside one network or machine. One through a meeting point is like that point."""
+    """Return whether HOST:PORT works only inside one network or machine. A relayed address is judged by its relay."""
     address = meeting_point_of(address) or address
     return targets.is_local(address) or targets.is_private(address) or _host_of(address).endswith(_PRIVATE_DOMAINS)
 
 
 def are_for_one_network(addresses: Iterable[str]) -> bool:
-    """Whether these members are all behind routers without a way in, and not just a trial on one machine.
+    """Return whether all members are reachable only from their LAN. False if all use loopback addresses.
 
-    A global IPv6 address beside a private one is no way in: home routers block connections to it (RFC 6092).
+    A global IPv6 address beside a private one does not count: home routers block connections to it (RFC 6092).
     """
-    members = [several.split(",") for several in addresses if several]
-    is_trial = all(is_loopback(meeting_point_of(address) or address) for own in members for address in own)
-    return not is_trial and all(
-        any(map(is_private, own)) and all(is_private(address) or address.startswith("[") for address in own)
-        for own in members
+    members = [address_list.split(",") for address_list in addresses if address_list]
+    is_single_machine = all(
+        is_loopback(meeting_point_of(address) or address)
+        for member_addresses in members
+        for address in member_addresses
+    )
+    return not is_single_machine and all(
+        any(map(is_private, member_addresses))
+        and all(is_private(address) or address.startswith("[") for address in member_addresses)
+        for member_addresses in members
     )
 
 
 def unless_ipv6(addresses: Iterable[str]) -> str:
-    """The exception to a statement that these members can be reached in one network only; "" if there is none."""
+    """Return a caveat for the LAN-only warning if a member has a global address, else ""."""
     has_global = not all(map(is_private, filter(None, ",".join(addresses).split(","))))
-    return " (unless the router lets IPv6 connections in, which home routers rarely do)" * has_global
+    return " (unless the router lets IPv6 connections in, which home routers rarely do)" if has_global else ""
 
 
 def _host_of(address: str) -> str:
@@ -154,18 +161,18 @@ def _host_of(address: str) -> str:
 
 
 def typed_endpoint(text: str) -> str:
-    """An endpoint that a user typed, in the form tcp://HOST:PORT. A port alone means every address of the machine.
+    """Normalise an endpoint to tcp://HOST:PORT. A port alone means every address of the machine.
 
-    Text that is no endpoint is returned unchanged.
+    Text that is not an endpoint is returned unchanged.
     """
-    place = _bare(text)
-    if place.lower() == NONE:
+    host_port = _bare(text)
+    if host_port.lower() == NONE:
         return NONE
-    spelled = f"tcp://*:{place.removeprefix(':')}" if _PORT.fullmatch(place) else f"tcp://{place}"
-    return spelled if is_endpoint(spelled) else text
+    normalised = f"tcp://*:{host_port.removeprefix(':')}" if _PORT.fullmatch(host_port) else f"tcp://{host_port}"
+    return normalised if is_endpoint(normalised) else text
 
 
-def _typed_address(text: str) -> str:
+def _normalise_address(text: str) -> str:
     host, colon, port = _bare(text).lower().rpartition(":")
     if host.startswith("["):
         host = re.sub(r"%[^]]*", "", host)  # the interface, whose name is valid on this machine only
@@ -173,23 +180,23 @@ def _typed_address(text: str) -> str:
 
 
 def _bare(text: str) -> str:
-    """HOST:PORT without the spaces, scheme and final slash that mails, logs and browsers put around it."""
+    """Strip spaces, a URL scheme and a trailing slash from a pasted address."""
     return re.sub(r"^(tcp|https?)://", "", text.strip(), flags=re.IGNORECASE).removesuffix("/")
 
 
 def is_advertisable(text: str) -> bool:
-    """Whether `text` may stand after --advertise."""
-    spelled = typed_addresses(text)
-    return spelled == NONE or are_addresses(spelled)
+    """Return whether `text` may stand after --advertise."""
+    normalised = typed_addresses(text)
+    return normalised == NONE or are_addresses(normalised)
 
 
 def is_listenable(text: str) -> bool:
-    """Whether `text` may stand after --listen."""
-    spelled = typed_endpoint(text)
-    return spelled == NONE or is_endpoint(spelled)
+    """Return whether `text` may stand after --listen."""
+    normalised = typed_endpoint(text)
+    return normalised == NONE or is_endpoint(normalised)
 
 
 def is_endpoint(text: str) -> bool:
-    """Whether `text` reads tcp://HOST:PORT; port 0 picks a free one. libzmq would take 99999 as another port."""
+    """Return whether `text` reads tcp://HOST:PORT; port 0 picks a free one. libzmq would take 99999 as another port."""
     match = _ENDPOINT.fullmatch(text) if len(text) <= len("tcp://") + ADDRESS_CHARS_MAX else None
     return match is not None and int(match["port"]) <= _PORT_MAX

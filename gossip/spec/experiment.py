@@ -22,7 +22,7 @@ from msgspec import Meta
 
 from gossip.backbones.catalog import NONE, find_backbone
 from gossip.data.partition import Partition, parse_partition
-from gossip.data.recipes import IN_WORDS, RECIPE_NAME, Recipe, find_recipe
+from gossip.data.recipes import PATTERN_DESCRIPTIONS, RECIPE_NAME, Recipe, find_recipe
 from gossip.data.sample import Sample, parse_sample
 from gossip.errors import SpecError, cause
 from gossip.models.layers import Layer, preset_layers, resolve_layers
@@ -78,7 +78,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
     exchange: ExchangeSpec
     node: NodeSpec
     recipe: Recipe
-    note: str = ""  # for the user, where its model is not the file's; no part of what a swarm shares
+    note: str = ""  # tells the user if the file's model was replaced; not shared with the swarm
 
     @property
     def partition(self) -> Partition:
@@ -90,54 +90,59 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def trains_while_data_arrives(self) -> bool:
-        """Whether living members divide the data by its chunks. Any other division needs all labels first."""
+        """Whether chunks are assigned to live members as they arrive. Other partitions need all labels first."""
         is_whole = self.sample.is_all and self.data.share == ""
         return self.recipe.is_chunked and self.partition.kind == "iid" and is_whole
 
     @property
     def lacks_features(self) -> bool:
-        """Whether it has a backbone, but a recipe of pixels. It trains only after `features.with_features`."""
+        """Whether the backbone's features must still be computed, by `features.with_features`, before training."""
         return bool(self.model.backbone) and not self.recipe.backbone
 
     @property
     def recipe_trained_on(self) -> Recipe:
-        """Its recipe; where it lacks features, the sizes and classes that they will have."""
+        """The recipe of the model's actual inputs. If features are not computed yet, their expected recipe."""
         if not self.lacks_features:
             return self.recipe
         sampled = self.sample.size(self.recipe.train_samples, len(self.recipe.classes))
         return recipe_of_features(self.recipe, find_backbone(self.model.backbone), sampled)
 
     def on_features(self, recipe: Recipe, path: str) -> Experiment:
-        """The same on the features that it lacked. They are those of its sample, so it takes no further sample."""
+        """Return a copy that trains on computed features. It clears data.sample, which they already reflect."""
         data = msgspec.structs.replace(self.data, recipe=path, sample="")
         return msgspec.structs.replace(self, recipe=recipe, data=data, note="")
 
     def with_features_of(self, swarms: Experiment) -> Experiment:
-        """The experiment with a swarm's features, if it lacks such features; else unchanged.
+        """Adopt the features of the swarm's experiment `swarms` if this one needs them. Otherwise return self.
 
-        A member takes them from its swarm: those that it computed itself would differ in their last bits.
+        Members share one copy of the features, because locally computed ones would differ in their last bits.
         """
-        ours, theirs = (
-            (each.backbone_sha256, each.classes, each.train_samples) for each in (self.recipe_trained_on, swarms.recipe)
+        local_key, swarm_key = (
+            (recipe.backbone_sha256, recipe.classes, recipe.train_samples)
+            for recipe in (self.recipe_trained_on, swarms.recipe)
         )
-        return self.on_features(swarms.recipe, swarms.data.recipe) if self.lacks_features and ours == theirs else self
+        return (
+            self.on_features(swarms.recipe, swarms.data.recipe)
+            if self.lacks_features and local_key == swarm_key
+            else self
+        )
 
     def indices_of(self, shard: int, labels: NDArray[np.uint16]) -> NDArray[np.int64]:
-        """Indices of the training samples in a shard, int64[m], sorted. The shards divide what data.sample selects.
+        """Return a shard's sorted sample indices, int64[m]. The shards divide what data.sample selects.
 
-        With data.share each has a common sample of all on top.
+        With data.share, every shard also includes the same shared subset.
 
         labels: uint16[n], of all training samples. Raises SpecError for a shard out of range.
         """
         classes = len(self.recipe.classes)
         sampled = self.sample.take(labels, classes, self.seed)
-        own = sampled[self.partition.shard(labels[sampled], classes, self.data.shards, shard, self.seed)]
+        shard_indices = sampled[self.partition.shard(labels[sampled], classes, self.data.shards, shard, self.seed)]
         if self.data.share == "":
-            return own
+            return shard_indices
         import numpy as np
 
         common = parse_sample(self.data.share).take(labels[sampled], classes, self.seed)
-        return np.union1d(own, sampled[common])
+        return np.union1d(shard_indices, sampled[common])
 
     @property
     def layers(self) -> tuple[Layer, ...]:
@@ -148,11 +153,11 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         return resolve_layers(texts, self.recipe_trained_on.shape, len(self.recipe.classes))
 
     def canonical(self) -> bytes:
-        """The part that a swarm shares, as JSON with sorted keys. It is hashed, and sent to joining nodes."""
+        """Return the part that a swarm shares, as JSON with sorted keys. It is hashed, and sent to joining nodes."""
         shared = msgspec.to_builtins(self)
         del shared["node"], shared["note"]
         shared["data"]["recipe"] = self.recipe.name  # not its path, which is private; `recipe` holds its content
-        # Keys that earlier versions lack, which compare all keys, are left out where they have their defaults.
+        # Omit newer keys that have their default values, so that earlier versions compute the same hash.
         for section, key, default in ADDED_KEYS:
             if (shared[section][key] or default) == default:
                 del shared[section][key]
@@ -161,7 +166,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         return _canonical_json(shared)
 
     def to_toml(self, recipe: str = "", init: str = "") -> str:
-        """The experiment as TOML that `load` reads, with defaults written out.
+        """Return the experiment as TOML that `load` reads, with defaults written out.
 
         recipe, init: values for data.recipe and model.init that replace the experiment's own.
         """
@@ -181,43 +186,43 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         return hash_of(self.canonical())
 
     def owned_by(self, owner: str) -> Experiment:
-        """The same experiment with another owner; "" for none, as in the file that the swarm was founded with."""
+        """Return a copy with this owner key; "" for none, as in the file from which the swarm was founded."""
         return msgspec.structs.replace(self, owner=owner)
 
     @property
     def has_batch_norm(self) -> bool:
-        """Of the built-in trainer's model; false for a PyTorch model."""
+        """Whether the model has a batch normalisation layer. Always false for a PyTorch model."""
         return not self.model.torch and any(layer.kind == "batchnorm" for layer in self.layers)
 
     def as_begun(self, stored: Path) -> Experiment:
-        """The same experiment, without the keys of [train] that the version which began the run did not have.
+        """Return a copy for resuming an older run, with the [train] keys that its version lacked reset to defaults.
 
         Shipped and suggested experiments have gained those keys, and the same command must still resume their runs.
         stored: the run's copy of its experiment, from `to_toml`; it need not exist.
         """
         try:
-            known = tomllib.loads(read_text(stored)).get("train", {})
+            stored_train = tomllib.loads(read_text(stored)).get("train", {})
         except (SpecError, tomllib.TOMLDecodeError):
             return self
-        lacking: dict[str, Any] = {
-            key: old for section, key, old in ADDED_KEYS if section == "train" and key not in known
+        defaults: dict[str, Any] = {
+            key: old for section, key, old in ADDED_KEYS if section == "train" and key not in stored_train
         }
-        if "class_weights" in lacking and (self.train.class_weights == "balanced" or self.recipe.is_own):
-            lacking["weight_decay"] = known.get("weight_decay", 0.0)  # suggested together with the weights
-        return msgspec.structs.replace(self, train=msgspec.structs.replace(self.train, **lacking))
+        if "class_weights" in defaults and (self.train.class_weights == "balanced" or self.recipe.is_own):
+            defaults["weight_decay"] = stored_train.get("weight_decay", 0.0)  # suggested together with the weights
+        return msgspec.structs.replace(self, train=msgspec.structs.replace(self.train, **defaults))
 
     def on_this_machine(self, **options: str) -> Experiment:
-        """The same experiment with the machine's settings as a command's options have them: see `NodeSpec.settled`."""
+        """Return a copy whose [node] settings are overridden by the non-empty `options`."""
         return msgspec.structs.replace(self, node=self.node.settled(**options))
 
 
 def hash_of(canonical: bytes) -> bytes:
-    """First 8 bytes of the SHA-256 of a canonical form."""
+    """Return the first 8 bytes of the SHA-256 of a canonical form."""
     return hashlib.sha256(canonical).digest()[:8]
 
 
 def without_owner(canonical: bytes) -> bytes:
-    """The canonical form without its owner: that of the original file, which a joining node may have been started with.
+    """Remove the owner from a canonical form, so that it matches the original file that a joining node may have.
 
     Text that cannot be read is returned unchanged.
     """
@@ -228,7 +233,7 @@ def without_owner(canonical: bytes) -> bytes:
 
 
 def backbone_in(canonical: bytes) -> str:
-    """The name of a canonical form's backbone; "" for none, and for text that cannot be read."""
+    """Return the name of a canonical form's backbone; "" for none, and for text that cannot be read."""
     try:
         return str(parse_json(canonical)["model"]["backbone"])[:NAME_MAX]
     except (ValueError, TypeError, KeyError):
@@ -247,7 +252,7 @@ SECTIONS: dict[str, type[msgspec.Struct]] = {
     "node": NodeSpec,
 }
 TOP_LEVEL = {
-    "name": Annotated[str, Meta(pattern=RECIPE_NAME, description=IN_WORDS[RECIPE_NAME])],
+    "name": Annotated[str, Meta(pattern=RECIPE_NAME, description=PATTERN_DESCRIPTIONS[RECIPE_NAME])],
     "seed": Annotated[int, Meta(ge=0, lt=2**32, description="a whole number from 0 to 4294967295")],
     "owner": Annotated[
         str,
@@ -260,7 +265,7 @@ TOP_LEVEL = {
 
 
 def recipe_to_toml(recipe: Recipe) -> str:
-    """The recipe as a file `read_recipe` reads."""
+    """Return the recipe as a file `read_recipe` reads."""
     values = msgspec.to_builtins(recipe)
     files = values.pop("files")
     lines = _toml_lines(values)
@@ -289,28 +294,28 @@ def load(path: str | Path, changes: Mapping[str, Any] | None = None) -> Experime
 
 
 def find_experiment(name_or_path: str | Path) -> Path:
-    """The path of an experiment file, given as a path or as the name of an experiment that gossip comes with.
+    """Return the path of an experiment file, given as a path or as the name of an experiment that gossip comes with.
 
     A file of that name in the working folder comes first. Raises SpecError where a name is unknown.
     """
     path = Path(name_or_path)
     if path.suffix == ".toml" or len(path.parts) != 1 or path.is_file():
         return path
-    known = {file.stem: file for file in sorted(experiment_folder().glob("*.toml"))}
+    built_in = {file.stem: file for file in sorted(experiment_folder().glob("*.toml"))}
     if len(path.name) > NAME_MAX:
         raise SpecError(f"{path.name[:16]}...: no such file; a ticket goes after --join: gossip node --join TICKET")
-    if path.name not in known:
-        raise SpecError(f"{path}: no such file, and no experiment of that name; known by name: {', '.join(known)}")
-    return known[path.name]
+    if path.name not in built_in:
+        raise SpecError(f"{path}: no such file, and no experiment of that name; known by name: {', '.join(built_in)}")
+    return built_in[path.name]
 
 
 def is_known(name: str | Path) -> bool:
-    """Whether gossip comes with an experiment of this name."""
+    """Return whether gossip comes with an experiment of this name."""
     return len(Path(name).parts) == 1 and (experiment_folder() / f"{name}.toml").is_file()
 
 
 def read_text(path: Path) -> str:
-    """The text of an experiment file. Raises SpecError."""
+    """Return the text of an experiment file. Raises SpecError."""
     try:
         if path.stat().st_size > TEXT_BYTES_MAX:
             raise ValueError(f"more than {TEXT_BYTES_MAX >> 20} MB")
@@ -320,7 +325,7 @@ def read_text(path: Path) -> str:
 
 
 def parse(text: str, path: Path, changes: Mapping[str, Any] | None = None) -> Experiment:
-    """The experiment that `text`, from the file `path`, describes; `changes` as for `load`. Raises SpecError."""
+    """Return the experiment that `text`, from the file `path`, describes; `changes` as for `load`. Raises SpecError."""
     try:
         table = parse_toml(text)
     except tomllib.TOMLDecodeError as error:
@@ -330,7 +335,7 @@ def parse(text: str, path: Path, changes: Mapping[str, Any] | None = None) -> Ex
 
 
 def name_of(path: Path) -> str:
-    """The name of a file or folder as a run's: accents, spaces and brackets are no part of one."""
+    """Derive a valid run name from a path, without accents, spaces or brackets."""
     plain = normalised("NFKD", path.stem).encode("ascii", "ignore").decode()
     return local_name(re.sub(r"[^A-Za-z0-9._-]+", "-", plain).strip("-._"))[:NAME_MAX] or "experiment"
 
@@ -341,15 +346,15 @@ def from_table(
     source: str = "the experiment",
     beside: Path = Path(),
 ) -> Experiment:
-    """The experiment with these values, nested as in an experiment file: {"data": {"recipe": "mnist"}, ...}.
+    """Return the experiment with these values, nested as in an experiment file: {"data": {"recipe": "mnist"}, ...}.
 
     changes: as for `load`. source: its name in errors. beside: the folder to which paths in it are relative.
     Raises SpecError.
     """
     flat = dict(by_dotted_key(changes or {}))
     head = with_suggested_head(table, flat, source, beside)
-    with _prefixed(f"{source}: "):
-        experiment = _experiment(_changed(head or table, flat), beside)
+    with _error_prefix(f"{source}: "):
+        experiment = _experiment(_apply_changes(head or table, flat), beside)
     if head is None:
         return experiment
     note = (
@@ -362,28 +367,28 @@ def from_table(
 def with_suggested_head(
     table: Mapping[str, Any], changes: Mapping[str, Any], source: str, beside: Path = Path()
 ) -> dict[str, Any] | None:
-    """The values with the suggested head, where the changes put a backbone before a model of pixels; else None.
+    """Return the values with the suggested head, where the changes put a backbone before a model of pixels; else None.
 
     changes: by dotted key. Raises SpecError.
     """
     if str(changes.get("model.backbone") or NONE).lower() == NONE or {"model.layers", "model.preset"} & {*changes}:
         return None
-    with _prefixed(f"{source}: "):
+    with _error_prefix(f"{source}: "):
         model = _section(table, "model")
     if model.backbone.lower() not in ("", NONE) or model.init:
         return None
     if not (image_layer_of(model) or beside == experiment_folder()):
         return None
-    bare = {key: value for key, value in table.items() if key not in ("model", "train")}
-    of_data = {key: value for key, value in changes.items() if key.startswith("data.") or key == "model.backbone"}
-    with _prefixed(f"{source}: "):
-        found = _experiment(_changed(bare, of_data), beside)
+    base_table = {key: value for key, value in table.items() if key not in ("model", "train")}
+    data_changes = {key: value for key, value in changes.items() if key.startswith("data.") or key == "model.backbone"}
+    with _error_prefix(f"{source}: "):
+        base_experiment = _experiment(_apply_changes(base_table, data_changes), beside)
         _section(table, "train")
-    return with_head(dict(table), found.recipe_trained_on, found.data.shards)
+    return with_head(dict(table), base_experiment.recipe_trained_on, base_experiment.data.shards)
 
 
-def _changed(table: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    """A copy of the values, with the changes by dotted key."""
+def _apply_changes(table: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of the values, with the changes by dotted key."""
     table = {key: dict(value) if isinstance(value, Mapping) else value for key, value in table.items()}
     table.setdefault("name", "experiment")
     for key, value in changes.items():
@@ -396,7 +401,7 @@ def _changed(table: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, 
 
 
 def by_dotted_key(changes: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Changes may be nested too: {"train": {"batch": 64}} is {"train.batch": 64}. Numbers of numpy become Python's."""
+    """Flatten {"train": {"batch": 64}} to ("train.batch", 64), and convert numpy scalars to Python numbers."""
     for key, value in changes.items():
         if isinstance(value, Mapping):
             yield from ((f"{key}.{name}", inner) for name, inner in by_dotted_key(value))
@@ -405,7 +410,7 @@ def by_dotted_key(changes: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 
 
 def from_canonical(text: bytes) -> Experiment:
-    """The experiment that a swarm has sent to this joining node. Raises SpecError."""
+    """Return the experiment that a swarm has sent to this joining node. Raises SpecError."""
     if len(text) > CANONICAL_BYTES_MAX:
         raise SpecError(f"the swarm's spec: {len(text)} bytes, expected at most {CANONICAL_BYTES_MAX}")
     try:
@@ -414,7 +419,7 @@ def from_canonical(text: bytes) -> Experiment:
         recipe = msgspec.convert(table.pop("recipe"), Recipe)
     except (ValueError, KeyError, AttributeError, TypeError) as error:
         raise SpecError(f"the swarm's spec cannot be read ({error}); is it another version of gossip?") from error
-    with _prefixed("the swarm's spec: "):
+    with _error_prefix("the swarm's spec: "):
         if "name" not in table:
             raise SpecError("name: missing; is it another version of gossip?")
         experiment = _experiment(table, recipe=recipe)
@@ -434,7 +439,7 @@ def _experiment(table: dict[str, Any], beside: Path | None = None, recipe: Recip
     model, data, node, train = sections["model"], sections["data"], sections["node"], sections["train"]
     for section, key, read in QUANTITIES:
         if value := getattr(sections[section], key):
-            with _prefixed(f"{section}.{key} = "):
+            with _error_prefix(f"{section}.{key} = "):
                 read(value)
     if train.optimizer == "adamw" and "learning_rate" not in table.get("train", {}):
         raise SpecError('train.optimizer = "adamw": expected a learning_rate beside it, such as 0.001')
@@ -447,7 +452,8 @@ def _experiment(table: dict[str, Any], beside: Path | None = None, recipe: Recip
     if node.advertise and not is_advertisable(node.advertise):
         raise SpecError(f"node.advertise = {node.advertise!r}: expected {ADVERTISE_EXPECTED}")
     try:
-        _ = "{file}" in node.backup and shell.split(node.backup)
+        if "{file}" in node.backup:
+            shell.split(node.backup)
     except ValueError as error:
         raise SpecError(f"node.backup = {node.backup!r}: not a command ({error})") from error
     if model.backbone.lower() not in ("", NONE) and not (model.preset or model.layers or model.torch):
@@ -456,19 +462,21 @@ def _experiment(table: dict[str, Any], beside: Path | None = None, recipe: Recip
         raise SpecError("[model] expects either preset or layers, one of the two")
     if beside is not None and data.recipe.endswith(".toml"):
         data = sections["data"] = msgspec.structs.replace(data, recipe=str((beside / data.recipe).resolve()))
-    with _prefixed(f"data.recipe = {data.recipe!r}: "):
+    with _error_prefix(f"data.recipe = {data.recipe!r}: "):
         recipe = recipe or find_recipe(data.recipe, beside)
     model = sections["model"] = with_backbone_of(recipe, model, train, beside)
-    with _prefixed(f"data.partition = {data.partition!r}: "):
+    with _error_prefix(f"data.partition = {data.partition!r}: "):
         parse_partition(data.partition).check(len(recipe.classes), data.shards)
-    with _prefixed(f"data.sample = {data.sample!r}: "):
+    with _error_prefix(f"data.sample = {data.sample!r}: "):
         parse_sample(data.sample).check(recipe.train_samples, len(recipe.classes), data.shards)
-    with _prefixed(f"data.share = {data.share!r}: "):
+    with _error_prefix(f"data.share = {data.share!r}: "):
         parse_sample(data.share).size(recipe.train_samples, len(recipe.classes))
-    with _prefixed(f"train.augment = {list(train.augment)}: "):
+    with _error_prefix(f"train.augment = {list(train.augment)}: "):
         train.augmentation.check(recipe.shape)
     experiment = Experiment(**top, **sections, recipe=recipe)
-    with _prefixed(f"model.preset = {model.preset!r}: " if model.preset else f"model.layers = {list(model.layers)}: "):
+    with _error_prefix(
+        f"model.preset = {model.preset!r}: " if model.preset else f"model.layers = {list(model.layers)}: "
+    ):
         layers = experiment.layers
     experiment = msgspec.structs.replace(experiment, model=checked(model, layers, beside))
     if len(experiment.canonical()) > CANONICAL_BYTES_MAX:
@@ -477,7 +485,7 @@ def _experiment(table: dict[str, Any], beside: Path | None = None, recipe: Recip
 
 
 @contextmanager
-def _prefixed(where: str) -> Iterator[None]:
+def _error_prefix(where: str) -> Iterator[None]:
     """Put a file's name, or a key and its value, before the text of a SpecError."""
     try:
         yield
@@ -486,7 +494,8 @@ def _prefixed(where: str) -> Iterator[None]:
 
 
 def _section(table: Mapping[str, Any], name: str) -> Any:
-    values, hints = table.get(name, {}), get_type_hints(SECTIONS[name], include_extras=True)
+    values = table.get(name, {})
+    hints = get_type_hints(SECTIONS[name], include_extras=True)
     if not isinstance(values, Mapping):
         raise SpecError(f"{name} = {values!r}: expected a table [{name}]")
     _refuse_unknown(values, tuple(hints), f"{name}.")
@@ -501,10 +510,12 @@ def _field(value: Any, kind: Any, key: str) -> Any:
         raise SpecError(f"{key} = {value!r}: expected {expected}") from error
 
 
-def _refuse_unknown(table: Mapping[str, Any], known: tuple[str, ...], prefix: str) -> None:
+def _refuse_unknown(table: Mapping[str, Any], valid_keys: tuple[str, ...], prefix: str) -> None:
     for key, value in table.items():
-        if key not in known:
-            near = [f"{name}.{key}" for name, kind in SECTIONS.items() if key in kind.__struct_fields__]
-            near = near or [prefix + each for each in difflib.get_close_matches(key.lower(), known, n=1, cutoff=0.5)]
-            hint = f"did you mean {near[0]}?" if near else f"known keys: {', '.join(known)}"
+        if key not in valid_keys:
+            suggestions = [f"{name}.{key}" for name, kind in SECTIONS.items() if key in kind.__struct_fields__]
+            suggestions = suggestions or [
+                prefix + match for match in difflib.get_close_matches(key.lower(), valid_keys, n=1, cutoff=0.5)
+            ]
+            hint = f"did you mean {suggestions[0]}?" if suggestions else f"known keys: {', '.join(valid_keys)}"
             raise SpecError(f"{prefix}{key} = {value!r}: unknown key; {hint}")

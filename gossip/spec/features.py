@@ -25,29 +25,34 @@ from gossip.spec.photos import expected_seconds, with_backbone
 
 
 class Features:
-    """The features of an experiment that lacks them: of what its data.sample selects. Raises DataError."""
+    """Sets up feature extraction for the images that an experiment's data.sample selects. Raises DataError."""
 
     def __init__(self, experiment: Experiment) -> None:
-        self._experiment, recipe = experiment, experiment.recipe
+        self._experiment = experiment
+        recipe = experiment.recipe
         self._backbone = find_backbone(experiment.model.backbone)
-        dataset, classes = load_dataset(recipe, experiment.node.data_dir), recipe.classes
+        dataset = load_dataset(recipe, experiment.node.data_dir)
+        classes = recipe.classes
         train = experiment.sample.take(dataset.train_labels, len(classes), experiment.seed)
-        test = _some(dataset.test_labels, experiment.recipe_trained_on.test_samples, len(classes), experiment.seed)
+        test = _stratified_indices(
+            dataset.test_labels, experiment.recipe_trained_on.test_samples, len(classes), experiment.seed
+        )
         names = dataset.test_names or [f"held-out image {number}" for number in range(len(dataset.test_labels))]
         items = [Item(f"image {number}", classes[dataset.train_labels[number]], False) for number in train]
         items += [Item(names[number], classes[dataset.test_labels[number]], True) for number in test]
         self._images = Source(items, Pixels(np.concatenate([dataset.train_images[train], dataset.test_images[test]])))
-        mark = hashlib.sha256(msgspec.json.encode((recipe, train.tolist(), test.tolist()))).digest()
-        self.work = Preparation(with_backbone(self._images, self._backbone), recipe.name, mark, classes=classes)
+        fingerprint = hashlib.sha256(msgspec.json.encode((recipe, train.tolist(), test.tolist()))).digest()
+        self.work = Preparation(with_backbone(self._images, self._backbone), recipe.name, fingerprint, classes=classes)
 
     def seconds(self) -> float:
-        """About how long this machine takes for those that it has not computed yet. Needs no weights."""
+        """Estimate the time to compute the uncached features. This does not need the backbone's weights."""
         return expected_seconds(self._images, self._backbone)
 
     def experiment_on(self, prepared: Prepared) -> Experiment:
-        """The experiment that trains on them."""
-        found = self._experiment.on_features(prepared.recipe, str(prepared.folder / RECIPE))
-        return msgspec.structs.replace(found, node=msgspec.structs.replace(found.node, data_dir=""))  # had the pixels
+        """Return the experiment that trains on the prepared features."""
+        experiment = self._experiment.on_features(prepared.recipe, str(prepared.folder / RECIPE))
+        # data_dir pointed to the images, which are no longer needed.
+        return msgspec.structs.replace(experiment, node=msgspec.structs.replace(experiment.node, data_dir=""))
 
 
 def with_features(
@@ -55,22 +60,31 @@ def with_features(
     say: Callable[[str], object] = lambda text: None,
     report: Report = lambda done, total: None,
 ) -> Experiment:
-    """The experiment, ready to train: where it lacks features, they are computed once, into the cache.
+    """Return the experiment ready to train, computing and caching its backbone features if necessary.
 
-    say: gets sentences for the user, the expected time among them. Raises GossipError.
+    Args:
+        experiment: Any experiment.
+        say: Called with messages for the user, including the expected time.
+        report: Called with the number of finished images and the total.
+
+    Raises:
+        GossipError: If the data or the backbone cannot be loaded.
     """
     if not experiment.lacks_features:
         return experiment
     if experiment.note:
         say(experiment.note)
-    features, whole, part = Features(experiment), experiment.recipe, experiment.recipe_trained_on
-    if part.train_samples < whole.train_samples:
+    features = Features(experiment)
+    full_set = experiment.recipe
+    subset = experiment.recipe_trained_on
+    if subset.train_samples < full_set.train_samples:
         say(
-            f"a sample of {whole.name}: {part.train_samples:,} of {whole.train_samples:,} images to train on, and "
-            f"{part.test_samples:,} of {whole.test_samples:,} held out"
+            f"a sample of {full_set.name}: {subset.train_samples:,} of {full_set.train_samples:,} "
+            "images to train on, and "
+            f"{subset.test_samples:,} of {full_set.test_samples:,} held out"
         )
     return features.experiment_on(features.work.result(say, report))
 
 
-def _some(labels: NDArray[np.uint16], count: int, classes: int, seed: int) -> NDArray[np.int64]:
+def _stratified_indices(labels: NDArray[np.uint16], count: int, classes: int, seed: int) -> NDArray[np.int64]:
     return (Sample(count=count) if count < len(labels) else Sample()).take(labels, classes, seed)

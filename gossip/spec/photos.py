@@ -1,4 +1,4 @@
-"""Chooses a backbone for somebody's photos, and turns a source of photos into one of their features."""
+"""Chooses a backbone for the user's photos, and wraps a data source so that it yields their features."""
 
 from __future__ import annotations
 
@@ -19,58 +19,69 @@ from gossip.data.sources.source import Photos, Reader, Source
 from gossip.errors import DataError, GossipError, SpecError
 from gossip.platforms.limits import available_cores
 
-SIDE_LEAST = 64  # pixels, of the shorter side of most photos: smaller images are trained on as they are
-PATIENCE_S = 600.0  # a backbone that would take longer for the photos is suggested only if there is no faster one
-SAMPLED = 50  # photos from which the size of all is judged, and how many have their features already
-COUNTED, TIMED = 500, 7  # photos that a forecast looks up in the cache at most, and new ones that it computes
-TIMED_SIDE, TIMINGS = 384, 5  # of the matrix product that measures this machine
+SIDE_LEAST = 64  # images whose median shorter side has fewer pixels get no backbone by default
+EXTRACTION_BUDGET_S = 600.0  # a backbone that needs longer for the photos is chosen only if none is faster
+SAMPLE_SIZE = 50  # photos sampled to estimate the image size and the cache hit rate
+CACHE_LOOKUPS_MAX = 500  # photos that a time estimate looks up in the cache
+TIMED_PHOTOS = 7  # uncached photos that a time estimate processes
+TIMED_SIDE, TIMINGS = 384, 5  # matrix size and repetitions of the CPU benchmark
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """backbone: None to train on pixels or a table. note: a sentence for the user; "" where there is nothing to say."""
+    """The chosen backbone, or None to train on the raw inputs, and an optional message for the user."""
 
     backbone: Backbone | None = None
     note: str = ""
 
 
-def choose(source: Source, wish: str = "") -> Choice:
-    """The backbone for these data, with its weights on this machine. Raises GossipError.
+def choose(source: Source, requested: str = "") -> Choice:
+    """Return the backbone for these data, with its weights on this machine. Raises GossipError.
 
-    wish: a backbone's name, a folder with its weights, "none", or "" for the most accurate one that is fast enough.
+    `requested` is a backbone's name, a folder with its weights, "none", or "" for the best one that is fast enough.
     The choice never depends on whether a download succeeds.
     """
-    if wish:
-        backbone = wished_backbone(wish)
+    if requested:
+        backbone = wished_backbone(requested)
         if backbone is None:
             return Choice()
         if source.dtype != "uint8" or source.columns:
-            raise SpecError(f"--backbone {wish}: a backbone reads photos, but these data are a table; leave it out")
+            raise SpecError(
+                f"--backbone {requested}: a backbone reads photos, but these data are a table; leave it out"
+            )
         weights.fetch(backbone)
         return Choice(backbone, _starts_from(backbone))
     if not are_photos(source):
         return Choice()
-    best, *_ = known = [*BACKBONES.values()]
-    seconds = {each: expected_seconds(source, each) for each in known}
-    backbone = next((each for each in known if seconds[each] <= PATIENCE_S), min(known, key=seconds.__getitem__))
-    why = f"; {best.name} is more accurate, but would take {seconds[best] / 60:,.0f} min here" * (backbone != best)
+    candidates = [*BACKBONES.values()]
+    best = candidates[0]
+    seconds = {candidate: expected_seconds(source, candidate) for candidate in candidates}
+    backbone = next(
+        (candidate for candidate in candidates if seconds[candidate] <= EXTRACTION_BUDGET_S),
+        min(candidates, key=seconds.__getitem__),
+    )
+    reason = (
+        f"; {best.name} is more accurate, but would take {seconds[best] / 60:,.0f} min here" if backbone != best else ""
+    )
     try:
         weights.fetch(backbone)
     except weights.WeightsError as error:
-        ways = [
-            f"--backbone {each.name} is here already" for each in known if each != backbone and weights.is_here(each)
+        alternatives = [
+            f"--backbone {candidate.name} is here already"
+            for candidate in candidates
+            if candidate != backbone and weights.is_here(candidate)
         ]
-        ways.append(f"--backbone {NONE} trains from nothing, which is far less accurate on photos")
-        raise weights.WeightsError("; ".join([str(error), *ways])) from error
-    return Choice(backbone, f"{_starts_from(backbone)}{why}; --backbone {NONE} trains from nothing")
+        alternatives.append(f"--backbone {NONE} trains from nothing, which is far less accurate on photos")
+        raise weights.WeightsError("; ".join([str(error), *alternatives])) from error
+    return Choice(backbone, f"{_starts_from(backbone)}{reason}; --backbone {NONE} trains from nothing")
 
 
-def wished_backbone(wish: str) -> Backbone | None:
-    """The backbone that the option --backbone names; None for "none". Raises GossipError."""
+def wished_backbone(requested: str) -> Backbone | None:
+    """Return the backbone that the option --backbone names; None for "none". Raises GossipError."""
     try:
-        return weights.named(wish)
+        return weights.named(requested)
     except SpecError as error:
-        raise SpecError(f"--backbone {wish}: {str(error).removeprefix(f'{wish}: ')}") from error
+        raise SpecError(f"--backbone {requested}: {str(error).removeprefix(f'{requested}: ')}") from error
 
 
 def _starts_from(backbone: Backbone) -> str:
@@ -78,52 +89,54 @@ def _starts_from(backbone: Backbone) -> str:
 
 
 def are_photos(source: Source) -> bool:
-    """Whether it holds pictures that are large enough for a backbone to be the default."""
+    """Return whether it holds pictures that are large enough for a backbone to be the default."""
     if source.columns or source.dtype != "uint8":
         return False
-    sides = [min(shape[:2]) for shape in source.shapes(SAMPLED)]
+    sides = [min(shape[:2]) for shape in source.shapes(SAMPLE_SIZE)]
     return bool(sides) and statistics.median(sides) >= SIDE_LEAST
 
 
 def expected_seconds(source: Source, backbone: Backbone) -> float:
     """About how long all cores take for the features that are not cached yet. Needs no weights."""
-    numbers = source.sampled(SAMPLED)
-    new = sum(map(_Features(source.reader, backbone).is_new, numbers))
-    return new / len(numbers) * len(source.items) * backbone.gflop / (gflops() * available_cores())
+    numbers = source.sampled(SAMPLE_SIZE)
+    uncached = sum(map(_Features(source.reader, backbone).is_new, numbers))
+    return uncached / len(numbers) * len(source.items) * backbone.gflop / (gflops() * available_cores())
 
 
 def forecast_of_features(source: Source) -> str:
-    """How many photos of a source `with_backbone` are not cached yet, and how long they will take, for a person.
+    """Return a message with the number of uncached photos and the estimated time to compute their features.
 
-    It computes a few of them to find out. Raises GossipError.
+    `source` must come from `with_backbone`. A few photos are processed to measure the speed. Raises GossipError.
     """
-    photos, count = source.photos, len(source.items)
+    photos = source.photos
+    count = len(source.items)
     assert photos is not None
-    looked_up = range(0, count, -(-count // COUNTED))
-    new = [number for number in looked_up if photos.is_new(number)]
-    if not new:
+    looked_up = range(0, count, -(-count // CACHE_LOOKUPS_MAX))
+    uncached = [number for number in looked_up if photos.is_new(number)]
+    if not uncached:
         return f"{count:,} photos; reading their features by {photos.backbone} from the cache"
     photos.load()
     timings = []
-    for number in new[:: -(-len(new) // TIMED)]:
+    for number in uncached[:: -(-len(uncached) // TIMED_PHOTOS)]:
         began = time.perf_counter()
         with contextlib.suppress(DataError, OSError):  # reported when they are prepared
             source.reader.pixels(number, source.reader.shape(number), "photo")
         timings.append(time.perf_counter() - began)
-    to_do = round(len(new) / len(looked_up) * count)
+    to_do = round(len(uncached) / len(looked_up) * count)
     seconds = max(1, round(statistics.median_low(timings) * to_do / available_cores()))  # the first may compile kernels
-    about = "about " * (len(looked_up) < count)
-    which = "their features" if to_do == count else f"the features of {about}{to_do:,} of them"
-    length = f"{seconds} s" if seconds < 120 else f"{seconds / 60:,.0f} min"
+    about = "about " if len(looked_up) < count else ""
+    subject = "their features" if to_do == count else f"the features of {about}{to_do:,} of them"
+    duration = f"{seconds} s" if seconds < 120 else f"{seconds / 60:,.0f} min"
     return (
-        f"{count:,} photos; computing {which} with {photos.backbone}, once, in about {length}; "
+        f"{count:,} photos; computing {subject} with {photos.backbone}, once, in about {duration}; "
         "Ctrl-C keeps what is done"
     )
 
 
 def gflops() -> float:
-    """What one core of this machine computes in a second. Measured in CPU time, so other programs do not change it."""
-    matrix, seconds = np.ones((TIMED_SIDE, TIMED_SIDE), np.float32), []
+    """Measure one core's GFLOP/s. This uses CPU time, so other programs do not affect the result."""
+    matrix = np.ones((TIMED_SIDE, TIMED_SIDE), np.float32)
+    seconds = []
     for _ in range(TIMINGS):
         began = time.process_time()
         np.matmul(matrix, matrix.copy())
@@ -132,7 +145,7 @@ def gflops() -> float:
 
 
 def with_backbone(source: Source, backbone: Backbone) -> Source:
-    """The same items, read as the features that the backbone computes of them. These are cached."""
+    """Return the same items, read as the features that the backbone computes of them. These are cached."""
     reader = _Features(source.reader, backbone)
     photos = Photos(source.reader, backbone.name, backbone.sha256, reader.load, reader.is_new)
     return replace(source, reader=reader, dtype="float32", photos=photos)
@@ -143,17 +156,18 @@ class _Features:
 
     def __init__(self, photos: Reader, backbone: Backbone) -> None:
         self._photos, self._backbone = photos, backbone
-        self._extractor, self._cache = Extractor(backbone), FeatureCache(backbone)
+        self._extractor = Extractor(backbone)
+        self._cache = FeatureCache(backbone)
 
     def load(self) -> None:
-        """Get the backbone ready. Raises GossipError, but no DataError: that would be taken for a bad photo's."""
+        """Load the backbone. Failures raise a plain GossipError, since callers treat DataError as a bad photo."""
         try:
             self._extractor.load()
         except DataError as error:
             raise GossipError(str(error)) from error
 
     def is_new(self, number: int) -> bool:
-        """Whether its features must be computed: not for a file that cannot be read."""
+        """Return whether a photo is readable and its features are not cached."""
         try:
             return self._cache.get(self.content(number)) is None
         except DataError:
@@ -166,7 +180,7 @@ class _Features:
         return self._photos.content(number)
 
     def pixels(self, number: int, shape: Shape, fit: Fit) -> NDArray[np.float32]:
-        """Raises OSError too, where the cache cannot be written."""
+        """Return a photo's features, computing and caching them if needed. Raises OSError if caching fails."""
         content = self.content(number)
         features = self._cache.get(content)
         if features is None:

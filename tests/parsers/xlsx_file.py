@@ -14,7 +14,7 @@ PACKAGE = "http://schemas.openxmlformats.org/package/2006"
 def xlsx(
     sheets: dict[str, list[tuple[str | float, ...]]], states: dict[str, str] | None = None, last_cell: str = ""
 ) -> bytes:
-    """The least that a spreadsheet file must have.
+    """Return a minimal .xlsx file with these sheets.
 
     states: "hidden" or "veryHidden", by sheet. last_cell: the place of one more cell in each sheet, such as "Z9000".
     """
@@ -42,11 +42,11 @@ def xlsx(
             f'<Relationships xmlns="{PACKAGE}/relationships"><Relationship Id="rId1" '
             f'Type="{OFFICE}/officeDocument" Target="xl/workbook.xml"/></Relationships>',
         )
-        named = "".join(
+        sheet_elements = "".join(
             f'<sheet name="{name}" state="{(states or {}).get(name, "visible")}" sheetId="{n}" r:id="rId{n}"/>'
             for n, name in enumerate(sheets, 1)
         )
-        book = f'<workbook xmlns="{MAIN}" xmlns:r="{OFFICE}"><sheets>{named}</sheets></workbook>'
+        book = f'<workbook xmlns="{MAIN}" xmlns:r="{OFFICE}"><sheets>{sheet_elements}</sheets></workbook>'
         file.writestr("xl/workbook.xml", book)
         links = "".join(
             f'<Relationship Id="rId{n}" Type="{OFFICE}/worksheet" Target="worksheets/sheet{n}.xml"/>' for n in numbers

@@ -33,6 +33,7 @@ LARGE_BYTES = 1_000_000  # a larger file is stored as NAME.xz, and only a test t
 
 
 def answers(release: str) -> dict[str, Any]:
+    """Return the values that a release read from its own files, by query (see `readers.py`)."""
     return json.loads((STORED / f"{release}.json").read_text(encoding="utf-8"))
 
 
@@ -42,7 +43,7 @@ def contents(release: str) -> dict[str, bytes]:
 
 
 def extract_sources(release: str, folder: Path) -> None:
-    """The release's files from the git history, without its tests. Raises OSError or CalledProcessError."""
+    """Extract a release's sources, without tests, from the git history. Raises OSError or CalledProcessError."""
     archive = subprocess.check_output(["git", "archive", "--format=zip", release], cwd=CHECKOUT)
     with zipfile.ZipFile(io.BytesIO(archive)) as files:
         files.extractall(folder, [name for name in files.namelist() if not name.startswith("tests/")])
@@ -55,11 +56,13 @@ def with_placeholders(text: str, folder: Path) -> str:
 def pack(folder: Path, release: str) -> None:
     with zipfile.ZipFile(STORED / f"{release}.zip", "w") as archive:
         for path in sorted(filter(Path.is_file, folder.rglob("*"))):
-            name, content = path.relative_to(folder).as_posix(), path.read_bytes()
+            name = path.relative_to(folder).as_posix()
+            content = path.read_bytes()
             if path.suffix in TEXT_SUFFIXES:
                 content = with_placeholders(content.decode(), folder).encode()
             elif len(content) > LARGE_BYTES:
-                name, content = f"{name}.xz", lzma.compress(content)
+                name = f"{name}.xz"
+                content = lzma.compress(content)
             archive.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED)
 
 
@@ -74,7 +77,7 @@ def expand(folder: Path) -> None:
 @contextlib.contextmanager
 def working_in(folder: Path) -> Iterator[None]:
     """Make `folder` the working directory, and the place of everything that gossip keeps for a user."""
-    places = {
+    paths = {
         "GOSSIP_CACHE": "cache",
         "GOSSIP_DATA": "data",
         "GOSSIP_QUEUE": "queue.sqlite",
@@ -82,7 +85,7 @@ def working_in(folder: Path) -> Iterator[None]:
         "XDG_CONFIG_HOME": "config",
         "XDG_STATE_HOME": "state",
     }
-    variables = {variable: str(folder / name) for variable, name in places.items()}
+    variables = {variable: str(folder / name) for variable, name in paths.items()}
     # A volunteer must not depend on this machine's desktop.
     variables |= {f"DBUS_{bus}_BUS_ADDRESS": f"unix:path={folder}/none" for bus in ("SYSTEM", "SESSION")}
     with contextlib.chdir(folder), patch.dict(os.environ, variables, DISPLAY="", WAYLAND_DISPLAY=""):
@@ -102,5 +105,7 @@ def unpacked(release: str, folder: Path) -> Iterator[None]:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(content)
             path.chmod(0o600)  # gossip refuses keys that others can read
+            if path.suffix == ".release":  # the privacy ledger is sorted by modification time, then by name
+                os.utime(path, (1e9, 1e9))
         with working_in(folder):
             yield

@@ -27,30 +27,31 @@ class Node:
         options = NodeOptions(run_dir=Path(run), listen=ANY_PORT)
         self._result = pool.submit(run_node, None, options, Mock(Console, on_event=self.events.append))
 
-    def wait_for(self, name: str, holds: Callable[[dict[str, Any]], Any] = bool) -> dict[str, Any]:
-        """The first event of this name for which `holds` is true."""
+    def wait_for(self, name: str, predicate: Callable[[dict[str, Any]], Any] = bool) -> dict[str, Any]:
+        """Return the first event of this name for which `predicate` is true."""
 
         def find() -> dict[str, Any] | None:
             has_ended = self._result.done()
-            found = next((event for event in self.events if event["event"] == name and holds(event)), None)
-            assert found or not has_ended, f"the node ended without the event {name}: {self.result()}"
-            return found
+            match = next((event for event in self.events if event["event"] == name and predicate(event)), None)
+            assert match or not has_ended, f"the node ended without the event {name}: {self.result()}"
+            return match
 
         return wait_until(find)
 
     def result(self) -> dict[str, Any]:
-        """What `gossip node --json` prints. Waits for the node's end."""
+        """Wait for the node to end, and return its result as `gossip node --json` prints it."""
         return json.loads(strict_json(self._result.result(TIMEOUT_S)))
 
     def ticket(self, path: str) -> str:
-        """A stored ticket, with the port at which this node listens now."""
-        ticket, address = readers.ticket(path), self.wait_for("started")["address"]
+        """Return a stored ticket, with the port at which this node listens now."""
+        ticket = readers.ticket(path)
+        address = self.wait_for("started")["address"]
         return replace(ticket, seeds=((address, ticket.seeds[0][1]),)).text()
 
 
 @contextlib.contextmanager
 def resumed(run: str, peer: Node | None = None) -> Iterator[Node]:
-    """A node that has restored its checkpoint. peer: the other member, whose new port it has to be told."""
+    """Resume a stored node, and yield it once it is running. If given, `peer` replaces the stored peer address."""
     path = Path(run, "swarm.json")
     if peer:
         swarm = readers.read_json(path)

@@ -1,4 +1,4 @@
-"""Describes options and keys of files in one form, and finds what a released one accepted and today's does not.
+"""Describes command-line options and configuration keys uniformly, and finds breaking changes since a release.
 
 The released descriptions are in `interface/`. Each release only added to the last, so one set of files serves all.
 """
@@ -20,7 +20,7 @@ WIDER_TYPES = {"integer": {"float", "number"}}
 
 
 def released(part: str) -> dict[str, Any]:
-    """The contents of one file in `interface/`."""
+    """Return the contents of one file in `interface/`."""
     return json.loads((Path(__file__).parent / "interface" / f"{part}.json").read_text(encoding="utf-8"))
 
 
@@ -39,13 +39,13 @@ class Setting:
 
 
 def breaking_changes(old: dict[str, Any], new: dict[str, Setting]) -> list[str]:
-    """Why a command line or file that was valid for `old` could fail, or mean something else, with `new`."""
+    """List the changes that could break or alter a command line or file that was valid for `old`."""
     changes = [f"{name}: removed" for name in old if name not in new]
-    kept = {name: new[name] for name in old if name in new}
+    common = {name: new[name] for name in old if name in new}
     for name, setting in new.items():
-        if name in kept:
+        if name in common:
             changes += [f"{name}: {change}" for change in _changes(Setting(**old[name]), setting)]
-        elif setting.is_required and not any(setting is alias for alias in kept.values()):
+        elif setting.is_required and not any(setting is alias for alias in common.values()):
             changes.append(f"{name}: new and required")
     return changes
 
@@ -56,8 +56,8 @@ def _changes(old: Setting, new: Setting) -> Iterator[str]:
     for kind in old.types:
         if not {kind, "text", *WIDER_TYPES.get(kind, ())} & set(new.types):
             yield f"no longer accepts the type {kind}"
-    if new.choices and (lost := set(old.choices) - set(new.choices)):
-        yield f"no longer accepts {sorted(lost)}"
+    if new.choices and (removed := set(old.choices) - set(new.choices)):
+        yield f"no longer accepts {sorted(removed)}"
     if new.minimum > old.minimum or new.maximum < old.maximum:
         yield f"the range shrank from {old.minimum}..{old.maximum} to {new.minimum}..{new.maximum}"
     if new.is_required and not old.is_required:
@@ -68,11 +68,13 @@ def _changes(old: Setting, new: Setting) -> Iterator[str]:
         yield "can no longer be repeated"
 
 
-def of_argparse(parser: argparse.ArgumentParser) -> dict[str, Setting]:
-    """Options under each of their spellings, and arguments by position."""
-    settings, position = {}, 0
+def argparse_settings(parser: argparse.ArgumentParser) -> dict[str, Setting]:
+    """Describe a parser's options under each of their spellings, and its arguments by position."""
+    settings = {}
+    position = 0
     for action in parser._actions:
-        position += not action.option_strings
+        if not action.option_strings:
+            position += 1
         setting = Setting(
             default=_default(action.default),
             choices=list(map(str, action.choices or ())),
@@ -83,14 +85,16 @@ def of_argparse(parser: argparse.ArgumentParser) -> dict[str, Setting]:
     return settings
 
 
-def of_click(command: Any, subcommands: Sequence[str]) -> dict[str, Setting]:
-    """Like `of_argparse`, for the command that the words `subcommands` select."""
+def click_settings(command: Any, subcommands: Sequence[str]) -> dict[str, Setting]:
+    """Like `argparse_settings`, for the command that the words `subcommands` select."""
     for word in subcommands:
         command = command.commands[word]
-    settings, position = {}, 0
+    settings = {}
+    position = 0
     for parameter in command.params:
         is_option = isinstance(parameter, click.Option)
-        position += not is_option
+        if not is_option:
+            position += 1
         info = parameter.to_info_dict()
         kind = info["type"]
         setting = Setting(
@@ -108,12 +112,12 @@ def of_click(command: Any, subcommands: Sequence[str]) -> dict[str, Setting]:
     return settings
 
 
-def of_schema(schema: dict[str, Any], is_required: bool = False) -> Setting:
-    """A key of a file, from its JSON schema."""
+def schema_setting(schema: dict[str, Any], is_required: bool = False) -> Setting:
+    """Describe a configuration key from its JSON schema."""
     alternatives = schema.get("anyOf", [schema])
 
     def values(*keywords: str) -> list[Any]:
-        return [each[keyword] for each in alternatives for keyword in keywords if keyword in each]
+        return [variant[keyword] for variant in alternatives for keyword in keywords if keyword in variant]
 
     return Setting(
         default=_default(schema.get("default")),

@@ -40,9 +40,9 @@ COMMANDS = [
 ]
 
 
-def printed_by(*words: str | Path) -> object:
-    """The JSON of a Python program that needs a process of its own."""
-    return json.loads(subprocess.check_output([sys.executable, *words, "--json"]).splitlines()[-1])
+def run_for_json(*args: str | Path) -> object:
+    """Run a Python program with --json in a subprocess, and return the parsed result."""
+    return json.loads(subprocess.check_output([sys.executable, *args, "--json"]).splitlines()[-1])
 
 
 @pytest.mark.parametrize(("release", "name", "command"), COMMANDS, ids=[name for _, name, _ in COMMANDS])
@@ -55,7 +55,7 @@ def test_a_command_keeps_its_keys(name: str, command: str) -> None:
 @pytest.mark.parametrize("release", ["57cecc6"])
 @pytest.mark.parametrize("script", [name for name in released("outputs") if name.endswith(".py")])
 def test_a_script_keeps_its_keys(script: str) -> None:
-    assert_keys(script, printed_by(CHECKOUT / script, "runs/simulated"))
+    assert_keys(script, run_for_json(CHECKOUT / script, "runs/simulated"))
 
 
 @pytest.mark.parametrize("release", ["57cecc6"])
@@ -69,9 +69,9 @@ def test_a_live_run_keeps_its_result_and_events() -> None:
 
 @pytest.mark.parametrize("release", ["57cecc6"])
 def test_a_simulation_keeps_its_result_and_events() -> None:
-    """Events of rare faults are checked as far as this seed brings them about."""
-    words = "simulate short.toml --nodes 5 --preset hostile --step 2s --run-dir new"
-    assert_keys("simulate", gossip(*words.split()))
+    """Events of rare faults are checked only if they occur with this seed."""
+    args = "simulate short.toml --nodes 5 --preset hostile --step 2s --run-dir new"
+    assert_keys("simulate", gossip(*args.split()))
     events = list(read_events(Path("new/events.jsonl")))
     assert_events(events, "training", "status", "pacing", "evaluated", "checkpoint_saved", "leaving")
     assert_events(events, "link_up", "link_down", "member_alive", "member_suspect", "reachability")
@@ -83,7 +83,7 @@ def test_a_simulation_keeps_its_result_and_events() -> None:
 def test_a_node_in_the_background_keeps_its_keys() -> None:
     log = Path("runs/stopped/events.jsonl")
     log.write_text("")
-    started = printed_by("-m", "gossip", "node", "--run-dir", "runs/stopped", "--listen", ANY_PORT, "--detach")
+    started = run_for_json("-m", "gossip", "node", "--run-dir", "runs/stopped", "--listen", ANY_PORT, "--detach")
     try:
         wait_until(lambda: list(read_events(log, names=["status"])))
     finally:
@@ -112,7 +112,8 @@ def test_the_stored_queue_takes_changes_and_keeps_its_keys(monkeypatch: pytest.M
     monkeypatch.setattr("gossip.apps.queue.scheduler.is_running", lambda: True)  # so none is started
     output("queue", "cancel", "4")
     output("queue", "add", "--", "true")
-    assert_keys("queue", printed := gossip("queue"))
+    printed = gossip("queue")
+    assert_keys("queue", printed)
     states = {job["id"]: job["state"] for job in printed["jobs"]}
     assert states == {1: "done", 2: "failed", 3: "cancelled", 4: "cancelled", 5: "waiting"}
 
@@ -126,5 +127,6 @@ def test_the_stored_deployment_is_inspected_and_collected(tmp_path: Path, monkey
     ssh.chmod(0o700)
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{Path(sys.executable).parent}", prepend=os.pathsep)
     assert_keys("deploy-status", gossip("deploy", "status", "--name", "lab"))
-    assert_keys("deploy-collect", collected := gossip("deploy", "collect", "collected", "--name", "lab"))
+    collected = gossip("deploy", "collect", "collected", "--name", "lab")
+    assert_keys("deploy-collect", collected)
     assert collected["best"] == "n0"

@@ -45,18 +45,18 @@ def copies() -> Iterator[Path]:
 
 @pytest.mark.posix("the paths in the stored files")
 @pytest.mark.parametrize(("release", "question"), cases())
-def test_a_file_reads_as_it_did(copies: Path, release: str, question: str) -> None:
+def test_stored_file_gives_the_recorded_values(copies: Path, release: str, question: str) -> None:
     if package := PACKAGE_BY_READER.get(question.split()[0]):
         pytest.importorskip(package)
     with working_in(copies / release):
-        found = readers.answer(question)
+        actual = readers.answer(question)
     tolerance = TOLERANCE if question.startswith(COMPUTED) else 0.0
-    changes = sorted(set(changed_values(answers(release)[question], found, tolerance)) - INTENDED)
+    changes = sorted(set(changed_values(answers(release)[question], actual, tolerance)) - INTENDED)
     assert not changes, "\n".join(changes)
 
 
 def test_every_released_format_of_models_and_data_is_stored() -> None:
-    """Guards the maker: a run that silently chose another format would leave one untested."""
+    """This checks the fixtures: a run that silently chose another format would leave one untested."""
     stored = b"".join(content for release in RELEASES for content in contents(release).values())
     formats = {name.decode() for name in re.findall(rb'format"?\s*[:=]\s*"([\w-]+)"', stored)}
     assert formats >= {"gossip-1", "gossip-2", "gossip-3", "gossip-4", "gossip-checkpoint-1"}

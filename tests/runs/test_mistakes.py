@@ -1,4 +1,4 @@
-"""What a model gets wrong: which samples, how sure it is, and which values of a row mislead it."""
+"""Tests for the analysis of misclassified samples."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from gossip.data.sources.scaling import scaled
 from gossip.data.store import load_dataset
 from gossip.models.layout import layout_of, named_parameters
 from gossip.models.portable import PortableModel
-from gossip.runs.mistakes import Examination, _value, examine
+from gossip.runs.mistakes import Examination, _decode_cell, examine
 from gossip.runs.trained_model import TrainedModel
 from gossip.spec.own_data import experiment_for
 
 
 @pytest.fixture
 def table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Rows that are "no" below an age of 50, and one that says otherwise."""
+    """Write a table whose label is "yes" from an age of 50, with one mislabelled row."""
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
     parts = ["train"] * 60 + ["test"] * 40
     rows = [
@@ -29,8 +29,8 @@ def table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "t.csv"
 
 
-def by_age(table: Path) -> Examination:
-    """What a model gets wrong that knows the rule."""
+def examine_age_model(table: Path) -> Examination:
+    """Examine a linear model that is set up to classify by age alone."""
     experiment = experiment_for(table, nodes=1, changes={"model": {"layers": ["dense classes"]}})
     recipe, layers = experiment.recipe, experiment.layers
     x = np.zeros([*layout_of(layers).values()][-1].end, np.float32)
@@ -42,16 +42,19 @@ def by_age(table: Path) -> Examination:
     return examine(trained, dataset, dataset.test_labels, most=10)
 
 
-def test_the_row_with_the_wrong_label_is_found(table: Path) -> None:
-    """By its number, and with the value that speaks against its label; the ward says nothing, and is not told."""
-    found = by_age(table)
-    assert found.confusion.tolist() == [[19, 0], [1, 20]]
-    [mistake] = found.mistakes
+def test_examine_finds_the_mislabelled_row(table: Path) -> None:
+    """The age is reported as misleading. The ward has no effect, so it is omitted."""
+    examination = examine_age_model(table)
+    assert examination.confusion.tolist() == [[19, 0], [1, 20]]
+    [mistake] = examination.mistakes
     assert mistake.title == "t.csv row 95" and mistake.values == {"age": "40"}
     assert (mistake.label, mistake.answer) == (1, 0) and 0.5 < mistake.probability < 1
 
 
-def test_dates_and_numbers_beyond_the_range_are_told_as_they_were() -> None:
+def test_decode_cell_recovers_dates_and_out_of_range_numbers() -> None:
     columns = [("days(seen - 1970-01-01)", 20_000.0, 20_100.0), ("age", 18.0, 40.0)]
     row = scaled(np.array([[20_089.0, 87.5]]), columns).ravel()
-    assert [_value("seen", columns, row, [0]), _value("age", columns, row, [1])] == ["about 2025-01-01", "87.5"]
+    assert [_decode_cell("seen", columns, row, [0]), _decode_cell("age", columns, row, [1])] == [
+        "about 2025-01-01",
+        "87.5",
+    ]

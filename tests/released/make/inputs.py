@@ -1,4 +1,4 @@
-"""Generates what a user would bring: pictures, tables, recipes, experiments and a hostfile."""
+"""Generates typical user inputs: pictures, tables, recipes, experiments and a hostfile."""
 
 from __future__ import annotations
 
@@ -46,8 +46,9 @@ def pictures(folder: str, count: int = 24, seed: int = 0, size: tuple[int, int] 
 
 
 def table(path: str, seed: int = 0, *, only_numbers: bool = False) -> None:
-    """Parcels, with a long-tailed column; unless `only_numbers`, also with gaps, words and dates."""
-    rng, rows = np.random.default_rng(seed), []
+    """Write a table of parcels with a long-tailed column. Unless `only_numbers`, add gaps, categories and dates."""
+    rng = np.random.default_rng(seed)
+    rows = []
     for number in range(36):
         label = number % 3
         row = {"length": f"{rng.normal(30 + 5 * label, 6):.1f}", "value": f"{rng.lognormal(3 + label, 2):.2f}"}
@@ -59,7 +60,7 @@ def table(path: str, seed: int = 0, *, only_numbers: bool = False) -> None:
 
 
 def recipes() -> None:
-    """data/idx.toml and data/zips.toml, with their files."""
+    """Write data/idx.toml and data/zips.toml, with their data files."""
     Path("data").mkdir()
     idx, zips = {}, {}
     for seed, (part, count) in enumerate([("train", 120), ("test", 30)]):
