@@ -1,4 +1,4 @@
-"""Photo collections as people have them: the right classes, and every file either read or left out for one reason."""
+"""Tests class inference on realistic photo collections, and that every file is either read or reported."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def photo(seed: str, side: int = 8, kind: str = "PNG") -> bytes:
 
 
 def filled(folders: str, count: int = EACH) -> dict[str, bytes]:
-    """Different photos in each of these folders. A * stands for lotus, and for rose."""
+    """Return `count` distinct photos for each comma-separated folder. A * expands to both lotus and rose."""
     paths = (each.replace("*", name) for each in folders.split(", ") for name in BOTH)
     return {f"{path}/IMG_{number}.png": photo(f"{path}{number}") for path in paths for number in range(count)}
 
@@ -48,6 +48,7 @@ def classes(path: Path, label: str = "", known: tuple[str, ...] = ()) -> dict[st
 
 
 def reasons(account: Account) -> dict[str, int]:
+    """Check that the summary's counts add up, and return the number of skipped files per reason."""
     assert account.found == account.read + sum(each.count for each in account.left_out) and account.classes_from
     return {each.reason: each.count for each in account.left_out}
 
@@ -161,7 +162,7 @@ def test_doubtful_names_are_pointed_out(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("folders", "label", "said"),
+    ("folders", "label", "message"),
     [
         ("*, lotus (1), rose - Copy", "", "not classes: 2 (lotus (1), rose - Copy)"),
         ("train/*, train/bin, test/*, test/bin", "", "if they are not classes: 1 (bin)"),
@@ -179,7 +180,7 @@ def named(*beginnings: str) -> dict[str, bytes]:
     return {f"{each}{number}.png": photo(f"{each}{number}") for each in beginnings for number in range(EACH)}
 
 
-@pytest.mark.parametrize("beginnings", [("train_", "test_"), ("train/a", "val/b"), ("GOPR", "DJI_")])
+@pytest.mark.parametrize("prefixes", [("train_", "test_"), ("train/a", "val/b"), ("GOPR", "DJI_")])
 def test_file_names_of_splits_and_cameras_are_not_classes(tmp_path: Path, beginnings: tuple[str, str]) -> None:
     with pytest.raises(DataError, match="without a class"):
         open_source(write(tmp_path, named(*beginnings)))
@@ -247,7 +248,7 @@ def test_teachable_machine_and_archives_in_archives(tmp_path: Path) -> None:
 
 
 def test_tables_of_labels(tmp_path: Path) -> None:
-    """One without rows is named. Roboflow's for a small split may lack a class."""
+    """Roboflow's one-hot table for a small split may lack a class."""
     with pytest.raises(DataError, match=r"labels\.csv has no rows"):
         open_source(write(tmp_path / "empty", filled("images") | {"labels.csv": b"file,label\n"}))
     rows = "filename, bee, lotus, rose\n" + "".join(f"IMG_{n}.png, 0, {n % 2}, {1 - n % 2}\n" for n in range(EACH))
@@ -285,7 +286,8 @@ def test_a_copy_that_was_saved_again_does_not_test_the_model(tmp_path: Path) -> 
     files = {f"{seed}.png": photo(seed, 48) for seed in seeds}
     files |= {f"{seed}.jpg": photo(seed, 40, "JPEG") for seed in seeds[::2]}
     source = open_source(write(tmp_path / "in", files | {"rose/misfiled.jpg": photo("lotus/1", 40, "JPEG")}))
-    planned, out = plan(source, DEFAULTS), tmp_path / "out"
+    planned = plan(source, DEFAULTS)
+    out = tmp_path / "out"
     dataset = load_dataset(prepare(planned, out, "test"), str(out))
     trained = {source.items[n].name for part, lot in planned.lots if part == "train" for n in lot}
     seen = {name[:-4] for name in trained}
@@ -297,7 +299,8 @@ def test_a_copy_that_was_saved_again_does_not_test_the_model(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("frames", [1, 20])
 def test_frames_of_a_webcam_on_both_sides_are_reported(tmp_path: Path, frames: int) -> None:
-    files, rng = {}, np.random.default_rng(1)
+    files = {}
+    rng = np.random.default_rng(1)
     for name, number in ((name, number) for name in BOTH for number in range(40)):
         scene = np.array(Image.open(io.BytesIO(photo(f"{name}{number // frames}", 48))))
         Image.fromarray(scene ^ rng.integers(0, 4, scene.shape, np.uint8)).save(stream := io.BytesIO(), "PNG")
@@ -327,7 +330,7 @@ def test_a_few_drawings_among_photos_are_not_copies_of_each_other(tmp_path: Path
 
 @pytest.mark.parametrize("seed", range(12))
 def test_found_is_read_plus_left_out(tmp_path: Path, seed: int) -> None:
-    """In random collections, as folders and as archives, labelled by folders and by tables."""
+    """Uses random collections, stored as folders or archives and labelled by folders or tables."""
     rng = random.Random(seed)
     files = filled("*", 12) | dict(rng.sample([*LITTER.items()], 8))
     for number in range(10):

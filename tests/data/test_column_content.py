@@ -1,4 +1,4 @@
-"""Columns keep their information through units, marks and codes, and whatever they lose is reported."""
+"""Tests parsing of units, annotations and missing-value codes in columns, and the warnings about lost information."""
 
 from __future__ import annotations
 

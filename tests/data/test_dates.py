@@ -1,4 +1,4 @@
-"""Dates and times as people write them, and what is learnt from a column of them."""
+"""Tests date parsing and the features derived from date columns."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ def test_what_is_no_date(cell: str) -> None:
 
 
 def test_the_whole_column_tells_day_from_month() -> None:
-    """11/12/2026 alone does not."""
-    november, december = ((date(2026, *each) - date(1970, 1, 1)).days for each in ((11, 12), (12, 11)))
+    """11/12/2026 is ambiguous by itself."""
+    november, december = ((date(2026, *month_day) - date(1970, 1, 1)).days for month_day in ((11, 12), (12, 11)))
     found = [dates_of(["11/12/2026", other]) for other in ("24/12/2026", "12/24/2026", "10/12/2026")]
     assert [(each.days[0], each.order, each.is_settled) for each in found if each] == [
         (december, "day/month", True),
@@ -61,9 +61,9 @@ def test_the_whole_column_tells_day_from_month() -> None:
     assert dotted and dotted.is_settled and dotted.days[0] == december
 
 
-@pytest.mark.parametrize("written", ["%d/%m/%Y %H:%M", "%m/%d/%Y %I:%M %p", "%Y-%m-%dT%H:%M"])
+@pytest.mark.parametrize("date_format", ["%d/%m/%Y %H:%M", "%m/%d/%Y %I:%M %p", "%Y-%m-%dT%H:%M"])
 def test_new_rows_are_read_as_the_column_was(written: str) -> None:
-    """Though a single new date does not tell its order: the names of the features do."""
+    """A single new date may be ambiguous, so the feature names record the order of day and month."""
     dates = dates_of([moment.strftime(written) for moment in MOMENTS])
     assert dates is not None
     features = of_dates("sold", dates)
@@ -83,7 +83,7 @@ def test_new_rows_are_read_as_the_column_was(written: str) -> None:
 
 
 def test_a_table_with_dates(tmp_path: Path) -> None:
-    """Some are missing, some written otherwise, and one column has a name like something that is made of a date."""
+    """Covers missing dates, mixed formats, and a column whose title looks like a derived date feature."""
     rows = ["sold,closed,month(sold),when,label"]
     for number, moment in enumerate(MOMENTS):
         sold = moment.date().isoformat() if number % 2 else moment.strftime("%d.%m.%Y")

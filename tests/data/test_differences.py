@@ -1,4 +1,4 @@
-"""Which new rows are reported as unlike the table that defined the features, and which are not."""
+"""Tests the detection of new rows that do not match the training table."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ POPULATIONS: dict[str, Draw] = {
 
 
 def found_in(first: np.ndarray, new: Sequence[object]) -> dict[str, int]:
-    """The number of rows, by kind of difference."""
+    """Compare new values with a training column, and count the affected rows per kind of difference."""
     columns, _ = images_of(of_numbers("x", first))
     cells = {"x": [*map(str, new)]}
     table = of_new_rows([name for name, _, _ in columns], cells, "new.csv")
@@ -43,7 +43,8 @@ def found_in(first: np.ndarray, new: Sequence[object]) -> dict[str, int]:
 
 @pytest.mark.parametrize("name", POPULATIONS)
 def test_another_sample_of_the_same_population_is_not_reported(name: str) -> None:
-    draw, rng = POPULATIONS[name], np.random.default_rng(1)
+    draw = POPULATIONS[name]
+    rng = np.random.default_rng(1)
     found = [found_in(draw(rng, first), draw(rng, new)) for first in (60, 600) for new in (1, 5, 20, 200) * 4]
     assert not [each for each in found if "another unit" in each]
     assert sum(each.get("far out of range", 0) for each in found) <= 4, "the outliers among 1,800 rows"
@@ -69,7 +70,8 @@ def test_another_sample_of_the_same_population_is_not_reported(name: str) -> Non
     ],
 )
 def test_another_unit_is_reported_for_the_whole_column(name: str, factor: float, offset: float) -> None:
-    draw, rng = POPULATIONS[name], np.random.default_rng(2)
+    draw = POPULATIONS[name]
+    rng = np.random.default_rng(2)
     assert found_in(draw(rng, 500), draw(rng, 100) * factor + offset) == {"another unit": 100}
 
 
@@ -89,7 +91,7 @@ def test_a_missing_cell_is_not_reported_where_the_model_knows_them() -> None:
 
 
 def test_words_and_dates() -> None:
-    """Next month's dates are what new rows usually have."""
+    """Dates shortly after the training range are normal in new rows, and must not be reported."""
     days = [f"2026-{1 + n % 12:02}-{1 + n % 28:02}" for n in range(40)]
     first = table_source(
         Table(["sold", "field", "label"], [days, ["north", "south"] * 20, ["a", "b"] * 20]), "t", Oddities()

@@ -1,4 +1,4 @@
-"""No member trains on a row with which it, or another member, tests the model."""
+"""Tests that duplicate rows do not leak between training and test sets, within one member or across members."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_copies_that_cannot_stay_on_one_side_are_reported(tmp_path: Path) -> Non
 
 
 def test_a_swarm_of_an_earlier_version_still_holds_out_by_name(tmp_path: Path) -> None:
-    """Its members' models have been trained on the other rows."""
+    """Changing the split would move rows that the swarm has already trained on into the test set."""
     rows = patients(100)
     form, _ = begun(table(tmp_path / "a.csv", rows))
     old = replace(form, format="own")

@@ -1,4 +1,4 @@
-"""What a model learns from a table's columns, and that it is the same for new rows."""
+"""Tests that features are derived from table columns, and computed identically for new rows."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ RNG = np.random.RandomState(1)
 
 
 def test_the_names_tell_how_to_make_the_numbers() -> None:
-    """Of new rows the very same numbers come out, from the names alone."""
+    """The feature names alone must be enough to reproduce the training values."""
     balance = np.round(np.sinh(RNG.normal(0, 4, 200)), 3)
     price = np.round(np.exp(RNG.normal(0, 3, 200)), 3) + 0.001
     age = np.where(RNG.rand(200) < 0.2, np.nan, np.round(RNG.rand(200) * 80))
@@ -57,7 +57,7 @@ def test_a_column_that_is_not_there_is_named() -> None:
 
 
 def test_percentiles_are_numpys() -> None:
-    """To the last bit: prepared data have a digest."""
+    """The results must be bit-identical, because prepared data sets are checksummed."""
     for count in (1, 2, 3, 96, 101):
         values = np.sort(RNG.normal(size=count))
         assert percentiles(values, (1, 25, 75, 99)) == np.percentile(values, (1, 25, 75, 99)).tolist()

@@ -1,4 +1,4 @@
-"""A DataFrame trains like the CSV file that pandas makes of it."""
+"""Tests that a DataFrame is read exactly like its CSV export."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from gossip.data.sources.new_rows import new_columns
 from gossip.data.sources.opening import open_source
 from gossip.errors import DataError
 
-pandas = pytest.importorskip("pandas", reason="pandas is not installed: nothing has DataFrames")
+pandas = pytest.importorskip("pandas", reason="pandas is not installed")
 
 
 def frame(rows: int = 60) -> Any:
-    """Words, gaps of several kinds, and dates."""
+    """Return a DataFrame with categories, dates and several kinds of missing values."""
     count = np.arange(rows)
     return pandas.DataFrame(
         {
@@ -32,7 +32,7 @@ def frame(rows: int = 60) -> Any:
 
 
 def test_it_is_like_the_file(tmp_path: Path) -> None:
-    """With its column of labels, and with labels beside it."""
+    """The labels may be a column of the frame or a separate argument."""
     table = frame()
     table.to_csv(tmp_path / "t.csv", index=False)
     expected = open_source(tmp_path / "t.csv", "kind")

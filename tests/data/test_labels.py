@@ -1,4 +1,4 @@
-"""Which class a picture has, by the tables, names and folders that people keep. No picture is opened."""
+"""Tests picture labelling from tables, file names and folders. No picture is decoded."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ FORMS = {
     "one object": LABELS,
     "pairs": list(LABELS.items()),
     "an object for each name": {name: {"label": label, "seen": True} for name, label in LABELS.items()},
-    "the names of each class": {each: [n for n in NAMES if LABELS[n] == each] for each in ("cat", "dog")},
+    "the names of each class": {label: [n for n in NAMES if LABELS[n] == label] for label in ("cat", "dog")},
     "columns": {"file": NAMES, "label": CLASSES},
     "pandas' columns": {"file": dict(enumerate(NAMES)), "label": dict(enumerate(CLASSES))},
     "inside an object": {"version": 1, "data": [{"file": name, "label": label} for name, label in LABELS.items()]},
@@ -94,7 +94,7 @@ def test_single_letters_are_classes_of_their_own(tmp_path: Path) -> None:
 
 
 def test_a_competitions_folder(tmp_path: Path) -> None:
-    """The pictures to predict have the names of others, and an example of what to hand in labels them alike."""
+    """Test pictures reuse the training file names, and the sample submission gives them all one label."""
     example = "file,label\n" + "".join(f"{name},cat\n" for name in NAMES)
     tables = {"a sample.csv": example, "train.csv": f"file,label\n{LINES}"}
     root = write(tmp_path, pictures("train/") | pictures("test/") | tables)
@@ -129,7 +129,7 @@ def test_classes_in_numbered_names(tmp_path: Path, name: str) -> None:
 
 @pytest.mark.posix("file names that are bytes")
 def test_folders_named_by_old_systems(tmp_path: Path) -> None:
-    """In bytes that are not UTF-8."""
+    """Older systems wrote file names in encodings such as cp1252."""
     root = write(tmp_path, pictures("dog/") | pictures("old/"))
     try:
         (root / "old").rename(root / os.fsdecode(b"\xe9lan"))
@@ -139,7 +139,7 @@ def test_folders_named_by_old_systems(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "said"),
+    ("name", "message"),
     [
         ("a/1.heic", "export them as JPEG"),
         ("a.7z", "unpack it first"),

@@ -1,4 +1,4 @@
-"""Rows whose cells have names are read by name, in whatever form a program holds them."""
+"""Tests that dicts, Series, namedtuples and similar rows are matched to a model's columns by name."""
 
 from __future__ import annotations
 
@@ -37,14 +37,16 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def untrained(table: Any) -> gossip.TrainedModel:
     experiment = gossip.experiment(table, LABELS)
-    run, model = RunFolder.create(experiment), model_of(experiment)
+    run = RunFolder.create(experiment)
+    model = model_of(experiment)
     run.save_model(model, np.random.default_rng(1).normal(0, 0.2, model.dim).astype(np.float32), experiment)
     return gossip.load_model(run.path)
 
 
 @pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
 def test_rows_are_read_by_name(form: Callable[[Any], Any]) -> None:
-    model, rows = untrained(FRAME), form(FRAME[["width", "length", "soil"]])
+    model = untrained(FRAME)
+    rows = form(FRAME[["width", "length", "soil"]])
     expected = model.predict(FRAME.to_numpy().tolist())[1]
     for given in (rows, [*rows], iter(rows)):
         assert np.allclose(model.predict(given)[1], expected)
@@ -56,7 +58,8 @@ def test_rows_are_read_by_name(form: Callable[[Any], Any]) -> None:
 
 
 def test_dicts_of_columns_and_uneven_rows() -> None:
-    model, (first, second) = untrained(FRAME), FRAME[10:12].to_dict("records")
+    model = untrained(FRAME)
+    (first, second) = FRAME[10:12].to_dict("records")
     for kind in ("list", "dict", "series"):
         assert np.allclose(model.predict(FRAME.iloc[:, ::-1].to_dict(kind))[1], model.predict(FRAME)[1])
     assert np.allclose(model.predict([first, dict(reversed(second.items()))])[1], model.predict(FRAME[10:12])[1])
@@ -67,8 +70,11 @@ def test_dicts_of_columns_and_uneven_rows() -> None:
 
 def test_places_count_where_one_side_has_no_names() -> None:
     numbers = FRAME[["length", "width"]]
-    named, unnamed = untrained(numbers), untrained(numbers.to_numpy())
-    assert [name for name, _, _ in unnamed.columns] == ["column 1", "column 2"], "not the cached ones of the frame"
+    named = untrained(numbers)
+    unnamed = untrained(numbers.to_numpy())
+    assert [name for name, _, _ in unnamed.columns] == ["column 1", "column 2"], (
+        "the DataFrame's cached column names must not be reused"
+    )
     assert np.allclose(unnamed.predict(numbers)[1], named.predict(numbers)[1])
     for row in (pd.Series([9, 2]), namedtuple("Row", ["length", "not valid"], rename=True)(9, 2)):
         assert np.allclose(named.predict(row)[1], named.predict([9, 2])[1])

@@ -1,4 +1,4 @@
-"""New rows with another order of dates or decimal mark than the first table, or with numbers where it had one."""
+"""Tests new rows that use another date order or decimal mark, or vary in a column that was constant in training."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ def report(rows: list[list[str]], columns: list[Column]) -> tuple[list[str], lis
 
 
 def test_dates_that_prove_the_other_order_are_read_in_it() -> None:
-    american, same = [["visit"], ["01/24/2025"], ["10/05/2025"]], [["visit"], ["24/01/2025"], ["05/10/2025"]]
+    american = [["visit"], ["01/24/2025"], ["10/05/2025"]]
+    same = [["visit"], ["24/01/2025"], ["05/10/2025"]]
     assert np.array_equal(new_rows(american, VISITS, "t")[0], new_rows(same, VISITS, "t")[0])
     (line,), problems = report(american, VISITS)
     assert "cannot be day/month" in line and problems == [[], []]
@@ -77,7 +78,8 @@ def test_a_column_that_is_constant_for_the_first_member_is_learnt(
         (tmp_path / name).write_text("age,dose,label\n" + "".join(lines))
     experiment = begin_with(Own(data=tmp_path / "a.csv"))
     prepared = in_form(Own(data=tmp_path / "b.csv"), experiment.recipe)
-    data, model = load_dataset(experiment.recipe, str(prepared.folder)), model_of(experiment)
+    data = load_dataset(experiment.recipe, str(prepared.folder))
+    model = model_of(experiment)
     trainer = Trainer(experiment.train, 1, model, data, np.arange(len(data.train_labels)), order_seed=1)
     for step in range(2_000):
         trainer.progress = step / 2_000
@@ -88,7 +90,8 @@ def test_a_column_that_is_constant_for_the_first_member_is_learnt(
 
 def test_a_joiner_is_told_where_no_scale_fits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
-    ages, labels = np.arange(30.0), ["a", "b"] * 15
+    ages = np.arange(30.0)
+    labels = ["a", "b"] * 15
     form = begin_with(Own(data=(np.c_[ages, 0 * ages], labels))).recipe
     (told,) = in_form(Own(data=(np.c_[ages, 1990 + ages], labels)), form).odd
     assert "column 2: always 0 there" in told
@@ -105,7 +108,7 @@ def test_a_column_that_was_constant_in_all_training_rows_is_called_so() -> None:
 
 
 @pytest.mark.parametrize(
-    ("first", "joiner", "told"),
+    ("first_format", "joining_format", "warning"),
     [
         ("{1}/{0}/2025", "{0}/{1}/2025", "cannot be day/month"),
         ("{1}/{0}/2025", "{0}/3/2025", ""),

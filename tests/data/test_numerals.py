@@ -1,4 +1,4 @@
-"""Numbers as people and spreadsheets write them."""
+"""Tests the parsing of numbers in regional and spreadsheet notations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Parquet files as Hugging Face's library and others write them."""
+"""Tests the reading of Parquet files written by Hugging Face, pandas and Hive."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ STRUCTS = pa.array([{"bytes": content, "path": "a.png"} for content in CONTENTS]
 
 
 def write(path: Path, names: Sequence[str] = (), called: str = "label", **columns: Any) -> Path:
-    """names: of the classes, as Hugging Face notes them for the column `called`."""
+    """Write a Parquet file, with `names` as the Hugging Face class names of the column `called`."""
     table = pa.table(columns)
     if names:
         features = {"image": {"_type": "Image"}, called: {"names": names, "_type": "ClassLabel"}}
@@ -48,7 +48,7 @@ def write(path: Path, names: Sequence[str] = (), called: str = "label", **column
 
 
 def check(path: Path, label: str = "") -> None:
-    """Every picture is there once, under its label."""
+    """Assert that every picture is read once, with the right label."""
     source = open_source(path, label)
     found = [
         (int(source.reader.pixels(number, (8, 8, 3), "pad")[0, 0, 0]), item.label)
@@ -58,7 +58,7 @@ def check(path: Path, label: str = "") -> None:
 
 
 def test_files_of_several_parts(tmp_path: Path) -> None:
-    """Labels are numbers, whose names are in the files' notes; secret ones are -1."""
+    """Labels are integers whose names are in the file metadata. Withheld labels are -1."""
     for name in ("data/train-00000-of-00002", "data/train-00001-of-00002", "default/validation/0000"):
         write(tmp_path / f"{name}.parquet", ["dog", "cat"], image=STRUCTS, label=LABELS)
     write(tmp_path / "data/test-00000-of-00001.parquet", ["dog", "cat"], image=STRUCTS, label=[-1] * ROWS)
@@ -85,7 +85,7 @@ def test_columns_of_any_usual_kind(tmp_path: Path, columns: dict[str, Any]) -> N
 
 
 def test_a_label_of_another_name(tmp_path: Path) -> None:
-    """Found by its classes' names, or said."""
+    """The label column need not be called "label"."""
     check(write(tmp_path / "a.parquet", ["dog", "cat"], "animal", image=STRUCTS, animal=LABELS))
     path = write(tmp_path / "b.parquet", image=STRUCTS, animal=WORDS, label=LABELS)
     check(path, "animal")
@@ -108,7 +108,7 @@ def test_a_table_of_numbers(tmp_path: Path) -> None:
 
 
 def test_an_encoders_output_lies_in_one_column(tmp_path: Path) -> None:
-    """Each cell is a list of as many numbers; and a date and a gap are what they are in a CSV file."""
+    """Dates and missing values in the same table are handled as in a CSV file."""
     columns = {
         "embedding": [[n * 0.5, -n * 1.0, n % 2 + 0.5] for n in range(ROWS)],
         "sold": [datetime(2026, 1 + n, 3) for n in range(ROWS)],
@@ -137,7 +137,7 @@ def features(path: Path, label: str = "") -> list[str]:
 
 @pytest.mark.parametrize("index", [["__index_level_0__"], ["taken"], ["taken", "label"]])
 def test_the_index_of_pandas_is_no_feature(tmp_path: Path, index: list[str]) -> None:
-    """In a table that was sorted by class and then shuffled, it gives the label away."""
+    """In a table that was sorted by class and then shuffled, the index leaks the label."""
     table = pa.table({"a": [0.5, 3, 1, 2, 9, 4], "label": WORDS, index[0]: [0, 50, 1, 51, 2, 52]})
     parquet.write_table(table.replace_schema_metadata({"pandas": json.dumps({"index_columns": index})}), tmp_path / "t")
     assert features(tmp_path / "t") == ["a"] and open_source(tmp_path / "t").classes == ("cat", "dog")
@@ -146,7 +146,7 @@ def test_the_index_of_pandas_is_no_feature(tmp_path: Path, index: list[str]) -> 
 
 @pytest.mark.parametrize("file", ["part-0.parquet", "000000_0"])
 def test_partition_columns_are_read(tmp_path: Path, file: str) -> None:
-    """They are only in the names of folders."""
+    """Partition values are stored only in folder names."""
     for label in ("CD4%2B", "CD4-", "__HIVE_DEFAULT_PARTITION__"):
         for year in (2020, 2024):
             write(tmp_path / f"cell={label}" / f"year={year}" / file, a=[0.5, 3, 1, 2, 9, 4])
@@ -157,14 +157,14 @@ def test_partition_columns_are_read(tmp_path: Path, file: str) -> None:
 
 
 def test_pictures_partitioned_by_their_label(tmp_path: Path) -> None:
-    """A class that is called test is not held out for that."""
+    """A class named "test" must not be mistaken for the test split."""
     for label in ("test", "exam"):
         write(tmp_path / f"label={label}" / "0.parquet", image=STRUCTS)
     assert {(item.label, item.is_held_out) for item in open_source(tmp_path).items} == {("test", None), ("exam", None)}
 
 
 def test_times_with_nanoseconds(tmp_path: Path) -> None:
-    """Without pandas, pyarrow refuses to make Python's objects of them."""
+    """Without pandas, pyarrow refuses to convert nanosecond times to Python objects."""
     counts = [1_700_000_000_123_456_789 + day * 86_400 * 10**9 for day in range(ROWS)]
     others = {
         "zoned": pa.array(counts, pa.timestamp("ns", "UTC")),

@@ -1,4 +1,4 @@
-"""Preparing data: the same files each time, whatever interrupts it, and nothing lost in silence."""
+"""Tests that data preparation is deterministic, resumes after interruptions, and reports what it skips."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _small_chunks(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 @pytest.fixture
 def pictures(tmp_path: Path) -> Path:
-    """Sixty of three classes, in sizes of their own; every one has a colour of its own."""
+    """Write 60 pictures in three classes, each with a unique size and colour."""
     for number in range(60):
         path = tmp_path / "pictures" / "abc"[number % 3] / f"{number}.png"
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -64,8 +64,9 @@ def test_the_same_source_gives_the_same_files_and_all_samples(pictures: Path, tm
 
 @pytest.mark.parametrize("stop_at", [1, 5, 12])
 def test_what_is_interrupted_goes_on(pictures: Path, tmp_path: Path, stop_at: int) -> None:
-    """Finished chunks are not decoded again; one that was damaged meanwhile is."""
-    recipe, calls = prepared(pictures, tmp_path / "calm"), 0
+    """Finished chunks are decoded again only if they have been damaged."""
+    recipe = prepared(pictures, tmp_path / "uninterrupted")
+    calls = 0
 
     def stop(done: int, total: int) -> None:
         nonlocal calls
@@ -73,7 +74,8 @@ def test_what_is_interrupted_goes_on(pictures: Path, tmp_path: Path, stop_at: in
         if calls == stop_at:
             raise KeyboardInterrupt
 
-    out, planned = tmp_path / "out", plan(open_source(pictures), ImageOptions(size=(8, 8)))
+    out = tmp_path / "out"
+    planned = plan(open_source(pictures), ImageOptions(size=(8, 8)))
     with pytest.raises(KeyboardInterrupt):
         prepare(planned, out, "test", stop)
     assert not (out / MANIFEST).exists()
@@ -89,7 +91,7 @@ def test_what_is_interrupted_goes_on(pictures: Path, tmp_path: Path, stop_at: in
 
     reader.pixels = count  # type: ignore[method-assign]
     assert prepare(planned, out, "test") == recipe
-    assert files(out) == files(tmp_path / "calm")
+    assert files(out) == files(tmp_path / "uninterrupted")
     assert decoded == 60 - sum(len(picked) for _, picked in planned.lots[1:stop_at])
 
 
@@ -140,7 +142,7 @@ def test_a_folder_that_cannot_be_written(pictures: Path, tmp_path: Path) -> None
 
 
 def test_the_shape_follows_the_data(tmp_path: Path) -> None:
-    """Small and alike: as they are; photos: a square; scans without colour: grey."""
+    """Small uniform images keep their size, photos become squares, and colourless scans become greyscale."""
 
     def shape(size: tuple[int, int], colour: tuple[int, int, int], wishes: ImageOptions = DEFAULTS) -> tuple[int, ...]:
         root = tmp_path / f"{size}{colour}"
@@ -158,7 +160,7 @@ def test_the_shape_follows_the_data(tmp_path: Path) -> None:
 
 
 def test_held_out_samples_keep_their_names(pictures: Path, tmp_path: Path) -> None:
-    """So that somebody can open the file that a model gets wrong. One that cannot be read shifts no other's name."""
+    """Users need the names to open misclassified files. Skipping an unreadable file must not shift them."""
     for number in range(8):
         (pictures / "a" / f"broken{number}.png").write_bytes(b"no picture")
     out = tmp_path / "out"
@@ -166,11 +168,11 @@ def test_held_out_samples_keep_their_names(pictures: Path, tmp_path: Path) -> No
     dataset = load_dataset(recipe, str(out), parts=("test",))
     names = [f"{'abc'[value // 4 % 3]}/{value // 4}.png" for value in dataset.test_images[:, 4, 4, 0].tolist()]
     assert [*dataset.test_names] == names and len(names) > 5
-    assert names[0].encode() not in (out / MANIFEST).read_bytes(), "others get the manifest"
+    assert names[0].encode() not in (out / MANIFEST).read_bytes(), "the manifest is shared with peers"
 
 
 def test_names_of_other_data_are_not_used(pictures: Path, tmp_path: Path) -> None:
-    """Folders of earlier versions have none, and a process may be killed before it has written the new manifest."""
+    """Earlier versions wrote no names file, and a killed process may leave one that does not match the manifest."""
     out = tmp_path / "out"
     recipe = prepared(pictures, out)
     names = (out / NAMES).read_bytes()
@@ -184,7 +186,8 @@ def test_names_of_other_data_are_not_used(pictures: Path, tmp_path: Path) -> Non
 
 def test_work_after_a_half_written_line_of_the_journal_is_kept(pictures: Path, tmp_path: Path) -> None:
     """A full disk cuts a line short. The lines of the next attempt must not be joined to it."""
-    out, planned = tmp_path / "out", plan(open_source(pictures), ImageOptions(size=(8, 8)))
+    out = tmp_path / "out"
+    planned = plan(open_source(pictures), ImageOptions(size=(8, 8)))
 
     def interrupt_after(items: int) -> None:
         def report(done: int, total: int) -> None:
@@ -199,4 +202,4 @@ def test_work_after_a_half_written_line_of_the_journal_is_kept(pictures: Path, t
     journal.write_bytes(journal.read_bytes()[:-20])
     interrupt_after(60)
     planned.source.reader.pixels = lambda *_: pytest.fail("decoded again")  # type: ignore[method-assign]
-    assert prepare(planned, out, "test") == prepared(pictures, tmp_path / "calm")
+    assert prepare(planned, out, "test") == prepared(pictures, tmp_path / "uninterrupted")

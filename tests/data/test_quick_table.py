@@ -1,4 +1,4 @@
-"""Large tables are read quickly, exactly as small ones are, and unusual ones are left to the careful way."""
+"""Tests that the fast CSV reader matches the general reader, and declines irregular tables."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ COLUMNS: dict[str, list[str]] = {
 
 
 def same(data: bytes) -> None:
-    """Whether both ways of reading give the same names, and the same numbers or words."""
+    """Assert that the fast and the general reader return the same header and cells."""
     names, *rows = read_rows(data, "t.csv", Oddities())
     found = read_columns(data)
     assert found is not None
@@ -78,7 +78,7 @@ def test_a_large_file_is_read_like_a_small_one(tmp_path: Path, monkeypatch: pyte
 
 
 def test_decimal_commas() -> None:
-    """1,234 may be a thousand and more: then the whole column tells."""
+    """The comma in 1,234 may separate thousands, so the rest of the column decides."""
     rows = [f"{n},{n};1,{200 + n};{n % 7};1,{n + 100}{n % 2 or ''};{'ab'[n % 2]}" for n in range(60)]
     same("\n".join(["a;b;c;d;label", *rows]).encode())
 

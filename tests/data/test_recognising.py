@@ -26,7 +26,7 @@ def text(separator: str = ",", above: str = "") -> bytes:
 
 
 def census(end: str = "") -> str:
-    """In the form of UCI's adult.data: no names, a space after each comma, words, ? and an empty last line."""
+    """Return a table like UCI's adult.data: no header, spaces after commas, "?" cells and an empty last line."""
     rows = (
         f"{20 + n * 7 % 30}, {('State', 'Private', '?')[n % 3]}, {n % 9}, {('<=50K', '>50K')[n % 2]}{end}\n"
         for n in range(60)
@@ -67,7 +67,7 @@ def test_a_heading_that_begins_like_a_comment_stays(tmp_path: Path) -> None:
 
 
 def test_what_is_no_table(tmp_path: Path) -> None:
-    """An experiment file may have any name, too, and a mistake in it must be reported as one."""
+    """Experiment files may have any name, and a malformed one must not be mistaken for a table."""
     Image.new("L", (9, 9)).save(tmp_path / "picture", "PNG")
     (tmp_path / "experiment").write_bytes((experiment_folder() / "mnist-lenet.toml").read_bytes())
     (tmp_path / "mistyped.cfg").write_text("train.rate = 0,1\ntrain.momentum = 0,9\ntrain.decay = 0,5\n")
@@ -92,7 +92,7 @@ def test_a_census_and_its_test_file(tmp_path: Path) -> None:
 
 
 def test_the_first_row_of_a_table_of_words_is_no_heading(tmp_path: Path) -> None:
-    """As in UCI's mushrooms, whose label is the first column: nothing shows that, so it is asked for."""
+    """As in UCI's mushroom data, nothing marks the first column as the label, so the user must choose it."""
     (tmp_path / "m.data").write_text("".join(f"{'pe'[n % 2]},{'xbs'[n % 3]},{'gu'[n // 20]}\n" for n in range(40)))
     with pytest.raises(DataError, match=r"which column is the label.*column 1, column 2"):
         open_source(tmp_path / "m.data")

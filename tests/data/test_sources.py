@@ -1,4 +1,4 @@
-"""The same pictures in every form in which people have them: the same labels, the same pixels."""
+"""Tests that `open_source` reads the same labels and samples from folders, archives, tables and arrays."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ FOLDERS = {f"{label}/{number}.png": content for (label, number), content in ALL.
 
 
 def check(path: Path, label: str = "") -> None:
-    """Every picture is there, under its label, with its colour."""
+    """Assert that every picture is read with the right label and colour."""
     source = open_source(path, label)
     assert source.classes == ("cat", "dog", "élan")
     found = [
@@ -55,7 +55,7 @@ def check(path: Path, label: str = "") -> None:
 
 
 @pytest.mark.parametrize(
-    "place",
+    "make_path",
     [
         lambda name: name,
         lambda name: f"my pictures/raw/{name}",
@@ -71,7 +71,7 @@ def test_a_folder_for_each_class(tmp_path: Path, place: Callable[[str], str]) ->
 
 
 @pytest.mark.parametrize(
-    ("places", "held_out"),
+    ("templates", "held_out"),
     [
         (("training_set/{}", "test_set/{}"), 6),
         (("x_train/x_train/{}", "x_test/x_test/{}"), 6),
@@ -83,7 +83,7 @@ def test_a_folder_for_each_class(tmp_path: Path, place: Callable[[str], str]) ->
     ],
 )
 def test_parts_of_the_data_are_no_classes(tmp_path: Path, places: tuple[str, str], held_out: int) -> None:
-    """However people call what they train on and what they test with, or a folder for each day."""
+    """Covers common names for train and test folders, cross-validation folds, and one folder per day."""
     files = {f"{places[n % 2].format(label)}/{n}.png": content for (label, n), content in ALL.items()}
     root = write(tmp_path, files | {"unlabelled/7.png": picture("cat", 0)} if held_out == 6 else files)
     if places[0] == "train_{}":
@@ -94,7 +94,7 @@ def test_parts_of_the_data_are_no_classes(tmp_path: Path, places: tuple[str, str
 
 
 def test_folders_that_are_classes_stay_classes(tmp_path: Path) -> None:
-    """A train is also a vehicle, and day is not night; two cats may be called by a number."""
+    """A class may be called "train" (the vehicle) or "day", or differ from another only by a number."""
     for names in (("train", "bus"), ("day", "night"), ("cat 1", "cat 2")):
         files = {
             f"{name}/{number}.png": picture(kind, number)
@@ -120,7 +120,7 @@ def test_archives_with_files_of_the_same_names(tmp_path: Path) -> None:
 
 
 def test_a_contest_has_pictures_without_an_answer(tmp_path: Path) -> None:
-    """train/cat.1.png has its class in its name; test1/1.png is what the contest asks."""
+    """train/cat.1.png has its class in its name, while test1/1.png is unlabelled."""
     files = {f"train/{label}.{number}.png": content for (label, number), content in ALL.items()}
     for part in ("test", "test1"):
         root = write(tmp_path / part, files | {f"{part}/{number}.png": picture("cat", number) for number in range(4)})
@@ -153,7 +153,7 @@ def test_a_folder_of_archives(tmp_path: Path) -> None:
 
 
 def test_what_is_held_out_is_kept_apart(tmp_path: Path) -> None:
-    """On whatever level it is said, in whatever letters."""
+    """The split folder may be above or below the class folder, and its case does not matter."""
     part = ["train", "train", "train", "Test"]
     for place in ("{part}/{label}", "{label}/{part}"):
         files = {f"{place.format(part=part[n], label=label)}/{n}.png": content for (label, n), content in ALL.items()}
@@ -186,7 +186,7 @@ def test_an_archive_that_unpacks_to_far_more_is_refused(tmp_path: Path) -> None:
 
 # -- Tables ----------------------------------------------------------------------------------------------------------
 
-FLAT = {f"images/IMG_{place:03}.PNG": content for place, content in enumerate(ALL.values())}
+FLAT = {f"images/IMG_{index:03}.PNG": content for index, content in enumerate(ALL.values())}
 NAMED = [(name, label) for name, (label, _) in zip(FLAT, ALL, strict=True)]
 
 
@@ -195,7 +195,7 @@ def table(rows: list[tuple[str, ...]], separator: str = ",", end: str = "\n") ->
 
 
 WINDOWS_PATHS = [(rf"C:\Users\me\{name}".replace("/", "\\"), label) for name, label in NAMED]
-ONE_OF_MANY = [(name, *(str(float(label == each)) for each in COLOURS)) for name, label in NAMED]
+ONE_OF_MANY = [(name, *(str(float(label == column)) for column in COLOURS)) for name, label in NAMED]
 HEADED = [("file", "label"), *NAMED]
 TABLES = {
     "plain": table(HEADED).encode(),
@@ -214,7 +214,7 @@ TABLES = {
 
 @pytest.mark.parametrize("kind", TABLES)
 def test_a_table_that_names_the_files(tmp_path: Path, kind: str) -> None:
-    """Given by itself, or found in the folder."""
+    """The user may pass either the table or the folder that contains it."""
     name = "metadata.jsonl" if kind == "JSON lines" else "labels.csv"
     root = write(tmp_path, FLAT | {name: TABLES[kind]})
     check(root / name)
@@ -222,7 +222,7 @@ def test_a_table_that_names_the_files(tmp_path: Path, kind: str) -> None:
 
 
 def test_a_table_that_names_more_or_writes_names_otherwise(tmp_path: Path) -> None:
-    """A spreadsheet makes 7 of 0007; a part of a data set comes with the table of the whole."""
+    """Spreadsheets turn 0007 into 7, and a subset of a data set often comes with the full label table."""
     pictures = {f"images/{number:04}.png": content for number, content in enumerate(ALL.values())}
     rows = [("id", "label"), *((str(number), label) for number, (label, _) in enumerate(ALL))]
     check(write(tmp_path / "zeros", pictures | {"labels.csv": table(rows).encode()}))
@@ -232,11 +232,11 @@ def test_a_table_that_names_more_or_writes_names_otherwise(tmp_path: Path) -> No
     rows = [("image_id", "age", "dx"), *((f"S{n}", str(20 + n), label) for n, (label, _) in enumerate(ALL))]
     root = write(tmp_path / "scans", parts | {"scans.csv": table(rows).encode()})
     check(root)
-    check(root / "scans.csv")  # and does not learn from the age
+    check(root / "scans.csv")  # must be read as picture labels, not as a table with the feature "age"
 
 
 def test_captions_are_no_classes(tmp_path: Path) -> None:
-    """Hugging Face's metadata.csv says of each picture what it shows, in a sentence of its own."""
+    """Hugging Face's metadata.csv may hold a unique caption for each picture."""
     rows = [("file_name", "text"), *((name, f"a {name}, seen from number {n}") for n, name in enumerate(FOLDERS))]
     check(write(tmp_path, FOLDERS | {"metadata.csv": table(rows).encode()}))
 
@@ -275,7 +275,7 @@ def measurements(decimal: str = ".") -> list[tuple[str, ...]]:
 
 @pytest.mark.parametrize(("decimal", "separator"), [(".", ","), (",", ";"), (".", "\t")])
 def test_a_table_of_numbers(tmp_path: Path, decimal: str, separator: str) -> None:
-    """Numbered rows would give the species away, so the numbers are left out."""
+    """The rows are sorted by species, so the Id column would leak the label."""
     rows = [("Id", "length", "width", "species"), *measurements(decimal)]
     path = write(tmp_path, {"flowers.csv": table(rows, separator).encode()}) / "flowers.csv"
     source = open_source(path)
@@ -287,7 +287,7 @@ def test_a_table_of_numbers(tmp_path: Path, decimal: str, separator: str) -> Non
 
 
 def test_what_a_table_of_numbers_has_besides(tmp_path: Path) -> None:
-    """Units below the names, a cell that says more, a sum at the end; and columns that spaces align."""
+    """Covers a row of units, a cell with a remark, a totals row, and space-aligned columns."""
     body = [(f"{n % 7}.5", f"1,0{n:02}", "ab"[n % 2]) for n in range(30)]
     rows = [("length", "mass", "class"), ("cm", "kg", ""), *body, ("about 3", "7", "a"), ("Sum", "", "30")]
     source = open_source(write(tmp_path, {"t.csv": table(rows, ";").encode()}) / "t.csv")
@@ -307,7 +307,7 @@ def test_what_a_table_of_numbers_has_besides(tmp_path: Path) -> None:
 
 
 def test_columns_that_tell_nothing_of_a_new_row(tmp_path: Path) -> None:
-    """Shuffled numbers of patients are not learnt; y is a place beside x, and not what was done there."""
+    """Shuffled identifiers are not features. Next to a column x, the column y is a coordinate and not the label."""
     order = np.random.RandomState(1).permutation(60)
     rows = [("patientID", "Order No.", "x", "y", "activity")]
     rows += [
@@ -318,7 +318,7 @@ def test_columns_that_tell_nothing_of_a_new_row(tmp_path: Path) -> None:
 
 
 def test_columns_of_one_name_are_all_learnt_from(tmp_path: Path) -> None:
-    """Spreadsheets have them; and so has a new row."""
+    """Spreadsheets allow duplicate titles, and new rows must be matched to them in the same way."""
     rows = [("a", "a", "", "label"), *((f"{n}.5", str(n % 7), str(n * 3 % 11), "xy"[n % 2]) for n in range(40))]
     source = open_source(write(tmp_path, {"t.csv": table(rows).encode()}) / "t.csv")
     assert [name for name, _, _ in source.columns] == ["a", "a (2)", "column 3"]
@@ -327,7 +327,7 @@ def test_columns_of_one_name_are_all_learnt_from(tmp_path: Path) -> None:
 
 
 def test_columns_that_are_called_by_numbers(tmp_path: Path) -> None:
-    """As pandas writes an array with its labels. A first row of numbers is not taken for names."""
+    """pandas names an array's columns 0, 1, ... A data row that starts with 0, 1 must not become the header."""
     body = [(f"{n}.5", str(n % 7), "ab"[n % 2]) for n in range(40)]
     source = open_source(write(tmp_path, {"t.csv": table([("0", "1", "label"), *body]).encode()}) / "t.csv")
     assert [name for name, _, _ in source.columns] == ["0", "1"] and source.label == "label"
@@ -339,8 +339,9 @@ def test_columns_that_are_called_by_numbers(tmp_path: Path) -> None:
 
 
 def test_a_second_heading_is_no_row(tmp_path: Path) -> None:
-    """Below the first, as pandas writes two levels, and where somebody joined two files."""
-    names, body = ("a", "b", "ward", "kind"), [(f"{n}.5", str(n % 7), "ns"[n % 2], "xy"[n % 2]) for n in range(40)]
+    """Extra header rows come from pandas' two-level columns and from concatenated files."""
+    names = ("a", "b", "ward", "kind")
+    body = [(f"{n}.5", str(n % 7), "ns"[n % 2], "xy"[n % 2]) for n in range(40)]
     for rows in ([("p", "p", "q", "r"), names, *body], [names, *body[:20], names, *body[20:]]):
         source = open_source(write(tmp_path, {"t.csv": table(rows).encode()}) / "t.csv", rows[0][3])
         assert len(source.items) == 40 and source.classes == ("x", "y")
@@ -352,7 +353,7 @@ def test_a_second_heading_is_no_row(tmp_path: Path) -> None:
     "form", ["[{}, {}, -1.5]", "[{} {} -1.5]", "[np.float64({}), np.float64({}), np.float64(-1.5)]"]
 )
 def test_cells_that_are_lists(tmp_path: Path, form: str) -> None:
-    """As programs write an encoder's output: each place in the lists is a column."""
+    """Embeddings are often exported as one list per cell."""
     rows = [[form.format(n / 4, n % 7), "ab"[n % 2]] for n in range(40)]
     text = json.dumps([{"text": f"no {n}", "embedding": cell, "label": label} for n, (cell, label) in enumerate(rows)])
     source = open_source(write(tmp_path, {"t.json": text.encode()}) / "t.json")
@@ -362,7 +363,7 @@ def test_cells_that_are_lists(tmp_path: Path, form: str) -> None:
 
 
 def test_an_experiment_beside_a_table_changes_nothing(tmp_path: Path) -> None:
-    """Else `gossip train` would prepare a table anew each time, since it writes one there."""
+    """`gossip train` writes an experiment file next to the table, which must not invalidate the cache."""
     path = write(tmp_path, {"t.csv": table([("length", "class"), ("1.5", "a")]).encode()}) / "t.csv"
     before = stamp(path)
     write(tmp_path, {"t.toml": b"name = 't'", "notes/read me.txt": b"hello"})
@@ -381,7 +382,7 @@ def test_a_guess_is_told(tmp_path: Path) -> None:
 
 
 def test_thousands_of_classes(tmp_path: Path) -> None:
-    """As in a folder; but thousands of prices are none."""
+    """A table may have as many classes as a picture folder, but prices are a regression target."""
     rows = [(f"{n % 97}.5", f"sort {n % 3000}", str(n % 3000), str(n % 3000 * 100)) for n in range(9000)]
     path = write(tmp_path, {"t.csv": table([("x", "name", "number", "price"), *rows]).encode()}) / "t.csv"
     assert len(open_source(path, "name").classes) == len(open_source(path, "number").classes) == 3000
@@ -390,7 +391,7 @@ def test_thousands_of_classes(tmp_path: Path) -> None:
 
 
 def test_a_table_of_pixels_becomes_pictures(tmp_path: Path) -> None:
-    """As Kaggle hands out MNIST."""
+    """Kaggle distributes MNIST in this format."""
     pixels = np.random.RandomState(1).randint(0, 256, (20, 81))
     rows = [("label", *(f"pixel{n}" for n in range(81)))]
     rows += [(str(n % 2), *map(str, row)) for n, row in enumerate(pixels.tolist())]
@@ -400,7 +401,7 @@ def test_a_table_of_pixels_becomes_pictures(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("rows", "said"),
+    ("rows", "message"),
     [
         ([("price", "rooms"), *((str(100.5 + n), str(n / 7)) for n in range(40))], "which column is the label"),
         ([("target", "rooms"), *((str(100.5 + n), str(n % 4)) for n in range(40))], "gossip trains classifiers"),
@@ -432,7 +433,7 @@ def test_arrays_of_any_usual_kind(tmp_path: Path, images: np.ndarray) -> None:
 
 
 def test_an_encoders_output_is_no_picture(tmp_path: Path) -> None:
-    """768 numbers would fill a square in colour; those of a sentence have a sign, and hardly two are alike."""
+    """768 values could be a 16 x 16 RGB image, but an embedding's values are signed and nearly all distinct."""
     rows = np.random.RandomState(1).normal(size=(40, 768))
     np.savez(tmp_path / "a.npz", x=rows / np.linalg.norm(rows, axis=1, keepdims=True), y=np.arange(40) % 2)
     assert len(open_source(tmp_path / "a.npz").columns) == 768
@@ -448,7 +449,7 @@ def test_normalised_pixels_are_refused(tmp_path: Path) -> None:
 
 
 def cifar_batch(numbers: list[int]) -> bytes:
-    """As Python 2 wrote it: text and pixels are strings of bytes, and numpy describes the array."""
+    """Build a CIFAR batch in Python 2's pickle format, where text and pixels are byte strings."""
     pixels = np.stack([np.full((32, 32, 3), COLOURS[label][:3], np.uint8) for label in LABELS[numbers]])
     raw = pixels.transpose(0, 3, 1, 2).tobytes()
     shape = b"M" + len(numbers).to_bytes(2, "little") + b"M" + (3072).to_bytes(2, "little") + b"\x86"
@@ -495,11 +496,11 @@ def test_cifars_own_files_are_read_and_not_unpickled(tmp_path: Path) -> None:
         open_source(tmp_path / "evil")
 
 
-# -- What is no data -------------------------------------------------------------------------------------------------
+# -- Unusable inputs -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("files", "said"),
+    ("files", "message"),
     [
         ({}, "nothing is in it"),
         ({"a.txt": b"x"}, "no pictures there, but a.txt"),
@@ -529,7 +530,10 @@ def pickled(labels: bytes) -> dict[str, bytes]:
         b"N" + b"\x85" * 60_000,  # a tuple within a tuple ...
         b"]" * 60_000 + b"a" * 59_999,
         b"]q\x01h\x01a",  # a list that holds itself
-        b"N" + b"".join(b"q%ch%ch%c\x87" % (n, n, n) for n in range(1, 100)),  # three times the same, three times ...
+        b"N"
+        + b"".join(
+            b"q%ch%ch%c\x87" % (n, n, n) for n in range(1, 100)
+        ),  # each level repeats the previous one three times
         b"}N" + b"\x85" * 60_000 + b"K\x01s",  # a key that Python cannot hash
         b"\x8b" + (3_000).to_bytes(4, "little") + b"\x01" * 3_000,  # a number of 7,000 digits
     ],
@@ -540,7 +544,7 @@ def test_pickles_that_go_on_for_ever_are_refused(tmp_path: Path, labels: bytes) 
 
 
 def test_a_long_label_does_not_lengthen_the_others(tmp_path: Path) -> None:
-    """numpy gives each text of an array as much memory as the longest: 3 GB for this file."""
+    """NumPy pads every string in an array to the longest, which would take 3 GB for this file."""
     labels = b"](U\x03catU\x03catT\x40\x42\x0f\x00" + b"x" * 1_000_000 + b"e"
     batch = cifar_batch([0, 1, 4]).replace(b"](K\x00K\x00K\x01e", labels)
     source = open_source(write(tmp_path, {"data_batch_1": batch}))
@@ -571,7 +575,8 @@ def test_rows_of_unequal_length_are_filled_up(tmp_path: Path) -> None:
 
 
 def test_a_header_without_images_is_no_table(tmp_path: Path) -> None:
-    labels, images = struct.pack(">II", 0x0801, 0), struct.pack(">III", 0x0802, 0, 4_000_000_000)
+    labels = struct.pack(">II", 0x0801, 0)
+    images = struct.pack(">III", 0x0802, 0, 4_000_000_000)
     write(tmp_path, {"train-labels-idx1-ubyte": labels, "train-images-idx2-ubyte": images})
     with pytest.raises(DataError, match=r"no images: an array of the shape \[0, 4000000000\]"):
         open_source(tmp_path)
@@ -585,7 +590,7 @@ def test_a_number_ends_the_name_of_a_class(name: str, label: str) -> None:
 
 
 def test_an_array_whose_header_is_damaged_is_named(tmp_path: Path) -> None:
-    """numpy reads headers as Python's own source, and raises whatever that may raise."""
+    """NumPy parses headers as Python source, so a damaged one can raise many kinds of exception."""
     stream = io.BytesIO()
     np.save(stream, PIXELS)
     for old, new in ((b"(12,", b"(9**"), (b"(12,", b"((((")):

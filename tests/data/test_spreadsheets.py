@@ -1,4 +1,4 @@
-"""Tables as Excel saves them."""
+"""Tests the reading of Excel workbooks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytest.importorskip("python_calamine")
 
 
 def test_the_largest_sheet_is_read(tmp_path: Path) -> None:
-    """With its numbers as they are: no class is called 3.0."""
+    """Excel stores integers as floats, but a class must be called "3" and not "3.0"."""
     rows = [("length", "ward", "class"), *((n / 4, "ns"[n % 2], float(n % 3)) for n in range(40))]
     (tmp_path / "t.xlsx").write_bytes(xlsx({"Notes": [("made on Monday",)], "Data": rows}))
     source = open_source(tmp_path / "t.xlsx")
@@ -57,9 +57,11 @@ def test_the_label_chooses_the_sheet(tmp_path: Path) -> None:
     assert open_source(tmp_path / "t.xlsx", "class").classes == ("a", "b")
 
 
-@pytest.mark.parametrize(("place", "said"), [("XFD1048576", "save it as CSV"), ("XFD200", "far outside the table")])
+@pytest.mark.parametrize(
+    ("address", "message"), [("XFD1048576", "save it as CSV"), ("XFD200", "far outside the table")]
+)
 def test_a_far_cell_does_not_fill_the_memory(tmp_path: Path, place: str, said: str) -> None:
-    """At the first, python-calamine before 0.11 aborts the process."""
+    """With a cell at XFD1048576, python-calamine before 0.11 aborts the process."""
     (tmp_path / "t.xlsx").write_bytes(xlsx({"Data": TABLE}, last_cell=place))
     with pytest.raises(DataError, match=said):
         open_source(tmp_path / "t.xlsx")

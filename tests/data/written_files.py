@@ -1,4 +1,4 @@
-"""Writes files, given by name, as a folder or an archive."""
+"""Test helpers that write a mapping of file names to contents as a folder, a zip file or a tar file."""
 
 from __future__ import annotations
 

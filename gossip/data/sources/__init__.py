@@ -1,1 +1,1 @@
-"""Reads people's own labelled data in the forms in which it lies around: folders, archives, tables and arrays."""
+"""Reads users' own labelled data from folders, archives, tables and arrays."""

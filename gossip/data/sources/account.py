@@ -1,4 +1,4 @@
-"""The account of a collection of pictures: every file that was found is either read, or left out for one reason."""
+"""Summarises which files of a picture collection were read, and why each of the others was left out."""
 
 from __future__ import annotations
 
@@ -8,15 +8,17 @@ from typing import Any
 
 import msgspec
 
-ACCOUNT = "files.json"  # beside prepared data
-NAMES_SHOWN, NAMES_KEPT = 3, 100  # for each reason: in a line, and in JSON
-# Reasons that healthy collections have too.
-HIDDEN, NO_PICTURES = ROUTINE = "hidden and system files", "files that are not pictures"
+ACCOUNT = "files.json"  # stored in the folder of a prepared data set
+NAMES_SHOWN = 3  # example names per reason in the printed summary
+NAMES_KEPT = 100  # example names per reason in JSON
+HIDDEN = "hidden and system files"
+NO_PICTURES = "files that are not pictures"
+ROUTINE = (HIDDEN, NO_PICTURES)  # these occur in most collections and need no warning
 UNREADABLE = "pictures that cannot be read"
 
 
 class LeftOut(msgspec.Struct, frozen=True):
-    """The files that are left out for one reason. names: the first NAMES_KEPT."""
+    """The files that were left out for one reason, with the first NAMES_KEPT of their names."""
 
     reason: str
     count: int
@@ -24,7 +26,14 @@ class LeftOut(msgspec.Struct, frozen=True):
 
 
 class Account(msgspec.Struct, frozen=True):
-    """found: 0 for data that are not picture files. classes_from: what gave the classes, and why."""
+    """A summary of the files in a picture collection.
+
+    Attributes:
+        found: The total number of files; 0 for data that are not picture files.
+        read: The number of pictures that are used.
+        classes_from: An explanation of where the class labels came from.
+        left_out: The remaining files, grouped by reason.
+    """
 
     found: int = 0
     read: int = 0
@@ -32,23 +41,26 @@ class Account(msgspec.Struct, frozen=True):
     left_out: tuple[LeftOut, ...] = ()
 
     def lines(self, odd: Sequence[str] = ()) -> list[str]:
-        """The account for a person, followed by those lines of `odd` that it does not have."""
+        """Format the summary for the user, followed by any of `warnings` that it does not already contain."""
         if not self.found:
             return [*odd]
         count = sum(each.count for each in self.left_out)
-        lines = [f"{self.found:,} file{'s' * (self.found > 1)} found, {self.read:,} read"]
-        lines[0] += f", {count:,} left out" * bool(count)
-        lines += [f"classes: {self.classes_from}"] * bool(self.classes_from)
+        noun = "files" if self.found > 1 else "file"
+        lines = [f"{self.found:,} {noun} found, {self.read:,} read"]
+        if count:
+            lines[0] += f", {count:,} left out"
+        if self.classes_from:
+            lines.append(f"classes: {self.classes_from}")
         lines += [line_of(as_kind(each.reason), each.count, each.names) for each in self.left_out]
         return [*dict.fromkeys([*lines, *odd])]
 
     def as_json(self) -> dict[str, Any]:
-        """The key that a command's JSON gets; none for data that are not picture files."""
+        """Return the "files" entry of a command's JSON output, or {} for data that are not picture files."""
         return {"files": msgspec.to_builtins(self)} if self.found else {}
 
 
 def account_in(folder: Path) -> Account:
-    """The account of prepared data; an empty one where they have none."""
+    """Load the file summary of a prepared data set. Returns an empty summary if there is none."""
     try:
         return msgspec.json.decode((folder / ACCOUNT).read_bytes(), type=Account)
     except (OSError, ValueError, msgspec.DecodeError):
@@ -56,17 +68,18 @@ def account_in(folder: Path) -> Account:
 
 
 def as_kind(reason: str) -> str:
-    """With "left out" before the advice, which follows a semicolon."""
+    """Turn "reason; advice" into the heading "reason, left out; advice"."""
     what, semicolon, advice = reason.partition(";")
     return reason if "left out" in reason else f"{what}, left out{semicolon}{advice}"
 
 
 def line_of(kind: str, count: int, names: Sequence[str]) -> str:
+    """Format a report line as "heading: count (example names)"."""
     return f"{kind}: {count:,} ({some(names)})"
 
 
 def some(names: Iterable[str], count: int = NAMES_SHOWN) -> str:
-    """The first few names, each once, without characters that a terminal would obey."""
+    """Join the first `count` distinct names, replacing terminal control characters with "?"."""
     shown = [*dict.fromkeys(names)]
     text = ", ".join(shown[:count]) + (" ..." if len(shown) > count else "")
     return "".join("?" if sign < " " or "\x7f" <= sign <= "\x9f" else sign for sign in text)

@@ -1,4 +1,4 @@
-"""Turns arrays of pixels and labels, as notebooks and .npz, idx and CIFAR files hold them, into a source."""
+"""Builds a `Source` from arrays of images and labels, either in memory or in .npz, idx or CIFAR files."""
 
 from __future__ import annotations
 
@@ -27,24 +27,31 @@ from gossip.errors import DataError
 
 IMAGE_WORDS = {"x", "image", "images", "img", "imgs", "data", "pixels", "pictures", "features", "inputs"}
 LABEL_WORDS = {"y", "label", "labels", "target", "targets", "class", "classes", "fine", "outputs"}
-SAMPLED = 100  # images
-LEVELS_MOST = 3 * 256  # of three colours, each normalised by itself
-UNZIPPED_BYTES = 1 << 26  # of any gzipped file; labels in order shrink to a thousandth
+SAMPLED = 100  # rows inspected to decide whether they are flattened images
+LEVELS_MOST = 3 * 256  # distinct pixel values when three channels are normalised separately
+UNZIPPED_BYTES = 1 << 26  # allowed at any compression ratio, because sorted labels compress 1000-fold
 IDX_TYPES = {8: ">u1", 9: ">i1", 11: ">i2", 12: ">i4", 13: ">f4", 14: ">f8"}
 
 Part = tuple[Any, Any, bool | None]  # images, labels, whether they are held out
 
 
 def from_arrays(parts: Sequence[Part], name: str, classes: Sequence[str] = ()) -> Source:
-    """A source of images, or of rows of numbers, in memory. Raises DataError.
+    """Build a source from in-memory images or rows of numbers.
 
-    classes: names of the labels 0, 1, ... where they have some.
+    Args:
+        parts: One (samples, labels, is_held_out) tuple per split.
+        name: The name of the data in messages.
+        classes: Optional class names for the labels 0, 1, ...
+
+    Raises:
+        DataError: If an array is empty or has an unsupported shape or type.
     """
     images: list[NDArray[Any]] = []
     items: list[Item] = []
-    titles: list[str] = []  # of columns of numbers
+    titles: list[str] = []  # column names, if the arrays are tabular
     for given, labels, is_held_out in parts:
-        values, words = _as_array(given, name), as_words(labels, name)
+        values = _as_array(given, name)
+        words = as_words(labels, name)
         if not values.size:
             raise DataError(f"{name}: no images: an array of the shape {list(values.shape)}")
         if values.ndim == 2 and values.dtype.kind in "buif" and not _are_flat_images(values):
@@ -74,7 +81,7 @@ def from_arrays(parts: Sequence[Part], name: str, classes: Sequence[str] = ()) -
 
 
 def _are_flat_images(rows: NDArray[Any]) -> bool:
-    """Whether rows of numbers are the pixels of square images, and not measurements or an encoder's output.
+    """Return whether rows of numbers are the pixels of square images, and not measurements or an encoder's output.
 
     Pixels have no negative values, or few different ones, even after they were normalised.
     """
@@ -92,7 +99,7 @@ def _as_array(given: Any, name: str) -> NDArray[Any]:
 
 
 def as_pixels(given: Any, name: str) -> NDArray[np.uint8]:
-    """uint8[n, height, width, channels] from images of any usual type and order. Raises DataError."""
+    """Convert images of any common dtype and axis order to uint8[n, height, width, channels]. Raises DataError."""
     values = np.asarray(given)
     if values.dtype.kind not in "buif":
         raise DataError(f"{name}: images are {values.dtype}, expected numbers: an array of n images of one size")
@@ -119,10 +126,11 @@ def as_pixels(given: Any, name: str) -> NDArray[np.uint8]:
 
 
 def _as_bytes(values: NDArray[Any], name: str) -> NDArray[np.uint8]:
-    """Black is the least value that a usual way of storing pixels has, and white the greatest."""
+    """Convert pixels to uint8, inferring their scale (such as 0 to 1, or 16 bits) from their minimum and maximum."""
     if values.dtype == np.uint8:
         return values
-    least, most = float(values.min()), float(values.max())
+    least = float(values.min())
+    most = float(values.max())
     if values.dtype.kind == "b" or (0 <= least and most <= 1):
         return np.rint(values * 255.0).astype(np.uint8)
     if -1 <= least and most <= 1:
@@ -138,8 +146,8 @@ def _as_bytes(values: NDArray[Any], name: str) -> NDArray[np.uint8]:
 
 
 def as_words(labels: Any, name: str) -> list[str]:
-    """Labels as text: numbers, words, or a column per class with a 1 in one."""
-    # As objects: in an array of text each element would take as much memory as the longest.
+    """Convert numeric, string or one-hot labels to strings. Raises DataError if they are not class labels."""
+    # Use dtype object, because a string array pads every element to the length of the longest.
     is_text = isinstance(labels, list | tuple) and any(isinstance(each, str | bytes) for each in labels)
     try:
         values = np.asarray(labels, dtype=object if is_text else None)
@@ -165,7 +173,7 @@ def as_words(labels: Any, name: str) -> list[str]:
 
 
 def from_npz(content: bytes, name: str) -> Source:
-    """Arrays called images and labels, x_train and y_train, and so on. Raises DataError."""
+    """Read an .npz file with arrays such as images and labels, or x_train and y_train. Raises DataError."""
     try:
         with np.load(io.BytesIO(content), allow_pickle=False) as archive:
             if sum(member.file_size for member in archive.zip.infolist()) > PIXEL_BYTES_MAX:
@@ -179,7 +187,7 @@ def from_npz(content: bytes, name: str) -> Source:
 
 
 def _pairs(arrays: Mapping[str, Any], name: str) -> list[Part]:
-    """Images with their labels: of each part, "train" say, one of both."""
+    """Pair the image array of each split with its label array, based on their names."""
     found: dict[tuple[bool | None, str], dict[str, Any]] = {}
     for key, array in arrays.items():
         words = re.findall(r"[a-z]+", key.casefold())
@@ -195,13 +203,13 @@ def _pairs(arrays: Mapping[str, Any], name: str) -> list[Part]:
 
 
 def from_idx(tree: Tree, names: Sequence[str]) -> Source:
-    """Files of the MNIST family, such as train-images-idx3-ubyte and train-labels-idx1-ubyte.gz. Raises DataError."""
+    """Read MNIST-style files such as train-images-idx3-ubyte and train-labels-idx1-ubyte.gz. Raises DataError."""
     arrays = {name.casefold().replace("t10k", "test"): _idx_array(tree.read(name), name) for name in names}
     return from_arrays(_pairs(arrays, ", ".join(names)), "images")
 
 
 def _idx_array(content: bytes, name: str) -> NDArray[Any]:
-    """An idx file's values, whatever their type; the header decides."""
+    """Parse an idx file, using the dtype and shape in its header."""
     try:
         content = _unzipped(content, name) if content[:2] == b"\x1f\x8b" else content
         zero, kind, dimensions = struct.unpack_from(">HBB", content)
@@ -214,7 +222,7 @@ def _idx_array(content: bytes, name: str) -> NDArray[Any]:
 
 
 def _unzipped(content: bytes, name: str) -> bytes:
-    """What gzip has packed. Raises DataError where it is more than images can become."""
+    """Decompress gzip data. Raises DataError if the compression ratio is implausible for images."""
     most = max(UNZIPPED_BYTES, RATIO_MAX * len(content))
     with gzip.GzipFile(fileobj=io.BytesIO(content)) as file:
         found = read_at_most(cast("IO[bytes]", file), most + 1)
@@ -224,7 +232,7 @@ def _unzipped(content: bytes, name: str) -> bytes:
 
 
 def from_cifar(tree: Tree, names: Sequence[str]) -> Source:
-    """CIFAR-10's and CIFAR-100's own files, pickled by Python 2. Nothing is unpickled. Raises DataError."""
+    """Read the Python 2 pickles of CIFAR-10 or CIFAR-100 without executing them. Raises DataError."""
     parts: list[Part] = []
     classes: list[str] = []
     for name in names:

@@ -37,7 +37,7 @@ def _format(number: float) -> str:
 
 
 def select_rows(cells: Cells, rows: NDArray[np.intp]) -> Cells:
-    """Return the cells at these ascending indices, without a copy if they are all."""
+    """Return the cells at these ascending indices. No copy is made if all rows are selected."""
     if len(rows) == len(cells):
         return cells
     return cells[rows] if isinstance(cells, np.ndarray) else list(map(cells.__getitem__, rows.tolist()))

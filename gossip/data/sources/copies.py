@@ -1,6 +1,6 @@
-"""Finds pictures that occur more than once, so that none has two classes and none tests a model that has seen it.
+"""Finds duplicate pictures, to prevent conflicting labels and leakage from the training set into the test set.
 
-Identical files are found before the data are split. Copies that were saved again are found in the prepared samples.
+Identical files are found before the data are split. Re-encoded copies are found among the prepared samples.
 """
 
 from __future__ import annotations
@@ -20,28 +20,37 @@ from gossip.data.sources.schema import ReadOptions
 from gossip.data.sources.source import HELD_OUT_FROM, Item, Oddities, Reader
 from gossip.errors import DataError
 
-COMPARED_MOST = 10_000  # samples that are all compared with each other; among more, only equal ones are found
-SKETCH_SIDE = 8  # blocks, to which an image is reduced for that
+COMPARED_MOST = 10_000  # pairwise comparison limit; larger sets are only checked for exact duplicates
+SKETCH_SIDE = 8  # images are pooled to this height and width for the pairwise comparison
 BURST_SAMPLES = 16
-AT_ONCE = 256  # rows of the matrix of distances
-NEIGHBOUR = 6  # so up to this many versions of one picture are found
-# A copy is this many times as near as the NEIGHBOUR-th nearest sample. The distance is relative, because the pictures
-# of a fixed camera are all alike. Among 3,060 photos of Caltech-101, 6 found all of 60 recompressed copies,
-# and 8 found 58.
+AT_ONCE = 256  # rows of the distance matrix that are computed at a time
+NEIGHBOUR = 6  # rank of the reference neighbour; up to this many versions of a picture are found
+# A duplicate must be this many times closer than the reference neighbour. The threshold is relative, because all
+# pictures from a fixed camera are similar. Among 3,060 photos of Caltech-101, a ratio of 6 found all 60
+# recompressed copies, and a ratio of 8 found 58.
 NEARER = {"uint8": 6, "float32": 3}
 # At this size, 918 resized and recompressed photos of Caltech-101 all had a correlation above 0.98 with their original.
-CONFIRMED_SHAPE, CORRELATION_LEAST = (24, 24, 1), 0.98
+CONFIRMED_SHAPE = (24, 24, 1)
+CORRELATION_LEAST = 0.98
 
 
 def without_copies(
     items: Sequence[Item], sizes: Sequence[int], content: Callable[[int], bytes], odd: Oddities, options: ReadOptions
 ) -> list[int]:
-    """The numbers of the items to keep: one of identical picture files, or none if their classes differ.
+    """Choose one file from each set of identical pictures, or none if their labels conflict.
 
-    sizes: of the files; only those of equal size are read. content: a file by its number.
+    For private data, each set is handled independently, so that adding a picture changes at most one item. If whole
+    groups are protected, pictures are compared only within their group.
 
-    For private data, each set of identical files is decided by itself, so that one more picture changes at most one
-    item. If whole groups are protected, pictures are compared only within their group.
+    Args:
+        items: The labelled pictures.
+        sizes: Their file sizes. Only files that share a size are read.
+        content: Returns the content of the file at an index.
+        diagnostics: Receives the files that are left out.
+        options: The privacy and grouping settings.
+
+    Returns:
+        The sorted indices of the items to keep.
     """
     groups = _identical(sizes, content)
     if options.is_private and options.has_explicit_group:
@@ -74,10 +83,12 @@ def without_copies(
 
 
 def _identical(sizes: Sequence[int], content: Callable[[int], bytes]) -> list[list[int]]:
-    counts, groups = Counter(sizes), dict[int | bytes, list[int]]()
+    """Group the file indices by identical content."""
+    counts = Counter(sizes)
+    groups: dict[int | bytes, list[int]] = {}
     for number, size in enumerate(sizes):
         key: int | bytes = number
-        with contextlib.suppress(DataError):  # named when it is decoded
+        with contextlib.suppress(DataError):  # the error is reported when the file is decoded
             if counts[size] > 1 and READABLE.match(data := content(number)):
                 key = hashlib.sha256(data).digest()
         groups.setdefault(key, []).append(number)
@@ -85,10 +96,11 @@ def _identical(sizes: Sequence[int], content: Callable[[int], bytes]) -> list[li
 
 
 def _album(pictures: Sequence[set[str]]) -> str:
-    """A label such as "All", "Best of" or "cat copy"; "" if there is none. pictures: the labels of each.
+    """Return a label that only repeats other classes, such as "All", "Best of" or "cat copy", or "" if there is none.
 
-    Most of its pictures are in two other classes or in its namesake, or all are in a larger one. Or it has most of the
-    pictures of two others.
+    `pictures` holds the set of labels of each distinct picture. A label qualifies if most of its pictures are also
+    in two other classes or in a similarly named one, if it is a subset of a larger class, or if it contains most of
+    the pictures of two other classes.
     """
     sizes = Counter(label for labels in pictures for label in labels)
     shared: dict[str, Counter[str]] = {}
@@ -105,15 +117,16 @@ def _album(pictures: Sequence[set[str]]) -> str:
 
 
 class Lookalikes:
-    """Collects prepared samples, and finds those that may show the same picture. is_exact: only equal ones count."""
+    """Collects prepared samples and finds near-duplicates, or only exact duplicates if `is_exact` is set."""
 
     def __init__(self, *, is_exact: bool) -> None:
-        self._is_exact, self._nearer = is_exact, 0
+        self._is_exact = is_exact
+        self._nearer = 0
         self._digests: list[int] = []
         self._sketches: list[NDArray[np.float64]] = []
 
     def add(self, samples: Inputs) -> None:
-        """samples: uint8[n, height, width, channels], at least SKETCH_SIDE high and wide, or float32 features."""
+        """Add float32 features, or uint8[n, height, width, channels] images of at least SKETCH_SIDE pixels a side."""
         self._digests += [hash(sample.tobytes()) for sample in samples]
         if self._is_exact:
             return
@@ -127,7 +140,7 @@ class Lookalikes:
         self._sketches.append(values.reshape(len(samples), -1))
 
     def pairs(self) -> list[tuple[int, int]]:
-        """(an earlier sample, a later one that is near it), numbered in the order in which they were added."""
+        """Return candidate duplicates as (earlier, later) indices, in order of insertion."""
         first: dict[int, int] = {}
         found = {(first.setdefault(digest, number), number) for number, digest in enumerate(self._digests)}
         if self._sketches and len(self._digests) > NEIGHBOUR:
@@ -142,13 +155,13 @@ class Lookalikes:
 
 
 def look_the_same(pictures: Reader, pair: tuple[int, int]) -> bool:
-    """Whether the pixels of two items agree, perhaps mirrored.
+    """Confirm a candidate pair by checking that its pixels are strongly correlated, allowing for mirroring.
 
-    `Lookalikes` also pairs different pictures that are unlike all others: a small class, or drawings among photos.
+    This is needed because `Lookalikes` also pairs distinct outliers, such as a few drawings among photos.
     """
     try:
         both = [pictures.pixels(number, CONFIRMED_SHAPE, "crop") for number in pair]
-    except DataError:  # one has gone since it was prepared
+    except DataError:  # a file was removed after it was prepared
         return True
     a, b = (pixels - pixels.mean() for pixels in both)
     product = max((a * b).sum(), (a * b[:, ::-1]).sum())
@@ -156,20 +169,24 @@ def look_the_same(pictures: Reader, pair: tuple[int, int]) -> bool:
 
 
 def in_bursts(items: Sequence[Item], pictures: Reader, trained: Sequence[int], held_out: Sequence[int]) -> list[str]:
-    """Of a few held-out pictures, those that look the same as the training picture before them; [] unless most do.
+    """Detect consecutive video frames that are split between the training set and the test set.
 
-    Frames of a video or a webcam are too many for `Lookalikes`, and too few would be left without them.
+    A video has too many similar frames for `Lookalikes`, and removing them would leave too few samples.
+
+    Returns:
+        The names of sampled held-out pictures that match the preceding training picture; [] unless most of them do.
     """
 
     def place(number: int) -> tuple[str, str]:
         return items[number].label, items[number].name
 
-    ordered, tried = sorted(trained, key=place), held_out[:BURST_SAMPLES]
+    ordered = sorted(trained, key=place)
+    tried = held_out[:BURST_SAMPLES]
     pairs = [(number, ordered[max(0, bisect(ordered, place(number), key=place) - 1)]) for number in tried if ordered]
     found = [items[a].name for a, b in pairs if items[a].label == items[b].label and look_the_same(pictures, (a, b))]
     return found if 2 * len(found) > len(tried) else []
 
 
 def _blocks(side: int) -> NDArray[np.float64]:
-    """[SKETCH_SIDE, side]: the matrix that adds up the pixels of each block."""
+    """Return the [SKETCH_SIDE, side] matrix that sum-pools one axis of an image."""
     return np.eye(SKETCH_SIDE)[np.arange(side) * SKETCH_SIDE // side].T.copy()

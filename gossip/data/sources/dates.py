@@ -1,6 +1,6 @@
-"""Reads dates and times as people write them: 2026-12-24, 24.12.2026 14:30, 12/24/26 2:30 PM, 24 Dec 2026, 14:30.
+"""Parses common date and time formats: 2026-12-24, 24.12.2026 14:30, 12/24/26 2:30 PM, 24 Dec 2026, 14:30.
 
-Whether 11/12/2026 is in November or December, the whole column decides: another of its dates may be 24/12/2026.
+An ambiguous date such as 11/12/2026 is resolved by the other dates in its column, for example 24/12/2026.
 """
 
 from __future__ import annotations
@@ -37,17 +37,17 @@ WAYS = {
 
 ORDERS: tuple[Order, Order] = ("day/month", "month/day")
 MARKS = ("/", "-", ".")
-Parts = tuple[str, int, int, int, float]  # the way; year, month and day, 0 where there are none; hours, NaN for none
+Parts = tuple[str, int, int, int, float]  # notation, year, month, day (0 if absent), hours (NaN if absent)
 
 
 class Dates(NamedTuple):
-    """A column of dates. days: since 1970-01-01; hours: of the day; both float64[n], NaN where there is none."""
+    """A parsed date column: `days` since 1970-01-01 and `hours` since midnight, as float64[n] with NaN if absent."""
 
     days: NDArray[np.float64]
     hours: NDArray[np.float64]
-    order: Order | None  # in which 11/12/2026 was read; None where no date depends on it
-    is_settled: bool  # whether the column tells that order
-    ways: tuple[str, ...]  # in which its dates are written, the most frequent first
+    order: Order | None  # the order used for ambiguous dates; None if there are none
+    is_settled: bool  # False if the order is only a guess
+    ways: tuple[str, ...]  # the notations that occur, most frequent first
 
 
 class DateColumn:
@@ -104,16 +104,19 @@ class DateColumn:
 
 
 def dates_of(cells: Sequence[str], order: Order | None = None, least: float = NUMBERS_LEAST) -> Dates | None:
-    """Read a column with a guessed order of day and month. Returns None unless a share `least` of it are dates.
+    """Parse a date column, or return None if less than the fraction `least` of its filled cells are dates.
 
-    `order` is used unless the column's dates prove the opposite.
+    The order of day and month is guessed. `order` is preferred unless the column's dates contradict it.
     """
     column = DateColumn(cells)
     return column.read(column.guess_order(order)) if column.has_dates(least) else None
 
 
 def _parts(cell: str) -> Parts | None:
-    """Of a date in numbers, the way is its mark, and what should be month and day are as written."""
+    """Split a cell into date components, or return None if it is not a date.
+
+    For dates such as 11/12/2026, the notation is the separator, and month and day stay in their written order.
+    """
     if not any(map(str.isdecimal, cell)) or len(cell) > 50:
         return None
     text = " ".join(normalised("NFKC", cell).casefold().split())
@@ -127,7 +130,8 @@ def _parts(cell: str) -> Parts | None:
             if len(part["year"]) == 2:
                 year += 1900 if year > 68 else 2000  # as in POSIX
             if way == "in numbers":
-                a, b = int(part["a"]), int(part["b"])
+                a = int(part["a"])
+                b = int(part["b"])
                 return (part["mark"], year, a, b, hours) if 0 < min(a, b) <= 12 and max(a, b) <= 31 else None
             month = MONTHS.get(part["word"], 0) if "word" in part else int(part["month"])
             return (way, year, month, int(part["day"] or 1), hours) if year and 1 <= month <= 12 else None
@@ -135,17 +139,17 @@ def _parts(cell: str) -> Parts | None:
 
 
 def _hours(part: dict[str, str]) -> float:
-    """NaN where there is no time, or none that clocks show."""
+    """Return the hours since midnight, or NaN if the time is absent or invalid."""
     if not part["hour"]:
         return np.nan
     hour, minute, second = (int(part[name] or 0) for name in ("hour", "minute", "second"))
     if part["half"]:
-        hour = hour % 12 + 12 * (part["half"] == "p")
+        hour = hour % 12 + (12 if part["half"] == "p" else 0)
     return hour + minute / 60 + second / 3600 if hour < 24 and minute < 60 and second <= 60 else np.nan
 
 
 def _numbers(parts: Parts, order: Order | None) -> tuple[float, float]:
-    """Days since 1970-01-01, and hours of the day."""
+    """Convert date components to (days since 1970-01-01, hours since midnight)."""
     way, year, month, day, hours = parts
     if way == "time alone":
         return np.nan, hours

@@ -1,8 +1,8 @@
-"""Finds the cells of new rows that are unlike the table which defined a model's features.
+"""Detects cells in new rows that do not match the table from which a model's features were defined.
 
-The rows are those that `gossip predict` is given, or those of a member that joins a swarm. Of the first table only the
-features are known: its frequent words, and the range of the middle 98 % of each column of numbers. The thresholds are
-such that another sample of the same population practically never crosses them.
+The rows come from `gossip predict` or from a member that joins a swarm. Only summary statistics of the original
+table are available: its frequent categories, and the middle 98 % range of each numeric column. The thresholds are
+set so that another sample of the same population almost never crosses them.
 """
 
 from __future__ import annotations
@@ -22,15 +22,18 @@ from gossip.data.sources.scaling import Column, constant_of
 from gossip.data.sources.schema import Field
 from gossip.data.sources.table import DATED, find_title
 
-FAR = 3.0  # widths of a range beyond its end: 16 standard deviations from the mean of a normal distribution
-MOST = 0.9  # of a column's numbers lie on one side of the range, if they are in another unit
-CLEARLY = 0.25  # widths beyond its end is their median then: the years after 2010 to 2026 are no other unit
-ROWS_LEAST = 5  # numbers, from which on a column is judged as a whole
-# So many different numbers, all below this part of the range's larger end, are in a larger unit.
+# An outlier lies this many range widths outside the range: 16 standard deviations from a normal distribution's mean.
+FAR = 3.0
+# A column is in another unit if this share of its values lies on one side of the range, and its median is this many
+# widths outside. The margin keeps the years that follow 2010-2026 from being reported.
+MOST = 0.9
+CLEARLY = 0.25
+ROWS_LEAST = 5  # values needed to judge a column as a whole
+# (count, fraction): `count` distinct values, all below `fraction` of the range's larger end, suggest a larger unit.
 TINY = ((10, 1 / 40), (50, 1 / 8))
-LOG_ROWS_LEAST = 20  # logarithms, of which half never lie on one side of their range by chance
-NONZERO_LEAST = 0.05  # of a column; rarer numbers may all lie among the 2 % that its range leaves out
-OTHER_CODES = 0.1  # of a column's numbers are 2 or more where the first table had 0 and 1
+LOG_ROWS_LEAST = 20  # with this many values, the median logarithm does not leave its range by chance
+NONZERO_LEAST = 0.05  # in sparser columns, all non-zero values may be among the 2 % outside the range
+OTHER_CODES = 0.1  # share of values >= 2 that shows that a 0/1 column is coded differently
 
 Kind = Literal[
     "unknown word",
@@ -42,16 +45,20 @@ Kind = Literal[
     "was constant",
     "other date order",
 ]
-NOTICES = ("was constant", "other date order")  # about a column, even where no row is affected
+NOTICES = ("was constant", "other date order")  # reported even if no row is affected
 Mask = NDArray[np.bool_]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Difference:
-    """Cells of one column that differ in one way.
+    """One kind of mismatch between a column of new rows and the original table.
 
-    rows: their places, from 0. cells: their texts. expected: the first table's words, range, constant or order of
-    dates, or "". Only the NOTICES may have no rows.
+    Attributes:
+        column: The column's title.
+        kind: The kind of mismatch.
+        rows: The zero-based indices of the affected rows. Only the kinds in `NOTICES` may have none.
+        cells: The text of the affected cells.
+        expected: The original table's categories, range, constant or date order, or "".
     """
 
     column: str
@@ -67,19 +74,27 @@ def differences(
     table: NDArray[np.float64],
     fields: Mapping[str, Field] = {},
 ) -> list[Difference]:
-    """How rows differ from the table that these columns describe, column by column.
+    """Compare new rows with the original table, column by column.
 
-    cells: of the rows, by title. table: their features, float64[n, columns], from `of_new_rows`.
-    fields: how they were read. A code for a missing value counts as an empty cell.
+    Args:
+        columns: The model's features and their ranges.
+        cells: The new rows' cells by column title.
+        table: Their features as float64[n, features], from `of_new_rows`.
+        fields: How the columns were read. A missing-value code counts as an empty cell.
+
+    Returns:
+        One entry per column and kind of mismatch.
     """
-    names, places = [name for name, _, _ in columns], dict[str, list[int]]()
+    names = [name for name, _, _ in columns]
+    places: dict[str, list[int]] = {}
     for place, name in enumerate(names):
         places.setdefault(source_of(name, names), []).append(place)
     found = []
     for source, own in places.items():
         if (title := find_title(source, cells)) is None:  # the rows have the features themselves
             continue
-        texts, features = cells[title], [(columns[place], table[:, place]) for place in own]
+        texts = cells[title]
+        features = [(columns[place], table[:, place]) for place in own]
         if title in fields and (fields[title].missing or fields[title].role != "feature"):
             is_blank = np.isnan(features[0][1]) & are_codes(texts, fields[title]) | (fields[title].role != "feature")
             texts = ["" if blank else text for text, blank in zip(texts, is_blank, strict=True)]
@@ -91,17 +106,18 @@ def differences(
 
 
 def unused(columns: Sequence[Column], cells: Mapping[str, Sequence[str]]) -> list[str]:
-    """The titles of which none of these columns is made."""
+    """Return the titles in `cells` from which no feature is derived."""
     names = [name for name, _, _ in columns]
     used = {find_title(source_of(name, names), cells) or find_title(name, cells) for name in names}
     return [title for title in cells if title not in used]
 
 
-Features = Sequence[tuple[Column, NDArray[np.float64]]]  # that are made of one column
+Features = Sequence[tuple[Column, NDArray[np.float64]]]  # the features derived from one column
 Found = Iterator[tuple[Kind, Mask, str]]
 
 
 def _of_words(source: str, texts: Sequence[str], features: Features) -> Found:
+    """Yield (kind, row mask, expected) for a categorical column."""
     is_unknown = ~np.any([values == 1 for _, values in features], axis=0)
     is_missing = _missing_among(texts, is_unknown)
     (_, low, high), _ = features[0]
@@ -114,13 +130,16 @@ def _of_words(source: str, texts: Sequence[str], features: Features) -> Found:
 
 
 def _of_numbers(source: str, texts: Sequence[str], features: Features) -> Found:
-    """Of numbers or dates. A missing one is no difference where a feature says so."""
-    measured = [each for each in features if each[0][0] == source or not each[0][0].endswith(" is missing")]
+    """Yield (kind, row mask, expected) for a numeric or date column.
+
+    Missing cells are not reported if the model has an "is missing" feature for the column.
+    """
+    measured = [pair for pair in features if pair[0][0] == source or not pair[0][0].endswith(" is missing")]
     if not measured:
         return
     (name, low, high), values = measured[0]
     are_dates = name != source and bool(DATED.fullmatch(name))
-    is_unread = np.all([np.isnan(each) for _, each in measured], axis=0)
+    is_unread = np.all([np.isnan(feature) for _, feature in measured], axis=0)
     is_missing = _missing_among(texts, is_unread)
     yield "not a date" if are_dates else "not a number", is_unread & ~is_missing, ""
     if len(measured) == len(features):
@@ -140,7 +159,7 @@ def _of_numbers(source: str, texts: Sequence[str], features: Features) -> Found:
         is_far |= _is_too_small(values, low, high)
         is_other = _in_another_unit(values, is_far, low, high)
     else:
-        is_far &= values != 0  # its logarithm is far from all others, but it is next to the smallest numbers
+        is_far &= values != 0  # zero is an outlier only on the logarithmic scale
         is_other = np.isfinite(values) & _is_shifted(numbers[values != 0], start, end, judged.startswith("log("))
     is_other &= np.count_nonzero(np.nan_to_num(values)) >= NONZERO_LEAST * np.isfinite(values).sum()
     constant = constant_of(low, high)
@@ -163,13 +182,13 @@ def _missing_among(texts: Sequence[str], mask: Mask) -> Mask:
 
 
 def _beyond(values: NDArray[np.float64], low: float, high: float) -> NDArray[np.float64]:
-    """How many widths of the range each number lies outside it; below 0 inside, and NaN for NaN."""
+    """Return each value's distance outside the range, in range widths. It is negative inside, and NaN for NaN."""
     with np.errstate(over="ignore"):
         return np.maximum(low - values, values - high) / (high - low)
 
 
 def _is_too_small(values: NDArray[np.float64], low: float, high: float) -> Mask:
-    """1.5 among 800 to 2,200 is less than a width from the range, but a small fraction of its lower end."""
+    """Mark values far below a positive range by ratio, such as 1.5 for 800 to 2,200, which `_beyond` misses."""
     if low <= 0:
         return np.zeros(len(values), bool)
     if low >= high / 5:
@@ -178,13 +197,14 @@ def _is_too_small(values: NDArray[np.float64], low: float, high: float) -> Mask:
 
 
 def _in_another_unit(values: NDArray[np.float64], is_far: Mask, low: float, high: float) -> Mask:
-    """All known numbers if the column as a whole lies elsewhere, else none. 0 is the same in most units."""
+    """Mark all finite values if the column seems to use another unit. Zeros are ignored as evidence."""
     is_known = np.isfinite(values)
     telling = is_known & (values != 0)
     some = values[telling]
     if len(some) < ROWS_LEAST:
         return np.zeros(len(values), bool)
-    distinct, largest = len(np.unique(some)), np.abs(some).max() / max(abs(low), abs(high))
+    distinct = len(np.unique(some))
+    largest = np.abs(some).max() / max(abs(low), abs(high))
     is_other = (
         is_far[telling].mean() > 0.5
         or _is_shifted(some, low, high, is_log=False)
@@ -195,7 +215,7 @@ def _in_another_unit(values: NDArray[np.float64], is_far: Mask, low: float, high
 
 
 def _is_shifted(values: NDArray[np.float64], low: float, high: float, is_log: bool) -> bool:
-    """Whether nearly all numbers lie on one side of the range, or more than half of all logarithms."""
+    """Return whether nearly all numbers lie on one side of the range, or more than half of all logarithms."""
     some = values[np.isfinite(values)]
     if len(some) < ROWS_LEAST:
         return False
@@ -207,5 +227,5 @@ def _is_shifted(values: NDArray[np.float64], low: float, high: float, is_log: bo
 
 
 def _rounded(number: float) -> str:
-    """With four digits, and as people write it: 12350, not 1.235e+04."""
+    """Format with four significant digits and no exponent: 12350, not 1.235e+04."""
     return f"{float(f'{number:.4g}'):.12g}"

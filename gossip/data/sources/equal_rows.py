@@ -1,7 +1,7 @@
-"""Holds out a member's rows by their content, so that a row is on the same side wherever and however often it occurs.
+"""Splits a member's rows by a hash of their content, so that duplicates always land in the same split.
 
-Otherwise one member trains on rows with which another tests the model, and the accuracy is too high. Rows are compared
-as the model reads them, without their labels, so neither a file's name nor the order of its rows or columns matters.
+Otherwise one member could train on rows that another uses for testing, which inflates the accuracy. The hash covers
+the encoded features without the label, so it does not depend on the file name or the order of rows and columns.
 """
 
 from __future__ import annotations
@@ -15,16 +15,23 @@ from numpy.typing import NDArray
 from gossip.data.sources.source import Source
 
 SAMPLED = 2_000  # rows from which the chance of equal ones is estimated
-BY_CHANCE_FROM = 0.5  # other rows that a row equals by chance, on average
-COPIES_SHARE, COPIES_LEAST = 0.05, 3  # a row with more copies than both is too much of a table to keep on one side
+BY_CHANCE_FROM = 0.5  # expected chance duplicates per row at which hashing is no longer used
+# A row whose copies exceed both limits makes up too much of the table to be kept in one split.
+COPIES_SHARE = 0.05
+COPIES_LEAST = 3
 
 
 def held_out_by_content(source: Source, share: float, class_least: int) -> set[int] | None:
-    """The numbers of about this share of a table's items. Equal rows are all among them, or none is.
+    """Choose the test rows of a table, keeping identical rows together.
 
-    A class of `class_least` items or more is trained on, and tested if it has different rows.
-    None where the table has too few different rows: the model would never see some common cases. If chance does not
-    explain that, it is added to the source's oddities.
+    Args:
+        source: The table. It receives a warning if it has too many duplicates to be explained by chance.
+        share: The approximate fraction of rows to hold out.
+        min_class_size: Classes of at least this size get training rows, and also test rows unless all their rows
+            are identical.
+
+    Returns:
+        The held-out indices, or None if there are so few distinct rows that the model would miss common cases.
     """
     count = len(source.items)
     if count < 2 or _equal_by_chance(source) >= BY_CHANCE_FROM:
@@ -36,7 +43,7 @@ def held_out_by_content(source: Source, share: float, class_least: int) -> set[i
         source.odd.add("repeated rows that may be both trained on and held out, which inflates the accuracy", *repeated)
         return None
     held_out = {draw for draw in copies if draw < share * 2**64}
-    large = [[draws[n] for n in each] for each in source.by_class(range(count)).values() if len(each) >= class_least]
+    large = [[draws[n] for n in rows] for rows in source.by_class(range(count)).values() if len(rows) >= class_least]
     held_out |= {min(each) for each in large}
     held_out -= {max(each) for each in large if held_out.issuperset(each)}
     if len(held_out) == len(copies):
@@ -46,7 +53,7 @@ def held_out_by_content(source: Source, share: float, class_least: int) -> set[i
 
 
 def _equal_by_chance(source: Source) -> float:
-    """How many other rows a row would equal on average if the columns were independent."""
+    """Estimate how many duplicates a row would have on average if the columns were independent."""
     count = len(source.items)
     numbers = np.random.RandomState(0).permutation(count)[:SAMPLED].tolist()
     expected = count - 1.0
@@ -57,6 +64,6 @@ def _equal_by_chance(source: Source) -> float:
 
 
 def _row(source: Source, number: int) -> NDArray[np.float32]:
-    """float32[features], with the same bytes on every machine: little-endian, and 0.0 for -0.0."""
+    """Return a row as float32[features] with platform-independent bytes: little-endian, and 0.0 for -0.0."""
     row = source.reader.pixels(number, source.reader.shape(number), "pad")
     return (row.ravel() + np.float32(0)).astype("<f4")

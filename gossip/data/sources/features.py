@@ -1,4 +1,4 @@
-"""What a model learns from a table's columns: numbers that are named after the column they are made of.
+"""Derives numeric features from a table's columns. Each feature's name is the formula that computes it.
 
     price                the number itself
     log(price)           also its logarithm, if the largest prices are far above most of the others
@@ -6,11 +6,11 @@
     sex = male           1 or 0, one for each word of a column of words
     age is missing       1 or 0, if ages are missing often
     days(sold - 1970-01-01), month(sold), weekday(sold), hour(sold)
-                         of a column of dates, those that vary; Monday is 1, and half past two is 14.5
+                         parts of a date, if they vary; Monday is 1, and half past two is 14.5
     month(sold as day/month)
                          the same, where 11/12/2026 is in December
 
-So the names tell how to make the same numbers of a new row.
+The names alone are therefore enough to compute the same features for new rows.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from gossip.data.sources.schema import DateOrder, Field
 from gossip.data.sources.table import DATED, find_title
 from gossip.errors import DataError
 
-WORDS_MOST = 30  # of a column: the most frequent ones
-WORD_SHARE = 0.005  # of the rows must have a word
-MISSING_SHARE = 0.05  # of a column, from which on it counts that a number is missing
-TAIL = 0.05  # a tail is long where half of the numbers lie on such a part of the range of all but the outermost
-# Of the features asinh(x / unit) of a constant column: the unit, in multiples of a constant other than 0, and half the
-# width of the range.
+WORDS_MOST = 30  # one-hot features per column; the most frequent categories get them
+WORD_SHARE = 0.005  # share of the rows that a category needs to get a feature
+MISSING_SHARE = 0.05  # share of missing cells above which an "is missing" feature is added
+TAIL = 0.05  # long-tailed: the interquartile range is at most this share of the 1-99 % range
+# (unit, half-width of the range) for each asinh(x / unit) feature of a constant column. The unit is a multiple of the
+# constant, unless the constant is 0.
 SCALES = ((0.01, 3.0), (0.1, 0.5), (1.0, 0.03), (100.0, 1.5))
 SCALES_OF_ZERO = ((1e-3, 4.0), (10.0, 1.5), (1e4, 1.5))
 
@@ -65,7 +65,7 @@ def date_names(title: str, order: DateOrder | None) -> tuple[str, ...]:
 
 
 def of_dates(title: str, dates: Dates) -> list[Feature]:
-    """The features of a column of dates; [] where all are the same."""
+    """Return the features of a date column, or [] if all dates are equal."""
     made = {name: _of_date(name, dates) for name in date_names(title, dates.order)}
     features = [(name, values) for name, values in made.items() if len(np.unique(values[np.isfinite(values)])) > 1]
     if features and np.isnan(features[0][1]).mean() > MISSING_SHARE:
@@ -98,9 +98,16 @@ def _word_codes(cells: Sequence[str]) -> tuple[NDArray[np.int32], dict[str, int]
 
 
 def of_constant(title: str, cells: Sequence[str], number: float | None) -> list[Column]:
-    """Features for a column that has one value here, and may vary in other members' tables; [] for other columns.
+    """Return features for a column that is constant here but may vary in other members' tables.
 
-    number: the value, if it is one. How far the others' numbers lie from it is unknown, so they get several scales.
+    Args:
+        title: The column's title.
+        cells: Its cells.
+        number: The constant, if it is numeric. The spread of other members' values is unknown, so it gets features
+            at several scales.
+
+    Returns:
+        The features with their ranges, or [] if the column is not constant.
     """
     if number is not None:
         scales = [(float(f"{abs(number) * unit:g}"), reach) for unit, reach in SCALES] if number else SCALES_OF_ZERO
@@ -110,7 +117,8 @@ def of_constant(title: str, cells: Sequence[str], number: float | None) -> list[
         return []
     if (dates := dates_of(cells)) is None:
         return [(f"{title} = {cells[0].strip()}", 1 - AROUND_CONSTANT, 1 + AROUND_CONSTANT)]
-    (days, _, _, hour), day = date_names(title, dates.order), float(dates.days[0])
+    (days, _, _, hour) = date_names(title, dates.order)
+    day = float(dates.days[0])
     return [(hour, 0.0, 24.0) if np.isnan(day) else (days, day - 365, day + 365)]
 
 
@@ -197,7 +205,7 @@ def source_titles(columns: Sequence[Column]) -> list[str]:
 
 
 def source_of(name: str, names: Sequence[str]) -> str:
-    """The title of the column that a feature is made of. names: of all features."""
+    """Return the title of the column from which the feature `name` is derived, given all feature `names`."""
     if match := DATED.fullmatch(name):
         return match[2]
     if match := re.fullmatch(r"log\((.+)\)|asinh\((.+) / [^ ]+\)|(.+) is missing", name, re.DOTALL):
@@ -208,13 +216,14 @@ def source_of(name: str, names: Sequence[str]) -> str:
 
 
 def is_word(name: str, names: Sequence[str]) -> bool:
-    """Whether a feature says that a column has a certain word."""
+    """Return whether a feature is the one-hot indicator of a category."""
     return name.startswith(f"{source_of(name, names)} = ")
 
 
 def described(columns: Sequence[tuple[str, float, float]]) -> dict[str, str]:
-    """How each of a table's columns was read, by title. columns: the features with their ranges."""
-    names, found = [name for name, _, _ in columns], dict[str, list[str]]()
+    """Return a readable description of each table column by title, given the features and their ranges."""
+    names = [name for name, _, _ in columns]
+    found: dict[str, list[str]] = {}
     for name, low, high in columns:
         title = source_of(name, names)
         if (dated := DATED.fullmatch(name)) and name != title:
@@ -242,12 +251,12 @@ def described(columns: Sequence[tuple[str, float, float]]) -> dict[str, str]:
 
 
 def _short(number: float, span: float) -> str:
-    """With the digits that count in such a range, and as people write it: 2007, not 2.007e+03."""
+    """Format a number to the precision that matters in a range of width `span`: 2007, not 2.007e+03."""
     return f"{round(number, 2 - floor(log10(span))):.12g}"
 
 
 def _formula(title: str, known: NDArray[np.float64]) -> str:
-    """What to learn from beside the number itself; "" where its tails are short."""
+    """Return the name of a log or asinh feature for a long-tailed column, or "" for any other column."""
     if len({*known[:100].tolist()}) < 10 and len({*known.tolist()}) < 10:
         return ""
     low, first, third, high = percentiles(np.sort(known), (1, 25, 75, 99))

@@ -15,14 +15,15 @@ from gossip.data.sources.numerals import NUMBERS_LEAST, split_quantity
 from gossip.data.sources.schema import Field
 from gossip.data.sources.units import conversion_factor
 
-EVIDENCE_ROWS = 5  # that must show a unit, a mark or a word for missing values, since other members see these
-FEW_VALUES = 12  # up to so many distinct cells, such as "36 months" and "60 months", categories lose nothing
+EVIDENCE_ROWS = 5  # rows needed to infer a unit, mark or missing-value code, since other members see these
+FEW_VALUES = 12  # columns with at most this many distinct cells, such as "36 months", can stay categorical
 MISSING_WORDS_MAX = 5
 SAMPLED_CELLS = 500
 CONVENTIONAL_CODE = re.compile(r"-[1789]|-?(9+[6-9]|88+|77+|9+\.9+)|-32768|32767|65535")
 CODES_MAX = 4  # at each end of a column's range
 GAP_OF_ANY_CODE = 3.0  # in widths of the other values' range; 1 is enough for a CONVENTIONAL_CODE
-NUMBER, CATEGORY = Field(type="number"), Field(type="category")
+NUMBER = Field(type="number")
+CATEGORY = Field(type="category")
 
 
 def infer_fields(columns: Mapping[str, TableColumn]) -> dict[str, Field]:

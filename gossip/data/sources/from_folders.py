@@ -1,7 +1,7 @@
-"""Finds the level of folders that gives pictures their classes, and says why it is that one.
+"""Infers which folder level holds the class labels of pictures, and explains the choice.
 
-Going inwards, it passes over splits (`parts.py`) and over folders that are named after a date, a device or an item.
-Where two levels could be the classes, it asks for --label.
+Starting from the outermost level, it skips split folders (`parts.py`) and folders named after a date, a device or a
+single object. If two levels could be the classes, it asks for --label.
 """
 
 from __future__ import annotations
@@ -29,19 +29,27 @@ from gossip.errors import DataError
 
 LEVELS = re.compile(r"folder:(-?[1-9]\d?(?:\+-?[1-9]\d?)*)")  # a value of --label
 PACKED = re.compile(r"(?<=.)(-samples( ?\(\d+\))?)?(\.(zip|tm|tar(\.\w+)?|t[gx]z|tbz2))?$", re.IGNORECASE)
-ITEMS_FROM = 6  # so many folders with few pictures in each are items, not classes
-PER_ITEM_MOST = (2, 4)  # pictures: in the outer level, where a member may have small classes, and in the inner one
+# A level with many folders of a few pictures each has one folder per object, not per class. The picture limits are
+# for the outer level, where a member may have small classes, and for the inner level.
+ITEMS_FROM = 6
+PER_ITEM_MOST = (2, 4)
 
 Step = tuple[int, str]  # a folder's level, counted from 1, and its name
 
 
 class Folders:
-    """The folders that hold pictures. paths: of the pictures, by name. known: classes that others have."""
+    """Labels pictures by the folders that contain them.
+
+    Args:
+        paths: Each picture's path, by its name.
+        known_classes: The classes of an existing swarm or model, if any.
+    """
 
     def __init__(self, paths: Mapping[str, str], known: Sequence[str] = ()) -> None:
         self._folder_of = {name: path.rpartition("/")[0] for name, path in paths.items()}
-        self._sizes, self._known = Counter(self._folder_of.values()), known
-        self._steps = {  # that may still be classes
+        self._sizes = Counter(self._folder_of.values())
+        self._known = known
+        self._steps = {  # for each folder, the path components that may still be its class
             folder: [step for step in self._steps_of(folder) if not MONTH_OR_DAY.fullmatch(_down_to(step[0], folder))]
             for folder in self._sizes
         }
@@ -55,15 +63,22 @@ class Folders:
         self._settle_splits()
 
     def is_held_out(self, name: str) -> bool | None:
-        """What a picture's folders say of that."""
+        """Return whether a picture is in a held-out folder, or None if its folders name no split."""
         return self._held_out.get(self._folder_of[name])
 
     def label(self, odd: Oddities, *, is_only_way: bool = False) -> list[Item]:
-        """An item for each picture in a class's folder. Raises DataError where the user must choose the level.
+        """Infer the class level and return an item for each picture in a class folder.
 
-        is_only_way: nothing else gives labels, so dates and devices are classes if both splits have them.
+        Args:
+            diagnostics: Receives the explanation and any warnings.
+            is_only_way: Whether folders are the only source of labels. If so, dates and devices are accepted as
+                classes when both splits have them.
+
+        Raises:
+            DataError: If the user must choose the level.
         """
-        inside, why = self._inside(), "which hold the pictures"
+        inside = self._inside()
+        why = "which hold the pictures"
         if not inside:
             return []
         are_meant = any(map(self._is_known, inside)) or (is_only_way and inside.keys() <= self._in_both)
@@ -86,11 +101,12 @@ class Folders:
                     return items
         labels = {folder: steps[0][1] for folder, steps in self._steps.items() if steps}
         levels = " or ".join(map(str, sorted({steps[0][0] for steps in self._steps.values() if steps})))
-        passed = f"; not classes: {some(self._passed)}" * bool(self._passed)
+        passed = f"; not classes: {some(self._passed)}" if self._passed else ""
         odd.classes_from = f"the folders at level {levels} ({some(inside)}), {why}{passed}"
         if False in self._held_out.values():
             unsplit = [folder for folder in labels if folder not in self._held_out]
-            odd.classes_from += f"; taken for training data too: {some(unsplit)}" * bool(unsplit)
+            if unsplit:
+                odd.classes_from += f"; taken for training data too: {some(unsplit)}"
         doubtful = [name for name in doubtful_among(inside) if not self._is_known(name)]
         doubtful = [] if {*doubtful} == self._in_both else doubtful
         odd.add(
@@ -103,11 +119,12 @@ class Folders:
         return self._items(labels, odd)
 
     def label_at(self, option: str, odd: Oddities) -> list[Item]:
-        """The items for a value of --label that matches LEVELS. Level -1 is the folder that a picture is in."""
-        levels, labels = [*map(int, option.partition(":")[2].split("+"))], {}
+        """Label the pictures by a --label value such as "folder:2". Level -1 is a picture's own folder."""
+        levels = [*map(int, option.partition(":")[2].split("+"))]
+        labels = {}
         for folder in self._sizes:
             if len(steps := self._steps_of(folder)) >= max(map(abs, levels)):
-                picked = [steps[level - (level > 0)] for level in levels]
+                picked = [steps[level - 1 if level > 0 else level] for level in levels]
                 labels[folder] = " ".join(name for _, name in picked)
                 said = (split_named(step[1]) for step in steps if step not in picked)
                 if any(split_named(name) is not None for _, name in picked) or folder in self._dropped:
@@ -123,8 +140,9 @@ class Folders:
         return self._items(labels, odd)
 
     def label_as_known(self, root: str, odd: Oddities) -> list[Item]:
-        """The items of somebody who may have one class only. root: what the folder of all pictures is called."""
-        labels, root = {}, PACKED.sub("", root, count=1)
+        """Label pictures that may all have one class, matching folder names and `root` to the known classes."""
+        labels = {}
+        root = PACKED.sub("", root, count=1)
         for folder in self._steps:
             names = [name for _, name in reversed(self._steps_of(folder))]
             found = next(filter(None, (same_class(name, self._known) for name in (*names, root))), "")
@@ -133,8 +151,9 @@ class Folders:
         return self._items(labels, odd)
 
     def _label_crossed(self, odd: Oddities) -> list[Item]:
-        """anna/cat and ben/cat look just like cat/indoors and dog/indoors."""
-        outer, inner = self._option(0), self._option(1)
+        """Handle two ambiguous levels: anna/cat and ben/cat have the same structure as cat/indoors and dog/indoors."""
+        outer = self._option(0)
+        inner = self._option(1)
         both = f"{outer}+{inner.partition(':')[2]}"
         if any(self._is_known(f"{steps[0][1]} {steps[1][1]}") for steps in self._steps.values() if steps[1:]):
             return self.label_at(both.removeprefix("--label "), odd)
@@ -157,7 +176,7 @@ class Folders:
             if folder in labels
         ]
 
-    # -- Folders that are no classes -----------------------------------------------------------------------------
+    # -- Folders that are not classes ----------------------------------------------------------------------------
 
     def _drop_bins(self) -> None:
         every = {name for steps in self._steps.values() for _, name in steps}
@@ -185,8 +204,10 @@ class Folders:
                 if steps:
                     level, name = steps.pop(at)
                     role = found[name]
-                    self._held_out |= {} if role.is_held_out is None else {folder: role.is_held_out}
-                    steps[at:at] = [(level, role.name)] * bool(role.name)
+                    if role.is_held_out is not None:
+                        self._held_out[folder] = role.is_held_out
+                    if role.name:
+                        steps.insert(at, (level, role.name))
             return True
         return False
 
@@ -227,14 +248,14 @@ class Folders:
             if steps and steps[0][1] in names and (part := split_named(steps.pop(0)[1])) is not None:
                 self._held_out[folder] = part
 
-    # -- The levels that remain; `at` counts them from 0 ---------------------------------------------------------
+    # -- The levels that remain; `depth` counts them from 0 ------------------------------------------------------
 
     def _steps_of(self, folder: str) -> list[Step]:
         names = (name if name in self._known else PACKED.sub("", name, count=1) for name in folder.split("/") if name)
         return [*enumerate(names, 1)]
 
     def _inside(self, at: int = 0) -> dict[str, set[str]]:
-        """The names of a level's folders, each with those of its subfolders."""
+        """Map each folder name at a level to the names of its subfolders."""
         inside: dict[str, set[str]] = {}
         for steps in self._steps.values():
             if steps[at:]:

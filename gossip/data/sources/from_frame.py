@@ -23,29 +23,41 @@ LABEL = "label"
 
 
 def is_frame(given: Any) -> bool:
+    """Return whether `data` behaves like a pandas DataFrame."""
     return hasattr(given, "columns") and hasattr(given, "iloc")
 
 
 def has_named_columns(given: Any) -> bool:
-    """Whether this is a table for `from_frame`, and neither a single row nor images."""
+    """Return whether this is a table for `from_frame`, and neither a single row nor images."""
     if isinstance(given, list | tuple):
         return bool(given) and any(isinstance(name, str) for name in _by_name(given[0]) or ())
     return is_frame(given) or (not hasattr(given, "iloc") and _by_name(given) is not None)
 
 
 def from_frame(frame: Any, labels: Any = None, options: ReadOptions = INFER) -> tuple[Source, bytes]:
-    """(the source of its rows, what differs where the data do). Raises DataError.
+    """Build a source from an in-memory table.
 
-    labels: one for each row; None where a column of the frame has them.
+    Args:
+        frame: A table with named columns.
+        labels: One label per row, or None if the table has a label column.
+        options: The user's schema and group.
+
+    Returns:
+        The source, and a fingerprint of the data and options for caching.
+
+    Raises:
+        DataError: If the labels do not match the rows, or the table cannot be used.
     """
     heads, columns = columns_of(frame)
-    wanted, rows = "", len(columns[0]) if columns else 0
+    wanted = ""
+    rows = len(columns[0]) if columns else 0
     if labels is not None:
         words = [_text(label) for label in np.asarray(labels, object).ravel().tolist()]
         if len(words) != rows:
             raise DataError(f"table: {rows:,} rows and {len(words):,} labels; expected as many of both")
         title = options.schema.column_with("label") if options.schema else getattr(labels, "name", None)
-        heads, columns = [*heads, str(title or LABEL)], [*columns, words]
+        heads = [*heads, str(title or LABEL)]
+        columns = [*columns, words]
         wanted = "" if options.schema else f"column {len(heads)}"
     told = hashlib.sha256("\0".join([*heads, wanted]).encode(errors="surrogatepass"))
     for cells in columns:
@@ -57,9 +69,12 @@ def from_frame(frame: Any, labels: Any = None, options: ReadOptions = INFER) -> 
 
 
 def columns_of(given: Any) -> tuple[list[str], list[Cells]]:
-    """(the columns' names, their cells) of a table or a single row; both empty where it has no names.
+    """Return the column names and columns of a table or single row. Both are empty if it has no names.
 
-    A cell that only some rows have is missing in the others. Raises DataError.
+    A key that only some rows have becomes a missing cell in the others.
+
+    Raises:
+        DataError: If the columns differ in length, or only some rows have names.
     """
     if is_frame(given):
         return [*map(str, given.columns)], [_cells(given.iloc[:, number]) for number in range(given.shape[1])]
@@ -80,7 +95,7 @@ def columns_of(given: Any) -> tuple[list[str], list[Cells]]:
 
 
 def _by_name(given: Any) -> dict[Any, Any] | None:
-    """The cells of a row, or the columns of a table, by name; None where they have no names."""
+    """Convert a row or table to a dict keyed by column name, or return None if it has no names."""
     if names := getattr(getattr(given, "dtype", None), "names", None):
         return {name: given[name] for name in names}
     if isinstance(given, tuple) and hasattr(given, "_fields"):
@@ -105,7 +120,7 @@ def _cells(column: Any) -> Cells:
 
 
 def _text(cell: Any) -> str:
-    """Empty where pandas says that a cell is missing, for which it has several ways."""
+    """Convert a cell to text. All of pandas' missing-value markers become ""."""
     if isinstance(cell, bytes):
         return cell.decode(errors="replace")
     text = str(cell.tolist() if isinstance(cell, np.ndarray) else cell)

@@ -13,7 +13,7 @@ from gossip.data.sources.source import Item, Oddities
 NUMBERED = re.compile(r"([^\W\d][^.]*)\.\d+")  # as in "cat.12"
 LAST_NUMBER = re.compile(r"(\(\d+\)|(?<!\d)\d+)\Z")  # as in "cat (12)" and "cat_12"
 TEACHABLE = re.compile(r"(?:.*\.(?:tm|zip)/)?(.+)-!-\d+\.\w+")  # in a project file; the class may have a slash
-FROM_DEVICES = re.compile(  # how cameras, scanners and programs begin a name that says nothing
+FROM_DEVICES = re.compile(  # default file name prefixes of cameras, scanners and programs
     r"(img|image|dsc[nf]?|pict?|picture|photo|pxl|mvi?|p|frame|file|scan|screenshot|untitled|whatsapp|bild|foto"
     r"|gopr|dji|cimg|imgp|imag|mvimg|vlcsnap)(?![^\W\d_])",
     re.IGNORECASE,
@@ -21,7 +21,7 @@ FROM_DEVICES = re.compile(  # how cameras, scanners and programs begin a name th
 
 
 def label_as_teachable(names: Sequence[str], odd: Oddities, *, is_packed: bool) -> list[Item]:
-    """An item for each picture of a Teachable Machine project; [] where most are not called so."""
+    """Label the pictures of a Teachable Machine project. Returns [] unless most names have its format."""
     found = {
         name: TEACHABLE.fullmatch(name if is_packed else name.rpartition("/")[2]) for name in names if "-!-" in name
     }
@@ -31,11 +31,19 @@ def label_as_teachable(names: Sequence[str], odd: Oddities, *, is_packed: bool) 
 
 
 def label_by_own_name(names: Sequence[str], odd: Oddities, *, is_wanted: bool = False) -> list[Item]:
-    """An item for each picture called like "cat.12.jpg", "cat_12.jpg" or "cat (12).jpg".
+    """Label pictures by file names such as "cat.12.jpg", "cat_12.jpg" or "cat (12).jpg".
 
-    Unless the user wants these labels, [] where other pictures are not called so, besides a contest's test/1.jpg.
+    Args:
+        names: The pictures' paths.
+        diagnostics: Receives an explanation of where the classes came from.
+        is_requested: Whether the user asked for these labels, which skips the plausibility checks.
+
+    Returns:
+        The items, or [] if the labels are implausible or some names have none. Unlabelled test pictures, such as a
+        competition's test/1.jpg, are allowed.
     """
-    labels = {name: _before_dot(stem := PurePosixPath(name).stem) or _before_number(stem) for name in names}
+    stems = {name: PurePosixPath(name).stem for name in names}
+    labels = {name: _before_dot(stem) or _before_number(stem) for name, stem in stems.items()}
     items = [Item(name, label) for name, label in labels.items() if label]
     classes = [*dict.fromkeys(item.label for item in items)]
     why = "" if is_wanted else ", since no folders or table give any"
@@ -49,16 +57,18 @@ def label_by_own_name(names: Sequence[str], odd: Oddities, *, is_wanted: bool = 
 
 
 def _before_dot(stem: str) -> str:
-    """cat for "cat.12"; "" for any other name."""
+    """Return "cat" for "cat.12", or "" for a name of another form."""
     match = NUMBERED.fullmatch(stem)
     return match[1] if match else ""
 
 
 def _before_number(stem: str) -> str:
-    """cat for "cat_12", "cat 12" and "cat (12)"; "" for a name without a number or a word before it."""
+    """Return "cat" for "cat_12", "cat 12" or "cat (12)", or "" unless the name is a word followed by a number."""
     number = LAST_NUMBER.search(stem)
     before = stem[: number.start()] if number else ""
     label = before.rstrip(" ._-")
-    if before[len(label) :].startswith(("-_", "- ", "--")):  # a sign, and then what separates: CD4-_12
+    if before[len(label) :].startswith(
+        ("-_", "- ", "--")
+    ):  # keep a minus sign that precedes the separator, as in CD4-_12
         label += "-"
     return label if label[:1].isalpha() or label[:1] == "_" else ""

@@ -39,10 +39,11 @@ from gossip.util.text import parse_json
 
 HUGGING_FACE_TABLES = ("metadata.csv", "metadata.jsonl")  # beside the pictures, as its ImageFolder has it
 LABEL_FILES = (".cls", ".json", ".txt")  # beside each picture, as WebDataset has it
-BOX = re.compile(r"\d+( [\d.]+){4}")  # in such a file of YOLO
+BOX = re.compile(r"\d+( [\d.]+){4}")  # a bounding box in a YOLO label file
 MASK = re.compile(r"(.+)[_.-](mask|seg|segmentation|gt|thumb|thumbnail)(_\d+)?\.\w+", re.IGNORECASE)
-TABLES_MOST = 50  # that are opened, in a folder
-WITH_FRAMES, OPENED_MOST = (".tif", ".tiff", ".gif", ".webp"), 200  # so many of these are checked for further frames
+TABLES_MOST = 50  # candidate label tables that are opened per folder
+WITH_FRAMES = (".tif", ".tiff", ".gif", ".webp")
+OPENED_MOST = 200  # files that are checked for additional frames
 FILE_NAME = "filename"  # a value of --label
 LOOSE = "pictures that lie in no class's folder"
 UNNAMED = "pictures that no table names"
@@ -52,7 +53,7 @@ NOT_IN_SCHEMA = "pictures without a class that the schema lists"
 Labelling = tuple[list[Item], Oddities, str]
 """The labelled pictures, notes on them, and the reason why the others are left out."""
 Way = tuple[Callable[[Oddities], list[Item]], str]
-"""A way of labelling pictures, and why those are left out to which it gives no label."""
+"""A labelling function, and the reason to report for pictures that it does not label."""
 
 
 class NoListedPicturesError(DataError):
@@ -149,7 +150,7 @@ def _guess_labels(tree: Tree, path: Path, label: str, options: ReadOptions, tabl
 
 
 def _first_labelling(tree: Tree, path: Path, label: str, options: ReadOptions) -> Labelling:
-    """Label the pictures in the first way that gives two classes. Raises DataError."""
+    """Return the result of the first labelling strategy that finds two or more classes. Raises DataError."""
     known = options.known_classes
     refused: list[DataError] = []
     single: list[Labelling] = []
@@ -168,7 +169,8 @@ def _first_labelling(tree: Tree, path: Path, label: str, options: ReadOptions) -
         elif reason == UNNAMED and not notes.lines():
             notes = odd
     if known:
-        odd, paths = Oddities(), {name: tree.with_archive(name) for name in tree.pictures}
+        odd = Oddities()
+        paths = {name: tree.with_archive(name) for name in tree.pictures}
         single.append((Folders(paths, known).label_as_known(path.resolve().name, odd), odd, LOOSE))
         matching = [each for each in single if any(same_class(name, known) for name in {i.label for i in each[0]})]
         single, refused = (matching, []) if matching else (single, refused)
@@ -183,7 +185,7 @@ def _first_labelling(tree: Tree, path: Path, label: str, options: ReadOptions) -
 
 
 def _ways(tree: Tree, label: str, options: ReadOptions) -> Iterator[Way]:
-    """In the order in which they are tried."""
+    """Yield the labelling strategies in order of preference."""
     pictures = tree.pictures
     known = options.known_classes
     names = {tree.with_archive(name): name for name in pictures}
@@ -220,12 +222,14 @@ def _ways(tree: Tree, label: str, options: ReadOptions) -> Iterator[Way]:
 
 
 def _source_of(tree: Tree, items: list[Item], notes: Oddities, path: Path, reason: str, options: ReadOptions) -> Source:
-    """The source of labelled pictures, without copies. Raises DataError where too few classes remain.
+    """Build a source from labelled pictures, removing duplicates. Raises DataError if too few classes remain.
 
-    notes: made while they were labelled. reason: why the tree's other pictures are left out, unless the notes say.
+    `notes` holds the diagnostics from labelling. Unlabelled pictures are reported with `reason`, unless `notes` has
+    a more specific one.
     """
     known = options.known_classes or options.schema
-    odd, labelled = tree.survey(), {item.name for item in items}
+    odd = tree.survey()
+    labelled = {item.name for item in items}
     told = notes.take_left_out()  # one table may label what another one leaves out
     odd.extend(notes)
     for name in tree.pictures if items else ():
@@ -256,7 +260,7 @@ def _source_of(tree: Tree, items: list[Item], notes: Oddities, path: Path, reaso
     odd.add("labels of which no picture is left", *sorted({item.label for item in items} - classes))
     names = [item.name for item in kept]
     for name in [name for name in names if name.lower().endswith(WITH_FRAMES)][:OPENED_MOST]:
-        with contextlib.suppress(DataError):  # named when it is decoded
+        with contextlib.suppress(DataError):  # the error is reported when the file is decoded
             if has_more_frames(tree.read(name)):
                 odd.add("files with several pages or frames, of which only the first is read", name)
     return Source(kept, Pictures(lambda number: tree.read(names[number]), names), odd, schema=schema)
@@ -286,16 +290,18 @@ def _without_masks(items: list[Item], odd: Oddities, *, by_name_alone: bool) -> 
 
 
 def _hint_at_names(items: list[Item]) -> str:
-    """Words for the account where the files' names give other classes than their folders, as in anna/cat_1.jpg."""
-    folders, inside = {item.name: item.label for item in items}, dict[str, set[str]]()
-    for item in (named := label_by_own_name([*folders], Oddities())):
+    """Suggest --label filename if the file names imply other classes than the folders, as in anna/cat_1.jpg."""
+    folders = {item.name: item.label for item in items}
+    inside: dict[str, set[str]] = {}
+    named = label_by_own_name([*folders], Oddities())
+    for item in named:
         inside.setdefault(folders[item.name], set()).add(item.label)
     hint = f"; for those in the files' names ({some([item.label for item in named])}): --label {FILE_NAME}"
     return hint if are_repeated(inside.values()) and min(map(len, inside.values())) > 1 else ""
 
 
 def _refuse_typing_errors(items: list[Item], path: Path) -> None:
-    """A model gets no picture of test/lotsu right if it has learnt train/lotus."""
+    """Raise DataError if a test class looks like a misspelt training class, such as test/lotsu for train/lotus."""
     trained, tested = ({item.label for item in items if bool(item.is_held_out) == part} for part in (False, True))
     for label, near in meant(sorted(tested - trained), sorted(trained - tested), {}).unsure.items():
         if near:
@@ -306,7 +312,7 @@ def _refuse_typing_errors(items: list[Item], path: Path) -> None:
 
 
 def _with_splits(items: list[Item], odd: Oddities) -> list[Item]:
-    """Items whose labels are not folders: held out as their folders say, with one name for a class in all splits."""
+    """Assign splits from folder names if the items have none, and unify the class spellings across splits."""
     if all(item.is_held_out is None for item in items):
         folders = Folders({item.name: item.name for item in items})
         items = [item._replace(is_held_out=folders.is_held_out(item.name)) for item in items]
@@ -316,7 +322,7 @@ def _with_splits(items: list[Item], odd: Oddities) -> list[Item]:
 
 
 def _empty_folders(tree: Tree, odd: Oddities) -> list[str]:
-    """Those that hold nothing, or pictures of which none can be read, and that are not inside a class."""
+    """Return the folders that are empty or hold only unreadable pictures, except subfolders of a class."""
 
     def above(names: Collection[str]) -> set[str]:
         folders = {name.rpartition("/")[0] for name in names}
@@ -330,7 +336,7 @@ def _empty_folders(tree: Tree, odd: Oddities) -> list[str]:
 
 
 def _tables(names: list[str], pictures: list[str]) -> list[str]:
-    """The files that may be tables of labels; one beside each picture is none."""
+    """Return the files that may be label tables, excluding per-picture sidecar files."""
     known = {*names}
     beside = {_neighbour(name, suffix, known) for name in pictures for suffix in LABEL_FILES}
     tables = [name for name in names if name.lower().endswith(SUFFIXES) and name not in beside]
@@ -338,8 +344,9 @@ def _tables(names: list[str], pictures: list[str]) -> list[str]:
 
 
 def _label_by_neighbour(tree: Tree, key: str, odd: Oddities) -> list[Item]:
-    """An item for each picture with a file of the same name beside it that holds its label; [] where most have none."""
-    known, pictures = set(tree.names), tree.pictures
+    """Label each picture from its sidecar file, such as 7.cls for 7.png. Returns [] if most have none."""
+    known = set(tree.names)
+    pictures = tree.pictures
     for suffix in LABEL_FILES:
         files = {name: _neighbour(name, suffix, known) for name in pictures}
         if sum(file in known for file in files.values()) * 2 < len(pictures):
@@ -357,7 +364,7 @@ def _label_by_neighbour(tree: Tree, key: str, odd: Oddities) -> list[Item]:
 
 
 def _neighbour(name: str, suffix: str, known: Collection[str]) -> str:
-    """The file that may hold a picture's label: 7.cls for 7.png and, where there is no 7.left.cls, for 7.left.png."""
+    """Return a picture's sidecar file name: 7.cls for 7.png, and also for 7.left.png unless 7.left.cls exists."""
     own = name.rpartition(".")[0] + suffix
     folder, slash, base = name.rpartition("/")
     return own if own in known else f"{folder}{slash}{base.partition('.')[0]}{suffix}"

@@ -32,21 +32,37 @@ from gossip.data.sources.text_table import Rows, guess_rows
 from gossip.data.sources.trees import Tree
 from gossip.errors import DataError
 
-FOUND_LEAST = 0.5  # of a column's cells must name pictures, or of the pictures be named, or it is no column of files
+FOUND_LEAST = 0.5  # a file column matches this share of its cells, or of the pictures
 FILE_WORDS = {"file", "filename", "image", "img", "picture", "pic", "photo", "scan", "path"}
-SAMPLED = 1_000  # rows, to see whether they name pictures
-SOME = 10  # pictures: the numbers of a few files may be in any column
+SAMPLED = 1_000  # rows that are checked for picture names
+SOME = 10  # with fewer pictures, any numeric column could match their names by chance
 
 
 def label_by_table(
     rows: Rows, pictures: Sequence[str], table: str, odd: Oddities, wanted: str, dialect: Dialect, options: ReadOptions
 ) -> list[Item]:
-    """An item for each row that names a picture. [] where no column does; raises DataError where no label is found.
+    """Label pictures from a table that lists their file names.
 
-    table: its path among the pictures. wanted: the heading of the label's column; "" to find it. What is beside the
-    table counts first, then what is of its part: train.csv and test.csv may both name 1.jpg.
+    Names are looked up in the table's folder first, then in its split, then everywhere, because train.csv and
+    test.csv may both list 1.jpg.
+
+    Args:
+        rows: The table's rows.
+        pictures: The paths of all pictures.
+        table: The table's path, relative to the same root.
+        diagnostics: Receives warnings and the inferred schema.
+        label_option: The title of the label column, or "" to infer it.
+        dialect: The table's dialect.
+        options: The grouping settings.
+
+    Returns:
+        An item for each listed picture, or [] if no column lists pictures.
+
+    Raises:
+        DataError: If the table lists pictures but has no usable labels.
     """
-    part, folder = part_of(table), table.rpartition("/")[0]
+    part = part_of(table)
+    folder = table.rpartition("/")[0]
     beside = [name for name in pictures if name.startswith(f"{folder}/")] if folder else []
     of_part = [name for name in pictures if part_of(name) is part] if part is not None else []
     found = (
@@ -57,9 +73,9 @@ def label_by_table(
 
 
 def names_pictures(rows: Sequence[Sequence[str]], pictures: Sequence[str]) -> bool:
-    """Whether a column without file names such as 1.jpg still names pictures: S1004 for S1004.png.
+    """Return whether a column refers to pictures, possibly without a suffix, such as S1004 for S1004.png.
 
-    Whole numbers may be anything, and do so only below a heading that speaks of files.
+    Integers are ambiguous, so they only count if the column's header has a word such as "file" or "image".
     """
     find = cache(_Names(pictures).find)
     for cells in zip(*rows, strict=True) if pictures else ():
@@ -85,7 +101,8 @@ def _label_among(
     if counts[column] < max(1, FOUND_LEAST * min(distinct, max(len(pictures), SOME))):
         return []
     heads, first = _heads(rows, found[column], column)
-    body, named = rows[first:], found[column][first:]
+    body = rows[first:]
+    named = found[column][first:]
     missing = [row[column] for row, name in zip(body, named, strict=True) if name is None and row[column]]
     odd.add(f"files that {table} names and that are not there, left out", *missing)
     cells, label_index = _labels(heads, body, column, table, wanted, odd)
@@ -160,9 +177,9 @@ def _items(
 
 
 def _heads(rows: Rows, named: Sequence[str | None], column: int) -> tuple[Sequence[str], int]:
-    """The columns' names, "" where there are none, and the number of the first row below.
+    """Return the column names (all "" without a header) and the index of the row after the header.
 
-    Above them may be a title, and below them units: they have the most cells, or one that is called like a label.
+    A title or a row of units may surround the header, so a row with a label-like name or the most cells is chosen.
     """
     begin = next(number for number, name in enumerate(named) if name is not None)
     above = [number for number in range(begin) if not is_picture(rows[number][column])]
@@ -190,7 +207,12 @@ def _labels(
 ) -> tuple[list[str], int | None]:
     """Return each row's label, and the index of their column; None if each class has a column."""
     column = label_column(heads, wanted, table)
-    why = "as --label says" if wanted else "its only other one" if column is None else "because of its name"
+    if wanted:
+        why = "as --label says"
+    elif column is None:
+        why = "its only other one"
+    else:
+        why = "because of its name"
     if column is None:
         others = [number for number in range(len(heads)) if number != files and any(row[number] for row in body)]
         if len(others) == 1:
@@ -211,7 +233,7 @@ def _labels(
 
 
 def _one_of_many(heads: Sequence[str], body: Rows, columns: Sequence[int], table: str) -> list[str]:
-    """A column per class, with 1 in one of them."""
+    """Decode labels from one-hot columns."""
     marked = [[number for number in columns if row[number].startswith("1")] for row in body]
     if any(len(each) > 1 for each in marked):
         raise DataError(f"{table}: some rows have 1 in several columns; expected one class for each picture")
@@ -221,26 +243,31 @@ def _one_of_many(heads: Sequence[str], body: Rows, columns: Sequence[int], table
 def label_by_tables(
     tree: Tree, tables: Iterable[str], pictures: Sequence[str], odd: Oddities, wanted: str, options: ReadOptions
 ) -> list[Item]:
-    """The items of all tables that name pictures and two classes at least: of train.csv and val.csv, say.
+    """Merge the items of all tables that list pictures of two or more classes, such as train.csv and val.csv.
 
-    Raises DataError where tables name pictures and none says what they show.
+    The arguments are as for `label_by_table`.
+
+    Raises:
+        DataError: If a table was rejected and no other table provides labels.
     """
     found: dict[str, Item] = {}
     refused: list[str] = []
     useless: list[str] = []
     disputed: dict[str, None] = {}
     for table in tables:
-        notes, rows = Oddities(), None
+        notes = Oddities()
+        rows = None
         is_table = table.lower().endswith((".csv", ".tsv", *SPREADSHEETS))  # other text may be anything
         try:
             rows, dialect = guess_rows(tree.read(table), table, notes)
             items = label_by_table(rows, pictures, table, notes, wanted, dialect, options)
         except DataError as error:
-            refused += [str(error)] * (rows is not None or is_table)
+            if rows is not None or is_table:
+                refused.append(str(error))
             continue
-        if len({item.label for item in items}) > 1:  # an example of what to hand in has the same one everywhere
+        if len({item.label for item in items}) > 1:  # a competition's sample submission has a single label
             odd.extend(notes)
-            disputed |= {each.name: None for each in items if found.get(each.name, each).label != each.label}
+            disputed |= {item.name: None for item in items if found.get(item.name, item).label != item.label}
             found = {item.name: item for item in items} | found
         elif is_table:
             what = f"has one class, {items[0].label}" if items else "names hardly any of the pictures"
@@ -253,12 +280,12 @@ def label_by_tables(
 
 
 class _Names:
-    """Pictures by what people write for them: a path from anywhere, a name alone, with or without its suffix."""
+    """Looks up pictures by full path, partial path or file name, with or without the suffix."""
 
     def __init__(self, pictures: Sequence[str], *, whole_paths: bool = False) -> None:
         self._whole_paths = whole_paths
-        self._by_end: dict[str, str | None] = {}  # None: several end so
-        self._by_number: dict[int, str | None] = {}  # 7 for 0007.jpg, from which a spreadsheet takes the zeros
+        self._by_end: dict[str, str | None] = {}  # None marks an ambiguous path suffix
+        self._by_number: dict[int, str | None] = {}  # 7 for 0007.jpg, since spreadsheets drop leading zeros
         for picture in pictures:
             for end in _ends(picture.casefold()):
                 for spelling in (end, str(PurePosixPath(end).with_suffix(""))):
@@ -277,13 +304,13 @@ class _Names:
         if not text or len(text) > 4096:
             return None
         ends = _ends(text) if is_picture(text) and not self._whole_paths else [text.removeprefix("./")]
-        found = next((found for end in ends if (found := self._by_end.get(end))), None)
+        found = next(filter(None, map(self._by_end.get, ends)), None)
         if found is None and (digits := text.removesuffix(".0")).isdecimal() and len(digits) < DIGITS_MAX:
             return self._by_number.get(int(digits))
         return found
 
 
 def _ends(path: str) -> Iterator[str]:
-    """The path, then without its first folder, and so on, down to the name."""
+    """Yield the suffixes of a path: a/b/c.jpg, b/c.jpg, c.jpg."""
     parts = [part for part in path.split("/") if part not in ("", ".")]
     return ("/".join(parts[first:]) for first in range(len(parts)))

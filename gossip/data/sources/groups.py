@@ -52,8 +52,9 @@ CATEGORIES = {
     "source", "channel", "diagnosis", "treatment", "drug", "year", "month", "week", "day", "species", "genre", "job",
 }  # fmt: skip
 SERIAL_CODE = re.compile(r"[a-z]{1,8}[-_ ]?0\d{2,}|[0-9a-f-]{16,}")  # P007, or a hash
-GROUPS_MIN, GROUPS_MIN_WITHOUT_TITLE = 5, 20
-REPEATED_SHARE_MIN = 0.02  # of the rows must repeat an earlier row's group
+GROUPS_MIN = 5
+GROUPS_MIN_WITHOUT_TITLE = 20
+REPEATED_SHARE_MIN = 0.02  # share of the rows that must repeat an earlier row's group
 ONE_LABEL_SHARE_MIN = 0.9  # Cohen's kappa, for the labels of consecutive rows of one group
 
 

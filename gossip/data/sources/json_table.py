@@ -1,4 +1,4 @@
-"""Reads the forms of JSON in which people list pictures with their classes, or numbers, as the rows of a table."""
+"""Converts common JSON layouts of picture labels or numeric records to table rows."""
 
 from __future__ import annotations
 
@@ -12,14 +12,15 @@ from gossip.data.sources.table import find_title, split_cell
 from gossip.errors import DataError
 from gossip.util.text import parse_json
 
-# Empty cells that a table may have; in a large one, for each cell with content. One long row, or new keys in each row,
-# would else turn a short file into a table that fills the memory.
-BLANKS_MAX, BLANKS_PER_CELL = 2_000_000, 30
+# Limits on empty cells: in total, and per filled cell for large tables. Without them, one long row or new keys in
+# every row could expand a short file into a table that exhausts the memory.
+BLANKS_MAX = 2_000_000
+BLANKS_PER_CELL = 30
 COCO = {"images", "annotations", "categories"}  # the keys of COCO's files, which iNaturalist and others use as well
 
 
 def rows_from_json(text: str, name: str) -> list[list[str]]:
-    """The rows as text, the columns' names first where there are some. Raises DataError."""
+    """Parse JSON or JSON Lines into rows of text, starting with the header if there is one. Raises DataError."""
     try:
         rows = _rows(_parsed(text), name)
     except ValueError as error:
@@ -75,7 +76,7 @@ def _lookup(record: dict[str, Any], key: str) -> Any:
 
 
 def refuse_blanks(rows: int, columns: int, filled: int, name: str) -> None:
-    """Raises DataError where nearly all cells of a table would be empty. filled: how many are not."""
+    """Raise DataError if a table of this size with only `filled` non-empty cells is too sparse."""
     if rows * columns - filled > max(BLANKS_MAX, BLANKS_PER_CELL * filled):
         raise DataError(
             f"{name}: {rows:,} rows and {columns:,} columns, but {filled / rows:.1f} cells in a row; expected the same "
@@ -84,7 +85,7 @@ def refuse_blanks(rows: int, columns: int, filled: int, name: str) -> None:
 
 
 def _parsed(text: str) -> Any:
-    """What a file holds; the list of its lines where each is a value of its own."""
+    """Parse a JSON document, or JSON Lines as a list of values."""
     try:
         return parse_json(text)
     except json.JSONDecodeError as error:
@@ -100,7 +101,10 @@ def _parsed(text: str) -> Any:
 
 
 def _rows(found: Any, name: str) -> list[list[Any]]:
-    """Raises KeyError, TypeError or AttributeError for what is no table, and DataError for an empty one."""
+    """Convert parsed JSON to rows.
+
+    Raises KeyError, TypeError or AttributeError if it is not a table, and DataError if it is too sparse.
+    """
     if isinstance(found, dict):
         if found.keys() >= COCO:
             return _coco(found)
@@ -135,7 +139,7 @@ def _rows_of_object(found: dict[str, Any], name: str) -> list[list[Any]]:
 
 
 def _coco(found: dict[str, Any]) -> list[list[Any]]:
-    """A row for each thing that is marked in a picture."""
+    """Return a header and one (file, label) row per COCO annotation."""
     files = {image["id"]: image["file_name"] for image in found["images"]}
     names = {category["id"]: category["name"] for category in found["categories"]}
     return [
@@ -147,4 +151,6 @@ def _coco(found: dict[str, Any]) -> list[list[Any]]:
 def _as_text(value: Any) -> str:
     if type(value) in (int, float):
         return repr(value)
-    return "" if value is None else value if isinstance(value, str) else json.dumps(value)
+    if value is None:
+        return ""
+    return value if isinstance(value, str) else json.dumps(value)

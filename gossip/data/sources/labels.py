@@ -25,19 +25,19 @@ LABEL_WORDS = (
 PART_WORDS = ("split", "set", "subset", "partition", "fold", "usage")  # titles of a column with train and test
 UNLABELLED = {"", "na", "n/a", "#n/a", "nan", "null", "?"}  # in lower case
 CLASSES_MOST = 65_536  # a label is stored as uint16
-QUANTITY_FROM = 21  # distinct numbers; fewer may be grades or ratings
+QUANTITY_FROM = 21  # distinct numbers needed to suspect a regression target; fewer may be ratings
 CODE_WORDS = {"class", "category", "code", "id"}  # in the title of a column whose numbers are classes
 
 
 def label_column(heads: Sequence[str], wanted: str, table: str) -> int | None:
-    """Return the index of the column `wanted`, or without that of one that is named like a label, or None.
+    """Return the index of the column that `label_option` names, or else of one with a label-like title, or None.
 
     Raises:
-        DataError: If `wanted` is neither a column's name nor its number.
+        DataError: If `label_option` is set but is neither a column's name nor its number.
     """
     words = [plain(head) for head in heads]
     if wanted:
-        if wanted in heads:  # CD4- beside CD4+
+        if wanted in heads:  # prefer an exact match, since CD4- and CD4+ normalise to the same title
             return heads.index(wanted)
         if plain(wanted) in words:
             return words.index(plain(wanted))
@@ -95,7 +95,10 @@ def _comparable(label: str) -> str:
 
 
 def check_labels(labels: Sequence[str], title: str, table: str, *, are_known: bool) -> None:
-    """Raise DataError if the labels are a quantity, or too many. are_known: a swarm or model has set the classes."""
+    """Raise DataError if there are too many classes, or if the labels look like a regression target.
+
+    The second check is skipped with `are_known`, which means that a swarm or model has already set the classes.
+    """
     count = len(set(labels))
     if count > CLASSES_MOST:
         raise DataError(f"{table}: {title} has {count:,} classes; gossip learns {CLASSES_MOST:,} at most")

@@ -16,14 +16,14 @@ from gossip.data.sources.source import Item, Pictures, Pixels, Reader, Selection
 from gossip.errors import DataError, cause
 
 CHANNELS = (1, 3, 4)  # grey, colour, colour with transparency
-WIDTHS_MAX = 8  # heights. A wider matrix is no grey photo, but rows of numbers or flattened images
-PLAIN_MODES = ("1", "L", "I", "I;16", "F", "RGB", "RGBA")  # of PIL images whose numbers are grey or colour values
+WIDTHS_MAX = 8  # width / height; a wider matrix is taken for tabular rows or flattened images
+PLAIN_MODES = ("1", "L", "I", "I;16", "F", "RGB", "RGBA")  # PIL modes that store grey or colour values directly
 
 Listed = str | Path | bytes | NDArray[np.uint8]
 
 
 def are_listed(images: Any) -> bool:
-    """Whether these are photos that make no single array: files, PIL images, or arrays of different shapes."""
+    """Return whether `images` holds photos that cannot be stacked: files, PIL images, or arrays of mixed shapes."""
     is_column = getattr(images, "ndim", 0) == 1 and np.asarray(images).dtype.kind in "OU"
     if not (is_column or isinstance(images, list | tuple)):
         return False
@@ -34,24 +34,39 @@ def are_listed(images: Any) -> bool:
 
 
 def from_listed(images: Any, labels: Any, name: str) -> tuple[Source, bytes]:
-    """(the source, a mark that differs where the photos or labels do). Files are read later. Raises DataError."""
+    """Build a source from a list of photos. Files are read lazily.
+
+    Args:
+        images: Paths, file contents, PIL images or arrays.
+        labels: One label per photo.
+        name: The name of the data in messages.
+
+    Returns:
+        The source, and a fingerprint of the photos and labels for caching.
+
+    Raises:
+        DataError: If a photo is invalid or the labels do not match the photos.
+    """
     photos = [as_photo(each, f"{name}[{number}]") for number, each in enumerate(images)]
     words = as_words(labels, name)
     if len(photos) != len(words):
         raise DataError(f"{name}: {len(photos):,} images and {len(words):,} labels; expected as many of both")
-    items, readers, mark = [], list[Reader](), hashlib.sha256()
+    items = []
+    readers: list[Reader] = []
+    mark = hashlib.sha256()
     for number, (photo, word) in enumerate(zip(photos, words, strict=True)):
         items.append(Item(str(photo) if isinstance(photo, str | Path) else f"{name} [{number}]", word))
         reader, stamp = _opened(photo, items[-1].name)
         readers.append(reader)
         mark.update(hashlib.sha256(stamp).digest() + repr(items[-1]).encode())
     source = Source(items, Selection(readers, [0] * len(readers)))
-    source.odd.found, source.odd.classes_from = len(items), "the labels that were given"
+    source.odd.found = len(items)
+    source.odd.classes_from = "the labels that were given"
     return source, mark.digest()
 
 
 def as_photo(given: Any, name: str) -> Listed:
-    """A file's path or content as it is; anything else as uint8[height, width, 1 or 3]. Raises DataError."""
+    """Convert an image to uint8[height, width, 1 or 3]. Paths and bytes are returned unchanged. Raises DataError."""
     if isinstance(given, str | Path | bytes):
         return given
     if isinstance(given, Image.Image):
@@ -74,12 +89,12 @@ def _upright_values(picture: Image.Image, name: str) -> NDArray[Any]:
     try:
         upright = ImageOps.exif_transpose(picture) or picture
         return np.atleast_3d(np.asarray(upright if upright.mode in PLAIN_MODES else upright.convert("RGBA")))
-    except (*DAMAGE, AttributeError, AssertionError) as error:  # the last two: PIL's for a file that was closed
+    except (*DAMAGE, AttributeError, AssertionError) as error:  # PIL raises the last two for a closed file
         raise DataError(f"{name}: a PIL image whose file is closed or damaged; give the file's path") from error
 
 
 def _opened(photo: Listed, name: str) -> tuple[Reader, bytes]:
-    """(a reader of this one photo, bytes that change with it)."""
+    """Return a reader for a single photo, and a fingerprint of that photo."""
     if isinstance(photo, np.ndarray):
         pixels = Pixels(photo[np.newaxis])
         return pixels, pixels.content(0)

@@ -1,4 +1,4 @@
-"""Reports the information that a table's columns lose on their way to features, with the share of the rows."""
+"""Reports the information that is lost when table columns are encoded as features, and how many rows it affects."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from gossip.data.sources.scaling import percentiles
 from gossip.data.sources.schema import Field
 from gossip.data.sources.source import Oddities
 
-SQUEEZED_BELOW = 0.01  # the part of a feature's usual range that the middle half of its values fills
+SQUEEZED_BELOW = 0.01  # warn if the interquartile range is below this share of the 1-99 % range
 SAMPLED_ROWS = 2_000
 
 
@@ -88,7 +88,7 @@ def report_words(title: str, cells: Sequence[str], feature_names: Collection[str
     counts = Counter(cells)
     words = {cell: plain_word(cell) or "nothing" for cell in counts}
     rare = {cell for cell, word in words.items() if word not in encoded}
-    if len({words[cell] for cell in rare}) > 1:  # a single one is the row in which all features are 0
+    if len({words[cell] for cell in rare}) > 1:  # a single rare category is still identified by all features being 0
         kind = f"cells of {title} with a word too rare for a feature, all treated alike"
         odd.add_loss(kind, [cell or "empty" for cell in cells if cell in rare], len(cells))
     spellings = Counter(words.values())

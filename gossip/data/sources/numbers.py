@@ -64,12 +64,16 @@ def table_source(table: Table, name: str, odd: Oddities, label: str = "", option
 
 
 class _TableReader:
-    """Applies a schema. Whether a row is used, and its values, class, group and side, depend on that row alone."""
+    """Applies a schema. Whether a row is used, and its values, class, group and split, depend on that row alone."""
 
     def __init__(
         self, columns: Mapping[str, TableColumn], schema: Schema, name: str, options: ReadOptions, odd: Oddities
     ) -> None:
-        self._columns, self._schema, self._name, self._options, self._odd = dict(columns), schema, name, options, odd
+        self._columns = dict(columns)
+        self._schema = schema
+        self._name = name
+        self._options = options
+        self._odd = odd
         self._label = schema.column_with("label")
         self._fields = {title: field for title, field in schema.columns.items() if field.role == "feature"}
         self._row_count = len(columns[self._label].cells)
@@ -163,7 +167,7 @@ class _TableReader:
 
     def _is_header(self, row: int, numeric: Sequence[str]) -> bool:
         """Return whether a row has words in all columns of numbers, as where two files were joined."""
-        if self._options.schema:  # such a row has none of its classes
+        if self._options.schema:  # a repeated header is dropped anyway, since its label is not a declared class
             return False
         for title in numeric:
             cell = self._columns[title].cells[row]

@@ -22,7 +22,7 @@ ERRORS = {"#n/a", "#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!"}  #
 MISSING = {"", "na", "n/a", "nan", "null", "none", "?", "-", "--", ".", "inf", "-inf", "infinity", "<na>"} | ERRORS
 NUMBERS_LEAST = 0.9  # share of a column's filled cells that must be numbers; the others count as missing
 SYMBOLS = "$€£¥%"  # ignored before and after any number
-DECISIVE_LEAD = 10_000  # rows; the rest of a large column is not examined for its decimal mark
+DECISIVE_LEAD = 10_000  # stop scanning a column once one decimal mark leads by this many rows
 QUANTITY_CHARS_MAX = 48  # a longer cell is not a number with a unit
 
 EXPONENT = r"(e[+-]?\d+)?"
@@ -80,7 +80,7 @@ def parse_plain_floats(cells: Sequence[str]) -> NDArray[np.float64] | None:
 
 
 def numbers_of(cells: Sequence[str], least: float = NUMBERS_LEAST) -> NDArray[np.float64] | None:
-    """Parse a column with a guessed decimal mark. Returns None unless a share `least` of its filled cells parse."""
+    """Parse a column with a guessed decimal mark. Returns None if under the fraction `least` of filled cells parse."""
     values = parse_plain_floats(cells)
     if values is None:
         values = parse_numbers(cells, guess_decimal_mark(Counter(cells)) or ".")
@@ -95,7 +95,10 @@ def unreadable_cells(cells: Sequence[str], is_nan: NDArray[np.bool_]) -> list[st
 
 
 def guess_decimal_mark(counts: Mapping[str, int]) -> DecimalMark | None:
-    """Return the mark with which more cells are numbers, or None for a tie, as for 4.300. counts: rows by cell."""
+    """Return the decimal mark under which more cells parse, or None for a tie, as for 4.300.
+
+    `counts` maps each distinct cell to its number of rows.
+    """
     lead_of_comma = 0
     for cell, count in counts.items():
         if "," in cell or "." in cell:

@@ -1,4 +1,4 @@
-"""Recognises what somebody gives as data, and opens it."""
+"""Detects the format of a user's data and opens them as a `Source`."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ CIFAR10_FILE = re.compile(r"data_batch_\d+|test_batch|batches\.meta")
 CIFAR100_FILES = {"meta", "train", "test"}
 IDX_FILE = "-ubyte"
 EXPECTED = "expected pictures in a folder per class, called .jpg, .png or the like"
-# What a folder without pictures holds, by the ends of its files' names -> what to do.
+# Advice for a folder without pictures, by the suffixes of the files in it.
 ADVICE = {
     (*ARCHIVE_SUFFIXES, ".rar", ".7z", ".gz"): "unpack it first",
     (".parquet",): "unpack it first",
     (*SUFFIXES[:2], *SPREADSHEETS): "give the path of one table",
 }
-NAMED_WITHIN = 20  # rows in which a table of pictures names one
-HEAD_BYTES = 1 << 16  # of a table, in which it does
+NAMED_WITHIN = 20  # leading rows of a table that are searched for picture names
+HEAD_BYTES = 1 << 16  # leading bytes of a table that are searched for picture names
 PICTURE_NAME = re.compile(rb"\.(" + "|".join(sorted(end[1:] for end in PICTURE_SUFFIXES)).encode() + rb")\b", re.I)
-AROUND_MOST = 20_000  # files around any other table, among which the pictures may be that it names without ".jpg"
+AROUND_MOST = 20_000  # files to scan near a table that has no picture suffix such as ".jpg" in its cells
 FIGURES_MOST = 10  # unreadable pictures beside a table; with more, it probably holds their labels
 SHOWN = 3
-READING = b"6"  # changes when the same data are read otherwise, so that what was prepared before is not used
+READING = b"6"  # increase when the same data are read differently, to invalidate cached data sets
 
 
 def open_source(path: Path, label: str = "", classes: Sequence[str] = (), options: ReadOptions = INFER) -> Source:
@@ -96,14 +96,14 @@ def _open(path: Path, label: str, options: ReadOptions) -> Source:
 
 
 def is_own_data(path: Path) -> bool:
-    """Whether `open_source` may make something of a path, by its name, its kind and its first bytes."""
+    """Return whether a path looks like data for `open_source`, judging by its name, type and first bytes."""
     path = path.expanduser()
     is_packed = path.is_file() and path.name.lower().endswith((*ARCHIVE_SUFFIXES, ".npz"))
     return path.is_dir() or is_packed or is_table(path)
 
 
 def stamp(path: Path) -> bytes:
-    """Differs where the data do: of the names, sizes and times of all files that `open_source` may read."""
+    """Return a hash of the names, sizes and modification times of all files that `open_source` may read."""
     folder = FolderTree(path) if path.is_dir() else None
     files = folder.paths if folder else {path.name: path}
     if is_table(path) and not is_parquet(path) and (tree := _around(path)):
@@ -118,7 +118,7 @@ def stamp(path: Path) -> bytes:
 
 
 def _around(table: Path) -> FolderTree | None:
-    """The files among which a table's pictures may be; None where these are too many, as in a home folder."""
+    """Return the files in and below a table's folder, or None if there are too many, as in a home folder."""
     with table.open("rb") as file:
         begin = file.read(HEAD_BYTES).replace(b"\0", b"")
     try:
@@ -176,12 +176,12 @@ def _from_content(data: bytes, name: str, label: str, options: ReadOptions) -> S
 
 
 def _name_pictures(rows: Sequence[Sequence[str]], pictures: list[str]) -> bool:
-    """Whether a table names pictures; `pictures` are those around it."""
+    """Return whether a table lists picture files. `pictures` are the pictures in and below its folder."""
     return any(is_picture(cell) for row in rows[:NAMED_WITHIN] for cell in row) or names_pictures(rows, pictures)
 
 
 def _of_arrays(tree: Tree, path: Path, label: str, options: ReadOptions) -> Source:
-    """What a folder or an archive without pictures may hold."""
+    """Open a folder or archive without pictures as idx, CIFAR, Parquet or .npz files, or as a single table."""
     bases = {name: PurePosixPath(name).name.lower() for name in tree.names}
     idx = [name for name, base in bases.items() if base.removesuffix(".gz").endswith(IDX_FILE)]
     if idx:

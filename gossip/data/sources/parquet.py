@@ -1,6 +1,6 @@
-"""Reads Parquet files of pictures or numbers with labels, as Hugging Face hands data sets out.
+"""Reads labelled pictures or tabular data from Parquet files, including Hugging Face data sets.
 
-Needs pyarrow, an extra. The columns that are read stay in memory.
+Requires the optional pyarrow package. The columns that are read stay in memory.
 """
 
 from __future__ import annotations
@@ -31,11 +31,20 @@ UNNAMED_INDEX = re.compile(r"__(index_level_\d+|null_dask_index)__")
 
 
 def from_parquet(files: Mapping[str, Path], wanted: str = "", options: ReadOptions = INFER) -> Source:
-    """A source of the rows of all files together. Raises DataError, MissingExtraError.
+    """Build one source from the rows of several Parquet files.
 
-    files: by their names in the data set, which may say "train". wanted: the label's column; "" to find it.
+    Args:
+        files: The paths, keyed by their names within the data set. A name may indicate a split, such as "train".
+        label_option: The label column, or "" to infer it.
+        options: The user's schema and group.
+
+    Raises:
+        DataError: If a file is unreadable or there are no usable labels.
+        MissingExtraError: If pyarrow is not installed.
     """
-    odd, items, places = Oddities(), [], []  # places: the column of an item's picture, and the row there
+    odd = Oddities()
+    items = []
+    places = []  # (column, row) of each item's picture
     all_names: list[str] = []
     for name, path in files.items():
         with _clear_errors(path):
@@ -49,7 +58,8 @@ def from_parquet(files: Mapping[str, Path], wanted: str = "", options: ReadOptio
                 continue
             table = _read(name, path, [pictures, label])
             values = _values(table[label])
-        names, contents = _class_names(schema).get(label, []), _contents(table[pictures])
+        names = _class_names(schema).get(label, [])
+        contents = _contents(table[pictures])
         all_names += names
         part = part_of("/".join(each for each in name.split("/") if not each.startswith(f"{label}=")))
         for row, (value, is_there) in enumerate(zip(values, contents.is_valid(), strict=True)):
@@ -61,7 +71,8 @@ def from_parquet(files: Mapping[str, Path], wanted: str = "", options: ReadOptio
             else:
                 items.append(item)
                 places.append((contents, row))
-    called, words = next(iter(files)), [item.label for item in items]
+    called = next(iter(files))
+    words = [item.label for item in items]
     words = tidy(words) if all_names else labels_of(words, called, odd)
     if len({*words}) < 2:
         found = f"one, {words[0]}" if words else "; ".join(odd.lines()) or "no rows"
@@ -76,7 +87,7 @@ def from_parquet(files: Mapping[str, Path], wanted: str = "", options: ReadOptio
 
 
 def rows_of_parquet(files: Mapping[str, Path]) -> list[list[str]]:
-    """The columns' names, then the rows of all files, as text. files: as for `from_parquet`, which raises the same."""
+    """Return the header and the rows of all files as text. See `from_parquet` for `files` and the errors."""
     titles, columns = _table(files)
     return [titles, *map(list, zip(*map(as_text, columns), strict=True))]
 
@@ -94,7 +105,7 @@ def _clear_errors(path: Path) -> Iterator[None]:
 
 
 def _partitions(name: str) -> dict[str, str]:
-    """The columns that a file has in the names of its folders, and their cells: site=north/year=2024/0.parquet."""
+    """Parse the Hive partition columns and their values from a path such as site=north/year=2024/0.parquet."""
     pairs = (normalised("NFC", folder).partition("=") for folder in name.split("/")[:-1])
     return {
         unquote(head): "" if cell == NO_VALUE else unquote(cell) for head, is_pair, cell in pairs if head and is_pair
@@ -102,7 +113,7 @@ def _partitions(name: str) -> dict[str, str]:
 
 
 def _schema(name: str, path: Path) -> Any:
-    """Of a file, with its partition columns."""
+    """Return a file's Arrow schema, including its partition columns."""
     from pyarrow import field, parquet, string
 
     schema = parquet.read_schema(path)
@@ -112,7 +123,7 @@ def _schema(name: str, path: Path) -> Any:
 
 
 def _read(name: str, path: Path, heads: list[str] | None = None) -> Any:
-    """These columns of a file, or all; and its partition columns."""
+    """Read the given columns of a file (all by default), and append its partition columns."""
     from pyarrow import parquet, repeat
 
     with parquet.ParquetFile(path) as file:
@@ -123,7 +134,7 @@ def _read(name: str, path: Path, heads: list[str] | None = None) -> Any:
 
 
 def _index_columns(schema: Any) -> list[str]:
-    """In which pandas stored the index of its rows. A RangeIndex has none, and is noted as an object."""
+    """Return the columns that store a pandas index. A RangeIndex is stored only as metadata."""
     try:
         noted = [*parse_json((schema.metadata or {})[b"pandas"])["index_columns"]]
     except (KeyError, ValueError, TypeError):
@@ -132,7 +143,7 @@ def _index_columns(schema: Any) -> list[str]:
 
 
 def _values(column: Any) -> list[Any]:
-    """A column's cells as Python's objects, whose times have no nanoseconds."""
+    """Convert a column to Python objects, truncating nanoseconds, which `datetime` cannot represent."""
     from pyarrow import duration, time64, timestamp, types
 
     kind = column.type.value_type if types.is_dictionary(column.type) else column.type
@@ -145,7 +156,7 @@ def _values(column: Any) -> list[Any]:
 
 
 def _picture_column(schema: Any, wanted: str) -> str:
-    """The column with the pictures' bytes, by themselves or beside a path; "" where there is none."""
+    """Return the name of the binary or struct column that holds the pictures, or "" if there is none."""
     from pyarrow import types
 
     found = {
@@ -166,7 +177,7 @@ def _contents(column: Any) -> Any:
 
 
 def _label_column(schema: Any, name: str, wanted: str, odd: Oddities) -> str | None:
-    """The column that is called like a label, or else the first whose classes have names. Raises DataError."""
+    """Return the requested or label-like column, or else the first with class names, or None. Raises DataError."""
     found = label_column(schema.names, wanted, name)
     if found is not None:
         return str(schema.names[found])
@@ -177,7 +188,7 @@ def _label_column(schema: Any, name: str, wanted: str, odd: Oddities) -> str | N
 
 
 def _class_names(schema: Any) -> dict[str, list[str]]:
-    """The names of the labels 0, 1, ... by column, from Hugging Face's notes in the file."""
+    """Return the class names of each integer label column, from the Hugging Face metadata."""
     try:
         features = parse_json((schema.metadata or {})[b"huggingface"])["info"]["features"]
         return {column: [*notes["names"]] for column, notes in features.items() if "names" in notes}
@@ -186,7 +197,7 @@ def _class_names(schema: Any) -> dict[str, list[str]]:
 
 
 def _word(value: Any, names: list[str]) -> str:
-    """A label as text, "" for none: Hugging Face writes -1 where labels are kept secret."""
+    """Convert a label to text, or to "" if it is missing. Hugging Face writes -1 for withheld labels."""
     if isinstance(value, list) and len(value) == 1:
         value = value[0]
     if value is None or isinstance(value, list | dict):
@@ -197,7 +208,7 @@ def _word(value: Any, names: list[str]) -> str:
 
 
 def _from_numbers(files: Mapping[str, Path], odd: Oddities, wanted: str, options: ReadOptions) -> Source:
-    """Tables without pictures. pandas' index tells in which order the rows were collected, so it is no feature."""
+    """Read tabular data. The pandas index is dropped, because it reveals the order in which rows were collected."""
     called, path = next(iter(files.items()))
     schema = _schema(called, path)
     label = label_column(schema.names, wanted, called) if plain(wanted) in {"", *map(plain, schema.names)} else None
@@ -212,7 +223,7 @@ def _from_numbers(files: Mapping[str, Path], odd: Oddities, wanted: str, options
 
 
 def _table(files: Mapping[str, Path], without: Collection[str] = ()) -> tuple[list[str], list[Cells]]:
-    """(the columns' names, their cells) of all files, one below the other. Raises DataError."""
+    """Concatenate the files and return the column names and columns. Raises DataError."""
     called, path = next(iter(files.items()))
     with _clear_errors(path):
         heads = _kept(_schema(called, path).names, without)
@@ -241,7 +252,7 @@ def _table(files: Mapping[str, Path], without: Collection[str] = ()) -> tuple[li
 
 
 def _kept(heads: Sequence[str], without: Collection[str]) -> list[str]:
-    """An index without a name is never kept: of a folder's files, only some may have one."""
+    """Drop the excluded columns and any unnamed index, which may be present in only some of the files."""
     return [head for head in heads if head not in without and not UNNAMED_INDEX.fullmatch(head)]
 
 
@@ -253,9 +264,9 @@ def _joined(parts: list[Cells]) -> Cells:
 
 
 def _columns(column: Any, names: list[str]) -> list[Cells]:
-    """A column's cells; those of several, where each cell is a list of as many numbers, such as an encoder's output.
+    """Convert an Arrow column to cells. Numeric lists of equal length, such as embeddings, become several columns.
 
-    names: as for `_word`.
+    `names` holds the class names if the column has integer labels.
     """
     from pyarrow import compute, types
 

@@ -1,7 +1,8 @@
-"""Tells folders that are parts of a data set from folders that are its classes.
+"""Distinguishes folders that partition a data set, such as train and test, from folders that are classes.
 
-train and test are parts, however they are called: training_set, x_test, seg_train, trainImages. So are fold1 and fold2,
-or a folder for each day, if the same folders are inside each of them. Dates, devices and bins are known by name.
+Splits are recognised under many names: training_set, x_test, seg_train, trainImages. Numbered folders such as fold1
+and fold2, or one folder per day, are partitions if they contain the same subfolders. Folders for dates, devices and
+deleted files are recognised by name.
 """
 
 from __future__ import annotations
@@ -11,36 +12,36 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-# Words for a part, in small letters -> whether it is held out; None where it has no labels.
+# Maps a lower-case split name to whether it is held out, or to None if the split is unlabelled.
 PARTS: dict[str, bool | None] = {
     **dict.fromkeys(("train", "training"), False),
     **dict.fromkeys(("test", "testing", "val", "valid", "validation", "eval", "dev", "holdout"), True),
     **dict.fromkeys(("unlabelled", "unlabeled", "unsup", "pred", "predict"), None),
 }
-# These count only as a folder's whole name: car_evaluation.csv is not a part.
+# The additional names here must be a folder's entire name: car_evaluation.csv is not a split.
 SPLITS = {
     **PARTS,
     **dict.fromkeys(("trainingsdaten", "entrenamiento", "entraînement", "treino", "treinamento", "训练集"), False),
     **dict.fromkeys(("tests", "evaluation", "heldout", "testdaten", "prueba", "teste", "测试集"), True),
     **dict.fromkeys(("validierung", "validación", "validacion", "validação", "validacao", "验证集"), True),
 }
-# Words that add nothing to one of them.
+# Words that are ignored in a split's name, as in training_set.
 EMPTY_WORDS = {
     *("set", "data", "dataset", "split", "sample", "samples", "file", "files", "x", "y", "image", "images", "img"),
     *("imgs", "picture", "pictures", "pic", "pics", "photo", "photos"),
 }
 
-# The patterns below match whole names in small letters, with one space between words and numbers.
+# The patterns below match whole names in lower case, with one space between words and numbers.
 MONTH = r"(jan|febr?)(uary?)?|mar(ch)?|apr(il)?|may|june?|july?|aug(ust)?|(sept?|nov|dec)(ember)?|oct(ober)?"
 YEAR = r"(19[7-9]|20[0-4])\d"
-# What cameras and photo libraries call their folders, and where people put what is still to be sorted.
+# Default folder names of cameras and photo libraries, and common names for unsorted pictures.
 UNSORTED = re.compile(
     rf"(([a-z]+ )?(ph|f)otos? \w+ |(\d\d? )?({MONTH}) (\d\d? )?|(\d\d? ){{2}})?{YEAR}( ?\d\d?){{0,2}}( ({MONTH}))?"
     r"|dcim|1\d\d (apple|andro|canon|nikon|gopro|media|msdcf|olymp|fuji|pana)|camera (roll|uploads?)|whatsapp images"
     r"|all (photos|pictures|images)|recents|favou?rites|downloads|(new|untitled) folder( \d+)?|unsorted|to ?sort"
     r"|unlabell?ed|inbox|test|validation|(neuer ordner|nouveau dossier|nueva carpeta|新建文件夹|новая папка)( \d+)?"
 )
-# Classes beside other classes, as phone beside cup, but not if all folders are called so.
+# Generic names. These can be classes ("phone" next to "cup"), but not if every folder has such a name.
 ANONYMOUS = re.compile(
     rf"{MONTH}|(spring|summer|autumn|fall|winter) {YEAR}|.*\b{YEAR} \d\d \d\d\b.*"
     r"|(\w+ ?s |my |old |new |from )?((i|smart|cell)?phone|ipad|camera|webcam|dslr|gopro|sd card)( \d.*| [a-z])?"
@@ -60,16 +61,25 @@ WASTE = re.compile(
 
 
 class Role(NamedTuple):
-    """What a folder is that is a part. is_held_out: None where its name does not say. name: the class in it, or ""."""
+    """The meaning of a partition folder's name.
+
+    Attributes:
+        is_held_out: Whether it holds test data; None if the name indicates no split.
+        name: The class that the name includes, such as "cats" for train_cats, or "".
+    """
 
     is_held_out: bool | None
     name: str = ""
 
 
 def roles(inside: Mapping[str, Collection[str]]) -> dict[str, Role]:
-    """The folders of one level by name, if all are parts of the data; {} if they are classes.
+    """Decide whether the folders at one level partition the data.
 
-    inside: the names of the folders in each of them.
+    Args:
+        subfolders: The names of each folder's subfolders.
+
+    Returns:
+        Each folder's role, or {} if the folders are classes.
     """
     words = {name: _words(name) for name in inside}
     said = {name: [word for word in found if word in PARTS] for name, found in words.items()}
@@ -102,18 +112,18 @@ def roles(inside: Mapping[str, Collection[str]]) -> dict[str, Role]:
 
 
 def are_numbered(names: Collection[str]) -> bool:
-    """Whether they differ in numbers alone, as fold1 and fold2, or dates."""
+    """Return whether the names differ only in their numbers, like fold1 and fold2, or dates."""
     return len(names) > 1 and len({re.sub(r"\d+", "0", name.casefold()) for name in names}) == 1
 
 
 def split_named(name: str) -> bool | None:
-    """Whether a folder is held out, if its name says that and nothing else; otherwise None."""
+    """Return True if `name` is just the name of a held-out split, False for a training split, and otherwise None."""
     words = [word for word in _words(name) if word not in EMPTY_WORDS]
     return SPLITS.get(words[0]) if len(words) == 1 else None
 
 
 def in_both_splits(folders: Collection[str]) -> set[str]:
-    """The names that these paths have directly below both train and test, which is how people lay out classes."""
+    """Return the folder names that occur directly below both train and test, which are probably classes."""
     ends = [folder.split("/")[-2:] for folder in folders if "/" in folder]
     trained, tested = ({name for outer, name in ends if split_named(outer) is part} for part in (False, True))
     both = {name for name in trained & tested if not BINS.fullmatch(_spaced(name))}
@@ -121,21 +131,21 @@ def in_both_splits(folders: Collection[str]) -> set[str]:
 
 
 def is_anonymous(name: str) -> bool:
-    """Whether a folder is named after a date, a device, a batch or an item."""
-    return bool(
-        UNSORTED.fullmatch(plain := _spaced(name)) or ANONYMOUS.fullmatch(plain) or IDENTIFIER.fullmatch(name.lower())
-    )
+    """Return whether a folder is named after a date, a device, a batch or an item."""
+    plain = _spaced(name)
+    return bool(UNSORTED.fullmatch(plain) or ANONYMOUS.fullmatch(plain) or IDENTIFIER.fullmatch(name.lower()))
 
 
 def unsorted_among(names: Collection[str]) -> set[str]:
-    """The folders that are not classes, even beside classes. Beside 500 and 1000, the name 2000 is not a year."""
+    """Return the folders of unsorted pictures, such as DCIM or 2024. Next to 500 and 1000, 2000 is not a year."""
     are_dates = all(is_anonymous(name) for name in names if name[0].isdecimal())
     return {name for name in names if UNSORTED.fullmatch(_spaced(name)) and (are_dates or not name[0].isdecimal())}
 
 
 def is_bin(name: str, folders: Collection[str]) -> bool:
-    """Whether a folder holds deleted or derived pictures. Beside glass and paper, trash is a class."""
-    plain, others = _spaced(name), map(_spaced, folders)
+    """Return whether a folder holds deleted or derived pictures. Next to "glass" and "paper", "trash" is a class."""
+    plain = _spaced(name)
+    others = map(_spaced, folders)
     if plain in TRASH:
         return not any(map(WASTE.match, others))
     if plain == "archive":
@@ -146,7 +156,7 @@ def is_bin(name: str, folders: Collection[str]) -> bool:
 
 
 def doubtful_among(classes: Collection[str]) -> list[str]:
-    """The classes that may be a mistake: "iPhone 13", "images" or "cat (1)" beside "cat", but not "phone" or "May"."""
+    """Return class names that may be mistakes, such as "iPhone 13", "images" or "cat (1)", but not "phone" or "May"."""
     plain = {name for name in classes if name.isalnum() and name.casefold() not in ("images", "photos", "pictures")}
     found = {name for name in classes if is_bin(name, classes) or (is_anonymous(name) and name not in plain)}
     found |= {name for name in classes if (copy := COPIED.fullmatch(name)) and copy[1] in classes}
@@ -160,24 +170,24 @@ def _spaced(name: str) -> str:
 
 
 def part_of(name: str) -> bool | None:
-    """Whether a file is held out, by the words in its path, the last first; None where it does not say."""
+    """Return whether a file is held out according to the last split name in its path, or None if there is none."""
     return next((PARTS[word] for word in reversed(_words(name)) if word in PARTS), None)
 
 
 def _class_in(name: str) -> str:
-    """What is left of a folder's name without the word for its part, with digits and signs: cd4- for train_CD4-."""
+    """Remove the split from a folder name, keeping digits and signs: train_CD4- becomes cd4-."""
     word = "|".join(sorted(PARTS, key=len, reverse=True))
     return re.sub(rf"^({word})[ _.-]?|[ _.-]?({word})$|[ _.-]({word})(?=[ _.-])", "", name.casefold(), count=1)
 
 
 def are_repeated(inside: Collection[Collection[str]]) -> bool:
-    """Whether most names of inner folders are in several of the outer ones: those do not tell what is in them."""
+    """Return whether at least half of the subfolder names occur in more than one parent folder."""
     counts = Counter(name.casefold() for names in inside for name in set(names))
     return len(counts) > 1 and 2 * sum(count > 1 for count in counts.values()) >= len(counts)
 
 
 def _words(name: str) -> Sequence[str]:
-    """In small letters: training, set for TrainingSet, training_set and trainingset."""
+    """Split a name into lower-case words. TrainingSet, training_set and trainingset all give training and set."""
     words: list[str] = []
     for word in re.findall(r"[^\W\d_]+", re.sub(r"(?<=[^\W\d_A-Z])(?=[A-Z])", " ", name)):
         word = word.casefold()

@@ -44,7 +44,7 @@ def is_in_test_folder(folders: Sequence[str]) -> bool:
 
 
 def schema_of_photos(tree: Tree, items: Sequence[Item]) -> Schema | None:
-    """Return a schema that gives these items their classes and sides, or None if no layout does."""
+    """Return a schema that gives these items their classes and splits, or None if no layout does."""
     classes = in_order({item.label for item in items})
     has_split = len({bool(item.is_held_out) for item in items}) > 1
     sample = items[:: 1 + len(items) // SAMPLED]

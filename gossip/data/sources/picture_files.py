@@ -1,4 +1,4 @@
-"""Tells pictures from the other files of a folder or an archive, by their content where the name leaves it open."""
+"""Identifies picture files by their suffix, or by their content if the suffix is inconclusive."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ ARCHIVES = "archives beside the pictures; unpack them to use them"
 CLOSED = "files that cannot be opened"
 MISSED = (RAW, OTHER_FORMATS, PLACEHOLDERS, CLOSED)  # these may be photos that their owner expects to be read
 
-# The suffix counts first: most raw photos are TIFF files, of which Pillow would read only the thumbnail.
+# The suffix takes precedence: most raw photos are TIFF files, of which Pillow would read only the thumbnail.
 SUFFIXES = {
     RAW: "3fr arw cr2 cr3 crw dcr dng erf gpr iiq kdc mef mos mrw nef nrw orf pef raf raw rw2 rwl sr2 srf srw x3f",
     OTHER_FORMATS: "heic heif hif jxl jp2 j2k jxr psd xcf svg eps dcm exr hdr tga pcx qoi fits",
     PLACEHOLDERS: "icloud nextcloud owncloud cloud",
     VIDEOS: "mov mp4 m4v avi mkv webm mts 3gp mpg wmv",
     ARCHIVES: "zip tm tar tgz tbz2 txz rar 7z",
-    NO_PICTURES: "json txt cls xml xmp aae csv thm",  # one beside each picture: not worth opening
+    NO_PICTURES: "json txt cls xml xmp aae csv thm",  # sidecar files, which are not worth opening
 }
 BY_SUFFIX = {suffix: reason for reason, suffixes in SUFFIXES.items() for suffix in suffixes.split()}
 SIGNATURES = {
@@ -48,15 +48,19 @@ SIGNATURES = {
 
 
 def is_picture(name: str) -> bool:
-    """Whether a file is called like a picture that can be read."""
+    """Return whether a file name has the suffix of a supported picture format."""
     stem, _, end = name.rstrip("/").rpartition("/")[2].rpartition(".")
     return bool(stem) and f".{end.lower()}" in PICTURE_SUFFIXES
 
 
 def why_left_out(name: str, read: Callable[[str, int], bytes]) -> str:
-    """The reason, or "" for a picture. read: gives so many of a file's first bytes.
+    """Return the reason to skip a file, or "" if it is a picture.
 
-    A file that is called like a picture is not opened: if it is none, that shows when it is decoded.
+    Files with a picture suffix are not opened here; invalid ones are caught when they are decoded.
+
+    Args:
+        name: The file's name.
+        read: Called as `read(name, size)` to get the file's first bytes.
     """
     if is_picture(name):
         return ""
@@ -73,11 +77,11 @@ def why_left_out(name: str, read: Callable[[str, int], bytes]) -> str:
 
 
 def by_signature(head: bytes) -> str:
-    """Why a file that begins so cannot be read as a picture; "" where its beginning does not say."""
+    """Return the reason to skip a file based on its magic bytes, or "" if they give none."""
     found = (reason for reason, signature in SIGNATURES.items() if re.match(signature, head, re.DOTALL))
     return "" if READABLE.match(head) else next(found, "")
 
 
 def why_hidden(name: str) -> str:
-    """The reason for a hidden file. iCloud leaves .IMG_1.jpg.icloud in place of a photo that it has moved."""
+    """Return the reason to skip a hidden file. iCloud replaces an offloaded photo with .IMG_1.jpg.icloud."""
     return PLACEHOLDERS if name.endswith(".icloud") and "/._" not in f"/{name}" else HIDDEN

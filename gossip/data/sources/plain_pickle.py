@@ -1,8 +1,8 @@
-"""Reads pickles of plain values and numpy arrays without unpickling, which would run whatever a file says.
+"""Reads pickles of plain values and NumPy arrays without `pickle.load`, which can execute arbitrary code.
 
-`pickletools` takes the file apart into its instructions; those that plain values need are carried out here, and a file
-with any other is refused. The one function that is "called" is numpy's, to describe an array. What a file may build is
-bounded, because a few bytes can describe a value that holds another one, or the same one again and again, for ever.
+`pickletools` parses the opcodes. Only those needed for plain values are interpreted, and any other is rejected.
+NumPy's array constructors are recorded but never called. Size and depth are limited, because a few bytes can
+describe a recursive or exponentially large value.
 """
 
 from __future__ import annotations
@@ -23,20 +23,22 @@ TEXTS = {
 CONSTANTS = {"NONE": None, "NEWTRUE": True, "NEWFALSE": False}
 EMPTY = {"EMPTY_DICT": dict, "EMPTY_LIST": list, "EMPTY_TUPLE": tuple}
 TUPLES = {"TUPLE1": 1, "TUPLE2": 2, "TUPLE3": 3}
-ARRAY, DTYPE = "_reconstruct", "dtype"
+ARRAY = "_reconstruct"
+DTYPE = "dtype"
 NUMBER_MAX = 2**64
-DEPTH_MAX = 8  # of lists within lists: pixels of images take 5
+DEPTH_MAX = 8  # nesting depth; images stored as lists need 5
 INNER_MAX = 2_000_000  # lists, tuples and the like in one file
 _MARK = object()
 
 
 class _Described:
-    """An array or its type, before and after its state is known."""
+    """A recorded call that constructs a NumPy array or dtype. The BUILD opcode fills in its state."""
 
     __slots__ = ("arguments", "name", "state")
 
     def __init__(self, name: str, arguments: tuple[Any, ...]) -> None:
-        self.name, self.arguments = name, arguments
+        self.name = name
+        self.arguments = arguments
         self.state: tuple[Any, ...] = ()
 
     def value(self) -> Any:
@@ -53,7 +55,7 @@ class _Described:
 
 
 def read_plain_pickle(content: bytes, name: str) -> dict[str, Any]:
-    """The dictionary that a file holds, its keys as text. Raises DataError."""
+    """Parse a pickled dictionary and decode its keys to strings. Raises DataError for any other content."""
     try:
         found = _run(content)
         if _size(found, {}, DEPTH_MAX) > 2 * len(content):  # without repetition each value takes a byte at least
@@ -64,9 +66,9 @@ def read_plain_pickle(content: bytes, name: str) -> dict[str, Any]:
 
 
 def _size(value: Any, known: dict[int, int], levels: int) -> int:
-    """The values in a value, as often as they occur. Raises ValueError where lists nest too deeply, or hold themselves.
+    """Count the elements of a nested value, including repeats. `known` caches the counts by object id.
 
-    known: sizes by id, of what was measured before.
+    Raises ValueError if the value is recursive or nested deeper than `levels`.
     """
     if not isinstance(value, list | tuple | dict):
         return 1
@@ -79,7 +81,7 @@ def _size(value: Any, known: dict[int, int], levels: int) -> int:
 
 
 def _run(content: bytes) -> Any:
-    """Carry out the instructions. Raises ValueError and others for what plain values do not need."""
+    """Interpret the opcodes and return the value. Raises ValueError for an unsupported opcode."""
     stack: list[Any] = []
     memo: dict[int, Any] = {}
     inner_count = 0
@@ -91,7 +93,8 @@ def _run(content: bytes) -> Any:
         return found
 
     for code, value, _ in pickletools.genops(content):
-        kind, argument = code.name, cast("Any", value)
+        kind = code.name
+        argument = cast("Any", value)
         if kind in ("PROTO", "FRAME"):
             continue
         if kind == "STOP":
@@ -147,7 +150,7 @@ def _run(content: bytes) -> Any:
 
 
 def _pairs(inner: list[Any]) -> dict[Any, Any]:
-    """A dictionary of keys and values in turn. Keys are text or numbers: hashing a deep tuple would end the process."""
+    """Build a dict from alternating keys and values. Keys must be scalars: hashing a deep tuple can crash Python."""
     if not all(isinstance(key, str | bytes | int | float | None) for key in inner[::2]):
         raise TypeError("a key that is no text")
     return dict(zip(inner[::2], inner[1::2], strict=True))
@@ -160,7 +163,7 @@ def _plain(value: Any) -> Any:
 
 
 def _text(value: Any) -> Any:
-    """Python 2 wrote text as bytes, which `pickletools` gives as Latin-1."""
+    """Decode a Python 2 string, which `pickletools` returns as Latin-1. Other values are returned unchanged."""
     if not isinstance(value, str | bytes):
         return value
     try:

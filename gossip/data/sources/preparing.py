@@ -1,7 +1,7 @@
 """Turns a source into a prepared data set (`chunks.py`): decoded, in one size, shuffled once, in chunks.
 
 The same source and the same options give the same files, byte for byte. A process that is killed leaves finished chunks
-and a journal, from which the next one goes on.
+and a journal, from which the next run resumes.
 """
 
 from __future__ import annotations
@@ -51,26 +51,31 @@ from gossip.platforms.limits import available_cores
 from gossip.util.atomic_files import write_atomically
 from gossip.util.text import parse_json
 
-# Small enough to begin with soon, and so many that dozens of nodes can divide them; no larger than comes in seconds.
-CHUNK_BYTES, CHUNKS = 4 << 20, 64
+# Chunks are small enough to download in seconds, and numerous enough to be divided among dozens of nodes.
+CHUNK_BYTES = 4 << 20
+CHUNKS = 64
 JOURNAL = "unfinished.jsonl"
 SAMPLED = 200  # items whose size is looked up before one is chosen for all
-SIDE, SIDE_OF_MANY, MANY = 64, 32, 20_000  # pixels; and from how many items on a smaller image must do
-HELD_OUT, HELD_OUT_OF_MANY, HELD_OUT_MAX = 0.2, 0.1, 10_000
+SIDE = 64  # default image height and width in pixels
+SIDE_OF_MANY = 32
+MANY = 20_000  # items from which a data set counts as large
+HELD_OUT = 0.2
+HELD_OUT_OF_MANY = 0.1
+HELD_OUT_MAX = 10_000
 PHOTO_SIDE_LEAST = 32  # pixels; smaller images, such as digits, are often nearly equal without being copies
-AHEAD = 2  # lots that are decoded while one is written
-TIMED = 8  # items decoded before the work, to say how long it will take
+AHEAD = 2  # batches that are decoded ahead of the one being written
+TIMED = 8  # items that are decoded to estimate the total time
 BURSTS = (
     "most held-out pictures nearly repeat a training picture, as in a video, so the accuracy is too high; for a fair "
     "one, put separate recordings into folders train and test. Examples"
 )
 
 Report = Callable[[int, int], None]
-"""Called with the items done and all items."""
+"""A progress callback, called with the number of finished items and the total."""
 
 
 class Decoded(NamedTuple):
-    """A lot as the content of a chunk. unreadable: why items were left out, by their place in the lot."""
+    """A decoded batch in chunk format. `unreadable` maps the positions of skipped items to their errors."""
 
     content: bytes
     sha256: str
@@ -79,12 +84,12 @@ class Decoded(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ImageOptions:
-    """How images are prepared; the defaults follow the data. size: height, width."""
+    """Options for preparing images. Those left as None are inferred from the data. `size` is (height, width)."""
 
     size: tuple[int, int] | None = None
     is_grey: bool | None = None
     fit: Fit = "pad"
-    held_out: float | None = None  # share of each class, where the source does not say
+    held_out: float | None = None  # share of each class to hold out if the source has no split
     seed: int = 1
     normalisation: tuple[tuple[float, ...], tuple[float, ...]] | None = None  # mean and std; None: as measured
 
@@ -95,7 +100,7 @@ Wishes = ImageOptions  # its name up to version 0.3.0
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Plan:
-    """What `prepare` will do. lots: the part and the items of each chunk."""
+    """The layout of the data set that `prepare` will write. `lots` holds the split and item indices of each chunk."""
 
     source: Source
     options: ImageOptions
@@ -110,12 +115,13 @@ class Plan:
 
     @property
     def bytes(self) -> int:
-        """On disk, at the end."""
+        """The size of the prepared samples on disk."""
         return self.samples * sample_bytes(self.shape, self.dtype)
 
     def seconds(self) -> float:
-        """How long it will take without a backbone, about, from a few items decoded now."""
-        began, numbers = time.perf_counter(), self.source.sampled(TIMED)
+        """Estimate the preparation time, excluding any backbone, by decoding a few items."""
+        began = time.perf_counter()
+        numbers = self.source.sampled(TIMED)
         for number in numbers:
             with contextlib.suppress(DataError, OSError):  # `prepare` reports both
                 self.source.reader.pixels(number, self.shape, self.options.fit)
@@ -123,9 +129,15 @@ class Plan:
 
 
 def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> Plan:
-    """Choose a shape for all, divide the items into parts, and shuffle them. Raises DataError.
+    """Choose a common sample shape, split and shuffle the items, and assign them to chunks.
 
-    classes: that others have too, the source's among them; then a few items are enough.
+    Args:
+        source: The labelled data.
+        options: The image size, held-out share and seed.
+        classes: The swarm's classes, which must include the source's. With these, two items are enough.
+
+    Raises:
+        DataError: If no sampled picture is readable, or there are too few items or classes.
     """
     shape = _shape(source, options)
     dtype = source.dtype if source.dtype != "uint8" and shape == source.reader.shape(0) else "uint8"
@@ -157,9 +169,21 @@ def _classes(source: Source) -> tuple[str, ...]:
 
 
 def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done, total: None) -> Recipe:
-    """Write the data set into a folder and return its recipe. Raises DataError.
+    """Write a data set to disk.
 
-    What cannot be read is left out and named in the source's oddities, as are held-out copies of training pictures.
+    Unreadable items and held-out duplicates of training pictures are skipped and added to the source's diagnostics.
+
+    Args:
+        planned: The result of `plan`.
+        folder: The output folder.
+        name: The data set's name.
+        report: A progress callback.
+
+    Returns:
+        The data set's recipe.
+
+    Raises:
+        DataError: If the folder cannot be written, or too few readable items remain.
     """
     pool = ThreadPoolExecutor(available_cores())
     try:
@@ -172,7 +196,7 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
         write_atomically(folder / NAMES, encoded_names(names, content), durable=False)
         write_atomically(folder / MANIFEST, content, durable=False)
         (folder / JOURNAL).unlink(missing_ok=True)
-        for half_written in (folder / "chunks").glob(".*"):  # by a process that was killed
+        for half_written in (folder / "chunks").glob(".*"):  # left behind by a killed process
             half_written.unlink()
     except OSError as error:
         raise DataError(f"{folder}: cannot be written ({cause(error)}); what is finished there is kept") from error
@@ -184,7 +208,15 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
 def recipe_of(
     manifest: Manifest, content: bytes, name: str, options: ImageOptions, photos: Photos | None = None
 ) -> Recipe:
-    """The recipe of a prepared data set. content: its manifest's. photos: where its samples are their features."""
+    """Build the recipe of a prepared data set.
+
+    Args:
+        manifest: Its manifest.
+        content: The bytes of the manifest file.
+        name: The data set's name.
+        options: The options with which it was prepared.
+        photos: The backbone details, if the samples are features of photos.
+    """
     mean, std = options.normalisation or (manifest.mean, manifest.std)
     listed = RecipeFile(role="manifest", name=MANIFEST, bytes=len(content), sha256=hashlib.sha256(content).hexdigest())
     of_pixels: Format = "cropped-chunks" if options.fit == "crop" else "chunks"
@@ -208,7 +240,7 @@ def recipe_of(
 
 
 def _shape(source: Source, options: ImageOptions) -> Shape:
-    """One for all: their own where they are small and alike, else a square that a CPU can train on."""
+    """Choose the sample shape: the original if all images are small and equal in size, or else a small square."""
     shapes = source.shapes(SAMPLED)
     if not shapes:
         raise DataError(f"{source.items[0].name}: not a readable picture, and neither are the others that were tried")
@@ -229,7 +261,7 @@ def _shape(source: Source, options: ImageOptions) -> Shape:
 
 
 def _are_grey(source: Source, numbers: Sequence[int]) -> bool:
-    """Whether pictures that are stored in colour show none, as scans often do."""
+    """Return whether pictures that are stored as RGB are actually greyscale, as scans often are."""
     for number in numbers[:: max(1, len(numbers) // TIMED)]:
         with contextlib.suppress(DataError):
             pixels = source.reader.pixels(number, (16, 16, 3), "pad").astype(np.int16)
@@ -239,7 +271,7 @@ def _are_grey(source: Source, numbers: Sequence[int]) -> bool:
 
 
 def _held_out(source: Source, options: ImageOptions) -> set[int]:
-    """The items to test with, where the source does not say: the same share of each class, by chance."""
+    """Choose the test indices at random, stratified by class."""
     count = len(source.items)
     share = options.held_out or min(HELD_OUT if count < MANY else HELD_OUT_OF_MANY, HELD_OUT_MAX / count)
     if any(item.group for item in source.items):
@@ -252,10 +284,10 @@ def _held_out(source: Source, options: ImageOptions) -> set[int]:
 
 
 def _held_out_of_member(source: Source, dtype: Dtype) -> set[int]:
-    """The same for a member who adds to its data while it trains: what was trained on is never held out later.
+    """Choose a member's test indices so that adding data later does not move training items into the test set.
 
-    So chance decides for each item by its name, and a class may have somewhat more or less than HELD_OUT. For float32
-    features the content decides where it can, so copies are on one side, at other members too. Swarms of earlier
+    Each item is assigned by a hash of its name, so a class's share only approximates HELD_OUT. For float32 features
+    the content is hashed where possible, which keeps duplicates in one split across all members. Swarms of earlier
     versions have no such features, so their members keep their split.
     """
     if any(item.group for item in source.items):
@@ -273,7 +305,7 @@ def _held_out_of_member(source: Source, dtype: Dtype) -> set[int]:
 
 
 def _draw(source: Source, number: int) -> int:
-    """A number below 2**32 that depends only on an item: on a photo's content, else on its name."""
+    """Return a 32-bit hash of a photo's content, or of the name of any other item."""
     told = source.items[number].name.encode(errors="replace")
     if source.photos:
         with contextlib.suppress(DataError):
@@ -291,7 +323,7 @@ def _refuse_full_disk(planned: Plan, folder: Path) -> None:
 
 
 def _fingerprint(planned: Plan) -> str:
-    """Of all that decides the files' content, but for the pictures themselves."""
+    """Hash everything that determines the output files, except the pictures' content."""
     told = (planned.source.items, planned.shape, planned.dtype, planned.options.fit, [part for part, _ in planned.lots])
     return hashlib.sha256(msgspec.json.encode((told, planned.lots))).hexdigest()
 
@@ -300,8 +332,10 @@ def _fingerprint(planned: Plan) -> str:
 
 
 def _write_chunks(planned: Plan, folder: Path, pool: ThreadPoolExecutor, report: Report) -> tuple[Manifest, list[str]]:
-    """Returns their manifest, and the names of the held-out samples. Raises DataError, OSError."""
-    source, found, done = planned.source, _Statistics(planned), 0
+    """Write all chunks, and return the manifest and the held-out samples' names. Raises DataError or OSError."""
+    source = planned.source
+    found = _Statistics(planned)
+    done = 0
     journal = _Journal(folder, _fingerprint(planned))
     chunks: list[Chunk] = []
     read: dict[Part, list[int]] = {part: [] for part in PARTS}
@@ -332,9 +366,9 @@ def _write_chunks(planned: Plan, folder: Path, pool: ThreadPoolExecutor, report:
 
 
 def _in_order(planned: Plan, journal: _Journal, pool: ThreadPoolExecutor) -> Iterator[Decoded | Iterator[Inputs | str]]:
-    """Each lot if it is finished, else its images as they are decoded, with a reason in place of an unreadable one.
+    """Yield each batch in order: from the journal if it is finished, or else as an iterator of images or errors.
 
-    The next lots are decoded while the caller writes one: Pillow does not hold the interpreter.
+    Later batches are decoded in threads while the caller writes, since Pillow releases the GIL.
     """
 
     def pixels(number: int) -> Inputs | str:
@@ -361,7 +395,7 @@ def _joined(planned: Plan, picked: Sequence[int], results: Sequence[Inputs | str
 
 
 def _note_unreadable(source: Source, number: int, error: str) -> None:
-    """Leave an item out. A file that is called .jpg may be a HEIC file or a placeholder."""
+    """Report an unreadable item, checking whether a ".jpg" is really a HEIC file or a cloud placeholder."""
     reason = ""
     with contextlib.suppress(DataError):
         reason = by_signature(source.reader.content(number))
@@ -371,11 +405,13 @@ def _note_unreadable(source: Source, number: int, error: str) -> None:
 def _leaked(
     source: Source, read: Mapping[Part, list[int]], pairs: list[tuple[int, int]], pool: ThreadPoolExecutor
 ) -> set[int]:
-    """The places of the held-out samples to leave out, since the model trains on the same picture.
+    """Return the positions in the test set of samples to drop because they duplicate a training picture.
 
-    read: the items in the chunks. pairs: of `Lookalikes`. Arrays keep a test part that they come with.
+    `read` holds the item indices of each split, and `pairs` the candidates from `Lookalikes`. A test split that was
+    supplied as an array is never changed.
     """
-    numbers, trained = [number for part in PARTS for number in read[part]], len(read["train"])
+    numbers = [number for part in PARTS for number in read[part]]
+    trained = len(read["train"])
     items = [source.items[number] for number in numbers]
     pairs = [(a, b) for a, b in pairs if a < trained <= b or items[a].label != items[b].label]
     if source.odd.found:
@@ -393,8 +429,9 @@ def _leaked(
 
 
 def _without(leaked: set[int], chunks: list[Chunk], folder: Path, planned: Plan) -> list[Chunk]:
-    """Write the held-out chunks, which are the last ones, again without the samples at these places."""
-    kept, first = [chunk for chunk in chunks if chunk.part == "train"], 0
+    """Rewrite the test chunks, which come last, without the samples at the `leaked` positions."""
+    kept = [chunk for chunk in chunks if chunk.part == "train"]
+    first = 0
     for number in range(len(kept), len(chunks)):
         images, labels = samples_in((folder / chunk_name(number)).read_bytes(), planned.shape, planned.dtype)
         (folder / chunk_name(number)).unlink()
@@ -410,17 +447,19 @@ def _without(leaked: set[int], chunks: list[Chunk], folder: Path, planned: Plan)
 def _preview(photos: Reader, number: int) -> bytes:
     try:
         return as_preview(photos.pixels(number, PREVIEW_SHAPE, "photo"))
-    except DataError:  # it has gone since its features were computed
+    except DataError:  # the photo was removed after its features were computed
         return b""
 
 
 class _Statistics:
-    """What the manifest says of the samples, from the chunks as they are."""
+    """Accumulates the manifest's statistics and the duplicate candidates from the written chunks."""
 
     def __init__(self, planned: Plan) -> None:
         self._planned = planned
         channels = planned.shape[2]
-        self._sums, self._squares, self._pixels = [0] * channels, [0] * channels, 0
+        self._sums = [0] * channels
+        self._squares = [0] * channels
+        self._pixels = 0
         source = planned.source
         self.are_photos = source.odd.found and (source.photos or min(planned.shape[:2]) >= PHOTO_SIDE_LEAST)
         self.lookalikes = Lookalikes(is_exact=not self.are_photos or planned.samples > COMPARED_MOST)
@@ -443,7 +482,7 @@ class _Statistics:
         return Chunk(part=part, samples=len(labels), bytes=len(content), sha256=sha256)
 
     def manifest(self, chunks: Sequence[Chunk], read: Mapping[Part, list[int]]) -> Manifest:
-        """read: the items in the chunks. Raises DataError where no sample is left to train on or to test with."""
+        """Build the manifest from the chunks and each split's item indices. Raises DataError if a split is empty."""
         if {chunk.part for chunk in chunks} != {*PARTS}:
             raise DataError("too few readable pictures are left to train on some and test with others")
         counts = {part: Counter(self._planned.source.items[number].label for number in read[part]) for part in PARTS}
@@ -465,24 +504,25 @@ class _Statistics:
 
 
 class _Journal:
-    """Which lots are finished, a line each, beside the chunks; the first line says of what work."""
+    """Records one line per finished batch so that preparation can resume. The first line is the plan's fingerprint."""
 
     def __init__(self, folder: Path, fingerprint: str) -> None:
-        self._folder, self._path = folder, folder / JOURNAL
+        self._folder = folder
+        self._path = folder / JOURNAL
         self._lines: dict[int, dict[str, Any]] = {}
         with contextlib.suppress(OSError, ValueError):  # the last line may be half written
             first, *rest = self._path.read_text(encoding="utf-8").splitlines()
             if parse_json(first) == fingerprint:
                 for line in map(parse_json, rest):
                     self._lines[line["lot"]] = line
-        # Written anew, since what is appended to half a line could not be read.
+        # Rewrite the file, because appending to a truncated line would corrupt the next entry.
         text = "".join(json.dumps(line) + "\n" for line in (fingerprint, *self._lines.values()))
         write_atomically(self._path, text.encode(), durable=False)
 
     def finished(self, lot: int) -> Decoded | None:
-        """What `finish` was given; None where that was never finished, or is not there as it was."""
+        """Load a finished batch, or return None if it is unfinished or its chunk is missing or damaged."""
         line = self._lines.get(lot)
-        if line is None or "left_out" not in line:  # earlier versions did not note which ones
+        if line is None or "left_out" not in line:  # earlier versions did not record the skipped items
             return None
         content = b""
         if line["sha256"]:

@@ -1,7 +1,7 @@
-"""Reads a large CSV file whole columns at a time: as fast as pandas, and into little memory.
+"""Reads large CSV files with a compiled kernel, as fast as pandas and with little memory.
 
-What is unusual about a table, such as lines above its heading or cells too many, is left to text_table.py, as are small
-ones, since the kernel must be compiled once.
+Irregular tables, such as those with lines above the header or extra cells, fall back to text_table.py. So do small
+files, for which compiling the kernel is not worthwhile.
 
 Opening 100,000 rows of 31 numbers takes a fifth of the CPU time of text_table.py, and half of its memory. pyarrow.csv
 is nearly as fast, but needs 1.5 times the memory, and is an optional package of 190 MB (analysis/bench/csv_readers.py).
@@ -24,7 +24,7 @@ from gossip.data.sources.text_table import AROUND, are_names
 from gossip.util.text import normalised
 
 BYTES_LEAST = 4 << 20
-HEAD_BYTES = 1 << 20  # of the file, from which its form is told
+HEAD_BYTES = 1 << 20  # leading bytes from which the dialect is inferred
 
 
 def read_columns(data: bytes, schema: Schema | None = None) -> Table | None:
@@ -51,9 +51,11 @@ def read_columns(data: bytes, schema: Schema | None = None) -> Table | None:
     is_headed = are_names(names, below)
     if is_headed and sum(map(bool, names)) <= max(1, len(names) // 2):  # a title
         return None
-    letters = np.frombuffer(data, np.uint8)[begin + is_headed * (len(lines[0].encode()) + 1) :]
+    header_bytes = len(lines[0].encode()) + 1 if is_headed else 0
+    letters = np.frombuffer(data, np.uint8)[begin + header_bytes :]
     has_commas = separator != "," and head.count(b",") > head.count(b".")
-    mark, border = ord(",") if has_commas else ord("."), ord(separator)
+    mark = ord(",") if has_commas else ord(".")
+    border = ord(separator)
     codes = [kernels.word_code(np.frombuffer(word.encode(), np.uint8), 0, len(word)) for word in MISSING if word]
     known = np.zeros(len(names), np.uint8)
     numbers = np.empty((len(names), data.count(b"\n") + 1))
@@ -78,7 +80,9 @@ def read_columns(data: bytes, schema: Schema | None = None) -> Table | None:
     except UnicodeDecodeError:
         return None
     while not names[-1] and not known[-1] and not any(columns[-1]):  # a separator at each line's end
-        names, columns, known = names[:-1], columns[:-1], known[:-1]
+        names = names[:-1]
+        columns = columns[:-1]
+        known = known[:-1]
     has_line_breaks = any("\n" in "".join(cells) for cells in columns if isinstance(cells, list))
     dialect = Dialect(delimiter=separator, header=is_headed, multiline=has_line_breaks)
     table = Table(names if is_headed else [""] * len(names), columns, dialect, "," if has_commas else ".")
@@ -88,7 +92,7 @@ def read_columns(data: bytes, schema: Schema | None = None) -> Table | None:
 
 
 def _texts(letters: NDArray[np.uint8], places: NDArray[np.int64]) -> list[str]:
-    """places: int64[n, 2], the begin and the end of each cell. Equal cells become one object."""
+    """Decode the cells at `places`, an int64[n, 2] array of start and end offsets. Equal cells share one string."""
 
     @cache
     def text_of(cell: bytes) -> str:

@@ -1,4 +1,4 @@
-"""Tells tables from other files by their content, since many are called adult.data, part-00000 or iris.csv.gz."""
+"""Detects tables by their content, since many have names such as adult.data, part-00000 or iris.csv.gz."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from gossip.data.sources.trees import FolderTree, Tree, read_at_most, unpacker_o
 from gossip.data.zips import DAMAGE
 from gossip.errors import DataError
 
-PARQUET = b"PAR1"  # how such a file begins
-WORKBOOKS = {"xl/workbook.xml", "xl/workbook.bin", "content.xml"}  # one is in each spreadsheet that is a zip file
-HEAD_BYTES = 1 << 18  # of a file, by which it is judged: some rows even of a table of pixels
-REGULAR = 0.8  # of a table's first lines have equally many cells
-ROWS_AMONG_OTHERS = 10  # that a table has at least, to be picked out of a folder
-OPENED_MOST = 50  # files of a folder
-# Names that say what a file is, although its lines may look like a table's.
+PARQUET = b"PAR1"  # magic bytes
+WORKBOOKS = {"xl/workbook.xml", "xl/workbook.bin", "content.xml"}  # every zip-based spreadsheet has one of these
+HEAD_BYTES = 1 << 18  # bytes inspected per file; enough for several rows even of pixel data
+REGULAR = 0.8  # share of the first lines that must have the same number of cells
+ROWS_AMONG_OTHERS = 10  # rows that a file needs to be detected as a table within a folder
+OPENED_MOST = 50  # files inspected per folder
+# Suffixes of files that are never tables, even if their lines look regular.
 NO_TABLES = (".toml", ".names", ".md", ".py", ".svg", ".xml", ".html", ".log", ".npz", *ARCHIVE_SUFFIXES)
-CONTROL = re.compile(r"[\x00-\x08\x0e-\x19\x1b-\x1f]")  # in no text; 1A ends the files of DOS
+CONTROL = re.compile(r"[\x00-\x08\x0e-\x19\x1b-\x1f]")  # marks binary data; 0x1A is allowed as the DOS end of file
 SETTING = re.compile(r"""^[ \t]*(\[+[\w. -]+\]+[ \t]*(#.*)?$|(?!sep=.$)[\w."-]+[ \t]*=)""", re.MULTILINE)  # TOML
 
 
 def is_table(path: Path) -> bool:
-    """Whether a path is a file with a table of any format, by its name or else by its content."""
+    """Return whether a path is a file with a table of any format, by its name or else by its content."""
     if not path.is_file():
         return False
     if path.name.lower().endswith((*SUFFIXES, ".parquet")) or is_parquet(path):
@@ -47,7 +47,7 @@ def is_table(path: Path) -> bool:
 
 
 def is_parquet(path: Path) -> bool:
-    """Whether a file is a Parquet file, or is called so and is no table of text."""
+    """Return whether a file has Parquet's magic bytes, or has the suffix .parquet and is not a text table."""
     with suppress(*DAMAGE):
         with path.open("rb") as file:
             begin = file.read(len(PARQUET) + 1)
@@ -58,7 +58,7 @@ def is_parquet(path: Path) -> bool:
 
 
 def parquet_files(folder: FolderTree) -> dict[str, Path]:
-    """A folder's Parquet files by name. Hive calls them 000000_0; _metadata and the like hold no rows."""
+    """Return a folder's Parquet files by name, including Hive's 000000_0 but not files such as _metadata."""
     named = {name: folder.paths[name] for name in folder.names if name.lower().endswith(".parquet")}
     others = [name for name in folder.names if not folder.paths[name].name.startswith("_")]
     if named or not any(is_parquet(folder.paths[name]) for name in others[:OPENED_MOST]):
@@ -67,7 +67,7 @@ def parquet_files(folder: FolderTree) -> dict[str, Path]:
 
 
 def tables_by_content(tree: Tree) -> list[str]:
-    """The files of a folder or an archive that hold a table of text, whatever they are called."""
+    """Return the files in a folder or archive whose content looks like a text table."""
     found = []
     for name in [*filter(_may_be_table, tree.names)][:OPENED_MOST]:
         with suppress(DataError, *DAMAGE):
@@ -81,7 +81,7 @@ def _may_be_table(name: str) -> bool:
 
 
 def _head(given: Path | bytes) -> bytes:
-    """The beginning of a file's content, unpacked where it is compressed. Raises one of DAMAGE."""
+    """Return the first bytes of a file, decompressed if necessary. Raises one of the exceptions in `DAMAGE`."""
     if isinstance(given, Path) and not given.is_file():  # reading a pipe would wait for ever
         return b""
     with given.open("rb") if isinstance(given, Path) else io.BytesIO(given) as file:
@@ -91,7 +91,7 @@ def _head(given: Path | bytes) -> bytes:
 
 
 def _is_text_table(head: bytes, rows_least: int) -> bool:
-    """Whether a file begins like JSON, or with lines of equally many cells. An experiment file is no table."""
+    """Return whether a file starts like JSON or with rows of equal width. TOML experiment files are excluded."""
     is_wide = head[:2] in (b"\xff\xfe", b"\xfe\xff")
     text = head.decode("utf-16" if is_wide else "utf-8-sig", "replace").replace("\r\n", "\n").replace("\r", "\n")
     if len(head) == HEAD_BYTES and "\n" in text:

@@ -68,7 +68,7 @@ class Dialect(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class PhotoLayout(msgspec.Struct, frozen=True, kw_only=True):
-    """Where photos that no table lists have their class."""
+    """Specifies which part of a photo's path gives its class when there is no label table."""
 
     # "folder" is the outermost folder that is named after a class. The other values are those of --label.
     label: Annotated[str, Meta(pattern=r"^(filename|folder(:-?[1-9]\d?(\+-?[1-9]\d?)*)?)\Z")] = "folder"
@@ -94,7 +94,7 @@ class Schema(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_complete(self) -> bool:
-        """Whether data can be read by it. A table of photos with a column for each class has no label column."""
+        """Whether the schema suffices to read the data. It does not for a photo table with one-hot label columns."""
         return bool(self.column_with("label") if self.columns else self.photos)
 
     def to_toml(self) -> str:
@@ -112,14 +112,14 @@ class Schema(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, kw_only=True)
 class ReadOptions:
-    """What decides how data are read, apart from the data and --label."""
+    """Options that control how data are read, other than --label."""
 
     schema_file: str = ""
     group: str = ""  # a column, NO_GROUP, or "" to detect one
     is_private: bool = False  # with --epsilon: refuse guesses that depend on a single sample
     known_classes: tuple[str, ...] = ()  # declared with --classes, or those of a swarm or model
     known_columns: tuple[str, ...] = ()  # the columns that a swarm or model reads
-    on_guess: Callable[[str], object] = field(default=lambda line: None, compare=False)  # told what becomes public
+    on_guess: Callable[[str], object] = field(default=lambda line: None, compare=False)  # receives each public guess
 
     @classmethod
     def from_user(cls, schema: str | Path | None, group: str) -> ReadOptions:

@@ -26,9 +26,9 @@ from gossip.data.sources.stability import refuse_unstable
 from gossip.data.sources.table import Table, find_title, split_compounds, split_wanted, title_words
 from gossip.errors import DataError
 
-CODES_MOST = 10  # distinct values in the first column of a table without a header, which then may be its label
+CODES_MOST = 10  # without a header, a first column with this few distinct values may be the label
 ROW_NUMBER_TITLES = {"", "index", "indexlevel0", "unnamed0", "no", "nr", "row", "rownumber", "rownames"}
-NUMBER_WORDS = {"no", "nr", "num", "number", "nummer", "key"}  # that end the title of an identifier: customer_no
+NUMBER_WORDS = {"no", "nr", "num", "number", "nummer", "key"}  # last word of an ID title, as in customer_no
 NOT_IDS = {"acid", "fluid", "grid", "humid", "hybrid", "lipid", "liquid", "paid", "solid", "void"}
 FREE_TEXT_CHARS = 20  # average length, from which cells that are nearly all different are called free text
 
@@ -103,7 +103,11 @@ class _Guesser:
     """Guesses in two stages: `fields` at once, and in `schema` whatever depends on the label."""
 
     def __init__(self, table: Table, name: str, label: str, options: ReadOptions, odd: Oddities) -> None:
-        self._table, self._name, self._label, self._options, self._odd = table, name, label, options, odd
+        self._table = table
+        self._name = name
+        self._label = label
+        self._options = options
+        self._odd = odd
         by_title = table.by_title()
         self._heads = dict(zip(by_title, table.heads, strict=False))
         identifiers = [title for title in by_title if self._heads[title] and self._is_named_like_id(title)]

@@ -1,4 +1,4 @@
-"""What every kind of data becomes: numbered items with a name and a label, whose pixels can be asked for."""
+"""Defines `Source`, the common form of all input data: labelled items and a reader that loads them by index."""
 
 from __future__ import annotations
 
@@ -20,11 +20,13 @@ from gossip.data.sources.schema import Field, Schema
 from gossip.errors import DataError
 from gossip.util.column_format import ColumnFormat
 
-HELD_OUT_FROM = 5  # a class with fewer items is trained on whole
+HELD_OUT_FROM = 5  # smaller classes are used entirely for training
 CELL_CHARS_SHOWN = 40
-DIGITS_MAX = 100  # of a number in a label; Python reads 4,300 at most
+DIGITS_MAX = 100  # longest digit string that is parsed; Python's own limit is 4,300
 
-ROWS_IN_BYTES_MAX, KEPT_APART_MIN = 128, 2 / 3  # see `Source.as_published`
+# see `Source.as_published`
+ROWS_IN_BYTES_MAX = 128
+KEPT_APART_MIN = 2 / 3
 
 
 class Item(NamedTuple):
@@ -37,13 +39,14 @@ class Item(NamedTuple):
 
 
 class Oddities:
-    """What is odd in the data, by kind, with the names that show it. Training goes on without these, or with them.
+    """Collects non-fatal warnings about the data, grouped by kind, with the affected files, rows or columns.
 
-    For picture files it also collects their account. found, classes_from: as in `Account`.
+    For picture files it also collects the file summary. See `Account` for `found` and `classes_from`.
     """
 
     def __init__(self) -> None:
-        self.found, self.classes_from = 0, ""
+        self.found = 0
+        self.classes_from = ""
         self.table_schema: Schema | None = None  # of the table that gave the pictures their classes
         self.left_out: dict[str, list[str]] = {}
         self._names: dict[str, list[str]] = {}
@@ -51,7 +54,7 @@ class Oddities:
         self._row_counts: dict[str, int] = {}  # for kinds that are reported with their share of the rows
 
     def add(self, kind: str, *names: str) -> None:
-        """kind: words that go before a count, such as "pictures that cannot be read"."""
+        """Record `names` under the heading `kind`, such as "pictures that cannot be read"."""
         if names:
             self._names.setdefault(kind, []).extend(names)
 
@@ -64,13 +67,14 @@ class Oddities:
 
     def take_left_out(self) -> dict[str, str]:
         """Remove what `leave_out` has added, and return one reason for each name."""
-        taken, self.left_out = self.left_out, {}
+        taken = self.left_out
+        self.left_out = {}
         for reason in taken:
             self._names.pop(as_kind(reason), None)
         return {name: reason for reason, names in taken.items() for name in names}
 
     def account(self, read: int) -> Account:
-        """read: how many pictures were decoded and used."""
+        """Build the file summary, given the number of pictures that were decoded and used."""
         left_out = (
             LeftOut(reason, len(names), (*dict.fromkeys(names),)[:NAMES_KEPT])
             for reason, names in self.left_out.items()
@@ -78,7 +82,7 @@ class Oddities:
         return Account(self.found, read, self.classes_from, (*left_out,))
 
     def add_of_features(self, kind: str, *names: str) -> None:
-        """`add` what holds only while a table's own columns decide its features."""
+        """Record a warning that applies only if the features are inferred from this table, not set by a swarm."""
         self._of_features.add(kind)
         self.add(kind, *names)
 
@@ -89,7 +93,7 @@ class Oddities:
             self._row_counts[kind] = rows
 
     def add_loss(self, kind: str, cells: Sequence[str], rows: int) -> None:
-        """Call `add_share` for cells that lose information while a table's own columns decide its features."""
+        """Record cells that lose information when encoded. `forget_features` removes these warnings too."""
         self._of_features.add(kind)
         self.add_share(kind, cells, rows)
 
@@ -98,7 +102,7 @@ class Oddities:
         self._names = {kind: names for kind, names in self._names.items() if kind not in self._of_features}
 
     def forget_left_out(self, titles: Collection[str]) -> None:
-        """These columns have features after all."""
+        """Withdraw the "left out" warnings for columns that have since been given features."""
         for kind in [kind for kind in self._names if kind in self._of_features and kind.endswith("left out")]:
             self.add(kind, *(name for name in self._names.pop(kind) if name not in titles))
 
@@ -113,7 +117,7 @@ class Oddities:
             self.add(kind, *names)
 
     def lines(self) -> list[str]:
-        """A line for each kind: how many, and the first few names, each once."""
+        """Format one line per kind of warning, with a count and a few example names."""
         return [self._line(kind, names) for kind, names in self._names.items()]
 
     def large_losses(self, share: float) -> list[str]:
@@ -139,22 +143,27 @@ class Oddities:
 
 
 class Reader(Protocol):
-    """Gives the pixels of items, by number. Several threads call it at once."""
+    """Loads samples by index. Implementations must be thread-safe."""
 
     def shape(self, number: int) -> Shape:
-        """The item's own size, without decoding more than its header. Raises DataError."""
+        """Return an item's original shape, decoding only its header. Raises DataError."""
 
     def content(self, number: int) -> bytes:
-        """What the item is stored as: equal for copies of it, whatever their names. Raises DataError."""
+        """Return an item's stored bytes, which are equal for duplicates. Raises DataError."""
 
     def pixels(self, number: int, shape: Shape, fit: Fit) -> Inputs:
-        """uint8[shape], or its float32 features of this shape. fit: as for `read_image`. Raises DataError."""
+        """Return uint8 pixels or float32 features of this shape. See `read_image` for `fit`. Raises DataError."""
 
 
 class Photos(NamedTuple):
-    """Where a source's features come from.
+    """The photos and the backbone from which a source's features are computed.
 
-    load: gets the backbone ready, which may take a download. is_new: whether an item's features are not cached yet.
+    Attributes:
+        reader: Reads the original photos.
+        backbone: The backbone's name.
+        backbone_sha256: The backbone's checksum.
+        load: Loads the backbone, downloading it if necessary.
+        is_new: Returns whether an item's features are missing from the cache.
     """
 
     reader: Reader
@@ -166,11 +175,17 @@ class Photos(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Source:
-    """Labelled data of any origin.
+    """Labelled data from any input format.
 
-    columns: (name, low, high) of each number of a table; () for pictures. label: the table's column with the classes.
-    cells: gives the items' cells by title, without the label; None for pictures. dtype: of the reader's samples.
-    photos: where the samples are features that a backbone computes.
+    Attributes:
+        items: The name, label and split of each sample.
+        reader: Loads the samples.
+        odd: Warnings about the data.
+        columns: (name, low, high) for each feature of a table; () for pictures.
+        label: The title of a table's label column.
+        cells: Returns a table's cells by column title, without the label; None for pictures.
+        dtype: The type of the reader's samples.
+        photos: Set if the samples are features computed by a backbone.
     """
 
     items: Sequence[Item]
@@ -186,7 +201,7 @@ class Source:
 
     @property
     def classes(self) -> tuple[str, ...]:
-        """The labels that occur, in the order in which people count: 2 before 10."""
+        """The distinct labels in natural order (2 before 10)."""
         return in_order({item.label for item in self.items})
 
     @property
@@ -197,11 +212,11 @@ class Source:
         return {name: Field(type="number") for name, _, _ in self.columns}
 
     def sampled(self, count: int) -> range:
-        """The numbers of about so many items, evenly spread."""
+        """Return about `count` evenly spaced item indices."""
         return range(0, len(self.items), max(1, len(self.items) // count))
 
     def shapes(self, count: int) -> list[Shape]:
-        """Of `sampled` items. Unreadable ones are skipped here, and named when they are prepared."""
+        """Return the shapes of about `count` items. Unreadable ones are skipped here and reported by `prepare`."""
         shapes = []
         for number in self.sampled(count):
             with suppress(DataError):
@@ -209,16 +224,16 @@ class Source:
         return shapes
 
     def by_class(self, numbers: Iterable[int]) -> dict[str, list[int]]:
-        """The numbers of these items by label, in the given order."""
+        """Group item indices by label, preserving their order."""
         found: dict[str, list[int]] = {}
         for number in numbers:
             found.setdefault(self.items[number].label, []).append(number)
         return found
 
     def as_published(self) -> Source:
-        """A small table in bytes, where these tell most of each column's numbers apart; any other source unchanged.
+        """Quantise a small table to uint8 if most values in each column stay distinct; otherwise return `self`.
 
-        All versions then prepare the same files, whose checksum an experiment may state.
+        All versions of gossip then prepare identical files, so a checksum in a published experiment stays valid.
         """
         if not self.columns or self.dtype == "uint8" or len(self.items) > ROWS_IN_BYTES_MAX:
             return self
@@ -230,10 +245,11 @@ class Source:
 
 
 class Pictures:
-    """Reads picture files. content: the file of an item, by number; names: for errors."""
+    """Reads picture files. `content` returns a file's bytes by index, and `names` are used in errors."""
 
     def __init__(self, content: Callable[[int], bytes], names: Sequence[str]) -> None:
-        self._content, self._names = content, names
+        self._content = content
+        self._names = names
 
     def shape(self, number: int) -> Shape:
         return picture_shape(self._content(number), self._names[number])
@@ -246,7 +262,7 @@ class Pictures:
 
 
 class Pixels:
-    """Reads an array. images: [n, height, width, channels]. Features become pixels if they must be resized."""
+    """Reads from an [n, height, width, channels] array. Float features are quantised if they must be resized."""
 
     def __init__(self, images: Inputs) -> None:
         self._images = images
@@ -266,10 +282,11 @@ class Pixels:
 
 
 class Selection:
-    """Reads items of other readers. For each item, readers has its reader, and numbers its number there."""
+    """Combines items of other readers: item i is read from `readers[i]` at `indices[i]`."""
 
     def __init__(self, readers: Sequence[Reader], numbers: Sequence[int]) -> None:
-        self._readers, self._numbers = readers, numbers
+        self._readers = readers
+        self._numbers = numbers
 
     def shape(self, number: int) -> Shape:
         return self._readers[number].shape(self._numbers[number])
@@ -282,7 +299,7 @@ class Selection:
 
 
 def in_order(labels: Iterable[str]) -> tuple[str, ...]:
-    """Sorted, with numbers inside by their value."""
+    """Sort labels in natural order, comparing embedded numbers by value."""
     return tuple(sorted(labels, key=lambda label: ([_part(part) for part in re.split(r"(\d+)", label)], label)))
 
 

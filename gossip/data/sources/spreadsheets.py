@@ -15,21 +15,31 @@ from gossip.platforms.shell import install_extra
 
 SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 UNPACKED_MAX = 1 << 29  # a million rows of ten numbers
-BEGINNINGS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # of such files
-HEADED_WITHIN = 20  # rows: above the columns' names there may be a title
-# Of the rectangle around a sheet's cells, all of which become Python objects. A cell with content takes several bytes.
-CELLS_ALWAYS_READ, CELLS_PER_BYTE = 2_000_000, 10
+BEGINNINGS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # zip-based formats and legacy .xls
+HEADED_WITHIN = 20  # rows searched for the header, which may follow a title
+# Limits on a sheet's bounding box, whose cells all become Python objects. A filled cell takes several bytes on disk.
+CELLS_ALWAYS_READ = 2_000_000
+CELLS_PER_BYTE = 10
 NOT_READ = "sheets of {} that are not read"
 
 
 def rows_of_spreadsheet(
     data: bytes, name: str, odd: Oddities, column: str = "", sheet_name: str = ""
 ) -> tuple[str, Iterator[Sequence[str]]]:
-    """Return the name and rows of `sheet_name`, or of the largest visible sheet.
+    """Read one sheet, by default the largest visible one. Hidden sheets are used only if all others are empty.
 
-    Raises DataError, also where the package is missing.
+    Args:
+        data: The file's content.
+        name: Its name in messages.
+        diagnostics: Receives the sheets that are not read.
+        column: A column title. Sheets that have it are preferred.
+        sheet_name: The sheet to read, or "" to choose one.
 
-    column: a heading; sheets that have it come first. A hidden sheet is read only where all visible ones are empty.
+    Returns:
+        The sheet's name and its rows as text.
+
+    Raises:
+        DataError: If the file is unreadable, empty or too large, or python-calamine is not installed.
     """
     try:
         from python_calamine import CalamineError, CalamineWorkbook, SheetVisibleEnum
@@ -47,7 +57,8 @@ def rows_of_spreadsheet(
         if sheet_name and sheet_name not in book.sheet_names:
             raise DataError(f"{name}: the schema names the sheet {sheet_name!r}; it has {', '.join(book.sheet_names)}")
         if sheet_name:
-            visible, hidden = [sheet_name], []
+            visible = [sheet_name]
+            hidden = []
         filled = _filled(book, visible, size) or _filled(book, hidden, size)
     except (CalamineError, ValueError, OSError) as error:
         raise DataError(f"{name}: cannot be read as a spreadsheet ({error}); save it as CSV") from error
@@ -63,13 +74,13 @@ def rows_of_spreadsheet(
 
 
 def about_sheets(name: str, odd: Oddities) -> str:
-    """For the end of an error about a table: which of several sheets was read; "" where there was no choice."""
+    """Return a suffix for error messages that says which sheet was read, or "" if there was only one."""
     told = next((line for line in odd.lines() if line.startswith(NOT_READ.format(name))), "")
     return told and f"; {told}; --label COLUMN chooses the sheet that has this column"
 
 
 def _filled(book: Any, sheets: Sequence[str], size: int) -> dict[str, list[list[object]]]:
-    """The rows with content, by sheet. size: the file's bytes, unpacked. Raises ValueError, CalamineError."""
+    """Return each sheet's non-empty rows. `size` is the uncompressed file size. Raises ValueError or CalamineError."""
     found = {}
     for title in sheets:
         sheet = book.get_sheet_by_name(title)
@@ -90,12 +101,12 @@ def _has(rows: Sequence[Sequence[object]], column: str) -> bool:
 def _unpacked_bytes(data: bytes) -> int:
     try:
         return sum(member.file_size for member in zipfile.ZipFile(io.BytesIO(data)).infolist())
-    except DAMAGE:  # an older .xls, which is not packed, or a damaged file, of which the package tells more
+    except DAMAGE:  # an uncompressed .xls file, or a damaged file that python-calamine will report
         return len(data)
 
 
 def _text(cell: object) -> str:
-    """As a CSV file has it: 3 for 3.0, and dates as 2024-05-01."""
+    """Format a cell as in a CSV export: 3 for 3.0, and dates as 2024-05-01."""
     if isinstance(cell, float) and cell.is_integer() and abs(cell) < 1e15:
         return str(int(cell))
     if isinstance(cell, datetime.datetime) and cell.time() == datetime.time():

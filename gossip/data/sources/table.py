@@ -36,7 +36,7 @@ class Table(NamedTuple):
     heads: Sequence[str]  # the header's cells; all "" if there is none
     columns: Sequence[Cells]
     dialect: Dialect = Dialect()
-    decimal: DecimalMark = "."  # that the file has in the columns which are parsed already
+    decimal: DecimalMark = "."  # the file's decimal mark, for columns that are already parsed
 
     def with_rows(self, rows: np.ndarray) -> Table:
         """Return the table with only the rows at these ascending indices."""

@@ -1,4 +1,4 @@
-"""Reads a table of any format as rows of text, for a model that is to classify them."""
+"""Reads a table of any format as rows of text, for prediction."""
 
 from __future__ import annotations
 
@@ -13,7 +13,12 @@ from gossip.errors import DataError
 
 
 def rows_in(path: Path, odd: Oddities) -> Rows:
-    """The rows of a file, or of a folder of Parquet files, as for `read_rows`. Raises DataError, MissingExtraError."""
+    """Read a table file, or a folder of Parquet files, as rows of text including any header.
+
+    Raises:
+        DataError: If the path is not a readable table.
+        MissingExtraError: If it is Parquet and pyarrow is not installed.
+    """
     if path.is_dir() or is_parquet(path):
         files = parquet_files(FolderTree(path)) if path.is_dir() else {path.name: path}
         if not files:

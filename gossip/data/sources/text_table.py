@@ -34,12 +34,12 @@ from gossip.errors import DataError, cause
 
 SUFFIXES = (".csv", ".tsv", ".txt", ".jsonl", ".ndjson", ".json", *SPREADSHEETS)
 MALFORMED = "malformed lines of {}, such as with an unclosed quote, left out"
-AROUND = " \t\u00a0\ufeff"  # cells
-COUNTED_LEAST = 8  # columns that are called 0, 1, 2 ...: fewer may be the first row of numbers
-KNOWN_MAX = 50_000  # different cells that are kept once
-OVERLONG = 1_000  # times the cells of any other row: all would be filled up to it, and each column takes time
+AROUND = " \t\u00a0\ufeff"  # characters stripped from both ends of a cell
+COUNTED_LEAST = 8  # columns needed to take a row 0, 1, 2 ... for a header and not for data
+KNOWN_MAX = 50_000  # distinct cell strings that are interned
+OVERLONG = 1_000  # reject a row this many times wider than all others, since padding them would be slow
 UNPACKED_MAX = 1 << 30  # bytes of a compressed table
-RECURRING = 0.8  # of a first row's cells occur again in their columns, where it is a row like the others
+RECURRING = 0.8  # the first row is data if this share of its cells recurs in their columns
 
 Rows = list[list[str]]
 
@@ -208,7 +208,7 @@ def _with_width(row: list[str], width: int) -> list[str]:
 
 
 def unpacked(data: bytes, name: str) -> bytes:
-    """The content of a file that gzip, bzip2 or xz compressed; any other as it is. Raises DataError."""
+    """Decompress gzip, bzip2 or xz data, and return other data unchanged. Raises DataError."""
     unpacker = unpacker_of(data)
     if unpacker is None:
         return data
@@ -222,7 +222,7 @@ def unpacked(data: bytes, name: str) -> bytes:
 
 
 def first_rows(text: str) -> list[Sequence[str]]:
-    """The first rows that are not empty, with as many cells as each has; [] where the text cannot be read so."""
+    """Return the first non-empty rows without padding, or [] if the text cannot be parsed as a table."""
     try:
         dialect, text = guess_dialect(text)
         return list(islice(filter(any, split_rows(text, dialect, [])), SNIFFED_ROWS))
@@ -231,12 +231,12 @@ def first_rows(text: str) -> list[Sequence[str]]:
 
 
 def are_names(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
-    """Whether a row names the columns: it has no numbers, or counts columns, as pandas calls those without a name.
+    """Return whether a row is a header: it has no numbers, or only pandas' default column names 0, 1, 2 ...
 
-    below: some rows, in which a name such as "label" does not occur again.
+    `below` is a sample of the following rows. Column names are not expected to recur in them.
     """
     numbers = [cell for cell in row if is_number(cell)]
-    if not numbers:  # a table of words may have no names, too; two files that were joined repeat theirs
+    if not numbers:  # text-only tables may lack a header too; concatenated files repeat theirs
         stripped = ([cell.strip(AROUND) for cell in other] for other in below)
         others = [other for other in stripped if other != [*row]]
         again = [cell for at, cell in enumerate(row) if cell and any(cell in other[at : at + 1] for other in others)]
@@ -258,7 +258,7 @@ def _filled(row: Sequence[str]) -> int:
 
 
 class _Cells(dict[str, str]):
-    """Cells as they were read -> without spaces around them. Equal ones become one object, which saves most memory."""
+    """Strips and interns cells. Sharing one string among equal cells saves most of a table's memory."""
 
     def __missing__(self, cell: str) -> str:
         self[cell] = text = cell.strip(AROUND)

@@ -1,7 +1,7 @@
-"""The files of a folder, a zip file or a tar file, found and read in one way.
+"""Provides one interface for listing and reading the files of a folder, a zip file or a tar file.
 
-A name is a path inside, with "/" between its parts, in composed Unicode (NFC), whatever the system or the archive
-wrote. Nothing is unpacked under its name, so none can lead out of the folder.
+A file's name is its relative path with "/" separators, normalised to Unicode NFC. Archive entries are never
+extracted under their own names, which rules out path traversal.
 """
 
 from __future__ import annotations
@@ -31,19 +31,23 @@ from gossip.errors import DataError, cause
 from gossip.platforms.files import long_path, read_at
 from gossip.util.text import normalised
 
-FILE_BYTES_MAX = 1 << 28  # of one file inside: the largest pictures of scanners and telescopes
+FILE_BYTES_MAX = 1 << 28  # per file; enough for the largest scanner and telescope pictures
 PIECE_BYTES = 1 << 20  # read at a time
 FILES_MAX = 5_000_000
-NAME_CHARS_MAX, LEVELS_MAX = 1_024, 64  # of a path in an archive
-RATIO_MAX = 100  # a tar file of pictures shrinks by a few percent, one of text ten times: more is made to fill the disk
-# The first bytes of a compressed file -> what opens it.
+# of a path in an archive
+NAME_CHARS_MAX = 1_024
+LEVELS_MAX = 64
+RATIO_MAX = 100  # guards against decompression bombs; pictures compress by a few percent, text tenfold
+# Maps the magic bytes of a compressed file to the function that opens it.
 UNPACKERS: dict[bytes, Callable[[BinaryIO], Any]] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
 
 
 class Tree(ABC):
-    """Files by name.
+    """A collection of files that are read by name.
 
-    skipped: (name, reason) of each file that is not among `names`, such as a hidden one. folders: also empty ones.
+    Attributes:
+        skipped: (name, reason) for each file that is excluded from `names`, such as a hidden file.
+        folders: All folders, including empty ones.
     """
 
     def __init__(self) -> None:
@@ -54,7 +58,7 @@ class Tree(ABC):
 
     @abstractmethod
     def read(self, name: str, size: int = 0) -> bytes:
-        """A file's content, or its first `size` bytes. Several threads may call it at once. Raises DataError."""
+        """Return a file's content, or its first `size` bytes. Thread-safe. Raises DataError."""
 
     @cached_property
     def names(self) -> list[str]:
@@ -69,7 +73,7 @@ class Tree(ABC):
         return {name: why_left_out(name, self.read) for name in self.names}
 
     def survey(self) -> Oddities:
-        """The beginning of an account: all files are counted, and those that are not `pictures` are left out."""
+        """Return diagnostics that count all files and record why each non-picture is left out."""
         odd = Oddities()
         odd.extend(self.odd)
         for name, reason in sorted([*self._reasons.items(), *self.all_skipped()]):
@@ -79,15 +83,15 @@ class Tree(ABC):
         return odd
 
     def all_skipped(self) -> list[tuple[str, str]]:
-        """With the files in hidden folders, which may take long to list."""
+        """Return `skipped` plus the files in hidden folders, which can be slow to list."""
         return self.skipped
 
     def with_archive(self, name: str) -> str:
-        """A file's path if each archive is a folder."""
+        """Return a file's path with its enclosing archive included as a folder."""
         return name
 
     def _add(self, path: str, size: int | None) -> str:
-        """Note a file, and return its name, or "" if it is skipped. size: None for a broken link or a pipe."""
+        """Register a file and return its name, or "" if it is skipped. `size` is None for a broken link or a pipe."""
         parts = [part for part in _composed(path).split("/") if part not in ("", ".")]
         name = "/".join(parts)
         if len(path) > NAME_CHARS_MAX or len(parts) > LEVELS_MAX:
@@ -99,7 +103,8 @@ class Tree(ABC):
         elif size is None or not name:
             reason = CLOSED
         else:
-            self.skipped += [(name, "files that a later one of the same name replaces")] * (name in self.sizes)
+            if name in self.sizes:
+                self.skipped.append((name, "files that a later one of the same name replaces"))
             self.sizes[name] = size
             return name
         self.skipped.append((name[:NAME_CHARS_MAX], reason))
@@ -107,14 +112,19 @@ class Tree(ABC):
 
 
 def unpacker_of(begin: bytes) -> Callable[[BinaryIO], Any] | None:
-    """What opens a compressed file that begins so; None for any other file."""
+    """Return the function that opens a compressed file with these first bytes, or None if it is not compressed."""
     return next((opener for start, opener in UNPACKERS.items() if begin.startswith(start)), None)
 
 
 def open_tree(path: Path, *, with_archives: bool = False) -> Tree:
-    """The files in a folder or an archive, with those of the archives in it if these outnumber its pictures.
+    """Open a folder or an archive. Nested archives are included if they outnumber the pictures.
 
-    With `with_archives` they are always opened, so that no picture decides it. Raises DataError.
+    Args:
+        path: The folder or archive.
+        with_archives: Always include nested archives, so that the choice cannot depend on one private picture.
+
+    Raises:
+        DataError: If an archive is unsupported, damaged or too large, or there are too many files.
     """
     tree = FolderTree(path) if path.is_dir() else _open_archive(path)
     archives = [name for name in tree.names if name.lower().endswith(ARCHIVE_SUFFIXES)]
@@ -137,7 +147,7 @@ def open_tree(path: Path, *, with_archives: bool = False) -> Tree:
 
 
 def _open_archive(path: Path, file: BinaryIO | None = None) -> Tree:
-    """file: its content, where `path` only names it."""
+    """Open a zip or tar file. If `file` is given, it is read instead, and `path` is only used in messages."""
     try:
         file = file or path.open("rb")
         file.seek(257)
@@ -156,15 +166,18 @@ def _open_archive(path: Path, file: BinaryIO | None = None) -> Tree:
 
 
 class FolderTree(Tree):
-    """A folder and all below it. Links are followed last, and not to a folder that is read already or lies above."""
+    """A folder and its subfolders. Symlinks are followed last, and never to a visited folder or an ancestor."""
 
     def __init__(self, folder: Path, files_max: int = FILES_MAX) -> None:
         """Raises DataError where there are more files than files_max."""
         super().__init__()
         self.paths: dict[str, Path] = {}
-        given, folder = folder, long_path(folder, always=True)
-        self._root, self._hidden = folder, list[str]()
-        seen, waiting = {*folder.resolve().parents}, deque([""])
+        given = folder
+        folder = long_path(folder, always=True)
+        self._root = folder
+        self._hidden: list[str] = []
+        seen = {*folder.resolve().parents}
+        waiting = deque([""])
         while waiting:
             inside = waiting.popleft()
             if (real := (folder / inside).resolve()) in seen:
@@ -178,13 +191,16 @@ class FolderTree(Tree):
                 continue
             self.folders.append(_composed(inside))
             for entry in entries:
-                path, size, is_folder = posixpath.join(inside, entry.name), None, False
+                path = posixpath.join(inside, entry.name)
+                size = None
+                is_folder = False
                 with contextlib.suppress(OSError):
-                    size, is_folder = entry.stat().st_size if entry.is_file() else None, entry.is_dir()
+                    size = entry.stat().st_size if entry.is_file() else None
+                    is_folder = entry.is_dir()
                 if is_folder and (is_hidden(entry.name) or _holds_runs(Path(entry.path))):
                     self._hidden.append(path)
                 elif is_folder:
-                    waiting.insert(len(waiting) * entry.is_symlink(), path)
+                    waiting.insert(len(waiting) if entry.is_symlink() else 0, path)
                 elif name := self._add(path, size):
                     self.paths[name] = long_path(given / path)
             _refuse_too_many(len(self.paths), given, files_max)
@@ -214,7 +230,7 @@ class ZipTree(Tree):
         members = self._archive.infolist()
         _refuse_too_many(len(members), path)
         unknown = [member.filename.encode("cp437") for member in members if has_unknown_encoding(member)]
-        is_utf_8 = all(map(_is_utf_8, unknown))  # Macs write it, and do not say so
+        is_utf_8 = all(map(_is_utf_8, unknown))  # macOS writes UTF-8 names without setting the flag
         self._members: dict[str, zipfile.ZipInfo] = {}
         for member in members:
             name = member.filename
@@ -249,9 +265,11 @@ class TarTree(Tree):
         with tarfile.open(fileobj=self._file, mode="r:") as archive:
             for count, member in enumerate(archive):
                 _refuse_too_many(count, path)
-                size, begin = member.size if member.isfile() and not member.issparse() else None, member.offset_data
+                size = member.size if member.isfile() and not member.issparse() else None
+                begin = member.offset_data
                 if member.islnk() and (first := posixpath.normpath(_composed(member.linkname))) in self.sizes:
-                    size, begin = self.sizes[first], self._begins[first]
+                    size = self.sizes[first]
+                    begin = self._begins[first]
                 if member.isdir():
                     self.folders.append(posixpath.normpath(_composed(member.name)))
                 elif clean := self._add(member.name, size):
@@ -259,7 +277,8 @@ class TarTree(Tree):
         self._file.seek(0)
 
     def read(self, name: str, size: int = 0) -> bytes:
-        begin, size = self._begins[name], min(size or self.sizes[name], self.sizes[name])
+        begin = self._begins[name]
+        size = min(size or self.sizes[name], self.sizes[name])
         if size > FILE_BYTES_MAX:
             raise _too_large(name)
         content = read_at(self._file.fileno(), size, begin)
@@ -269,17 +288,18 @@ class TarTree(Tree):
 
 
 class JoinedTree(Tree):
-    """Several archives in a folder, as if they were unpacked there.
+    """Presents several archives as if they were extracted into their folder.
 
-    One that is called like a part of the data, as train.zip, becomes a folder of that name. Where another archive has
-    files of the same names, as WebDataset's shards do, the archive's name goes before theirs.
+    An archive named after a split, such as train.zip, becomes a folder of that name. If file names collide, as in
+    WebDataset shards, they are prefixed with the archive's name.
     """
 
     def __init__(self, outer: Tree, parts: Mapping[str, Tree]) -> None:
-        """parts: the files of the archives in `outer`, by the archive's name."""
+        """Merge `outer` with `parts`, which maps the name of each archive in it to that archive's tree."""
         super().__init__()
         self._places: dict[str, tuple[Tree, str, str]] = {}  # name -> its tree, its name there, and its archive
-        self._outer, self.odd = outer, outer.odd
+        self._outer = outer
+        self.odd = outer.odd
         if outer.pictures or any(tree.pictures for tree in parts.values()):  # labels.csv beside images.zip
             self._places = {self._add(n, outer.sizes[n]): (outer, n, "") for n in outer.names if n not in parts}
         for archive, tree in parts.items():
@@ -315,12 +335,12 @@ def _with_stem(name: str, stem: str) -> PurePosixPath:
 
 
 def _holds_runs(folder: Path) -> bool:
-    """Whether gossip has written this folder, because it was started among the pictures."""
+    """Return whether this is gossip's own output folder, created by a run inside the picture folder."""
     return folder.name == "runs" and any(folder.glob("*/run.json"))
 
 
 def _composed(name: str) -> str:
-    """In composed Unicode. Python gives the bytes of names that are not UTF-8, from old systems, as surrogates."""
+    """Normalise a file name to NFC. Names that are not UTF-8 arrive with surrogates and are decoded as cp1252."""
     content = name.encode(errors="surrogateescape")
     return normalised("NFC", content.decode() if _is_utf_8(content) else content.decode("cp1252", "replace"))
 
@@ -341,7 +361,7 @@ def _limited(file: IO[bytes], name: str) -> bytes:
 
 
 def read_at_most(file: IO[bytes], size: int) -> bytes:
-    """As file.read(size), which would reserve memory for the whole size, however little there is to read."""
+    """Read up to `size` bytes incrementally, because `file.read(size)` would allocate the full size up front."""
     pieces = [file.read(min(size, PIECE_BYTES))]
     while len(pieces[-1]) == PIECE_BYTES and (left := size - PIECE_BYTES * len(pieces)):
         pieces.append(file.read(min(left, PIECE_BYTES)))
@@ -358,7 +378,7 @@ def _refuse_too_many(count: int, path: Path, most: int = FILES_MAX) -> None:
 
 
 def _uncompressed(path: Path, file: BinaryIO) -> BinaryIO:
-    """A tar file opened for reading, unpacked where it is compressed. Raises DataError where it grows out of bounds."""
+    """Return the tar file, decompressed into a temporary file if necessary. Raises DataError if it is too large."""
     file.seek(0)
     magic = file.read(6)
     file.seek(0)
