@@ -27,7 +27,7 @@ from tests.data.csv_tables import (
 NUMBERS = list(range(100, 200))
 
 
-def numbers_read(cells: list[object]) -> np.ndarray:
+def parse_column(cells: list[object]) -> np.ndarray:
     source = open_source(write_columns(dose=cells, age=range(len(cells))))
     assert source.fields["dose"].type == "number"
     return TableColumn(source.cells()["dose"]).numbers(source.fields["dose"])
@@ -55,7 +55,7 @@ def numbers_read(cells: list[object]) -> np.ndarray:
     ],
 )
 def test_numbers_with_unit_or_mark_are_parsed(template: str) -> None:
-    np.testing.assert_allclose(numbers_read([template.format(number) for number in NUMBERS]), NUMBERS)
+    np.testing.assert_allclose(parse_column([template.format(number) for number in NUMBERS]), NUMBERS)
 
 
 @pytest.mark.parametrize(
@@ -71,13 +71,13 @@ def test_numbers_with_unit_or_mark_are_parsed(template: str) -> None:
     ],
 )
 def test_related_units_are_converted(unit: str, cell: str, expected: float) -> None:
-    values = numbers_read([f"{number} {unit}" for number in NUMBERS] + [cell] * 6)
+    values = parse_column([f"{number} {unit}" for number in NUMBERS] + [cell] * 6)
     np.testing.assert_allclose(values[[0, -1]], [100, expected])
 
 
 @pytest.mark.parametrize("codes", [[-999], [9999], [-1], [0], [997, 999], [-999, 999.9], ["not measured"] * 9])
 def test_codes_for_missing_values_are_detected(codes: list[object]) -> None:
-    values = numbers_read([7 + number / 500 for number in NUMBERS] + codes * 4)
+    values = parse_column([7 + number / 500 for number in NUMBERS] + codes * 4)
     assert np.isnan(values).tolist() == [False] * 100 + [True] * 4 * len(codes)
 
 
@@ -85,7 +85,7 @@ def test_codes_for_missing_values_are_detected(codes: list[object]) -> None:
     "values", [[-1, 0, 1], [92, 95, 99], [*range(100)], [0] * 9 + [*range(50, 90)], [1, 10, 100, 1000]]
 )
 def test_ordinary_extremes_are_not_codes(values: list[int]) -> None:
-    assert np.isfinite(numbers_read(values * 10)).all()
+    assert np.isfinite(parse_column(values * 10)).all()
 
 
 @pytest.mark.parametrize(

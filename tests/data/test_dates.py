@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from gossip.data.sources.dates import dates_of
-from gossip.data.sources.features import described, of_dates, of_new_rows, source_of
+from gossip.data.sources.features import date_features, described, of_new_rows, source_of
 from gossip.data.sources.new_rows import new_rows
 from gossip.data.sources.opening import open_source
 from gossip.errors import DataError
@@ -35,24 +35,24 @@ MOMENTS = [datetime(2026, 1, 3, 7, 30) + timedelta(days=11 * n, hours=n % 9) for
         ("Thu, 24 Dec 2026 14:30:00 GMT", 14.5),
     ],
 )
-def test_ways_to_write_a_date(cell: str, hours: float) -> None:
-    found = dates_of([cell, ""])
-    assert found is not None and found.is_settled and found.days[0] == DAYS and np.isnan(found.days[1])
-    assert found.hours[0] == hours or (np.isnan(found.hours[0]) and np.isnan(hours))
+def test_common_date_formats_are_parsed(cell: str, hours: float) -> None:
+    dates = dates_of([cell, ""])
+    assert dates is not None and dates.is_settled and dates.days[0] == DAYS and np.isnan(dates.days[1])
+    assert dates.hours[0] == hours or (np.isnan(dates.hours[0]) and np.isnan(hours))
 
 
 @pytest.mark.parametrize(
     "cell", ["1.2.3", "192.168.1.10", "2026-13-01", "31/31/2026", "3/4", "cat", "May", "A-12-24", "٣"]
 )
-def test_what_is_no_date(cell: str) -> None:
+def test_non_dates_are_rejected(cell: str) -> None:
     assert dates_of([cell]) is None
 
 
-def test_the_whole_column_tells_day_from_month() -> None:
+def test_day_month_order_is_inferred_from_the_column() -> None:
     """11/12/2026 is ambiguous by itself."""
     november, december = ((date(2026, *month_day) - date(1970, 1, 1)).days for month_day in ((11, 12), (12, 11)))
-    found = [dates_of(["11/12/2026", other]) for other in ("24/12/2026", "12/24/2026", "10/12/2026")]
-    assert [(each.days[0], each.order, each.is_settled) for each in found if each] == [
+    columns = [dates_of(["11/12/2026", other]) for other in ("24/12/2026", "12/24/2026", "10/12/2026")]
+    assert [(dates.days[0], dates.order, dates.is_settled) for dates in columns if dates] == [
         (december, "day/month", True),
         (november, "month/day", True),
         (november, "month/day", False),
@@ -62,27 +62,27 @@ def test_the_whole_column_tells_day_from_month() -> None:
 
 
 @pytest.mark.parametrize("date_format", ["%d/%m/%Y %H:%M", "%m/%d/%Y %I:%M %p", "%Y-%m-%dT%H:%M"])
-def test_new_rows_are_read_as_the_column_was(written: str) -> None:
+def test_new_rows_use_the_training_date_order(date_format: str) -> None:
     """A single new date may be ambiguous, so the feature names record the order of day and month."""
-    dates = dates_of([moment.strftime(written) for moment in MOMENTS])
+    dates = dates_of([moment.strftime(date_format) for moment in MOMENTS])
     assert dates is not None
-    features = of_dates("sold", dates)
+    features = date_features("sold", dates)
     names = [name for name, _ in features]
     assert [name.partition("(")[0] for name in names] == ["days", "month", "weekday", "hour"]
     assert {source_of(name, names) for name in names} == {"sold"}
     for number in (0, 9, 22):
         moment = MOMENTS[number]
-        again = of_new_rows(names, {"Sold": [moment.strftime(written), ""]}, "new.csv")
-        assert again[0].tolist() == [values[number] for _, values in features]
-        assert again[0, 1:].tolist() == [moment.month, moment.isoweekday(), moment.hour + 0.5]
-        assert np.isnan(again[1]).all()
+        encoded = of_new_rows(names, {"Sold": [moment.strftime(date_format), ""]}, "new.csv")
+        assert encoded[0].tolist() == [values[number] for _, values in features]
+        assert encoded[0, 1:].tolist() == [moment.month, moment.isoweekday(), moment.hour + 0.5]
+        assert np.isnan(encoded[1]).all()
     with pytest.raises(DataError, match="'sold' holds no dates"):
         of_new_rows(names, {"sold": ["red"]}, "new.csv")
-    told = described([(name, float(np.min(values)), float(np.max(values))) for name, values in features])
-    assert "most from 2026-01-03 to 2027-10-" in told["sold"] and told["sold"].endswith("their hour")
+    report = described([(name, float(np.min(values)), float(np.max(values))) for name, values in features])
+    assert "most from 2026-01-03 to 2027-10-" in report["sold"] and report["sold"].endswith("their hour")
 
 
-def test_a_table_with_dates(tmp_path: Path) -> None:
+def test_date_columns_yield_features_and_warnings(tmp_path: Path) -> None:
     """Covers missing dates, mixed formats, and a column whose title looks like a derived date feature."""
     rows = ["sold,closed,month(sold),when,label"]
     for number, moment in enumerate(MOMENTS):
@@ -99,9 +99,9 @@ def test_a_table_with_dates(tmp_path: Path) -> None:
     ]
     assert "days(closed as month/day - 1970-01-01) is missing" in names
     assert names[-2:] == ["month (sold)", "hour(when)"]
-    told = "\n".join(source.odd.lines())
-    assert "whose dates may be day/month or month/day, read as month/day (if" in told
-    assert "that mix dates written in several ways: 1 (sold: year first, day/month)" in told
+    report = "\n".join(source.odd.lines())
+    assert "whose dates may be day/month or month/day, read as month/day (if" in report
+    assert "that mix dates written in several ways: 1 (sold: year first, day/month)" in report
     assert described(source.columns)["when"] == "times of the day, most from 7:30 to 15:30"
-    again, _ = new_rows([row.split(",") for row in rows], source.columns, "new.csv")
-    assert (again[7] == source.reader.pixels(7, (1, len(names), 1), "pad")).all()
+    encoded, _ = new_rows([row.split(",") for row in rows], source.columns, "new.csv")
+    assert (encoded[7] == source.reader.pixels(7, (1, len(names), 1), "pad")).all()

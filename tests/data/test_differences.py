@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from gossip.data.sources.differences import differences
-from gossip.data.sources.features import of_new_rows, of_numbers
+from gossip.data.sources.features import numeric_features, of_new_rows
 from gossip.data.sources.new_rows import new_rows
 from gossip.data.sources.numbers import table_source
-from gossip.data.sources.scaling import images_of, scaled, share_of
+from gossip.data.sources.scaling import fit_and_scale, scaled, share_of
 from gossip.data.sources.source import Oddities
 from gossip.data.sources.table import Table
 
@@ -33,21 +33,25 @@ POPULATIONS: dict[str, Draw] = {
 }
 
 
-def found_in(first: np.ndarray, new: Sequence[object]) -> dict[str, int]:
+def count_differences(train_values: np.ndarray, new_values: Sequence[object]) -> dict[str, int]:
     """Compare new values with a training column, and count the affected rows per kind of difference."""
-    columns, _ = images_of(of_numbers("x", first))
-    cells = {"x": [*map(str, new)]}
+    columns, _ = fit_and_scale(numeric_features("x", train_values))
+    cells = {"x": [*map(str, new_values)]}
     table = of_new_rows([name for name, _, _ in columns], cells, "new.csv")
-    return {each.kind: len(each.rows) for each in differences(columns, cells, table)}
+    return {difference.kind: len(difference.rows) for difference in differences(columns, cells, table)}
 
 
 @pytest.mark.parametrize("name", POPULATIONS)
 def test_another_sample_of_the_same_population_is_not_reported(name: str) -> None:
     draw = POPULATIONS[name]
     rng = np.random.default_rng(1)
-    found = [found_in(draw(rng, first), draw(rng, new)) for first in (60, 600) for new in (1, 5, 20, 200) * 4]
-    assert not [each for each in found if "another unit" in each]
-    assert sum(each.get("far out of range", 0) for each in found) <= 4, "the outliers among 1,800 rows"
+    reports = [
+        count_differences(draw(rng, train_size), draw(rng, new_size))
+        for train_size in (60, 600)
+        for new_size in (1, 5, 20, 200) * 4
+    ]
+    assert not [counts for counts in reports if "another unit" in counts]
+    assert sum(counts.get("far out of range", 0) for counts in reports) <= 4, "the outliers among 1,800 rows"
 
 
 @pytest.mark.parametrize(
@@ -72,32 +76,35 @@ def test_another_sample_of_the_same_population_is_not_reported(name: str) -> Non
 def test_another_unit_is_reported_for_the_whole_column(name: str, factor: float, offset: float) -> None:
     draw = POPULATIONS[name]
     rng = np.random.default_rng(2)
-    assert found_in(draw(rng, 500), draw(rng, 100) * factor + offset) == {"another unit": 100}
+    assert count_differences(draw(rng, 500), draw(rng, 100) * factor + offset) == {"another unit": 100}
 
 
 def test_single_cells_are_reported_among_good_ones() -> None:
     grams = POPULATIONS["grams"](np.random.default_rng(3), 200)
-    assert found_in(grams, [1400, 1.5, 1_600_000, "about 2400", "", 2300]) == {
+    assert count_differences(grams, [1400, 1.5, 1_600_000, "about 2400", "", 2300]) == {
         "not a number": 1,
         "missing": 1,
         "far out of range": 2,
     }
 
 
-def test_a_missing_cell_is_not_reported_where_the_model_knows_them() -> None:
+def test_missing_cell_is_not_reported_if_training_data_had_missing_cells() -> None:
     grams = POPULATIONS["grams"](np.random.default_rng(3), 200)
     grams[:40] = np.nan
-    assert found_in(grams, [1400, "", "heavy"]) == {"not a number": 1}
+    assert count_differences(grams, [1400, "", "heavy"]) == {"not a number": 1}
 
 
-def test_words_and_dates() -> None:
+def test_unknown_categories_and_invalid_dates_are_reported() -> None:
     """Dates shortly after the training range are normal in new rows, and must not be reported."""
     days = [f"2026-{1 + n % 12:02}-{1 + n % 28:02}" for n in range(40)]
-    first = table_source(
+    source = table_source(
         Table(["sold", "field", "label"], [days, ["north", "south"] * 20, ["a", "b"] * 20]), "t", Oddities()
     )
     rows = [["sold", "field"], ["2027-01-20", " North"], ["soon", "N"], ["2027-01-21", ""], ["1927-01-21", "south"]]
-    assert [(each.column, each.kind, each.rows) for each in new_rows(rows, first.columns, "new.csv")[1]] == [
+    assert [
+        (difference.column, difference.kind, difference.rows)
+        for difference in new_rows(rows, source.columns, "new.csv")[1]
+    ] == [
         ("sold", "not a date", (1,)),
         ("sold", "far out of range", (3,)),
         ("field", "unknown word", (1,)),
@@ -105,15 +112,15 @@ def test_words_and_dates() -> None:
     ]
 
 
-def test_numbers_keep_their_order_and_outliers_stay_near() -> None:
+def test_scaling_is_monotonic_and_bounds_outliers() -> None:
     ages = np.array([-1e300, 0, 18, 25, 25.01, 40, 59, 61, 90, 999, 1e300])
     features = scaled(ages[:, None], [("age", 18, 40)]).ravel()
     assert (np.diff(features) > 0).all() and np.abs(features).max() <= 4
-    assert [18 + 22 * share_of(float(each)) for each in features[1:-1]] == pytest.approx(ages[1:-1], abs=0.01)
+    assert [18 + 22 * share_of(float(feature)) for feature in features[1:-1]] == pytest.approx(ages[1:-1], abs=0.01)
     assert scaled(ages[:, None], [("age", 18, 40)], "uint8").ravel().tolist() == [0, 0, 0, 81, 81, *[255] * 6]
 
 
-def test_a_rare_word_is_one_like_any_other() -> None:
+def test_rare_category_is_scaled_to_zero_and_one() -> None:
     """The 99th percentile of its feature lies between 0 and 1."""
-    _, rows = images_of([("ward = x", (np.arange(200) < 2).astype(float))])
+    _, rows = fit_and_scale([("ward = x", (np.arange(200) < 2).astype(float))])
     assert {*rows.ravel().tolist()} == {0, 1}

@@ -31,71 +31,71 @@ def patients(count: int) -> list[str]:
     ]
 
 
-def table(path: Path, rows: Sequence[str]) -> Own:
+def write_table(path: Path, rows: Sequence[str]) -> Own:
     path.write_text("\n".join(["age,dose,smoker,label", *rows]) + "\n")
     return Own(data=path)
 
 
-def joined(own: Own, form: Recipe) -> Dataset:
-    return load_dataset(form, str(in_form(own, form).folder))
+def prepare_joining_member(member_data: Own, recipe: Recipe) -> Dataset:
+    return load_dataset(recipe, str(in_form(member_data, recipe).folder))
 
 
-def begun(own: Own) -> tuple[Recipe, Dataset]:
-    swarm = begin_with(own)
+def prepare_first_member(member_data: Own) -> tuple[Recipe, Dataset]:
+    swarm = begin_with(member_data)
     return swarm.recipe, load_dataset(swarm.recipe, swarm.node.data_dir)
 
 
-def on_both_sides(*members: Dataset) -> int:
+def count_leaked_rows(*members: Dataset) -> int:
     trained = {row.tobytes() for member in members for row in member.train_images}
     return sum(row.tobytes() in trained for member in members for row in member.test_images)
 
 
-def test_rows_that_members_share_are_on_the_same_side(tmp_path: Path) -> None:
+def test_rows_shared_by_members_are_in_the_same_split(tmp_path: Path) -> None:
     rows = patients(200)
-    form, first = begun(table(tmp_path / "a.csv", rows))
-    second = joined(table(tmp_path / "b.csv", random.Random(2).sample(rows, 140)), form)
+    recipe, first = prepare_first_member(write_table(tmp_path / "a.csv", rows))
+    second = prepare_joining_member(write_table(tmp_path / "b.csv", random.Random(2).sample(rows, 140)), recipe)
     assert {row.tobytes() for row in second.test_images} <= {row.tobytes() for row in first.test_images}
-    assert on_both_sides(first, second) == 0 and 25 <= len(first.test_labels) <= 55
+    assert count_leaked_rows(first, second) == 0 and 25 <= len(first.test_labels) <= 55
 
 
-def test_copies_within_a_table_are_on_the_same_side(tmp_path: Path) -> None:
-    _, data = begun(table(tmp_path / "a.csv", patients(80) * 6))
-    assert on_both_sides(data) == 0 and {*data.test_labels} == {*data.train_labels} == {0, 1}
+def test_duplicate_rows_are_in_the_same_split(tmp_path: Path) -> None:
+    _, data = prepare_first_member(write_table(tmp_path / "a.csv", patients(80) * 6))
+    assert count_leaked_rows(data) == 0 and {*data.test_labels} == {*data.train_labels} == {0, 1}
 
 
 def test_a_small_class_is_trained_on_and_tested(tmp_path: Path) -> None:
     rare = [f"{30 + number}.5,{dose}.25,no,rare{number}" for number in range(12) for dose in (1, 2)] * 3
-    _, data = begun(table(tmp_path / "a.csv", patients(100) + rare))
-    assert on_both_sides(data) == 0 and len({*data.test_labels}) == len({*data.train_labels}) == 14
+    _, data = prepare_first_member(write_table(tmp_path / "a.csv", patients(100) + rare))
+    assert count_leaked_rows(data) == 0 and len({*data.test_labels}) == len({*data.train_labels}) == 14
 
 
-def test_every_case_of_a_table_with_few_different_rows_is_trained_on(tmp_path: Path) -> None:
+def test_table_with_few_distinct_rows_trains_on_all_of_them(tmp_path: Path) -> None:
     cases = [
         f"{age},{dose},{smoker},{'sick' if dose else 'well'}"
         for age in (1, 2, 3, 4, 5, 6)
         for dose in (0, 1)
         for smoker in ("yes", "no")
     ]
-    own = table(tmp_path / "a.csv", cases * 20)
-    form, data = begun(own)
-    assert len(np.unique(data.train_images, axis=0)) == len(cases) and not in_form(own, form).odd
+    member_data = write_table(tmp_path / "a.csv", cases * 20)
+    recipe, data = prepare_first_member(member_data)
+    assert len(np.unique(data.train_images, axis=0)) == len(cases) and not in_form(member_data, recipe).odd
 
 
-def test_copies_that_cannot_stay_on_one_side_are_reported(tmp_path: Path) -> None:
+def test_duplicates_too_frequent_for_one_split_are_reported(tmp_path: Path) -> None:
     rows = patients(100)
-    form, _ = begun(table(tmp_path / "a.csv", rows))
-    (line,) = in_form(table(tmp_path / "b.csv", rows + rows[:1] * 19), form).odd
+    recipe, _ = prepare_first_member(write_table(tmp_path / "a.csv", rows))
+    (line,) = in_form(write_table(tmp_path / "b.csv", rows + rows[:1] * 19), recipe).odd
     assert line.startswith("repeated rows that may be both trained on and held out") and ": 20 (" in line
 
 
 def test_a_swarm_of_an_earlier_version_still_holds_out_by_name(tmp_path: Path) -> None:
     """Changing the split would move rows that the swarm has already trained on into the test set."""
     rows = patients(100)
-    form, _ = begun(table(tmp_path / "a.csv", rows))
-    old = replace(form, format="own")
+    recipe, _ = prepare_first_member(write_table(tmp_path / "a.csv", rows))
+    old_recipe = replace(recipe, format="own")
     names = []
-    for folder, some in (("b", rows), ("c", rows[::-1])):
+    for folder, ordered_rows in (("b", rows), ("c", rows[::-1])):
         (tmp_path / folder).mkdir()
-        prepared = in_form(table(tmp_path / folder / "t.csv", some), old)
+        prepared = in_form(write_table(tmp_path / folder / "t.csv", ordered_rows), old_recipe)
         names.append(re.findall(r"row \d+", (prepared.folder / NAMES).read_text()))
     assert names[0] and names[0] == names[1]

@@ -5,21 +5,21 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from gossip.data.sources.features import described, of_new_rows, of_numbers, of_words, source_of
+from gossip.data.sources.features import category_features, described, numeric_features, of_new_rows, source_of
 from gossip.data.sources.scaling import percentiles
 from gossip.errors import DataError
 
 RNG = np.random.RandomState(1)
 
 
-def test_the_names_tell_how_to_make_the_numbers() -> None:
+def test_features_are_recomputed_from_their_names() -> None:
     """The feature names alone must be enough to reproduce the training values."""
     balance = np.round(np.sinh(RNG.normal(0, 4, 200)), 3)
     price = np.round(np.exp(RNG.normal(0, 3, 200)), 3) + 0.001
     age = np.where(RNG.rand(200) < 0.2, np.nan, np.round(RNG.rand(200) * 80))
     ward = [["North", "south", "", "East wing"][n] for n in RNG.randint(0, 4, 200)]
-    features = [*of_numbers("price", price), *of_numbers("balance", balance), *of_numbers("age", age)]
-    features += of_words("ward", ward)
+    features = [*numeric_features("price", price), *numeric_features("balance", balance), *numeric_features("age", age)]
+    features += category_features("ward", ward)
     names = [name for name, _ in features]
     assert names[:2] == ["price", "log(price)"] and names[3].startswith("asinh(balance / ")
     assert names[4:6] == ["age", "age is missing"] and {*names[6:]} == {
@@ -33,30 +33,34 @@ def test_the_names_tell_how_to_make_the_numbers() -> None:
         "other": ["x"] * 200,
         "Price": [*map(str, price)],
     }
-    again = of_new_rows(names, columns, "new.csv")
-    np.testing.assert_allclose(again, np.stack([values for _, values in features], axis=1))
-    told = described([(name, 0.0, 1.0) for name in names])
-    assert told["age"] == "numbers, most from 0 to 1, some are missing" and "logarithm" in told["price"]
+    recomputed = of_new_rows(names, columns, "new.csv")
+    np.testing.assert_allclose(recomputed, np.stack([values for _, values in features], axis=1))
+    descriptions = described([(name, 0.0, 1.0) for name in names])
+    assert descriptions["age"] == "numbers, most from 0 to 1, some are missing" and "logarithm" in descriptions["price"]
 
 
-def test_ordinary_numbers_and_odd_titles_stay_as_they_are() -> None:
+def test_short_tailed_columns_and_formula_like_titles_are_not_transformed() -> None:
     """A column may itself be called log(x)."""
-    assert [name for name, _ in of_numbers("length", RNG.normal(5, 1, 100))] == ["length"]
+    assert [name for name, _ in numeric_features("length", RNG.normal(5, 1, 100))] == ["length"]
     assert source_of("log(x)", ["log(x)"]) == "log(x)"
-    found = of_new_rows(["log(x)"], {"log(x)": ["1.5", "-2"]}, "new.csv")
-    assert found.ravel().tolist() == [1.5, -2.0]
+    features = of_new_rows(["log(x)"], {"log(x)": ["1.5", "-2"]}, "new.csv")
+    assert features.ravel().tolist() == [1.5, -2.0]
 
 
-def test_words_that_tell_nothing_are_left_out() -> None:
-    assert of_words("name", [f"person {n}" for n in range(50)]) == [] == of_words("country", ["here"] * 50)
+def test_unique_and_constant_categories_yield_no_features() -> None:
+    assert (
+        category_features("name", [f"person {n}" for n in range(50)])
+        == []
+        == category_features("country", ["here"] * 50)
+    )
 
 
-def test_a_column_that_is_not_there_is_named() -> None:
+def test_missing_column_is_named_in_the_error() -> None:
     with pytest.raises(DataError, match=r"new\.csv: no column 'sex', from which the model learnt; it has age"):
         of_new_rows(["age", "sex = male"], {"age": ["3"]}, "new.csv")
 
 
-def test_percentiles_are_numpys() -> None:
+def test_percentiles_match_numpy() -> None:
     """The results must be bit-identical, because prepared data sets are checksummed."""
     for count in (1, 2, 3, 96, 101):
         values = np.sort(RNG.normal(size=count))

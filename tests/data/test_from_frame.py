@@ -31,21 +31,23 @@ def frame(rows: int = 60) -> Any:
     )
 
 
-def test_it_is_like_the_file(tmp_path: Path) -> None:
+def test_from_frame_matches_csv_export(tmp_path: Path) -> None:
     """The labels may be a column of the frame or a separate argument."""
     table = frame()
     table.to_csv(tmp_path / "t.csv", index=False)
     expected = open_source(tmp_path / "t.csv", "kind")
-    alone, mark = from_frame(table.rename(columns={"kind": "label"}))
-    beside, other = from_frame(table.drop(columns="kind"), table["kind"])
-    assert mark != other == from_frame(table.drop(columns="kind"), table["kind"])[1]
-    assert alone.columns == beside.columns == expected.columns
-    assert beside.label == "kind" and [item.label for item in beside.items] == [item.label for item in expected.items]
+    with_label_column, fingerprint = from_frame(table.rename(columns={"kind": "label"}))
+    with_separate_labels, other_fingerprint = from_frame(table.drop(columns="kind"), table["kind"])
+    assert fingerprint != other_fingerprint == from_frame(table.drop(columns="kind"), table["kind"])[1]
+    assert with_label_column.columns == with_separate_labels.columns == expected.columns
+    assert with_separate_labels.label == "kind" and [item.label for item in with_separate_labels.items] == [
+        item.label for item in expected.items
+    ]
     shape = expected.reader.shape(0)
-    again, _ = new_columns(*columns_of(table.drop(columns="kind")), expected.columns, "rows", "float32")
-    for number in range(len(table)):
-        pixels = expected.reader.pixels(number, shape, "pad")
-        assert (alone.reader.pixels(number, shape, "pad") == pixels).all() and (again[number] == pixels).all()
+    encoded, _ = new_columns(*columns_of(table.drop(columns="kind")), expected.columns, "rows", "float32")
+    for row in range(len(table)):
+        pixels = expected.reader.pixels(row, shape, "pad")
+        assert (with_label_column.reader.pixels(row, shape, "pad") == pixels).all() and (encoded[row] == pixels).all()
 
 
 def test_labels_of_another_length_are_refused() -> None:

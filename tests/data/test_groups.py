@@ -30,7 +30,7 @@ def write_visits(title: str, template: str = "{}", patients: int = 60, **more: l
 def groups_by_side(source: Source, classes: tuple[str, ...] = ()) -> tuple[set[str], set[str]]:
     """Return the groups that are trained on, and those that are held out."""
     sides = {"train": set(), "test": set()}
-    for side, indices in plan(source, DEFAULTS, classes).lots:
+    for side, indices in plan(source, DEFAULTS, classes).batches:
         sides[side].update(source.items[index].group for index in indices)
     return sides["train"], sides["test"]
 

@@ -29,8 +29,8 @@ def pictures(folder: str = "") -> dict[str, str]:
     return {f"{folder}{name}": "x" for name in NAMES}
 
 
-def labels(path: Path, wanted: str = "") -> dict[str, str]:
-    return {item.name: item.label for item in open_source(path, wanted).items}
+def labels(path: Path, label_option: str = "") -> dict[str, str]:
+    return {item.name: item.label for item in open_source(path, label_option).items}
 
 
 COCO: dict[str, Any] = {
@@ -51,17 +51,17 @@ FORMS = {
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("indent", [None, 1])
-def test_json_of_many_forms(tmp_path: Path, form: str, indent: int | None) -> None:
+def test_labels_are_read_from_common_json_layouts(tmp_path: Path, form: str, indent: int | None) -> None:
     root = write(tmp_path, pictures() | {"a.json": json.dumps(FORMS[form], indent=indent)})
     assert labels(root) == labels(root / "a.json") == LABELS
 
 
-def test_cocos_json_where_pictures_have_one_class(tmp_path: Path) -> None:
+def test_coco_json_requires_one_class_per_picture(tmp_path: Path) -> None:
     root = write(tmp_path, pictures("images/") | {"annotations/a.json": json.dumps(COCO)})
     expected = {f"images/{name}": "odd" if len(CLASSES[n] * n) % 2 else "even" for n, name in enumerate(NAMES)}
     assert labels(root) == expected
-    more = [{"image_id": number, "category_id": each} for number in range(12) for each in (0, 1)]
-    write(root, {"annotations/a.json": json.dumps(COCO | {"annotations": more})})
+    annotations = [{"image_id": number, "category_id": category} for number in range(12) for category in (0, 1)]
+    write(root, {"annotations/a.json": json.dumps(COCO | {"annotations": annotations})})
     with pytest.raises(DataError, match="several classes for most pictures"):
         open_source(root)
 
@@ -77,7 +77,7 @@ def test_cocos_json_where_pictures_have_one_class(tmp_path: Path) -> None:
     ],
     ids=["spaces between", "units below the names", "a lost file first", "other spellings", "rows twice"],
 )
-def test_tables_as_people_type_them(tmp_path: Path, text: str) -> None:
+def test_untidy_label_tables_are_read(tmp_path: Path, text: str) -> None:
     root = write(tmp_path, pictures() | {"list.txt": text})
     assert labels(root / "list.txt") == labels(root) == LABELS
     assert len(open_source(root).items) == len(NAMES)
@@ -88,12 +88,12 @@ def test_accents_written_in_two_ways_are_one_class(tmp_path: Path) -> None:
     assert {*labels(root).values()} == {"cat", "élan"}
 
 
-def test_single_letters_are_classes_of_their_own(tmp_path: Path) -> None:
+def test_single_letter_labels_are_case_sensitive(tmp_path: Path) -> None:
     root = write(tmp_path, pictures() | {"a.csv": LINES.replace("dog", "A").replace("cat", "a")})
     assert {*labels(root).values()} == {"a", "A"}
 
 
-def test_a_competitions_folder(tmp_path: Path) -> None:
+def test_sample_submission_is_ignored(tmp_path: Path) -> None:
     """Test pictures reuse the training file names, and the sample submission gives them all one label."""
     example = "file,label\n" + "".join(f"{name},cat\n" for name in NAMES)
     tables = {"a sample.csv": example, "train.csv": f"file,label\n{LINES}"}
@@ -104,14 +104,14 @@ def test_a_competitions_folder(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("names", [("train.csv", "val.csv"), ("train/metadata.csv", "val/metadata.csv")])
-def test_a_table_for_each_part(tmp_path: Path, names: tuple[str, str]) -> None:
+def test_per_split_tables_determine_held_out_items(tmp_path: Path, names: tuple[str, str]) -> None:
     text = f"file_name,label\n{LINES}"
     source = open_source(write(tmp_path, pictures("train/") | pictures("val/") | dict.fromkeys(names, text)))
     assert len(source.items) == 2 * len(NAMES)
     assert all(item.is_held_out == item.name.startswith("val/") for item in source.items)
 
 
-def test_a_table_without_labels_says_so(tmp_path: Path) -> None:
+def test_empty_label_column_is_refused(tmp_path: Path) -> None:
     root = write(tmp_path, pictures() | {"a.csv": "file,label\n" + "".join(f"{name},\n" for name in NAMES)})
     for path in (root, root / "a.csv"):
         with pytest.raises(DataError, match="its column of labels is empty"):
@@ -119,7 +119,7 @@ def test_a_table_without_labels_says_so(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["{}_{}.jpg", "{} ({}).jpg", "{}-{}.jpg", "{}{}.jpg"])
-def test_classes_in_numbered_names(tmp_path: Path, name: str) -> None:
+def test_labels_are_read_from_numbered_file_names(tmp_path: Path, name: str) -> None:
     files = {name.format(label, number): label for number, label in enumerate(CLASSES)}
     assert labels(write(tmp_path / "pets", dict.fromkeys(files, "x"))) == files
     devices = {name.format("IMG" if number % 2 else "DSC", number): "x" for number in range(12)}
@@ -128,7 +128,7 @@ def test_classes_in_numbered_names(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.posix("file names that are bytes")
-def test_folders_named_by_old_systems(tmp_path: Path) -> None:
+def test_non_utf8_folder_names_are_decoded(tmp_path: Path) -> None:
     """Older systems wrote file names in encodings such as cp1252."""
     root = write(tmp_path, pictures("dog/") | pictures("old/"))
     try:
@@ -146,6 +146,6 @@ def test_folders_named_by_old_systems(tmp_path: Path) -> None:
         ("cat/1", "called .jpg, .png or the like"),
     ],
 )
-def test_what_to_do_where_no_picture_can_be_read(tmp_path: Path, name: str, said: str) -> None:
-    with pytest.raises(DataError, match=said):
+def test_error_gives_advice_when_no_picture_is_readable(tmp_path: Path, name: str, message: str) -> None:
+    with pytest.raises(DataError, match=message):
         open_source(write(tmp_path, {name: "x"}))

@@ -35,7 +35,7 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
 
 
-def untrained(table: Any) -> gossip.TrainedModel:
+def untrained_model(table: Any) -> gossip.TrainedModel:
     experiment = gossip.experiment(table, LABELS)
     run = RunFolder.create(experiment)
     model = model_of(experiment)
@@ -45,20 +45,20 @@ def untrained(table: Any) -> gossip.TrainedModel:
 
 @pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
 def test_rows_are_read_by_name(form: Callable[[Any], Any]) -> None:
-    model = untrained(FRAME)
+    model = untrained_model(FRAME)
     rows = form(FRAME[["width", "length", "soil"]])
     expected = model.predict(FRAME.to_numpy().tolist())[1]
-    for given in (rows, [*rows], iter(rows)):
-        assert np.allclose(model.predict(given)[1], expected)
+    for inputs in (rows, [*rows], iter(rows)):
+        assert np.allclose(model.predict(inputs)[1], expected)
     assert np.allclose(model.predict(rows[12])[1], expected[12])
     with pytest.raises(DataError, match="no column 'width'"):
         model.predict(form(FRAME.rename(columns={"width": "depth"}))[0])
-    assert untrained(form(FRAME)).columns == model.columns
+    assert untrained_model(form(FRAME)).columns == model.columns
     assert gossip.experiment(form(FRAME.assign(label=LABELS))).recipe.classes == ("oat", "rye")
 
 
-def test_dicts_of_columns_and_uneven_rows() -> None:
-    model = untrained(FRAME)
+def test_predict_accepts_column_dicts_and_rows_with_missing_keys() -> None:
+    model = untrained_model(FRAME)
     (first, second) = FRAME[10:12].to_dict("records")
     for kind in ("list", "dict", "series"):
         assert np.allclose(model.predict(FRAME.iloc[:, ::-1].to_dict(kind))[1], model.predict(FRAME)[1])
@@ -68,10 +68,10 @@ def test_dicts_of_columns_and_uneven_rows() -> None:
         model.predict([first, [1, 2, "clay"]])
 
 
-def test_places_count_where_one_side_has_no_names() -> None:
+def test_unnamed_columns_are_matched_by_position() -> None:
     numbers = FRAME[["length", "width"]]
-    named = untrained(numbers)
-    unnamed = untrained(numbers.to_numpy())
+    named = untrained_model(numbers)
+    unnamed = untrained_model(numbers.to_numpy())
     assert [name for name, _, _ in unnamed.columns] == ["column 1", "column 2"], (
         "the DataFrame's cached column names must not be reused"
     )

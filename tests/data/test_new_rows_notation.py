@@ -26,32 +26,32 @@ GERMAN = [["income", "x"], ["4.300", "0,406"], ["950", "0,5"]]
 
 
 def report(rows: list[list[str]], columns: list[Column]) -> tuple[list[str], list[list[str]]]:
-    answer = Prediction((["a"] * (len(rows) - 1), np.ones((len(rows) - 1, 1), np.float32)))
-    answer.differences = new_rows(rows, columns, "new.csv")[1]
-    return answer.report(), answer.problems
+    prediction = Prediction((["a"] * (len(rows) - 1), np.ones((len(rows) - 1, 1), np.float32)))
+    prediction.differences = new_rows(rows, columns, "new.csv")[1]
+    return prediction.report(), prediction.problems
 
 
-def test_dates_that_prove_the_other_order_are_read_in_it() -> None:
+def test_unambiguous_dates_override_the_training_order() -> None:
     american = [["visit"], ["01/24/2025"], ["10/05/2025"]]
-    same = [["visit"], ["24/01/2025"], ["05/10/2025"]]
-    assert np.array_equal(new_rows(american, VISITS, "t")[0], new_rows(same, VISITS, "t")[0])
+    european = [["visit"], ["24/01/2025"], ["05/10/2025"]]
+    assert np.array_equal(new_rows(american, VISITS, "t")[0], new_rows(european, VISITS, "t")[0])
     (line,), problems = report(american, VISITS)
     assert "cannot be day/month" in line and problems == [[], []]
-    assert report(same, VISITS)[0] == []
-    unproven = new_rows([["visit"], ["05/10/2025"]], VISITS, "t")
-    assert unproven[0][0] == new_rows(same, VISITS, "t")[0][1] and not unproven[1]
+    assert report(european, VISITS)[0] == []
+    ambiguous = new_rows([["visit"], ["05/10/2025"]], VISITS, "t")
+    assert ambiguous[0][0] == new_rows(european, VISITS, "t")[0][1] and not ambiguous[1]
 
 
 @pytest.mark.parametrize(
     ("low", "high", "expected"), [(300, 5300, 0.8), (0.3, 5.3, 0.8)], ids=["thousands", "a model that learnt 4.3"]
 )
-def test_other_columns_tell_the_decimal_mark(low: float, high: float, expected: float) -> None:
+def test_decimal_mark_is_inferred_from_other_columns_and_model_range(low: float, high: float, expected: float) -> None:
     rows = [*GERMAN, ["2.100", "0,7"]]
     assert new_rows(rows, [("income", low, high), ("x", 0, 1)], "t")[0].flat[0] == pytest.approx(expected)
 
 
 @pytest.mark.parametrize(("other", "largest"), [("0,5", 4500), ("0.5", 4.5), ("7", 4.5), ("a, b", 4.5)])
-def test_the_first_table_s_decimal_mark(other: str, largest: float) -> None:
+def test_training_table_decimal_mark_is_inferred_across_columns(other: str, largest: float) -> None:
     rows = [["income", "x", "label"], *[["4.500", other, "a"], ["1.200", other, "b"]] * 5]
     source = without_rare_words(table_source(guess_header(rows), "t", Oddities()))
     assert source.columns[0][2] == largest
@@ -72,9 +72,9 @@ def test_a_column_that_is_constant_for_the_first_member_is_learnt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, constant: object, values: list[object]
 ) -> None:
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
-    places = np.random.default_rng(1).integers(len(values), size=300)
+    indices = np.random.default_rng(1).integers(len(values), size=300)
     for name, doses in (("a.csv", [constant] * len(values)), ("b.csv", values)):
-        lines = (f"{n / 5},{doses[at]},{'ab'[2 * at // len(values)]}\n" for n, at in enumerate(places))
+        lines = (f"{n / 5},{doses[index]},{'ab'[2 * index // len(values)]}\n" for n, index in enumerate(indices))
         (tmp_path / name).write_text("age,dose,label\n" + "".join(lines))
     experiment = begin_with(Own(data=tmp_path / "a.csv"))
     prepared = in_form(Own(data=tmp_path / "b.csv"), experiment.recipe)
@@ -88,23 +88,23 @@ def test_a_column_that_is_constant_for_the_first_member_is_learnt(
     assert not prepared.odd
 
 
-def test_a_joiner_is_told_where_no_scale_fits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_joining_member_is_warned_when_no_feature_scale_fits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
     ages = np.arange(30.0)
     labels = ["a", "b"] * 15
-    form = begin_with(Own(data=(np.c_[ages, 0 * ages], labels))).recipe
-    (told,) = in_form(Own(data=(np.c_[ages, 1990 + ages], labels)), form).odd
-    assert "column 2: always 0 there" in told
+    recipe = begin_with(Own(data=(np.c_[ages, 0 * ages], labels))).recipe
+    (warning,) = in_form(Own(data=(np.c_[ages, 1990 + ages], labels)), recipe).odd
+    assert "column 2: always 0 there" in warning
 
 
-def test_a_column_that_was_constant_in_all_training_rows_is_called_so() -> None:
+def test_constant_training_column_is_reported_when_it_varies() -> None:
     rows = [["age", "dose", "label"], *([str(20 + n), "0", "ab"[n % 2]] for n in range(40))]
-    first = table_source(guess_header(rows), "t", Oddities())
-    assert described(first.columns)["dose"] == "always 0"
-    (line,), problems = report([["age", "dose"], ["30", "0.004"]], [*first.columns])
+    source = table_source(guess_header(rows), "t", Oddities())
+    assert described(source.columns)["dose"] == "always 0"
+    (line,), problems = report([["age", "dose"], ["30", "0.004"]], [*source.columns])
     assert "always 0" in line and problems == [[]]
-    assert report([["age", "dose"], ["30", "0"]], [*first.columns])[0] == []
-    assert report([["age", "dose"], ["30", "90"]], [*first.columns])[1] == [["dose: far from its constant"]]
+    assert report([["age", "dose"], ["30", "0"]], [*source.columns])[0] == []
+    assert report([["age", "dose"], ["30", "90"]], [*source.columns])[1] == [["dose: far from its constant"]]
 
 
 @pytest.mark.parametrize(
@@ -115,25 +115,25 @@ def test_a_column_that_was_constant_in_all_training_rows_is_called_so() -> None:
         ("2025-{0}-{1}", "{0}/3/2025", "may be day/month or month/day"),
     ],
 )
-def test_a_joiner_is_told_how_dates_are_read(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, first: str, joiner: str, told: str
+def test_joining_member_is_warned_about_date_order(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, first_format: str, joining_format: str, warning: str
 ) -> None:
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
-    for name, written in (("a.csv", first), ("b.csv", joiner)):
-        lines = (f"{written.format(1 + n % 12, 1 + n % 28)},{n},{'ab'[n % 2]}\n" for n in range(40))
+    for name, date_format in (("a.csv", first_format), ("b.csv", joining_format)):
+        lines = (f"{date_format.format(1 + n % 12, 1 + n % 28)},{n},{'ab'[n % 2]}\n" for n in range(40))
         (tmp_path / name).write_text("visit,x,label\n" + "".join(lines))
-    odd = in_form(Own(data=tmp_path / "b.csv"), begin_with(Own(data=tmp_path / "a.csv")).recipe).odd
-    assert [told in line for line in odd] == ([True] if told else [])
+    warnings = in_form(Own(data=tmp_path / "b.csv"), begin_with(Own(data=tmp_path / "a.csv")).recipe).odd
+    assert [warning in line for line in warnings] == ([True] if warning else [])
 
 
 @pytest.mark.parametrize(("gap", "dtype"), [(0, "uint8"), (10_000, "float32")])
-def test_a_small_table_is_prepared_in_bytes_only_where_these_suffice(tmp_path: Path, gap: int, dtype: str) -> None:
+def test_small_table_is_quantised_only_if_values_stay_distinct(tmp_path: Path, gap: int, dtype: str) -> None:
     rows = (f"{n / 10 + gap * (n > 50)},{'xy'[n % 2]}\n" for n in range(100))
     (tmp_path / "t.csv").write_text("a,label\n" + "".join(rows))
     assert preparation_of(tmp_path / "t.csv", folder=tmp_path / "out").run().recipe.dtype == dtype
 
 
-def test_a_prepared_table_keeps_all_its_numbers_apart(tmp_path: Path) -> None:
+def test_prepared_table_preserves_distinct_values(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text("a,label\n" + "".join(f"{n / 10},{'xy'[n % 2]}\n" for n in range(1_000)))
     prepared = preparation_of(tmp_path / "t.csv", folder=tmp_path / "out").run()
     data = load_dataset(prepared.recipe, str(prepared.folder))

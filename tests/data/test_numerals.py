@@ -23,12 +23,12 @@ from gossip.data.sources.numerals import numbers_of
         ([*"123456789", "about 10"], [*range(1, 10), np.nan]),
     ],
 )
-def test_numbers_in_any_usual_spelling(cells: list[str], expected: list[float]) -> None:
-    found = numbers_of(cells)
-    assert found is not None
-    np.testing.assert_allclose(found, expected)
+def test_common_number_notations_are_parsed(cells: list[str], expected: list[float]) -> None:
+    values = numbers_of(cells)
+    assert values is not None
+    np.testing.assert_allclose(values, expected)
 
 
 @pytest.mark.parametrize("cells", [["a", "b"], ["", "n/a"], ["2024-01-02", "2024-01-03"], ["1", "2", "three"], []])
-def test_words_are_no_numbers(cells: list[str]) -> None:
+def test_non_numeric_columns_are_rejected(cells: list[str]) -> None:
     assert numbers_of(cells) is None

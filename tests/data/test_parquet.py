@@ -36,28 +36,28 @@ CONTENTS = [picture(number) for number in range(ROWS)]
 STRUCTS = pa.array([{"bytes": content, "path": "a.png"} for content in CONTENTS], IMAGE)
 
 
-def write(path: Path, names: Sequence[str] = (), called: str = "label", **columns: Any) -> Path:
-    """Write a Parquet file, with `names` as the Hugging Face class names of the column `called`."""
+def write(path: Path, names: Sequence[str] = (), label_column: str = "label", **columns: Any) -> Path:
+    """Write a Parquet file, with `names` as the Hugging Face class names of the column `label_column`."""
     table = pa.table(columns)
     if names:
-        features = {"image": {"_type": "Image"}, called: {"names": names, "_type": "ClassLabel"}}
+        features = {"image": {"_type": "Image"}, label_column: {"names": names, "_type": "ClassLabel"}}
         table = table.replace_schema_metadata({"huggingface": json.dumps({"info": {"features": features}})})
     path.parent.mkdir(parents=True, exist_ok=True)
     parquet.write_table(table, path, row_group_size=4)
     return path
 
 
-def check(path: Path, label: str = "") -> None:
+def assert_pictures_read(path: Path, label: str = "") -> None:
     """Assert that every picture is read once, with the right label."""
     source = open_source(path, label)
-    found = [
+    actual = [
         (int(source.reader.pixels(number, (8, 8, 3), "pad")[0, 0, 0]), item.label)
         for number, item in enumerate(source.items)
     ]
-    assert found == list(enumerate(WORDS))
+    assert actual == list(enumerate(WORDS))
 
 
-def test_files_of_several_parts(tmp_path: Path) -> None:
+def test_splits_and_class_names_are_read_from_hugging_face_files(tmp_path: Path) -> None:
     """Labels are integers whose names are in the file metadata. Withheld labels are -1."""
     for name in ("data/train-00000-of-00002", "data/train-00001-of-00002", "default/validation/0000"):
         write(tmp_path / f"{name}.parquet", ["dog", "cat"], image=STRUCTS, label=LABELS)
@@ -80,15 +80,15 @@ def test_files_of_several_parts(tmp_path: Path) -> None:
     ],
     ids=["a struct", "plain bytes", "other names", "a dictionary", "lists"],
 )
-def test_columns_of_any_usual_kind(tmp_path: Path, columns: dict[str, Any]) -> None:
-    check(write(tmp_path / "a.parquet", **columns))
+def test_common_image_and_label_column_types_are_read(tmp_path: Path, columns: dict[str, Any]) -> None:
+    assert_pictures_read(write(tmp_path / "a.parquet", **columns))
 
 
-def test_a_label_of_another_name(tmp_path: Path) -> None:
+def test_label_column_is_found_by_metadata_or_option(tmp_path: Path) -> None:
     """The label column need not be called "label"."""
-    check(write(tmp_path / "a.parquet", ["dog", "cat"], "animal", image=STRUCTS, animal=LABELS))
+    assert_pictures_read(write(tmp_path / "a.parquet", ["dog", "cat"], "animal", image=STRUCTS, animal=LABELS))
     path = write(tmp_path / "b.parquet", image=STRUCTS, animal=WORDS, label=LABELS)
-    check(path, "animal")
+    assert_pictures_read(path, "animal")
     with pytest.raises(DataError, match="no column 'mood'; expected one of image, animal, label"):
         open_source(path, "mood")
 
@@ -100,14 +100,14 @@ def test_rows_without_a_picture_or_a_label_are_counted(tmp_path: Path) -> None:
     assert list(source.odd.counts().values()) == [2, 1]
 
 
-def test_a_table_of_numbers(tmp_path: Path) -> None:
+def test_numeric_table_is_read_as_features(tmp_path: Path) -> None:
     path = write(tmp_path / "a.parquet", width=[n * 1.5 for n in range(ROWS)], label=WORDS)
     source = open_source(path)
     assert [name for name, _, _ in source.columns] == ["width"] and [item.label for item in source.items] == WORDS
     assert np.ravel(source.reader.pixels(ROWS - 1, (1, 1, 1), "pad")).tolist() == [pytest.approx(1, abs=0.02)]
 
 
-def test_an_encoders_output_lies_in_one_column(tmp_path: Path) -> None:
+def test_embedding_column_expands_to_one_feature_per_dimension(tmp_path: Path) -> None:
     """Dates and missing values in the same table are handled as in a CSV file."""
     columns = {
         "embedding": [[n * 0.5, -n * 1.0, n % 2 + 0.5] for n in range(ROWS)],
@@ -121,7 +121,7 @@ def test_an_encoders_output_lies_in_one_column(tmp_path: Path) -> None:
     assert names[-2:] == ["size", "size is missing"]
 
 
-def test_files_that_train_nothing(tmp_path: Path) -> None:
+def test_damaged_single_class_and_unlabelled_files_are_refused(tmp_path: Path) -> None:
     (tmp_path / "torn.parquet").write_bytes(b"PAR1")
     with pytest.raises(DataError, match="cannot be read as Parquet"):
         open_source(tmp_path / "torn.parquet")
@@ -136,7 +136,7 @@ def features(path: Path, label: str = "") -> list[str]:
 
 
 @pytest.mark.parametrize("index", [["__index_level_0__"], ["taken"], ["taken", "label"]])
-def test_the_index_of_pandas_is_no_feature(tmp_path: Path, index: list[str]) -> None:
+def test_pandas_index_is_not_a_feature(tmp_path: Path, index: list[str]) -> None:
     """In a table that was sorted by class and then shuffled, the index leaks the label."""
     table = pa.table({"a": [0.5, 3, 1, 2, 9, 4], "label": WORDS, index[0]: [0, 50, 1, 51, 2, 52]})
     parquet.write_table(table.replace_schema_metadata({"pandas": json.dumps({"index_columns": index})}), tmp_path / "t")
@@ -156,14 +156,14 @@ def test_partition_columns_are_read(tmp_path: Path, file: str) -> None:
     assert rows_in(tmp_path, Oddities())[:2] == [["a", "cell", "year"], ["0.5", "CD4+", "2020"]]
 
 
-def test_pictures_partitioned_by_their_label(tmp_path: Path) -> None:
+def test_label_partition_does_not_set_the_split(tmp_path: Path) -> None:
     """A class named "test" must not be mistaken for the test split."""
     for label in ("test", "exam"):
         write(tmp_path / f"label={label}" / "0.parquet", image=STRUCTS)
     assert {(item.label, item.is_held_out) for item in open_source(tmp_path).items} == {("test", None), ("exam", None)}
 
 
-def test_times_with_nanoseconds(tmp_path: Path) -> None:
+def test_nanosecond_times_are_truncated(tmp_path: Path) -> None:
     """Without pandas, pyarrow refuses to convert nanosecond times to Python objects."""
     counts = [1_700_000_000_123_456_789 + day * 86_400 * 10**9 for day in range(ROWS)]
     others = {

@@ -40,13 +40,13 @@ def files(folder: Path) -> dict[str, bytes]:
     return {str(path.relative_to(folder)): path.read_bytes() for path in sorted(folder.rglob("*")) if path.is_file()}
 
 
-def prepared(source: Path, out: Path, wishes: ImageOptions = ImageOptions(size=(8, 8))) -> Recipe:  # noqa: B008 - it is frozen
-    return prepare(plan(open_source(source), wishes), out, "test")
+def prepare_folder(source: Path, out: Path, options: ImageOptions = ImageOptions(size=(8, 8))) -> Recipe:  # noqa: B008 - it is frozen
+    return prepare(plan(open_source(source), options), out, "test")
 
 
-def test_the_same_source_gives_the_same_files_and_all_samples(pictures: Path, tmp_path: Path) -> None:
-    recipe = prepared(pictures, tmp_path / "one")
-    assert prepared(pictures, tmp_path / "two") == recipe
+def test_prepare_is_deterministic_and_keeps_all_samples(pictures: Path, tmp_path: Path) -> None:
+    recipe = prepare_folder(pictures, tmp_path / "one")
+    assert prepare_folder(pictures, tmp_path / "two") == recipe
     assert files(tmp_path / "one") == files(tmp_path / "two") and not list(damaged_chunks(tmp_path / "one"))
     dataset = load_dataset(recipe, str(tmp_path / "one"))
     assert (
@@ -63,9 +63,9 @@ def test_the_same_source_gives_the_same_files_and_all_samples(pictures: Path, tm
 
 
 @pytest.mark.parametrize("stop_at", [1, 5, 12])
-def test_what_is_interrupted_goes_on(pictures: Path, tmp_path: Path, stop_at: int) -> None:
+def test_prepare_resumes_after_interruption(pictures: Path, tmp_path: Path, stop_at: int) -> None:
     """Finished chunks are decoded again only if they have been damaged."""
-    recipe = prepared(pictures, tmp_path / "uninterrupted")
+    recipe = prepare_folder(pictures, tmp_path / "uninterrupted")
     calls = 0
 
     def stop(done: int, total: int) -> None:
@@ -84,18 +84,18 @@ def test_what_is_interrupted_goes_on(pictures: Path, tmp_path: Path, stop_at: in
     reader = planned.source.reader
     pixels: Callable[..., np.ndarray] = reader.pixels
 
-    def count(*words: object) -> np.ndarray:
+    def count(*args: object) -> np.ndarray:
         nonlocal decoded
         decoded += 1
-        return pixels(*words)
+        return pixels(*args)
 
     reader.pixels = count  # type: ignore[method-assign]
     assert prepare(planned, out, "test") == recipe
     assert files(out) == files(tmp_path / "uninterrupted")
-    assert decoded == 60 - sum(len(picked) for _, picked in planned.lots[1:stop_at])
+    assert decoded == 60 - sum(len(indices) for _, indices in planned.batches[1:stop_at])
 
 
-def test_what_is_odd_is_named_and_the_rest_goes_on(pictures: Path, tmp_path: Path) -> None:
+def test_prepare_reports_and_skips_broken_and_duplicate_files(pictures: Path, tmp_path: Path) -> None:
     (pictures / "a" / "broken.png").write_bytes(b"no picture")
     (pictures / "a" / "half.png").write_bytes((pictures / "a" / "0.png").read_bytes()[:60])
     for number in range(40):
@@ -112,7 +112,7 @@ def test_what_is_odd_is_named_and_the_rest_goes_on(pictures: Path, tmp_path: Pat
     assert any("a/broken.png" in line for line in source.odd.lines())
 
 
-def test_more_than_256_classes(tmp_path: Path) -> None:
+def test_prepare_supports_more_than_256_classes(tmp_path: Path) -> None:
     labels = np.arange(3000) % 300
     images = (labels[:, None, None] * np.ones((8, 8)) % 256).astype(np.uint8)
     source = from_arrays([(images, labels, None)], "many")
@@ -122,9 +122,9 @@ def test_more_than_256_classes(tmp_path: Path) -> None:
     assert (dataset.train_images[:, 0, 0, 0] == dataset.train_labels % 256).all()
 
 
-def test_damage_is_found_and_named(pictures: Path, tmp_path: Path) -> None:
+def test_damaged_chunks_and_manifest_are_reported(pictures: Path, tmp_path: Path) -> None:
     out = tmp_path / "out"
-    recipe = prepared(pictures, out)
+    recipe = prepare_folder(pictures, out)
     (out / "chunks" / "00001.bin").write_bytes(bytes((out / "chunks" / "00001.bin").stat().st_size))
     (out / "chunks" / "00002.bin").unlink()
     assert dict(damaged_chunks(out)) == {"chunks/00001.bin": "damaged", "chunks/00002.bin": "No such file or directory"}
@@ -135,16 +135,16 @@ def test_damage_is_found_and_named(pictures: Path, tmp_path: Path) -> None:
         list(damaged_chunks(out))
 
 
-def test_a_folder_that_cannot_be_written(pictures: Path, tmp_path: Path) -> None:
+def test_unwritable_output_folder_raises(pictures: Path, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
     with pytest.raises(DataError, match="cannot be written"):
-        prepared(pictures, tmp_path / "file" / "out")
+        prepare_folder(pictures, tmp_path / "file" / "out")
 
 
-def test_the_shape_follows_the_data(tmp_path: Path) -> None:
+def test_plan_infers_the_sample_shape(tmp_path: Path) -> None:
     """Small uniform images keep their size, photos become squares, and colourless scans become greyscale."""
 
-    def shape(size: tuple[int, int], colour: tuple[int, int, int], wishes: ImageOptions = DEFAULTS) -> tuple[int, ...]:
+    def shape(size: tuple[int, int], colour: tuple[int, int, int], options: ImageOptions = DEFAULTS) -> tuple[int, ...]:
         root = tmp_path / f"{size}{colour}"
         for number in range(12):
             stream = io.BytesIO()
@@ -152,7 +152,7 @@ def test_the_shape_follows_the_data(tmp_path: Path) -> None:
             path = root / "ab"[number % 2] / f"{number}.png"
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(stream.getvalue())
-        return plan(open_source(root), wishes).shape
+        return plan(open_source(root), options).shape
 
     assert shape((28, 20), (9, 9, 9)) == (20, 28, 1)
     assert shape((300, 200), (200, 9, 9)) == (64, 64, 3)
@@ -164,17 +164,17 @@ def test_held_out_samples_keep_their_names(pictures: Path, tmp_path: Path) -> No
     for number in range(8):
         (pictures / "a" / f"broken{number}.png").write_bytes(b"no picture")
     out = tmp_path / "out"
-    recipe = prepared(pictures, out)
+    recipe = prepare_folder(pictures, out)
     dataset = load_dataset(recipe, str(out), parts=("test",))
     names = [f"{'abc'[value // 4 % 3]}/{value // 4}.png" for value in dataset.test_images[:, 4, 4, 0].tolist()]
     assert [*dataset.test_names] == names and len(names) > 5
     assert names[0].encode() not in (out / MANIFEST).read_bytes(), "the manifest is shared with peers"
 
 
-def test_names_of_other_data_are_not_used(pictures: Path, tmp_path: Path) -> None:
+def test_stale_or_missing_names_file_is_ignored(pictures: Path, tmp_path: Path) -> None:
     """Earlier versions wrote no names file, and a killed process may leave one that does not match the manifest."""
     out = tmp_path / "out"
-    recipe = prepared(pictures, out)
+    recipe = prepare_folder(pictures, out)
     names = (out / NAMES).read_bytes()
     (out / NAMES).write_bytes(names.replace(recipe.files[0].sha256.encode(), b"0" * 64))
     assert load_dataset(recipe, str(out)).test_names == ()
@@ -184,7 +184,7 @@ def test_names_of_other_data_are_not_used(pictures: Path, tmp_path: Path) -> Non
     assert load_dataset(recipe, str(out)).test_names == ()
 
 
-def test_work_after_a_half_written_line_of_the_journal_is_kept(pictures: Path, tmp_path: Path) -> None:
+def test_journal_recovers_from_a_truncated_line(pictures: Path, tmp_path: Path) -> None:
     """A full disk cuts a line short. The lines of the next attempt must not be joined to it."""
     out = tmp_path / "out"
     planned = plan(open_source(pictures), ImageOptions(size=(8, 8)))
@@ -202,4 +202,4 @@ def test_work_after_a_half_written_line_of_the_journal_is_kept(pictures: Path, t
     journal.write_bytes(journal.read_bytes()[:-20])
     interrupt_after(60)
     planned.source.reader.pixels = lambda *_: pytest.fail("decoded again")  # type: ignore[method-assign]
-    assert prepare(planned, out, "test") == prepared(pictures, tmp_path / "uninterrupted")
+    assert prepare(planned, out, "test") == prepare_folder(pictures, tmp_path / "uninterrupted")

@@ -35,13 +35,13 @@ COLUMNS: dict[str, list[str]] = {
 }
 
 
-def same(data: bytes) -> None:
+def assert_readers_agree(data: bytes) -> None:
     """Assert that the fast and the general reader return the same header and cells."""
     names, *rows = read_rows(data, "t.csv", Oddities())
-    found = read_columns(data)
-    assert found is not None
-    assert found[0] == names
-    for name, cells, expected in zip(names, found[1], zip(*rows, strict=True), strict=True):
+    table = read_columns(data)
+    assert table is not None
+    assert table[0] == names
+    for name, cells, expected in zip(names, table[1], zip(*rows, strict=True), strict=True):
         if isinstance(cells, np.ndarray):
             np.testing.assert_allclose(cells, numbers_of(expected), rtol=1e-15, err_msg=name)
         else:
@@ -50,13 +50,13 @@ def same(data: bytes) -> None:
 
 @pytest.mark.parametrize("form", [{}, {"delimiter": ";"}, {"delimiter": "\t"}, {"quoting": csv.QUOTE_ALL}])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
-def test_it_reads_what_the_careful_way_reads(form: dict[str, Any], end: str) -> None:
+def test_read_columns_matches_general_reader(form: dict[str, Any], end: str) -> None:
     text = io.StringIO(newline="")
     table = csv.writer(text, lineterminator=end, **form)
     table.writerow(COLUMNS)
     table.writerows(zip(*COLUMNS.values(), strict=True))
-    same(text.getvalue().encode())
-    same(b"\xef\xbb\xbf" + text.getvalue().rstrip(end).encode())
+    assert_readers_agree(text.getvalue().encode())
+    assert_readers_agree(b"\xef\xbb\xbf" + text.getvalue().rstrip(end).encode())
 
 
 def test_a_large_file_is_read_like_a_small_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,20 +77,20 @@ def test_a_large_file_is_read_like_a_small_one(tmp_path: Path, monkeypatch: pyte
         assert (large.reader.pixels(number, shape, "pad") == small.reader.pixels(number, shape, "pad")).all()
 
 
-def test_decimal_commas() -> None:
+def test_read_columns_handles_decimal_commas() -> None:
     """The comma in 1,234 may separate thousands, so the rest of the column decides."""
     rows = [f"{n},{n};1,{200 + n};{n % 7};1,{n + 100}{n % 2 or ''};{'ab'[n % 2]}" for n in range(60)]
-    same("\n".join(["a;b;c;d;label", *rows]).encode())
+    assert_readers_agree("\n".join(["a;b;c;d;label", *rows]).encode())
 
 
-def test_blank_lines_and_empty_columns_at_the_end() -> None:
-    same(b"a,b,label,,\n1,2,x,,\n\n,,,,\n3,4,y,,\n\n")
+def test_read_columns_drops_blank_lines_and_trailing_empty_columns() -> None:
+    assert_readers_agree(b"a,b,label,,\n1,2,x,,\n\n,,,,\n3,4,y,,\n\n")
 
 
-def test_without_names() -> None:
-    found = read_columns(b"1,2\n3,4\n")
-    assert found is not None and found[0] == ["", ""]
-    assert [np.asarray(column).tolist() for column in found[1]] == [[1, 3], [2, 4]]
+def test_read_columns_handles_a_missing_header() -> None:
+    table = read_columns(b"1,2\n3,4\n")
+    assert table is not None and table[0] == ["", ""]
+    assert [np.asarray(column).tolist() for column in table[1]] == [[1, 3], [2, 4]]
 
 
 @pytest.mark.parametrize(
@@ -107,5 +107,5 @@ def test_without_names() -> None:
         "a  b\n1  2\n",
     ],
 )
-def test_anything_unusual_is_left_to_others(text: str) -> None:
+def test_read_columns_returns_none_for_irregular_tables(text: str) -> None:
     assert read_columns(text.encode()) is None

@@ -21,8 +21,8 @@ from gossip.spec.experiment import experiment_folder
 ROWS = [(str(20 + n * 7 % 30), f"{n % 7}.5", ("oat", "rye")[n % 2]) for n in range(30)]
 
 
-def text(separator: str = ",", above: str = "") -> bytes:
-    return (above + "".join(f"{separator.join(row)}\n" for row in ROWS)).encode()
+def text(separator: str = ",", preamble: str = "") -> bytes:
+    return (preamble + "".join(f"{separator.join(row)}\n" for row in ROWS)).encode()
 
 
 def census(end: str = "") -> str:
@@ -53,7 +53,7 @@ TABLES = {
 
 
 @pytest.mark.parametrize("name", TABLES)
-def test_a_table_of_any_name(tmp_path: Path, name: str) -> None:
+def test_table_is_detected_regardless_of_file_name(tmp_path: Path, name: str) -> None:
     path = tmp_path / name
     path.write_bytes(TABLES[name])
     source = open_source(path)
@@ -61,12 +61,12 @@ def test_a_table_of_any_name(tmp_path: Path, name: str) -> None:
     assert is_own_data(path) and are_many(path) and rows_in(path, Oddities())[-1] == [*ROWS[-1]]
 
 
-def test_a_heading_that_begins_like_a_comment_stays(tmp_path: Path) -> None:
+def test_header_starting_with_hash_is_not_a_comment(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text('#,name,class\n1,"Lee, A.",x\n2,"Roe, B.",y\n')
     assert rows_in(tmp_path / "t.csv", Oddities())[0] == ["#", "name", "class"]
 
 
-def test_what_is_no_table(tmp_path: Path) -> None:
+def test_other_files_are_not_detected_as_tables(tmp_path: Path) -> None:
     """Experiment files may have any name, and a malformed one must not be mistaken for a table."""
     Image.new("L", (9, 9)).save(tmp_path / "picture", "PNG")
     (tmp_path / "experiment").write_bytes((experiment_folder() / "mnist-lenet.toml").read_bytes())
@@ -78,7 +78,7 @@ def test_what_is_no_table(tmp_path: Path) -> None:
         open_source(tmp_path / "letter")
 
 
-def test_a_census_and_its_test_file(tmp_path: Path) -> None:
+def test_uci_adult_train_and_test_files_are_encoded_identically(tmp_path: Path) -> None:
     """The test file has a comment for a first line, and a full stop after each label."""
     (tmp_path / "adult.data").write_text(census())
     (tmp_path / "adult.test").write_text("|1x3 Cross validator\n" + census("."))
@@ -91,7 +91,7 @@ def test_a_census_and_its_test_file(tmp_path: Path) -> None:
         open_source(tmp_path)
 
 
-def test_the_first_row_of_a_table_of_words_is_no_heading(tmp_path: Path) -> None:
+def test_first_row_of_headerless_text_table_is_data(tmp_path: Path) -> None:
     """As in UCI's mushroom data, nothing marks the first column as the label, so the user must choose it."""
     (tmp_path / "m.data").write_text("".join(f"{'pe'[n % 2]},{'xbs'[n % 3]},{'gu'[n // 20]}\n" for n in range(40)))
     with pytest.raises(DataError, match=r"which column is the label.*column 1, column 2"):
@@ -99,7 +99,7 @@ def test_the_first_row_of_a_table_of_words_is_no_heading(tmp_path: Path) -> None
     assert len(open_source(tmp_path / "m.data", "1").items) == 40
 
 
-def test_the_only_table_of_an_archive(tmp_path: Path) -> None:
+def test_single_table_in_an_archive_is_opened(tmp_path: Path) -> None:
     with zipfile.ZipFile(tmp_path / "seeds.zip", "w") as archive:
         archive.writestr("Index", "Index of seeds\n\n02 Dec 1996 105 Index\n08 Mar 1993 4551 seeds.data\n")
         archive.writestr("seeds.names", "1. Title: seeds\n")
@@ -107,14 +107,14 @@ def test_the_only_table_of_an_archive(tmp_path: Path) -> None:
     assert len(open_source(tmp_path / "seeds.zip").items) == 30
 
 
-def test_a_table_of_pictures_of_any_name(tmp_path: Path) -> None:
+def test_label_table_is_detected_regardless_of_file_name(tmp_path: Path) -> None:
     for number in range(12):
         Image.new("L", (4, 4)).save(tmp_path / f"{number}.png")
     (tmp_path / "labels.lst").write_text("".join(f"{number}.png {'ab'[number % 2]}\n" for number in range(12)))
     assert open_source(tmp_path).classes == open_source(tmp_path / "labels.lst").classes == ("a", "b")
 
 
-def test_one_endless_row_is_named(tmp_path: Path) -> None:
+def test_overlong_row_is_named_in_the_error(tmp_path: Path) -> None:
     (tmp_path / "t.data").write_bytes(text() + b"z," * 4000)
     with pytest.raises(DataError, match="row 31 has 4,000 cells, the others 3 at most"):
         open_source(tmp_path / "t.data")

@@ -15,14 +15,14 @@ import pytest
 from PIL import Image
 from written_files import tarred, write, zipped
 
-from gossip.data.sources.from_names import label_by_own_name
+from gossip.data.sources.from_names import label_by_file_name
 from gossip.data.sources.new_rows import new_rows
 from gossip.data.sources.opening import open_source, stamp
 from gossip.data.sources.source import Oddities, in_order
 from gossip.errors import DataError
 
 COLOURS = {"cat": (250, 20, 20), "dog": (20, 250, 20), "élan": (20, 20, 250)}
-EACH = 4
+PER_CLASS = 4
 SHAPE = (6, 6, 3)
 
 
@@ -33,22 +33,22 @@ def picture(label: str, number: int) -> bytes:
     return stream.getvalue()
 
 
-ALL = {(label, number): picture(label, number) for label in COLOURS for number in range(EACH)}
-FOLDERS = {f"{label}/{number}.png": content for (label, number), content in ALL.items()}
+PICTURES = {(label, number): picture(label, number) for label in COLOURS for number in range(PER_CLASS)}
+FOLDERS = {f"{label}/{number}.png": content for (label, number), content in PICTURES.items()}
 
 
-def check(path: Path, label: str = "") -> None:
+def assert_pictures_read(path: Path, label: str = "") -> None:
     """Assert that every picture is read with the right label and colour."""
     source = open_source(path, label)
     assert source.classes == ("cat", "dog", "élan")
-    found = [
+    actual = [
         (item.label, tuple(source.reader.pixels(number, SHAPE, "pad")[3, 3].tolist()))
         for number, item in enumerate(source.items)
     ]
     expected = [
-        (name, (*COLOURS[name][:2], COLOURS[name][2] - 2 * number)) for name in COLOURS for number in range(EACH)
+        (name, (*COLOURS[name][:2], COLOURS[name][2] - 2 * number)) for name in COLOURS for number in range(PER_CLASS)
     ]
-    assert sorted(found) == sorted(expected)
+    assert sorted(actual) == sorted(expected)
 
 
 # -- Folders and archives ------------------------------------------------------------------------------------------
@@ -65,9 +65,11 @@ def check(path: Path, label: str = "") -> None:
     ],
     ids=["plain", "deeper", "with a folder inside", "from a Mac", "sorted further"],
 )
-def test_a_folder_for_each_class(tmp_path: Path, place: Callable[[str], str]) -> None:
-    litter = {"readme.txt": b"hello", ".DS_Store": b"x", "Thumbs.db": b"x", "cat/notes.md": b"x"}
-    check(write(tmp_path / "in", {place(name): content for name, content in FOLDERS.items()} | litter))
+def test_class_folders_are_read(tmp_path: Path, make_path: Callable[[str], str]) -> None:
+    unrelated_files = {"readme.txt": b"hello", ".DS_Store": b"x", "Thumbs.db": b"x", "cat/notes.md": b"x"}
+    assert_pictures_read(
+        write(tmp_path / "in", {make_path(name): content for name, content in FOLDERS.items()} | unrelated_files)
+    )
 
 
 @pytest.mark.parametrize(
@@ -82,18 +84,18 @@ def test_a_folder_for_each_class(tmp_path: Path, place: Callable[[str], str]) ->
         (("2024-05-01/{}", "2024-05-02/{}"), 0),
     ],
 )
-def test_parts_of_the_data_are_no_classes(tmp_path: Path, places: tuple[str, str], held_out: int) -> None:
+def test_split_folders_are_not_classes(tmp_path: Path, templates: tuple[str, str], held_out: int) -> None:
     """Covers common names for train and test folders, cross-validation folds, and one folder per day."""
-    files = {f"{places[n % 2].format(label)}/{n}.png": content for (label, n), content in ALL.items()}
+    files = {f"{templates[n % 2].format(label)}/{n}.png": content for (label, n), content in PICTURES.items()}
     root = write(tmp_path, files | {"unlabelled/7.png": picture("cat", 0)} if held_out == 6 else files)
-    if places[0] == "train_{}":
+    if templates[0] == "train_{}":
         (root / "unlabelled/7.png").unlink()
         (root / "unlabelled").rmdir()
-    check(root)
+    assert_pictures_read(root)
     assert sum(item.is_held_out is True for item in open_source(root).items) == held_out
 
 
-def test_folders_that_are_classes_stay_classes(tmp_path: Path) -> None:
+def test_classes_named_like_splits_are_kept(tmp_path: Path) -> None:
     """A class may be called "train" (the vehicle) or "day", or differ from another only by a number."""
     for names in (("train", "bus"), ("day", "night"), ("cat 1", "cat 2")):
         files = {
@@ -104,81 +106,87 @@ def test_folders_that_are_classes_stay_classes(tmp_path: Path) -> None:
         assert open_source(write(tmp_path / names[0], files)).classes == tuple(sorted(names))
 
 
-def test_archives_with_files_of_the_same_names(tmp_path: Path) -> None:
+def test_archives_with_colliding_file_names_are_merged(tmp_path: Path) -> None:
     """train.zip and test.zip both hold cat/1.png, and each shard of WebDataset counts from 0."""
-    for part, numbers in ("train", range(3)), ("test", range(3, EACH)):
-        inside = {f"{label}/{n - numbers[0]}.png": ALL[label, n] for label in COLOURS for n in numbers}
-        write(tmp_path / "parts", {f"{part}.zip": zipped(inside)})
-    check(tmp_path / "parts")
+    for part, numbers in ("train", range(3)), ("test", range(3, PER_CLASS)):
+        archive_files = {f"{label}/{n - numbers[0]}.png": PICTURES[label, n] for label in COLOURS for n in numbers}
+        write(tmp_path / "parts", {f"{part}.zip": zipped(archive_files)})
+    assert_pictures_read(tmp_path / "parts")
     assert sum(item.is_held_out is True for item in open_source(tmp_path / "parts").items) == 3
     (tmp_path / "shards").mkdir()
     for number, label in enumerate(COLOURS):
-        shard = {f"{n:06}.left.png": ALL[label, n] for n in range(EACH)}
-        shard |= {f"{n:06}.cls": label.encode() for n in range(EACH)}
+        shard = {f"{n:06}.left.png": PICTURES[label, n] for n in range(PER_CLASS)}
+        shard |= {f"{n:06}.cls": label.encode() for n in range(PER_CLASS)}
         tarred(tmp_path / f"shards/shard-{number:06}.tar", "w", shard)
-    check(tmp_path / "shards")
+    assert_pictures_read(tmp_path / "shards")
 
 
-def test_a_contest_has_pictures_without_an_answer(tmp_path: Path) -> None:
+def test_unlabelled_competition_pictures_are_left_out(tmp_path: Path) -> None:
     """train/cat.1.png has its class in its name, while test1/1.png is unlabelled."""
-    files = {f"train/{label}.{number}.png": content for (label, number), content in ALL.items()}
+    files = {f"train/{label}.{number}.png": content for (label, number), content in PICTURES.items()}
     for part in ("test", "test1"):
         root = write(tmp_path / part, files | {f"{part}/{number}.png": picture("cat", number) for number in range(4)})
-        check(root)
+        assert_pictures_read(root)
         assert open_source(root).odd.counts() == {"pictures without a class, left out": 4}
 
 
-def test_a_column_without_a_name_is_called_as_the_message_does(tmp_path: Path) -> None:
+def test_unnamed_label_column_is_selected_by_number(tmp_path: Path) -> None:
     table = write(tmp_path, {"t.csv": "".join(f"{n % 2},{n % 3},{n / 7}\n" for n in range(60)).encode()}) / "t.csv"
     assert len(open_source(table, "column 2").classes) == len(open_source(table, "2").classes) == 3
 
 
 @pytest.mark.parametrize("mode", ["w", "w:gz", "w:xz"])
-def test_a_tar_file(tmp_path: Path, mode: str) -> None:
-    check(tarred(tmp_path / "any name", mode, {f"./animals/{name}": content for name, content in FOLDERS.items()}))
+def test_tar_file_is_read(tmp_path: Path, mode: str) -> None:
+    assert_pictures_read(
+        tarred(tmp_path / "any name", mode, {f"./animals/{name}": content for name, content in FOLDERS.items()})
+    )
 
 
-def test_a_zip_file_with_what_macs_put_in(tmp_path: Path) -> None:
-    litter = {f"__MACOSX/._{name}": b"x" for name in FOLDERS}
+def test_macos_metadata_in_zip_is_ignored(tmp_path: Path) -> None:
+    unrelated_files = {f"__MACOSX/._{name}": b"x" for name in FOLDERS}
     path = tmp_path / "animals.zip"
-    path.write_bytes(zipped({f"animals/{name}": content for name, content in FOLDERS.items()} | litter))
-    check(path)
+    path.write_bytes(zipped({f"animals/{name}": content for name, content in FOLDERS.items()} | unrelated_files))
+    assert_pictures_read(path)
 
 
-def test_a_folder_of_archives(tmp_path: Path) -> None:
+def test_folder_of_archives_is_read(tmp_path: Path) -> None:
     for label in COLOURS:
-        inside = {name: content for name, content in FOLDERS.items() if name.startswith(label)}
-        write(tmp_path, {f"{label}.zip": zipped(inside)})
-    check(tmp_path)
+        archive_files = {name: content for name, content in FOLDERS.items() if name.startswith(label)}
+        write(tmp_path, {f"{label}.zip": zipped(archive_files)})
+    assert_pictures_read(tmp_path)
 
 
-def test_what_is_held_out_is_kept_apart(tmp_path: Path) -> None:
+def test_pictures_in_test_folders_are_held_out(tmp_path: Path) -> None:
     """The split folder may be above or below the class folder, and its case does not matter."""
     part = ["train", "train", "train", "Test"]
-    for place in ("{part}/{label}", "{label}/{part}"):
-        files = {f"{place.format(part=part[n], label=label)}/{n}.png": content for (label, n), content in ALL.items()}
-        root = write(tmp_path / place[1:5], files)
-        check(root)
+    for template in ("{part}/{label}", "{label}/{part}"):
+        files = {
+            f"{template.format(part=part[n], label=label)}/{n}.png": content for (label, n), content in PICTURES.items()
+        }
+        root = write(tmp_path / template[1:5], files)
+        assert_pictures_read(root)
         held_out = [item.name for item in open_source(root).items if item.is_held_out]
         assert len(held_out) == len(COLOURS) and all(name.endswith("3.png") for name in held_out)
 
 
-def test_labels_in_names_or_beside_the_pictures(tmp_path: Path) -> None:
-    check(write(tmp_path / "names", {f"{label}.{number}.png": content for (label, number), content in ALL.items()}))
+def test_labels_are_read_from_file_names_and_sidecar_files(tmp_path: Path) -> None:
+    assert_pictures_read(
+        write(tmp_path / "names", {f"{label}.{number}.png": content for (label, number), content in PICTURES.items()})
+    )
     shard: dict[str, bytes] = {}
-    for place, ((label, _), content) in enumerate(ALL.items()):
-        shard |= {f"{place:06}.png": content, f"{place:06}.json": json.dumps({"label": label}).encode()}
-    check(tarred(tmp_path / "shard-000000.tar", "w", shard))
+    for index, ((label, _), content) in enumerate(PICTURES.items()):
+        shard |= {f"{index:06}.png": content, f"{index:06}.json": json.dumps({"label": label}).encode()}
+    assert_pictures_read(tarred(tmp_path / "shard-000000.tar", "w", shard))
 
 
-def test_paths_that_lead_out_of_an_archive_lead_nowhere(tmp_path: Path) -> None:
+def test_archive_entries_with_path_traversal_are_skipped(tmp_path: Path) -> None:
     files = {f"animals/{name}": content for name, content in FOLDERS.items()}
-    path = tarred(tmp_path / "odd.tar", "w", files | {"../../cat/evil.png": ALL["cat", 0]})
-    check(path)
+    path = tarred(tmp_path / "odd.tar", "w", files | {"../../cat/evil.png": PICTURES["cat", 0]})
+    assert_pictures_read(path)
     assert open_source(path).odd.counts() == {"files whose path leads out of the archive, left out": 1}
 
 
-def test_an_archive_that_unpacks_to_far_more_is_refused(tmp_path: Path) -> None:
+def test_decompression_bomb_is_refused(tmp_path: Path) -> None:
     path = tarred(tmp_path / "bomb.tar.gz", "w:gz", {"cat/1.png": bytes(30_000_000)})
     with pytest.raises(DataError, match="more than 100 times its size"):
         open_source(path)
@@ -186,81 +194,85 @@ def test_an_archive_that_unpacks_to_far_more_is_refused(tmp_path: Path) -> None:
 
 # -- Tables ----------------------------------------------------------------------------------------------------------
 
-FLAT = {f"images/IMG_{index:03}.PNG": content for index, content in enumerate(ALL.values())}
-NAMED = [(name, label) for name, (label, _) in zip(FLAT, ALL, strict=True)]
+FLAT = {f"images/IMG_{index:03}.PNG": content for index, content in enumerate(PICTURES.values())}
+LABEL_ROWS = [(name, label) for name, (label, _) in zip(FLAT, PICTURES, strict=True)]
 
 
 def table(rows: list[tuple[str, ...]], separator: str = ",", end: str = "\n") -> str:
     return "".join(separator.join(row) + end for row in rows)
 
 
-WINDOWS_PATHS = [(rf"C:\Users\me\{name}".replace("/", "\\"), label) for name, label in NAMED]
-ONE_OF_MANY = [(name, *(str(float(label == column)) for column in COLOURS)) for name, label in NAMED]
-HEADED = [("file", "label"), *NAMED]
+WINDOWS_PATHS = [(rf"C:\Users\me\{name}".replace("/", "\\"), label) for name, label in LABEL_ROWS]
+ONE_HOT_ROWS = [(name, *(str(float(label == column)) for column in COLOURS)) for name, label in LABEL_ROWS]
+ROWS_WITH_HEADER = [("file", "label"), *LABEL_ROWS]
 TABLES = {
-    "plain": table(HEADED).encode(),
-    "Windows": table([("Datei", "Klasse"), *NAMED], ";", "\r\n").encode("cp1252"),
-    "a title above": b"\xef\xbb\xbf" + table([("My animals", ""), ("File", " Label "), *NAMED], ";").encode(),
-    "Excel's text": table(HEADED, "\t", "\r\n").encode("utf-16"),
-    "a line for Excel": b"sep=|\n" + table(HEADED, "|").encode(),
-    "no heading": table(NAMED).encode(),
-    "more columns": table([("label", "id", "file"), *((b, str(n), a) for n, (a, b) in enumerate(NAMED))]).encode(),
+    "plain": table(ROWS_WITH_HEADER).encode(),
+    "Windows": table([("Datei", "Klasse"), *LABEL_ROWS], ";", "\r\n").encode("cp1252"),
+    "a title above": b"\xef\xbb\xbf" + table([("My animals", ""), ("File", " Label "), *LABEL_ROWS], ";").encode(),
+    "Excel's text": table(ROWS_WITH_HEADER, "\t", "\r\n").encode("utf-16"),
+    "a line for Excel": b"sep=|\n" + table(ROWS_WITH_HEADER, "|").encode(),
+    "no heading": table(LABEL_ROWS).encode(),
+    "more columns": table([("label", "id", "file"), *((b, str(n), a) for n, (a, b) in enumerate(LABEL_ROWS))]).encode(),
     "another machine's paths": table([("file", "class"), *WINDOWS_PATHS]).encode(),
-    "names without suffix": table([("id", "breed"), *((a[7:-4].lower(), b) for a, b in NAMED)]).encode(),
-    "a column per class": table([("image", *COLOURS), *ONE_OF_MANY]).encode(),
-    "JSON lines": "\n".join(json.dumps({"file_name": a, "label": b}) for a, b in NAMED).encode(),
+    "names without suffix": table([("id", "breed"), *((a[7:-4].lower(), b) for a, b in LABEL_ROWS)]).encode(),
+    "a column per class": table([("image", *COLOURS), *ONE_HOT_ROWS]).encode(),
+    "JSON lines": "\n".join(json.dumps({"file_name": a, "label": b}) for a, b in LABEL_ROWS).encode(),
 }
 
 
 @pytest.mark.parametrize("kind", TABLES)
-def test_a_table_that_names_the_files(tmp_path: Path, kind: str) -> None:
+def test_label_table_is_read_in_common_formats(tmp_path: Path, kind: str) -> None:
     """The user may pass either the table or the folder that contains it."""
     name = "metadata.jsonl" if kind == "JSON lines" else "labels.csv"
     root = write(tmp_path, FLAT | {name: TABLES[kind]})
-    check(root / name)
-    check(root)
+    assert_pictures_read(root / name)
+    assert_pictures_read(root)
 
 
-def test_a_table_that_names_more_or_writes_names_otherwise(tmp_path: Path) -> None:
+def test_label_table_may_have_extra_rows_and_shortened_names(tmp_path: Path) -> None:
     """Spreadsheets turn 0007 into 7, and a subset of a data set often comes with the full label table."""
-    pictures = {f"images/{number:04}.png": content for number, content in enumerate(ALL.values())}
-    rows = [("id", "label"), *((str(number), label) for number, (label, _) in enumerate(ALL))]
-    check(write(tmp_path / "zeros", pictures | {"labels.csv": table(rows).encode()}))
-    more = [("id", "label"), *((name[7:-4], label) for name, label in NAMED), *((f"S{n}", "cat") for n in range(50))]
-    check(write(tmp_path / "part", FLAT | {"labels.csv": table(more).encode()}))
-    parts = {f"scans_part_{n % 2 + 1}/S{n}.png": content for n, content in enumerate(ALL.values())}
-    rows = [("image_id", "age", "dx"), *((f"S{n}", str(20 + n), label) for n, (label, _) in enumerate(ALL))]
+    pictures = {f"images/{number:04}.png": content for number, content in enumerate(PICTURES.values())}
+    rows = [("id", "label"), *((str(number), label) for number, (label, _) in enumerate(PICTURES))]
+    assert_pictures_read(write(tmp_path / "zeros", pictures | {"labels.csv": table(rows).encode()}))
+    extended_rows = [
+        ("id", "label"),
+        *((name[7:-4], label) for name, label in LABEL_ROWS),
+        *((f"S{n}", "cat") for n in range(50)),
+    ]
+    assert_pictures_read(write(tmp_path / "part", FLAT | {"labels.csv": table(extended_rows).encode()}))
+    parts = {f"scans_part_{n % 2 + 1}/S{n}.png": content for n, content in enumerate(PICTURES.values())}
+    rows = [("image_id", "age", "dx"), *((f"S{n}", str(20 + n), label) for n, (label, _) in enumerate(PICTURES))]
     root = write(tmp_path / "scans", parts | {"scans.csv": table(rows).encode()})
-    check(root)
-    check(root / "scans.csv")  # must be read as picture labels, not as a table with the feature "age"
+    assert_pictures_read(root)
+    assert_pictures_read(root / "scans.csv")  # must be read as picture labels, not as a table with the feature "age"
 
 
-def test_captions_are_no_classes(tmp_path: Path) -> None:
+def test_captions_are_not_classes(tmp_path: Path) -> None:
     """Hugging Face's metadata.csv may hold a unique caption for each picture."""
     rows = [("file_name", "text"), *((name, f"a {name}, seen from number {n}") for n, name in enumerate(FOLDERS))]
-    check(write(tmp_path, FOLDERS | {"metadata.csv": table(rows).encode()}))
+    assert_pictures_read(write(tmp_path, FOLDERS | {"metadata.csv": table(rows).encode()}))
 
 
-def test_what_a_table_names_in_vain_is_counted(tmp_path: Path) -> None:
-    rows = [("file", "label"), *NAMED, ("images/lost.png", "cat"), ("images/IMG_000.png", "")]
+def test_listed_but_missing_files_are_reported(tmp_path: Path) -> None:
+    rows = [("file", "label"), *LABEL_ROWS, ("images/lost.png", "cat"), ("images/IMG_000.png", "")]
     root = write(tmp_path, FLAT | {"labels.csv": table(rows).encode()})
     source = open_source(root / "labels.csv")
-    assert len(source.items) == len(NAMED)
+    assert len(source.items) == len(LABEL_ROWS)
     assert list(source.odd.counts().values()) == [1] and "images/lost.png" in source.odd.lines()[0]
 
 
-def test_a_table_whose_label_is_not_clear_asks(tmp_path: Path) -> None:
-    rows = [("file", "animal", "mood"), *((a, b, "happy") for a, b in NAMED)]
+def test_ambiguous_label_column_requires_label_option(tmp_path: Path) -> None:
+    rows = [("file", "animal", "mood"), *((a, b, "happy") for a, b in LABEL_ROWS)]
     root = write(tmp_path, FLAT | {"labels.csv": table(rows).encode()})
     with pytest.raises(DataError, match=r"which column is the label\? Say it with --label; it has animal, mood"):
         open_source(root / "labels.csv")
-    check(root / "labels.csv", "Animal")
+    assert_pictures_read(root / "labels.csv", "Animal")
     with pytest.raises(DataError, match="no column 'colour'; expected one of file, animal, mood"):
         open_source(root / "labels.csv", "colour")
 
 
-def test_a_table_of_pictures_elsewhere_says_so(tmp_path: Path) -> None:
-    write(tmp_path, {"labels.csv": table([("file", "label"), *NAMED]).encode()})
+def test_label_table_without_its_pictures_is_refused(tmp_path: Path) -> None:
+    write(tmp_path, {"labels.csv": table([("file", "label"), *LABEL_ROWS]).encode()})
     with pytest.raises(DataError, match="put the table beside them"):
         open_source(tmp_path / "labels.csv")
 
@@ -274,7 +286,7 @@ def measurements(decimal: str = ".") -> list[tuple[str, ...]]:
 
 
 @pytest.mark.parametrize(("decimal", "separator"), [(".", ","), (",", ";"), (".", "\t")])
-def test_a_table_of_numbers(tmp_path: Path, decimal: str, separator: str) -> None:
+def test_numeric_table_is_read_without_its_id_column(tmp_path: Path, decimal: str, separator: str) -> None:
     """The rows are sorted by species, so the Id column would leak the label."""
     rows = [("Id", "length", "width", "species"), *measurements(decimal)]
     path = write(tmp_path, {"flowers.csv": table(rows, separator).encode()}) / "flowers.csv"
@@ -286,7 +298,7 @@ def test_a_table_of_numbers(tmp_path: Path, decimal: str, separator: str) -> Non
     assert first[1] == 0 and last[1] == 1
 
 
-def test_what_a_table_of_numbers_has_besides(tmp_path: Path) -> None:
+def test_untidy_numeric_table_is_read(tmp_path: Path) -> None:
     """Covers a row of units, a cell with a remark, a totals row, and space-aligned columns."""
     body = [(f"{n % 7}.5", f"1,0{n:02}", "ab"[n % 2]) for n in range(30)]
     rows = [("length", "mass", "class"), ("cm", "kg", ""), *body, ("about 3", "7", "a"), ("Sum", "", "30")]
@@ -306,7 +318,7 @@ def test_what_a_table_of_numbers_has_besides(tmp_path: Path) -> None:
     assert source.classes == ("1", "2", "3") and len(source.columns) == 2
 
 
-def test_columns_that_tell_nothing_of_a_new_row(tmp_path: Path) -> None:
+def test_identifiers_are_dropped_and_coordinates_are_kept(tmp_path: Path) -> None:
     """Shuffled identifiers are not features. Next to a column x, the column y is a coordinate and not the label."""
     order = np.random.RandomState(1).permutation(60)
     rows = [("patientID", "Order No.", "x", "y", "activity")]
@@ -317,16 +329,16 @@ def test_columns_that_tell_nothing_of_a_new_row(tmp_path: Path) -> None:
     assert source.classes == ("run", "sit") and [name for name, _, _ in source.columns] == ["x", "y"]
 
 
-def test_columns_of_one_name_are_all_learnt_from(tmp_path: Path) -> None:
+def test_duplicate_column_titles_become_separate_features(tmp_path: Path) -> None:
     """Spreadsheets allow duplicate titles, and new rows must be matched to them in the same way."""
     rows = [("a", "a", "", "label"), *((f"{n}.5", str(n % 7), str(n * 3 % 11), "xy"[n % 2]) for n in range(40))]
     source = open_source(write(tmp_path, {"t.csv": table(rows).encode()}) / "t.csv")
     assert [name for name, _, _ in source.columns] == ["a", "a (2)", "column 3"]
-    again, _ = new_rows([[*row] for row in rows], source.columns, "new.csv")
-    assert (again[5] == source.reader.pixels(5, (1, 3, 1), "pad")).all()
+    encoded, _ = new_rows([[*row] for row in rows], source.columns, "new.csv")
+    assert (encoded[5] == source.reader.pixels(5, (1, 3, 1), "pad")).all()
 
 
-def test_columns_that_are_called_by_numbers(tmp_path: Path) -> None:
+def test_numbered_header_is_detected(tmp_path: Path) -> None:
     """pandas names an array's columns 0, 1, ... A data row that starts with 0, 1 must not become the header."""
     body = [(f"{n}.5", str(n % 7), "ab"[n % 2]) for n in range(40)]
     source = open_source(write(tmp_path, {"t.csv": table([("0", "1", "label"), *body]).encode()}) / "t.csv")
@@ -338,7 +350,7 @@ def test_columns_that_are_called_by_numbers(tmp_path: Path) -> None:
     assert len(source.items) == 41 and source.label == "column 3"
 
 
-def test_a_second_heading_is_no_row(tmp_path: Path) -> None:
+def test_repeated_header_is_skipped(tmp_path: Path) -> None:
     """Extra header rows come from pandas' two-level columns and from concatenated files."""
     names = ("a", "b", "ward", "kind")
     body = [(f"{n}.5", str(n % 7), "ns"[n % 2], "xy"[n % 2]) for n in range(40)]
@@ -352,17 +364,17 @@ def test_a_second_heading_is_no_row(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "form", ["[{}, {}, -1.5]", "[{} {} -1.5]", "[np.float64({}), np.float64({}), np.float64(-1.5)]"]
 )
-def test_cells_that_are_lists(tmp_path: Path, form: str) -> None:
+def test_list_cells_expand_to_columns(tmp_path: Path, form: str) -> None:
     """Embeddings are often exported as one list per cell."""
     rows = [[form.format(n / 4, n % 7), "ab"[n % 2]] for n in range(40)]
     text = json.dumps([{"text": f"no {n}", "embedding": cell, "label": label} for n, (cell, label) in enumerate(rows)])
     source = open_source(write(tmp_path, {"t.json": text.encode()}) / "t.json")
     assert [name for name, _, _ in source.columns] == ["embedding 1", "embedding 2", "embedding 3"]
-    again, _ = new_rows([["embedding"], [rows[9][0]]], source.columns, "new.csv")
-    assert (again[0] == source.reader.pixels(9, (1, 3, 1), "pad")).all()
+    encoded, _ = new_rows([["embedding"], [rows[9][0]]], source.columns, "new.csv")
+    assert (encoded[0] == source.reader.pixels(9, (1, 3, 1), "pad")).all()
 
 
-def test_an_experiment_beside_a_table_changes_nothing(tmp_path: Path) -> None:
+def test_table_fingerprint_ignores_unrelated_files(tmp_path: Path) -> None:
     """`gossip train` writes an experiment file next to the table, which must not invalidate the cache."""
     path = write(tmp_path, {"t.csv": table([("length", "class"), ("1.5", "a")]).encode()}) / "t.csv"
     before = stamp(path)
@@ -372,7 +384,7 @@ def test_an_experiment_beside_a_table_changes_nothing(tmp_path: Path) -> None:
     assert stamp(path) != before
 
 
-def test_a_guess_is_told(tmp_path: Path) -> None:
+def test_guessed_label_column_is_reported(tmp_path: Path) -> None:
     rows = [("price", "rooms"), *((str(100.5 + n), str(n % 4)) for n in range(40))]
     source = open_source(write(tmp_path, {"t.csv": table(rows).encode()}) / "t.csv")
     assert source.classes == ("0", "1", "2", "3")
@@ -381,7 +393,7 @@ def test_a_guess_is_told(tmp_path: Path) -> None:
     ]
 
 
-def test_thousands_of_classes(tmp_path: Path) -> None:
+def test_thousands_of_classes_are_accepted_but_prices_are_refused(tmp_path: Path) -> None:
     """A table may have as many classes as a picture folder, but prices are a regression target."""
     rows = [(f"{n % 97}.5", f"sort {n % 3000}", str(n % 3000), str(n % 3000 * 100)) for n in range(9000)]
     path = write(tmp_path, {"t.csv": table([("x", "name", "number", "price"), *rows]).encode()}) / "t.csv"
@@ -409,16 +421,18 @@ def test_a_table_of_pixels_becomes_pictures(tmp_path: Path) -> None:
         ([("label", "word"), *((str(n % 2), "some") for n in range(40))], "no column to learn from"),
     ],
 )
-def test_tables_that_train_nothing(tmp_path: Path, rows: list[tuple[str, ...]], said: str) -> None:
+def test_tables_without_usable_label_or_features_are_refused(
+    tmp_path: Path, rows: list[tuple[str, ...]], message: str
+) -> None:
     path = write(tmp_path, {"t.csv": table(rows).encode()}) / "t.csv"
-    with pytest.raises(DataError, match=said):
+    with pytest.raises(DataError, match=message):
         open_source(path)
 
 
 # -- Arrays ----------------------------------------------------------------------------------------------------------
 
-PIXELS = np.stack([np.asarray(Image.open(io.BytesIO(content))) for content in ALL.values()])
-LABELS = np.array([label for label, _ in ALL])
+PIXELS = np.stack([np.asarray(Image.open(io.BytesIO(content))) for content in PICTURES.values()])
+LABELS = np.array([label for label, _ in PICTURES])
 
 
 @pytest.mark.parametrize(
@@ -426,13 +440,13 @@ LABELS = np.array([label for label, _ in ALL])
     [PIXELS, PIXELS / 255, PIXELS / 127.5 - 1, PIXELS.transpose(0, 3, 1, 2), PIXELS.astype(np.uint16) << 8],
     ids=["bytes", "0 to 1", "-1 to 1", "PyTorch's order", "16 bits"],
 )
-def test_arrays_of_any_usual_kind(tmp_path: Path, images: np.ndarray) -> None:
+def test_npz_is_read_with_common_dtypes_and_axis_orders(tmp_path: Path, images: np.ndarray) -> None:
     np.savez(tmp_path / "a.npz", X_train=images[1:], y_train=LABELS[1:], X_test=images[:1], y_test=LABELS[:1, None])
-    check(tmp_path / "a.npz")
+    assert_pictures_read(tmp_path / "a.npz")
     assert [item.is_held_out for item in open_source(tmp_path / "a.npz").items] == [False] * 11 + [True]
 
 
-def test_an_encoders_output_is_no_picture(tmp_path: Path) -> None:
+def test_embeddings_are_not_mistaken_for_images(tmp_path: Path) -> None:
     """768 values could be a 16 x 16 RGB image, but an embedding's values are signed and nearly all distinct."""
     rows = np.random.RandomState(1).normal(size=(40, 768))
     np.savez(tmp_path / "a.npz", x=rows / np.linalg.norm(rows, axis=1, keepdims=True), y=np.arange(40) % 2)
@@ -508,12 +522,12 @@ def test_cifars_own_files_are_read_and_not_unpickled(tmp_path: Path) -> None:
         ({"1.png": b"x", "2.png": b"x"}, "without a class"),
     ],
 )
-def test_folders_without_classes(tmp_path: Path, files: dict[str, bytes], said: str) -> None:
-    with pytest.raises(DataError, match=said):
+def test_folders_without_classes_are_refused(tmp_path: Path, files: dict[str, bytes], message: str) -> None:
+    with pytest.raises(DataError, match=message):
         open_source(write(tmp_path / "in", {"sub/.hidden": b""} | files))
 
 
-def test_classes_are_counted_as_people_count() -> None:
+def test_classes_are_sorted_in_natural_order() -> None:
     assert in_order(["10", "9", "b2", "B10", "a"]) == ("9", "10", "a", "b2", "B10")
 
 
@@ -538,7 +552,7 @@ def pickled(labels: bytes) -> dict[str, bytes]:
         b"\x8b" + (3_000).to_bytes(4, "little") + b"\x01" * 3_000,  # a number of 7,000 digits
     ],
 )
-def test_pickles_that_go_on_for_ever_are_refused(tmp_path: Path, labels: bytes) -> None:
+def test_recursive_and_oversized_pickles_are_refused(tmp_path: Path, labels: bytes) -> None:
     with pytest.raises(DataError, match="data_batch_1: not a pickle of plain values"):
         open_source(write(tmp_path, pickled(labels)))
 
@@ -564,7 +578,7 @@ def test_a_table_of_empty_cells_is_refused_at_once(tmp_path: Path, name: str, co
         open_source(write(tmp_path, {name: content.encode()}) / name)
 
 
-def test_rows_of_unequal_length_are_filled_up(tmp_path: Path) -> None:
+def test_rows_of_unequal_length_are_padded(tmp_path: Path) -> None:
     """Up to a bound, a table may have gaps: keys that few rows have, and empty columns at the end."""
     rows = [{"label": n % 2, "x": n / 7} | ({f"only {n}": 1} if n % 3 == 0 else {}) for n in range(300)]
     source = open_source(write(tmp_path, {"t.json": json.dumps(rows).encode()}) / "t.json")
@@ -574,7 +588,7 @@ def test_rows_of_unequal_length_are_filled_up(tmp_path: Path) -> None:
     assert len(source.items) == 300 and [name for name, _, _ in source.columns] == ["x"]
 
 
-def test_a_header_without_images_is_no_table(tmp_path: Path) -> None:
+def test_empty_idx_file_is_refused(tmp_path: Path) -> None:
     labels = struct.pack(">II", 0x0801, 0)
     images = struct.pack(">III", 0x0802, 0, 4_000_000_000)
     write(tmp_path, {"train-labels-idx1-ubyte": labels, "train-images-idx2-ubyte": images})
@@ -583,13 +597,13 @@ def test_a_header_without_images_is_no_table(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("name", "label"), [("cat_12", "cat"), ("cat (3)", "cat"), ("a1 - 7", "a1"), ("cat3", "cat")])
-def test_a_number_ends_the_name_of_a_class(name: str, label: str) -> None:
+def test_label_is_the_file_name_without_its_trailing_number(name: str, label: str) -> None:
     names = [f"{name}.jpg", f"{name}.png", "dog_1.jpg", "dog_2.jpg"]
-    assert {item.label for item in label_by_own_name(names, Oddities())} == {label, "dog"}
-    assert not label_by_own_name([*names, "a" + "1 " * 30_000 + ".jpg"], Oddities())
+    assert {item.label for item in label_by_file_name(names, Oddities())} == {label, "dog"}
+    assert not label_by_file_name([*names, "a" + "1 " * 30_000 + ".jpg"], Oddities())
 
 
-def test_an_array_whose_header_is_damaged_is_named(tmp_path: Path) -> None:
+def test_damaged_npy_header_raises_data_error(tmp_path: Path) -> None:
     """NumPy parses headers as Python source, so a damaged one can raise many kinds of exception."""
     stream = io.BytesIO()
     np.save(stream, PIXELS)

@@ -24,7 +24,7 @@ def test_the_largest_sheet_is_read(tmp_path: Path) -> None:
     assert source.odd.lines() == ["sheets of t.xlsx that are not read, because 'Data' is the largest: 1 (Notes)"]
 
 
-def test_what_cannot_be_read_says_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_spreadsheet_error_suggests_csv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "t.xlsx").write_bytes(xlsx({"Data": []}))
     with pytest.raises(DataError, match="an empty spreadsheet; expected a table, or save it as CSV"):
         open_source(tmp_path / "t.xlsx")
@@ -41,7 +41,7 @@ LOOKUP = [("code", "town"), *((n, f"town {n}") for n in range(500))]
 
 
 @pytest.mark.parametrize("state", ["hidden", "veryHidden"])
-def test_a_hidden_sheet_does_not_win(tmp_path: Path, state: str) -> None:
+def test_visible_sheet_is_preferred_to_larger_hidden_sheet(tmp_path: Path, state: str) -> None:
     """Such sheets hold the lists of drop-down cells, and their owners do not know of them."""
     (tmp_path / "t").write_bytes(xlsx({"Lists": LOOKUP, "Data": TABLE}, {"Lists": state}))
     source = open_source(tmp_path / "t")
@@ -50,7 +50,7 @@ def test_a_hidden_sheet_does_not_win(tmp_path: Path, state: str) -> None:
     assert len(open_source(tmp_path / "t").items) == 40
 
 
-def test_the_label_chooses_the_sheet(tmp_path: Path) -> None:
+def test_label_option_selects_the_sheet(tmp_path: Path) -> None:
     (tmp_path / "t.xlsx").write_bytes(xlsx({"Lists": LOOKUP, "Data": TABLE}))
     with pytest.raises(DataError, match=r"'Lists' is the largest: 1 \(Data\); --label COLUMN chooses the sheet"):
         open_source(tmp_path / "t.xlsx")
@@ -60,8 +60,8 @@ def test_the_label_chooses_the_sheet(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("address", "message"), [("XFD1048576", "save it as CSV"), ("XFD200", "far outside the table")]
 )
-def test_a_far_cell_does_not_fill_the_memory(tmp_path: Path, place: str, said: str) -> None:
+def test_a_far_cell_does_not_fill_the_memory(tmp_path: Path, address: str, message: str) -> None:
     """With a cell at XFD1048576, python-calamine before 0.11 aborts the process."""
-    (tmp_path / "t.xlsx").write_bytes(xlsx({"Data": TABLE}, last_cell=place))
-    with pytest.raises(DataError, match=said):
+    (tmp_path / "t.xlsx").write_bytes(xlsx({"Data": TABLE}, last_cell=address))
+    with pytest.raises(DataError, match=message):
         open_source(tmp_path / "t.xlsx")

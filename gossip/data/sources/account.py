@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-ACCOUNT = "files.json"  # stored in the folder of a prepared data set
+FILE_SUMMARY_NAME = "files.json"  # stored in the folder of a prepared data set
 NAMES_SHOWN = 3  # example names per reason in the printed summary
 NAMES_KEPT = 100  # example names per reason in JSON
 HIDDEN = "hidden and system files"
@@ -40,19 +40,21 @@ class Account(msgspec.Struct, frozen=True):
     classes_from: str = ""
     left_out: tuple[LeftOut, ...] = ()
 
-    def lines(self, odd: Sequence[str] = ()) -> list[str]:
+    def lines(self, warnings: Sequence[str] = ()) -> list[str]:
         """Format the summary for the user, followed by any of `warnings` that it does not already contain."""
         if not self.found:
-            return [*odd]
-        count = sum(each.count for each in self.left_out)
+            return [*warnings]
+        count = sum(entry.count for entry in self.left_out)
         noun = "files" if self.found > 1 else "file"
         lines = [f"{self.found:,} {noun} found, {self.read:,} read"]
         if count:
             lines[0] += f", {count:,} left out"
         if self.classes_from:
             lines.append(f"classes: {self.classes_from}")
-        lines += [line_of(as_kind(each.reason), each.count, each.names) for each in self.left_out]
-        return [*dict.fromkeys([*lines, *odd])]
+        lines += [
+            format_count_line(left_out_heading(entry.reason), entry.count, entry.names) for entry in self.left_out
+        ]
+        return [*dict.fromkeys([*lines, *warnings])]
 
     def as_json(self) -> dict[str, Any]:
         """Return the "files" entry of a command's JSON output, or {} for data that are not picture files."""
@@ -62,24 +64,24 @@ class Account(msgspec.Struct, frozen=True):
 def account_in(folder: Path) -> Account:
     """Load the file summary of a prepared data set. Returns an empty summary if there is none."""
     try:
-        return msgspec.json.decode((folder / ACCOUNT).read_bytes(), type=Account)
+        return msgspec.json.decode((folder / FILE_SUMMARY_NAME).read_bytes(), type=Account)
     except (OSError, ValueError, msgspec.DecodeError):
         return Account()
 
 
-def as_kind(reason: str) -> str:
+def left_out_heading(reason: str) -> str:
     """Turn "reason; advice" into the heading "reason, left out; advice"."""
-    what, semicolon, advice = reason.partition(";")
-    return reason if "left out" in reason else f"{what}, left out{semicolon}{advice}"
+    description, semicolon, advice = reason.partition(";")
+    return reason if "left out" in reason else f"{description}, left out{semicolon}{advice}"
 
 
-def line_of(kind: str, count: int, names: Sequence[str]) -> str:
+def format_count_line(heading: str, count: int, names: Sequence[str]) -> str:
     """Format a report line as "heading: count (example names)"."""
-    return f"{kind}: {count:,} ({some(names)})"
+    return f"{heading}: {count:,} ({format_examples(names)})"
 
 
-def some(names: Iterable[str], count: int = NAMES_SHOWN) -> str:
+def format_examples(names: Iterable[str], count: int = NAMES_SHOWN) -> str:
     """Join the first `count` distinct names, replacing terminal control characters with "?"."""
-    shown = [*dict.fromkeys(names)]
-    text = ", ".join(shown[:count]) + (" ..." if len(shown) > count else "")
-    return "".join("?" if sign < " " or "\x7f" <= sign <= "\x9f" else sign for sign in text)
+    distinct_names = [*dict.fromkeys(names)]
+    text = ", ".join(distinct_names[:count]) + (" ..." if len(distinct_names) > count else "")
+    return "".join("?" if char < " " or "\x7f" <= char <= "\x9f" else char for char in text)

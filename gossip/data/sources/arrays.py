@@ -15,11 +15,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.recipes import PIXEL_BYTES_MAX
-from gossip.data.sources.features import of_numbers
-from gossip.data.sources.labels import tidy
-from gossip.data.sources.parts import PARTS
+from gossip.data.sources.features import numeric_features
+from gossip.data.sources.labels import normalise_integer_labels
+from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
 from gossip.data.sources.plain_pickle import read_plain_pickle
-from gossip.data.sources.scaling import fills_image, images_of
+from gossip.data.sources.scaling import fills_image, fit_and_scale
 from gossip.data.sources.source import Item, Pixels, Source
 from gossip.data.sources.trees import RATIO_MAX, Tree, read_at_most
 from gossip.data.zips import DAMAGE
@@ -27,9 +27,9 @@ from gossip.errors import DataError
 
 IMAGE_WORDS = {"x", "image", "images", "img", "imgs", "data", "pixels", "pictures", "features", "inputs"}
 LABEL_WORDS = {"y", "label", "labels", "target", "targets", "class", "classes", "fine", "outputs"}
-SAMPLED = 100  # rows inspected to decide whether they are flattened images
-LEVELS_MOST = 3 * 256  # distinct pixel values when three channels are normalised separately
-UNZIPPED_BYTES = 1 << 26  # allowed at any compression ratio, because sorted labels compress 1000-fold
+SAMPLED_ROWS = 100  # rows inspected to decide whether they are flattened images
+LEVELS_MAX = 3 * 256  # distinct pixel values when three channels are normalised separately
+DECOMPRESSED_BYTES_ALLOWED = 1 << 26  # allowed at any compression ratio, because sorted labels compress 1000-fold
 IDX_TYPES = {8: ">u1", 9: ">i1", 11: ">i2", 12: ">i4", 13: ">f4", 14: ">f8"}
 
 Part = tuple[Any, Any, bool | None]  # images, labels, whether they are held out
@@ -49,20 +49,20 @@ def from_arrays(parts: Sequence[Part], name: str, classes: Sequence[str] = ()) -
     images: list[NDArray[Any]] = []
     items: list[Item] = []
     titles: list[str] = []  # column names, if the arrays are tabular
-    for given, labels, is_held_out in parts:
-        values = _as_array(given, name)
-        words = as_words(labels, name)
+    for samples, labels, is_held_out in parts:
+        values = _as_array(samples, name)
+        label_texts = labels_to_strings(labels, name)
         if not values.size:
             raise DataError(f"{name}: no images: an array of the shape {list(values.shape)}")
         if values.ndim == 2 and values.dtype.kind in "buif" and not _are_flat_images(values):
-            titles = [str(title) for title in getattr(given, "columns", [])]
+            titles = [str(title) for title in getattr(samples, "columns", [])]
             titles = titles or [f"column {number + 1}" for number in range(values.shape[1])]
             images.append(values.astype(np.float64))
         else:
             images.append(as_pixels(values, name))
-        if len(values) != len(words):
-            raise DataError(f"{name}: {len(values):,} images and {len(words):,} labels; expected as many of both")
-        items += [Item(f"{name} [{number}]", word, is_held_out) for number, word in enumerate(words)]
+        if len(values) != len(label_texts):
+            raise DataError(f"{name}: {len(values):,} images and {len(label_texts):,} labels; expected as many of both")
+        items += [Item(f"{name} [{number}]", label, is_held_out) for number, label in enumerate(label_texts)]
     if len({pixels.shape[1:] for pixels in images}) > 1:
         sizes = ", ".join(f"{pixels.shape[1:]}" for pixels in images)
         raise DataError(f"{name}: images of different shapes ({sizes}); expected one")
@@ -71,13 +71,15 @@ def from_arrays(parts: Sequence[Part], name: str, classes: Sequence[str] = ()) -
     joined = np.concatenate(images)
     if not titles:
         return Source(items, Pixels(joined))
-    features = (each for title, values in zip(titles, joined.T, strict=True) for each in of_numbers(title, values))
-    found, rows = images_of(features)
+    features = (
+        feature for title, values in zip(titles, joined.T, strict=True) for feature in numeric_features(title, values)
+    )
+    columns, rows = fit_and_scale(features)
 
     def cells() -> dict[str, list[str]]:
         return {title: [f"{number:.15g}" for number in values] for title, values in zip(titles, joined.T, strict=True)}
 
-    return Source(items, Pixels(rows), columns=found, cells=cells, dtype="float32")
+    return Source(items, Pixels(rows), columns=columns, cells=cells, dtype="float32")
 
 
 def _are_flat_images(rows: NDArray[Any]) -> bool:
@@ -87,20 +89,20 @@ def _are_flat_images(rows: NDArray[Any]) -> bool:
     """
     if not fills_image(rows.shape[1]):
         return False
-    some = rows[:: max(1, len(rows) // SAMPLED)]
-    return bool(some.min(initial=0) >= 0) or len(np.unique(some)) <= LEVELS_MOST
+    sample = rows[:: max(1, len(rows) // SAMPLED_ROWS)]
+    return bool(sample.min(initial=0) >= 0) or len(np.unique(sample)) <= LEVELS_MAX
 
 
-def _as_array(given: Any, name: str) -> NDArray[Any]:
+def _as_array(samples: Any, name: str) -> NDArray[Any]:
     try:
-        return np.asarray(given)
+        return np.asarray(samples)
     except ValueError as error:
         raise DataError(f"{name}: images of different sizes; expected one, or a folder with the pictures") from error
 
 
-def as_pixels(given: Any, name: str) -> NDArray[np.uint8]:
+def as_pixels(samples: Any, name: str) -> NDArray[np.uint8]:
     """Convert images of any common dtype and axis order to uint8[n, height, width, channels]. Raises DataError."""
-    values = np.asarray(given)
+    values = np.asarray(samples)
     if values.dtype.kind not in "buif":
         raise DataError(f"{name}: images are {values.dtype}, expected numbers: an array of n images of one size")
     if values.nbytes > PIXEL_BYTES_MAX:
@@ -115,40 +117,40 @@ def as_pixels(given: Any, name: str) -> NDArray[np.uint8]:
         values = values.transpose(0, 2, 3, 1)  # PyTorch's order
     if values.ndim != 4 or values.shape[3] not in (1, 3, 4) or not values.size:
         raise DataError(
-            f"{name}: images have the shape {list(np.shape(given))}; expected [n, height, width] or "
+            f"{name}: images have the shape {list(np.shape(samples))}; expected [n, height, width] or "
             "[n, height, width, channels]"
         )
-    pixels = _as_bytes(values, name)
+    pixels = _to_uint8(values, name)
     if pixels.shape[3] == 4:  # transparent parts show white, as everywhere
         alpha = pixels[..., 3:].astype(np.uint16)
         pixels = ((pixels[..., :3] * alpha + 255 * (255 - alpha) + 127) // 255).astype(np.uint8)
     return np.ascontiguousarray(pixels)
 
 
-def _as_bytes(values: NDArray[Any], name: str) -> NDArray[np.uint8]:
+def _to_uint8(values: NDArray[Any], name: str) -> NDArray[np.uint8]:
     """Convert pixels to uint8, inferring their scale (such as 0 to 1, or 16 bits) from their minimum and maximum."""
     if values.dtype == np.uint8:
         return values
-    least = float(values.min())
-    most = float(values.max())
-    if values.dtype.kind == "b" or (0 <= least and most <= 1):
+    minimum = float(values.min())
+    maximum = float(values.max())
+    if values.dtype.kind == "b" or (0 <= minimum and maximum <= 1):
         return np.rint(values * 255.0).astype(np.uint8)
-    if -1 <= least and most <= 1:
+    if -1 <= minimum and maximum <= 1:
         return np.rint((values + 1) * 127.5).astype(np.uint8)
-    if 0 <= least and most <= 255:
+    if 0 <= minimum and maximum <= 255:
         return np.rint(values).astype(np.uint8)
-    if 0 <= least and most <= 65_535 and values.dtype.kind in "ui":
-        return (values >> 8 if most > 4095 else values >> 4).astype(np.uint8)
+    if 0 <= minimum and maximum <= 65_535 and values.dtype.kind in "ui":
+        return (values >> 8 if maximum > 4095 else values >> 4).astype(np.uint8)
     raise DataError(
-        f"{name}: pixels from {least:g} to {most:g}; expected 0 to 255, 0 to 1, or -1 to 1: as they were before they "
-        "were normalised"
+        f"{name}: pixels from {minimum:g} to {maximum:g}; expected 0 to 255, 0 to 1, or -1 to 1: as they were "
+        "before they were normalised"
     )
 
 
-def as_words(labels: Any, name: str) -> list[str]:
+def labels_to_strings(labels: Any, name: str) -> list[str]:
     """Convert numeric, string or one-hot labels to strings. Raises DataError if they are not class labels."""
     # Use dtype object, because a string array pads every element to the length of the longest.
-    is_text = isinstance(labels, list | tuple) and any(isinstance(each, str | bytes) for each in labels)
+    is_text = isinstance(labels, list | tuple) and any(isinstance(label, str | bytes) for label in labels)
     try:
         values = np.asarray(labels, dtype=object if is_text else None)
     except ValueError as error:
@@ -159,14 +161,18 @@ def as_words(labels: Any, name: str) -> list[str]:
         values = values.argmax(axis=1)
     if values.ndim != 1 or values.dtype.kind not in "buifUSO":
         raise DataError(f"{name}: labels have the shape {list(values.shape)}; expected [n], one for each image")
-    bare = next((number for number, each in enumerate(values.tolist()) if each is None or each != each), None)
-    if bare is not None:
-        raise DataError(f"{name}: the label with the index {bare} is missing; expected one for each image")
+    missing_index = next(
+        (number for number, label in enumerate(values.tolist()) if label is None or label != label), None
+    )
+    if missing_index is not None:
+        raise DataError(f"{name}: the label with the index {missing_index} is missing; expected one for each image")
     if values.dtype.kind == "f" and not (values == np.rint(values)).all():
         raise DataError(
             f"{name}: labels are numbers such as {values[values != np.rint(values)][0]:g}; expected classes"
         )
-    return tidy([each.decode() if isinstance(each, bytes) else str(each).strip() for each in values.tolist()])
+    return normalise_integer_labels(
+        [label.decode() if isinstance(label, bytes) else str(label).strip() for label in values.tolist()]
+    )
 
 
 # -- Files ---------------------------------------------------------------------------------------------------------
@@ -183,20 +189,20 @@ def from_npz(content: bytes, name: str) -> Source:
         raise DataError(
             f"{name}: cannot be read ({error}); expected arrays of numbers, saved by numpy.savez"
         ) from error
-    return from_arrays(_pairs(arrays, name), name)
+    return from_arrays(_pair_images_with_labels(arrays, name), name)
 
 
-def _pairs(arrays: Mapping[str, Any], name: str) -> list[Part]:
+def _pair_images_with_labels(arrays: Mapping[str, Any], name: str) -> list[Part]:
     """Pair the image array of each split with its label array, based on their names."""
-    found: dict[tuple[bool | None, str], dict[str, Any]] = {}
+    by_split: dict[tuple[bool | None, str], dict[str, Any]] = {}
     for key, array in arrays.items():
         words = re.findall(r"[a-z]+", key.casefold())
-        part = next((word for word in words if word in PARTS), "")
-        for kind, known in (("images", IMAGE_WORDS), ("labels", LABEL_WORDS)):
-            if any(word in known for word in words):
-                found.setdefault((PARTS.get(part), part), {})[kind] = array
+        part = next((word for word in words if word in HELD_OUT_BY_SPLIT), "")
+        for kind, keywords in (("images", IMAGE_WORDS), ("labels", LABEL_WORDS)):
+            if any(word in keywords for word in words):
+                by_split.setdefault((HELD_OUT_BY_SPLIT.get(part), part), {})[kind] = array
                 break
-    pairs = [(both["images"], both["labels"], held_out) for (held_out, _), both in found.items() if len(both) == 2]
+    pairs = [(pair["images"], pair["labels"], held_out) for (held_out, _), pair in by_split.items() if len(pair) == 2]
     if not pairs:
         raise DataError(f"{name}: holds {', '.join(arrays) or 'nothing'}; expected two arrays, images and labels")
     return pairs
@@ -205,13 +211,13 @@ def _pairs(arrays: Mapping[str, Any], name: str) -> list[Part]:
 def from_idx(tree: Tree, names: Sequence[str]) -> Source:
     """Read MNIST-style files such as train-images-idx3-ubyte and train-labels-idx1-ubyte.gz. Raises DataError."""
     arrays = {name.casefold().replace("t10k", "test"): _idx_array(tree.read(name), name) for name in names}
-    return from_arrays(_pairs(arrays, ", ".join(names)), "images")
+    return from_arrays(_pair_images_with_labels(arrays, ", ".join(names)), "images")
 
 
 def _idx_array(content: bytes, name: str) -> NDArray[Any]:
     """Parse an idx file, using the dtype and shape in its header."""
     try:
-        content = _unzipped(content, name) if content[:2] == b"\x1f\x8b" else content
+        content = _decompress(content, name) if content[:2] == b"\x1f\x8b" else content
         zero, kind, dimensions = struct.unpack_from(">HBB", content)
         sizes = struct.unpack_from(f">{dimensions}I", content, 4)
         if zero or kind not in IDX_TYPES:
@@ -221,14 +227,14 @@ def _idx_array(content: bytes, name: str) -> NDArray[Any]:
         raise DataError(f"{name}: a damaged idx file; copy or download it again") from error
 
 
-def _unzipped(content: bytes, name: str) -> bytes:
+def _decompress(content: bytes, name: str) -> bytes:
     """Decompress gzip data. Raises DataError if the compression ratio is implausible for images."""
-    most = max(UNZIPPED_BYTES, RATIO_MAX * len(content))
+    maximum = max(DECOMPRESSED_BYTES_ALLOWED, RATIO_MAX * len(content))
     with gzip.GzipFile(fileobj=io.BytesIO(content)) as file:
-        found = read_at_most(cast("IO[bytes]", file), most + 1)
-    if len(found) > most:
+        decompressed = read_at_most(cast("IO[bytes]", file), maximum + 1)
+    if len(decompressed) > maximum:
         raise DataError(f"{name}: unpacks to more than {RATIO_MAX} times its size; expected images")
-    return found
+    return decompressed
 
 
 def from_cifar(tree: Tree, names: Sequence[str]) -> Source:

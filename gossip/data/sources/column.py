@@ -122,7 +122,7 @@ class TableColumn:
         return ["" if cell in coded_cells else cell for cell in self.text]
 
 
-def are_codes(cells: Sequence[str], field: Field) -> list[bool]:
+def are_missing_codes(cells: Sequence[str], field: Field) -> list[bool]:
     """Return for each cell that was read as NaN whether it is one of the field's codes for missing values."""
     is_number = np.isfinite(TableColumn(cells).numbers(replace(field, missing=())))
     words = set(map(plain_word, field.missing))

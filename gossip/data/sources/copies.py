@@ -15,27 +15,31 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.chunks import Inputs
-from gossip.data.sources.picture_files import READABLE
+from gossip.data.sources.picture_files import PICTURE_SIGNATURE
 from gossip.data.sources.schema import ReadOptions
-from gossip.data.sources.source import HELD_OUT_FROM, Item, Oddities, Reader
+from gossip.data.sources.source import HELD_OUT_CLASS_SIZE_MIN, Item, Oddities, Reader
 from gossip.errors import DataError
 
-COMPARED_MOST = 10_000  # pairwise comparison limit; larger sets are only checked for exact duplicates
+PAIRWISE_SAMPLES_MAX = 10_000  # pairwise comparison limit; larger sets are only checked for exact duplicates
 SKETCH_SIDE = 8  # images are pooled to this height and width for the pairwise comparison
 BURST_SAMPLES = 16
-AT_ONCE = 256  # rows of the distance matrix that are computed at a time
-NEIGHBOUR = 6  # rank of the reference neighbour; up to this many versions of a picture are found
+DISTANCE_BATCH_ROWS = 256  # rows of the distance matrix that are computed at a time
+NEIGHBOUR_RANK = 6  # rank of the reference neighbour; up to this many versions of a picture are found
 # A duplicate must be this many times closer than the reference neighbour. The threshold is relative, because all
 # pictures from a fixed camera are similar. Among 3,060 photos of Caltech-101, a ratio of 6 found all 60
 # recompressed copies, and a ratio of 8 found 58.
-NEARER = {"uint8": 6, "float32": 3}
+DISTANCE_RATIOS = {"uint8": 6, "float32": 3}
 # At this size, 918 resized and recompressed photos of Caltech-101 all had a correlation above 0.98 with their original.
-CONFIRMED_SHAPE = (24, 24, 1)
-CORRELATION_LEAST = 0.98
+COMPARISON_SHAPE = (24, 24, 1)
+CORRELATION_MIN = 0.98
 
 
-def without_copies(
-    items: Sequence[Item], sizes: Sequence[int], content: Callable[[int], bytes], odd: Oddities, options: ReadOptions
+def deduplicate_pictures(
+    items: Sequence[Item],
+    sizes: Sequence[int],
+    content: Callable[[int], bytes],
+    diagnostics: Oddities,
+    options: ReadOptions,
 ) -> list[int]:
     """Choose one file from each set of identical pictures, or none if their labels conflict.
 
@@ -52,50 +56,52 @@ def without_copies(
     Returns:
         The sorted indices of the items to keep.
     """
-    groups = _identical(sizes, content)
+    groups = _group_identical(sizes, content)
     if options.is_private and options.has_explicit_group:
         groups = [
             [index for index in copies if items[index].group == owner]
             for copies in groups
             for owner in sorted({items[index].group for index in copies})
         ]
-    if not options.is_private and len(groups) < HELD_OUT_FROM <= len(items) / max(1, len(groups)):
+    if not options.is_private and len(groups) < HELD_OUT_CLASS_SIZE_MIN <= len(items) / max(1, len(groups)):
         return [*range(len(items))]  # too few would remain to hold any out; `prepare` reports the copies
-    while not options.is_private and (album := _album([{items[n].label for n in group} for group in groups])):
+    while not options.is_private and (
+        album := _find_album_label([{items[n].label for n in group} for group in groups])
+    ):
         names = (item.name for item in items if item.label == album)
-        odd.leave_out(f"pictures in {album}, which is not a class but repeats other classes", *names)
-        groups = [rest for group in groups if (rest := [number for number in group if items[number].label != album])]
-    trained = {items[group[0]].label for group in groups if not any(items[number].is_held_out for number in group)}
-    kept = []
+        diagnostics.leave_out(f"pictures in {album}, which is not a class but repeats other classes", *names)
+        groups = [rest for group in groups if (rest := [index for index in group if items[index].label != album])]
+    trained = {items[group[0]].label for group in groups if not any(items[index].is_held_out for index in group)}
+    kept_indices = []
     for group in groups:
-        if len({items[number].label for number in group}) > 1:
-            odd.leave_out("identical pictures in different classes", *(items[number].name for number in group))
+        if len({items[index].label for index in group}) > 1:
+            diagnostics.leave_out("identical pictures in different classes", *(items[index].name for index in group))
             continue
         # The test part stays as it was given, unless nothing of the class would be left to train on.
-        is_tested = not options.is_private and items[group[0]].label in trained
-        first, *rest = sorted(group, key=lambda n: (bool(items[n].is_held_out) != is_tested, len(items[n].name)))
-        kept.append(first)
-        for number in rest:
-            is_across = bool(items[number].is_held_out) != bool(items[first].is_held_out)
+        keep_test_copy = not options.is_private and items[group[0]].label in trained
+        first, *rest = sorted(group, key=lambda n: (bool(items[n].is_held_out) != keep_test_copy, len(items[n].name)))
+        kept_indices.append(first)
+        for index in rest:
+            crosses_split = bool(items[index].is_held_out) != bool(items[first].is_held_out)
             reason = "copies of pictures that are in both the training and the held-out part"
-            odd.leave_out(reason if is_across else "copies of other pictures", items[number].name)
-    return sorted(kept)
+            diagnostics.leave_out(reason if crosses_split else "copies of other pictures", items[index].name)
+    return sorted(kept_indices)
 
 
-def _identical(sizes: Sequence[int], content: Callable[[int], bytes]) -> list[list[int]]:
+def _group_identical(sizes: Sequence[int], content: Callable[[int], bytes]) -> list[list[int]]:
     """Group the file indices by identical content."""
     counts = Counter(sizes)
     groups: dict[int | bytes, list[int]] = {}
-    for number, size in enumerate(sizes):
-        key: int | bytes = number
+    for index, size in enumerate(sizes):
+        key: int | bytes = index
         with contextlib.suppress(DataError):  # the error is reported when the file is decoded
-            if counts[size] > 1 and READABLE.match(data := content(number)):
+            if counts[size] > 1 and PICTURE_SIGNATURE.match(data := content(index)):
                 key = hashlib.sha256(data).digest()
-        groups.setdefault(key, []).append(number)
+        groups.setdefault(key, []).append(index)
     return [*groups.values()]
 
 
-def _album(pictures: Sequence[set[str]]) -> str:
+def _find_album_label(pictures: Sequence[set[str]]) -> str:
     """Return a label that only repeats other classes, such as "All", "Best of" or "cat copy", or "" if there is none.
 
     `pictures` holds the set of labels of each distinct picture. A label qualifies if most of its pictures are also
@@ -105,7 +111,7 @@ def _album(pictures: Sequence[set[str]]) -> str:
     sizes = Counter(label for labels in pictures for label in labels)
     shared: dict[str, Counter[str]] = {}
     for labels in pictures:
-        for label in labels if 1 < len(labels) <= NEIGHBOUR else ():
+        for label in labels if 1 < len(labels) <= NEIGHBOUR_RANK else ():
             shared.setdefault(label, Counter()).update(labels - {label})
     for label in sorted(shared, key=lambda label: (-len(shared[label]), -sizes[label], label)):
         others = shared[label]
@@ -116,12 +122,12 @@ def _album(pictures: Sequence[set[str]]) -> str:
     return ""
 
 
-class Lookalikes:
+class DuplicateFinder:
     """Collects prepared samples and finds near-duplicates, or only exact duplicates if `is_exact` is set."""
 
     def __init__(self, *, is_exact: bool) -> None:
         self._is_exact = is_exact
-        self._nearer = 0
+        self._distance_ratio = 0
         self._digests: list[int] = []
         self._sketches: list[NDArray[np.float64]] = []
 
@@ -130,11 +136,11 @@ class Lookalikes:
         self._digests += [hash(sample.tobytes()) for sample in samples]
         if self._is_exact:
             return
-        self._nearer = NEARER[samples.dtype.name]
+        self._distance_ratio = DISTANCE_RATIOS[samples.dtype.name]
         if samples.dtype == np.uint8:
             count, height, width, channels = samples.shape
-            rows = _blocks(height) @ samples.reshape(count, height, -1).astype(np.float64)
-            values = _blocks(width) @ rows.reshape(-1, width, channels)
+            rows = _pooling_matrix(height) @ samples.reshape(count, height, -1).astype(np.float64)
+            values = _pooling_matrix(width) @ rows.reshape(-1, width, channels)
         else:
             values = np.rint(samples.astype(np.float64) * 1024)  # whole numbers add up to the same on every machine
         self._sketches.append(values.reshape(len(samples), -1))
@@ -142,51 +148,60 @@ class Lookalikes:
     def pairs(self) -> list[tuple[int, int]]:
         """Return candidate duplicates as (earlier, later) indices, in order of insertion."""
         first: dict[int, int] = {}
-        found = {(first.setdefault(digest, number), number) for number, digest in enumerate(self._digests)}
-        if self._sketches and len(self._digests) > NEIGHBOUR:
+        candidates = {(first.setdefault(digest, index), index) for index, digest in enumerate(self._digests)}
+        if self._sketches and len(self._digests) > NEIGHBOUR_RANK:
             sketches = np.concatenate(self._sketches)
             squares = np.einsum("ij,ij->i", sketches, sketches)
-            for begin in range(0, len(sketches), AT_ONCE):
-                rows = slice(begin, begin + AT_ONCE)
+            for begin in range(0, len(sketches), DISTANCE_BATCH_ROWS):
+                rows = slice(begin, begin + DISTANCE_BATCH_ROWS)
                 distances = squares[rows, np.newaxis] + squares - 2 * sketches[rows] @ sketches.T
-                usual = np.partition(distances, NEIGHBOUR)[:, [NEIGHBOUR]]
-                found |= {(b, begin + a) for a, b in np.argwhere(distances * self._nearer**2 < usual).tolist()}
-        return sorted((a, b) for a, b in found if a < b)
+                reference_distances = np.partition(distances, NEIGHBOUR_RANK)[:, [NEIGHBOUR_RANK]]
+                candidates |= {
+                    (b, begin + a)
+                    for a, b in np.argwhere(distances * self._distance_ratio**2 < reference_distances).tolist()
+                }
+        return sorted((a, b) for a, b in candidates if a < b)
 
 
-def look_the_same(pictures: Reader, pair: tuple[int, int]) -> bool:
+def is_duplicate_pair(pictures: Reader, pair: tuple[int, int]) -> bool:
     """Confirm a candidate pair by checking that its pixels are strongly correlated, allowing for mirroring.
 
-    This is needed because `Lookalikes` also pairs distinct outliers, such as a few drawings among photos.
+    This is needed because `DuplicateFinder` also pairs distinct outliers, such as a few drawings among photos.
     """
     try:
-        both = [pictures.pixels(number, CONFIRMED_SHAPE, "crop") for number in pair]
+        images = [pictures.pixels(index, COMPARISON_SHAPE, "crop") for index in pair]
     except DataError:  # a file was removed after it was prepared
         return True
-    a, b = (pixels - pixels.mean() for pixels in both)
+    a, b = (pixels - pixels.mean() for pixels in images)
     product = max((a * b).sum(), (a * b[:, ::-1]).sum())
-    return bool(product >= CORRELATION_LEAST * np.linalg.norm(a) * np.linalg.norm(b))
+    return bool(product >= CORRELATION_MIN * np.linalg.norm(a) * np.linalg.norm(b))
 
 
-def in_bursts(items: Sequence[Item], pictures: Reader, trained: Sequence[int], held_out: Sequence[int]) -> list[str]:
+def find_leaked_frames(
+    items: Sequence[Item], pictures: Reader, trained: Sequence[int], held_out: Sequence[int]
+) -> list[str]:
     """Detect consecutive video frames that are split between the training set and the test set.
 
-    A video has too many similar frames for `Lookalikes`, and removing them would leave too few samples.
+    A video has too many similar frames for `DuplicateFinder`, and removing them would leave too few samples.
 
     Returns:
         The names of sampled held-out pictures that match the preceding training picture; [] unless most of them do.
     """
 
-    def place(number: int) -> tuple[str, str]:
-        return items[number].label, items[number].name
+    def sort_key(index: int) -> tuple[str, str]:
+        return items[index].label, items[index].name
 
-    ordered = sorted(trained, key=place)
-    tried = held_out[:BURST_SAMPLES]
-    pairs = [(number, ordered[max(0, bisect(ordered, place(number), key=place) - 1)]) for number in tried if ordered]
-    found = [items[a].name for a, b in pairs if items[a].label == items[b].label and look_the_same(pictures, (a, b))]
-    return found if 2 * len(found) > len(tried) else []
+    ordered = sorted(trained, key=sort_key)
+    sample = held_out[:BURST_SAMPLES]
+    pairs = [
+        (index, ordered[max(0, bisect(ordered, sort_key(index), key=sort_key) - 1)]) for index in sample if ordered
+    ]
+    matches = [
+        items[a].name for a, b in pairs if items[a].label == items[b].label and is_duplicate_pair(pictures, (a, b))
+    ]
+    return matches if 2 * len(matches) > len(sample) else []
 
 
-def _blocks(side: int) -> NDArray[np.float64]:
+def _pooling_matrix(side: int) -> NDArray[np.float64]:
     """Return the [SKETCH_SIDE, side] matrix that sum-pools one axis of an image."""
     return np.eye(SKETCH_SIDE)[np.arange(side) * SKETCH_SIDE // side].T.copy()

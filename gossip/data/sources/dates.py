@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.data.sources.numerals import MISSING, NUMBERS_LEAST
+from gossip.data.sources.numerals import MISSING, PARSED_SHARE_MIN
 from gossip.data.sources.schema import DateOrder as Order
 from gossip.util.text import normalised
 
@@ -27,7 +27,7 @@ CLOCK = r"(?P<hour>\d{1,2}):(?P<minute>\d\d)(:(?P<second>\d\d)([.,]\d+)?)?( ?(?P
 TIME = rf"([t ,]+{CLOCK}( ?(z|utc|gmt|[+-]\d\d:?(\d\d)?))?)?"
 WEEKDAY = r"([^\W\d_]{2,10}[., ]+)?"
 MONTH = r"(?P<word>[^\W\d_]{3})[^\W\d_]*"
-WAYS = {
+NOTATIONS = {
     "year first": re.compile(rf"(?P<year>\d{{4}})(?P<mark>[-/.])(?P<month>\d\d?)((?P=mark)(?P<day>\d\d?))?{TIME}"),
     "in numbers": re.compile(rf"(?P<a>\d\d?)(?P<mark>[-/.])(?P<b>\d\d?)(?P=mark)(?P<year>\d{{4}}|\d\d){TIME}"),
     "day, month": re.compile(rf"{WEEKDAY}(?P<day>\d\d?)[-., ]+{MONTH}[-., ]+(?P<year>\d{{4}}|\d\d){TIME}"),
@@ -36,7 +36,7 @@ WAYS = {
 }
 
 ORDERS: tuple[Order, Order] = ("day/month", "month/day")
-MARKS = ("/", "-", ".")
+SEPARATORS = ("/", "-", ".")
 Parts = tuple[str, int, int, int, float]  # notation, year, month, day (0 if absent), hours (NaN if absent)
 
 
@@ -47,7 +47,7 @@ class Dates(NamedTuple):
     hours: NDArray[np.float64]
     order: Order | None  # the order used for ambiguous dates; None if there are none
     is_settled: bool  # False if the order is only a guess
-    ways: tuple[str, ...]  # the notations that occur, most frequent first
+    notations: tuple[str, ...]  # the notations that occur, most frequent first
 
 
 class DateColumn:
@@ -69,7 +69,7 @@ class DateColumn:
 
     def _count(self, parts: Parts, count: int) -> None:
         notation, _, first, second, _ = parts
-        if notation not in MARKS:
+        if notation not in SEPARATORS:
             self._notations[notation] += count
         elif max(first, second) > 12:
             self._notations["day/month" if first > 12 else "month/day"] += count
@@ -94,22 +94,24 @@ class DateColumn:
 
     def read(self, order: Order | None) -> Dates:
         """Read each cell by itself. Without an order, a date that needs one is missing."""
-        numbers = {cell: _numbers(parts, order) for cell, parts in self._parts.items()}
+        numbers = {cell: _to_days_and_hours(parts, order) for cell, parts in self._parts.items()}
         missing = np.nan, np.nan
         days, hours = np.array([numbers.get(cell, missing) for cell in self._cells], np.float64).reshape(-1, 2).T
         is_evident = any(self._notations[candidate] for candidate in ORDERS) or list(self._separators) == ["."]
         notations = self._notations + Counter({order: self._separators.total()} if order else {})
-        ways = tuple(notation for notation, _ in notations.most_common())
-        return Dates(days, hours, order if self._order_matters else None, is_evident or not self._order_matters, ways)
+        by_frequency = tuple(notation for notation, _ in notations.most_common())
+        return Dates(
+            days, hours, order if self._order_matters else None, is_evident or not self._order_matters, by_frequency
+        )
 
 
-def dates_of(cells: Sequence[str], order: Order | None = None, least: float = NUMBERS_LEAST) -> Dates | None:
-    """Parse a date column, or return None if less than the fraction `least` of its filled cells are dates.
+def dates_of(cells: Sequence[str], order: Order | None = None, min_share: float = PARSED_SHARE_MIN) -> Dates | None:
+    """Parse a date column, or return None if less than the fraction `min_share` of its filled cells are dates.
 
     The order of day and month is guessed. `order` is preferred unless the column's dates contradict it.
     """
     column = DateColumn(cells)
-    return column.read(column.guess_order(order)) if column.has_dates(least) else None
+    return column.read(column.guess_order(order)) if column.has_dates(min_share) else None
 
 
 def _parts(cell: str) -> Parts | None:
@@ -120,42 +122,42 @@ def _parts(cell: str) -> Parts | None:
     if not any(map(str.isdecimal, cell)) or len(cell) > 50:
         return None
     text = " ".join(normalised("NFKC", cell).casefold().split())
-    for way, pattern in WAYS.items():
+    for notation, pattern in NOTATIONS.items():
         if match := pattern.fullmatch(text):
-            part = match.groupdict()
-            hours = _hours(part)
-            if way == "time alone":
-                return None if np.isnan(hours) else (way, 0, 0, 0, hours)
-            year = int(part["year"])
-            if len(part["year"]) == 2:
+            groups = match.groupdict()
+            hours = _hours(groups)
+            if notation == "time alone":
+                return None if np.isnan(hours) else (notation, 0, 0, 0, hours)
+            year = int(groups["year"])
+            if len(groups["year"]) == 2:
                 year += 1900 if year > 68 else 2000  # as in POSIX
-            if way == "in numbers":
-                a = int(part["a"])
-                b = int(part["b"])
-                return (part["mark"], year, a, b, hours) if 0 < min(a, b) <= 12 and max(a, b) <= 31 else None
-            month = MONTHS.get(part["word"], 0) if "word" in part else int(part["month"])
-            return (way, year, month, int(part["day"] or 1), hours) if year and 1 <= month <= 12 else None
+            if notation == "in numbers":
+                a = int(groups["a"])
+                b = int(groups["b"])
+                return (groups["mark"], year, a, b, hours) if 0 < min(a, b) <= 12 and max(a, b) <= 31 else None
+            month = MONTHS.get(groups["word"], 0) if "word" in groups else int(groups["month"])
+            return (notation, year, month, int(groups["day"] or 1), hours) if year and 1 <= month <= 12 else None
     return None
 
 
-def _hours(part: dict[str, str]) -> float:
+def _hours(groups: dict[str, str]) -> float:
     """Return the hours since midnight, or NaN if the time is absent or invalid."""
-    if not part["hour"]:
+    if not groups["hour"]:
         return np.nan
-    hour, minute, second = (int(part[name] or 0) for name in ("hour", "minute", "second"))
-    if part["half"]:
-        hour = hour % 12 + (12 if part["half"] == "p" else 0)
+    hour, minute, second = (int(groups[name] or 0) for name in ("hour", "minute", "second"))
+    if groups["half"]:
+        hour = hour % 12 + (12 if groups["half"] == "p" else 0)
     return hour + minute / 60 + second / 3600 if hour < 24 and minute < 60 and second <= 60 else np.nan
 
 
-def _numbers(parts: Parts, order: Order | None) -> tuple[float, float]:
+def _to_days_and_hours(parts: Parts, order: Order | None) -> tuple[float, float]:
     """Convert date components to (days since 1970-01-01, hours since midnight)."""
-    way, year, month, day, hours = parts
-    if way == "time alone":
+    notation, year, month, day, hours = parts
+    if notation == "time alone":
         return np.nan, hours
-    if way in MARKS and order is None and month != day and max(month, day) <= 12:
+    if notation in SEPARATORS and order is None and month != day and max(month, day) <= 12:
         return np.nan, np.nan
-    if way in MARKS and (month > 12 or (order == "day/month" and day <= 12)):
+    if notation in SEPARATORS and (month > 12 or (order == "day/month" and day <= 12)):
         month, day = day, month
     try:
         return float((date(year, month, day) - date.fromisoformat(EPOCH)).days), hours

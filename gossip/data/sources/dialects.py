@@ -18,7 +18,7 @@ from gossip.util.text import normalised
 SEPARATORS = "\t;|,"  # the comma is last: beside another delimiter, it may be a decimal mark
 SNIFFED_ROWS = 200
 ALIGNED = re.compile(r"(?=(?s:.*)\S[ \t]{2,}\S)[\d\s.e+-]+", re.IGNORECASE)  # numbers in columns, padded with spaces
-REGULAR = 0.9  # share of the lines that must have equally many words, for spaces to be the delimiter
+REGULAR_SHARE_MIN = 0.9  # share of the lines that must have equally many words, for spaces to be the delimiter
 SINGLE_COLUMN = "\x1f"  # a delimiter that does not occur in text
 COMMENTS = re.compile(r"(?:[|#%].*\n|[ \t]*\n)+")  # above a table; those of C4.5 begin with |, as in UCI's adult.test
 ARFF = re.compile(r"(?:%.*\n|[ \t]*\n)*@relation\b", re.IGNORECASE)  # the format of Weka and OpenML
@@ -108,10 +108,10 @@ def guess_dialect(text: str) -> tuple[Dialect, str]:
         delimiter = hint[1]
         text = text[hint.end() :]
     else:
-        delimiter = separator_of(text)
+        delimiter = guess_separator(text)
     if not delimiter:
         widths = Counter(len(line.split()) for line in _lines(text) if line.strip())
-        is_regular = max(widths.values(), default=0) >= REGULAR * widths.total()
+        is_regular = max(widths.values(), default=0) >= REGULAR_SHARE_MIN * widths.total()
         return Dialect(delimiter=" " if is_regular else SINGLE_COLUMN), text
     dialect = Dialect(delimiter=delimiter)
     return replace(dialect, multiline=_has_multiline_cells(text, dialect)), text
@@ -133,7 +133,7 @@ def _has_multiline_cells(text: str, dialect: Dialect) -> bool:
     return count > by_line[width] + 1
 
 
-def separator_of(text: str) -> str:
+def guess_separator(text: str) -> str:
     """Return the delimiter that gives most of the first lines equally many cells, or "" if none gives two."""
     lines = text.split("\n", SNIFFED_ROWS)[:SNIFFED_ROWS]
     start = "\n".join(lines)
@@ -161,7 +161,7 @@ def _without_comments(text: str) -> str:
     rest = text[match.end() :]
     last = comments[-1]
     first_row = rest.partition("\n")[0]
-    if separator := separator_of(rest):
+    if separator := guess_separator(rest):
         width = len(next(csv.reader([first_row], delimiter=separator)))
         header = last if last.count(separator) >= max(1, width // 2) else ""
     else:

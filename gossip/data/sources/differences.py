@@ -14,7 +14,7 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.data.sources.column import are_codes
+from gossip.data.sources.column import are_missing_codes
 from gossip.data.sources.dates import ORDERS, dates_of
 from gossip.data.sources.features import source_of
 from gossip.data.sources.numerals import MISSING
@@ -23,17 +23,17 @@ from gossip.data.sources.schema import Field
 from gossip.data.sources.table import DATED, find_title
 
 # An outlier lies this many range widths outside the range: 16 standard deviations from a normal distribution's mean.
-FAR = 3.0
+OUTLIER_WIDTHS = 3.0
 # A column is in another unit if this share of its values lies on one side of the range, and its median is this many
 # widths outside. The margin keeps the years that follow 2010-2026 from being reported.
-MOST = 0.9
-CLEARLY = 0.25
-ROWS_LEAST = 5  # values needed to judge a column as a whole
+SHIFTED_SHARE = 0.9
+SHIFTED_MEDIAN_WIDTHS = 0.25
+ROWS_MIN = 5  # values needed to judge a column as a whole
 # (count, fraction): `count` distinct values, all below `fraction` of the range's larger end, suggest a larger unit.
-TINY = ((10, 1 / 40), (50, 1 / 8))
-LOG_ROWS_LEAST = 20  # with this many values, the median logarithm does not leave its range by chance
-NONZERO_LEAST = 0.05  # in sparser columns, all non-zero values may be among the 2 % outside the range
-OTHER_CODES = 0.1  # share of values >= 2 that shows that a 0/1 column is coded differently
+LARGER_UNIT_THRESHOLDS = ((10, 1 / 40), (50, 1 / 8))
+LOG_ROWS_MIN = 20  # with this many values, the median logarithm does not leave its range by chance
+NONZERO_SHARE_MIN = 0.05  # in sparser columns, all non-zero values may be among the 2 % outside the range
+NON_BINARY_SHARE = 0.1  # share of values >= 2 that shows that a 0/1 column is coded differently
 
 Kind = Literal[
     "unknown word",
@@ -45,7 +45,7 @@ Kind = Literal[
     "was constant",
     "other date order",
 ]
-NOTICES = ("was constant", "other date order")  # reported even if no row is affected
+COLUMN_LEVEL_KINDS = ("was constant", "other date order")  # reported even if no row is affected
 Mask = NDArray[np.bool_]
 
 
@@ -56,7 +56,7 @@ class Difference:
     Attributes:
         column: The column's title.
         kind: The kind of mismatch.
-        rows: The zero-based indices of the affected rows. Only the kinds in `NOTICES` may have none.
+        rows: The zero-based indices of the affected rows. Only the kinds in `COLUMN_LEVEL_KINDS` may have none.
         cells: The text of the affected cells.
         expected: The original table's categories, range, constant or date order, or "".
     """
@@ -86,23 +86,25 @@ def differences(
         One entry per column and kind of mismatch.
     """
     names = [name for name, _, _ in columns]
-    places: dict[str, list[int]] = {}
-    for place, name in enumerate(names):
-        places.setdefault(source_of(name, names), []).append(place)
-    found = []
-    for source, own in places.items():
+    indices_by_title: dict[str, list[int]] = {}
+    for index, name in enumerate(names):
+        indices_by_title.setdefault(source_of(name, names), []).append(index)
+    mismatches = []
+    for source, indices in indices_by_title.items():
         if (title := find_title(source, cells)) is None:  # the rows have the features themselves
             continue
         texts = cells[title]
-        features = [(columns[place], table[:, place]) for place in own]
+        features = [(columns[index], table[:, index]) for index in indices]
         if title in fields and (fields[title].missing or fields[title].role != "feature"):
-            is_blank = np.isnan(features[0][1]) & are_codes(texts, fields[title]) | (fields[title].role != "feature")
+            is_blank = np.isnan(features[0][1]) & are_missing_codes(texts, fields[title]) | (
+                fields[title].role != "feature"
+            )
             texts = ["" if blank else text for text, blank in zip(texts, is_blank, strict=True)]
-        judge = _of_words if names[own[0]].startswith(f"{source} = ") else _of_numbers
-        for kind, mask, expected in judge(source, texts, features):
-            if (rows := tuple(np.flatnonzero(mask).tolist())) or kind in NOTICES:
-                found.append(Difference(source, kind, rows, tuple(texts[row].strip() for row in rows), expected))
-    return found
+        check = _check_categories if names[indices[0]].startswith(f"{source} = ") else _check_numbers
+        for kind, mask, expected in check(source, texts, features):
+            if (rows := tuple(np.flatnonzero(mask).tolist())) or kind in COLUMN_LEVEL_KINDS:
+                mismatches.append(Difference(source, kind, rows, tuple(texts[row].strip() for row in rows), expected))
+    return mismatches
 
 
 def unused(columns: Sequence[Column], cells: Mapping[str, Sequence[str]]) -> list[str]:
@@ -113,10 +115,10 @@ def unused(columns: Sequence[Column], cells: Mapping[str, Sequence[str]]) -> lis
 
 
 Features = Sequence[tuple[Column, NDArray[np.float64]]]  # the features derived from one column
-Found = Iterator[tuple[Kind, Mask, str]]
+Mismatches = Iterator[tuple[Kind, Mask, str]]
 
 
-def _of_words(source: str, texts: Sequence[str], features: Features) -> Found:
+def _check_categories(source: str, texts: Sequence[str], features: Features) -> Mismatches:
     """Yield (kind, row mask, expected) for a categorical column."""
     is_unknown = ~np.any([values == 1 for _, values in features], axis=0)
     is_missing = _missing_among(texts, is_unknown)
@@ -129,66 +131,70 @@ def _of_words(source: str, texts: Sequence[str], features: Features) -> Found:
     yield "missing", is_missing, ""
 
 
-def _of_numbers(source: str, texts: Sequence[str], features: Features) -> Found:
+def _check_numbers(source: str, texts: Sequence[str], features: Features) -> Mismatches:
     """Yield (kind, row mask, expected) for a numeric or date column.
 
     Missing cells are not reported if the model has an "is missing" feature for the column.
     """
-    measured = [pair for pair in features if pair[0][0] == source or not pair[0][0].endswith(" is missing")]
-    if not measured:
+    value_features = [pair for pair in features if pair[0][0] == source or not pair[0][0].endswith(" is missing")]
+    if not value_features:
         return
-    (name, low, high), values = measured[0]
+    (name, low, high), values = value_features[0]
     are_dates = name != source and bool(DATED.fullmatch(name))
-    is_unread = np.all([np.isnan(feature) for _, feature in measured], axis=0)
-    is_missing = _missing_among(texts, is_unread)
-    yield "not a date" if are_dates else "not a number", is_unread & ~is_missing, ""
-    if len(measured) == len(features):
+    is_unparsed = np.all([np.isnan(feature) for _, feature in value_features], axis=0)
+    is_missing = _missing_among(texts, is_unparsed)
+    yield "not a date" if are_dates else "not a number", is_unparsed & ~is_missing, ""
+    if len(value_features) == len(features):
         yield "missing", is_missing, ""
     if are_dates:
-        order = next((each for each in ORDERS if f" as {each}" in name.removeprefix(f"days({source}")), None)
-        if order and (read := dates_of(texts, order, least=0)) and read.order not in (None, order):
+        order = next(
+            (candidate for candidate in ORDERS if f" as {candidate}" in name.removeprefix(f"days({source}")), None
+        )
+        if order and (dates := dates_of(texts, order, min_share=0)) and dates.order not in (None, order):
             yield "other date order", np.zeros(len(texts), bool), order
         if name.startswith("days("):
             first, last = (np.datetime64(round(edge), "D") for edge in (low, high))
-            yield "far out of range", _beyond(values, low, high) > FAR, f"{first} to {last}"
+            yield "far out of range", _widths_outside(values, low, high) > OUTLIER_WIDTHS, f"{first} to {last}"
         return
     # A long tail reaches far beyond any range, so such a column is judged by its logarithm.
-    (judged, start, end), numbers = measured[-1]
-    is_far = _beyond(numbers, start, end) > FAR
-    if len(measured) == 1:
+    (last_name, start, end), numbers = value_features[-1]
+    is_far = _widths_outside(numbers, start, end) > OUTLIER_WIDTHS
+    if len(value_features) == 1:
         is_far |= _is_too_small(values, low, high)
-        is_other = _in_another_unit(values, is_far, low, high)
+        is_other_unit = _in_another_unit(values, is_far, low, high)
     else:
         is_far &= values != 0  # zero is an outlier only on the logarithmic scale
-        is_other = np.isfinite(values) & _is_shifted(numbers[values != 0], start, end, judged.startswith("log("))
-    is_other &= np.count_nonzero(np.nan_to_num(values)) >= NONZERO_LEAST * np.isfinite(values).sum()
+        is_other_unit = np.isfinite(values) & _is_shifted(
+            numbers[values != 0], start, end, last_name.startswith("log(")
+        )
+    is_other_unit &= np.count_nonzero(np.nan_to_num(values)) >= NONZERO_SHARE_MIN * np.isfinite(values).sum()
     constant = constant_of(low, high)
-    if (low, high) == (-0.5, 0.5) and is_other.any():  # what versions before 0.4.0 store for a column of zeros
+    if (low, high) == (-0.5, 0.5) and is_other_unit.any():  # what versions before 0.4.0 store for a column of zeros
         constant = 0.0
     if constant is not None:
-        has_scales = len(measured) > 1  # from `of_constant`
+        has_scales = len(value_features) > 1  # from `of_constant`
         if not has_scales and (np.abs(values - constant) > 1e-13 * max(1, abs(constant))).any():
-            yield "was constant", _beyond(values, low, high) > FAR, f"{constant:.12g}"
+            yield "was constant", _widths_outside(values, low, high) > OUTLIER_WIDTHS, f"{constant:.12g}"
         return
-    expected = f"{_rounded(low)} to {_rounded(high)}"
-    yield "another unit", is_other, expected
-    yield "far out of range", is_far & ~is_other, expected
+    expected = f"{_format_rounded(low)} to {_format_rounded(high)}"
+    yield "another unit", is_other_unit, expected
+    yield "far out of range", is_far & ~is_other_unit, expected
 
 
 def _missing_among(texts: Sequence[str], mask: Mask) -> Mask:
-    found = np.zeros(len(texts), bool)
-    found[mask] = [texts[row].strip().casefold() in MISSING for row in np.flatnonzero(mask).tolist()]
-    return found
+    is_missing = np.zeros(len(texts), bool)
+    is_missing[mask] = [texts[row].strip().casefold() in MISSING for row in np.flatnonzero(mask).tolist()]
+    return is_missing
 
 
-def _beyond(values: NDArray[np.float64], low: float, high: float) -> NDArray[np.float64]:
+def _widths_outside(values: NDArray[np.float64], low: float, high: float) -> NDArray[np.float64]:
     """Return each value's distance outside the range, in range widths. It is negative inside, and NaN for NaN."""
     with np.errstate(over="ignore"):
         return np.maximum(low - values, values - high) / (high - low)
 
 
 def _is_too_small(values: NDArray[np.float64], low: float, high: float) -> Mask:
-    """Mark values far below a positive range by ratio, such as 1.5 for 800 to 2,200, which `_beyond` misses."""
+    """Mark values far below a positive range by ratio, such as 1.5 for 800 to 2,200, which `_widths_outside` misses."""
     if low <= 0:
         return np.zeros(len(values), bool)
     if low >= high / 5:
@@ -199,33 +205,36 @@ def _is_too_small(values: NDArray[np.float64], low: float, high: float) -> Mask:
 def _in_another_unit(values: NDArray[np.float64], is_far: Mask, low: float, high: float) -> Mask:
     """Mark all finite values if the column seems to use another unit. Zeros are ignored as evidence."""
     is_known = np.isfinite(values)
-    telling = is_known & (values != 0)
-    some = values[telling]
-    if len(some) < ROWS_LEAST:
+    is_nonzero = is_known & (values != 0)
+    usable_values = values[is_nonzero]
+    if len(usable_values) < ROWS_MIN:
         return np.zeros(len(values), bool)
-    distinct = len(np.unique(some))
-    largest = np.abs(some).max() / max(abs(low), abs(high))
-    is_other = (
-        is_far[telling].mean() > 0.5
-        or _is_shifted(some, low, high, is_log=False)
-        or any(distinct >= count and largest < part for count, part in TINY)
-        or ((low, high) == (0, 1) and np.sum(some >= 2) >= max(ROWS_LEAST, OTHER_CODES * is_known.sum()))
+    distinct = len(np.unique(usable_values))
+    largest = np.abs(usable_values).max() / max(abs(low), abs(high))
+    is_other_unit = (
+        is_far[is_nonzero].mean() > 0.5
+        or _is_shifted(usable_values, low, high, is_log=False)
+        or any(distinct >= count and largest < fraction for count, fraction in LARGER_UNIT_THRESHOLDS)
+        or ((low, high) == (0, 1) and np.sum(usable_values >= 2) >= max(ROWS_MIN, NON_BINARY_SHARE * is_known.sum()))
     )
-    return is_known & bool(is_other)
+    return is_known & bool(is_other_unit)
 
 
 def _is_shifted(values: NDArray[np.float64], low: float, high: float, is_log: bool) -> bool:
     """Return whether nearly all numbers lie on one side of the range, or more than half of all logarithms."""
-    some = values[np.isfinite(values)]
-    if len(some) < ROWS_LEAST:
+    usable_values = values[np.isfinite(values)]
+    if len(usable_values) < ROWS_MIN:
         return False
-    median = np.median(some, keepdims=True)
-    beyond = float(_beyond(median, low, high)[0])
-    if is_log and len(some) >= LOG_ROWS_LEAST and beyond > 1e-6:
+    median = np.median(usable_values, keepdims=True)
+    beyond = float(_widths_outside(median, low, high)[0])
+    if is_log and len(usable_values) >= LOG_ROWS_MIN and beyond > 1e-6:
         return True
-    return bool(max(np.mean(some < low), np.mean(some > high)) > MOST and (beyond > CLEARLY or 0 < median[0] < low / 2))
+    return bool(
+        max(np.mean(usable_values < low), np.mean(usable_values > high)) > SHIFTED_SHARE
+        and (beyond > SHIFTED_MEDIAN_WIDTHS or 0 < median[0] < low / 2)
+    )
 
 
-def _rounded(number: float) -> str:
+def _format_rounded(number: float) -> str:
     """Format with four significant digits and no exponent: 12350, not 1.235e+04."""
     return f"{float(f'{number:.4g}'):.12g}"

@@ -14,14 +14,14 @@ from numpy.typing import NDArray
 
 from gossip.data.sources.source import Source
 
-SAMPLED = 2_000  # rows from which the chance of equal ones is estimated
-BY_CHANCE_FROM = 0.5  # expected chance duplicates per row at which hashing is no longer used
+SAMPLED_ROWS = 2_000  # rows from which the chance of equal ones is estimated
+CHANCE_DUPLICATES_MAX = 0.5  # expected chance duplicates per row at which hashing is no longer used
 # A row whose copies exceed both limits makes up too much of the table to be kept in one split.
 COPIES_SHARE = 0.05
-COPIES_LEAST = 3
+COPIES_ALLOWED = 3
 
 
-def held_out_by_content(source: Source, share: float, class_least: int) -> set[int] | None:
+def held_out_by_content(source: Source, share: float, min_class_size: int) -> set[int] | None:
     """Choose the test rows of a table, keeping identical rows together.
 
     Args:
@@ -34,36 +34,38 @@ def held_out_by_content(source: Source, share: float, class_least: int) -> set[i
         The held-out indices, or None if there are so few distinct rows that the model would miss common cases.
     """
     count = len(source.items)
-    if count < 2 or _equal_by_chance(source) >= BY_CHANCE_FROM:
+    if count < 2 or _equal_by_chance(source) >= CHANCE_DUPLICATES_MAX:
         return None
-    draws = [int.from_bytes(hashlib.sha256(_row(source, number).tobytes()).digest()[:8]) for number in range(count)]
-    copies = Counter(draws)
-    if len(copies) < 2 or max(copies.values()) > max(COPIES_LEAST, COPIES_SHARE * count):
-        repeated = [item.name for item, draw in zip(source.items, draws, strict=True) if copies[draw] > 1]
+    hashes = [int.from_bytes(hashlib.sha256(_row(source, index).tobytes()).digest()[:8]) for index in range(count)]
+    copies = Counter(hashes)
+    if len(copies) < 2 or max(copies.values()) > max(COPIES_ALLOWED, COPIES_SHARE * count):
+        repeated = [item.name for item, row_hash in zip(source.items, hashes, strict=True) if copies[row_hash] > 1]
         source.odd.add("repeated rows that may be both trained on and held out, which inflates the accuracy", *repeated)
         return None
-    held_out = {draw for draw in copies if draw < share * 2**64}
-    large = [[draws[n] for n in rows] for rows in source.by_class(range(count)).values() if len(rows) >= class_least]
-    held_out |= {min(each) for each in large}
-    held_out -= {max(each) for each in large if held_out.issuperset(each)}
+    held_out = {row_hash for row_hash in copies if row_hash < share * 2**64}
+    large_classes = [
+        [hashes[n] for n in rows] for rows in source.by_class(range(count)).values() if len(rows) >= min_class_size
+    ]
+    held_out |= {min(class_hashes) for class_hashes in large_classes}
+    held_out -= {max(class_hashes) for class_hashes in large_classes if held_out.issuperset(class_hashes)}
     if len(held_out) == len(copies):
         held_out.remove(max(copies))
     held_out = held_out or {min(copies)}
-    return {number for number, draw in enumerate(draws) if draw in held_out}
+    return {index for index, row_hash in enumerate(hashes) if row_hash in held_out}
 
 
 def _equal_by_chance(source: Source) -> float:
     """Estimate how many duplicates a row would have on average if the columns were independent."""
     count = len(source.items)
-    numbers = np.random.RandomState(0).permutation(count)[:SAMPLED].tolist()
+    indices = np.random.RandomState(0).permutation(count)[:SAMPLED_ROWS].tolist()
     expected = count - 1.0
-    for column in np.stack([_row(source, number) for number in numbers], axis=1):
+    for column in np.stack([_row(source, index) for index in indices], axis=1):
         counts = np.unique(column, return_counts=True)[1]
-        expected *= int(counts @ (counts - 1)) / (len(numbers) * (len(numbers) - 1))
+        expected *= int(counts @ (counts - 1)) / (len(indices) * (len(indices) - 1))
     return expected
 
 
-def _row(source: Source, number: int) -> NDArray[np.float32]:
+def _row(source: Source, index: int) -> NDArray[np.float32]:
     """Return a row as float32[features] with platform-independent bytes: little-endian, and 0.0 for -0.0."""
-    row = source.reader.pixels(number, source.reader.shape(number), "pad")
+    row = source.reader.pixels(index, source.reader.shape(index), "pad")
     return (row.ravel() + np.float32(0)).astype("<f4")

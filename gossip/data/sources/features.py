@@ -25,17 +25,17 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from gossip.data.sources.column import TableColumn, are_codes, plain_word
+from gossip.data.sources.column import TableColumn, are_missing_codes, plain_word
 from gossip.data.sources.dates import EPOCH, Dates, dates_of
-from gossip.data.sources.scaling import AROUND_CONSTANT, Column, constant_of, percentiles
+from gossip.data.sources.scaling import CONSTANT_HALF_WIDTH, Column, constant_of, percentiles
 from gossip.data.sources.schema import DateOrder, Field
 from gossip.data.sources.table import DATED, find_title
 from gossip.errors import DataError
 
 WORDS_MOST = 30  # one-hot features per column; the most frequent categories get them
-WORD_SHARE = 0.005  # share of the rows that a category needs to get a feature
+CATEGORY_SHARE_MIN = 0.005  # share of the rows that a category needs to get a feature
 MISSING_SHARE = 0.05  # share of missing cells above which an "is missing" feature is added
-TAIL = 0.05  # long-tailed: the interquartile range is at most this share of the 1-99 % range
+LONG_TAIL_RATIO = 0.05  # long-tailed: the interquartile range is at most this share of the 1-99 % range
 # (unit, half-width of the range) for each asinh(x / unit) feature of a constant column. The unit is a multiple of the
 # constant, unless the constant is 0.
 SCALES = ((0.01, 3.0), (0.1, 0.5), (1.0, 0.03), (100.0, 1.5))
@@ -44,37 +44,39 @@ SCALES_OF_ZERO = ((1e-3, 4.0), (10.0, 1.5), (1e4, 1.5))
 Feature = tuple[str, NDArray[np.float64]]  # name, and a number for each row; NaN where it is missing
 
 
-def of_numbers(title: str, values: NDArray[np.float64], *, has_codes: bool = False) -> list[Feature]:
+def numeric_features(title: str, values: NDArray[np.float64], *, has_codes: bool = False) -> list[Feature]:
     """Return the features of a column of numbers, float64[n] with NaN for missing ones.
 
     With `has_codes`, missing values always get a feature, so that a real value mistaken for a code is not lost.
     """
     features = [(title, values)]
-    known = values[np.isfinite(values)]
-    if formula := _formula(title, known):
+    finite_values = values[np.isfinite(values)]
+    if formula := _long_tail_formula(title, finite_values):
         features.append((formula, _compute(formula, title, values)))
-    if has_codes or len(known) < (1 - MISSING_SHARE) * len(values):
+    if has_codes or len(finite_values) < (1 - MISSING_SHARE) * len(values):
         features.append((f"{title} is missing", np.isnan(values).astype(np.float64)))
     return features
 
 
 def date_names(title: str, order: DateOrder | None) -> tuple[str, ...]:
     """Return the names of all features that a column of dates can have."""
-    read = f"{title} as {order}" if order else title
-    return f"days({read} - {EPOCH})", f"month({read})", f"weekday({read})", f"hour({read})"
+    argument = f"{title} as {order}" if order else title
+    return f"days({argument} - {EPOCH})", f"month({argument})", f"weekday({argument})", f"hour({argument})"
 
 
-def of_dates(title: str, dates: Dates) -> list[Feature]:
+def date_features(title: str, dates: Dates) -> list[Feature]:
     """Return the features of a date column, or [] if all dates are equal."""
-    made = {name: _of_date(name, dates) for name in date_names(title, dates.order)}
-    features = [(name, values) for name, values in made.items() if len(np.unique(values[np.isfinite(values)])) > 1]
+    candidates = {name: _compute_date_feature(name, dates) for name in date_names(title, dates.order)}
+    features = [
+        (name, values) for name, values in candidates.items() if len(np.unique(values[np.isfinite(values)])) > 1
+    ]
     if features and np.isnan(features[0][1]).mean() > MISSING_SHARE:
         name = f"{features[0][0]} is missing"
-        features.append((name, _of_date(name, dates)))
+        features.append((name, _compute_date_feature(name, dates)))
     return features
 
 
-def of_words(title: str, cells: Sequence[str]) -> list[Feature]:
+def category_features(title: str, cells: Sequence[str]) -> list[Feature]:
     """Return a one-hot feature for each frequent word; [] if all words are the same, or nearly all differ."""
     counts = Counter[str]()
     spellings: dict[str, str] = {}
@@ -83,18 +85,21 @@ def of_words(title: str, cells: Sequence[str]) -> list[Feature]:
         spellings.setdefault(plain_word(cell), cell.strip())
     if len(counts) < 2 or 2 * len(counts) > len(cells):
         return []
-    frequent = [word for word, count in counts.most_common(WORDS_MOST) if count >= max(2, WORD_SHARE * len(cells))]
-    codes, code_of = _word_codes(cells)
+    frequent = [
+        word for word, count in counts.most_common(WORDS_MOST) if count >= max(2, CATEGORY_SHARE_MIN * len(cells))
+    ]
+    codes, code_by_word = _word_codes(cells)
     return [
-        (f"{title} = {spellings[word] or 'nothing'}", (codes == code_of[word]).astype(np.float64)) for word in frequent
+        (f"{title} = {spellings[word] or 'nothing'}", (codes == code_by_word[word]).astype(np.float64))
+        for word in frequent
     ]
 
 
 def _word_codes(cells: Sequence[str]) -> tuple[NDArray[np.int32], dict[str, int]]:
     """Number the distinct words. Returns each row's number, and the numbers by `plain_word`."""
-    code_of: dict[str, int] = {}
-    by_cell = {cell: code_of.setdefault(plain_word(cell), len(code_of)) for cell in set(cells)}
-    return np.fromiter(map(by_cell.__getitem__, cells), np.int32, len(cells)), code_of
+    code_by_word: dict[str, int] = {}
+    by_cell = {cell: code_by_word.setdefault(plain_word(cell), len(code_by_word)) for cell in set(cells)}
+    return np.fromiter(map(by_cell.__getitem__, cells), np.int32, len(cells)), code_by_word
 
 
 def of_constant(title: str, cells: Sequence[str], number: float | None) -> list[Column]:
@@ -110,13 +115,20 @@ def of_constant(title: str, cells: Sequence[str], number: float | None) -> list[
         The features with their ranges, or [] if the column is not constant.
     """
     if number is not None:
-        scales = [(float(f"{abs(number) * unit:g}"), reach) for unit, reach in SCALES] if number else SCALES_OF_ZERO
-        middles = [(unit, asinh(number / unit), reach) for unit, reach in scales]
-        return [(f"asinh({title} / {unit:g})", middle - reach, middle + reach) for unit, middle, reach in middles]
+        scales = (
+            [(float(f"{abs(number) * unit:g}"), half_width) for unit, half_width in SCALES]
+            if number
+            else SCALES_OF_ZERO
+        )
+        middles = [(unit, asinh(number / unit), half_width) for unit, half_width in scales]
+        return [
+            (f"asinh({title} / {unit:g})", middle - half_width, middle + half_width)
+            for unit, middle, half_width in middles
+        ]
     if len({*map(plain_word, {*cells})}) != 1 or not plain_word(cells[0]):
         return []
     if (dates := dates_of(cells)) is None:
-        return [(f"{title} = {cells[0].strip()}", 1 - AROUND_CONSTANT, 1 + AROUND_CONSTANT)]
+        return [(f"{title} = {cells[0].strip()}", 1 - CONSTANT_HALF_WIDTH, 1 + CONSTANT_HALF_WIDTH)]
     (days, _, _, hour) = date_names(title, dates.order)
     day = float(dates.days[0])
     return [(hour, 0.0, 24.0) if np.isnan(day) else (days, day - 365, day + 365)]
@@ -154,7 +166,7 @@ def of_new_rows(
     def refuse_if_unreadable(title: str, is_nan: NDArray[np.bool_], problem: str) -> None:
         if row_by_row or not is_nan.all():
             return
-        if not all(are_codes(list(column(title).counts), fields.get(title, Field()))):
+        if not all(are_missing_codes(list(column(title).counts), fields.get(title, Field()))):
             raise DataError(f"{table}: {title!r} {problem}, from which the model learnt")
 
     @cache
@@ -186,13 +198,13 @@ def of_new_rows(
             source = name
         if title is None:
             raise DataError(f"{table}: no column {source!r}, from which the model learnt; it has {', '.join(columns)}")
-        if name != source and (dated := DATED.fullmatch(name)):
-            features.append(_of_date(name, dates(title, dated[3])))
+        if name != source and (date_match := DATED.fullmatch(name)):
+            features.append(_compute_date_feature(name, dates(title, date_match[3])))
         elif name.startswith(f"{source} = "):
             word = plain_word(name.removeprefix(f"{source} = "))
             synonyms = (word, "") if word == "nothing" else (word,)
-            codes, code_of = words(title)
-            features.append(np.isin(codes, [code_of.get(synonym, -1) for synonym in synonyms]).astype(np.float64))
+            codes, code_by_word = words(title)
+            features.append(np.isin(codes, [code_by_word.get(synonym, -1) for synonym in synonyms]).astype(np.float64))
         else:
             features.append(_compute(name, source, numbers(title)))
     return np.stack(features, axis=1)
@@ -223,49 +235,51 @@ def is_word(name: str, names: Sequence[str]) -> bool:
 def described(columns: Sequence[tuple[str, float, float]]) -> dict[str, str]:
     """Return a readable description of each table column by title, given the features and their ranges."""
     names = [name for name, _, _ in columns]
-    found: dict[str, list[str]] = {}
+    phrases: dict[str, list[str]] = {}
     for name, low, high in columns:
         title = source_of(name, names)
-        if (dated := DATED.fullmatch(name)) and name != title:
-            kind = dated[1]
-            if dated[4]:
-                found[title].append("some are missing")
+        if (date_match := DATED.fullmatch(name)) and name != title:
+            kind = date_match[1]
+            if date_match[4]:
+                phrases[title].append("some are missing")
             elif kind == "days":
                 first, last = (str(np.datetime64(round(edge), "D")) for edge in (low, high))
-                read = f" as {dated[3]}" if dated[3] else ""
-                found[title] = [f"dates{read}, most from {first} to {last}"]
-            elif title in found:
-                found[title].append(f"their {kind}")
+                order_text = f" as {date_match[3]}" if date_match[3] else ""
+                phrases[title] = [f"dates{order_text}, most from {first} to {last}"]
+            elif title in phrases:
+                phrases[title].append(f"their {kind}")
             else:
                 first, last = (f"{int(edge)}:{int(edge % 1 * 60):02}" for edge in (low, high))
-                found[title] = [f"times of the day, most from {first} to {last}"]
+                phrases[title] = [f"times of the day, most from {first} to {last}"]
         elif name == title and (constant := constant_of(low, high)) is not None:
-            found[title] = [f"always {constant:.12g}"]
+            phrases[title] = [f"always {constant:.12g}"]
         elif name == title:
-            found[title] = [f"numbers, most from {_short(low, high - low)} to {_short(high, high - low)}"]
+            phrases[title] = [
+                f"numbers, most from {_format_bound(low, high - low)} to {_format_bound(high, high - low)}"
+            ]
         elif name.startswith(f"{title} = "):
-            found.setdefault(title, []).append(name.removeprefix(f"{title} = "))
+            phrases.setdefault(title, []).append(name.removeprefix(f"{title} = "))
         else:
-            found[title].append("some are missing" if name.endswith(" is missing") else "and their logarithm")
-    return {title: ", ".join(dict.fromkeys(words)) for title, words in found.items()}
+            phrases[title].append("some are missing" if name.endswith(" is missing") else "and their logarithm")
+    return {title: ", ".join(dict.fromkeys(words)) for title, words in phrases.items()}
 
 
-def _short(number: float, span: float) -> str:
+def _format_bound(number: float, span: float) -> str:
     """Format a number to the precision that matters in a range of width `span`: 2007, not 2.007e+03."""
     return f"{round(number, 2 - floor(log10(span))):.12g}"
 
 
-def _formula(title: str, known: NDArray[np.float64]) -> str:
+def _long_tail_formula(title: str, finite_values: NDArray[np.float64]) -> str:
     """Return the name of a log or asinh feature for a long-tailed column, or "" for any other column."""
-    if len({*known[:100].tolist()}) < 10 and len({*known.tolist()}) < 10:
+    if len({*finite_values[:100].tolist()}) < 10 and len({*finite_values.tolist()}) < 10:
         return ""
-    low, first, third, high = percentiles(np.sort(known), (1, 25, 75, 99))
-    if third - first > TAIL * (high - low):
+    low, q1, q3, high = percentiles(np.sort(finite_values), (1, 25, 75, 99))
+    if q3 - q1 > LONG_TAIL_RATIO * (high - low):
         return ""
-    if known.min() > 0:
+    if finite_values.min() > 0:
         return f"log({title})"
-    usual = np.median(np.abs(known[known != 0]))
-    return f"asinh({title} / {10.0 ** np.floor(np.log10(usual)):g})"
+    median_magnitude = np.median(np.abs(finite_values[finite_values != 0]))
+    return f"asinh({title} / {10.0 ** np.floor(np.log10(median_magnitude)):g})"
 
 
 def _compute(name: str, source: str, values: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -280,13 +294,13 @@ def _compute(name: str, source: str, values: NDArray[np.float64]) -> NDArray[np.
     return values
 
 
-def _of_date(name: str, dates: Dates) -> NDArray[np.float64]:
+def _compute_date_feature(name: str, dates: Dates) -> NDArray[np.float64]:
     kind = name.partition("(")[0]
     if kind == "hour":
         values = dates.hours
     elif kind == "month":
-        known = np.where(np.isnan(dates.days), 0, dates.days).astype("datetime64[D]").astype("datetime64[M]")
-        values = np.where(np.isnan(dates.days), np.nan, known.astype(np.int64) % 12 + 1.0)
+        months = np.where(np.isnan(dates.days), 0, dates.days).astype("datetime64[D]").astype("datetime64[M]")
+        values = np.where(np.isnan(dates.days), np.nan, months.astype(np.int64) % 12 + 1.0)
     else:
         values = (dates.days + 3) % 7 + 1 if kind == "weekday" else dates.days  # 1970 began on a Thursday
     return np.isnan(values).astype(np.float64) if name.endswith(" is missing") else values

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from gossip.data.sources.column import TableColumn
-from gossip.data.sources.numerals import NUMBERS_LEAST, split_quantity
+from gossip.data.sources.numerals import PARSED_SHARE_MIN, split_quantity
 from gossip.data.sources.schema import Field
 from gossip.data.sources.units import conversion_factor
 
@@ -51,33 +51,33 @@ def infer_field(column: TableColumn) -> Field:
         if sampled_type == "category":
             return CATEGORY
     field = replace(NUMBER, decimal=column.decimal_mark or ".")
-    is_numeric = _readable(column, field) >= NUMBERS_LEAST * filled
-    if not is_numeric and column.date_column.has_dates(NUMBERS_LEAST):
+    is_numeric = _count_readable(column, field) >= PARSED_SHARE_MIN * filled
+    if not is_numeric and column.date_column.has_dates(PARSED_SHARE_MIN):
         return Field(type="date", order=column.date_column.guess_order())
     if not is_numeric and len(column.counts) <= FEW_VALUES:
         return CATEGORY
     field = _with_unit_and_marks(column, field)
     if is_numeric:
         return field
-    unreadable = _unreadable(column, field)
+    unreadable = _unreadable_counts(column, field)
     words = [
         cell
         for cell, count in unreadable.most_common(MISSING_WORDS_MAX)
         if count >= EVIDENCE_ROWS and len(cell) <= 64 and not re.search(r"\d", cell)
     ]
     distinct_numbers = len(column.counts) - len(unreadable)
-    if distinct_numbers <= FEW_VALUES or _readable(column, field) < 2 / 3 * (
+    if distinct_numbers <= FEW_VALUES or _count_readable(column, field) < 2 / 3 * (
         filled - sum(unreadable[w] for w in words)
     ):
         return CATEGORY
     return replace(field, missing=tuple(sorted(words)))
 
 
-def _readable(column: TableColumn, field: Field) -> int:
+def _count_readable(column: TableColumn, field: Field) -> int:
     return int(np.isfinite(column.numbers(field)).sum())
 
 
-def _unreadable(column: TableColumn, field: Field) -> Counter[str]:
+def _unreadable_counts(column: TableColumn, field: Field) -> Counter[str]:
     cells = map(column.text.__getitem__, np.flatnonzero(np.isnan(column.numbers(field))).tolist())
     return Counter(filter(column.counts.__contains__, cells))
 
@@ -85,19 +85,19 @@ def _unreadable(column: TableColumn, field: Field) -> Counter[str]:
 def _with_unit_and_marks(column: TableColumn, field: Field) -> Field:
     """Add the most frequent unit, and `marks`, where each makes enough further cells readable."""
     units = Counter[str]()
-    for cell, count in _unreadable(column, field).items():
+    for cell, count in _unreadable_counts(column, field).items():
         units[split_quantity(cell, marks=True)[-1][1]] += count
     if units.total() < EVIDENCE_ROWS:
         return field
     del units[""]
     unit = min(units, key=lambda unit: (-units[unit], unit), default="")
     # Among 950, 1.2k and 3M, a bare number is not in thousands. `marks` reads these suffixes.
-    is_multiplier = unit != "m" and conversion_factor(unit, "") and (len(units) > 1 or _readable(column, field))
+    is_multiplier = unit != "m" and conversion_factor(unit, "") and (len(units) > 1 or _count_readable(column, field))
     if units[unit] >= EVIDENCE_ROWS and not is_multiplier:
         field = replace(field, unit=unit)
     with_marks = replace(field, marks=True)
-    needed = _readable(column, field) + EVIDENCE_ROWS
-    return with_marks if needed <= column.counts.total() and _readable(column, with_marks) >= needed else field
+    needed = _count_readable(column, field) + EVIDENCE_ROWS
+    return with_marks if needed <= column.counts.total() and _count_readable(column, with_marks) >= needed else field
 
 
 def with_missing_codes(column: TableColumn, field: Field) -> Field:

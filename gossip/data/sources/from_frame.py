@@ -22,16 +22,16 @@ from gossip.errors import DataError
 LABEL = "label"
 
 
-def is_frame(given: Any) -> bool:
+def is_frame(data: Any) -> bool:
     """Return whether `data` behaves like a pandas DataFrame."""
-    return hasattr(given, "columns") and hasattr(given, "iloc")
+    return hasattr(data, "columns") and hasattr(data, "iloc")
 
 
-def has_named_columns(given: Any) -> bool:
+def has_named_columns(data: Any) -> bool:
     """Return whether this is a table for `from_frame`, and neither a single row nor images."""
-    if isinstance(given, list | tuple):
-        return bool(given) and any(isinstance(name, str) for name in _by_name(given[0]) or ())
-    return is_frame(given) or (not hasattr(given, "iloc") and _by_name(given) is not None)
+    if isinstance(data, list | tuple):
+        return bool(data) and any(isinstance(name, str) for name in _by_name(data[0]) or ())
+    return is_frame(data) or (not hasattr(data, "iloc") and _by_name(data) is not None)
 
 
 def from_frame(frame: Any, labels: Any = None, options: ReadOptions = INFER) -> tuple[Source, bytes]:
@@ -48,27 +48,27 @@ def from_frame(frame: Any, labels: Any = None, options: ReadOptions = INFER) -> 
     Raises:
         DataError: If the labels do not match the rows, or the table cannot be used.
     """
-    heads, columns = columns_of(frame)
-    wanted = ""
+    headers, columns = columns_of(frame)
+    label_option = ""
     rows = len(columns[0]) if columns else 0
     if labels is not None:
-        words = [_text(label) for label in np.asarray(labels, object).ravel().tolist()]
-        if len(words) != rows:
-            raise DataError(f"table: {rows:,} rows and {len(words):,} labels; expected as many of both")
+        label_texts = [_text(label) for label in np.asarray(labels, object).ravel().tolist()]
+        if len(label_texts) != rows:
+            raise DataError(f"table: {rows:,} rows and {len(label_texts):,} labels; expected as many of both")
         title = options.schema.column_with("label") if options.schema else getattr(labels, "name", None)
-        heads = [*heads, str(title or LABEL)]
-        columns = [*columns, words]
-        wanted = "" if options.schema else f"column {len(heads)}"
-    told = hashlib.sha256("\0".join([*heads, wanted]).encode(errors="surrogatepass"))
+        headers = [*headers, str(title or LABEL)]
+        columns = [*columns, label_texts]
+        label_option = "" if options.schema else f"column {len(headers)}"
+    hasher = hashlib.sha256("\0".join([*headers, label_option]).encode(errors="surrogatepass"))
     for cells in columns:
         content = cells.tobytes() if isinstance(cells, np.ndarray) else "\0".join(cells).encode(errors="surrogatepass")
-        told.update(content)
+        hasher.update(content)
     return table_source(
-        Table(heads, columns), "table", Oddities(), wanted, options
-    ), told.digest() + options.cache_key()
+        Table(headers, columns), "table", Oddities(), label_option, options
+    ), hasher.digest() + options.cache_key()
 
 
-def columns_of(given: Any) -> tuple[list[str], list[Cells]]:
+def columns_of(data: Any) -> tuple[list[str], list[Cells]]:
     """Return the column names and columns of a table or single row. Both are empty if it has no names.
 
     A key that only some rows have becomes a missing cell in the others.
@@ -76,36 +76,42 @@ def columns_of(given: Any) -> tuple[list[str], list[Cells]]:
     Raises:
         DataError: If the columns differ in length, or only some rows have names.
     """
-    if is_frame(given):
-        return [*map(str, given.columns)], [_cells(given.iloc[:, number]) for number in range(given.shape[1])]
-    named = _by_name(given)
-    is_of_columns = isinstance(given, Mapping) or not hasattr(given, "index")  # no Series or namedtuple
-    if named and is_of_columns and all(np.iterable(each) and not np.isscalar(each) for each in named.values()):
-        columns = [[*map(_text, each.values() if isinstance(each, Mapping) else each)] for each in named.values()]
+    if is_frame(data):
+        return [*map(str, data.columns)], [_cells(data.iloc[:, index]) for index in range(data.shape[1])]
+    by_name = _by_name(data)
+    may_hold_columns = isinstance(data, Mapping) or not hasattr(data, "index")  # no Series or namedtuple
+    if (
+        by_name
+        and may_hold_columns
+        and all(np.iterable(column) and not np.isscalar(column) for column in by_name.values())
+    ):
+        columns = [
+            [*map(_text, column.values() if isinstance(column, Mapping) else column)] for column in by_name.values()
+        ]
         if len(lengths := {*map(len, columns)}) > 1:
             raise DataError(f"table: columns of {min(lengths):,} to {max(lengths):,} cells; expected one length")
-        return [*map(str, named)], [*columns]
-    is_listed = isinstance(given, list | tuple) or (isinstance(given, np.ndarray) and given.ndim == 1)
-    found = [*map(_by_name, given)] if named is None and is_listed else [named]
-    rows = [row for row in found if row is not None]
-    if 0 < len(rows) < len(found):
-        raise DataError(f"table: row {found.index(None) + 1} has no column names, but others do; name all, or none")
+        return [*map(str, by_name)], [*columns]
+    is_sequence = isinstance(data, list | tuple) or (isinstance(data, np.ndarray) and data.ndim == 1)
+    records = [*map(_by_name, data)] if by_name is None and is_sequence else [by_name]
+    rows = [row for row in records if row is not None]
+    if 0 < len(rows) < len(records):
+        raise DataError(f"table: row {records.index(None) + 1} has no column names, but others do; name all, or none")
     names = dict.fromkeys(name for row in rows for name in row)
     return [*map(str, names)], [[_text(row.get(name)) for row in rows] for name in names]
 
 
-def _by_name(given: Any) -> dict[Any, Any] | None:
+def _by_name(data: Any) -> dict[Any, Any] | None:
     """Convert a row or table to a dict keyed by column name, or return None if it has no names."""
-    if names := getattr(getattr(given, "dtype", None), "names", None):
-        return {name: given[name] for name in names}
-    if isinstance(given, tuple) and hasattr(given, "_fields"):
-        return dict(zip(given._fields, given, strict=True))
-    if is_dataclass(given):
-        return {each.name: getattr(given, each.name) for each in fields(given)}
-    if hasattr(given, "keys"):  # a dict, a Series, a row of sqlite3
-        return dict(given)
-    if names := getattr(given, "column_names", None) or getattr(given, "columns", None):  # Arrow, Polars
-        return {name: np.asarray(given[name]) for name in names}
+    if names := getattr(getattr(data, "dtype", None), "names", None):
+        return {name: data[name] for name in names}
+    if isinstance(data, tuple) and hasattr(data, "_fields"):
+        return dict(zip(data._fields, data, strict=True))
+    if is_dataclass(data):
+        return {field.name: getattr(data, field.name) for field in fields(data)}
+    if hasattr(data, "keys"):  # a dict, a Series, a row of sqlite3
+        return dict(data)
+    if names := getattr(data, "column_names", None) or getattr(data, "columns", None):  # Arrow, Polars
+        return {name: np.asarray(data[name]) for name in names}
     return None
 
 

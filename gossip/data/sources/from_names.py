@@ -6,31 +6,31 @@ import re
 from collections.abc import Sequence
 from pathlib import PurePosixPath
 
-from gossip.data.sources.account import some
-from gossip.data.sources.parts import part_of
+from gossip.data.sources.account import format_examples
+from gossip.data.sources.parts import is_held_out_path
 from gossip.data.sources.source import Item, Oddities
 
 NUMBERED = re.compile(r"([^\W\d][^.]*)\.\d+")  # as in "cat.12"
 LAST_NUMBER = re.compile(r"(\(\d+\)|(?<!\d)\d+)\Z")  # as in "cat (12)" and "cat_12"
 TEACHABLE = re.compile(r"(?:.*\.(?:tm|zip)/)?(.+)-!-\d+\.\w+")  # in a project file; the class may have a slash
-FROM_DEVICES = re.compile(  # default file name prefixes of cameras, scanners and programs
+DEVICE_PREFIX = re.compile(  # default file name prefixes of cameras, scanners and programs
     r"(img|image|dsc[nf]?|pict?|picture|photo|pxl|mvi?|p|frame|file|scan|screenshot|untitled|whatsapp|bild|foto"
     r"|gopr|dji|cimg|imgp|imag|mvimg|vlcsnap)(?![^\W\d_])",
     re.IGNORECASE,
 )
 
 
-def label_as_teachable(names: Sequence[str], odd: Oddities, *, is_packed: bool) -> list[Item]:
+def label_teachable_machine(names: Sequence[str], diagnostics: Oddities, *, is_packed: bool) -> list[Item]:
     """Label the pictures of a Teachable Machine project. Returns [] unless most names have its format."""
-    found = {
+    matches = {
         name: TEACHABLE.fullmatch(name if is_packed else name.rpartition("/")[2]) for name in names if "-!-" in name
     }
-    items = [Item(name, match[1]) for name, match in found.items() if match]
-    odd.classes_from = "the names of the files, as Teachable Machine writes them"
+    items = [Item(name, match[1]) for name, match in matches.items() if match]
+    diagnostics.classes_from = "the names of the files, as Teachable Machine writes them"
     return items if 2 * len(items) > len(names) else []
 
 
-def label_by_own_name(names: Sequence[str], odd: Oddities, *, is_wanted: bool = False) -> list[Item]:
+def label_by_file_name(names: Sequence[str], diagnostics: Oddities, *, is_requested: bool = False) -> list[Item]:
     """Label pictures by file names such as "cat.12.jpg", "cat_12.jpg" or "cat (12).jpg".
 
     Args:
@@ -46,14 +46,18 @@ def label_by_own_name(names: Sequence[str], odd: Oddities, *, is_wanted: bool = 
     labels = {name: _before_dot(stem) or _before_number(stem) for name, stem in stems.items()}
     items = [Item(name, label) for name, label in labels.items() if label]
     classes = [*dict.fromkeys(item.label for item in items)]
-    why = "" if is_wanted else ", since no folders or table give any"
-    odd.classes_from = f"the names of the files ({some(classes)}){why}"
-    are_all = all(label or part_of(name.rpartition("/")[0]) for name, label in labels.items())
-    is_plausible = are_all and len(classes) * 2 <= len(items) and not any(map(FROM_DEVICES.match, classes))
-    have_dots = are_all and all(_before_dot(PurePosixPath(item.name).stem) for item in items)
-    trained, tested = ({item.label for item in items if part_of(item.name) is part} for part in (False, True))
-    are_splits = len(trained) == len(tested) == 1 and trained != tested and len(classes) == 2  # train_1 and test_1
-    return items if is_wanted or ((is_plausible or have_dots) and not are_splits) else []
+    explanation = "" if is_requested else ", since no folders or table give any"
+    diagnostics.classes_from = f"the names of the files ({format_examples(classes)}){explanation}"
+    all_labelled = all(label or is_held_out_path(name.rpartition("/")[0]) for name, label in labels.items())
+    is_plausible = all_labelled and len(classes) * 2 <= len(items) and not any(map(DEVICE_PREFIX.match, classes))
+    have_dots = all_labelled and all(_before_dot(PurePosixPath(item.name).stem) for item in items)
+    train_labels, test_labels = (
+        {item.label for item in items if is_held_out_path(item.name) is part} for part in (False, True)
+    )
+    are_splits = (
+        len(train_labels) == len(test_labels) == 1 and train_labels != test_labels and len(classes) == 2
+    )  # train_1 and test_1
+    return items if is_requested or ((is_plausible or have_dots) and not are_splits) else []
 
 
 def _before_dot(stem: str) -> str:
@@ -65,9 +69,9 @@ def _before_dot(stem: str) -> str:
 def _before_number(stem: str) -> str:
     """Return "cat" for "cat_12", "cat 12" or "cat (12)", or "" unless the name is a word followed by a number."""
     number = LAST_NUMBER.search(stem)
-    before = stem[: number.start()] if number else ""
-    label = before.rstrip(" ._-")
-    if before[len(label) :].startswith(
+    prefix = stem[: number.start()] if number else ""
+    label = prefix.rstrip(" ._-")
+    if prefix[len(label) :].startswith(
         ("-_", "- ", "--")
     ):  # keep a minus sign that precedes the separator, as in CD4-_12
         label += "-"

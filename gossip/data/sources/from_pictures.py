@@ -15,15 +15,15 @@ from numpy.typing import NDArray
 
 from gossip.data.class_names import in_one_spelling, meant, same_class
 from gossip.data.images import has_more_frames
-from gossip.data.sources.account import some
-from gossip.data.sources.copies import without_copies
-from gossip.data.sources.from_folders import LEVELS, Folders
-from gossip.data.sources.from_names import label_as_teachable, label_by_own_name
+from gossip.data.sources.account import format_examples
+from gossip.data.sources.copies import deduplicate_pictures
+from gossip.data.sources.from_folders import FOLDER_LEVELS_OPTION, Folders
+from gossip.data.sources.from_names import label_by_file_name, label_teachable_machine
 from gossip.data.sources.from_table import label_by_schema, label_by_table, label_by_tables
-from gossip.data.sources.groups import settle_groups
-from gossip.data.sources.labels import tidy
-from gossip.data.sources.parts import are_repeated
-from gossip.data.sources.photo_schema import is_in_test_folder, label_by_layout, schema_of_photos
+from gossip.data.sources.groups import resolve_group_splits
+from gossip.data.sources.labels import normalise_integer_labels
+from gossip.data.sources.parts import share_subfolders
+from gossip.data.sources.photo_schema import infer_photo_schema, is_in_test_folder, label_by_layout
 from gossip.data.sources.picture_files import MISSED
 from gossip.data.sources.recognising import tables_by_content
 from gossip.data.sources.schema import Field, PhotoLayout, ReadOptions, Schema
@@ -41,18 +41,18 @@ HUGGING_FACE_TABLES = ("metadata.csv", "metadata.jsonl")  # beside the pictures,
 LABEL_FILES = (".cls", ".json", ".txt")  # beside each picture, as WebDataset has it
 BOX = re.compile(r"\d+( [\d.]+){4}")  # a bounding box in a YOLO label file
 MASK = re.compile(r"(.+)[_.-](mask|seg|segmentation|gt|thumb|thumbnail)(_\d+)?\.\w+", re.IGNORECASE)
-TABLES_MOST = 50  # candidate label tables that are opened per folder
-WITH_FRAMES = (".tif", ".tiff", ".gif", ".webp")
-OPENED_MOST = 200  # files that are checked for additional frames
+TABLES_MAX = 50  # candidate label tables that are opened per folder
+MULTI_FRAME_SUFFIXES = (".tif", ".tiff", ".gif", ".webp")
+FRAME_CHECKS_MAX = 200  # files that are checked for additional frames
 FILE_NAME = "filename"  # a value of --label
-LOOSE = "pictures that lie in no class's folder"
-UNNAMED = "pictures that no table names"
+NOT_IN_CLASS_FOLDER = "pictures that lie in no class's folder"
+NOT_IN_TABLE = "pictures that no table names"
 UNLABELLED = "pictures without a class"
 NOT_IN_SCHEMA = "pictures without a class that the schema lists"
 
 Labelling = tuple[list[Item], Oddities, str]
 """The labelled pictures, notes on them, and the reason why the others are left out."""
-Way = tuple[Callable[[Oddities], list[Item]], str]
+Strategy = tuple[Callable[[Oddities], list[Item]], str]
 """A labelling function, and the reason to report for pictures that it does not label."""
 
 
@@ -77,44 +77,46 @@ def from_pictures(tree: Tree, path: Path, label: str, options: ReadOptions, tabl
         DataError: If too few classes are found, or one private picture decides how the others are labelled.
     """
     if options.schema:
-        items, notes, reason = _label_by_schema(tree, path, label, options, table)
+        items, labelling_report, reason = _label_by_schema(tree, path, label, options, table)
     else:
-        items, notes, reason = _guess_labels(tree, path, label, options, table)
+        items, labelling_report, reason = _guess_labels(tree, path, label, options, table)
         if options.is_private:
             _refuse_unstable_labels(tree, items, lambda subset: _guess_labels(subset, path, label, options, table)[0])
-            options.on_guess(f"where the classes come from: {notes.classes_from}")
-    return _source_of(tree, items, notes, path, reason, options)
+            options.on_guess(f"where the classes come from: {labelling_report.classes_from}")
+    return _build_source(tree, items, labelling_report, path, reason, options)
 
 
 def _label_by_schema(tree: Tree, path: Path, label: str, options: ReadOptions, table: str) -> Labelling:
     schema = options.schema
     assert schema is not None
-    notes = Oddities()
+    labelling_report = Oddities()
     if schema.photos and not schema.columns:
-        notes.classes_from = f"{schema.photos.label}, as the schema says"
-        return label_by_layout(tree, tree.pictures, schema.photos, schema.classes), notes, NOT_IN_SCHEMA
+        labelling_report.classes_from = f"{schema.photos.label}, as the schema says"
+        return label_by_layout(tree, tree.pictures, schema.photos, schema.classes), labelling_report, NOT_IN_SCHEMA
     if not schema.column_with("file"):
         raise DataError(
             f'{path}: holds pictures, but no column of the schema has role = "file"; give the table\'s path'
         )
-    schema = notes.table_schema = with_options(schema, path.name, label, options.group)
+    schema = labelling_report.table_schema = with_options(schema, path.name, label, options.group)
     items: list[Item] = []
     for name in [table] if table else _tables(tree.names, tree.pictures):
         try:
-            rows = read_table(tree.read(name), name, notes, schema, is_private=options.is_private)
+            rows = read_table(tree.read(name), name, labelling_report, schema, is_private=options.is_private)
             cells = columns_in_schema(rows, schema, name)
         except DataError as error:
             if table:
                 raise
-            notes.add("tables that are not used", str(error))
+            labelling_report.add("tables that are not used", str(error))
             continue
-        listed = label_by_schema(cells, name, tree.pictures, schema, notes, is_private=options.is_private)
+        table_items = label_by_schema(
+            cells, name, tree.pictures, schema, labelling_report, is_private=options.is_private
+        )
         if schema.photos and schema.photos.split:
-            listed = [
-                item._replace(is_held_out=is_in_test_folder([*item.name.split("/")[:-1], name])) for item in listed
+            table_items = [
+                item._replace(is_held_out=is_in_test_folder([*item.name.split("/")[:-1], name])) for item in table_items
             ]
-        items += listed
-    return items, notes, UNNAMED
+        items += table_items
+    return items, labelling_report, NOT_IN_TABLE
 
 
 def _refuse_unstable_labels(tree: Tree, items: list[Item], label_all: Callable[[Tree], list[Item]]) -> None:
@@ -138,243 +140,276 @@ def _refuse_unstable_labels(tree: Tree, items: list[Item], label_all: Callable[[
 
 def _guess_labels(tree: Tree, path: Path, label: str, options: ReadOptions, table: str) -> Labelling:
     if table:
-        notes = Oddities()
-        rows, dialect = guess_rows(tree.read(table), table, notes, label)
-        items = label_by_table(rows, tree.pictures, table, notes, label, dialect, options)
+        labelling_report = Oddities()
+        rows, dialect = guess_rows(tree.read(table), table, labelling_report, label)
+        items = label_by_table(rows, tree.pictures, table, labelling_report, label, dialect, options)
         if not items:
             raise NoListedPicturesError(path)
-        reason = UNNAMED
+        reason = NOT_IN_TABLE
     else:
-        items, notes, reason = _first_labelling(tree, path, label, options)
-    return (items if reason == LOOSE else _with_splits(items, notes)), notes, reason
+        items, labelling_report, reason = _first_labelling(tree, path, label, options)
+    return (items if reason == NOT_IN_CLASS_FOLDER else _with_splits(items, labelling_report)), labelling_report, reason
 
 
 def _first_labelling(tree: Tree, path: Path, label: str, options: ReadOptions) -> Labelling:
     """Return the result of the first labelling strategy that finds two or more classes. Raises DataError."""
-    known = options.known_classes
-    refused: list[DataError] = []
-    single: list[Labelling] = []
-    notes = Oddities()
-    for way, reason in _ways(tree, label, options):
-        odd = Oddities()
+    known_classes = options.known_classes
+    errors: list[DataError] = []
+    single_class_results: list[Labelling] = []
+    labelling_report = Oddities()
+    for strategy, reason in _strategies(tree, label, options):
+        diagnostics = Oddities()
         try:
-            items = way(odd)
+            items = strategy(diagnostics)
         except DataError as error:
-            refused.append(error if reason == UNNAMED else DataError(f"{path}: {error}"))
+            errors.append(error if reason == NOT_IN_TABLE else DataError(f"{path}: {error}"))
             continue
         if len({item.label for item in items}) > 1:
-            return items, odd, reason
+            return items, diagnostics, reason
         if items:
-            single.append((items, odd, reason))
-        elif reason == UNNAMED and not notes.lines():
-            notes = odd
-    if known:
-        odd = Oddities()
+            single_class_results.append((items, diagnostics, reason))
+        elif reason == NOT_IN_TABLE and not labelling_report.lines():
+            labelling_report = diagnostics
+    if known_classes:
+        diagnostics = Oddities()
         paths = {name: tree.with_archive(name) for name in tree.pictures}
-        single.append((Folders(paths, known).label_as_known(path.resolve().name, odd), odd, LOOSE))
-        matching = [each for each in single if any(same_class(name, known) for name in {i.label for i in each[0]})]
-        single, refused = (matching, []) if matching else (single, refused)
-    if refused:
-        raise refused[-1]
-    if label and not single:
+        single_class_results.append(
+            (
+                Folders(paths, known_classes).label_as_known(path.resolve().name, diagnostics),
+                diagnostics,
+                NOT_IN_CLASS_FOLDER,
+            )
+        )
+        matching = [
+            result
+            for result in single_class_results
+            if any(same_class(name, known_classes) for name in {i.label for i in result[0]})
+        ]
+        single_class_results, errors = (matching, []) if matching else (single_class_results, errors)
+    if errors:
+        raise errors[-1]
+    if label and not single_class_results:
         raise DataError(
             f"{path}: --label {label} gives the pictures no classes; expected a column of a table that names them, "
             f"a level of folders such as folder:2, or {FILE_NAME}"
         )
-    return single[0] if single else ([], notes, UNNAMED)
+    return single_class_results[0] if single_class_results else ([], labelling_report, NOT_IN_TABLE)
 
 
-def _ways(tree: Tree, label: str, options: ReadOptions) -> Iterator[Way]:
+def _strategies(tree: Tree, label: str, options: ReadOptions) -> Iterator[Strategy]:
     """Yield the labelling strategies in order of preference."""
     pictures = tree.pictures
-    known = options.known_classes
+    known_classes = options.known_classes
     names = {tree.with_archive(name): name for name in pictures}
-    packed = {name: path for path, name in names.items()}
+    archive_paths = {name: path for path, name in names.items()}
     # Archives with folders inside are read as if they were unpacked; the others count as folders.
     have_folders = any("/" in name for name in pictures)
-    paths = {name: path if "/" not in name and have_folders else name for name, path in packed.items()}
+    paths = {name: path if "/" not in name and have_folders else name for name, path in archive_paths.items()}
 
-    def by_name(label_them: Callable[..., list[Item]], **flags: bool) -> Way:
-        return lambda odd: [i._replace(name=names[i.name]) for i in label_them([*names], odd, **flags)], UNLABELLED
+    def by_name(labeller: Callable[..., list[Item]], **flags: bool) -> Strategy:
+        return lambda diagnostics: [
+            i._replace(name=names[i.name]) for i in labeller([*names], diagnostics, **flags)
+        ], UNLABELLED
 
-    def by_tables(tables: list[str]) -> Way:
-        return lambda odd: label_by_tables(tree, tables, pictures, odd, label, options), UNNAMED
+    def by_tables(tables: list[str]) -> Strategy:
+        return lambda diagnostics: label_by_tables(tree, tables, pictures, diagnostics, label, options), NOT_IN_TABLE
 
-    if LEVELS.fullmatch(label):
-        yield partial(Folders(paths if have_folders else packed, known).label_at, label), LOOSE
+    if FOLDER_LEVELS_OPTION.fullmatch(label):
+        yield (
+            partial(Folders(paths if have_folders else archive_paths, known_classes).label_at, label),
+            NOT_IN_CLASS_FOLDER,
+        )
         return
     if label == FILE_NAME:
-        yield by_name(label_by_own_name, is_wanted=True)
+        yield by_name(label_by_file_name, is_requested=True)
         return
     yield by_tables([name for name in tree.names if name.rpartition("/")[2].lower() in HUGGING_FACE_TABLES])
-    yield partial(_label_by_neighbour, tree, label), UNLABELLED
+    yield partial(_label_by_sidecar, tree, label), UNLABELLED
     tables = _tables(tree.names, pictures)
     if not label:
-        yield by_name(label_as_teachable, is_packed="manifest.json" in tree.sizes)
-        is_only_way = not tables and not label_by_own_name(pictures, Oddities())
-        yield partial(Folders(paths, known).label, is_only_way=is_only_way), LOOSE
+        yield by_name(label_teachable_machine, is_packed="manifest.json" in tree.sizes)
+        is_last_resort = not tables and not label_by_file_name(pictures, Oddities())
+        yield partial(Folders(paths, known_classes).label, is_last_resort=is_last_resort), NOT_IN_CLASS_FOLDER
     yield by_tables(tables)
     if not label:
-        yield by_name(label_by_own_name)
+        yield by_name(label_by_file_name)
         if isinstance(tree, JoinedTree):
-            yield Folders(packed, known).label, LOOSE
+            yield Folders(archive_paths, known_classes).label, NOT_IN_CLASS_FOLDER
     yield by_tables([name for name in tables_by_content(tree) if not name.lower().endswith(SUFFIXES)])
 
 
-def _source_of(tree: Tree, items: list[Item], notes: Oddities, path: Path, reason: str, options: ReadOptions) -> Source:
+def _build_source(
+    tree: Tree, items: list[Item], labelling_report: Oddities, path: Path, reason: str, options: ReadOptions
+) -> Source:
     """Build a source from labelled pictures, removing duplicates. Raises DataError if too few classes remain.
 
-    `notes` holds the diagnostics from labelling. Unlabelled pictures are reported with `reason`, unless `notes` has
-    a more specific one.
+    Unlabelled pictures are reported with `reason`, unless `labelling_report` has a more specific one.
     """
-    known = options.known_classes or options.schema
-    odd = tree.survey()
+    has_known_classes = options.known_classes or options.schema
+    diagnostics = tree.survey()
     labelled = {item.name for item in items}
-    told = notes.take_left_out()  # one table may label what another one leaves out
-    odd.extend(notes)
+    reason_by_name = labelling_report.take_left_out()  # one table may label what another one leaves out
+    diagnostics.extend(labelling_report)
     for name in tree.pictures if items else ():
         if name not in labelled:
-            odd.leave_out(told.get(name, reason), name)
-    if reason == LOOSE:
-        odd.add("folders without a picture that can be read, so not classes", *_empty_folders(tree, odd))
-        if tables := [name for name in tree.names if name.lower().endswith(SUFFIXES[:2])]:
-            odd.classes_from += f"; for those in {some(tables)}: --label COLUMN"
-        odd.classes_from += _hint_at_names(items)
-    if reason in (LOOSE, NOT_IN_SCHEMA):
-        items = _without_masks(items, odd, by_name_alone=options.is_private)
-    schema = _schema_of(tree, items, notes.table_schema, options)
-    items = settle_groups(items, notes.table_schema.column_with("group") if notes.table_schema else "", options, odd)
-    if not known:
-        _refuse_typing_errors(items, path)
-    sizes = [tree.sizes[item.name] for item in items]
-    kept = [items[at] for at in without_copies(items, sizes, lambda at: tree.read(items[at].name), odd, options)]
-    classes = {item.label for item in kept}
-    if len(classes) < (1 if known else 2):
-        only = f"of one class, {min(classes)}" if classes else "without a class"
-        found = odd.account(len(kept)).lines(odd.lines())[1:]
-        raise DataError(
-            f"{path}: pictures {only}; expected a folder for each of two classes at least, a table that names the "
-            f"files and their labels, or names such as cat_1.jpg with --label {FILE_NAME}"
-            + "".join(f"; {line}" for line in found)
+            diagnostics.leave_out(reason_by_name.get(name, reason), name)
+    if reason == NOT_IN_CLASS_FOLDER:
+        diagnostics.add(
+            "folders without a picture that can be read, so not classes", *_empty_folders(tree, diagnostics)
         )
-    odd.add("labels of which no picture is left", *sorted({item.label for item in items} - classes))
-    names = [item.name for item in kept]
-    for name in [name for name in names if name.lower().endswith(WITH_FRAMES)][:OPENED_MOST]:
+        if tables := [name for name in tree.names if name.lower().endswith(SUFFIXES[:2])]:
+            diagnostics.classes_from += f"; for those in {format_examples(tables)}: --label COLUMN"
+        diagnostics.classes_from += _file_name_hint(items)
+    if reason in (NOT_IN_CLASS_FOLDER, NOT_IN_SCHEMA):
+        items = _without_masks(items, diagnostics, by_name_alone=options.is_private)
+    schema = _build_schema(tree, items, labelling_report.table_schema, options)
+    items = resolve_group_splits(
+        items,
+        labelling_report.table_schema.column_with("group") if labelling_report.table_schema else "",
+        options,
+        diagnostics,
+    )
+    if not has_known_classes:
+        _refuse_misspelt_classes(items, path)
+    sizes = [tree.sizes[item.name] for item in items]
+    unique_items = [
+        items[index]
+        for index in deduplicate_pictures(
+            items, sizes, lambda index: tree.read(items[index].name), diagnostics, options
+        )
+    ]
+    classes = {item.label for item in unique_items}
+    if len(classes) < (1 if has_known_classes else 2):
+        problem = f"of one class, {min(classes)}" if classes else "without a class"
+        report_lines = diagnostics.account(len(unique_items)).lines(diagnostics.lines())[1:]
+        raise DataError(
+            f"{path}: pictures {problem}; expected a folder for each of two classes at least, a table that names the "
+            f"files and their labels, or names such as cat_1.jpg with --label {FILE_NAME}"
+            + "".join(f"; {line}" for line in report_lines)
+        )
+    diagnostics.add("labels of which no picture is left", *sorted({item.label for item in items} - classes))
+    names = [item.name for item in unique_items]
+    for name in [name for name in names if name.lower().endswith(MULTI_FRAME_SUFFIXES)][:FRAME_CHECKS_MAX]:
         with contextlib.suppress(DataError):  # the error is reported when the file is decoded
             if has_more_frames(tree.read(name)):
-                odd.add("files with several pages or frames, of which only the first is read", name)
-    return Source(kept, Pictures(lambda number: tree.read(names[number]), names), odd, schema=schema)
+                diagnostics.add("files with several pages or frames, of which only the first is read", name)
+    return Source(unique_items, Pictures(lambda number: tree.read(names[number]), names), diagnostics, schema=schema)
 
 
-def _schema_of(tree: Tree, items: list[Item], of_table: Schema | None, options: ReadOptions) -> Schema | None:
+def _build_schema(tree: Tree, items: list[Item], table_schema: Schema | None, options: ReadOptions) -> Schema | None:
     if options.schema:
-        return of_table or options.schema
-    if of_table is None:
-        return schema_of_photos(tree, items)
+        return table_schema or options.schema
+    if table_schema is None:
+        return infer_photo_schema(tree, items)
     has_split = len({bool(item.is_held_out) for item in items}) > 1
-    columns = dict(of_table.columns)
-    if (split := of_table.column_with("split")) and not has_split:
+    columns = dict(table_schema.columns)
+    if (split := table_schema.column_with("split")) and not has_split:
         columns[split] = Field(role="ignore")
     layout = PhotoLayout(split=True) if has_split and not split else None
-    return replace(of_table, classes=in_order({item.label for item in items}), columns=columns, photos=layout)
+    return replace(table_schema, classes=in_order({item.label for item in items}), columns=columns, photos=layout)
 
 
-def _without_masks(items: list[Item], odd: Oddities, *, by_name_alone: bool) -> list[Item]:
+def _without_masks(items: list[Item], diagnostics: Oddities, *, by_name_alone: bool) -> list[Item]:
     """Leave out 7_mask.png if 7.jpg is beside it. With `by_name_alone`, no other picture affects that."""
     stems = {item.name.rpartition(".")[0] for item in items}
     masks = {
-        item.name for item in items if (found := MASK.fullmatch(item.name)) and (by_name_alone or found[1] in stems)
+        item.name for item in items if (match := MASK.fullmatch(item.name)) and (by_name_alone or match[1] in stems)
     }
-    odd.leave_out("masks and thumbnails of other pictures", *sorted(masks))
+    diagnostics.leave_out("masks and thumbnails of other pictures", *sorted(masks))
     return [item for item in items if item.name not in masks]
 
 
-def _hint_at_names(items: list[Item]) -> str:
+def _file_name_hint(items: list[Item]) -> str:
     """Suggest --label filename if the file names imply other classes than the folders, as in anna/cat_1.jpg."""
     folders = {item.name: item.label for item in items}
-    inside: dict[str, set[str]] = {}
-    named = label_by_own_name([*folders], Oddities())
-    for item in named:
-        inside.setdefault(folders[item.name], set()).add(item.label)
-    hint = f"; for those in the files' names ({some([item.label for item in named])}): --label {FILE_NAME}"
-    return hint if are_repeated(inside.values()) and min(map(len, inside.values())) > 1 else ""
+    labels_by_folder: dict[str, set[str]] = {}
+    named_items = label_by_file_name([*folders], Oddities())
+    for item in named_items:
+        labels_by_folder.setdefault(folders[item.name], set()).add(item.label)
+    examples = format_examples([item.label for item in named_items])
+    hint = f"; for those in the files' names ({examples}): --label {FILE_NAME}"
+    return hint if share_subfolders(labels_by_folder.values()) and min(map(len, labels_by_folder.values())) > 1 else ""
 
 
-def _refuse_typing_errors(items: list[Item], path: Path) -> None:
+def _refuse_misspelt_classes(items: list[Item], path: Path) -> None:
     """Raise DataError if a test class looks like a misspelt training class, such as test/lotsu for train/lotus."""
-    trained, tested = ({item.label for item in items if bool(item.is_held_out) == part} for part in (False, True))
-    for label, near in meant(sorted(tested - trained), sorted(trained - tested), {}).unsure.items():
-        if near:
+    train_labels, test_labels = (
+        {item.label for item in items if bool(item.is_held_out) == part} for part in (False, True)
+    )
+    for label, similar_label in meant(
+        sorted(test_labels - train_labels), sorted(train_labels - test_labels), {}
+    ).unsure.items():
+        if similar_label:
             raise DataError(
-                f"{path}: {label} is only held out, and {near} is only trained on; if they are one class, give them "
-                f"one name; otherwise add pictures of {label} to train on"
+                f"{path}: {label} is only held out, and {similar_label} is only trained on; if they are one class, "
+                f"give them one name; otherwise add pictures of {label} to train on"
             )
 
 
-def _with_splits(items: list[Item], odd: Oddities) -> list[Item]:
+def _with_splits(items: list[Item], diagnostics: Oddities) -> list[Item]:
     """Assign splits from folder names if the items have none, and unify the class spellings across splits."""
     if all(item.is_held_out is None for item in items):
         folders = Folders({item.name: item.name for item in items})
         items = [item._replace(is_held_out=folders.is_held_out(item.name)) for item in items]
-    usual = in_one_spelling({i.label: None for i in items if bool(i.is_held_out) == part} for part in (False, True))
-    odd.add("labels taken for the same class", *(f"{a} as {b}" for a, b in usual.items() if a != b))
-    return [item._replace(label=usual[item.label]) for item in items]
+    canonical = in_one_spelling({i.label: None for i in items if bool(i.is_held_out) == part} for part in (False, True))
+    diagnostics.add("labels taken for the same class", *(f"{a} as {b}" for a, b in canonical.items() if a != b))
+    return [item._replace(label=canonical[item.label]) for item in items]
 
 
-def _empty_folders(tree: Tree, odd: Oddities) -> list[str]:
+def _empty_folders(tree: Tree, diagnostics: Oddities) -> list[str]:
     """Return the folders that are empty or hold only unreadable pictures, except subfolders of a class."""
 
-    def above(names: Collection[str]) -> set[str]:
+    def ancestors(names: Collection[str]) -> set[str]:
         folders = {name.rpartition("/")[0] for name in names}
         return {str(parent) for folder in folders for parent in PurePosixPath(folder, "file").parents}
 
-    missed = above([name for reason in MISSED for name in odd.left_out.get(reason, ())])
-    filled = above(tree.pictures)
-    outer = above(filled)
-    found = map(PurePosixPath, (missed | {*tree.folders} - above(tree.names)) - filled - {""})
-    return sorted(str(folder) for folder in found if str(folder.parent) in outer and not is_hidden(folder.name))
+    with_unreadable = ancestors([name for reason in MISSED for name in diagnostics.left_out.get(reason, ())])
+    with_pictures = ancestors(tree.pictures)
+    outer = ancestors(with_pictures)
+    candidates = map(PurePosixPath, (with_unreadable | {*tree.folders} - ancestors(tree.names)) - with_pictures - {""})
+    return sorted(str(folder) for folder in candidates if str(folder.parent) in outer and not is_hidden(folder.name))
 
 
 def _tables(names: list[str], pictures: list[str]) -> list[str]:
     """Return the files that may be label tables, excluding per-picture sidecar files."""
-    known = {*names}
-    beside = {_neighbour(name, suffix, known) for name in pictures for suffix in LABEL_FILES}
-    tables = [name for name in names if name.lower().endswith(SUFFIXES) and name not in beside]
-    return sorted(tables, key=lambda name: not name.lower().endswith(SUFFIXES[:2]))[:TABLES_MOST]
+    file_names = {*names}
+    sidecars = {_sidecar_name(name, suffix, file_names) for name in pictures for suffix in LABEL_FILES}
+    tables = [name for name in names if name.lower().endswith(SUFFIXES) and name not in sidecars]
+    return sorted(tables, key=lambda name: not name.lower().endswith(SUFFIXES[:2]))[:TABLES_MAX]
 
 
-def _label_by_neighbour(tree: Tree, key: str, odd: Oddities) -> list[Item]:
+def _label_by_sidecar(tree: Tree, key: str, diagnostics: Oddities) -> list[Item]:
     """Label each picture from its sidecar file, such as 7.cls for 7.png. Returns [] if most have none."""
-    known = set(tree.names)
+    file_names = set(tree.names)
     pictures = tree.pictures
     for suffix in LABEL_FILES:
-        files = {name: _neighbour(name, suffix, known) for name in pictures}
-        if sum(file in known for file in files.values()) * 2 < len(pictures):
+        files = {name: _sidecar_name(name, suffix, file_names) for name in pictures}
+        if sum(file in file_names for file in files.values()) * 2 < len(pictures):
             continue
         texts = {
-            name: tree.read(file).decode(errors="replace").strip() for name, file in files.items() if file in known
+            name: tree.read(file).decode(errors="replace").strip() for name, file in files.items() if file in file_names
         }
         if suffix == ".json":
-            texts = {name: _label_in(text, key) for name, text in texts.items()}
-        words = tidy(list(texts.values()))
-        if all(words) and not any(map(BOX.match, words)) and len(set(words)) * 2 <= len(words):
-            odd.classes_from = f"the {suffix} file beside each picture"
-            return [Item(name, word) for name, word in zip(texts, words, strict=True)]
+            texts = {name: _label_from_json(text, key) for name, text in texts.items()}
+        labels = normalise_integer_labels(list(texts.values()))
+        if all(labels) and not any(map(BOX.match, labels)) and len(set(labels)) * 2 <= len(labels):
+            diagnostics.classes_from = f"the {suffix} file beside each picture"
+            return [Item(name, label) for name, label in zip(texts, labels, strict=True)]
     return []
 
 
-def _neighbour(name: str, suffix: str, known: Collection[str]) -> str:
+def _sidecar_name(name: str, suffix: str, file_names: Collection[str]) -> str:
     """Return a picture's sidecar file name: 7.cls for 7.png, and also for 7.left.png unless 7.left.cls exists."""
-    own = name.rpartition(".")[0] + suffix
+    exact_name = name.rpartition(".")[0] + suffix
     folder, slash, base = name.rpartition("/")
-    return own if own in known else f"{folder}{slash}{base.partition('.')[0]}{suffix}"
+    return exact_name if exact_name in file_names else f"{folder}{slash}{base.partition('.')[0]}{suffix}"
 
 
-def _label_in(text: str, key: str) -> str:
+def _label_from_json(text: str, key: str) -> str:
     try:
-        found = parse_json(text)
+        document = parse_json(text)
     except ValueError:
         return ""
-    if not isinstance(found, dict):
-        return str(found)
-    return str(next((found[name] for name in (key, "label", "cls", "class", "category") if name in found), ""))
+    if not isinstance(document, dict):
+        return str(document)
+    return str(next((document[name] for name in (key, "label", "cls", "class", "category") if name in document), ""))

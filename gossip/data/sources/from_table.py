@@ -14,14 +14,14 @@ from gossip.data.sources.column import Cells, TableColumn
 from gossip.data.sources.groups import group_ids, guess_group
 from gossip.data.sources.labels import (
     LABEL_WORDS,
-    PART_WORDS,
+    SPLIT_TITLES,
     UNLABELLED,
     declared_labels,
     label_column,
-    labels_of,
-    plain,
+    normalise_title,
+    unify_label_spellings,
 )
-from gossip.data.sources.parts import PARTS, part_of
+from gossip.data.sources.parts import HELD_OUT_BY_SPLIT, is_held_out_path
 from gossip.data.sources.picture_files import is_picture
 from gossip.data.sources.schema import Dialect, Field, ReadOptions, Role, Schema
 from gossip.data.sources.schema_inference import named_group
@@ -32,14 +32,20 @@ from gossip.data.sources.text_table import Rows, guess_rows
 from gossip.data.sources.trees import Tree
 from gossip.errors import DataError
 
-FOUND_LEAST = 0.5  # a file column matches this share of its cells, or of the pictures
+MATCHED_SHARE_MIN = 0.5  # a file column matches this share of its cells, or of the pictures
 FILE_WORDS = {"file", "filename", "image", "img", "picture", "pic", "photo", "scan", "path"}
-SAMPLED = 1_000  # rows that are checked for picture names
-SOME = 10  # with fewer pictures, any numeric column could match their names by chance
+SAMPLED_ROWS = 1_000  # rows that are checked for picture names
+EVIDENCE_MIN = 10  # with fewer pictures, any numeric column could match their names by chance
 
 
 def label_by_table(
-    rows: Rows, pictures: Sequence[str], table: str, odd: Oddities, wanted: str, dialect: Dialect, options: ReadOptions
+    rows: Rows,
+    pictures: Sequence[str],
+    table: str,
+    diagnostics: Oddities,
+    label_option: str,
+    dialect: Dialect,
+    options: ReadOptions,
 ) -> list[Item]:
     """Label pictures from a table that lists their file names.
 
@@ -61,76 +67,97 @@ def label_by_table(
     Raises:
         DataError: If the table lists pictures but has no usable labels.
     """
-    part = part_of(table)
+    is_held_out = is_held_out_path(table)
     folder = table.rpartition("/")[0]
-    beside = [name for name in pictures if name.startswith(f"{folder}/")] if folder else []
-    of_part = [name for name in pictures if part_of(name) is part] if part is not None else []
-    found = (
-        _label_among(rows, some, table, odd, wanted, dialect, options) for some in (beside, of_part, pictures) if some
+    in_same_folder = [name for name in pictures if name.startswith(f"{folder}/")] if folder else []
+    in_same_split = (
+        [name for name in pictures if is_held_out_path(name) is is_held_out] if is_held_out is not None else []
     )
-    items: list[Item] = next(filter(None, found), [])
-    return [item if item.is_held_out is not None else item._replace(is_held_out=part) for item in items]
+    attempts = (
+        _label_among(rows, candidates, table, diagnostics, label_option, dialect, options)
+        for candidates in (in_same_folder, in_same_split, pictures)
+        if candidates
+    )
+    items: list[Item] = next(filter(None, attempts), [])
+    return [item if item.is_held_out is not None else item._replace(is_held_out=is_held_out) for item in items]
 
 
-def names_pictures(rows: Sequence[Sequence[str]], pictures: Sequence[str]) -> bool:
+def has_picture_column(rows: Sequence[Sequence[str]], pictures: Sequence[str]) -> bool:
     """Return whether a column refers to pictures, possibly without a suffix, such as S1004 for S1004.png.
 
     Integers are ambiguous, so they only count if the column's header has a word such as "file" or "image".
     """
-    find = cache(_Names(pictures).find)
+    find = cache(_PictureIndex(pictures).find)
     for cells in zip(*rows, strict=True) if pictures else ():
-        different = {*cells[:SAMPLED]}
-        if SOME * len(different) < len(cells[:SAMPLED]):  # a category, such as the label beside ill.jpg and well.jpg
+        distinct_cells = {*cells[:SAMPLED_ROWS]}
+        if EVIDENCE_MIN * len(distinct_cells) < len(
+            cells[:SAMPLED_ROWS]
+        ):  # a category, such as the label beside ill.jpg and well.jpg
             continue
-        found = {cell for cell in different if find(cell)}
-        speaks = not FILE_WORDS.isdisjoint(re.findall(r"[a-z]+", cells[0].casefold()))
-        if len(found) > FOUND_LEAST * len(different) and (speaks or not all(map(str.isdecimal, found))):
+        matches = {cell for cell in distinct_cells if find(cell)}
+        has_file_header = not FILE_WORDS.isdisjoint(re.findall(r"[a-z]+", cells[0].casefold()))
+        if len(matches) > MATCHED_SHARE_MIN * len(distinct_cells) and (
+            has_file_header or not all(map(str.isdecimal, matches))
+        ):
             return True
     return False
 
 
 def _label_among(
-    rows: Rows, pictures: Sequence[str], table: str, odd: Oddities, wanted: str, dialect: Dialect, options: ReadOptions
+    rows: Rows,
+    pictures: Sequence[str],
+    table: str,
+    diagnostics: Oddities,
+    label_option: str,
+    dialect: Dialect,
+    options: ReadOptions,
 ) -> list[Item]:
-    find = cache(_Names(pictures).find)
-    found = [[find(row[column]) for row in rows] for column in range(len(rows[0]))]
-    counts = [len({*names} - {None}) for names in found]  # a column of numbers may name 0.jpg again and again
+    find = cache(_PictureIndex(pictures).find)
+    matches = [[find(row[column]) for row in rows] for column in range(len(rows[0]))]
+    counts = [len({*names} - {None}) for names in matches]  # a column of numbers may name 0.jpg again and again
     column = max(range(len(counts)), key=counts.__getitem__)
     distinct = len({row[column] for row in rows}) - 1
     # Most of the cells are pictures; or most pictures are in the table, which may name others that are not here.
-    if counts[column] < max(1, FOUND_LEAST * min(distinct, max(len(pictures), SOME))):
+    if counts[column] < max(1, MATCHED_SHARE_MIN * min(distinct, max(len(pictures), EVIDENCE_MIN))):
         return []
-    heads, first = _heads(rows, found[column], column)
+    headers, first = _find_header(rows, matches[column], column)
     body = rows[first:]
-    named = found[column][first:]
-    missing = [row[column] for row, name in zip(body, named, strict=True) if name is None and row[column]]
-    odd.add(f"files that {table} names and that are not there, left out", *missing)
-    cells, label_index = _labels(heads, body, column, table, wanted, odd)
-    labels = labels_of(cells, table, odd)
-    titles = unique_titles(heads)
+    row_pictures = matches[column][first:]
+    missing = [row[column] for row, name in zip(body, row_pictures, strict=True) if name is None and row[column]]
+    diagnostics.add(f"files that {table} names and that are not there, left out", *missing)
+    cells, label_index = _labels(headers, body, column, table, label_option, diagnostics)
+    labels = unify_label_spellings(cells, table, diagnostics)
+    titles = unique_titles(headers)
     columns = dict(zip(titles, map(TableColumn, zip(*body, strict=True)), strict=True))
     label = "" if label_index is None else titles[label_index]
-    split = next((title for title in titles if plain(title) in PART_WORDS), "")
+    split = next((title for title in titles if normalise_title(title) in SPLIT_TITLES), "")
     others = {title: cells for title, cells in columns.items() if title not in (titles[column], label, split)}
     group = named_group(options.group, titles, label, table) if options.group else guess_group(others, labels)
     roles: dict[str, Role] = {split: "split", group: "group", label: "label", titles[column]: "file"}
     fields = {title: Field(role=roles.get(title, "ignore")) for title in titles}
-    schema = Schema(dialect=replace(dialect, header=any(heads)), columns=fields)
+    schema = Schema(dialect=replace(dialect, header=any(headers)), columns=fields)
     labels = ["" if text.casefold() in UNLABELLED else text for text in labels]
-    items = _items(named, labels, columns, schema, odd)
+    items = _items(row_pictures, labels, columns, schema, diagnostics)
     if not items:
         raise DataError(f"{table}: names pictures, but its column of labels is empty")
-    several = [name for name, rows_of_name in items.items() if len({item.label for item in rows_of_name}) > 1]
-    if len(several) * 2 > len(items):
+    multi_label_names = [name for name, rows_of_name in items.items() if len({item.label for item in rows_of_name}) > 1]
+    if len(multi_label_names) * 2 > len(items):
         raise DataError(
-            f"{table}: names several classes for most pictures, such as {several[0]}; gossip learns one for each"
+            f"{table}: names several classes for most pictures, such as {multi_label_names[0]}; "
+            "gossip learns one for each"
         )
-    odd.table_schema = schema
-    return _of_one_class(items, table, odd)
+    diagnostics.table_schema = schema
+    return _single_label_items(items, table, diagnostics)
 
 
 def label_by_schema(
-    cells: Mapping[str, Cells], name: str, pictures: Sequence[str], schema: Schema, odd: Oddities, *, is_private: bool
+    cells: Mapping[str, Cells],
+    name: str,
+    pictures: Sequence[str],
+    schema: Schema,
+    diagnostics: Oddities,
+    *,
+    is_private: bool,
 ) -> list[Item]:
     """Return an item for each row that names a picture and one of the schema's classes.
 
@@ -141,18 +168,18 @@ def label_by_schema(
     """
     columns = {title: TableColumn(column) for title, column in cells.items()}
     files = columns[schema.column_with("file")].text
-    index = _Names(pictures, whole_paths=is_private)
+    index = _PictureIndex(pictures, whole_paths=is_private)
     exact_paths = set(pictures)
     paths = (posixpath.join(posixpath.dirname(name), cell.replace("\\", "/")) for cell in files)
-    named = [path if path in exact_paths else index.find(cell) for path, cell in zip(paths, files, strict=True)]
-    absent = [cell for cell, picture in zip(files, named, strict=True) if cell and not picture]
+    row_pictures = [path if path in exact_paths else index.find(cell) for path, cell in zip(paths, files, strict=True)]
+    absent = [cell for cell, picture in zip(files, row_pictures, strict=True) if cell and not picture]
     if ambiguous := next(filter(index.is_ambiguous, absent), ""):
         raise DataError(f"{name}: several pictures are called {ambiguous}; list their paths from the table's folder")
-    odd.add(f"files that {name} names and that are not there, left out", *absent)
+    diagnostics.add(f"files that {name} names and that are not there, left out", *absent)
     label = schema.column_with("label")
-    odd.classes_from = f"the column {label} of {name}, as the schema says"
+    diagnostics.classes_from = f"the column {label} of {name}, as the schema says"
     labels = declared_labels(columns[label].text, schema.classes)
-    return _of_one_class(_items(named, labels, columns, schema, odd), name, odd)
+    return _single_label_items(_items(row_pictures, labels, columns, schema, diagnostics), name, diagnostics)
 
 
 def _items(
@@ -160,7 +187,7 @@ def _items(
     labels: Sequence[str],
     columns: Mapping[str, TableColumn],
     schema: Schema,
-    odd: Oddities,
+    diagnostics: Oddities,
 ) -> dict[str, set[Item]]:
     """Collect what the rows say about each picture. A row without a label has ""."""
 
@@ -171,77 +198,86 @@ def _items(
     items: dict[str, set[Item]] = {}
     for name, label, part, group in zip(pictures, labels, cells("split"), group_ids(cells("group")), strict=True):
         if name and label:
-            items.setdefault(name, set()).add(Item(name, label, PARTS.get(part.casefold()), group))
-    odd.leave_out("files without a label", *dict.fromkeys(name for name in pictures if name and name not in items))
+            items.setdefault(name, set()).add(Item(name, label, HELD_OUT_BY_SPLIT.get(part.casefold()), group))
+    diagnostics.leave_out(
+        "files without a label", *dict.fromkeys(name for name in pictures if name and name not in items)
+    )
     return items
 
 
-def _heads(rows: Rows, named: Sequence[str | None], column: int) -> tuple[Sequence[str], int]:
+def _find_header(rows: Rows, row_pictures: Sequence[str | None], column: int) -> tuple[Sequence[str], int]:
     """Return the column names (all "" without a header) and the index of the row after the header.
 
     A title or a row of units may surround the header, so a row with a label-like name or the most cells is chosen.
     """
-    begin = next(number for number, name in enumerate(named) if name is not None)
-    above = [number for number in range(begin) if not is_picture(rows[number][column])]
+    begin = next(index for index, name in enumerate(row_pictures) if name is not None)
+    above = [index for index in range(begin) if not is_picture(rows[index][column])]
     if not above:
         return [""] * len(rows[0]), 0
-    best = max(above, key=lambda n: (any(plain(cell) in LABEL_WORDS for cell in rows[n]), sum(map(bool, rows[n]))))
+    best = max(
+        above, key=lambda n: (any(normalise_title(cell) in LABEL_WORDS for cell in rows[n]), sum(map(bool, rows[n])))
+    )
     return rows[best], best + 1
 
 
-def _of_one_class(by_picture: dict[str, set[Item]], table: str, odd: Oddities) -> list[Item]:
+def _single_label_items(by_picture: dict[str, set[Item]], table: str, diagnostics: Oddities) -> list[Item]:
     """Return one item for each picture and group, without those that have several classes."""
     items = []
     for name, rows in by_picture.items():
         for group in sorted({item.group for item in rows}):
             in_group = [item for item in rows if item.group == group]
             if len({item.label for item in in_group}) > 1:
-                odd.leave_out(f"pictures with several classes in {table}", name)
+                diagnostics.leave_out(f"pictures with several classes in {table}", name)
             else:
                 items.append(min(in_group, key=str))
     return items
 
 
 def _labels(
-    heads: Sequence[str], body: Rows, files: int, table: str, wanted: str, odd: Oddities
+    headers: Sequence[str], body: Rows, file_column: int, table: str, label_option: str, diagnostics: Oddities
 ) -> tuple[list[str], int | None]:
     """Return each row's label, and the index of their column; None if each class has a column."""
-    column = label_column(heads, wanted, table)
-    if wanted:
-        why = "as --label says"
+    column = label_column(headers, label_option, table)
+    if label_option:
+        explanation = "as --label says"
     elif column is None:
-        why = "its only other one"
+        explanation = "its only other one"
     else:
-        why = "because of its name"
+        explanation = "because of its name"
     if column is None:
-        others = [number for number in range(len(heads)) if number != files and any(row[number] for row in body)]
+        others = [index for index in range(len(headers)) if index != file_column and any(row[index] for row in body)]
         if len(others) == 1:
             column = others[0]
-            if 2 * len({row[column] for row in body}) > max(len(body), SOME):
+            if 2 * len({row[column] for row in body}) > max(len(body), EVIDENCE_MIN):
                 raise DataError(
-                    f"{table}: {heads[column] or 'its only other column'} differs in most rows, as captions do; "
+                    f"{table}: {headers[column] or 'its only other column'} differs in most rows, as captions do; "
                     "expected a column of classes"
                 )
         elif len(others) > 1 and all(row[n].removesuffix(".0") in ("0", "1") for row in body for n in others):
-            odd.classes_from = f"the columns of {table}, which has one for each class"
-            return _one_of_many(heads, body, others, table), None
+            diagnostics.classes_from = f"the columns of {table}, which has one for each class"
+            return _decode_one_hot(headers, body, others, table), None
         else:
-            names = ", ".join(heads[number] or f"column {number + 1}" for number in others) or "no other column"
+            names = ", ".join(headers[index] or f"column {index + 1}" for index in others) or "no other column"
             raise DataError(f"{table}: which column is the label? Say it with --label; it has {names}")
-    odd.classes_from = f"the column {heads[column] or column + 1} of {table}, {why}"
+    diagnostics.classes_from = f"the column {headers[column] or column + 1} of {table}, {explanation}"
     return [row[column] for row in body], column
 
 
-def _one_of_many(heads: Sequence[str], body: Rows, columns: Sequence[int], table: str) -> list[str]:
+def _decode_one_hot(headers: Sequence[str], body: Rows, columns: Sequence[int], table: str) -> list[str]:
     """Decode labels from one-hot columns."""
     marked = [[number for number in columns if row[number].startswith("1")] for row in body]
-    if any(len(each) > 1 for each in marked):
+    if any(len(hot_columns) > 1 for hot_columns in marked):
         raise DataError(f"{table}: some rows have 1 in several columns; expected one class for each picture")
-    return [heads[each[0]] if each else "" for each in marked]
+    return [headers[hot_columns[0]] if hot_columns else "" for hot_columns in marked]
 
 
 def label_by_tables(
-    tree: Tree, tables: Iterable[str], pictures: Sequence[str], odd: Oddities, wanted: str, options: ReadOptions
+    tree: Tree,
+    tables: Iterable[str],
+    pictures: Sequence[str],
+    diagnostics: Oddities,
+    label_option: str,
+    options: ReadOptions,
 ) -> list[Item]:
     """Merge the items of all tables that list pictures of two or more classes, such as train.csv and val.csv.
 
@@ -250,46 +286,50 @@ def label_by_tables(
     Raises:
         DataError: If a table was rejected and no other table provides labels.
     """
-    found: dict[str, Item] = {}
-    refused: list[str] = []
-    useless: list[str] = []
-    disputed: dict[str, None] = {}
+    item_by_name: dict[str, Item] = {}
+    errors: list[str] = []
+    unused_tables: list[str] = []
+    conflicting_names: dict[str, None] = {}
     for table in tables:
-        notes = Oddities()
+        table_diagnostics = Oddities()
         rows = None
         is_table = table.lower().endswith((".csv", ".tsv", *SPREADSHEETS))  # other text may be anything
         try:
-            rows, dialect = guess_rows(tree.read(table), table, notes)
-            items = label_by_table(rows, pictures, table, notes, wanted, dialect, options)
+            rows, dialect = guess_rows(tree.read(table), table, table_diagnostics)
+            items = label_by_table(rows, pictures, table, table_diagnostics, label_option, dialect, options)
         except DataError as error:
             if rows is not None or is_table:
-                refused.append(str(error))
+                errors.append(str(error))
             continue
         if len({item.label for item in items}) > 1:  # a competition's sample submission has a single label
-            odd.extend(notes)
-            disputed |= {item.name: None for item in items if found.get(item.name, item).label != item.label}
-            found = {item.name: item for item in items} | found
+            diagnostics.extend(table_diagnostics)
+            conflicting_names |= {
+                item.name: None for item in items if item_by_name.get(item.name, item).label != item.label
+            }
+            item_by_name = {item.name: item for item in items} | item_by_name
         elif is_table:
-            what = f"has one class, {items[0].label}" if items else "names hardly any of the pictures"
-            useless.append(f"{table} {what if rows[1:] else 'has no rows'}")
-    if refused and not found:
-        raise DataError(refused[0])
-    odd.add("tables that are not used", *(refused if found else useless))
-    odd.add("pictures that have another class in a second table, which is ignored", *disputed)
-    return list(found.values())
+            problem = f"has one class, {items[0].label}" if items else "names hardly any of the pictures"
+            unused_tables.append(f"{table} {problem if rows[1:] else 'has no rows'}")
+    if errors and not item_by_name:
+        raise DataError(errors[0])
+    diagnostics.add("tables that are not used", *(errors if item_by_name else unused_tables))
+    diagnostics.add("pictures that have another class in a second table, which is ignored", *conflicting_names)
+    return list(item_by_name.values())
 
 
-class _Names:
+class _PictureIndex:
     """Looks up pictures by full path, partial path or file name, with or without the suffix."""
 
     def __init__(self, pictures: Sequence[str], *, whole_paths: bool = False) -> None:
         self._whole_paths = whole_paths
-        self._by_end: dict[str, str | None] = {}  # None marks an ambiguous path suffix
+        self._by_path_suffix: dict[str, str | None] = {}  # None marks an ambiguous path suffix
         self._by_number: dict[int, str | None] = {}  # 7 for 0007.jpg, since spreadsheets drop leading zeros
         for picture in pictures:
-            for end in _ends(picture.casefold()):
+            for end in _path_suffixes(picture.casefold()):
                 for spelling in (end, str(PurePosixPath(end).with_suffix(""))):
-                    self._by_end[spelling] = picture if self._by_end.get(spelling, picture) == picture else None
+                    self._by_path_suffix[spelling] = (
+                        picture if self._by_path_suffix.get(spelling, picture) == picture else None
+                    )
             if (stem := PurePosixPath(picture).stem).isdecimal() and len(stem) < DIGITS_MAX:
                 number = int(stem)
                 self._by_number[number] = picture if self._by_number.get(number, picture) == picture else None
@@ -297,20 +337,20 @@ class _Names:
     def is_ambiguous(self, cell: str) -> bool:
         """Return whether `find` fails because several pictures have this name."""
         name = cell.casefold().replace("\\", "/")
-        return name in self._by_end and self._by_end[name] is None
+        return name in self._by_path_suffix and self._by_path_suffix[name] is None
 
     def find(self, cell: str) -> str | None:
         text = cell.casefold().replace("\\", "/").removeprefix("file://")
         if not text or len(text) > 4096:
             return None
-        ends = _ends(text) if is_picture(text) and not self._whole_paths else [text.removeprefix("./")]
-        found = next(filter(None, map(self._by_end.get, ends)), None)
-        if found is None and (digits := text.removesuffix(".0")).isdecimal() and len(digits) < DIGITS_MAX:
+        ends = _path_suffixes(text) if is_picture(text) and not self._whole_paths else [text.removeprefix("./")]
+        picture = next(filter(None, map(self._by_path_suffix.get, ends)), None)
+        if picture is None and (digits := text.removesuffix(".0")).isdecimal() and len(digits) < DIGITS_MAX:
             return self._by_number.get(int(digits))
-        return found
+        return picture
 
 
-def _ends(path: str) -> Iterator[str]:
+def _path_suffixes(path: str) -> Iterator[str]:
     """Yield the suffixes of a path: a/b/c.jpg, b/c.jpg, c.jpg."""
     parts = [part for part in path.split("/") if part not in ("", ".")]
     return ("/".join(parts[first:]) for first in range(len(parts)))

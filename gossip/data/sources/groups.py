@@ -95,7 +95,7 @@ def may_be_group(column: TableColumn, labels: Sequence[str]) -> bool:
     return agreements / (rows - groups) - by_chance > ONE_LABEL_SHARE_MIN * (1 - by_chance)
 
 
-def is_doubtful(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
+def needs_group_warning(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
     """Return whether a column that `guess_group` has not chosen deserves a warning."""
     words = title_words(title)
     if not CATEGORIES.isdisjoint(words):
@@ -147,7 +147,7 @@ def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[st
     return groups >= (10 if are_numbered else GROUPS_MIN_WITHOUT_TITLE)
 
 
-def settle_groups(items: list[Item], title: str, options: ReadOptions, odd: Oddities) -> list[Item]:
+def resolve_group_splits(items: list[Item], title: str, options: ReadOptions, diagnostics: Oddities) -> list[Item]:
     """Report the groups, and deal with those that the data's own split puts on both sides.
 
     If the user has named the column, each such group moves to one side. Otherwise they only get a warning.
@@ -161,19 +161,21 @@ def settle_groups(items: list[Item], title: str, options: ReadOptions, odd: Oddi
     sides.pop("", None)
     divided = {group for group, group_sides in sides.items() if len(group_sides) > 1}
     if divided and not options.has_explicit_group:
-        odd.add(
+        diagnostics.add(
             f"values of {title} that the given split both trains on and holds out, which inflates the accuracy "
             f"(--group {title} keeps each on one side)",
             *sorted(divided),
         )
         return items
-    odd.add(f"groups by {title}, which is not a feature; each is either trained on or held out{hint}", *sides)
-    odd.add(f"groups by {title} that the given split had on both sides, moved to one", *sorted(divided))
+    diagnostics.add(f"groups by {title}, which is not a feature; each is either trained on or held out{hint}", *sides)
+    diagnostics.add(f"groups by {title} that the given split had on both sides, moved to one", *sorted(divided))
     ungrouped = [item.name for item in items if not item.group]
     if options.is_private and options.has_explicit_group:
-        odd.add(f"samples without a {title}, not trained on because their group cannot be protected", *ungrouped)
+        diagnostics.add(
+            f"samples without a {title}, not trained on because their group cannot be protected", *ungrouped
+        )
     else:
-        odd.add(f"samples without a {title}, each taken as a group of its own", *ungrouped)
+        diagnostics.add(f"samples without a {title}, each taken as a group of its own", *ungrouped)
     return [item._replace(is_held_out=is_held_out(item.group)) if item.group in divided else item for item in items]
 
 

@@ -22,7 +22,7 @@ COCO = {"images", "annotations", "categories"}  # the keys of COCO's files, whic
 def rows_from_json(text: str, name: str) -> list[list[str]]:
     """Parse JSON or JSON Lines into rows of text, starting with the header if there is one. Raises DataError."""
     try:
-        rows = _rows(_parsed(text), name)
+        rows = _rows(_parse_document(text), name)
     except ValueError as error:
         raise DataError(f"{name}: not valid JSON ({error}); expected a list of objects, or one a line") from error
     except (KeyError, TypeError, AttributeError) as error:
@@ -68,14 +68,14 @@ def _lookup(record: dict[str, Any], key: str) -> Any:
     """Return a record's value. The key "embedding 3" also stands for the third number in "embedding"."""
     if title := find_title(key, record):
         return record[title]
-    whole, _, position = key.rpartition(" ")
-    if not position.isdecimal() or not (title := find_title(whole, record)):
+    base_key, _, position = key.rpartition(" ")
+    if not position.isdecimal() or not (title := find_title(base_key, record)):
         return None
     numbers = record[title] if isinstance(record[title], list) else split_cell(_as_text(record[title]))
     return numbers[int(position) - 1] if 0 < int(position) <= len(numbers) else None
 
 
-def refuse_blanks(rows: int, columns: int, filled: int, name: str) -> None:
+def refuse_sparse_table(rows: int, columns: int, filled: int, name: str) -> None:
     """Raise DataError if a table of this size with only `filled` non-empty cells is too sparse."""
     if rows * columns - filled > max(BLANKS_MAX, BLANKS_PER_CELL * filled):
         raise DataError(
@@ -84,67 +84,67 @@ def refuse_blanks(rows: int, columns: int, filled: int, name: str) -> None:
         )
 
 
-def _parsed(text: str) -> Any:
+def _parse_document(text: str) -> Any:
     """Parse a JSON document, or JSON Lines as a list of values."""
     try:
         return parse_json(text)
     except json.JSONDecodeError as error:
         if error.msg != "Extra data":
             raise
-    found = []
+    records = []
     for number, line in enumerate(text.split("\n"), 1):
         try:
-            found += [parse_json(line)] if line.strip() else []
+            records += [parse_json(line)] if line.strip() else []
         except json.JSONDecodeError as error:
             raise ValueError(f"line {number}: {error.msg}") from error
-    return found
+    return records
 
 
-def _rows(found: Any, name: str) -> list[list[Any]]:
+def _rows(document: Any, name: str) -> list[list[Any]]:
     """Convert parsed JSON to rows.
 
     Raises KeyError, TypeError or AttributeError if it is not a table, and DataError if it is too sparse.
     """
-    if isinstance(found, dict):
-        if found.keys() >= COCO:
-            return _coco(found)
-        lists = [value for value in found.values() if isinstance(value, list)]
-        if len(lists) < len(found) or len(found) == 1:  # {"version": 1, "data": [...]}
-            records = [each for each in lists if each and all(isinstance(record, dict) for record in each)]
-            found = records[0] if len(records) == 1 else found
-    if isinstance(found, dict):
-        return _rows_of_object(found, name)
-    if all(isinstance(record, list) for record in found):
-        return list(found)
-    keys = list(dict.fromkeys(key for record in found for key in record.keys()))  # noqa: SIM118 - text has no keys
-    refuse_blanks(len(found), len(keys), sum(map(len, found)), name)
-    return [keys, *([record.get(key) for key in keys] for record in found)]
+    if isinstance(document, dict):
+        if document.keys() >= COCO:
+            return _coco_rows(document)
+        lists = [value for value in document.values() if isinstance(value, list)]
+        if len(lists) < len(document) or len(document) == 1:  # {"version": 1, "data": [...]}
+            records = [entries for entries in lists if entries and all(isinstance(record, dict) for record in entries)]
+            document = records[0] if len(records) == 1 else document
+    if isinstance(document, dict):
+        return _rows_of_object(document, name)
+    if all(isinstance(record, list) for record in document):
+        return list(document)
+    keys = list(dict.fromkeys(key for record in document for key in record.keys()))  # noqa: SIM118 - text has no keys
+    refuse_sparse_table(len(document), len(keys), sum(map(len, document)), name)
+    return [keys, *([record.get(key) for key in keys] for record in document)]
 
 
-def _rows_of_object(found: dict[str, Any], name: str) -> list[list[Any]]:
-    values = list(found.values())
+def _rows_of_object(document: dict[str, Any], name: str) -> list[list[Any]]:
+    values = list(document.values())
     if all(isinstance(value, dict) for value in values):
         if all(key.isdecimal() for value in values for key in value):  # pandas: a column -> its cells by number
             numbers = dict.fromkeys(chain.from_iterable(values))
-            refuse_blanks(len(numbers), len(found), sum(map(len, values)), name)
-            return [list(found), *([value.get(number) for value in values] for number in numbers)]
-        return _rows([{"": key} | value for key, value in found.items()], name)  # {"1.jpg": {"label": "cat"}}
+            refuse_sparse_table(len(numbers), len(document), sum(map(len, values)), name)
+            return [list(document), *([value.get(number) for value in values] for number in numbers)]
+        return _rows([{"": key} | value for key, value in document.items()], name)  # {"1.jpg": {"label": "cat"}}
     if all(isinstance(value, list) for value in values):
         if all(isinstance(cell, str) and is_picture(cell) for value in values for cell in value):
-            return [["file", "label"], *([cell, key] for key, value in found.items() for cell in value)]
-        return [list(found), *map(list, zip(*values, strict=True))]
+            return [["file", "label"], *([cell, key] for key, value in document.items() for cell in value)]
+        return [list(document), *map(list, zip(*values, strict=True))]
     if any(isinstance(value, dict | list) for value in values):
         raise TypeError
-    return [["file", "label"], *map(list, found.items())]  # {"1.jpg": "cat"}
+    return [["file", "label"], *map(list, document.items())]  # {"1.jpg": "cat"}
 
 
-def _coco(found: dict[str, Any]) -> list[list[Any]]:
+def _coco_rows(document: dict[str, Any]) -> list[list[Any]]:
     """Return a header and one (file, label) row per COCO annotation."""
-    files = {image["id"]: image["file_name"] for image in found["images"]}
-    names = {category["id"]: category["name"] for category in found["categories"]}
+    files = {image["id"]: image["file_name"] for image in document["images"]}
+    names = {category["id"]: category["name"] for category in document["categories"]}
     return [
         ["file", "label"],
-        *([files[each["image_id"]], names[each["category_id"]]] for each in found["annotations"]),
+        *([files[annotation["image_id"]], names[annotation["category_id"]]] for annotation in document["annotations"]),
     ]
 
 

@@ -16,66 +16,68 @@ from gossip.data.sources.table import title_words
 from gossip.errors import DataError
 from gossip.util.text import normalised
 
-# Titles of a label column, best first, as `plain` returns them.
+# Titles of a label column, best first, as `normalise_title` returns them.
 LABEL_WORDS = (
     "label", "labels", "class", "classes", "target", "category", "classname", "labelname", "classlabel", "species",
     "breed", "diagnosis", "tag", "type", "variety", "outcome", "y", "classid",
     "categoryid", "dx", "kategorie", "klasse", "etikett", "clase", "classe", "categorie", "étiquette",
 )  # fmt: skip
-PART_WORDS = ("split", "set", "subset", "partition", "fold", "usage")  # titles of a column with train and test
+SPLIT_TITLES = ("split", "set", "subset", "partition", "fold", "usage")  # titles of a column with train and test
 UNLABELLED = {"", "na", "n/a", "#n/a", "nan", "null", "?"}  # in lower case
-CLASSES_MOST = 65_536  # a label is stored as uint16
-QUANTITY_FROM = 21  # distinct numbers needed to suspect a regression target; fewer may be ratings
+CLASSES_MAX = 65_536  # a label is stored as uint16
+QUANTITY_VALUES_MIN = 21  # distinct numbers needed to suspect a regression target; fewer may be ratings
 CODE_WORDS = {"class", "category", "code", "id"}  # in the title of a column whose numbers are classes
 
 
-def label_column(heads: Sequence[str], wanted: str, table: str) -> int | None:
+def label_column(headers: Sequence[str], label_option: str, table: str) -> int | None:
     """Return the index of the column that `label_option` names, or else of one with a label-like title, or None.
 
     Raises:
         DataError: If `label_option` is set but is neither a column's name nor its number.
     """
-    words = [plain(head) for head in heads]
-    if wanted:
-        if wanted in heads:  # prefer an exact match, since CD4- and CD4+ normalise to the same title
-            return heads.index(wanted)
-        if plain(wanted) in words:
-            return words.index(plain(wanted))
-        number = wanted.casefold().removeprefix("column").strip()  # messages call an unnamed one "column 3"
-        if number.isdecimal() and 1 <= int(number) <= len(heads):
+    words = [normalise_title(header) for header in headers]
+    if label_option:
+        if label_option in headers:  # prefer an exact match, since CD4- and CD4+ normalise to the same title
+            return headers.index(label_option)
+        if normalise_title(label_option) in words:
+            return words.index(normalise_title(label_option))
+        number = label_option.casefold().removeprefix("column").strip()  # messages call an unnamed one "column 3"
+        if number.isdecimal() and 1 <= int(number) <= len(headers):
             return int(number) - 1
-        names = ", ".join(filter(None, heads)) or f"the numbers 1 to {len(heads)}, since its columns have no names"
-        raise DataError(f"{table}: no column {wanted!r}; expected one of {names}")
+        names = ", ".join(filter(None, headers)) or f"the numbers 1 to {len(headers)}, since its columns have no names"
+        raise DataError(f"{table}: no column {label_option!r}; expected one of {names}")
     candidates = [word for word in LABEL_WORDS if word != "y" or "x" not in words]  # beside x, y is a coordinate
     return next((words.index(word) for word in candidates if word in words), None)
 
 
-def plain(head: str) -> str:
+def normalise_title(header: str) -> str:
     """Return a title in lower case, without spaces and punctuation."""
-    return "".join(letter for letter in head.casefold() if letter.isalnum())
+    return "".join(letter for letter in header.casefold() if letter.isalnum())
 
 
-def tidy(labels: list[str]) -> list[str]:
+def normalise_integer_labels(labels: list[str]) -> list[str]:
     """Write 3.0 as 3 if all labels are whole numbers."""
     if all(label.removesuffix(".0").lstrip("-").isdecimal() for label in labels if label.casefold() not in UNLABELLED):
         return [label.removesuffix(".0") for label in labels]
     return labels
 
 
-def labels_of(cells: Sequence[str], table: str, odd: Oddities) -> list[str]:
+def unify_label_spellings(cells: Sequence[str], table: str, diagnostics: Oddities) -> list[str]:
     """Give each class its most frequent spelling: cat for "Cat" and "cat.". Single letters keep their case."""
     cell_counts = Counter(cells)
-    labels = dict(zip(cell_counts, tidy([" ".join(cell.split()) for cell in cell_counts]), strict=True))
+    labels = dict(
+        zip(cell_counts, normalise_integer_labels([" ".join(cell.split()) for cell in cell_counts]), strict=True)
+    )
     counts = Counter[str]()
     for cell, label in labels.items():
         counts[label] += cell_counts[cell]
     spellings: dict[str, str] = {}
     for label, _ in counts.most_common():
         spellings.setdefault(_comparable(label), label)
-    usual = {label: spellings[_comparable(label)] for label in counts}
-    changed = [f"{label} as {spelling}" for label, spelling in usual.items() if label != spelling]
-    odd.add(f"labels of {table} that differ only in case or punctuation, treated as the same", *changed)
-    return [usual[labels[cell]] for cell in cells]
+    canonical = {label: spellings[_comparable(label)] for label in counts}
+    changed = [f"{label} as {spelling}" for label, spelling in canonical.items() if label != spelling]
+    diagnostics.add(f"labels of {table} that differ only in case or punctuation, treated as the same", *changed)
+    return [canonical[labels[cell]] for cell in cells]
 
 
 def declared_labels(cells: Sequence[str], classes: Sequence[str]) -> list[str]:
@@ -100,10 +102,10 @@ def check_labels(labels: Sequence[str], title: str, table: str, *, are_known: bo
     The second check is skipped with `are_known`, which means that a swarm or model has already set the classes.
     """
     count = len(set(labels))
-    if count > CLASSES_MOST:
-        raise DataError(f"{table}: {title} has {count:,} classes; gossip learns {CLASSES_MOST:,} at most")
+    if count > CLASSES_MAX:
+        raise DataError(f"{table}: {title} has {count:,} classes; gossip learns {CLASSES_MAX:,} at most")
     problem = f"{table}: {title} has {count:,} different values in {len(labels):,} rows"
-    if count >= QUANTITY_FROM and not are_known and _is_quantity(TableColumn(labels), title):
+    if count >= QUANTITY_VALUES_MIN and not are_known and _is_quantity(TableColumn(labels), title):
         raise DataError(
             f"{problem}; that looks like a quantity, but gossip trains classifiers; add a column with a few ranges, "
             "such as low and high, and name it with --label NAME. If these numbers are classes, call their column class"
@@ -127,5 +129,5 @@ def _is_quantity(column: TableColumn, title: str) -> bool:
         return False
     # Class numbers begin near 0 and leave few out. So do counts and ages, which only their title gives away.
     is_numbering = numbers[0] >= -1 and numbers[-1] <= 2 * len(numbers)
-    is_named_like_label = plain(title) in LABEL_WORDS or title.startswith("column ")
+    is_named_like_label = normalise_title(title) in LABEL_WORDS or title.startswith("column ")
     return not (is_numbering and (is_named_like_label or counts.min() == counts.max()))

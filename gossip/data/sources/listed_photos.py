@@ -11,15 +11,15 @@ from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
 from gossip.data.images import DAMAGE, picture_content
-from gossip.data.sources.arrays import as_pixels, as_words
+from gossip.data.sources.arrays import as_pixels, labels_to_strings
 from gossip.data.sources.source import Item, Pictures, Pixels, Reader, Selection, Source
 from gossip.errors import DataError, cause
 
 CHANNELS = (1, 3, 4)  # grey, colour, colour with transparency
-WIDTHS_MAX = 8  # width / height; a wider matrix is taken for tabular rows or flattened images
+ASPECT_RATIO_MAX = 8  # width / height; a wider matrix is taken for tabular rows or flattened images
 PLAIN_MODES = ("1", "L", "I", "I;16", "F", "RGB", "RGBA")  # PIL modes that store grey or colour values directly
 
-Listed = str | Path | bytes | NDArray[np.uint8]
+PhotoInput = str | Path | bytes | NDArray[np.uint8]
 
 
 def are_listed(images: Any) -> bool:
@@ -27,9 +27,9 @@ def are_listed(images: Any) -> bool:
     is_column = getattr(images, "ndim", 0) == 1 and np.asarray(images).dtype.kind in "OU"
     if not (is_column or isinstance(images, list | tuple)):
         return False
-    if any(isinstance(each, str | Path | bytes | Image.Image) for each in images):
+    if any(isinstance(image, str | Path | bytes | Image.Image) for image in images):
         return True
-    shapes = {tuple(getattr(each, "shape", ())) for each in images}
+    shapes = {tuple(getattr(image, "shape", ())) for image in images}
     return (is_column or len(shapes) > 1) and any(len(shape) > 1 for shape in shapes)
 
 
@@ -47,34 +47,34 @@ def from_listed(images: Any, labels: Any, name: str) -> tuple[Source, bytes]:
     Raises:
         DataError: If a photo is invalid or the labels do not match the photos.
     """
-    photos = [as_photo(each, f"{name}[{number}]") for number, each in enumerate(images)]
-    words = as_words(labels, name)
-    if len(photos) != len(words):
-        raise DataError(f"{name}: {len(photos):,} images and {len(words):,} labels; expected as many of both")
+    photos = [as_photo(image, f"{name}[{index}]") for index, image in enumerate(images)]
+    label_texts = labels_to_strings(labels, name)
+    if len(photos) != len(label_texts):
+        raise DataError(f"{name}: {len(photos):,} images and {len(label_texts):,} labels; expected as many of both")
     items = []
     readers: list[Reader] = []
-    mark = hashlib.sha256()
-    for number, (photo, word) in enumerate(zip(photos, words, strict=True)):
-        items.append(Item(str(photo) if isinstance(photo, str | Path) else f"{name} [{number}]", word))
-        reader, stamp = _opened(photo, items[-1].name)
+    hasher = hashlib.sha256()
+    for index, (photo, label) in enumerate(zip(photos, label_texts, strict=True)):
+        items.append(Item(str(photo) if isinstance(photo, str | Path) else f"{name} [{index}]", label))
+        reader, fingerprint = _open_photo(photo, items[-1].name)
         readers.append(reader)
-        mark.update(hashlib.sha256(stamp).digest() + repr(items[-1]).encode())
+        hasher.update(hashlib.sha256(fingerprint).digest() + repr(items[-1]).encode())
     source = Source(items, Selection(readers, [0] * len(readers)))
     source.odd.found = len(items)
     source.odd.classes_from = "the labels that were given"
-    return source, mark.digest()
+    return source, hasher.digest()
 
 
-def as_photo(given: Any, name: str) -> Listed:
+def as_photo(image: Any, name: str) -> PhotoInput:
     """Convert an image to uint8[height, width, 1 or 3]. Paths and bytes are returned unchanged. Raises DataError."""
-    if isinstance(given, str | Path | bytes):
-        return given
-    if isinstance(given, Image.Image):
-        given = _upright_values(given, name)
-    if not hasattr(given, "__array__"):
-        raise DataError(f"{name}: a {type(given).__name__}; expected a picture file or an array of pixels")
-    values = np.asarray(given)
-    is_grey = values.ndim == 2 and values.shape[1] <= WIDTHS_MAX * values.shape[0]
+    if isinstance(image, str | Path | bytes):
+        return image
+    if isinstance(image, Image.Image):
+        image = _upright_values(image, name)
+    if not hasattr(image, "__array__"):
+        raise DataError(f"{name}: a {type(image).__name__}; expected a picture file or an array of pixels")
+    values = np.asarray(image)
+    is_grey = values.ndim == 2 and values.shape[1] <= ASPECT_RATIO_MAX * values.shape[0]
     is_coloured = values.ndim == 3 and (values.shape[2] in CHANNELS or values.shape[0] in CHANNELS)
     if not values.size or not (is_grey or is_coloured):
         raise DataError(
@@ -93,7 +93,7 @@ def _upright_values(picture: Image.Image, name: str) -> NDArray[Any]:
         raise DataError(f"{name}: a PIL image whose file is closed or damaged; give the file's path") from error
 
 
-def _opened(photo: Listed, name: str) -> tuple[Reader, bytes]:
+def _open_photo(photo: PhotoInput, name: str) -> tuple[Reader, bytes]:
     """Return a reader for a single photo, and a fingerprint of that photo."""
     if isinstance(photo, np.ndarray):
         pixels = Pixels(photo[np.newaxis])
@@ -102,7 +102,7 @@ def _opened(photo: Listed, name: str) -> tuple[Reader, bytes]:
         return Pictures(lambda _: photo, [name]), photo
     path = Path(photo).expanduser().absolute()
     try:
-        found = path.stat()
+        status = path.stat()
     except (OSError, ValueError) as error:
         raise DataError(f"{name}: cannot be read ({cause(error)}); expected the path of a picture file") from error
-    return Pictures(lambda _: picture_content(path), [name]), repr((path, found.st_size, found.st_mtime_ns)).encode()
+    return Pictures(lambda _: picture_content(path), [name]), repr((path, status.st_size, status.st_mtime_ns)).encode()

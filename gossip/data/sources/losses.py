@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 import numpy as np
 from msgspec.structs import replace
 
-from gossip.data.sources.column import TableColumn, are_codes, as_text, plain_word, select_rows
+from gossip.data.sources.column import TableColumn, are_missing_codes, as_text, plain_word, select_rows
 from gossip.data.sources.dates import Dates, dates_of
 from gossip.data.sources.features import Feature
 from gossip.data.sources.numerals import MISSING, SYMBOLS, unreadable_cells
@@ -16,37 +16,39 @@ from gossip.data.sources.scaling import percentiles
 from gossip.data.sources.schema import Field
 from gossip.data.sources.source import Oddities
 
-SQUEEZED_BELOW = 0.01  # warn if the interquartile range is below this share of the 1-99 % range
+IQR_SHARE_MIN = 0.01  # warn if the interquartile range is below this share of the 1-99 % range
 SAMPLED_ROWS = 2_000
 
 
-def report_numbers(title: str, column: TableColumn, field: Field, odd: Oddities) -> None:
+def report_numbers(title: str, column: TableColumn, field: Field, diagnostics: Oddities) -> None:
     """Report missing, coded and unreadable cells, and the marks and symbols that are ignored."""
     rows = len(column.cells)
-    lost = as_text(select_rows(column.cells, np.flatnonzero(np.isnan(column.numbers(field)))))
-    empty = ["empty" for cell in lost if cell.casefold() in MISSING]
-    odd.add_loss(f"missing cells of {title}, taken as the middle of its range", empty, rows)
-    filled = [cell for cell in lost if cell.casefold() not in MISSING]
-    is_code = are_codes(filled, field)
+    nan_cells = as_text(select_rows(column.cells, np.flatnonzero(np.isnan(column.numbers(field)))))
+    empty = ["empty" for cell in nan_cells if cell.casefold() in MISSING]
+    diagnostics.add_loss(f"missing cells of {title}, taken as the middle of its range", empty, rows)
+    filled = [cell for cell in nan_cells if cell.casefold() not in MISSING]
+    is_code = are_missing_codes(filled, field)
     codes = [cell for cell, flag in zip(filled, is_code, strict=True) if flag]
     unreadable = [cell for cell, flag in zip(filled, is_code, strict=True) if not flag]
-    odd.add_loss(f"cells of {title} taken as codes for a missing value", codes, rows)
+    diagnostics.add_loss(f"cells of {title} taken as codes for a missing value", codes, rows)
     in_unit = f" in {field.unit}" if field.unit else ""
-    odd.add_loss(f"cells of {title} that are not numbers{in_unit}, treated as missing", unreadable, rows)
+    diagnostics.add_loss(f"cells of {title} that are not numbers{in_unit}, treated as missing", unreadable, rows)
     if field.marks:
         is_marked = np.isfinite(column.numbers(field)) & np.isnan(column.numbers(replace(field, marks=False)))
         marked = unreadable_cells(column.text, is_marked)
-        odd.add_loss(f"cells of {title} with a mark or suffix, read as plain numbers", marked, rows)
+        diagnostics.add_loss(f"cells of {title} with a mark or suffix, read as plain numbers", marked, rows)
     if column.plain_floats is None:
         text = "".join(column.counts)
         symbols = sorted((symbol for symbol in SYMBOLS if symbol in text), key=text.count)
         others = [cell for symbol in symbols[:-1] for cell in column.text if symbol in cell]
         if symbols == ["%"]:  # 0.45 among percentages may mean 45 %
             others = [cell for cell in column.text if "%" not in cell and cell.startswith(("0.", "0,"))]
-        odd.add_loss(f"cells of {title} with another currency or symbol than the rest, not converted", others, rows)
+        diagnostics.add_loss(
+            f"cells of {title} with another currency or symbol than the rest, not converted", others, rows
+        )
 
 
-def report_squeezed(title: str, features: Sequence[Feature], odd: Oddities) -> None:
+def report_outliers(title: str, features: Sequence[Feature], diagnostics: Oddities) -> None:
     """Report far values that stretch the range of every feature so much that the other rows look alike."""
     for name, values in features:
         if name == f"{title} is missing":
@@ -54,23 +56,27 @@ def report_squeezed(title: str, features: Sequence[Feature], odd: Oddities) -> N
         sample = values[:: 1 + len(values) // SAMPLED_ROWS]
         if not np.isfinite(sample).any():
             return
-        low, first, third, high = percentiles(np.sort(sample[np.isfinite(sample)]), (1, 25, 75, 99))
-        if not 0 < third - first < SQUEEZED_BELOW * (high - low):
+        low, q1, q3, high = percentiles(np.sort(sample[np.isfinite(sample)]), (1, 25, 75, 99))
+        if not 0 < q3 - q1 < IQR_SHARE_MIN * (high - low):
             return
-        is_far = np.abs(values - first) > 20 * (third - first)
+        is_far = np.abs(values - q1) > 20 * (q3 - q1)
     kind = f"cells of {title} so far from the rest that these look alike; if they are codes, list them in a schema"
-    odd.add_loss(kind, as_text(features[0][1][is_far]), len(is_far))
+    diagnostics.add_loss(kind, as_text(features[0][1][is_far]), len(is_far))
 
 
-def report_dates(title: str, cells: Sequence[str], dates: Dates, table: str, odd: Oddities) -> None:
+def report_dates(title: str, cells: Sequence[str], dates: Dates, table: str, diagnostics: Oddities) -> None:
     """Report unreadable dates, and a mixture of notations."""
     unreadable = unreadable_cells(cells, np.isnan(dates.days) & np.isnan(dates.hours))
     advice = (
-        " (a schema must give the order of day and month)" if dates_of(unreadable, least=0) and not dates.order else ""
+        " (a schema must give the order of day and month)"
+        if dates_of(unreadable, min_share=0) and not dates.order
+        else ""
     )
-    odd.add_loss(f"cells of {title} that are not dates, treated as missing{advice}", unreadable, len(cells))
-    if len(dates.ways) > 1:
-        odd.add(f"columns of {table} that mix dates written in several ways", f"{title}: {', '.join(dates.ways)}")
+    diagnostics.add_loss(f"cells of {title} that are not dates, treated as missing{advice}", unreadable, len(cells))
+    if len(dates.notations) > 1:
+        diagnostics.add(
+            f"columns of {table} that mix dates written in several ways", f"{title}: {', '.join(dates.notations)}"
+        )
 
 
 def unsettled_dates(table: str, dates: Dates) -> str:
@@ -79,7 +85,7 @@ def unsettled_dates(table: str, dates: Dates) -> str:
     return f"columns of {table} whose dates may be day/month or month/day, {reading}"
 
 
-def report_words(title: str, cells: Sequence[str], feature_names: Collection[str], odd: Oddities) -> None:
+def report_words(title: str, cells: Sequence[str], feature_names: Collection[str], diagnostics: Oddities) -> None:
     """Report the words that have no feature of their own, and different words that share one."""
     prefix = f"{title} = "
     encoded = {plain_word(name.removeprefix(prefix)) or "nothing" for name in feature_names if name.startswith(prefix)}
@@ -90,7 +96,7 @@ def report_words(title: str, cells: Sequence[str], feature_names: Collection[str
     rare = {cell for cell, word in words.items() if word not in encoded}
     if len({words[cell] for cell in rare}) > 1:  # a single rare category is still identified by all features being 0
         kind = f"cells of {title} with a word too rare for a feature, all treated alike"
-        odd.add_loss(kind, [cell or "empty" for cell in cells if cell in rare], len(cells))
+        diagnostics.add_loss(kind, [cell or "empty" for cell in cells if cell in rare], len(cells))
     spellings = Counter(words.values())
     merged = {
         cell
@@ -99,4 +105,4 @@ def report_words(title: str, cells: Sequence[str], feature_names: Collection[str
     }
     if merged:  # a and A, or None and an empty cell, may mean different things
         kind = f"cells of {title} that are not told apart from another case or from empty cells"
-        odd.add_loss(kind, [cell for cell in cells if cell in merged], len(cells))
+        diagnostics.add_loss(kind, [cell for cell in cells if cell in merged], len(cells))

@@ -16,10 +16,10 @@ from gossip.data.sources.column import Cells, TableColumn, as_text
 from gossip.data.sources.differences import Difference, differences
 from gossip.data.sources.features import of_new_rows, source_titles
 from gossip.data.sources.field_inference import NUMBER, infer_fields
-from gossip.data.sources.labels import plain
+from gossip.data.sources.labels import normalise_title
 from gossip.data.sources.scaling import Column, scaled
 from gossip.data.sources.schema import Field
-from gossip.data.sources.spreadsheets import HEADED_WITHIN
+from gossip.data.sources.spreadsheets import HEADER_SEARCH_ROWS
 from gossip.data.sources.table import find_title, split_wanted, unique_titles
 from gossip.data.sources.text_table import Rows
 from gossip.errors import DataError
@@ -47,21 +47,23 @@ def new_rows(
         DataError: If there is no row, or a column is absent or wholly unreadable.
     """
     titles = source_titles(columns)
-    expected = {plain(title) for title in titles} | {plain(feature) for feature, _, _ in columns}
-    expected |= {plain(title.rstrip(" 0123456789")) for title in titles} - {""}  # "bp" for "bp 1": see split_wanted
-    matches = [set(map(plain, row)) & expected for row in rows[:HEADED_WITHIN]]
-    top = max(range(len(matches)), key=lambda index: len(matches[index]))
+    expected = {normalise_title(title) for title in titles} | {normalise_title(feature) for feature, _, _ in columns}
+    expected |= {normalise_title(title.rstrip(" 0123456789")) for title in titles} - {
+        ""
+    }  # "bp" for "bp 1": see split_wanted
+    matches = [set(map(normalise_title, row)) & expected for row in rows[:HEADER_SEARCH_ROWS]]
+    header_index = max(range(len(matches)), key=lambda index: len(matches[index]))
     # Numbers alone make a header only if all are there: some tables call their columns 0, 1, 2 ...
-    has_header = matches[top] == expected or not all(map(str.isdecimal, matches[top]))
+    has_header = matches[header_index] == expected or not all(map(str.isdecimal, matches[header_index]))
     unnamed = unique_titles([""] * len(rows[0]))
     if has_header:
-        heads = unique_titles(rows[top])
-        rows = rows[top + 1 :]
+        headers = unique_titles(rows[header_index])
+        rows = rows[header_index + 1 :]
     elif len(rows[0]) == len(titles):
-        heads = titles
+        headers = titles
     else:  # perhaps with a label column, as in adult.test
-        heads = unnamed if set(titles) <= set(unnamed) else []
-    return new_columns(heads, list(zip(*rows, strict=True)), columns, name, dtype, formats)
+        headers = unnamed if set(titles) <= set(unnamed) else []
+    return new_columns(headers, list(zip(*rows, strict=True)), columns, name, dtype, formats)
 
 
 def new_columns(
@@ -82,15 +84,15 @@ def new_columns(
     return scaled(features, columns, dtype), differences(columns, cells, features, fields)
 
 
-def in_place_of(heads: Sequence[str], titles: Sequence[str]) -> Sequence[str]:
+def in_place_of(headers: Sequence[str], titles: Sequence[str]) -> Sequence[str]:
     """Return a model's `titles` if the columns can only be matched by position, and otherwise their own."""
-    own_titles = unique_titles(heads)
+    own_titles = unique_titles(headers)
     if len(own_titles) != len(titles) or all(find_title(title, own_titles) for title in titles):
         return own_titles
     is_positional = all(
-        (UNNAMED.fullmatch(head) or UNNAMED.fullmatch(title)) and not find_title(head, titles)
-        for head, title in zip(own_titles, titles, strict=True)
-        if not find_title(head, [title])
+        (UNNAMED.fullmatch(header) or UNNAMED.fullmatch(title)) and not find_title(header, titles)
+        for header, title in zip(own_titles, titles, strict=True)
+        if not find_title(header, [title])
     )
     return titles if is_positional else own_titles
 
@@ -101,9 +103,9 @@ def without_word_codes(
     """Empty the cells of dates and categories that hold one of a model's codes for missing values."""
     numeric = {feature for feature, _, _ in columns}
     result = dict(cells)
-    for trained in formats:
-        if trained.column not in numeric and (title := find_title(trained.column, cells)):
-            result[title] = TableColumn(cells[title]).words(Field(missing=trained.missing))
+    for model_format in formats:
+        if model_format.column not in numeric and (title := find_title(model_format.column, cells)):
+            result[title] = TableColumn(cells[title]).words(Field(missing=model_format.missing))
     return result
 
 
@@ -124,12 +126,12 @@ def number_fields(
         if feature not in titles or not (title := find_title(feature, cells)):
             continue
         column = table[title]
-        trained = by_column.get(feature, ColumnFormat(feature))
-        field = replace(NUMBER, unit=trained.unit, marks=trained.marks, missing=trained.missing)
+        model_format = by_column.get(feature, ColumnFormat(feature))
+        field = replace(NUMBER, unit=model_format.unit, marks=model_format.marks, missing=model_format.missing)
         with_comma = replace(field, decimal=",")
         if has_commas and column.decimal_mark == ",":
             field = with_comma
-        elif "," in (trained.decimal, inferred.get(title, NUMBER).decimal) and not column.decimal_mark:
+        elif "," in (model_format.decimal, inferred.get(title, NUMBER).decimal) and not column.decimal_mark:
             by_point = column.numbers(field)
             by_comma = column.numbers(with_comma)
             differs = by_point != by_comma

@@ -15,12 +15,12 @@ from numpy.typing import NDArray
 from gossip.data.sources import losses
 from gossip.data.sources.arrays import as_pixels
 from gossip.data.sources.column import Cells, TableColumn, as_text, select_rows
-from gossip.data.sources.features import Feature, of_dates, of_numbers, of_words
-from gossip.data.sources.groups import group_ids, settle_groups
-from gossip.data.sources.labels import UNLABELLED, check_labels, declared_labels, labels_of
+from gossip.data.sources.features import Feature, category_features, date_features, numeric_features
+from gossip.data.sources.groups import group_ids, resolve_group_splits
+from gossip.data.sources.labels import UNLABELLED, check_labels, declared_labels, unify_label_spellings
 from gossip.data.sources.numerals import MISSING
-from gossip.data.sources.parts import PARTS
-from gossip.data.sources.scaling import fills_image, images_of
+from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
+from gossip.data.sources.scaling import fills_image, fit_and_scale
 from gossip.data.sources.schema import INFER, Field, ReadOptions, Schema
 from gossip.data.sources.schema_inference import infer_schema, is_free_text, with_options
 from gossip.data.sources.source import Item, Oddities, Pixels, Source, in_order
@@ -32,13 +32,15 @@ from gossip.util.text import first_of
 Mask = NDArray[np.bool_]
 
 
-def table_source(table: Table, name: str, odd: Oddities, label: str = "", options: ReadOptions = INFER) -> Source:
+def table_source(
+    table: Table, name: str, diagnostics: Oddities, label: str = "", options: ReadOptions = INFER
+) -> Source:
     """Read a table by the user's schema, or by an inferred one.
 
     Args:
         table: The columns.
         name: The table's name in messages.
-        odd: Receives what is left out or guessed.
+        diagnostics: Receives what is left out or guessed.
         label: The label column, or "" to find it.
         options: The schema and the group.
 
@@ -49,31 +51,31 @@ def table_source(table: Table, name: str, odd: Oddities, label: str = "", option
         advice = "; check the format, encoding and delimiter in the schema's [dialect]" if options.schema else ""
         raise DataError(f"{name}: a table without rows{advice}")
     if options.schema is None:
-        schema, columns = infer_schema(table, name, label, options, odd)
-        return _TableReader(columns, schema, name, options, odd).source()
+        schema, columns = infer_schema(table, name, label, options, diagnostics)
+        return _TableReader(columns, schema, name, options, diagnostics).source()
     if not options.schema.columns:
         raise DataError(f"{name}: a table, but the schema has no [columns]; gossip data look writes one that has")
     schema = with_options(options.schema, name, label, options.group)
     columns = {title: TableColumn(cells) for title, cells in columns_in_schema(table, schema, name).items()}
     unlisted = [title for title in table.by_title() if not find_title(title, columns) and f"{title} 1" not in columns]
-    odd.add(f"columns of {name} that the schema does not list, left out", *unlisted)
+    diagnostics.add(f"columns of {name} that the schema does not list, left out", *unlisted)
     # The privacy ledger recognises a table by these columns too.
     columns |= {title: TableColumn(cells) for title, cells in table.by_title().items() if title in unlisted}
     schema = replace(schema, columns=schema.columns | dict.fromkeys(unlisted, Field(role="ignore")))
-    return _TableReader(columns, schema, name, options, odd).source()
+    return _TableReader(columns, schema, name, options, diagnostics).source()
 
 
 class _TableReader:
     """Applies a schema. Whether a row is used, and its values, class, group and split, depend on that row alone."""
 
     def __init__(
-        self, columns: Mapping[str, TableColumn], schema: Schema, name: str, options: ReadOptions, odd: Oddities
+        self, columns: Mapping[str, TableColumn], schema: Schema, name: str, options: ReadOptions, diagnostics: Oddities
     ) -> None:
         self._columns = dict(columns)
         self._schema = schema
         self._name = name
         self._options = options
-        self._odd = odd
+        self._diagnostics = diagnostics
         self._label = schema.column_with("label")
         self._fields = {title: field for title, field in schema.columns.items() if field.role == "feature"}
         self._row_count = len(columns[self._label].cells)
@@ -87,9 +89,9 @@ class _TableReader:
             check_labels(labels, self._label, self._name, are_known=bool(self._options.known_columns))
             self._schema = replace(self._schema, classes=in_order(set(labels)))
             if (pixels := self._pixels(rows)) is not None:
-                return Source(items, Pixels(as_pixels(pixels, self._name)), self._odd)
+                return Source(items, Pixels(as_pixels(pixels, self._name)), self._diagnostics)
         with np.errstate(over="ignore", invalid="ignore"):  # the range of numbers near 1e308
-            features, images = images_of(self._features(rows))
+            features, images = fit_and_scale(self._features(rows))
         if not features:
             raise self._no_features()
         inputs = {
@@ -104,7 +106,9 @@ class _TableReader:
 
         reader = Pixels(images)
         formats = self._formats()
-        return Source(items, reader, self._odd, features, self._label, cells, "float32", None, self._schema, formats)
+        return Source(
+            items, reader, self._diagnostics, features, self._label, cells, "float32", None, self._schema, formats
+        )
 
     def _items(self) -> tuple[NDArray[np.intp], list[Item]]:
         """Return the indices of the usable rows, and an item for each."""
@@ -112,7 +116,7 @@ class _TableReader:
 
         def leave_out(is_bad: Mask, reason: str, cells: Sequence[str] = ()) -> None:
             names = [cells[row] if cells else f"row {row + 1}" for row in np.flatnonzero(is_bad & is_used).tolist()]
-            self._odd.add_share(f"rows of {self._name} {reason}, left out", names, self._row_count)
+            self._diagnostics.add_share(f"rows of {self._name} {reason}, left out", names, self._row_count)
             is_used[is_bad] = False
 
         cells = self._words(self._label)
@@ -123,25 +127,25 @@ class _TableReader:
             labels = declared_labels(cells, self._schema.classes)
             leave_out(_is_among(labels, {""}), "whose class the schema does not list", cells)
         else:
-            labels = labels_of(cells, self._name, self._odd)
-        sides: Iterator[bool | None] = repeat(None)
+            labels = unify_label_spellings(cells, self._name, self._diagnostics)
+        held_out_flags: Iterator[bool | None] = repeat(None)
         if split := self._schema.column_with("split"):
             parts = self._words(split)
-            unknown = {cell for cell in set(parts) if cell.casefold() not in PARTS.keys() | MISSING}
+            unknown = {cell for cell in set(parts) if cell.casefold() not in HELD_OUT_BY_SPLIT.keys() | MISSING}
             leave_out(_is_among(parts, unknown), f"whose {split} is neither train nor test", parts)
-            sides = (PARTS.get(cell.casefold()) for cell in parts)
+            held_out_flags = (HELD_OUT_BY_SPLIT.get(cell.casefold()) for cell in parts)
         group = self._schema.column_with("group")
         groups = group_ids(self._words(group)) if group else repeat("")
         items = [
-            Item(f"{self._name} row {row}", label, side, group_id)
-            for row, (used, label, side, group_id) in enumerate(
-                zip(is_used.tolist(), labels, sides, groups, strict=False), 1
+            Item(f"{self._name} row {row}", label, is_held_out, group_id)
+            for row, (used, label, is_held_out, group_id) in enumerate(
+                zip(is_used.tolist(), labels, held_out_flags, groups, strict=False), 1
             )
             if used
         ]
         if not items:
-            raise DataError("; ".join([f"{self._name}: no row can be used", *self._odd.lines()]))
-        return np.flatnonzero(is_used), settle_groups(items, group, self._options, self._odd)
+            raise DataError("; ".join([f"{self._name}: no row can be used", *self._diagnostics.lines()]))
+        return np.flatnonzero(is_used), resolve_group_splits(items, group, self._options, self._diagnostics)
 
     def _words(self, title: str) -> Sequence[str]:
         return self._columns[title].words(self._schema.columns[title])
@@ -179,22 +183,22 @@ class _TableReader:
         for title, field in self._fields.items():
             column = self._columns[title].with_rows(rows)
             if field.type == "number":
-                features = of_numbers(title, column.numbers(field), has_codes=bool(field.missing))
-                losses.report_numbers(title, column, field, self._odd)
-                losses.report_squeezed(title, features, self._odd)
+                features = numeric_features(title, column.numbers(field), has_codes=bool(field.missing))
+                losses.report_numbers(title, column, field, self._diagnostics)
+                losses.report_outliers(title, features, self._diagnostics)
             elif field.type == "date":
                 dates = column.dates(field)
-                features = of_dates(title, dates)
-                losses.report_dates(title, column.words(field), dates, self._name, self._odd)
+                features = date_features(title, dates)
+                losses.report_dates(title, column.words(field), dates, self._name, self._diagnostics)
                 if not dates.is_settled and not self._options.schema:
-                    self._odd.add_of_features(losses.unsettled_dates(self._name, dates), title)
+                    self._diagnostics.add_feature_warning(losses.unsettled_dates(self._name, dates), title)
             else:
-                features = of_words(title, column.words(field))
-                losses.report_words(title, column.words(field), [name for name, _ in features], self._odd)
+                features = category_features(title, column.words(field))
+                losses.report_words(title, column.words(field), [name for name, _ in features], self._diagnostics)
             if not features:
                 is_date = field.type == "date"
                 reason = "with the same date in all rows" if is_date else "whose words tell nothing of other rows"
-                self._odd.add_of_features(f"columns of {self._name} {reason}, left out", title)
+                self._diagnostics.add_feature_warning(f"columns of {self._name} {reason}, left out", title)
             self._columns[title].clear_cache()
             yield from features
 

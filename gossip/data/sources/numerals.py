@@ -20,7 +20,7 @@ from gossip.util.text import normalised
 
 ERRORS = {"#n/a", "#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!"}  # of spreadsheet formulas
 MISSING = {"", "na", "n/a", "nan", "null", "none", "?", "-", "--", ".", "inf", "-inf", "infinity", "<na>"} | ERRORS
-NUMBERS_LEAST = 0.9  # share of a column's filled cells that must be numbers; the others count as missing
+PARSED_SHARE_MIN = 0.9  # share of a column's filled cells that must be numbers; the others count as missing
 SYMBOLS = "$€£¥%"  # ignored before and after any number
 DECISIVE_LEAD = 10_000  # stop scanning a column once one decimal mark leads by this many rows
 QUANTITY_CHARS_MAX = 48  # a longer cell is not a number with a unit
@@ -79,14 +79,14 @@ def parse_plain_floats(cells: Sequence[str]) -> NDArray[np.float64] | None:
     return None
 
 
-def numbers_of(cells: Sequence[str], least: float = NUMBERS_LEAST) -> NDArray[np.float64] | None:
-    """Parse a column with a guessed decimal mark. Returns None if under the fraction `least` of filled cells parse."""
+def numbers_of(cells: Sequence[str], min_share: float = PARSED_SHARE_MIN) -> NDArray[np.float64] | None:
+    """Parse a column with a guessed decimal mark. Returns None if less than `min_share` of its filled cells parse."""
     values = parse_plain_floats(cells)
     if values is None:
         values = parse_numbers(cells, guess_decimal_mark(Counter(cells)) or ".")
     readable = np.isfinite(values).sum()
     filled = readable + len(unreadable_cells(cells, np.isnan(values)))
-    return values if readable and readable >= least * filled else None
+    return values if readable and readable >= min_share * filled else None
 
 
 def unreadable_cells(cells: Sequence[str], is_nan: NDArray[np.bool_]) -> list[str]:

@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
-from gossip.data.sources.account import HIDDEN, line_of
+from gossip.data.sources.account import HIDDEN, format_count_line
 from gossip.data.sources.arrays import from_cifar, from_idx, from_npz
 from gossip.data.sources.from_pictures import NoListedPicturesError, from_pictures
-from gossip.data.sources.from_table import SAMPLED, names_pictures
+from gossip.data.sources.from_table import SAMPLED_ROWS, has_picture_column
 from gossip.data.sources.numbers import table_source
 from gossip.data.sources.parquet import from_parquet
 from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, MISSED, PICTURE_SUFFIXES, is_picture
@@ -22,9 +22,9 @@ from gossip.data.sources.recognising import is_parquet, is_table, parquet_files,
 from gossip.data.sources.schema import INFER, ReadOptions
 from gossip.data.sources.source import Oddities, Source
 from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
-from gossip.data.sources.spreadsheets import about_sheets
+from gossip.data.sources.spreadsheets import sheet_choice_hint
 from gossip.data.sources.stability import UnstableGuessError
-from gossip.data.sources.text_table import SUFFIXES, guess_header, guess_rows, read_table, unpacked
+from gossip.data.sources.text_table import SUFFIXES, decompress_table, guess_header, guess_rows, read_table
 from gossip.data.sources.trees import FILES_MAX, FolderTree, Tree, open_tree
 from gossip.errors import DataError
 from gossip.util.text import normalised
@@ -39,13 +39,13 @@ ADVICE = {
     (".parquet",): "unpack it first",
     (*SUFFIXES[:2], *SPREADSHEETS): "give the path of one table",
 }
-NAMED_WITHIN = 20  # leading rows of a table that are searched for picture names
+PICTURE_SEARCH_ROWS = 20  # leading rows of a table that are searched for picture names
 HEAD_BYTES = 1 << 16  # leading bytes of a table that are searched for picture names
 PICTURE_NAME = re.compile(rb"\.(" + "|".join(sorted(end[1:] for end in PICTURE_SUFFIXES)).encode() + rb")\b", re.I)
-AROUND_MOST = 20_000  # files to scan near a table that has no picture suffix such as ".jpg" in its cells
-FIGURES_MOST = 10  # unreadable pictures beside a table; with more, it probably holds their labels
-SHOWN = 3
-READING = b"6"  # increase when the same data are read differently, to invalidate cached data sets
+NEARBY_FILES_MAX = 20_000  # files to scan near a table that has no picture suffix such as ".jpg" in its cells
+FIGURES_MAX = 10  # unreadable pictures beside a table; with more, it probably holds their labels
+EXAMPLES_SHOWN = 3
+READER_VERSION = b"6"  # increase when the same data are read differently, to invalidate cached data sets
 
 
 def open_source(path: Path, label: str = "", classes: Sequence[str] = (), options: ReadOptions = INFER) -> Source:
@@ -92,7 +92,11 @@ def _open(path: Path, label: str, options: ReadOptions) -> Source:
     if is_table(path):
         return _from_table(path, label, options)
     tree = open_tree(path, with_archives=options.is_private)
-    return from_pictures(tree, path, label, options) if tree.pictures else _of_arrays(tree, path, label, options)
+    return (
+        from_pictures(tree, path, label, options)
+        if tree.pictures
+        else _open_without_pictures(tree, path, label, options)
+    )
 
 
 def is_own_data(path: Path) -> bool:
@@ -106,23 +110,23 @@ def stamp(path: Path) -> bytes:
     """Return a hash of the names, sizes and modification times of all files that `open_source` may read."""
     folder = FolderTree(path) if path.is_dir() else None
     files = folder.paths if folder else {path.name: path}
-    if is_table(path) and not is_parquet(path) and (tree := _around(path)):
+    if is_table(path) and not is_parquet(path) and (tree := _nearby_files(path)):
         files |= {name: file for name, file in tree.paths.items() if is_picture(name)}
-    told = hashlib.sha256(READING + os.fsencode(path.resolve()))
-    told.update(ascii([name for name, reason in (folder.skipped if folder else ()) if reason != HIDDEN]).encode())
+    hasher = hashlib.sha256(READER_VERSION + os.fsencode(path.resolve()))
+    hasher.update(ascii([name for name, reason in (folder.skipped if folder else ()) if reason != HIDDEN]).encode())
     for name, file in sorted(files.items()):
         with contextlib.suppress(OSError):
             status = file.stat()
-            told.update(f"{name}\0{status.st_size}\0{status.st_mtime_ns}\n".encode(errors="surrogatepass"))
-    return told.digest()
+            hasher.update(f"{name}\0{status.st_size}\0{status.st_mtime_ns}\n".encode(errors="surrogatepass"))
+    return hasher.digest()
 
 
-def _around(table: Path) -> FolderTree | None:
+def _nearby_files(table: Path) -> FolderTree | None:
     """Return the files in and below a table's folder, or None if there are too many, as in a home folder."""
     with table.open("rb") as file:
-        begin = file.read(HEAD_BYTES).replace(b"\0", b"")
+        first_bytes = file.read(HEAD_BYTES).replace(b"\0", b"")
     try:
-        return FolderTree(table.parent, FILES_MAX if PICTURE_NAME.search(begin) else AROUND_MOST)
+        return FolderTree(table.parent, FILES_MAX if PICTURE_NAME.search(first_bytes) else NEARBY_FILES_MAX)
     except DataError:
         return None
 
@@ -133,33 +137,33 @@ def _from_table(path: Path, label: str, options: ReadOptions) -> Source:
     table_name = normalised("NFC", path.name)
     if schema and schema.column_with("file"):
         return from_pictures(FolderTree(path.parent), path, label, options, table_name)
-    odd = Oddities()
-    data = unpacked(path.read_bytes(), path.name)
-    tree = None if schema else _around(path)
+    diagnostics = Oddities()
+    data = decompress_table(path.read_bytes(), path.name)
+    tree = None if schema else _nearby_files(path)
     pictures = [name for name in tree.names if is_picture(name)] if tree else []
     # Whether the quick reader applies depends on all rows, and it may round differently.
     if len(data) >= BYTES_LEAST and not options.is_private and (table := read_columns(data, schema)):
-        pairs = zip(table.heads, table.columns, strict=True)
-        words = [[head, *cells[:SAMPLED]] for head, cells in pairs if isinstance(cells, list)]
-        if schema or not _name_pictures([*zip(*words, strict=True)], pictures):
+        pairs = zip(table.headers, table.columns, strict=True)
+        words = [[header, *cells[:SAMPLED_ROWS]] for header, cells in pairs if isinstance(cells, list)]
+        if schema or not _lists_pictures([*zip(*words, strict=True)], pictures):
             del data, words  # frees their memory
-            return table_source(table, path.name, odd, label, options)
+            return table_source(table, path.name, diagnostics, label, options)
     if schema:
         return _from_content(data, path.name, label, options)
-    rows, dialect = guess_rows(data, path.name, odd, label, is_private=options.is_private)
-    cells = {cell.rpartition("/")[2] for row in rows[:NAMED_WITHIN] for cell in row}
+    rows, dialect = guess_rows(data, path.name, diagnostics, label, is_private=options.is_private)
+    cells = {cell.rpartition("/")[2] for row in rows[:PICTURE_SEARCH_ROWS] for cell in row}
     if tree and any(name.rpartition("/")[2] in cells for name in tree.names):  # only then are other files opened
         pictures = tree.pictures
     refusal: DataError = NoListedPicturesError(path)
-    if not _name_pictures(rows, pictures):
+    if not _lists_pictures(rows, pictures):
         table = guess_header(rows, dialect, label)
         del data, rows
         try:
-            return table_source(table, path.name, odd, label, options)
+            return table_source(table, path.name, diagnostics, label, options)
         except UnstableGuessError:
             raise
         except DataError as error:
-            refusal = DataError(f"{error}{about_sheets(path.name, odd)}")
+            refusal = DataError(f"{error}{sheet_choice_hint(path.name, diagnostics)}")
     if tree and pictures and table_name in tree.sizes:
         with contextlib.suppress(NoListedPicturesError):
             return from_pictures(tree, path, label, options, table_name)
@@ -167,20 +171,22 @@ def _from_table(path: Path, label: str, options: ReadOptions) -> Source:
 
 
 def _from_content(data: bytes, name: str, label: str, options: ReadOptions) -> Source:
-    odd = Oddities()
+    diagnostics = Oddities()
     if options.schema:
-        table = read_table(data, name, odd, options.schema, is_private=options.is_private)
+        table = read_table(data, name, diagnostics, options.schema, is_private=options.is_private)
     else:
-        table = guess_header(*guess_rows(data, name, odd, label, is_private=options.is_private), label)
-    return table_source(table, name, odd, label, options)
+        table = guess_header(*guess_rows(data, name, diagnostics, label, is_private=options.is_private), label)
+    return table_source(table, name, diagnostics, label, options)
 
 
-def _name_pictures(rows: Sequence[Sequence[str]], pictures: list[str]) -> bool:
+def _lists_pictures(rows: Sequence[Sequence[str]], pictures: list[str]) -> bool:
     """Return whether a table lists picture files. `pictures` are the pictures in and below its folder."""
-    return any(is_picture(cell) for row in rows[:NAMED_WITHIN] for cell in row) or names_pictures(rows, pictures)
+    return any(is_picture(cell) for row in rows[:PICTURE_SEARCH_ROWS] for cell in row) or has_picture_column(
+        rows, pictures
+    )
 
 
-def _of_arrays(tree: Tree, path: Path, label: str, options: ReadOptions) -> Source:
+def _open_without_pictures(tree: Tree, path: Path, label: str, options: ReadOptions) -> Source:
     """Open a folder or archive without pictures as idx, CIFAR, Parquet or .npz files, or as a single table."""
     bases = {name: PurePosixPath(name).name.lower() for name in tree.names}
     idx = [name for name, base in bases.items() if base.removesuffix(".gz").endswith(IDX_FILE)]
@@ -192,23 +198,24 @@ def _of_arrays(tree: Tree, path: Path, label: str, options: ReadOptions) -> Sour
         return from_cifar(tree, [name for name, base in bases.items() if base in CIFAR100_FILES])
     if isinstance(tree, FolderTree) and (files := parquet_files(tree)):
         return from_parquet(files, label, options)
-    single = [name for name in tree.names if name.lower().endswith((".npz", *SUFFIXES[:2], *SPREADSHEETS))]
-    single = single or tables_by_content(tree)
-    missed = {why: names for why, names in tree.survey().left_out.items() if why in MISSED}
-    if sum(map(len, missed.values())) > (FIGURES_MOST if single else 0):
-        found = "; ".join(line_of(why, len(names), names) for why, names in missed.items())
-        raise DataError(f"{path}: no pictures there that can be read, but {found}")
-    if len(single) == 1 and single[0].lower().endswith(".npz"):
-        return from_npz(tree.read(single[0]), single[0])
-    if len(single) == 1:
-        return _from_content(tree.read(single[0]), single[0], label, options)
-    if single and not any(name.lower().endswith(".npz") for name in single):
+    data_files = [name for name in tree.names if name.lower().endswith((".npz", *SUFFIXES[:2], *SPREADSHEETS))]
+    data_files = data_files or tables_by_content(tree)
+    unreadable = {reason: names for reason, names in tree.survey().left_out.items() if reason in MISSED}
+    if sum(map(len, unreadable.values())) > (FIGURES_MAX if data_files else 0):
+        details = "; ".join(format_count_line(reason, len(names), names) for reason, names in unreadable.items())
+        raise DataError(f"{path}: no pictures there that can be read, but {details}")
+    if len(data_files) == 1 and data_files[0].lower().endswith(".npz"):
+        return from_npz(tree.read(data_files[0]), data_files[0])
+    if len(data_files) == 1:
+        return _from_content(tree.read(data_files[0]), data_files[0], label, options)
+    if data_files and not any(name.lower().endswith(".npz") for name in data_files):
         first = "" if path.is_dir() else "unpack it, and "
         raise DataError(
-            f"{path}: several tables, such as {', '.join(single[:SHOWN])}; {first}give the path of one table"
+            f"{path}: several tables, such as {', '.join(data_files[:EXAMPLES_SHOWN])}; "
+            f"{first}give the path of one table"
         )
     if not tree.names:
         raise DataError(f"{path}: nothing is in it; {EXPECTED}")
-    shown = ", ".join(tree.names[:SHOWN])
+    examples = ", ".join(tree.names[:EXAMPLES_SHOWN])
     advice = next((words for ends, words in ADVICE.items() if any(b.endswith(ends) for b in bases.values())), EXPECTED)
-    raise DataError(f"{path}: no pictures there, but {shown}; {advice}")
+    raise DataError(f"{path}: no pictures there, but {examples}; {advice}")

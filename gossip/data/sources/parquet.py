@@ -16,9 +16,17 @@ import numpy as np
 
 from gossip.data.sources.arrays import IMAGE_WORDS
 from gossip.data.sources.column import LONG_INTEGER, Cells, as_text
-from gossip.data.sources.labels import LABEL_WORDS, PART_WORDS, UNLABELLED, label_column, labels_of, plain, tidy
+from gossip.data.sources.labels import (
+    LABEL_WORDS,
+    SPLIT_TITLES,
+    UNLABELLED,
+    label_column,
+    normalise_integer_labels,
+    normalise_title,
+    unify_label_spellings,
+)
 from gossip.data.sources.numbers import table_source
-from gossip.data.sources.parts import part_of
+from gossip.data.sources.parts import is_held_out_path
 from gossip.data.sources.schema import INFER, Dialect, ReadOptions
 from gossip.data.sources.source import Item, Oddities, Pictures, Source
 from gossip.data.sources.table import Table
@@ -30,7 +38,7 @@ NO_VALUE = "__HIVE_DEFAULT_PARTITION__"  # in a partition's folder, for rows who
 UNNAMED_INDEX = re.compile(r"__(index_level_\d+|null_dask_index)__")
 
 
-def from_parquet(files: Mapping[str, Path], wanted: str = "", options: ReadOptions = INFER) -> Source:
+def from_parquet(files: Mapping[str, Path], label_option: str = "", options: ReadOptions = INFER) -> Source:
     """Build one source from the rows of several Parquet files.
 
     Args:
@@ -42,58 +50,60 @@ def from_parquet(files: Mapping[str, Path], wanted: str = "", options: ReadOptio
         DataError: If a file is unreadable or there are no usable labels.
         MissingExtraError: If pyarrow is not installed.
     """
-    odd = Oddities()
+    diagnostics = Oddities()
     items = []
-    places = []  # (column, row) of each item's picture
+    locations = []  # (column, row) of each item's picture
     all_names: list[str] = []
     for name, path in files.items():
-        with _clear_errors(path):
+        with _translate_errors(path):
             schema = _schema(name, path)
-            pictures = _picture_column(schema, wanted)
+            pictures = _picture_column(schema, label_option)
             if not pictures:
-                return _from_numbers(files, odd, wanted, options)
-            label = _label_column(schema, name, wanted, odd)
+                return _from_numbers(files, diagnostics, label_option, options)
+            label = _label_column(schema, name, label_option, diagnostics)
             if label is None:
-                odd.add("files without a column of labels, left out", name)
+                diagnostics.add("files without a column of labels, left out", name)
                 continue
             table = _read(name, path, [pictures, label])
             values = _values(table[label])
         names = _class_names(schema).get(label, [])
         contents = _contents(table[pictures])
         all_names += names
-        part = part_of("/".join(each for each in name.split("/") if not each.startswith(f"{label}=")))
-        for row, (value, is_there) in enumerate(zip(values, contents.is_valid(), strict=True)):
-            item = Item(f"{name} row {row + 1}", _word(value, names), part)
-            if not is_there.as_py():
-                odd.add("rows that hold no picture, left out", item.name)
+        is_held_out = is_held_out_path(
+            "/".join(component for component in name.split("/") if not component.startswith(f"{label}="))
+        )
+        for row, (value, has_picture) in enumerate(zip(values, contents.is_valid(), strict=True)):
+            item = Item(f"{name} row {row + 1}", _label_text(value, names), is_held_out)
+            if not has_picture.as_py():
+                diagnostics.add("rows that hold no picture, left out", item.name)
             elif item.label.casefold() in UNLABELLED:
-                odd.add("rows without a label, left out", item.name)
+                diagnostics.add("rows without a label, left out", item.name)
             else:
                 items.append(item)
-                places.append((contents, row))
-    called = next(iter(files))
-    words = [item.label for item in items]
-    words = tidy(words) if all_names else labels_of(words, called, odd)
-    if len({*words}) < 2:
-        found = f"one, {words[0]}" if words else "; ".join(odd.lines()) or "no rows"
-        raise DataError(f"{called}: expected pictures of two classes at least, but found {found}")
+                locations.append((contents, row))
+    first_name = next(iter(files))
+    labels = [item.label for item in items]
+    labels = normalise_integer_labels(labels) if all_names else unify_label_spellings(labels, first_name, diagnostics)
+    if len({*labels}) < 2:
+        problem = f"one, {labels[0]}" if labels else "; ".join(diagnostics.lines()) or "no rows"
+        raise DataError(f"{first_name}: expected pictures of two classes at least, but found {problem}")
 
-    def content(number: int) -> bytes:
-        column, row = places[number]
+    def content(index: int) -> bytes:
+        column, row = locations[index]
         return bytes(column[row].as_py())
 
-    items = [item._replace(label=word) for item, word in zip(items, words, strict=True)]
-    return Source(items, Pictures(content, [item.name for item in items]), odd)
+    items = [item._replace(label=label_text) for item, label_text in zip(items, labels, strict=True)]
+    return Source(items, Pictures(content, [item.name for item in items]), diagnostics)
 
 
-def rows_of_parquet(files: Mapping[str, Path]) -> list[list[str]]:
+def read_parquet_rows(files: Mapping[str, Path]) -> list[list[str]]:
     """Return the header and the rows of all files as text. See `from_parquet` for `files` and the errors."""
     titles, columns = _table(files)
     return [titles, *map(list, zip(*map(as_text, columns), strict=True))]
 
 
 @contextmanager
-def _clear_errors(path: Path) -> Iterator[None]:
+def _translate_errors(path: Path) -> Iterator[None]:
     try:
         from pyarrow import ArrowException
     except ImportError as error:
@@ -108,7 +118,9 @@ def _partitions(name: str) -> dict[str, str]:
     """Parse the Hive partition columns and their values from a path such as site=north/year=2024/0.parquet."""
     pairs = (normalised("NFC", folder).partition("=") for folder in name.split("/")[:-1])
     return {
-        unquote(head): "" if cell == NO_VALUE else unquote(cell) for head, is_pair, cell in pairs if head and is_pair
+        unquote(header): "" if cell == NO_VALUE else unquote(cell)
+        for header, is_pair, cell in pairs
+        if header and is_pair
     }
 
 
@@ -117,29 +129,29 @@ def _schema(name: str, path: Path) -> Any:
     from pyarrow import field, parquet, string
 
     schema = parquet.read_schema(path)
-    for head in _partitions(name):
-        schema = schema if head in schema.names else schema.append(field(head, string()))
+    for header in _partitions(name):
+        schema = schema if header in schema.names else schema.append(field(header, string()))
     return schema
 
 
-def _read(name: str, path: Path, heads: list[str] | None = None) -> Any:
+def _read(name: str, path: Path, headers: list[str] | None = None) -> Any:
     """Read the given columns of a file (all by default), and append its partition columns."""
     from pyarrow import parquet, repeat
 
     with parquet.ParquetFile(path) as file:
-        table = file.read(heads and [head for head in heads if head in file.schema_arrow.names])
-    for head, cell in _partitions(name).items():
-        table = table if head in table.column_names else table.append_column(head, repeat(cell, len(table)))
+        table = file.read(headers and [header for header in headers if header in file.schema_arrow.names])
+    for header, cell in _partitions(name).items():
+        table = table if header in table.column_names else table.append_column(header, repeat(cell, len(table)))
     return table
 
 
 def _index_columns(schema: Any) -> list[str]:
     """Return the columns that store a pandas index. A RangeIndex is stored only as metadata."""
     try:
-        noted = [*parse_json((schema.metadata or {})[b"pandas"])["index_columns"]]
+        index_names = [*parse_json((schema.metadata or {})[b"pandas"])["index_columns"]]
     except (KeyError, ValueError, TypeError):
-        noted = []
-    return [head for head in schema.names if head in noted or UNNAMED_INDEX.fullmatch(head)]
+        index_names = []
+    return [header for header in schema.names if header in index_names or UNNAMED_INDEX.fullmatch(header)]
 
 
 def _values(column: Any) -> list[Any]:
@@ -155,19 +167,19 @@ def _values(column: Any) -> list[Any]:
     return list(column.to_pylist())
 
 
-def _picture_column(schema: Any, wanted: str) -> str:
+def _picture_column(schema: Any, label_option: str) -> str:
     """Return the name of the binary or struct column that holds the pictures, or "" if there is none."""
     from pyarrow import types
 
-    found = {
-        field.name: (types.is_struct(field.type), plain(field.name) in IMAGE_WORDS)
+    scores = {
+        field.name: (types.is_struct(field.type), normalise_title(field.name) in IMAGE_WORDS)
         for field in schema
         if types.is_binary(field.type)
         or types.is_large_binary(field.type)
         or (types.is_struct(field.type) and field.type.get_field_index("bytes") >= 0)
-        if plain(field.name) not in (*LABEL_WORDS, plain(wanted))
+        if normalise_title(field.name) not in (*LABEL_WORDS, normalise_title(label_option))
     }
-    return max(found, key=found.__getitem__, default="")
+    return max(scores, key=scores.__getitem__, default="")
 
 
 def _contents(column: Any) -> Any:
@@ -176,27 +188,29 @@ def _contents(column: Any) -> Any:
     return compute.struct_field(column, "bytes") if types.is_struct(column.type) else column
 
 
-def _label_column(schema: Any, name: str, wanted: str, odd: Oddities) -> str | None:
+def _label_column(schema: Any, name: str, label_option: str, diagnostics: Oddities) -> str | None:
     """Return the requested or label-like column, or else the first with class names, or None. Raises DataError."""
-    found = label_column(schema.names, wanted, name)
-    if found is not None:
-        return str(schema.names[found])
-    named = [each for each in schema.names if _class_names(schema).get(each)]
-    if len(named) > 1:
-        odd.add(f"column used as the label, out of {', '.join(named)} (--label chooses another)", named[0])
-    return next(iter(named), None)
+    index = label_column(schema.names, label_option, name)
+    if index is not None:
+        return str(schema.names[index])
+    class_columns = [title for title in schema.names if _class_names(schema).get(title)]
+    if len(class_columns) > 1:
+        diagnostics.add(
+            f"column used as the label, out of {', '.join(class_columns)} (--label chooses another)", class_columns[0]
+        )
+    return next(iter(class_columns), None)
 
 
 def _class_names(schema: Any) -> dict[str, list[str]]:
     """Return the class names of each integer label column, from the Hugging Face metadata."""
     try:
         features = parse_json((schema.metadata or {})[b"huggingface"])["info"]["features"]
-        return {column: [*notes["names"]] for column, notes in features.items() if "names" in notes}
+        return {column: [*metadata["names"]] for column, metadata in features.items() if "names" in metadata}
     except (KeyError, ValueError, TypeError, AttributeError):
         return {}
 
 
-def _word(value: Any, names: list[str]) -> str:
+def _label_text(value: Any, names: list[str]) -> str:
     """Convert a label to text, or to "" if it is missing. Hugging Face writes -1 for withheld labels."""
     if isinstance(value, list) and len(value) == 1:
         value = value[0]
@@ -207,56 +221,66 @@ def _word(value: Any, names: list[str]) -> str:
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
 
 
-def _from_numbers(files: Mapping[str, Path], odd: Oddities, wanted: str, options: ReadOptions) -> Source:
+def _from_numbers(files: Mapping[str, Path], diagnostics: Oddities, label_option: str, options: ReadOptions) -> Source:
     """Read tabular data. The pandas index is dropped, because it reveals the order in which rows were collected."""
-    called, path = next(iter(files.items()))
-    schema = _schema(called, path)
-    label = label_column(schema.names, wanted, called) if plain(wanted) in {"", *map(plain, schema.names)} else None
+    first_name, path = next(iter(files.items()))
+    schema = _schema(first_name, path)
+    label = (
+        label_column(schema.names, label_option, first_name)
+        if normalise_title(label_option) in {"", *map(normalise_title, schema.names)}
+        else None
+    )
     index = [
-        head
-        for head in _index_columns(schema)
-        if plain(head) not in PART_WORDS and (label is None or head != schema.names[label])
-        if head != options.group and not (options.schema and head in options.schema.columns)
+        header
+        for header in _index_columns(schema)
+        if normalise_title(header) not in SPLIT_TITLES and (label is None or header != schema.names[label])
+        if header != options.group and not (options.schema and header in options.schema.columns)
     ]
-    odd.add(f"columns of {called} that are pandas' index, left out (reset_index() makes them features)", *index)
-    return table_source(Table(*_table(files, index), Dialect(format="parquet")), called, odd, wanted, options)
+    diagnostics.add(
+        f"columns of {first_name} that are pandas' index, left out (reset_index() makes them features)", *index
+    )
+    return table_source(
+        Table(*_table(files, index), Dialect(format="parquet")), first_name, diagnostics, label_option, options
+    )
 
 
-def _table(files: Mapping[str, Path], without: Collection[str] = ()) -> tuple[list[str], list[Cells]]:
+def _table(files: Mapping[str, Path], excluded: Collection[str] = ()) -> tuple[list[str], list[Cells]]:
     """Concatenate the files and return the column names and columns. Raises DataError."""
-    called, path = next(iter(files.items()))
-    with _clear_errors(path):
-        heads = _kept(_schema(called, path).names, without)
-    found: list[list[list[Cells]]] = [[] for _ in heads]  # by column and file
+    first_name, path = next(iter(files.items()))
+    with _translate_errors(path):
+        headers = _filter_headers(_schema(first_name, path).names, excluded)
+    column_parts: list[list[list[Cells]]] = [[] for _ in headers]  # by column and file
     for name, path in files.items():
-        with _clear_errors(path):
+        with _translate_errors(path):
             table = _read(name, path)
-            if (own := _kept(table.column_names, without)) != heads:
-                raise DataError(f"{name}: has the columns {', '.join(own)}; expected {', '.join(heads)}")
+            if (file_headers := _filter_headers(table.column_names, excluded)) != headers:
+                raise DataError(f"{name}: has the columns {', '.join(file_headers)}; expected {', '.join(headers)}")
             names = _class_names(table.schema)
-            columns = [each for head, each in zip(table.column_names, table.columns, strict=True) if head in heads]
+            columns = [
+                column for header, column in zip(table.column_names, table.columns, strict=True) if header in headers
+            ]
             del table  # so that each column's memory is free once it is read
-            for head, parts in zip(reversed(heads), reversed(found), strict=True):
-                parts.append(_columns(columns.pop(), names.get(head, [])))
+            for header, parts in zip(reversed(headers), reversed(column_parts), strict=True):
+                parts.append(_columns(columns.pop(), names.get(header, [])))
     titles: list[str] = []
     joined: list[Cells] = []
-    for head, parts in zip(heads, found, strict=True):
+    for header, parts in zip(headers, column_parts, strict=True):
         width = len(parts[0])
         if any(len(part) != width for part in parts):
-            raise DataError(f"{called}: {head} has lists of other lengths than in other files; expected the same")
-        titles += [head] if width == 1 else [f"{head} {place + 1}" for place in range(width)]
-        joined += [_joined([part[place] for part in parts]) for place in range(width)]
+            raise DataError(f"{first_name}: {header} has lists of other lengths than in other files; expected the same")
+        titles += [header] if width == 1 else [f"{header} {position + 1}" for position in range(width)]
+        joined += [_concatenate([part[position] for part in parts]) for position in range(width)]
     if not joined or not len(joined[0]):
-        raise DataError(f"{called}: a table without rows")
+        raise DataError(f"{first_name}: a table without rows")
     return titles, joined
 
 
-def _kept(heads: Sequence[str], without: Collection[str]) -> list[str]:
+def _filter_headers(headers: Sequence[str], excluded: Collection[str]) -> list[str]:
     """Drop the excluded columns and any unnamed index, which may be present in only some of the files."""
-    return [head for head in heads if head not in without and not UNNAMED_INDEX.fullmatch(head)]
+    return [header for header in headers if header not in excluded and not UNNAMED_INDEX.fullmatch(header)]
 
 
-def _joined(parts: list[Cells]) -> Cells:
+def _concatenate(parts: list[Cells]) -> Cells:
     if len(parts) == 1:
         return parts[0]
     arrays = [part for part in parts if isinstance(part, np.ndarray)]
@@ -284,4 +308,4 @@ def _columns(column: Any, names: list[str]) -> list[Cells]:
         numbers[np.isinf(numbers)] = np.nan
         if types.is_floating(kind) or not (np.abs(numbers) >= LONG_INTEGER).any():
             return [numbers]
-    return [[_word(value, names) for value in _values(column)]]
+    return [[_label_text(value, names) for value in _values(column)]]

@@ -13,20 +13,20 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 # Maps a lower-case split name to whether it is held out, or to None if the split is unlabelled.
-PARTS: dict[str, bool | None] = {
+HELD_OUT_BY_SPLIT: dict[str, bool | None] = {
     **dict.fromkeys(("train", "training"), False),
     **dict.fromkeys(("test", "testing", "val", "valid", "validation", "eval", "dev", "holdout"), True),
     **dict.fromkeys(("unlabelled", "unlabeled", "unsup", "pred", "predict"), None),
 }
 # The additional names here must be a folder's entire name: car_evaluation.csv is not a split.
 SPLITS = {
-    **PARTS,
+    **HELD_OUT_BY_SPLIT,
     **dict.fromkeys(("trainingsdaten", "entrenamiento", "entraînement", "treino", "treinamento", "训练集"), False),
     **dict.fromkeys(("tests", "evaluation", "heldout", "testdaten", "prueba", "teste", "测试集"), True),
     **dict.fromkeys(("validierung", "validación", "validacion", "validação", "validacao", "验证集"), True),
 }
 # Words that are ignored in a split's name, as in training_set.
-EMPTY_WORDS = {
+FILLER_WORDS = {
     *("set", "data", "dataset", "split", "sample", "samples", "file", "files", "x", "y", "image", "images", "img"),
     *("imgs", "picture", "pictures", "pic", "pics", "photo", "photos"),
 }
@@ -42,7 +42,7 @@ UNSORTED = re.compile(
     r"|unlabell?ed|inbox|test|validation|(neuer ordner|nouveau dossier|nueva carpeta|新建文件夹|новая папка)( \d+)?"
 )
 # Generic names. These can be classes ("phone" next to "cup"), but not if every folder has such a name.
-ANONYMOUS = re.compile(
+GENERIC_NAME = re.compile(
     rf"{MONTH}|(spring|summer|autumn|fall|winter) {YEAR}|.*\b{YEAR} \d\d \d\d\b.*"
     r"|(\w+ ?s |my |old |new |from )?((i|smart|cell)?phone|ipad|camera|webcam|dslr|gopro|sd card)( \d.*| [a-z])?"
     r"|(pixel|galaxy|canon|nikon) (\w+ )?\d.*|(tablet|drone|scanner|android|mobile|cam|device|set)( \d+)?"
@@ -52,10 +52,12 @@ ANONYMOUS = re.compile(
 )
 MONTH_OR_DAY = re.compile(rf"(.*/)?{YEAR}/(0[1-9]|1[0-2])(/[0-3]\d)?")  # a whole path: 2024/05/17
 IDENTIFIER = re.compile(r"[0-9a-f-]{20,}")  # a UUID or a checksum
-BINS = re.compile(r"(recently )?deleted( items| photos| files)?|recycle bin|thumbnails?|duplicates|ipod photo cache")
+DISCARD_FOLDERS = re.compile(
+    r"(recently )?deleted( items| photos| files)?|recycle bin|thumbnails?|duplicates|ipod photo cache"
+)
 COPIED = re.compile(r"(.+?)( ?\(\d+\)|[ _-]+(copy|kopie|copie|copia)( \d+)?)", re.IGNORECASE)  # as file managers do
 TRASH = {"trash", "bin", "papierkorb", "corbeille", "papelera", "cestino", "prullenbak"}
-WASTE = re.compile(
+WASTE_CLASSES = re.compile(
     r"recycl|compost|cardboard|plastic|paper|glass|metal|organic|clean|waste|bottle|chair|(no|not|non) ?trash"
 )
 
@@ -72,7 +74,7 @@ class Role(NamedTuple):
     name: str = ""
 
 
-def roles(inside: Mapping[str, Collection[str]]) -> dict[str, Role]:
+def partition_roles(subfolders: Mapping[str, Collection[str]]) -> dict[str, Role]:
     """Decide whether the folders at one level partition the data.
 
     Args:
@@ -81,33 +83,45 @@ def roles(inside: Mapping[str, Collection[str]]) -> dict[str, Role]:
     Returns:
         Each folder's role, or {} if the folders are classes.
     """
-    words = {name: _words(name) for name in inside}
-    said = {name: [word for word in found if word in PARTS] for name, found in words.items()}
-    rests = {name: tuple(w for w in words[name] if w not in PARTS and w not in EMPTY_WORDS) for name in inside}
-    if len(inside) == 1:
-        ((name, found),) = said.items()
-        return {name: Role(PARTS[found[0]] if len(found) == 1 and not rests[name] else None)}
-    if any(said.values()) and not any(rests.values()):  # train, test and images
-        return {name: Role(PARTS[found[-1]] if found else None) for name, found in said.items()}
-    if all(len(found) == 1 for found in said.values()):
-        signed = {name: _class_in(name) for name in inside}
-        counts = Counter(signed.values())
-        is_finer = len(counts) > len({*rests.values()}) and all(rests.values()) and not any(inside.values())
-        if is_finer and min(counts.values()) > 1:  # train_A+, test_A+, train_A- ...
-            return {name: Role(PARTS[found[0]], signed[name]) for name, found in said.items()}
-        if len({*filter(None, rests.values())}) == 1:  # seg_train and seg_test
-            return {name: Role(PARTS[found[0]]) for name, found in said.items()}
-        if all(rests.values()) and min(Counter(rests.values()).values()) > 1:  # train_cats, test_cats, train_dogs ...
-            return {name: Role(PARTS[found[0]], " ".join(rests[name])) for name, found in said.items()}
-    splits = {name: split_named(name) for name in inside}
+    words = {name: _words(name) for name in subfolders}
+    split_words = {name: [word for word in tokens if word in HELD_OUT_BY_SPLIT] for name, tokens in words.items()}
+    other_words = {
+        name: tuple(w for w in words[name] if w not in HELD_OUT_BY_SPLIT and w not in FILLER_WORDS)
+        for name in subfolders
+    }
+    if len(subfolders) == 1:
+        ((name, tokens),) = split_words.items()
+        return {name: Role(HELD_OUT_BY_SPLIT[tokens[0]] if len(tokens) == 1 and not other_words[name] else None)}
+    if any(split_words.values()) and not any(other_words.values()):  # train, test and images
+        return {name: Role(HELD_OUT_BY_SPLIT[tokens[-1]] if tokens else None) for name, tokens in split_words.items()}
+    if all(len(tokens) == 1 for tokens in split_words.values()):
+        class_names = {name: _strip_split_name(name) for name in subfolders}
+        counts = Counter(class_names.values())
+        differ_in_symbols = (
+            len(counts) > len({*other_words.values()}) and all(other_words.values()) and not any(subfolders.values())
+        )
+        if differ_in_symbols and min(counts.values()) > 1:  # train_A+, test_A+, train_A- ...
+            return {name: Role(HELD_OUT_BY_SPLIT[tokens[0]], class_names[name]) for name, tokens in split_words.items()}
+        if len({*filter(None, other_words.values())}) == 1:  # seg_train and seg_test
+            return {name: Role(HELD_OUT_BY_SPLIT[tokens[0]]) for name, tokens in split_words.items()}
+        if (
+            all(other_words.values()) and min(Counter(other_words.values()).values()) > 1
+        ):  # train_cats, test_cats, train_dogs ...
+            return {
+                name: Role(HELD_OUT_BY_SPLIT[tokens[0]], " ".join(other_words[name]))
+                for name, tokens in split_words.items()
+            }
+    splits = {name: is_held_out_name(name) for name in subfolders}
     others = {name for name, split in splits.items() if split is None}
-    below = {inner for name in inside.keys() - others for inner in inside[name]}
-    if {False, True} <= {*splits.values()} and (others.isdisjoint(below) if below else len(others) < 2):
+    split_subfolders = {inner for name in subfolders.keys() - others for inner in subfolders[name]}
+    if {False, True} <= {*splits.values()} and (
+        others.isdisjoint(split_subfolders) if split_subfolders else len(others) < 2
+    ):
         return {name: Role(split) for name, split in splits.items()}  # train, test and examples
-    is_class = any({"class", "grade", "stage", "type", "label"} & {*found} for found in words.values())
-    has_words = not all(is_anonymous(name) for names in inside.values() for name in names)
-    if are_numbered(inside) and has_words and not is_class and are_repeated(inside.values()):
-        return dict.fromkeys(inside, Role(None))
+    is_class = any({"class", "grade", "stage", "type", "label"} & {*tokens} for tokens in words.values())
+    has_words = not all(is_generic_name(name) for names in subfolders.values() for name in names)
+    if are_numbered(subfolders) and has_words and not is_class and share_subfolders(subfolders.values()):
+        return dict.fromkeys(subfolders, Role(None))
     return {}
 
 
@@ -116,73 +130,87 @@ def are_numbered(names: Collection[str]) -> bool:
     return len(names) > 1 and len({re.sub(r"\d+", "0", name.casefold()) for name in names}) == 1
 
 
-def split_named(name: str) -> bool | None:
+def is_held_out_name(name: str) -> bool | None:
     """Return True if `name` is just the name of a held-out split, False for a training split, and otherwise None."""
-    words = [word for word in _words(name) if word not in EMPTY_WORDS]
+    words = [word for word in _words(name) if word not in FILLER_WORDS]
     return SPLITS.get(words[0]) if len(words) == 1 else None
 
 
 def in_both_splits(folders: Collection[str]) -> set[str]:
     """Return the folder names that occur directly below both train and test, which are probably classes."""
     ends = [folder.split("/")[-2:] for folder in folders if "/" in folder]
-    trained, tested = ({name for outer, name in ends if split_named(outer) is part} for part in (False, True))
-    both = {name for name in trained & tested if not BINS.fullmatch(_spaced(name))}
-    return both if len(both) > 1 and "images" not in map(_spaced, both) else set()
+    train_names, test_names = (
+        {name for outer, name in ends if is_held_out_name(outer) is part} for part in (False, True)
+    )
+    shared_names = {name for name in train_names & test_names if not DISCARD_FOLDERS.fullmatch(_normalise_name(name))}
+    return shared_names if len(shared_names) > 1 and "images" not in map(_normalise_name, shared_names) else set()
 
 
-def is_anonymous(name: str) -> bool:
+def is_generic_name(name: str) -> bool:
     """Return whether a folder is named after a date, a device, a batch or an item."""
-    plain = _spaced(name)
-    return bool(UNSORTED.fullmatch(plain) or ANONYMOUS.fullmatch(plain) or IDENTIFIER.fullmatch(name.lower()))
+    normalised_name = _normalise_name(name)
+    return bool(
+        UNSORTED.fullmatch(normalised_name)
+        or GENERIC_NAME.fullmatch(normalised_name)
+        or IDENTIFIER.fullmatch(name.lower())
+    )
 
 
-def unsorted_among(names: Collection[str]) -> set[str]:
+def unsorted_folders(names: Collection[str]) -> set[str]:
     """Return the folders of unsorted pictures, such as DCIM or 2024. Next to 500 and 1000, 2000 is not a year."""
-    are_dates = all(is_anonymous(name) for name in names if name[0].isdecimal())
-    return {name for name in names if UNSORTED.fullmatch(_spaced(name)) and (are_dates or not name[0].isdecimal())}
+    are_dates = all(is_generic_name(name) for name in names if name[0].isdecimal())
+    return {
+        name for name in names if UNSORTED.fullmatch(_normalise_name(name)) and (are_dates or not name[0].isdecimal())
+    }
 
 
-def is_bin(name: str, folders: Collection[str]) -> bool:
+def is_discard_folder(name: str, folders: Collection[str]) -> bool:
     """Return whether a folder holds deleted or derived pictures. Next to "glass" and "paper", "trash" is a class."""
-    plain = _spaced(name)
-    others = map(_spaced, folders)
-    if plain in TRASH:
-        return not any(map(WASTE.match, others))
-    if plain == "archive":
+    normalised_name = _normalise_name(name)
+    others = map(_normalise_name, folders)
+    if normalised_name in TRASH:
+        return not any(map(WASTE_CLASSES.match, others))
+    if normalised_name == "archive":
         return any(other.startswith(("google ", "photos from ")) for other in others)
-    if plain in ("masks", "annotations", "segmentations", "ground truth"):
-        return "images" in others or (plain == "ground truth" and "test" in folders)
-    return bool(BINS.fullmatch(plain))
+    if normalised_name in ("masks", "annotations", "segmentations", "ground truth"):
+        return "images" in others or (normalised_name == "ground truth" and "test" in folders)
+    return bool(DISCARD_FOLDERS.fullmatch(normalised_name))
 
 
-def doubtful_among(classes: Collection[str]) -> list[str]:
+def suspicious_classes(classes: Collection[str]) -> list[str]:
     """Return class names that may be mistakes, such as "iPhone 13", "images" or "cat (1)", but not "phone" or "May"."""
-    plain = {name for name in classes if name.isalnum() and name.casefold() not in ("images", "photos", "pictures")}
-    found = {name for name in classes if is_bin(name, classes) or (is_anonymous(name) and name not in plain)}
-    found |= {name for name in classes if (copy := COPIED.fullmatch(name)) and copy[1] in classes}
-    if sum(bool(WASTE.match(_spaced(name))) for name in classes) < min(2, len(classes) - 1):
-        found |= {name for name in classes if _spaced(name) in TRASH}
-    return sorted(found | unsorted_among(classes) - {"test"})
+    simple_names = {
+        name for name in classes if name.isalnum() and name.casefold() not in ("images", "photos", "pictures")
+    }
+    suspicious_names = {
+        name
+        for name in classes
+        if is_discard_folder(name, classes) or (is_generic_name(name) and name not in simple_names)
+    }
+    suspicious_names |= {name for name in classes if (copy := COPIED.fullmatch(name)) and copy[1] in classes}
+    if sum(bool(WASTE_CLASSES.match(_normalise_name(name))) for name in classes) < min(2, len(classes) - 1):
+        suspicious_names |= {name for name in classes if _normalise_name(name) in TRASH}
+    return sorted(suspicious_names | unsorted_folders(classes) - {"test"})
 
 
-def _spaced(name: str) -> str:
+def _normalise_name(name: str) -> str:
     return " ".join(re.findall(r"\d+|[^\W\d_]+", name.casefold()))
 
 
-def part_of(name: str) -> bool | None:
+def is_held_out_path(name: str) -> bool | None:
     """Return whether a file is held out according to the last split name in its path, or None if there is none."""
-    return next((PARTS[word] for word in reversed(_words(name)) if word in PARTS), None)
+    return next((HELD_OUT_BY_SPLIT[word] for word in reversed(_words(name)) if word in HELD_OUT_BY_SPLIT), None)
 
 
-def _class_in(name: str) -> str:
+def _strip_split_name(name: str) -> str:
     """Remove the split from a folder name, keeping digits and signs: train_CD4- becomes cd4-."""
-    word = "|".join(sorted(PARTS, key=len, reverse=True))
+    word = "|".join(sorted(HELD_OUT_BY_SPLIT, key=len, reverse=True))
     return re.sub(rf"^({word})[ _.-]?|[ _.-]?({word})$|[ _.-]({word})(?=[ _.-])", "", name.casefold(), count=1)
 
 
-def are_repeated(inside: Collection[Collection[str]]) -> bool:
+def share_subfolders(subfolders: Collection[Collection[str]]) -> bool:
     """Return whether at least half of the subfolder names occur in more than one parent folder."""
-    counts = Counter(name.casefold() for names in inside for name in set(names))
+    counts = Counter(name.casefold() for names in subfolders for name in set(names))
     return len(counts) > 1 and 2 * sum(count > 1 for count in counts.values()) >= len(counts)
 
 
@@ -191,6 +219,10 @@ def _words(name: str) -> Sequence[str]:
     words: list[str] = []
     for word in re.findall(r"[^\W\d_]+", re.sub(r"(?<=[^\W\d_A-Z])(?=[A-Z])", " ", name)):
         word = word.casefold()
-        joined = [(part, word.replace(part, "", 1)) for part in PARTS if word.startswith(part) or word.endswith(part)]
-        words += next(((part, rest) for part, rest in joined if rest in EMPTY_WORDS), (word,))
+        joined = [
+            (part, word.replace(part, "", 1))
+            for part in HELD_OUT_BY_SPLIT
+            if word.startswith(part) or word.endswith(part)
+        ]
+        words += next(((part, rest) for part, rest in joined if rest in FILLER_WORDS), (word,))
     return words

@@ -5,49 +5,49 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import PurePosixPath
 
-from gossip.data.sources.from_folders import PACKED
-from gossip.data.sources.from_names import label_by_own_name
+from gossip.data.sources.from_folders import ARCHIVE_ENDING
+from gossip.data.sources.from_names import label_by_file_name
 from gossip.data.sources.labels import declared_labels
-from gossip.data.sources.parts import part_of, split_named
+from gossip.data.sources.parts import is_held_out_name, is_held_out_path
 from gossip.data.sources.schema import PhotoLayout, Schema
 from gossip.data.sources.source import Item, Oddities, in_order
 from gossip.data.sources.trees import Tree
 
 LAYOUTS = ("folder:1", "folder:2", "folder:3", "folder", "folder:-1", "folder:1+2", "folder:2+3", "filename")
-SAMPLED = 2_000  # photos on which a layout is tried
+SAMPLED_PHOTOS = 2_000  # photos on which a layout is tried
 
 
 def label_by_layout(tree: Tree, names: Sequence[str], layout: PhotoLayout, classes: Sequence[str]) -> list[Item]:
     """Return an item for each of the photos `names` whose path has one of the classes where the layout expects it."""
     folders = {name: _folders(tree.with_archive(name)) for name in names}
     if layout.label == "filename":
-        candidates = {item.name: [item.label] for item in label_by_own_name(names, Oddities(), is_wanted=True)}
+        candidates = {item.name: [item.label] for item in label_by_file_name(names, Oddities(), is_requested=True)}
     else:
         candidates = {name: _at_levels(path, layout.label) for name, path in folders.items()}
     texts = list({text for photo_texts in candidates.values() for text in photo_texts})
-    class_of = dict(zip(texts, declared_labels(texts, classes), strict=True))
+    class_by_text = dict(zip(texts, declared_labels(texts, classes), strict=True))
     items = []
     for name, photo_texts in candidates.items():
-        if text := next(filter(class_of.get, photo_texts), ""):
+        if text := next(filter(class_by_text.get, photo_texts), ""):
             others = [folder for folder in folders[name] if folder != text]
-            items.append(Item(name, class_of[text], is_in_test_folder(others) if layout.split else None))
+            items.append(Item(name, class_by_text[text], is_in_test_folder(others) if layout.split else None))
     return items
 
 
 def is_in_test_folder(folders: Sequence[str]) -> bool:
     """Return whether the innermost of these folders that names a split names a held-out one."""
     for folder in reversed(folders):
-        for side in (split_named(folder), part_of(folder)):
-            if side is not None:
-                return side
+        for is_held_out in (is_held_out_name(folder), is_held_out_path(folder)):
+            if is_held_out is not None:
+                return is_held_out
     return False
 
 
-def schema_of_photos(tree: Tree, items: Sequence[Item]) -> Schema | None:
+def infer_photo_schema(tree: Tree, items: Sequence[Item]) -> Schema | None:
     """Return a schema that gives these items their classes and splits, or None if no layout does."""
     classes = in_order({item.label for item in items})
     has_split = len({bool(item.is_held_out) for item in items}) > 1
-    sample = items[:: 1 + len(items) // SAMPLED]
+    sample = items[:: 1 + len(items) // SAMPLED_PHOTOS]
     expected = [Item(item.name, item.label, bool(item.is_held_out) if has_split else None) for item in sample]
     for label in LAYOUTS:
         layout = PhotoLayout(label=label, split=has_split)
@@ -61,7 +61,7 @@ def schema_of_photos(tree: Tree, items: Sequence[Item]) -> Schema | None:
 
 
 def _folders(path: str) -> list[str]:
-    return [PACKED.sub("", folder, count=1) for folder in PurePosixPath(path).parent.parts]
+    return [ARCHIVE_ENDING.sub("", folder, count=1) for folder in PurePosixPath(path).parent.parts]
 
 
 def _at_levels(folders: list[str], label: str) -> list[str]:

@@ -14,7 +14,7 @@ PICTURE_SUFFIXES = {
 }  # fmt: skip
 ARCHIVE_SUFFIXES = (".zip", ".tm", ".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tbz2", ".tar.xz", ".txz")
 HEAD_BYTES = 132  # DICOM's signature ends there
-READABLE = re.compile(
+PICTURE_SIGNATURE = re.compile(
     rb"\xff\xd8\xff|\x89PNG|GIF8[79]a|BM.{4}\0{4}|RIFF.{4}WEBP|II[*+]\0(?!.{4}CR)|MM\0[*+]|.{4}ftypavi[fs]"
     rb"|P[1-6]\s+(#|\d+\s+\d)",
     re.DOTALL,
@@ -26,8 +26,8 @@ OTHER_FORMATS = "pictures of kinds that cannot be read here; export them as JPEG
 PLACEHOLDERS = "placeholders of files that are in the cloud; download them"
 VIDEOS = "videos"
 ARCHIVES = "archives beside the pictures; unpack them to use them"
-CLOSED = "files that cannot be opened"
-MISSED = (RAW, OTHER_FORMATS, PLACEHOLDERS, CLOSED)  # these may be photos that their owner expects to be read
+CANNOT_OPEN = "files that cannot be opened"
+MISSED = (RAW, OTHER_FORMATS, PLACEHOLDERS, CANNOT_OPEN)  # these may be photos that their owner expects to be read
 
 # The suffix takes precedence: most raw photos are TIFF files, of which Pillow would read only the thumbnail.
 SUFFIXES = {
@@ -53,7 +53,7 @@ def is_picture(name: str) -> bool:
     return bool(stem) and f".{end.lower()}" in PICTURE_SUFFIXES
 
 
-def why_left_out(name: str, read: Callable[[str, int], bytes]) -> str:
+def skip_reason(name: str, read: Callable[[str, int], bytes]) -> str:
     """Return the reason to skip a file, or "" if it is a picture.
 
     Files with a picture suffix are not opened here; invalid ones are caught when they are decoded.
@@ -64,24 +64,28 @@ def why_left_out(name: str, read: Callable[[str, int], bytes]) -> str:
     """
     if is_picture(name):
         return ""
-    named = BY_SUFFIX.get(name.rpartition(".")[2].lower(), "")
-    if named in (NO_PICTURES, PLACEHOLDERS):
-        return named
+    suffix_reason = BY_SUFFIX.get(name.rpartition(".")[2].lower(), "")
+    if suffix_reason in (NO_PICTURES, PLACEHOLDERS):
+        return suffix_reason
     try:
         head = read(name, HEAD_BYTES)
     except DataError:
-        return CLOSED
-    if READABLE.match(head) and not (named and head.startswith((b"II", b"MM"))):
+        return CANNOT_OPEN
+    if PICTURE_SIGNATURE.match(head) and not (suffix_reason and head.startswith((b"II", b"MM"))):
         return ""
-    return named or by_signature(head) or (ARCHIVES if name.lower().endswith(ARCHIVE_SUFFIXES) else NO_PICTURES)
+    return (
+        suffix_reason
+        or signature_skip_reason(head)
+        or (ARCHIVES if name.lower().endswith(ARCHIVE_SUFFIXES) else NO_PICTURES)
+    )
 
 
-def by_signature(head: bytes) -> str:
+def signature_skip_reason(head: bytes) -> str:
     """Return the reason to skip a file based on its magic bytes, or "" if they give none."""
-    found = (reason for reason, signature in SIGNATURES.items() if re.match(signature, head, re.DOTALL))
-    return "" if READABLE.match(head) else next(found, "")
+    reasons = (reason for reason, signature in SIGNATURES.items() if re.match(signature, head, re.DOTALL))
+    return "" if PICTURE_SIGNATURE.match(head) else next(reasons, "")
 
 
-def why_hidden(name: str) -> str:
+def hidden_file_reason(name: str) -> str:
     """Return the reason to skip a hidden file. iCloud replaces an offloaded photo with .IMG_1.jpg.icloud."""
     return PLACEHOLDERS if name.endswith(".icloud") and "/._" not in f"/{name}" else HIDDEN

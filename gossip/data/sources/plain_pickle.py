@@ -27,11 +27,11 @@ ARRAY = "_reconstruct"
 DTYPE = "dtype"
 NUMBER_MAX = 2**64
 DEPTH_MAX = 8  # nesting depth; images stored as lists need 5
-INNER_MAX = 2_000_000  # lists, tuples and the like in one file
+CONTAINERS_MAX = 2_000_000  # lists, tuples and the like in one file
 _MARK = object()
 
 
-class _Described:
+class _NumpyCall:
     """A recorded call that constructs a NumPy array or dtype. The BUILD opcode fills in its state."""
 
     __slots__ = ("arguments", "name", "state")
@@ -57,16 +57,16 @@ class _Described:
 def read_plain_pickle(content: bytes, name: str) -> dict[str, Any]:
     """Parse a pickled dictionary and decode its keys to strings. Raises DataError for any other content."""
     try:
-        found = _run(content)
-        if _size(found, {}, DEPTH_MAX) > 2 * len(content):  # without repetition each value takes a byte at least
+        document = _run(content)
+        if _size(document, {}, DEPTH_MAX) > 2 * len(content):  # without repetition each value takes a byte at least
             raise ValueError("the same lists again and again")
-        return {_text(key): _plain(value) for key, value in found.items()}
+        return {_text(key): _decode_value(value) for key, value in document.items()}
     except (ValueError, KeyError, IndexError, TypeError, AttributeError, StopIteration) as error:
         raise DataError(f"{name}: not a pickle of plain values and arrays; nothing else is read from one") from error
 
 
-def _size(value: Any, known: dict[int, int], levels: int) -> int:
-    """Count the elements of a nested value, including repeats. `known` caches the counts by object id.
+def _size(value: Any, size_cache: dict[int, int], levels: int) -> int:
+    """Count the elements of a nested value, including repeats. `size_cache` caches the counts by object id.
 
     Raises ValueError if the value is recursive or nested deeper than `levels`.
     """
@@ -74,92 +74,92 @@ def _size(value: Any, known: dict[int, int], levels: int) -> int:
         return 1
     if not levels:
         raise ValueError("lists that nest too deeply")
-    if id(value) not in known:
-        inner = value.values() if isinstance(value, dict) else value
-        known[id(value)] = 1 + sum(_size(each, known, levels - 1) for each in inner)
-    return known[id(value)]
+    if id(value) not in size_cache:
+        elements = value.values() if isinstance(value, dict) else value
+        size_cache[id(value)] = 1 + sum(_size(element, size_cache, levels - 1) for element in elements)
+    return size_cache[id(value)]
 
 
 def _run(content: bytes) -> Any:
     """Interpret the opcodes and return the value. Raises ValueError for an unsupported opcode."""
     stack: list[Any] = []
     memo: dict[int, Any] = {}
-    inner_count = 0
+    container_count = 0
 
-    def since_mark() -> list[Any]:
-        begin = next(place for place in range(len(stack) - 1, -1, -1) if stack[place] is _MARK)
-        found = stack[begin + 1 :]
+    def pop_to_mark() -> list[Any]:
+        begin = next(index for index in range(len(stack) - 1, -1, -1) if stack[index] is _MARK)
+        values = stack[begin + 1 :]
         del stack[begin:]
-        return found
+        return values
 
     for code, value, _ in pickletools.genops(content):
-        kind = code.name
+        opcode = code.name
         argument = cast("Any", value)
-        if kind in ("PROTO", "FRAME"):
+        if opcode in ("PROTO", "FRAME"):
             continue
-        if kind == "STOP":
+        if opcode == "STOP":
             return stack[-1]
-        if kind in NUMBERS or kind in TEXTS:
+        if opcode in NUMBERS or opcode in TEXTS:
             if isinstance(argument, int) and abs(argument) > NUMBER_MAX:
                 raise ValueError("a number of many digits")
             stack.append(argument)
             continue
-        if kind in EMPTY or kind in TUPLES or kind in ("TUPLE", "LIST", "DICT", "REDUCE"):
-            inner_count += 1
-            if inner_count > INNER_MAX:
-                raise ValueError(f"more than {INNER_MAX:,} lists")
-        if kind == "MARK":
+        if opcode in EMPTY or opcode in TUPLES or opcode in ("TUPLE", "LIST", "DICT", "REDUCE"):
+            container_count += 1
+            if container_count > CONTAINERS_MAX:
+                raise ValueError(f"more than {CONTAINERS_MAX:,} lists")
+        if opcode == "MARK":
             stack.append(_MARK)
-        elif kind in CONSTANTS:
-            stack.append(CONSTANTS[kind])
-        elif kind in EMPTY:
-            stack.append(EMPTY[kind]())
-        elif kind in TUPLES:
-            stack[-TUPLES[kind] :] = [tuple(stack[-TUPLES[kind] :])]
-        elif kind == "TUPLE":
-            stack.append(tuple(since_mark()))
-        elif kind in ("LIST", "DICT"):
-            inner = since_mark()
-            stack.append(inner if kind == "LIST" else _pairs(inner))
-        elif kind == "MEMOIZE":
+        elif opcode in CONSTANTS:
+            stack.append(CONSTANTS[opcode])
+        elif opcode in EMPTY:
+            stack.append(EMPTY[opcode]())
+        elif opcode in TUPLES:
+            stack[-TUPLES[opcode] :] = [tuple(stack[-TUPLES[opcode] :])]
+        elif opcode == "TUPLE":
+            stack.append(tuple(pop_to_mark()))
+        elif opcode in ("LIST", "DICT"):
+            elements = pop_to_mark()
+            stack.append(elements if opcode == "LIST" else _build_dict(elements))
+        elif opcode == "MEMOIZE":
             memo[len(memo)] = stack[-1]
-        elif kind in ("PUT", "BINPUT", "LONG_BINPUT"):
+        elif opcode in ("PUT", "BINPUT", "LONG_BINPUT"):
             memo[argument] = stack[-1]
-        elif kind in ("GET", "BINGET", "LONG_BINGET"):
+        elif opcode in ("GET", "BINGET", "LONG_BINGET"):
             stack.append(memo[argument])
-        elif kind in ("APPEND", "APPENDS"):
-            inner = since_mark() if kind == "APPENDS" else [stack.pop()]
-            stack[-1].extend(inner)
-        elif kind in ("SETITEM", "SETITEMS"):
-            inner = since_mark() if kind == "SETITEMS" else [stack.pop(-2), stack.pop()]
-            stack[-1].update(_pairs(inner))
-        elif kind in ("GLOBAL", "STACK_GLOBAL"):
-            module, name = argument.split(" ") if kind == "GLOBAL" else (stack.pop(-2), stack.pop())
+        elif opcode in ("APPEND", "APPENDS"):
+            elements = pop_to_mark() if opcode == "APPENDS" else [stack.pop()]
+            stack[-1].extend(elements)
+        elif opcode in ("SETITEM", "SETITEMS"):
+            elements = pop_to_mark() if opcode == "SETITEMS" else [stack.pop(-2), stack.pop()]
+            stack[-1].update(_build_dict(elements))
+        elif opcode in ("GLOBAL", "STACK_GLOBAL"):
+            module, name = argument.split(" ") if opcode == "GLOBAL" else (stack.pop(-2), stack.pop())
             if (module.partition(".")[0], name) not in (("numpy", ARRAY), ("numpy", DTYPE), ("numpy", "ndarray")):
                 raise ValueError(name)
             stack.append(name)
-        elif kind == "REDUCE":
+        elif opcode == "REDUCE":
             arguments = stack.pop()
-            stack[-1] = _Described(stack[-1], arguments)
-        elif kind == "BUILD":
+            stack[-1] = _NumpyCall(stack[-1], arguments)
+        elif opcode == "BUILD":
             state = stack.pop()
             stack[-1].state = state
         else:
-            raise ValueError(kind)
+            raise ValueError(opcode)
     raise ValueError("no end")
 
 
-def _pairs(inner: list[Any]) -> dict[Any, Any]:
+def _build_dict(elements: list[Any]) -> dict[Any, Any]:
     """Build a dict from alternating keys and values. Keys must be scalars: hashing a deep tuple can crash Python."""
-    if not all(isinstance(key, str | bytes | int | float | None) for key in inner[::2]):
+    if not all(isinstance(key, str | bytes | int | float | None) for key in elements[::2]):
         raise TypeError("a key that is no text")
-    return dict(zip(inner[::2], inner[1::2], strict=True))
+    return dict(zip(elements[::2], elements[1::2], strict=True))
 
 
-def _plain(value: Any) -> Any:
-    if isinstance(value, _Described):
+def _decode_value(value: Any) -> Any:
+    if isinstance(value, _NumpyCall):
         return value.value()
-    return [_text(each) for each in value] if isinstance(value, list) else _text(value)
+    return [_text(element) for element in value] if isinstance(value, list) else _text(value)
 
 
 def _text(value: Any) -> Any:

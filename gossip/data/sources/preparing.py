@@ -40,12 +40,12 @@ from gossip.data.images import Fit, Shape
 from gossip.data.previews import SHAPE as PREVIEW_SHAPE
 from gossip.data.previews import as_preview, write_previews
 from gossip.data.recipes import Dtype, Format, Recipe, RecipeFile
-from gossip.data.sources.account import ACCOUNT, UNREADABLE
-from gossip.data.sources.copies import COMPARED_MOST, Lookalikes, in_bursts, look_the_same
+from gossip.data.sources.account import FILE_SUMMARY_NAME, UNREADABLE
+from gossip.data.sources.copies import PAIRWISE_SAMPLES_MAX, DuplicateFinder, find_leaked_frames, is_duplicate_pair
 from gossip.data.sources.equal_rows import held_out_by_content
 from gossip.data.sources.groups import held_out_by_group
-from gossip.data.sources.picture_files import by_signature
-from gossip.data.sources.source import HELD_OUT_FROM, Photos, Reader, Source, in_order
+from gossip.data.sources.picture_files import signature_skip_reason
+from gossip.data.sources.source import HELD_OUT_CLASS_SIZE_MIN, Photos, Reader, Source, in_order
 from gossip.errors import DataError, cause
 from gossip.platforms.limits import available_cores
 from gossip.util.atomic_files import write_atomically
@@ -55,17 +55,17 @@ from gossip.util.text import parse_json
 CHUNK_BYTES = 4 << 20
 CHUNKS = 64
 JOURNAL = "unfinished.jsonl"
-SAMPLED = 200  # items whose size is looked up before one is chosen for all
+SAMPLED_ITEMS = 200  # items whose size is looked up before one is chosen for all
 SIDE = 64  # default image height and width in pixels
-SIDE_OF_MANY = 32
-MANY = 20_000  # items from which a data set counts as large
+LARGE_SET_SIDE = 32
+LARGE_SET_ITEMS = 20_000  # items from which a data set counts as large
 HELD_OUT = 0.2
-HELD_OUT_OF_MANY = 0.1
+LARGE_SET_HELD_OUT = 0.1
 HELD_OUT_MAX = 10_000
-PHOTO_SIDE_LEAST = 32  # pixels; smaller images, such as digits, are often nearly equal without being copies
-AHEAD = 2  # batches that are decoded ahead of the one being written
-TIMED = 8  # items that are decoded to estimate the total time
-BURSTS = (
+PHOTO_SIDE_MIN = 32  # pixels; smaller images, such as digits, are often nearly equal without being copies
+PREFETCH_BATCHES = 2  # batches that are decoded ahead of the one being written
+TIMED_ITEMS = 8  # items that are decoded to estimate the total time
+VIDEO_FRAMES_WARNING = (
     "most held-out pictures nearly repeat a training picture, as in a video, so the accuracy is too high; for a fair "
     "one, put separate recordings into folders train and test. Examples"
 )
@@ -74,7 +74,7 @@ Report = Callable[[int, int], None]
 """A progress callback, called with the number of finished items and the total."""
 
 
-class Decoded(NamedTuple):
+class DecodedBatch(NamedTuple):
     """A decoded batch in chunk format. `unreadable` maps the positions of skipped items to their errors."""
 
     content: bytes
@@ -100,18 +100,18 @@ Wishes = ImageOptions  # its name up to version 0.3.0
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Plan:
-    """The layout of the data set that `prepare` will write. `lots` holds the split and item indices of each chunk."""
+    """The layout of the data set that `prepare` will write. `batches` holds each chunk's split and item indices."""
 
     source: Source
     options: ImageOptions
     shape: Shape
     classes: tuple[str, ...]
-    lots: Sequence[tuple[Part, Sequence[int]]]
+    batches: Sequence[tuple[Part, Sequence[int]]]
     dtype: Dtype = "uint8"
 
     @property
     def samples(self) -> int:
-        return sum(len(picked) for _, picked in self.lots)
+        return sum(len(item_indices) for _, item_indices in self.batches)
 
     @property
     def bytes(self) -> int:
@@ -120,12 +120,12 @@ class Plan:
 
     def seconds(self) -> float:
         """Estimate the preparation time, excluding any backbone, by decoding a few items."""
-        began = time.perf_counter()
-        numbers = self.source.sampled(TIMED)
-        for number in numbers:
+        start_time = time.perf_counter()
+        indices = self.source.sampled(TIMED_ITEMS)
+        for index in indices:
             with contextlib.suppress(DataError, OSError):  # `prepare` reports both
-                self.source.reader.pixels(number, self.shape, self.options.fit)
-        return (time.perf_counter() - began) / len(numbers) * self.samples / available_cores()
+                self.source.reader.pixels(index, self.shape, self.options.fit)
+        return (time.perf_counter() - start_time) / len(indices) * self.samples / available_cores()
 
 
 def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> Plan:
@@ -141,22 +141,29 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
     """
     shape = _shape(source, options)
     dtype = source.dtype if source.dtype != "uint8" and shape == source.reader.shape(0) else "uint8"
-    held_out = {number for number, item in enumerate(source.items) if item.is_held_out}
+    held_out = {index for index, item in enumerate(source.items) if item.is_held_out}
     has_split = 0 < len(held_out) < len(source.items)
     if not has_split or (options.held_out is not None and not classes):
         held_out = _held_out_of_member(source, dtype) if classes else _held_out(source, options)
     order = np.random.RandomState(options.seed).permutation(len(source.items))  # a stream that never changes (NEP 19)
     parts: dict[Part, list[int]] = {
-        "test": [number for number in order.tolist() if number in held_out],
-        "train": [number for number in order.tolist() if number not in held_out],
+        "test": [index for index in order.tolist() if index in held_out],
+        "train": [index for index in order.tolist() if index not in held_out],
     }
     if not all(parts.values()):
-        few = f"{len(source.items)} items are too few to hold some out; expected a class with {HELD_OUT_FROM} at least"
-        few += "".join(f"; {line}" for line in source.odd.account(len(source.items)).lines())
-        raise DataError("only one sample: it cannot be trained on and test the model; bring more" if classes else few)
+        message = (
+            f"{len(source.items)} items are too few to hold some out; "
+            f"expected a class with {HELD_OUT_CLASS_SIZE_MIN} at least"
+        )
+        message += "".join(f"; {line}" for line in source.odd.account(len(source.items)).lines())
+        raise DataError(
+            "only one sample: it cannot be trained on and test the model; bring more" if classes else message
+        )
     size = max(1, min(CHUNK_BYTES // sample_bytes(shape, dtype), -(-len(parts["train"]) // CHUNKS)))
-    lots = [(part, parts[part][first : first + size]) for part in PARTS for first in range(0, len(parts[part]), size)]
-    return Plan(source, options, shape, tuple(classes) or _classes(source), lots, dtype)
+    batches = [
+        (part, parts[part][first : first + size]) for part in PARTS for first in range(0, len(parts[part]), size)
+    ]
+    return Plan(source, options, shape, tuple(classes) or _classes(source), batches, dtype)
 
 
 def _classes(source: Source) -> tuple[str, ...]:
@@ -192,7 +199,7 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
         manifest, names = _write_chunks(planned, folder, pool, report)
         account = planned.source.odd.account(sum(chunk.samples for chunk in manifest.chunks))
         content = msgspec.json.format(msgspec.json.encode(manifest, order="sorted"), indent=1)
-        write_atomically(folder / ACCOUNT, json.dumps(msgspec.to_builtins(account)).encode(), durable=False)
+        write_atomically(folder / FILE_SUMMARY_NAME, json.dumps(msgspec.to_builtins(account)).encode(), durable=False)
         write_atomically(folder / NAMES, encoded_names(names, content), durable=False)
         write_atomically(folder / MANIFEST, content, durable=False)
         (folder / JOURNAL).unlink(missing_ok=True)
@@ -218,11 +225,13 @@ def recipe_of(
         photos: The backbone details, if the samples are features of photos.
     """
     mean, std = options.normalisation or (manifest.mean, manifest.std)
-    listed = RecipeFile(role="manifest", name=MANIFEST, bytes=len(content), sha256=hashlib.sha256(content).hexdigest())
-    of_pixels: Format = "cropped-chunks" if options.fit == "crop" else "chunks"
+    manifest_file = RecipeFile(
+        role="manifest", name=MANIFEST, bytes=len(content), sha256=hashlib.sha256(content).hexdigest()
+    )
+    pixel_format: Format = "cropped-chunks" if options.fit == "crop" else "chunks"
     return Recipe(
         name=name,
-        format="float-chunks" if manifest.dtype == "float32" else of_pixels,
+        format="float-chunks" if manifest.dtype == "float32" else pixel_format,
         shape=manifest.shape,
         classes=manifest.classes,
         mean=mean,
@@ -230,7 +239,7 @@ def recipe_of(
         train_samples=manifest.samples("train"),
         test_samples=manifest.samples("test"),
         seed=options.seed,
-        files=(listed,),
+        files=(manifest_file,),
         backbone=photos.backbone if photos else msgspec.UNSET,
         backbone_sha256=photos.backbone_sha256 if photos else msgspec.UNSET,
     )
@@ -241,30 +250,30 @@ def recipe_of(
 
 def _shape(source: Source, options: ImageOptions) -> Shape:
     """Choose the sample shape: the original if all images are small and equal in size, or else a small square."""
-    shapes = source.shapes(SAMPLED)
+    shapes = source.shapes(SAMPLED_ITEMS)
     if not shapes:
         raise DataError(f"{source.items[0].name}: not a readable picture, and neither are the others that were tried")
     if options.is_grey is None:
         channels = max(shape[2] for shape in shapes)
-        if channels == 3 and not source.columns and _are_grey(source, source.sampled(SAMPLED)):
+        if channels == 3 and not source.columns and _are_grey(source, source.sampled(SAMPLED_ITEMS)):
             channels = 1
     else:
         channels = 1 if options.is_grey else 3
     if options.size is not None:
         return *options.size, channels
-    are_small_and_alike = len({shape[:2] for shape in shapes}) == 1 and max(shapes[0][:2]) <= SIDE
-    if source.columns or source.dtype == "float32" or are_small_and_alike:
+    are_small_and_uniform = len({shape[:2] for shape in shapes}) == 1 and max(shapes[0][:2]) <= SIDE
+    if source.columns or source.dtype == "float32" or are_small_and_uniform:
         return *shapes[0][:2], channels
     shorter = sorted(min(shape[:2]) for shape in shapes)[len(shapes) // 2]
-    side = min(SIDE_OF_MANY if len(source.items) >= MANY else SIDE, max(8, shorter))
+    side = min(LARGE_SET_SIDE if len(source.items) >= LARGE_SET_ITEMS else SIDE, max(8, shorter))
     return side, side, channels
 
 
-def _are_grey(source: Source, numbers: Sequence[int]) -> bool:
+def _are_grey(source: Source, indices: Sequence[int]) -> bool:
     """Return whether pictures that are stored as RGB are actually greyscale, as scans often are."""
-    for number in numbers[:: max(1, len(numbers) // TIMED)]:
+    for index in indices[:: max(1, len(indices) // TIMED_ITEMS)]:
         with contextlib.suppress(DataError):
-            pixels = source.reader.pixels(number, (16, 16, 3), "pad").astype(np.int16)
+            pixels = source.reader.pixels(index, (16, 16, 3), "pad").astype(np.int16)
             if (pixels.max(axis=2) - pixels.min(axis=2)).max() > 8:  # JPEG's rounding leaves a little
                 return False
     return True
@@ -273,14 +282,16 @@ def _are_grey(source: Source, numbers: Sequence[int]) -> bool:
 def _held_out(source: Source, options: ImageOptions) -> set[int]:
     """Choose the test indices at random, stratified by class."""
     count = len(source.items)
-    share = options.held_out or min(HELD_OUT if count < MANY else HELD_OUT_OF_MANY, HELD_OUT_MAX / count)
+    share = options.held_out or min(HELD_OUT if count < LARGE_SET_ITEMS else LARGE_SET_HELD_OUT, HELD_OUT_MAX / count)
     if any(item.group for item in source.items):
         return held_out_by_group(source.items, share, options.seed)
     by_class = source.by_class(np.random.RandomState([options.seed, 1]).permutation(count).tolist())
-    few = [f"{label} ({len(numbers)})" for label, numbers in by_class.items() if len(numbers) < HELD_OUT_FROM]
-    source.odd.add("classes with hardly any samples, of which none is held out", *few)
-    large = [numbers for numbers in by_class.values() if len(numbers) >= HELD_OUT_FROM]
-    return {number for numbers in large for number in numbers[: max(1, round(share * len(numbers)))]}
+    small_classes = [
+        f"{label} ({len(indices)})" for label, indices in by_class.items() if len(indices) < HELD_OUT_CLASS_SIZE_MIN
+    ]
+    source.odd.add("classes with hardly any samples, of which none is held out", *small_classes)
+    large_classes = [indices for indices in by_class.values() if len(indices) >= HELD_OUT_CLASS_SIZE_MIN]
+    return {index for indices in large_classes for index in indices[: max(1, round(share * len(indices)))]}
 
 
 def _held_out_of_member(source: Source, dtype: Dtype) -> set[int]:
@@ -293,24 +304,24 @@ def _held_out_of_member(source: Source, dtype: Dtype) -> set[int]:
     if any(item.group for item in source.items):
         return held_out_by_group(source.items, HELD_OUT, None)
     is_table = dtype == "float32" and not source.photos
-    if is_table and (by_content := held_out_by_content(source, HELD_OUT, HELD_OUT_FROM)):
+    if is_table and (by_content := held_out_by_content(source, HELD_OUT, HELD_OUT_CLASS_SIZE_MIN)):
         return by_content
-    draws = [_draw(source, number) for number in range(len(source.items))]
-    held_out = {number for number, draw in enumerate(draws) if draw < HELD_OUT * 2**32}
-    by_class = source.by_class(sorted(range(len(draws)), key=draws.__getitem__))
-    held_out |= {numbers[0] for numbers in by_class.values() if len(numbers) >= HELD_OUT_FROM}
-    if len(draws) > 1 and not held_out:
-        return {draws.index(min(draws))}
-    return held_out - {draws.index(max(draws))} if len(held_out) == len(draws) else held_out
+    hashes = [_item_hash(source, index) for index in range(len(source.items))]
+    held_out = {index for index, item_hash in enumerate(hashes) if item_hash < HELD_OUT * 2**32}
+    by_class = source.by_class(sorted(range(len(hashes)), key=hashes.__getitem__))
+    held_out |= {indices[0] for indices in by_class.values() if len(indices) >= HELD_OUT_CLASS_SIZE_MIN}
+    if len(hashes) > 1 and not held_out:
+        return {hashes.index(min(hashes))}
+    return held_out - {hashes.index(max(hashes))} if len(held_out) == len(hashes) else held_out
 
 
-def _draw(source: Source, number: int) -> int:
+def _item_hash(source: Source, index: int) -> int:
     """Return a 32-bit hash of a photo's content, or of the name of any other item."""
-    told = source.items[number].name.encode(errors="replace")
+    key = source.items[index].name.encode(errors="replace")
     if source.photos:
         with contextlib.suppress(DataError):
-            told = source.reader.content(number)
-    return int.from_bytes(hashlib.sha256(told).digest()[:4])
+            key = source.reader.content(index)
+    return int.from_bytes(hashlib.sha256(key).digest()[:4])
 
 
 def _refuse_full_disk(planned: Plan, folder: Path) -> None:
@@ -324,8 +335,14 @@ def _refuse_full_disk(planned: Plan, folder: Path) -> None:
 
 def _fingerprint(planned: Plan) -> str:
     """Hash everything that determines the output files, except the pictures' content."""
-    told = (planned.source.items, planned.shape, planned.dtype, planned.options.fit, [part for part, _ in planned.lots])
-    return hashlib.sha256(msgspec.json.encode((told, planned.lots))).hexdigest()
+    settings = (
+        planned.source.items,
+        planned.shape,
+        planned.dtype,
+        planned.options.fit,
+        [part for part, _ in planned.batches],
+    )
+    return hashlib.sha256(msgspec.json.encode((settings, planned.batches))).hexdigest()
 
 
 # -- The work ----------------------------------------------------------------------------------------------------------
@@ -334,119 +351,134 @@ def _fingerprint(planned: Plan) -> str:
 def _write_chunks(planned: Plan, folder: Path, pool: ThreadPoolExecutor, report: Report) -> tuple[Manifest, list[str]]:
     """Write all chunks, and return the manifest and the held-out samples' names. Raises DataError or OSError."""
     source = planned.source
-    found = _Statistics(planned)
+    statistics = _Statistics(planned)
     done = 0
     journal = _Journal(folder, _fingerprint(planned))
     chunks: list[Chunk] = []
-    read: dict[Part, list[int]] = {part: [] for part in PARTS}
-    for number, lot in enumerate(_in_order(planned, journal, pool)):
-        part, picked = planned.lots[number]
-        if not isinstance(lot, Decoded):
-            lot = _joined(planned, picked, [*lot])
-            journal.finish(number, len(chunks), lot)
-        if lot.content:
-            chunks.append(found.add(part, lot.content, lot.sha256))
-        for at, error in lot.unreadable.items():
-            _note_unreadable(source, picked[at], error)
-        read[part] += [item for at, item in enumerate(picked) if at not in lot.unreadable]
-        done += len(picked)
+    indices_by_split: dict[Part, list[int]] = {part: [] for part in PARTS}
+    for index, batch in enumerate(_decode_batches(planned, journal, pool)):
+        part, item_indices = planned.batches[index]
+        if not isinstance(batch, DecodedBatch):
+            batch = _pack_batch(planned, item_indices, [*batch])
+            journal.finish(index, len(chunks), batch)
+        if batch.content:
+            chunks.append(statistics.add(part, batch.content, batch.sha256))
+        for position, error in batch.unreadable.items():
+            _note_unreadable(source, item_indices[position], error)
+        indices_by_split[part] += [
+            item for position, item in enumerate(item_indices) if position not in batch.unreadable
+        ]
+        done += len(item_indices)
         report(done, planned.samples)
-    if leaked := _leaked(source, read, found.lookalikes.pairs(), pool):
-        chunks = _without(leaked, chunks, folder, planned)
-        read["test"] = [item for at, item in enumerate(read["test"]) if at not in leaked]
+    if leaked := _find_leaked(source, indices_by_split, statistics.duplicate_finder.pairs(), pool):
+        chunks = _remove_leaked(leaked, chunks, folder, planned)
+        indices_by_split["test"] = [
+            item for position, item in enumerate(indices_by_split["test"]) if position not in leaked
+        ]
     if source.photos:
-        write_previews(folder, pool.map(partial(_preview, source.photos.reader), read["test"]))
-    manifest = found.manifest(chunks, read)
-    if found.are_photos and not source.items[read["test"][0]].is_held_out:
-        source.odd.add(BURSTS, *in_bursts(source.items, (source.photos or source).reader, read["train"], read["test"]))
+        write_previews(folder, pool.map(partial(_preview, source.photos.reader), indices_by_split["test"]))
+    manifest = statistics.manifest(chunks, indices_by_split)
+    if statistics.are_photos and not source.items[indices_by_split["test"][0]].is_held_out:
+        source.odd.add(
+            VIDEO_FRAMES_WARNING,
+            *find_leaked_frames(
+                source.items, (source.photos or source).reader, indices_by_split["train"], indices_by_split["test"]
+            ),
+        )
     if source.odd.found:
-        trained = source.by_class(read["train"])
+        trained = source.by_class(indices_by_split["train"])
         source.odd.add("classes without a picture to train on", *(c for c in source.classes if c not in trained))
-    return manifest, [source.items[number].name for number in read["test"]]
+    return manifest, [source.items[index].name for index in indices_by_split["test"]]
 
 
-def _in_order(planned: Plan, journal: _Journal, pool: ThreadPoolExecutor) -> Iterator[Decoded | Iterator[Inputs | str]]:
+def _decode_batches(
+    planned: Plan, journal: _Journal, pool: ThreadPoolExecutor
+) -> Iterator[DecodedBatch | Iterator[Inputs | str]]:
     """Yield each batch in order: from the journal if it is finished, or else as an iterator of images or errors.
 
     Later batches are decoded in threads while the caller writes, since Pillow releases the GIL.
     """
 
-    def pixels(number: int) -> Inputs | str:
+    def pixels(index: int) -> Inputs | str:
         try:
-            return planned.source.reader.pixels(number, planned.shape, planned.options.fit)
+            return planned.source.reader.pixels(index, planned.shape, planned.options.fit)
         except DataError as error:
             return str(error)
 
-    ahead: deque[Decoded | Iterator[Inputs | str]] = deque()
-    for number, (_, picked) in enumerate(planned.lots):
-        ahead.append(journal.finished(number) or pool.map(pixels, picked))
-        if len(ahead) > AHEAD:
-            yield ahead.popleft()
-    yield from ahead
+    pending: deque[DecodedBatch | Iterator[Inputs | str]] = deque()
+    for index, (_, item_indices) in enumerate(planned.batches):
+        pending.append(journal.finished(index) or pool.map(pixels, item_indices))
+        if len(pending) > PREFETCH_BATCHES:
+            yield pending.popleft()
+    yield from pending
 
 
-def _joined(planned: Plan, picked: Sequence[int], results: Sequence[Inputs | str]) -> Decoded:
-    unreadable = {at: result for at, result in enumerate(results) if isinstance(result, str)}
+def _pack_batch(planned: Plan, item_indices: Sequence[int], results: Sequence[Inputs | str]) -> DecodedBatch:
+    unreadable = {position: result for position, result in enumerate(results) if isinstance(result, str)}
     images = [result.tobytes() for result in results if not isinstance(result, str)]
-    numbers = {label: number for number, label in enumerate(planned.classes)}
-    labels = [numbers[planned.source.items[item].label] for at, item in enumerate(picked) if at not in unreadable]
+    class_indices = {label: index for index, label in enumerate(planned.classes)}
+    labels = [
+        class_indices[planned.source.items[item].label]
+        for position, item in enumerate(item_indices)
+        if position not in unreadable
+    ]
     content = b"".join([*images, np.array(labels, "<u2").tobytes()])
-    return Decoded(content, hashlib.sha256(content).hexdigest() if content else "", unreadable)
+    return DecodedBatch(content, hashlib.sha256(content).hexdigest() if content else "", unreadable)
 
 
-def _note_unreadable(source: Source, number: int, error: str) -> None:
+def _note_unreadable(source: Source, index: int, error: str) -> None:
     """Report an unreadable item, checking whether a ".jpg" is really a HEIC file or a cloud placeholder."""
     reason = ""
     with contextlib.suppress(DataError):
-        reason = by_signature(source.reader.content(number))
-    source.odd.leave_out(reason or UNREADABLE, source.items[number].name if reason else error)
+        reason = signature_skip_reason(source.reader.content(index))
+    source.odd.leave_out(reason or UNREADABLE, source.items[index].name if reason else error)
 
 
-def _leaked(
-    source: Source, read: Mapping[Part, list[int]], pairs: list[tuple[int, int]], pool: ThreadPoolExecutor
+def _find_leaked(
+    source: Source, indices_by_split: Mapping[Part, list[int]], pairs: list[tuple[int, int]], pool: ThreadPoolExecutor
 ) -> set[int]:
     """Return the positions in the test set of samples to drop because they duplicate a training picture.
 
-    `read` holds the item indices of each split, and `pairs` the candidates from `Lookalikes`. A test split that was
-    supplied as an array is never changed.
+    `pairs` holds the candidates from `DuplicateFinder`. A test split that was supplied as an array is never
+    changed.
     """
-    numbers = [number for part in PARTS for number in read[part]]
-    trained = len(read["train"])
-    items = [source.items[number] for number in numbers]
+    indices = [index for part in PARTS for index in indices_by_split[part]]
+    trained = len(indices_by_split["train"])
+    items = [source.items[index] for index in indices]
     pairs = [(a, b) for a, b in pairs if a < trained <= b or items[a].label != items[b].label]
     if source.odd.found:
-        confirm = partial(look_the_same, (source.photos or source).reader)
-        pairs = [*compress(pairs, pool.map(confirm, [(numbers[a], numbers[b]) for a, b in pairs]))]
-    disputed = (f"{items[a].name} and {items[b].name}" for a, b in pairs if items[a].label != items[b].label)
-    source.odd.add("pictures that look the same and have different classes", *disputed)
-    places = sorted({b for a, b in pairs if items[a].label == items[b].label})
-    names = [items[at].name for at in places]
-    if len(places) == len(read["test"]) or (not source.odd.found and items[-1].is_held_out):
+        confirm = partial(is_duplicate_pair, (source.photos or source).reader)
+        pairs = [*compress(pairs, pool.map(confirm, [(indices[a], indices[b]) for a, b in pairs]))]
+    conflicts = (f"{items[a].name} and {items[b].name}" for a, b in pairs if items[a].label != items[b].label)
+    source.odd.add("pictures that look the same and have different classes", *conflicts)
+    positions = sorted({b for a, b in pairs if items[a].label == items[b].label})
+    names = [items[position].name for position in positions]
+    if len(positions) == len(indices_by_split["test"]) or (not source.odd.found and items[-1].is_held_out):
         source.odd.add("images that are both trained on and held out, which inflates the accuracy", *names)
         return set()
     source.odd.leave_out("held-out pictures that look the same as one that is trained on", *names)
-    return {at - trained for at in places}
+    return {position - trained for position in positions}
 
 
-def _without(leaked: set[int], chunks: list[Chunk], folder: Path, planned: Plan) -> list[Chunk]:
+def _remove_leaked(leaked: set[int], chunks: list[Chunk], folder: Path, planned: Plan) -> list[Chunk]:
     """Rewrite the test chunks, which come last, without the samples at the `leaked` positions."""
-    kept = [chunk for chunk in chunks if chunk.part == "train"]
+    new_chunks = [chunk for chunk in chunks if chunk.part == "train"]
     first = 0
-    for number in range(len(kept), len(chunks)):
-        images, labels = samples_in((folder / chunk_name(number)).read_bytes(), planned.shape, planned.dtype)
-        (folder / chunk_name(number)).unlink()
-        stays = np.array([first + at not in leaked for at in range(len(labels))])
+    for index in range(len(new_chunks), len(chunks)):
+        images, labels = samples_in((folder / chunk_name(index)).read_bytes(), planned.shape, planned.dtype)
+        (folder / chunk_name(index)).unlink()
+        keep_mask = np.array([first + position not in leaked for position in range(len(labels))])
         first += len(labels)
-        if content := images[stays].tobytes() + labels[stays].tobytes():
-            write_atomically(folder / chunk_name(len(kept)), content, durable=False)
+        if content := images[keep_mask].tobytes() + labels[keep_mask].tobytes():
+            write_atomically(folder / chunk_name(len(new_chunks)), content, durable=False)
             digest = hashlib.sha256(content).hexdigest()
-            kept.append(Chunk(part="test", samples=int(stays.sum()), bytes=len(content), sha256=digest))
-    return kept
+            new_chunks.append(Chunk(part="test", samples=int(keep_mask.sum()), bytes=len(content), sha256=digest))
+    return new_chunks
 
 
-def _preview(photos: Reader, number: int) -> bytes:
+def _preview(photos: Reader, index: int) -> bytes:
     try:
-        return as_preview(photos.pixels(number, PREVIEW_SHAPE, "photo"))
+        return as_preview(photos.pixels(index, PREVIEW_SHAPE, "photo"))
     except DataError:  # the photo was removed after its features were computed
         return b""
 
@@ -461,13 +493,13 @@ class _Statistics:
         self._squares = [0] * channels
         self._pixels = 0
         source = planned.source
-        self.are_photos = source.odd.found and (source.photos or min(planned.shape[:2]) >= PHOTO_SIDE_LEAST)
-        self.lookalikes = Lookalikes(is_exact=not self.are_photos or planned.samples > COMPARED_MOST)
+        self.are_photos = source.odd.found and (source.photos or min(planned.shape[:2]) >= PHOTO_SIDE_MIN)
+        self.duplicate_finder = DuplicateFinder(is_exact=not self.are_photos or planned.samples > PAIRWISE_SAMPLES_MAX)
 
     def add(self, part: Part, content: bytes, sha256: str) -> Chunk:
         images, labels = samples_in(content, self._planned.shape, self._planned.dtype)
         if not self._planned.source.columns:  # rows of a table are often equal by chance
-            self.lookalikes.add(images)
+            self.duplicate_finder.add(images)
         if part == "train":
             flat = images.reshape(-1, self._planned.shape[2])
             self._pixels += len(flat)
@@ -481,13 +513,15 @@ class _Statistics:
                 self._squares[channel] += int(totals @ levels)
         return Chunk(part=part, samples=len(labels), bytes=len(content), sha256=sha256)
 
-    def manifest(self, chunks: Sequence[Chunk], read: Mapping[Part, list[int]]) -> Manifest:
+    def manifest(self, chunks: Sequence[Chunk], indices_by_split: Mapping[Part, list[int]]) -> Manifest:
         """Build the manifest from the chunks and each split's item indices. Raises DataError if a split is empty."""
         if {chunk.part for chunk in chunks} != {*PARTS}:
             raise DataError("too few readable pictures are left to train on some and test with others")
-        counts = {part: Counter(self._planned.source.items[number].label for number in read[part]) for part in PARTS}
+        counts = {
+            part: Counter(self._planned.source.items[index].label for index in indices_by_split[part]) for part in PARTS
+        }
         mean = [total / self._pixels / 255 for total in self._sums]
-        spread = [
+        std = [
             max(0.0, total / self._pixels / 255**2 - m**2) ** 0.5 for total, m in zip(self._squares, mean, strict=True)
         ]
         return Manifest(
@@ -496,7 +530,7 @@ class _Statistics:
             classes=self._planned.classes,
             counts={part: tuple(counts[part][name] for name in self._planned.classes) for part in PARTS},
             mean=tuple(min(max(0.0, round(value, 4)), 1.0) for value in mean),
-            std=tuple(min(max(0.01, round(value, 4)), 1.0) for value in spread),
+            std=tuple(min(max(0.01, round(value, 4)), 1.0) for value in std),
             columns=self._planned.source.columns,
             formats=self._planned.source.formats or msgspec.UNSET,
             chunks=tuple(chunks),
@@ -519,9 +553,9 @@ class _Journal:
         text = "".join(json.dumps(line) + "\n" for line in (fingerprint, *self._lines.values()))
         write_atomically(self._path, text.encode(), durable=False)
 
-    def finished(self, lot: int) -> Decoded | None:
+    def finished(self, batch: int) -> DecodedBatch | None:
         """Load a finished batch, or return None if it is unfinished or its chunk is missing or damaged."""
-        line = self._lines.get(lot)
+        line = self._lines.get(batch)
         if line is None or "left_out" not in line:  # earlier versions did not record the skipped items
             return None
         content = b""
@@ -530,12 +564,14 @@ class _Journal:
                 content = (self._folder / chunk_name(line["chunk"])).read_bytes()
             if hashlib.sha256(content).hexdigest() != line["sha256"]:
                 return None
-        return Decoded(content, line["sha256"], {int(at): why for at, why in line["left_out"].items()})
+        return DecodedBatch(
+            content, line["sha256"], {int(position): reason for position, reason in line["left_out"].items()}
+        )
 
-    def finish(self, lot: int, chunk: int, decoded: Decoded) -> None:
+    def finish(self, batch: int, chunk: int, decoded: DecodedBatch) -> None:
         """Write the chunk, then note that it is there."""
         if decoded.content:
             write_atomically(self._folder / chunk_name(chunk), decoded.content, durable=False)
-        line = {"lot": lot, "chunk": chunk, "sha256": decoded.sha256, "left_out": decoded.unreadable}
+        line = {"lot": batch, "chunk": chunk, "sha256": decoded.sha256, "left_out": decoded.unreadable}
         with self._path.open("a", encoding="utf-8") as file:
             file.write(json.dumps(line) + "\n")

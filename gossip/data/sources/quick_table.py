@@ -16,11 +16,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.sources.column import LONG_INTEGER, Cells
-from gossip.data.sources.dialects import ARFF, SNIFFED_ROWS, separator_of
+from gossip.data.sources.dialects import ARFF, SNIFFED_ROWS, guess_separator
 from gossip.data.sources.numerals import MISSING
 from gossip.data.sources.schema import Dialect, Schema
 from gossip.data.sources.table import Table, unique_titles
-from gossip.data.sources.text_table import AROUND, are_names
+from gossip.data.sources.text_table import CELL_PADDING, is_header_row
 from gossip.util.text import normalised
 
 BYTES_LEAST = 4 << 20
@@ -39,64 +39,66 @@ def read_columns(data: bytes, schema: Schema | None = None) -> Table | None:
     head = head if len(data) <= begin + HEAD_BYTES else head[: head.rfind(b"\n") + 1]
     try:
         lines = head.decode().split("\n", SNIFFED_ROWS)[:SNIFFED_ROWS]
-        separator = separator_of("\n".join(lines))
-        names, *below = csv.reader(lines, delimiter=separator or ",") if lines[0] else [[]]
+        separator = guess_separator("\n".join(lines))
+        names, *sample_rows = csv.reader(lines, delimiter=separator or ",") if lines[0] else [[]]
     except (UnicodeDecodeError, csv.Error):
         return None
-    names = [normalised("NFC", name).strip(AROUND) for name in names]
+    names = [normalised("NFC", name).strip(CELL_PADDING) for name in names]
     if "\0" in lines[0] or lines[0].lstrip()[:1] in ("{", "[") or not separator or len(names) < 2:
         return None
     if ARFF.match("\n".join(lines).replace("\r", "")):
         return None
-    is_headed = are_names(names, below)
-    if is_headed and sum(map(bool, names)) <= max(1, len(names) // 2):  # a title
+    has_header = is_header_row(names, sample_rows)
+    if has_header and sum(map(bool, names)) <= max(1, len(names) // 2):  # a title
         return None
-    header_bytes = len(lines[0].encode()) + 1 if is_headed else 0
-    letters = np.frombuffer(data, np.uint8)[begin + header_bytes :]
+    header_bytes = len(lines[0].encode()) + 1 if has_header else 0
+    buffer = np.frombuffer(data, np.uint8)[begin + header_bytes :]
     has_commas = separator != "," and head.count(b",") > head.count(b".")
-    mark = ord(",") if has_commas else ord(".")
-    border = ord(separator)
+    decimal_byte = ord(",") if has_commas else ord(".")
+    separator_byte = ord(separator)
     codes = [kernels.word_code(np.frombuffer(word.encode(), np.uint8), 0, len(word)) for word in MISSING if word]
-    known = np.zeros(len(names), np.uint8)
+    column_flags = np.zeros(len(names), np.uint8)
     numbers = np.empty((len(names), data.count(b"\n") + 1))
-    rows = kernels.read_numbers(letters, border, mark, np.array([c for c in codes if c >= 0]), numbers, known)
+    rows = kernels.read_numbers(
+        buffer, separator_byte, decimal_byte, np.array([c for c in codes if c >= 0]), numbers, column_flags
+    )
     if rows < 1:
         return None
-    is_clear = (known & kernels.HAS_UNCLEAR_COMMA == 0) | (known & kernels.HAS_COMMA != 0)
-    is_text = (known & kernels.HAS_TEXT != 0) | (known & kernels.HAS_NUMBERS == 0) | ~is_clear
+    is_unambiguous = (column_flags & kernels.HAS_UNCLEAR_COMMA == 0) | (column_flags & kernels.HAS_COMMA != 0)
+    is_text = (column_flags & kernels.HAS_TEXT != 0) | (column_flags & kernels.HAS_NUMBERS == 0) | ~is_unambiguous
     is_text |= (numbers[:, : min(rows, SNIFFED_ROWS)] >= LONG_INTEGER).mean(axis=1) > 0.5
     if schema:
-        fields = [schema.columns.get(title) for title in unique_titles(names if is_headed else [""] * len(names))]
-        is_text |= [not field or (field.type, field.decimal) != ("number", chr(mark)) for field in fields]
+        fields = [schema.columns.get(title) for title in unique_titles(names if has_header else [""] * len(names))]
+        is_text |= [not field or (field.type, field.decimal) != ("number", chr(decimal_byte)) for field in fields]
     if is_text.all():  # perhaps there is a second heading
         return None
-    places = np.empty((rows, int(is_text.sum()), 2), np.int64)
+    spans = np.empty((rows, int(is_text.sum()), 2), np.int64)
     if is_text.any():
-        kernels.find_cells(letters, border, is_text, places)
+        kernels.find_cells(buffer, separator_byte, is_text, spans)
     columns: list[Cells] = [*numbers[:, :rows]]
     try:
-        for at, number in enumerate(np.flatnonzero(is_text)):
-            columns[number] = _texts(letters, places[:, at])
+        for text_index, column_index in enumerate(np.flatnonzero(is_text)):
+            columns[column_index] = _texts(buffer, spans[:, text_index])
     except UnicodeDecodeError:
         return None
-    while not names[-1] and not known[-1] and not any(columns[-1]):  # a separator at each line's end
+    while not names[-1] and not column_flags[-1] and not any(columns[-1]):  # a separator at each line's end
         names = names[:-1]
         columns = columns[:-1]
-        known = known[:-1]
+        column_flags = column_flags[:-1]
     has_line_breaks = any("\n" in "".join(cells) for cells in columns if isinstance(cells, list))
-    dialect = Dialect(delimiter=separator, header=is_headed, multiline=has_line_breaks)
-    table = Table(names if is_headed else [""] * len(names), columns, dialect, "," if has_commas else ".")
-    if schema and (dialect != schema.dialect or list(schema.columns) != unique_titles(table.heads)):
+    dialect = Dialect(delimiter=separator, header=has_header, multiline=has_line_breaks)
+    table = Table(names if has_header else [""] * len(names), columns, dialect, "," if has_commas else ".")
+    if schema and (dialect != schema.dialect or list(schema.columns) != unique_titles(table.headers)):
         return None
     return table
 
 
-def _texts(letters: NDArray[np.uint8], places: NDArray[np.int64]) -> list[str]:
-    """Decode the cells at `places`, an int64[n, 2] array of start and end offsets. Equal cells share one string."""
+def _texts(buffer: NDArray[np.uint8], spans: NDArray[np.int64]) -> list[str]:
+    """Decode the cells at `spans`, an int64[n, 2] array of start and end offsets. Equal cells share one string."""
 
     @cache
-    def text_of(cell: bytes) -> str:
+    def decode_cell(cell: bytes) -> str:
         text = normalised("NFC", cell.decode()).strip("\r")
-        return (text[1:-1].replace('""', '"') if text[:1] == '"' else text).strip(AROUND)
+        return (text[1:-1].replace('""', '"') if text[:1] == '"' else text).strip(CELL_PADDING)
 
-    return [text_of(letters[begin:end].tobytes()) for begin, end in zip(*places.T.tolist(), strict=True)]
+    return [decode_cell(buffer[begin:end].tobytes()) for begin, end in zip(*spans.T.tolist(), strict=True)]

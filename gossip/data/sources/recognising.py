@@ -11,20 +11,20 @@ from pathlib import Path
 
 from gossip.data.sources.numerals import is_number
 from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, is_picture
-from gossip.data.sources.spreadsheets import BEGINNINGS
+from gossip.data.sources.spreadsheets import SPREADSHEET_MAGIC
 from gossip.data.sources.text_table import SUFFIXES, first_rows
-from gossip.data.sources.trees import FolderTree, Tree, read_at_most, unpacker_of
+from gossip.data.sources.trees import FolderTree, Tree, find_decompressor, read_at_most
 from gossip.data.zips import DAMAGE
 from gossip.errors import DataError
 
-PARQUET = b"PAR1"  # magic bytes
+PARQUET_MAGIC = b"PAR1"  # magic bytes
 WORKBOOKS = {"xl/workbook.xml", "xl/workbook.bin", "content.xml"}  # every zip-based spreadsheet has one of these
 HEAD_BYTES = 1 << 18  # bytes inspected per file; enough for several rows even of pixel data
-REGULAR = 0.8  # share of the first lines that must have the same number of cells
-ROWS_AMONG_OTHERS = 10  # rows that a file needs to be detected as a table within a folder
-OPENED_MOST = 50  # files inspected per folder
+REGULAR_SHARE_MIN = 0.8  # share of the first lines that must have the same number of cells
+FOLDER_TABLE_ROWS_MIN = 10  # rows that a file needs to be detected as a table within a folder
+INSPECTED_FILES_MAX = 50  # files inspected per folder
 # Suffixes of files that are never tables, even if their lines look regular.
-NO_TABLES = (".toml", ".names", ".md", ".py", ".svg", ".xml", ".html", ".log", ".npz", *ARCHIVE_SUFFIXES)
+NON_TABLE_SUFFIXES = (".toml", ".names", ".md", ".py", ".svg", ".xml", ".html", ".log", ".npz", *ARCHIVE_SUFFIXES)
 CONTROL = re.compile(r"[\x00-\x08\x0e-\x19\x1b-\x1f]")  # marks binary data; 0x1A is allowed as the DOS end of file
 SETTING = re.compile(r"""^[ \t]*(\[+[\w. -]+\]+[ \t]*(#.*)?$|(?!sep=.$)[\w."-]+[ \t]*=)""", re.MULTILINE)  # TOML
 
@@ -42,7 +42,7 @@ def is_table(path: Path) -> bool:
         if zipfile.is_zipfile(path):
             with zipfile.ZipFile(path) as archive:
                 return not WORKBOOKS.isdisjoint(archive.namelist())
-        return head[:4] == BEGINNINGS[1] or _is_text_table(head, rows_least=1)
+        return head[:4] == SPREADSHEET_MAGIC[1] or _is_text_table(head, min_rows=1)
     return False
 
 
@@ -50,58 +50,60 @@ def is_parquet(path: Path) -> bool:
     """Return whether a file has Parquet's magic bytes, or has the suffix .parquet and is not a text table."""
     with suppress(*DAMAGE):
         with path.open("rb") as file:
-            begin = file.read(len(PARQUET) + 1)
-        if begin.startswith(PARQUET) and CONTROL.match(begin[-1:].decode("latin-1")):  # PAR1 may be a column's name
+            magic = file.read(len(PARQUET_MAGIC) + 1)
+        if magic.startswith(PARQUET_MAGIC) and CONTROL.match(
+            magic[-1:].decode("latin-1")
+        ):  # PAR1 may be a column's name
             return True
-        return path.suffix.lower() == ".parquet" and not _is_text_table(_head(path), rows_least=2)
+        return path.suffix.lower() == ".parquet" and not _is_text_table(_head(path), min_rows=2)
     return False
 
 
 def parquet_files(folder: FolderTree) -> dict[str, Path]:
     """Return a folder's Parquet files by name, including Hive's 000000_0 but not files such as _metadata."""
-    named = {name: folder.paths[name] for name in folder.names if name.lower().endswith(".parquet")}
+    by_suffix = {name: folder.paths[name] for name in folder.names if name.lower().endswith(".parquet")}
     others = [name for name in folder.names if not folder.paths[name].name.startswith("_")]
-    if named or not any(is_parquet(folder.paths[name]) for name in others[:OPENED_MOST]):
-        return named
+    if by_suffix or not any(is_parquet(folder.paths[name]) for name in others[:INSPECTED_FILES_MAX]):
+        return by_suffix
     return {name: folder.paths[name] for name in others if is_parquet(folder.paths[name])}
 
 
 def tables_by_content(tree: Tree) -> list[str]:
     """Return the files in a folder or archive whose content looks like a text table."""
-    found = []
-    for name in [*filter(_may_be_table, tree.names)][:OPENED_MOST]:
+    tables = []
+    for name in [*filter(_may_be_table, tree.names)][:INSPECTED_FILES_MAX]:
         with suppress(DataError, *DAMAGE):
             head = _head(tree.paths[name] if isinstance(tree, FolderTree) else tree.read(name))
-            found += [name] if _is_text_table(head, ROWS_AMONG_OTHERS) else []
-    return found
+            tables += [name] if _is_text_table(head, FOLDER_TABLE_ROWS_MIN) else []
+    return tables
 
 
 def _may_be_table(name: str) -> bool:
-    return not is_picture(name) and not name.lower().endswith(NO_TABLES)
+    return not is_picture(name) and not name.lower().endswith(NON_TABLE_SUFFIXES)
 
 
-def _head(given: Path | bytes) -> bytes:
+def _head(source: Path | bytes) -> bytes:
     """Return the first bytes of a file, decompressed if necessary. Raises one of the exceptions in `DAMAGE`."""
-    if isinstance(given, Path) and not given.is_file():  # reading a pipe would wait for ever
+    if isinstance(source, Path) and not source.is_file():  # reading a pipe would wait for ever
         return b""
-    with given.open("rb") if isinstance(given, Path) else io.BytesIO(given) as file:
-        unpacker = unpacker_of(file.read(8))
+    with source.open("rb") if isinstance(source, Path) else io.BytesIO(source) as file:
+        unpacker = find_decompressor(file.read(8))
         file.seek(0)
         return read_at_most(unpacker(file) if unpacker else file, HEAD_BYTES)
 
 
-def _is_text_table(head: bytes, rows_least: int) -> bool:
+def _is_text_table(head: bytes, min_rows: int) -> bool:
     """Return whether a file starts like JSON or with rows of equal width. TOML experiment files are excluded."""
-    is_wide = head[:2] in (b"\xff\xfe", b"\xfe\xff")
-    text = head.decode("utf-16" if is_wide else "utf-8-sig", "replace").replace("\r\n", "\n").replace("\r", "\n")
+    is_utf_16 = head[:2] in (b"\xff\xfe", b"\xfe\xff")
+    text = head.decode("utf-16" if is_utf_16 else "utf-8-sig", "replace").replace("\r\n", "\n").replace("\r", "\n")
     if len(head) == HEAD_BYTES and "\n" in text:
         text = text.rpartition("\n")[0]
     if CONTROL.search(text) or SETTING.search(text):
         return False
     if re.match(r'\s*(\{\s*"|\[\s*[\[{])', text):
-        return rows_least == 1  # among other files, JSON is mostly a description
+        return min_rows == 1  # among other files, JSON is mostly a description
     rows = first_rows(text)
     (width, count), *_ = Counter(map(len, rows)).most_common(1) or [(0, 0)]
-    if count < rows_least or count < REGULAR * (len(rows) - 1):
+    if count < min_rows or count < REGULAR_SHARE_MIN * (len(rows) - 1):
         return False
     return (width > 1 and count > 2) or any(is_number(cell.strip()) for cell in rows[-1] if len(rows[-1]) == width)

@@ -21,20 +21,22 @@ from gossip.data.recipes import Dtype
 from gossip.util.table_scale import REACH, SHARE_MAX
 
 SIDE_MAX = 1024  # maximum image width; a longer feature vector wraps into several image rows
-MIDDLE = (1, 99)  # percentiles
-PIXELS_LEAST = 64  # the smallest flattened image that is recognised is 8 x 8
+RANGE_PERCENTILES = (1, 99)  # percentiles
+PIXELS_MIN = 64  # the smallest flattened image that is recognised is 8 x 8
 # Half-width of the range given to a constant column. The small offset distinguishes it from any measured range.
-AROUND_CONSTANT = 0.5 + 2**-21
+CONSTANT_HALF_WIDTH = 0.5 + 2**-21
 
 Column = tuple[str, float, float]  # name, and the usual range: the numbers that become 0 and 1
 
 
 def fills_image(columns: int) -> bool:
     """Return whether this number of columns could be a flattened square image, in grey or colour."""
-    return columns >= PIXELS_LEAST and (isqrt(columns) ** 2 == columns or isqrt(columns // 3) ** 2 * 3 == columns)
+    return columns >= PIXELS_MIN and (isqrt(columns) ** 2 == columns or isqrt(columns // 3) ** 2 * 3 == columns)
 
 
-def images_of(features: Iterable[tuple[str, NDArray[np.float64]]]) -> tuple[tuple[Column, ...], NDArray[np.float32]]:
+def fit_and_scale(
+    features: Iterable[tuple[str, NDArray[np.float64]]],
+) -> tuple[tuple[Column, ...], NDArray[np.float32]]:
     """Fit a range to each feature and scale the table.
 
     Args:
@@ -44,14 +46,14 @@ def images_of(features: Iterable[tuple[str, NDArray[np.float64]]]) -> tuple[tupl
         The features' names and ranges, and the model inputs in the format of `scaled`.
     """
     columns = []
-    found = []
+    scaled_columns = []
     for name, values in features:
         low, high = _range(values)
         columns.append((name, low, high))
-        found.append(_scaled(values, low, high, "float32"))
+        scaled_columns.append(_scale_column(values, low, high, "float32"))
     if not columns:
         return (), np.zeros((0, 1, 1, 1), np.float32)
-    return tuple(columns), _folded(np.stack(found, axis=1))
+    return tuple(columns), _reshape_to_images(np.stack(scaled_columns, axis=1))
 
 
 def scaled(table: NDArray[np.float64], columns: Sequence[Column], dtype: Dtype = "float32") -> Inputs:
@@ -65,8 +67,10 @@ def scaled(table: NDArray[np.float64], columns: Sequence[Column], dtype: Dtype =
     Returns:
         An array of shape [n, height, width, 1].
     """
-    found = [_scaled(values, low, high, dtype) for values, (_, low, high) in zip(table.T, columns, strict=True)]
-    return _folded(np.stack(found, axis=1))
+    scaled_columns = [
+        _scale_column(values, low, high, dtype) for values, (_, low, high) in zip(table.T, columns, strict=True)
+    ]
+    return _reshape_to_images(np.stack(scaled_columns, axis=1))
 
 
 def as_levels(features: NDArray[np.floating]) -> NDArray[np.uint8]:
@@ -79,37 +83,37 @@ def share_of(feature: float) -> float:
 
     The result is infinite for a feature that lies REACH or more outside [0, 1].
     """
-    inside = min(max(feature, 0.0), 1.0)
-    beyond = feature - inside
-    return inside + (beyond / (1 - abs(beyond) / REACH) if abs(beyond) < REACH else beyond * inf)
+    clipped = min(max(feature, 0.0), 1.0)
+    excess = feature - clipped
+    return clipped + (excess / (1 - abs(excess) / REACH) if abs(excess) < REACH else excess * inf)
 
 
 def constant_of(low: float, high: float) -> float | None:
     """Return the value of a constant column from its range, or None if the column was not constant."""
-    is_constant = isclose(high - low, 2 * AROUND_CONSTANT, rel_tol=0, abs_tol=1e-8)
+    is_constant = isclose(high - low, 2 * CONSTANT_HALF_WIDTH, rel_tol=0, abs_tol=1e-8)
     return round((low + high) / 2, 14) if is_constant else None
 
 
-def _scaled(values: NDArray[np.float64], low: float, high: float, dtype: Dtype) -> Inputs:
+def _scale_column(values: NDArray[np.float64], low: float, high: float, dtype: Dtype) -> Inputs:
     with np.errstate(over="ignore"):
-        shares = np.clip((values - low) / (high - low), -SHARE_MAX, SHARE_MAX)
-    shares[np.isnan(shares)] = 0.5
+        positions = np.clip((values - low) / (high - low), -SHARE_MAX, SHARE_MAX)
+    positions[np.isnan(positions)] = 0.5
     if dtype == "uint8":
-        return as_levels(shares)
-    inside = np.clip(shares, 0, 1)
-    beyond = shares - inside
-    features = (inside + beyond / (1 + np.abs(beyond) / REACH)).astype(np.float32)
+        return as_levels(positions)
+    clipped = np.clip(positions, 0, 1)
+    excess = positions - clipped
+    features = (clipped + excess / (1 + np.abs(excess) / REACH)).astype(np.float32)
     # Rounding to float32 may change the uint8 level. Nudge such values so that they quantise like the originals.
-    off = as_levels(shares).astype(np.int16) - as_levels(features)
-    features[off != 0] += np.float32(2e-7) * off[off != 0]
+    level_error = as_levels(positions).astype(np.int16) - as_levels(features)
+    features[level_error != 0] += np.float32(2e-7) * level_error[level_error != 0]
     return features
 
 
-def _folded(rows: Inputs) -> Inputs:
+def _reshape_to_images(rows: Inputs) -> Inputs:
     """Reshape [n, columns] to [n, height, width, 1], padding the last image row with zeros."""
     height, width = sides_of(rows.shape[1])
-    if lacking := height * width - rows.shape[1]:
-        rows = np.pad(rows, ((0, 0), (0, lacking)))
+    if padding := height * width - rows.shape[1]:
+        rows = np.pad(rows, ((0, 0), (0, padding)))
     return rows.reshape(-1, height, width, 1)
 
 
@@ -119,22 +123,22 @@ def sides_of(columns: int) -> tuple[int, int]:
     return height, -(-columns // height)
 
 
-def percentiles(values: NDArray[np.float64], shares: Sequence[float]) -> list[float]:
+def percentiles(values: NDArray[np.float64], percents: Sequence[float]) -> list[float]:
     """Compute the same result as np.percentile in a third of the time, for sorted, finite, non-empty `values`."""
-    places = np.array(shares) / 100 * (len(values) - 1)
-    before = np.floor(places).astype(np.int64)
+    positions = np.array(percents) / 100 * (len(values) - 1)
+    before = np.floor(positions).astype(np.int64)
     after = np.minimum(before + 1, len(values) - 1)
     steps = values[after] - values[before]
-    part = places - before
-    return np.where(part < 0.5, values[before] + steps * part, values[after] - steps * (1 - part)).tolist()
+    fraction = positions - before
+    return np.where(fraction < 0.5, values[before] + steps * fraction, values[after] - steps * (1 - fraction)).tolist()
 
 
 def _range(values: NDArray[np.float64]) -> tuple[float, float]:
     """Return the 1st and 99th percentiles, or the extremes if those coincide or the column has only two values."""
-    known = np.sort(values[np.isfinite(values)])
-    if not len(known):
+    finite_values = np.sort(values[np.isfinite(values)])
+    if not len(finite_values):
         return 0.0, 1.0
-    low, high = percentiles(known, MIDDLE)
-    if low == high or ((known == known[0]) | (known == known[-1])).all():
-        low, high = known[[0, -1]].tolist()
-    return (low, high) if high > low else (low - AROUND_CONSTANT, low + AROUND_CONSTANT)
+    low, high = percentiles(finite_values, RANGE_PERCENTILES)
+    if low == high or ((finite_values == finite_values[0]) | (finite_values == finite_values[-1])).all():
+        low, high = finite_values[[0, -1]].tolist()
+    return (low, high) if high > low else (low - CONSTANT_HALF_WIDTH, low + CONSTANT_HALF_WIDTH)

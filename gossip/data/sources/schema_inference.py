@@ -16,17 +16,17 @@ from numpy.typing import NDArray
 
 from gossip.data.sources.column import TableColumn, plain_word
 from gossip.data.sources.field_inference import EVIDENCE_ROWS, infer_fields, with_missing_codes
-from gossip.data.sources.groups import guess_group, has_repeats, is_doubtful
-from gossip.data.sources.labels import PART_WORDS, label_column, labels_of, plain
-from gossip.data.sources.numerals import NUMBERS_LEAST
-from gossip.data.sources.parts import PARTS
+from gossip.data.sources.groups import guess_group, has_repeats, needs_group_warning
+from gossip.data.sources.labels import SPLIT_TITLES, label_column, normalise_title, unify_label_spellings
+from gossip.data.sources.numerals import PARSED_SHARE_MIN
+from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
 from gossip.data.sources.schema import NO_GROUP, Field, ReadOptions, Role, Schema
 from gossip.data.sources.source import Oddities
 from gossip.data.sources.stability import refuse_unstable
 from gossip.data.sources.table import Table, find_title, split_compounds, split_wanted, title_words
 from gossip.errors import DataError
 
-CODES_MOST = 10  # without a header, a first column with this few distinct values may be the label
+CODES_MAX = 10  # without a header, a first column with this few distinct values may be the label
 ROW_NUMBER_TITLES = {"", "index", "indexlevel0", "unnamed0", "no", "nr", "row", "rownumber", "rownames"}
 NUMBER_WORDS = {"no", "nr", "num", "number", "nummer", "key"}  # last word of an ID title, as in customer_no
 NOT_IDS = {"acid", "fluid", "grid", "humid", "hybrid", "lipid", "liquid", "paid", "solid", "void"}
@@ -35,7 +35,9 @@ FREE_TEXT_CHARS = 20  # average length, from which cells that are nearly all dif
 Columns = Mapping[str, TableColumn]
 
 
-def infer_schema(table: Table, name: str, label: str, options: ReadOptions, odd: Oddities) -> tuple[Schema, Columns]:
+def infer_schema(
+    table: Table, name: str, label: str, options: ReadOptions, diagnostics: Oddities
+) -> tuple[Schema, Columns]:
     """Guess everything but the classes, which follow from the rows that can be read.
 
     Args:
@@ -43,7 +45,7 @@ def infer_schema(table: Table, name: str, label: str, options: ReadOptions, odd:
         name: Its name in messages.
         label: The value of --label, or "".
         options: With `is_private`, the guesses are checked and announced.
-        odd: Receives the guesses that the user should know of.
+        diagnostics: Receives the guesses that the user should know of.
 
     Returns:
         The schema, and the table's columns under its names.
@@ -51,7 +53,7 @@ def infer_schema(table: Table, name: str, label: str, options: ReadOptions, odd:
     Raises:
         DataError: If the label is unclear, a named column is absent, or one private row decides a guess.
     """
-    guesser = _Guesser(table, name, label, options, odd)
+    guesser = _Guesser(table, name, label, options, diagnostics)
     if options.is_private:
         _refuse_unstable_guesses(table, name, label, options)
         options.on_guess(_describe_fields(guesser.fields))
@@ -102,17 +104,17 @@ def _title_for(wanted: str, titles: Sequence[str], name: str) -> str:
 class _Guesser:
     """Guesses in two stages: `fields` at once, and in `schema` whatever depends on the label."""
 
-    def __init__(self, table: Table, name: str, label: str, options: ReadOptions, odd: Oddities) -> None:
+    def __init__(self, table: Table, name: str, label: str, options: ReadOptions, diagnostics: Oddities) -> None:
         self._table = table
         self._name = name
         self._label = label
         self._options = options
-        self._odd = odd
+        self._diagnostics = diagnostics
         by_title = table.by_title()
-        self._heads = dict(zip(by_title, table.heads, strict=False))
-        identifiers = [title for title in by_title if self._heads[title] and self._is_named_like_id(title)]
+        self._headers = dict(zip(by_title, table.headers, strict=False))
+        identifiers = [title for title in by_title if self._headers[title] and self._is_named_like_id(title)]
         unsplit = [*options.known_columns, options.group, *identifiers]
-        if (label_index := label_column(table.heads, label, name)) is not None:
+        if (label_index := label_column(table.headers, label, name)) is not None:
             unsplit.append(list(by_title)[label_index])
         cells = split_compounds(split_wanted(by_title, options.known_columns), unsplit)
         self.columns = {title: TableColumn(column_cells) for title, column_cells in cells.items()}
@@ -140,23 +142,23 @@ class _Guesser:
         for title, reason in self._reasons.items():
             self.columns[title].clear_cache()
             if self.fields[title].role == "ignore":
-                self._odd.add_of_features(f"columns of {self._name} {reason}, left out", title)
+                self._diagnostics.add_feature_warning(f"columns of {self._name} {reason}, left out", title)
         return Schema(dialect=self._table.dialect, columns=self.fields)
 
     def _set_role(self, title: str, role: Role) -> None:
         self.fields[title] = Field(role=role, type=self.fields[title].type if role == "ignore" else None)
 
     def _is_split(self, title: str) -> bool:
-        if plain(title) not in PART_WORDS:
+        if normalise_title(title) not in SPLIT_TITLES:
             return False
         counts = self.columns[title].counts
-        sides = Counter[bool | None]()
+        split_counts = Counter[bool | None]()
         for cell, count in counts.items():
-            if cell.casefold() in PARTS:
-                sides[PARTS[cell.casefold()]] += count
-        if sides[True] and sides[False]:
-            return 2 * sides.total() > counts.total()
-        return not self._options.is_private and sides.total() >= NUMBERS_LEAST * counts.total()
+            if cell.casefold() in HELD_OUT_BY_SPLIT:
+                split_counts[HELD_OUT_BY_SPLIT[cell.casefold()]] += count
+        if split_counts[True] and split_counts[False]:
+            return 2 * split_counts.total() > counts.total()
+        return not self._options.is_private and split_counts.total() >= PARSED_SHARE_MIN * counts.total()
 
     def _reason_to_ignore(self, title: str) -> str:
         column = self.columns[title]
@@ -176,9 +178,9 @@ class _Guesser:
         return ""
 
     def _is_named_like_id(self, title: str) -> bool:
-        head = self._heads.get(title, title)
-        word = plain(head)
-        if word in ROW_NUMBER_TITLES or not NUMBER_WORDS.isdisjoint(title_words(head)[-1:]):
+        header = self._headers.get(title, title)
+        word = normalise_title(header)
+        if word in ROW_NUMBER_TITLES or not NUMBER_WORDS.isdisjoint(title_words(header)[-1:]):
             return True
         return word.endswith("id") and word not in NOT_IDS
 
@@ -187,28 +189,30 @@ class _Guesser:
         numbers = values[np.isfinite(values)]
         if len(numbers) <= 2:
             return False
-        if not any(self._table.heads):
+        if not any(self._table.headers):
             return bool((np.diff(numbers) == 1).all())
         return bool((numbers == np.rint(numbers)).all()) and 2 * len(np.unique(numbers)) > len(numbers)
 
     def _guess_label(self) -> str:
         """Take a column named like a label, the only one with words, or the first or last if it has few integers."""
         titles = list(self.columns)
-        heads = [self._heads.get(title, title) for title in titles]
-        index = label_column(self._table.heads, self._label, self._name)
+        headers = [self._headers.get(title, title) for title in titles]
+        index = label_column(self._table.headers, self._label, self._name)
         if index is not None:
-            return list(self._heads)[index]
+            return list(self._headers)[index]
         group = find_title(self._options.group, titles)
         with_words = [title for title in titles if self._has_few_words(title) and title != group]
         with_codes = [title for title in (titles[-1], titles[0]) if self._has_few_integers(title) and title != group]
         candidates = with_words or with_codes
         if len(candidates) == 1:
-            if head := self._heads.get(candidates[0]):
-                self._odd.add("taken for the label, though its name does not say so (--label chooses another)", head)
+            if header := self._headers.get(candidates[0]):
+                self._diagnostics.add(
+                    "taken for the label, though its name does not say so (--label chooses another)", header
+                )
             return candidates[0]
         is_last = titles[-1] in with_words and titles[0] not in with_words
-        if not any(heads) and is_last and len(set(self.columns[titles[0]].text)) > CODES_MOST:
-            self._odd.add("taken for the label, since it is the last (--label chooses another)", titles[-1])
+        if not any(headers) and is_last and len(set(self.columns[titles[0]].text)) > CODES_MAX:
+            self._diagnostics.add("taken for the label, since it is the last (--label chooses another)", titles[-1])
             return titles[-1]
         raise DataError(
             f"{self._name}: which column is the label? Say it with --label NAME; it has {', '.join(titles[:20])}"
@@ -237,10 +241,10 @@ class _Guesser:
         labels = self.columns[label].text
         if group := guess_group(candidates, labels):
             return group
-        self._odd.add(
+        self._diagnostics.add(
             "columns that may identify a patient or object; if they do, the accuracy is too high "
             "without --group COLUMN",
-            *(title for title, column in candidates.items() if is_doubtful(title, column, labels)),
+            *(title for title, column in candidates.items() if needs_group_warning(title, column, labels)),
         )
         return ""
 
@@ -252,7 +256,7 @@ def _refuse_unstable_guesses(table: Table, name: str, label: str, options: ReadO
         with suppress(DataError):  # reported for the whole table later
             label_title = guesser.schema().column_with("label")
             if not options.known_classes:
-                counts = Counter(labels_of(guesser.columns[label_title].text, name, Oddities()))
+                counts = Counter(unify_label_spellings(guesser.columns[label_title].text, name, Oddities()))
                 # Rarer classes are refused with a message of their own.
                 common = {text for text, count in counts.items() if count >= EVIDENCE_ROWS}
                 spellings = common if len(rows) == len(table.columns[0]) else counts

@@ -14,19 +14,27 @@ from numpy.typing import NDArray
 from gossip.data.chunks import Inputs
 from gossip.data.images import Fit, Shape, picture_shape, read_image, resize_pixels
 from gossip.data.recipes import Dtype
-from gossip.data.sources.account import NAMES_KEPT, ROUTINE, Account, LeftOut, as_kind, line_of, some
+from gossip.data.sources.account import (
+    NAMES_KEPT,
+    ROUTINE,
+    Account,
+    LeftOut,
+    format_count_line,
+    format_examples,
+    left_out_heading,
+)
 from gossip.data.sources.scaling import as_levels
 from gossip.data.sources.schema import Field, Schema
 from gossip.errors import DataError
 from gossip.util.column_format import ColumnFormat
 
-HELD_OUT_FROM = 5  # smaller classes are used entirely for training
+HELD_OUT_CLASS_SIZE_MIN = 5  # smaller classes are used entirely for training
 CELL_CHARS_SHOWN = 40
 DIGITS_MAX = 100  # longest digit string that is parsed; Python's own limit is 4,300
 
 # see `Source.as_published`
-ROWS_IN_BYTES_MAX = 128
-KEPT_APART_MIN = 2 / 3
+QUANTISED_ROWS_MAX = 128
+DISTINCT_SHARE_MIN = 2 / 3
 
 
 class Item(NamedTuple):
@@ -50,7 +58,7 @@ class Oddities:
         self.table_schema: Schema | None = None  # of the table that gave the pictures their classes
         self.left_out: dict[str, list[str]] = {}
         self._names: dict[str, list[str]] = {}
-        self._of_features: set[str] = set()
+        self._feature_warning_kinds: set[str] = set()
         self._row_counts: dict[str, int] = {}  # for kinds that are reported with their share of the rows
 
     def add(self, kind: str, *names: str) -> None:
@@ -63,15 +71,15 @@ class Oddities:
         if names:
             self.left_out.setdefault(reason, []).extend(names)
         if reason not in ROUTINE:
-            self.add(as_kind(reason), *names)
+            self.add(left_out_heading(reason), *names)
 
     def take_left_out(self) -> dict[str, str]:
         """Remove what `leave_out` has added, and return one reason for each name."""
-        taken = self.left_out
+        names_by_reason = self.left_out
         self.left_out = {}
-        for reason in taken:
-            self._names.pop(as_kind(reason), None)
-        return {name: reason for reason, names in taken.items() for name in names}
+        for reason in names_by_reason:
+            self._names.pop(left_out_heading(reason), None)
+        return {name: reason for reason, names in names_by_reason.items() for name in names}
 
     def account(self, read: int) -> Account:
         """Build the file summary, given the number of pictures that were decoded and used."""
@@ -81,9 +89,9 @@ class Oddities:
         )
         return Account(self.found, read, self.classes_from, (*left_out,))
 
-    def add_of_features(self, kind: str, *names: str) -> None:
+    def add_feature_warning(self, kind: str, *names: str) -> None:
         """Record a warning that applies only if the features are inferred from this table, not set by a swarm."""
-        self._of_features.add(kind)
+        self._feature_warning_kinds.add(kind)
         self.add(kind, *names)
 
     def add_share(self, kind: str, names: Sequence[str], rows: int) -> None:
@@ -94,20 +102,20 @@ class Oddities:
 
     def add_loss(self, kind: str, cells: Sequence[str], rows: int) -> None:
         """Record cells that lose information when encoded. `forget_features` removes these warnings too."""
-        self._of_features.add(kind)
+        self._feature_warning_kinds.add(kind)
         self.add_share(kind, cells, rows)
 
     def forget_features(self) -> None:
-        """Remove what `add_of_features` has added."""
-        self._names = {kind: names for kind, names in self._names.items() if kind not in self._of_features}
+        """Remove what `add_feature_warning` has added."""
+        self._names = {kind: names for kind, names in self._names.items() if kind not in self._feature_warning_kinds}
 
     def forget_left_out(self, titles: Collection[str]) -> None:
         """Withdraw the "left out" warnings for columns that have since been given features."""
-        for kind in [kind for kind in self._names if kind in self._of_features and kind.endswith("left out")]:
+        for kind in [kind for kind in self._names if kind in self._feature_warning_kinds and kind.endswith("left out")]:
             self.add(kind, *(name for name in self._names.pop(kind) if name not in titles))
 
     def extend(self, other: Oddities) -> None:
-        self._of_features |= other._of_features
+        self._feature_warning_kinds |= other._feature_warning_kinds
         self.table_schema = self.table_schema or other.table_schema
         self._row_counts |= other._row_counts
         self.classes_from = self.classes_from or other.classes_from
@@ -130,13 +138,13 @@ class Oddities:
 
     def _line(self, kind: str, names: Sequence[str]) -> str:
         if kind.startswith("columns"):
-            return f"{kind}: {len(names):,} ({some(names, NAMES_KEPT)})"
+            return f"{kind}: {len(names):,} ({format_examples(names, NAMES_KEPT)})"
         if kind not in self._row_counts:
-            return line_of(kind, len(names), names)
+            return format_count_line(kind, len(names), names)
         percent = 100 * len(names) / self._row_counts[kind]
         share = f"{percent:.0f}" if percent >= 9.95 else f"{percent:.2g}"
         examples = [name[:CELL_CHARS_SHOWN] for name in dict.fromkeys(names)]
-        return f"{line_of(kind, len(names), examples)}, {share} % of the rows"
+        return f"{format_count_line(kind, len(names), examples)}, {share} % of the rows"
 
     def counts(self) -> dict[str, int]:
         return {kind: len(names) for kind, names in self._names.items()}
@@ -223,23 +231,23 @@ class Source:
                 shapes.append(self.reader.shape(number))
         return shapes
 
-    def by_class(self, numbers: Iterable[int]) -> dict[str, list[int]]:
+    def by_class(self, indices: Iterable[int]) -> dict[str, list[int]]:
         """Group item indices by label, preserving their order."""
-        found: dict[str, list[int]] = {}
-        for number in numbers:
-            found.setdefault(self.items[number].label, []).append(number)
-        return found
+        indices_by_label: dict[str, list[int]] = {}
+        for number in indices:
+            indices_by_label.setdefault(self.items[number].label, []).append(number)
+        return indices_by_label
 
     def as_published(self) -> Source:
         """Quantise a small table to uint8 if most values in each column stay distinct; otherwise return `self`.
 
         All versions of gossip then prepare identical files, so a checksum in a published experiment stays valid.
         """
-        if not self.columns or self.dtype == "uint8" or len(self.items) > ROWS_IN_BYTES_MAX:
+        if not self.columns or self.dtype == "uint8" or len(self.items) > QUANTISED_ROWS_MAX:
             return self
         exact = np.stack([self.reader.pixels(row, self.reader.shape(row), "crop") for row in range(len(self.items))])
         columns = exact.reshape(len(exact), -1).T[: len(self.columns)]
-        if any(len({*as_levels(column)}) < max(2, KEPT_APART_MIN * len({*column})) for column in columns):
+        if any(len({*as_levels(column)}) < max(2, DISTINCT_SHARE_MIN * len({*column})) for column in columns):
             return self
         return replace(self, reader=Pixels(as_levels(exact)), dtype="uint8")
 
@@ -284,24 +292,26 @@ class Pixels:
 class Selection:
     """Combines items of other readers: item i is read from `readers[i]` at `indices[i]`."""
 
-    def __init__(self, readers: Sequence[Reader], numbers: Sequence[int]) -> None:
+    def __init__(self, readers: Sequence[Reader], indices: Sequence[int]) -> None:
         self._readers = readers
-        self._numbers = numbers
+        self._indices = indices
 
     def shape(self, number: int) -> Shape:
-        return self._readers[number].shape(self._numbers[number])
+        return self._readers[number].shape(self._indices[number])
 
     def content(self, number: int) -> bytes:
-        return self._readers[number].content(self._numbers[number])
+        return self._readers[number].content(self._indices[number])
 
     def pixels(self, number: int, shape: Shape, fit: Fit) -> Inputs:
-        return self._readers[number].pixels(self._numbers[number], shape, fit)
+        return self._readers[number].pixels(self._indices[number], shape, fit)
 
 
 def in_order(labels: Iterable[str]) -> tuple[str, ...]:
     """Sort labels in natural order, comparing embedded numbers by value."""
-    return tuple(sorted(labels, key=lambda label: ([_part(part) for part in re.split(r"(\d+)", label)], label)))
+    return tuple(
+        sorted(labels, key=lambda label: ([_natural_sort_key(part) for part in re.split(r"(\d+)", label)], label))
+    )
 
 
-def _part(text: str) -> tuple[int, int, str]:
+def _natural_sort_key(text: str) -> tuple[int, int, str]:
     return (0, int(text), "") if text.isdecimal() and len(text) <= DIGITS_MAX else (1, 0, text.casefold())

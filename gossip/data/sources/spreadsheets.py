@@ -15,16 +15,16 @@ from gossip.platforms.shell import install_extra
 
 SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 UNPACKED_MAX = 1 << 29  # a million rows of ten numbers
-BEGINNINGS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # zip-based formats and legacy .xls
-HEADED_WITHIN = 20  # rows searched for the header, which may follow a title
+SPREADSHEET_MAGIC = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # zip-based formats and legacy .xls
+HEADER_SEARCH_ROWS = 20  # rows searched for the header, which may follow a title
 # Limits on a sheet's bounding box, whose cells all become Python objects. A filled cell takes several bytes on disk.
 CELLS_ALWAYS_READ = 2_000_000
 CELLS_PER_BYTE = 10
 NOT_READ = "sheets of {} that are not read"
 
 
-def rows_of_spreadsheet(
-    data: bytes, name: str, odd: Oddities, column: str = "", sheet_name: str = ""
+def read_spreadsheet(
+    data: bytes, name: str, diagnostics: Oddities, column: str = "", sheet_name: str = ""
 ) -> tuple[str, Iterator[Sequence[str]]]:
     """Read one sheet, by default the largest visible one. Hidden sheets are used only if all others are empty.
 
@@ -59,42 +59,44 @@ def rows_of_spreadsheet(
         if sheet_name:
             visible = [sheet_name]
             hidden = []
-        filled = _filled(book, visible, size) or _filled(book, hidden, size)
+        rows_by_sheet = _read_sheets(book, visible, size) or _read_sheets(book, hidden, size)
     except (CalamineError, ValueError, OSError) as error:
         raise DataError(f"{name}: cannot be read as a spreadsheet ({error}); save it as CSV") from error
-    if not filled:
+    if not rows_by_sheet:
         raise DataError(f"{name}: an empty spreadsheet; expected a table, or save it as CSV")
-    chosen = max(filled, key=lambda sheet: (_has(filled[sheet], column), len(filled[sheet])))
-    is_largest = len(filled[chosen]) == max(map(len, filled.values()))
-    why = "is the largest" if is_largest else f"has the column {column!r}"
-    others = [sheet for sheet in filled if sheet != chosen]
-    odd.add(f"{NOT_READ.format(name)}, because {chosen!r} {why}", *others)
-    odd.add(f"hidden {NOT_READ.format(name)}", *(sheet for sheet in hidden if sheet not in filled))
-    return chosen, ([_text(cell) for cell in row] for row in filled[chosen])
+    chosen_sheet = max(
+        rows_by_sheet, key=lambda sheet: (_has_column(rows_by_sheet[sheet], column), len(rows_by_sheet[sheet]))
+    )
+    is_largest = len(rows_by_sheet[chosen_sheet]) == max(map(len, rows_by_sheet.values()))
+    reason = "is the largest" if is_largest else f"has the column {column!r}"
+    others = [sheet for sheet in rows_by_sheet if sheet != chosen_sheet]
+    diagnostics.add(f"{NOT_READ.format(name)}, because {chosen_sheet!r} {reason}", *others)
+    diagnostics.add(f"hidden {NOT_READ.format(name)}", *(sheet for sheet in hidden if sheet not in rows_by_sheet))
+    return chosen_sheet, ([_text(cell) for cell in row] for row in rows_by_sheet[chosen_sheet])
 
 
-def about_sheets(name: str, odd: Oddities) -> str:
+def sheet_choice_hint(name: str, diagnostics: Oddities) -> str:
     """Return a suffix for error messages that says which sheet was read, or "" if there was only one."""
-    told = next((line for line in odd.lines() if line.startswith(NOT_READ.format(name))), "")
-    return told and f"; {told}; --label COLUMN chooses the sheet that has this column"
+    warning = next((line for line in diagnostics.lines() if line.startswith(NOT_READ.format(name))), "")
+    return warning and f"; {warning}; --label COLUMN chooses the sheet that has this column"
 
 
-def _filled(book: Any, sheets: Sequence[str], size: int) -> dict[str, list[list[object]]]:
+def _read_sheets(book: Any, sheets: Sequence[str], size: int) -> dict[str, list[list[object]]]:
     """Return each sheet's non-empty rows. `size` is the uncompressed file size. Raises ValueError or CalamineError."""
-    found = {}
+    rows_by_sheet = {}
     for title in sheets:
         sheet = book.get_sheet_by_name(title)
         if sheet.height * sheet.width > max(CELLS_ALWAYS_READ, CELLS_PER_BYTE * size):
             raise ValueError(f"a cell of sheet {title!r} lies far outside the table: delete it")
         if rows := [row for row in sheet.to_python() if row.count("") < len(row)]:
-            found[title] = rows
-    return found
+            rows_by_sheet[title] = rows
+    return rows_by_sheet
 
 
-def _has(rows: Sequence[Sequence[object]], column: str) -> bool:
-    wanted = column.strip().casefold()
-    return bool(wanted) and any(
-        _text(cell).strip().casefold() == wanted for row in rows[:HEADED_WITHIN] for cell in row
+def _has_column(rows: Sequence[Sequence[object]], column: str) -> bool:
+    title = column.strip().casefold()
+    return bool(title) and any(
+        _text(cell).strip().casefold() == title for row in rows[:HEADER_SEARCH_ROWS] for cell in row
     )
 
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from gossip.data.sources.column import Cells, select_rows
 from gossip.data.sources.dates import EPOCH, ORDERS, dates_of
-from gossip.data.sources.numerals import MISSING, NUMBERS_LEAST, parse_numbers
+from gossip.data.sources.numerals import MISSING, PARSED_SHARE_MIN, parse_numbers
 from gossip.data.sources.schema import Dialect, Schema
 from gossip.errors import DataError
 from gossip.util.column_format import DecimalMark
@@ -26,14 +26,14 @@ LIST_SEPARATOR = re.compile(r"[][,()\s]+|np\.float\d\d")  # between numbers, as 
 _PART = r"(\d+(?:\.\d+)?)"
 # A blood pressure, a range or a size: 120/80 mmHg, 10-15, 30 x 20 x 5.
 COMPOUND = re.compile(rf"{_PART} ?[/x×–-] ?{_PART}(?: ?[x×] ?{_PART})? ?[^\W\d]*")
-COMPOUNDS_FROM = 30  # with no more distinct values than this, such a column is a category, like age groups
+CATEGORY_VALUES_MAX = 30  # with no more distinct values than this, such a column is a category, like age groups
 SAMPLED_CELLS = 1_000
 
 
 class Table(NamedTuple):
     """A table's columns, and how they were read from its file."""
 
-    heads: Sequence[str]  # the header's cells; all "" if there is none
+    headers: Sequence[str]  # the header's cells; all "" if there is none
     columns: Sequence[Cells]
     dialect: Dialect = Dialect()
     decimal: DecimalMark = "."  # the file's decimal mark, for columns that are already parsed
@@ -44,14 +44,14 @@ class Table(NamedTuple):
 
     def by_title(self) -> dict[str, Cells]:
         """Return the columns under their `unique_titles`."""
-        return dict(zip(unique_titles(self.heads), self.columns, strict=False))
+        return dict(zip(unique_titles(self.headers), self.columns, strict=False))
 
 
-def unique_titles(heads: Sequence[str]) -> list[str]:
+def unique_titles(headers: Sequence[str]) -> list[str]:
     """Give each column a distinct name that cannot be mistaken for a derived feature: a, a (2), column 3."""
     titles: dict[str, None] = {}
-    for position, head in enumerate(heads, 1):
-        title = head.replace(" = ", "=") or f"column {position}"
+    for position, header in enumerate(headers, 1):
+        title = header.replace(" = ", "=") or f"column {position}"
         if DATED.fullmatch(title):
             title = title.replace("(", " (", 1)
         while title in titles:
@@ -94,9 +94,9 @@ def split_wanted(columns: Mapping[str, Cells], wanted: Collection[str]) -> dict[
     """Split each column whose parts are wanted: "bp" becomes "bp 1" and "bp 2"."""
     lengths: dict[str, int] = {}
     for name in wanted:
-        whole, _, position = name.rpartition(" ")
+        base_title, _, position = name.rpartition(" ")
         is_part = position.isdecimal() and len(position) <= 4 and name not in columns
-        if is_part and (title := find_title(whole, columns)) and not find_title(name, columns):
+        if is_part and (title := find_title(base_title, columns)) and not find_title(name, columns):
             lengths[title] = max(lengths.get(title, 0), int(position))
     return _split(columns, lengths)
 
@@ -115,12 +115,12 @@ def _guess_length(cells: Cells) -> int:
     if not any(map(split_cell, sample[:20])):
         return 0
     ((length, count),) = Counter(len(split_cell(cell)) for cell in sample).most_common(1)
-    if not length or count < NUMBERS_LEAST * len(sample):
+    if not length or count < PARSED_SHARE_MIN * len(sample):
         return 0
     example = next(cell for cell in sample if len(split_cell(cell)) == length)
     if example.startswith("["):
         return length if np.isfinite(parse_numbers(split_cell(example))).any() else 0
-    return length if len(set(cells)) > COMPOUNDS_FROM and not dates_of(sample) else 0
+    return length if len(set(cells)) > CATEGORY_VALUES_MAX and not dates_of(sample) else 0
 
 
 def split_cell(cell: str) -> list[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from gossip.data.sources.parquet import rows_of_parquet
+from gossip.data.sources.parquet import read_parquet_rows
 from gossip.data.sources.recognising import is_parquet, parquet_files
 from gossip.data.sources.source import Oddities
 from gossip.data.sources.text_table import Rows, read_rows
@@ -12,7 +12,7 @@ from gossip.data.sources.trees import FolderTree
 from gossip.errors import DataError
 
 
-def rows_in(path: Path, odd: Oddities) -> Rows:
+def rows_in(path: Path, diagnostics: Oddities) -> Rows:
     """Read a table file, or a folder of Parquet files, as rows of text including any header.
 
     Raises:
@@ -23,8 +23,8 @@ def rows_in(path: Path, odd: Oddities) -> Rows:
         files = parquet_files(FolderTree(path)) if path.is_dir() else {path.name: path}
         if not files:
             raise DataError(f"{path}: a folder without Parquet files; expected a table, such as new.csv")
-        return rows_of_parquet(files)
+        return read_parquet_rows(files)
     try:
-        return read_rows(path.read_bytes(), path.name, odd)
+        return read_rows(path.read_bytes(), path.name, diagnostics)
     except OSError as error:
         raise DataError(f"{path}: cannot be read ({error.strerror})") from error

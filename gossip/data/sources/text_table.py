@@ -16,35 +16,35 @@ from gossip.data.sources.dialects import (
     decode_table,
     guess_dialect,
     guess_encoding,
-    separator_of,
+    guess_separator,
     split_rows,
 )
-from gossip.data.sources.json_table import json_records, refuse_blanks, rows_from_json, rows_from_records
-from gossip.data.sources.labels import plain
+from gossip.data.sources.json_table import json_records, refuse_sparse_table, rows_from_json, rows_from_records
+from gossip.data.sources.labels import normalise_title
 from gossip.data.sources.numerals import is_number
 from gossip.data.sources.schema import MIXED_ENCODING, Dialect, Schema
 from gossip.data.sources.source import Oddities
-from gossip.data.sources.spreadsheets import BEGINNINGS, HEADED_WITHIN, rows_of_spreadsheet
+from gossip.data.sources.spreadsheets import HEADER_SEARCH_ROWS, SPREADSHEET_MAGIC, read_spreadsheet
 from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
 from gossip.data.sources.stability import UnstableGuessError, refuse_unstable
 from gossip.data.sources.table import Table, unique_titles
-from gossip.data.sources.trees import read_at_most, unpacker_of
+from gossip.data.sources.trees import find_decompressor, read_at_most
 from gossip.data.zips import DAMAGE
 from gossip.errors import DataError, cause
 
 SUFFIXES = (".csv", ".tsv", ".txt", ".jsonl", ".ndjson", ".json", *SPREADSHEETS)
 MALFORMED = "malformed lines of {}, such as with an unclosed quote, left out"
-AROUND = " \t\u00a0\ufeff"  # characters stripped from both ends of a cell
-COUNTED_LEAST = 8  # columns needed to take a row 0, 1, 2 ... for a header and not for data
-KNOWN_MAX = 50_000  # distinct cell strings that are interned
-OVERLONG = 1_000  # reject a row this many times wider than all others, since padding them would be slow
+CELL_PADDING = " \t\u00a0\ufeff"  # characters stripped from both ends of a cell
+NUMBERED_COLUMNS_MIN = 8  # columns needed to take a row 0, 1, 2 ... for a header and not for data
+INTERNED_CELLS_MAX = 50_000  # distinct cell strings that are interned
+WIDTH_RATIO_MAX = 1_000  # reject a row this many times wider than all others, since padding them would be slow
 UNPACKED_MAX = 1 << 30  # bytes of a compressed table
-RECURRING = 0.8  # the first row is data if this share of its cells recurs in their columns
+RECURRING_SHARE = 0.8  # the first row is data if this share of its cells recurs in their columns
 
 Rows = list[list[str]]
 
 
-def read_table(data: bytes, name: str, odd: Oddities, schema: Schema, *, is_private: bool = False) -> Table:
+def read_table(data: bytes, name: str, diagnostics: Oddities, schema: Schema, *, is_private: bool = False) -> Table:
     """Read a file by a schema's dialect. A malformed row is reported and left out, and affects no other row.
 
     Raises:
@@ -58,12 +58,12 @@ def read_table(data: bytes, name: str, odd: Oddities, schema: Schema, *, is_priv
         )
     if is_private and dialect.format == "spreadsheet" and not dialect.header:  # one row could shift all columns
         raise DataError(f"{name}: with --epsilon and --schema, a spreadsheet needs a header; add one")
-    data = unpacked(data, name)
+    data = decompress_table(data, name)
     titles = list(schema.columns)
     malformed: list[str] = []
     records: Iterable[Sequence[str]]
     if dialect.format == "spreadsheet":
-        records = rows_of_spreadsheet(data, name, odd, schema.column_with("label"), dialect.sheet)[1]
+        records = read_spreadsheet(data, name, diagnostics, schema.column_with("label"), dialect.sheet)[1]
     elif dialect.format in ("json", "jsonl"):
         text = decode_table(data, dialect.encoding)
         objects = json_records(text, name, by_line=dialect.format == "jsonl")
@@ -77,27 +77,30 @@ def read_table(data: bytes, name: str, odd: Oddities, schema: Schema, *, is_priv
             records = rows_from_json(text, name)
     else:
         records = split_rows(decode_table(data, dialect.encoding), dialect, malformed)
-    rows = _stripped(records, name)
+    rows = _strip_rows(records, name)
     if dialect.header and rows:
-        top = _header_index(rows, schema)
-        titles = rows[top][1:] if dialect.delimiter == " " and rows[top][0] == "#" else rows[top]
+        header_index = _header_index(rows, schema)
+        titles = (
+            rows[header_index][1:] if dialect.delimiter == " " and rows[header_index][0] == "#" else rows[header_index]
+        )
         titles += [""] * sum(f"column {n + 1}" in schema.columns for n in range(len(titles), len(schema.columns)))
-        rows = rows[top + 1 :]
+        rows = rows[header_index + 1 :]
     width = len(titles)
     row_count = len(rows) + len(malformed)
-    odd.add_share(MALFORMED.format(name), malformed, row_count)
-    too_long = [", ".join(row) for row in rows if _filled(row) > width]
-    odd.add_share(f"rows of {name} with more than {width} cells, left out", too_long, row_count)
-    body = (_with_width(row, width) for row in rows if _filled(row) <= width)
+    diagnostics.add_share(MALFORMED.format(name), malformed, row_count)
+    too_long = [", ".join(row) for row in rows if _trimmed_length(row) > width]
+    diagnostics.add_share(f"rows of {name} with more than {width} cells, left out", too_long, row_count)
+    body = (_with_width(row, width) for row in rows if _trimmed_length(row) <= width)
     return Table(titles, list(zip(*body, strict=True)) or [()] * width, dialect)
 
 
 def _header_index(rows: Rows, schema: Schema) -> int:
     """Find the first row that names the most of the schema's used columns. Titles and comments may precede it."""
     used = [title for title, field in schema.columns.items() if field.role != "ignore"]
-    wanted = {plain(title).rstrip("0123456789") for title in used}  # "bp" stands for "bp 1"
+    wanted = {normalise_title(title).rstrip("0123456789") for title in used}  # "bp" stands for "bp 1"
     matches = [
-        len(wanted & {plain(title).rstrip("0123456789") for title in unique_titles(row)}) for row in rows[:SNIFFED_ROWS]
+        len(wanted & {normalise_title(title).rstrip("0123456789") for title in unique_titles(row)})
+        for row in rows[:SNIFFED_ROWS]
     ]
     return matches.index(max(matches))
 
@@ -108,32 +111,32 @@ def guess_header(rows: Rows, dialect: Dialect = Dialect(), label: str = "") -> T
     A row with the title `label` is the header even if it has numbers, such as years.
     """
     width = len(rows[0])
-    heads = [""] * width
-    for index, row in enumerate(rows[:HEADED_WITHIN]):
+    headers = [""] * width
+    for index, row in enumerate(rows[:HEADER_SEARCH_ROWS]):
         if sum(map(bool, row)) > max(1, width // 2):
-            if (label and not is_number(label) and label in row) or are_names(
+            if (label and not is_number(label) and label in row) or is_header_row(
                 row, rows[index + 1 : index + SNIFFED_ROWS]
             ):
-                heads = row
-            rows = rows[index + 1 :] if any(heads) else rows[index:]
+                headers = row
+            rows = rows[index + 1 :] if any(headers) else rows[index:]
             break
-    return Table(heads, list(zip(*rows, strict=True)), replace(dialect, header=any(heads)))
+    return Table(headers, list(zip(*rows, strict=True)), replace(dialect, header=any(headers)))
 
 
-def read_rows(data: bytes, name: str, odd: Oddities, column: str = "") -> Rows:
+def read_rows(data: bytes, name: str, diagnostics: Oddities, column: str = "") -> Rows:
     """Return only the rows of `guess_rows`."""
-    return guess_rows(data, name, odd, column)[0]
+    return guess_rows(data, name, diagnostics, column)[0]
 
 
 def guess_rows(
-    data: bytes, name: str, odd: Oddities, column: str = "", *, is_private: bool = False
+    data: bytes, name: str, diagnostics: Oddities, column: str = "", *, is_private: bool = False
 ) -> tuple[Rows, Dialect]:
     """Read a file whose dialect is unknown.
 
     Args:
         data: The file's content, which may be compressed.
         name: Its name.
-        odd: Receives what is left out or guessed.
+        diagnostics: Receives what is left out or guessed.
         column: A title by which to choose among a spreadsheet's sheets.
         is_private: Whether to refuse a dialect or a number of columns that one row decides.
 
@@ -143,31 +146,31 @@ def guess_rows(
     Raises:
         DataError: If the file is not a table.
     """
-    data = unpacked(data, name)
+    data = decompress_table(data, name)
     malformed: list[str] = []
     records: Iterable[Sequence[str]]
-    if data[:4] in BEGINNINGS:
-        sheet, records = rows_of_spreadsheet(data, name, odd, column)
+    if data[:4] in SPREADSHEET_MAGIC:
+        sheet, records = read_spreadsheet(data, name, diagnostics, column)
         dialect = Dialect(format="spreadsheet", sheet=sheet)
     else:
         dialect, records = _guess_text(data, name, malformed, is_private)
     if dialect.encoding == MIXED_ENCODING:
-        odd.add("not saved as UTF-8, so accents were guessed: if they look wrong, save it as UTF-8", name)
-    rows = _stripped(records, name)
-    odd.add_share(MALFORMED.format(name), malformed, len(rows) + len(malformed))
+        diagnostics.add("not saved as UTF-8, so accents were guessed: if they look wrong, save it as UTF-8", name)
+    rows = _strip_rows(records, name)
+    diagnostics.add_share(MALFORMED.format(name), malformed, len(rows) + len(malformed))
     if is_private and len(rows) > 2:
         longest, second = heapq.nlargest(2, range(len(rows)), key=lambda index: len(rows[index]))
-        if longest and _filled(rows[longest]) > len(rows[second]):
+        if longest and _trimmed_length(rows[longest]) > len(rows[second]):
             raise UnstableGuessError(f"{name}: line {longest + 1}", "the number of columns")
-    widths = [_filled(row) for row in rows]
+    widths = [_trimmed_length(row) for row in rows]
     width = max(widths, default=0)  # without the empty columns that a separator at each line's end makes
     if not width:
         raise DataError(f"{name}: an empty table")
-    refuse_blanks(len(rows), width, sum(widths), name)
-    if len(rows) > 1 and width > OVERLONG * (usual := heapq.nlargest(2, widths)[1]):
+    refuse_sparse_table(len(rows), width, sum(widths), name)
+    if len(rows) > 1 and width > WIDTH_RATIO_MAX * (second_width := heapq.nlargest(2, widths)[1]):
         raise DataError(
-            f"{name}: row {widths.index(width) + 1} has {width:,} cells, the others {usual:,} at most; expected the "
-            "same columns in all rows"
+            f"{name}: row {widths.index(width) + 1} has {width:,} cells, the others {second_width:,} at most; "
+            "expected the same columns in all rows"
         )
     return [_with_width(row, width) for row in rows], dialect
 
@@ -187,18 +190,20 @@ def _guess_text(
     if is_private and dialect.format == "csv":
         first, *lines = text.split("\n", SNIFFED_ROWS)[:SNIFFED_ROWS]
         refuse_unstable(
-            lambda indices: {"the delimiter": separator_of("\n".join([first, *(lines[index] for index in indices)]))},
+            lambda indices: {
+                "the delimiter": guess_separator("\n".join([first, *(lines[index] for index in indices)]))
+            },
             len(lines),
             lambda index: f"{name}: line {index + 2}",
         )
     return replace(dialect, encoding=encoding), split_rows(text, dialect, malformed)
 
 
-def _stripped(records: Iterable[Sequence[str]], name: str) -> Rows:
+def _strip_rows(records: Iterable[Sequence[str]], name: str) -> Rows:
     """Strip each cell, and drop empty rows. Raises DataError."""
-    interned = _Cells()
+    interned = _CellInterner()
     try:
-        return list(filter(any, map(interned.of, records)))
+        return list(filter(any, map(interned.strip_row, records)))
     except csv.Error as error:
         raise DataError(f"{name}: cannot be read as a table ({error})") from error
 
@@ -207,9 +212,9 @@ def _with_width(row: list[str], width: int) -> list[str]:
     return row if len(row) == width else row[:width] + [""] * (width - len(row))
 
 
-def unpacked(data: bytes, name: str) -> bytes:
+def decompress_table(data: bytes, name: str) -> bytes:
     """Decompress gzip, bzip2 or xz data, and return other data unchanged. Raises DataError."""
-    unpacker = unpacker_of(data)
+    unpacker = find_decompressor(data)
     if unpacker is None:
         return data
     try:
@@ -230,26 +235,30 @@ def first_rows(text: str) -> list[Sequence[str]]:
         return []
 
 
-def are_names(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
+def is_header_row(row: Sequence[str], next_rows: Sequence[Sequence[str]]) -> bool:
     """Return whether a row is a header: it has no numbers, or only pandas' default column names 0, 1, 2 ...
 
-    `below` is a sample of the following rows. Column names are not expected to recur in them.
+    `next_rows` is a sample of the following rows. Column names are not expected to recur in them.
     """
     numbers = [cell for cell in row if is_number(cell)]
     if not numbers:  # text-only tables may lack a header too; concatenated files repeat theirs
-        stripped = ([cell.strip(AROUND) for cell in other] for other in below)
+        stripped = ([cell.strip(CELL_PADDING) for cell in other] for other in next_rows)
         others = [other for other in stripped if other != [*row]]
-        again = [cell for at, cell in enumerate(row) if cell and any(cell in other[at : at + 1] for other in others)]
-        return len(again) < RECURRING * len(row)
-    if numbers not in ([str(first + place) for place in range(len(numbers))] for first in (0, 1)):
+        recurring_cells = [
+            cell
+            for column, cell in enumerate(row)
+            if cell and any(cell in other[column : column + 1] for other in others)
+        ]
+        return len(recurring_cells) < RECURRING_SHARE * len(row)
+    if numbers not in ([str(first + index) for index in range(len(numbers))] for first in (0, 1)):
         return False
-    words = [place for place, cell in enumerate(row) if cell and not is_number(cell)]
-    if not words:
-        return len(numbers) >= COUNTED_LEAST
-    return not any(row[place] in other[place : place + 1] for other in below for place in words)
+    text_columns = [index for index, cell in enumerate(row) if cell and not is_number(cell)]
+    if not text_columns:
+        return len(numbers) >= NUMBERED_COLUMNS_MIN
+    return not any(row[index] in other[index : index + 1] for other in next_rows for index in text_columns)
 
 
-def _filled(row: Sequence[str]) -> int:
+def _trimmed_length(row: Sequence[str]) -> int:
     """The row's length without the empty cells at its end."""
     length = len(row)
     while length and not row[length - 1]:
@@ -257,14 +266,14 @@ def _filled(row: Sequence[str]) -> int:
     return length
 
 
-class _Cells(dict[str, str]):
+class _CellInterner(dict[str, str]):
     """Strips and interns cells. Sharing one string among equal cells saves most of a table's memory."""
 
     def __missing__(self, cell: str) -> str:
-        self[cell] = text = cell.strip(AROUND)
+        self[cell] = text = cell.strip(CELL_PADDING)
         return text
 
-    def of(self, row: Sequence[str]) -> list[str]:
-        if len(self) > KNOWN_MAX:  # a table of measurements, in which few are equal
-            return [cell.strip(AROUND) for cell in row]
+    def strip_row(self, row: Sequence[str]) -> list[str]:
+        if len(self) > INTERNED_CELLS_MAX:  # a table of measurements, in which few are equal
+            return [cell.strip(CELL_PADDING) for cell in row]
         return [*map(self.__getitem__, row)]

@@ -23,8 +23,8 @@ from pathlib import Path, PurePosixPath
 from typing import IO, Any, BinaryIO, cast
 
 from gossip.data.sources.account import HIDDEN
-from gossip.data.sources.parts import part_of
-from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, CLOSED, why_hidden, why_left_out
+from gossip.data.sources.parts import is_held_out_path
+from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, CANNOT_OPEN, hidden_file_reason, skip_reason
 from gossip.data.sources.source import Oddities
 from gossip.data.zips import DAMAGE, ENCRYPTED, has_unknown_encoding, is_hidden
 from gossip.errors import DataError, cause
@@ -32,7 +32,7 @@ from gossip.platforms.files import long_path, read_at
 from gossip.util.text import normalised
 
 FILE_BYTES_MAX = 1 << 28  # per file; enough for the largest scanner and telescope pictures
-PIECE_BYTES = 1 << 20  # read at a time
+READ_BYTES = 1 << 20  # read at a time
 FILES_MAX = 5_000_000
 # of a path in an archive
 NAME_CHARS_MAX = 1_024
@@ -70,17 +70,17 @@ class Tree(ABC):
 
     @cached_property
     def _reasons(self) -> dict[str, str]:
-        return {name: why_left_out(name, self.read) for name in self.names}
+        return {name: skip_reason(name, self.read) for name in self.names}
 
     def survey(self) -> Oddities:
         """Return diagnostics that count all files and record why each non-picture is left out."""
-        odd = Oddities()
-        odd.extend(self.odd)
+        diagnostics = Oddities()
+        diagnostics.extend(self.odd)
         for name, reason in sorted([*self._reasons.items(), *self.all_skipped()]):
-            odd.found += 1
+            diagnostics.found += 1
             if reason:
-                odd.leave_out(reason, name)
-        return odd
+                diagnostics.leave_out(reason, name)
+        return diagnostics
 
     def all_skipped(self) -> list[tuple[str, str]]:
         """Return `skipped` plus the files in hidden folders, which can be slow to list."""
@@ -92,16 +92,16 @@ class Tree(ABC):
 
     def _add(self, path: str, size: int | None) -> str:
         """Register a file and return its name, or "" if it is skipped. `size` is None for a broken link or a pipe."""
-        parts = [part for part in _composed(path).split("/") if part not in ("", ".")]
+        parts = [part for part in _normalise_name(path).split("/") if part not in ("", ".")]
         name = "/".join(parts)
         if len(path) > NAME_CHARS_MAX or len(parts) > LEVELS_MAX:
             reason = f"files of more than {NAME_CHARS_MAX:,} letters or {LEVELS_MAX} folders in their path"
         elif ".." in parts:
             reason = "files whose path leads out of the archive"
         elif any(map(is_hidden, parts)):
-            reason = why_hidden(name)
+            reason = hidden_file_reason(name)
         elif size is None or not name:
-            reason = CLOSED
+            reason = CANNOT_OPEN
         else:
             if name in self.sizes:
                 self.skipped.append((name, "files that a later one of the same name replaces"))
@@ -111,9 +111,9 @@ class Tree(ABC):
         return ""
 
 
-def unpacker_of(begin: bytes) -> Callable[[BinaryIO], Any] | None:
+def find_decompressor(first_bytes: bytes) -> Callable[[BinaryIO], Any] | None:
     """Return the function that opens a compressed file with these first bytes, or None if it is not compressed."""
-    return next((opener for start, opener in UNPACKERS.items() if begin.startswith(start)), None)
+    return next((opener for start, opener in UNPACKERS.items() if first_bytes.startswith(start)), None)
 
 
 def open_tree(path: Path, *, with_archives: bool = False) -> Tree:
@@ -172,26 +172,26 @@ class FolderTree(Tree):
         """Raises DataError where there are more files than files_max."""
         super().__init__()
         self.paths: dict[str, Path] = {}
-        given = folder
+        original_path = folder
         folder = long_path(folder, always=True)
         self._root = folder
         self._hidden: list[str] = []
         seen = {*folder.resolve().parents}
-        waiting = deque([""])
-        while waiting:
-            inside = waiting.popleft()
-            if (real := (folder / inside).resolve()) in seen:
-                self.odd.add("links to folders that are read already, not followed", _composed(inside))
+        queue = deque([""])
+        while queue:
+            subfolder = queue.popleft()
+            if (real_path := (folder / subfolder).resolve()) in seen:
+                self.odd.add("links to folders that are read already, not followed", _normalise_name(subfolder))
                 continue
-            seen.add(real)
+            seen.add(real_path)
             try:
-                entries = sorted(os.scandir(folder / inside), key=lambda entry: entry.name)
+                entries = sorted(os.scandir(folder / subfolder), key=lambda entry: entry.name)
             except OSError:
-                self.odd.add("folders that cannot be read", _composed(inside) or str(given))
+                self.odd.add("folders that cannot be read", _normalise_name(subfolder) or str(original_path))
                 continue
-            self.folders.append(_composed(inside))
+            self.folders.append(_normalise_name(subfolder))
             for entry in entries:
-                path = posixpath.join(inside, entry.name)
+                path = posixpath.join(subfolder, entry.name)
                 size = None
                 is_folder = False
                 with contextlib.suppress(OSError):
@@ -200,23 +200,23 @@ class FolderTree(Tree):
                 if is_folder and (is_hidden(entry.name) or _holds_runs(Path(entry.path))):
                     self._hidden.append(path)
                 elif is_folder:
-                    waiting.insert(len(waiting) if entry.is_symlink() else 0, path)
+                    queue.insert(len(queue) if entry.is_symlink() else 0, path)
                 elif name := self._add(path, size):
-                    self.paths[name] = long_path(given / path)
-            _refuse_too_many(len(self.paths), given, files_max)
+                    self.paths[name] = long_path(original_path / path)
+            _refuse_too_many(len(self.paths), original_path, files_max)
 
     def all_skipped(self) -> list[tuple[str, str]]:
         return self.skipped + [
-            (_composed(Path(place, name).relative_to(self._root).as_posix()), HIDDEN)
+            (_normalise_name(Path(directory, name).relative_to(self._root).as_posix()), HIDDEN)
             for folder in self._hidden
-            for place, _, names in os.walk(self._root / folder)
+            for directory, _, names in os.walk(self._root / folder)
             for name in names
         ]
 
     def read(self, name: str, size: int = 0) -> bytes:
         try:
             with self.paths[name].open("rb") as file:
-                return file.read(size) if size else _limited(file, name)
+                return file.read(size) if size else _read_with_limit(file, name)
         except OSError as error:
             raise DataError(f"{name}: cannot be read ({error.strerror})") from error
 
@@ -229,8 +229,8 @@ class ZipTree(Tree):
         self._archive = zipfile.ZipFile(file)
         members = self._archive.infolist()
         _refuse_too_many(len(members), path)
-        unknown = [member.filename.encode("cp437") for member in members if has_unknown_encoding(member)]
-        is_utf_8 = all(map(_is_utf_8, unknown))  # macOS writes UTF-8 names without setting the flag
+        raw_names = [member.filename.encode("cp437") for member in members if has_unknown_encoding(member)]
+        is_utf_8 = all(map(_is_utf_8, raw_names))  # macOS writes UTF-8 names without setting the flag
         self._members: dict[str, zipfile.ZipInfo] = {}
         for member in members:
             name = member.filename
@@ -238,9 +238,9 @@ class ZipTree(Tree):
                 name = name.encode("cp437").decode()
             name = name if "/" in name else name.replace("\\", "/")
             if name.endswith("/"):
-                self.folders.append(_composed(name).strip("/"))
-            elif clean := self._add(name, member.file_size):
-                self._members[clean] = member
+                self.folders.append(_normalise_name(name).strip("/"))
+            elif clean_name := self._add(name, member.file_size):
+                self._members[clean_name] = member
 
     def read(self, name: str, size: int = 0) -> bytes:
         member = self._members[name]
@@ -248,7 +248,7 @@ class ZipTree(Tree):
             raise DataError(f"{name}: encrypted with a password; expected a zip file without one")
         try:
             with self._archive.open(member) as file:
-                return file.read(size) if size else _limited(file, name)
+                return file.read(size) if size else _read_with_limit(file, name)
         except NotImplementedError as error:
             raise DataError(f"{name}: compressed in a way that cannot be read here") from error
         except DAMAGE as error:
@@ -261,27 +261,30 @@ class TarTree(Tree):
     def __init__(self, path: Path, file: BinaryIO) -> None:
         super().__init__()
         self._file = _uncompressed(path, file)
-        self._begins: dict[str, int] = {}
+        self._offsets: dict[str, int] = {}
         with tarfile.open(fileobj=self._file, mode="r:") as archive:
             for count, member in enumerate(archive):
                 _refuse_too_many(count, path)
                 size = member.size if member.isfile() and not member.issparse() else None
-                begin = member.offset_data
-                if member.islnk() and (first := posixpath.normpath(_composed(member.linkname))) in self.sizes:
-                    size = self.sizes[first]
-                    begin = self._begins[first]
+                offset = member.offset_data
+                if (
+                    member.islnk()
+                    and (link_target := posixpath.normpath(_normalise_name(member.linkname))) in self.sizes
+                ):
+                    size = self.sizes[link_target]
+                    offset = self._offsets[link_target]
                 if member.isdir():
-                    self.folders.append(posixpath.normpath(_composed(member.name)))
-                elif clean := self._add(member.name, size):
-                    self._begins[clean] = begin
+                    self.folders.append(posixpath.normpath(_normalise_name(member.name)))
+                elif clean_name := self._add(member.name, size):
+                    self._offsets[clean_name] = offset
         self._file.seek(0)
 
     def read(self, name: str, size: int = 0) -> bytes:
-        begin = self._begins[name]
+        offset = self._offsets[name]
         size = min(size or self.sizes[name], self.sizes[name])
         if size > FILE_BYTES_MAX:
             raise _too_large(name)
-        content = read_at(self._file.fileno(), size, begin)
+        content = read_at(self._file.fileno(), size, offset)
         if len(content) < size:
             raise DataError(f"{name}: cut off, because the tar file is incomplete")
         return content
@@ -297,32 +300,34 @@ class JoinedTree(Tree):
     def __init__(self, outer: Tree, parts: Mapping[str, Tree]) -> None:
         """Merge `outer` with `parts`, which maps the name of each archive in it to that archive's tree."""
         super().__init__()
-        self._places: dict[str, tuple[Tree, str, str]] = {}  # name -> its tree, its name there, and its archive
+        self._locations: dict[str, tuple[Tree, str, str]] = {}  # name -> its tree, its name there, and its archive
         self._outer = outer
         self.odd = outer.odd
         if outer.pictures or any(tree.pictures for tree in parts.values()):  # labels.csv beside images.zip
-            self._places = {self._add(n, outer.sizes[n]): (outer, n, "") for n in outer.names if n not in parts}
+            self._locations = {self._add(n, outer.sizes[n]): (outer, n, "") for n in outer.names if n not in parts}
         for archive, tree in parts.items():
             self.skipped += [(f"{archive}/{name}", reason) for name, reason in tree.skipped]
             path = PurePosixPath(archive)
             stem = path.name.partition(".")[0]
-            folder = path.with_name(stem) if part_of(stem) is not None else path.parent
-            places = {str(folder / name): name for name in tree.names}
+            folder = path.with_name(stem) if is_held_out_path(stem) is not None else path.parent
+            inner_names = {str(folder / name): name for name in tree.names}
             for prefix in (stem, path.name):
-                if not places.keys().isdisjoint(self._places):
-                    places = {str(folder / _with_stem(name, prefix)): name for name in tree.names}
-            self._places |= {self._add(new, tree.sizes[name]): (tree, name, archive) for new, name in places.items()}
+                if not inner_names.keys().isdisjoint(self._locations):
+                    inner_names = {str(folder / _with_stem(name, prefix)): name for name in tree.names}
+            self._locations |= {
+                self._add(new, tree.sizes[name]): (tree, name, archive) for new, name in inner_names.items()
+            }
             self.folders += [str(folder / name) for name in tree.folders] if tree.names else [archive]
 
     def read(self, name: str, size: int = 0) -> bytes:
-        tree, inner, _ = self._places[name]
+        tree, inner, _ = self._locations[name]
         return tree.read(inner, size)
 
     def all_skipped(self) -> list[tuple[str, str]]:
         return self.skipped + self._outer.all_skipped()
 
     def with_archive(self, name: str) -> str:
-        _, inner, archive = self._places[name]
+        _, inner, archive = self._locations[name]
         return posixpath.join(archive, inner)
 
 
@@ -339,7 +344,7 @@ def _holds_runs(folder: Path) -> bool:
     return folder.name == "runs" and any(folder.glob("*/run.json"))
 
 
-def _composed(name: str) -> str:
+def _normalise_name(name: str) -> str:
     """Normalise a file name to NFC. Names that are not UTF-8 arrive with surrogates and are decoded as cp1252."""
     content = name.encode(errors="surrogateescape")
     return normalised("NFC", content.decode() if _is_utf_8(content) else content.decode("cp1252", "replace"))
@@ -353,7 +358,7 @@ def _is_utf_8(name: bytes) -> bool:
     return True
 
 
-def _limited(file: IO[bytes], name: str) -> bytes:
+def _read_with_limit(file: IO[bytes], name: str) -> bytes:
     content = read_at_most(file, FILE_BYTES_MAX + 1)
     if len(content) > FILE_BYTES_MAX:
         raise _too_large(name)
@@ -362,19 +367,19 @@ def _limited(file: IO[bytes], name: str) -> bytes:
 
 def read_at_most(file: IO[bytes], size: int) -> bytes:
     """Read up to `size` bytes incrementally, because `file.read(size)` would allocate the full size up front."""
-    pieces = [file.read(min(size, PIECE_BYTES))]
-    while len(pieces[-1]) == PIECE_BYTES and (left := size - PIECE_BYTES * len(pieces)):
-        pieces.append(file.read(min(left, PIECE_BYTES)))
-    return b"".join(pieces)
+    buffers = [file.read(min(size, READ_BYTES))]
+    while len(buffers[-1]) == READ_BYTES and (remaining := size - READ_BYTES * len(buffers)):
+        buffers.append(file.read(min(remaining, READ_BYTES)))
+    return b"".join(buffers)
 
 
 def _too_large(name: str) -> DataError:
     return DataError(f"{name}: more than {FILE_BYTES_MAX >> 20} MB; expected smaller files")
 
 
-def _refuse_too_many(count: int, path: Path, most: int = FILES_MAX) -> None:
-    if count > most:
-        raise DataError(f"{path}: more than {most:,} files; give a folder that holds only the pictures")
+def _refuse_too_many(count: int, path: Path, limit: int = FILES_MAX) -> None:
+    if count > limit:
+        raise DataError(f"{path}: more than {limit:,} files; give a folder that holds only the pictures")
 
 
 def _uncompressed(path: Path, file: BinaryIO) -> BinaryIO:
@@ -382,20 +387,20 @@ def _uncompressed(path: Path, file: BinaryIO) -> BinaryIO:
     file.seek(0)
     magic = file.read(6)
     file.seek(0)
-    opener = unpacker_of(magic)
+    opener = find_decompressor(magic)
     if opener is None:
         return file
-    most = RATIO_MAX * os.fstat(file.fileno()).st_size
-    plain = cast("BinaryIO", tempfile.TemporaryFile())  # noqa: SIM115 - read until the process ends
+    limit = RATIO_MAX * os.fstat(file.fileno()).st_size
+    decompressed = cast("BinaryIO", tempfile.TemporaryFile())  # noqa: SIM115 - read until the process ends
     try:
         with file, opener(file) as packed:
-            while plain.tell() <= most and (part := packed.read(1 << 20)):
-                plain.write(part)
+            while decompressed.tell() <= limit and (part := packed.read(1 << 20)):
+                decompressed.write(part)
     except OSError as error:
         if error.errno is None:
             raise  # damage in the file itself
         raise DataError(f"{path}: cannot be unpacked in {tempfile.gettempdir()} ({error.strerror})") from error
-    if plain.tell() > most:
+    if decompressed.tell() > limit:
         raise DataError(f"{path}: unpacks to more than {RATIO_MAX} times its size; expected an archive of pictures")
-    plain.seek(0)
-    return plain
+    decompressed.seek(0)
+    return decompressed

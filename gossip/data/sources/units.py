@@ -45,16 +45,16 @@ def conversion_factor(unit: str, target: str) -> float | None:
         target_size = _size(target, sizes)
         if size and target_size:
             return size / target_size
-    return 1.0 if _loose(unit) == _loose(target) else None
+    return 1.0 if _normalise_unit(unit) == _normalise_unit(target) else None
 
 
 def _size(unit: str, sizes: dict[str, float]) -> float | None:
     """Look a unit up, ignoring case and a plural only if the exact spelling is unknown: mW is not MW."""
     if unit in sizes:
         return sizes[unit]
-    return next((size for name, size in sizes.items() if _loose(name) == _loose(unit)), None)
+    return next((size for name, size in sizes.items() if _normalise_unit(name) == _normalise_unit(unit)), None)
 
 
-def _loose(unit: str) -> str:
+def _normalise_unit(unit: str) -> str:
     spelling = unit.casefold().replace(" ", "").replace(".", "")
     return spelling.removesuffix("s") if len(spelling) > 2 else spelling
