@@ -1,4 +1,4 @@
-"""The samples of one patient or object stay on one side of the split."""
+"""Tests that all samples of one patient or object end up in the same split."""
 
 from __future__ import annotations
 

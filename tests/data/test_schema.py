@@ -1,4 +1,4 @@
-"""Inference writes a schema, users edit it, and reading follows it."""
+"""Tests schema inference, and reading data with a saved or edited schema."""
 
 from __future__ import annotations
 

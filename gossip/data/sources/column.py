@@ -63,7 +63,7 @@ class TableColumn:
 
     @cached_property
     def counts(self) -> Counter[str]:
-        """The number of rows for each distinct cell, except those that mean a missing value."""
+        """The number of rows for each distinct cell, excluding missing values."""
         counts = Counter(self.text)
         for cell in [cell for cell in counts if cell.strip().casefold() in MISSING]:
             del counts[cell]

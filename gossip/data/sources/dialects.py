@@ -20,7 +20,7 @@ SNIFFED_ROWS = 200
 ALIGNED = re.compile(r"(?=(?s:.*)\S[ \t]{2,}\S)[\d\s.e+-]+", re.IGNORECASE)  # numbers in columns, padded with spaces
 REGULAR_SHARE_MIN = 0.9  # share of the lines that must have equally many words, for spaces to be the delimiter
 SINGLE_COLUMN = "\x1f"  # a delimiter that does not occur in text
-COMMENTS = re.compile(r"(?:[|#%].*\n|[ \t]*\n)+")  # above a table; those of C4.5 begin with |, as in UCI's adult.test
+COMMENTS = re.compile(r"(?:[|#%].*\n|[ \t]*\n)+")  # leading comment lines; C4.5 files such as adult.test use |
 ARFF = re.compile(r"(?:%.*\n|[ \t]*\n)*@relation\b", re.IGNORECASE)  # the format of Weka and OpenML
 ATTRIBUTE = re.compile(r"""^[ \t]*@attribute[ \t]+(?:'(.*?)'|"(.*?)"|(\S+))""", re.IGNORECASE | re.MULTILINE)
 
@@ -104,7 +104,7 @@ def guess_dialect(text: str) -> tuple[Dialect, str]:
             raise csv.Error("sparse ARFF is not read; save it as CSV")
         return Dialect(format="arff", quote='"' if body.count('"') > body.count("'") else "'"), text
     text = _without_comments(text)
-    if hint := re.match(r'(?i)sep=([^\s"])[ \t]*\n', text):  # a line for Excel
+    if hint := re.match(r'(?i)sep=([^\s"])[ \t]*\n', text):  # Excel's delimiter declaration
         delimiter = hint[1]
         text = text[hint.end() :]
     else:
@@ -118,7 +118,7 @@ def guess_dialect(text: str) -> tuple[Dialect, str]:
 
 
 def _has_multiline_cells(text: str, dialect: Dialect) -> bool:
-    """Tell cells with line breaks from a stray quote: the right reading gives more rows of one width."""
+    """Distinguish multi-line cells from a stray quote, by which interpretation gives more rows of equal width."""
     if '"' not in text or not any(line.count('"') % 2 for line in _lines(text)):
         return False
     by_line = Counter(map(len, split_rows(text, dialect, [])))

@@ -37,8 +37,8 @@ from gossip.data.zips import is_hidden
 from gossip.errors import DataError
 from gossip.util.text import parse_json
 
-HUGGING_FACE_TABLES = ("metadata.csv", "metadata.jsonl")  # beside the pictures, as its ImageFolder has it
-LABEL_FILES = (".cls", ".json", ".txt")  # beside each picture, as WebDataset has it
+HUGGING_FACE_TABLES = ("metadata.csv", "metadata.jsonl")  # label tables of Hugging Face's ImageFolder format
+LABEL_FILES = (".cls", ".json", ".txt")  # suffixes of per-picture sidecar files, as in WebDataset
 BOX = re.compile(r"\d+( [\d.]+){4}")  # a bounding box in a YOLO label file
 MASK = re.compile(r"(.+)[_.-](mask|seg|segmentation|gt|thumb|thumbnail)(_\d+)?\.\w+", re.IGNORECASE)
 TABLES_MAX = 50  # candidate label tables that are opened per folder
@@ -51,13 +51,13 @@ UNLABELLED = "pictures without a class"
 NOT_IN_SCHEMA = "pictures without a class that the schema lists"
 
 Labelling = tuple[list[Item], Oddities, str]
-"""The labelled pictures, notes on them, and the reason why the others are left out."""
+"""The labelled pictures, their diagnostics, and the reason why the others are left out."""
 Strategy = tuple[Callable[[Oddities], list[Item]], str]
 """A labelling function, and the reason to report for pictures that it does not label."""
 
 
 class NoListedPicturesError(DataError):
-    """No column of a table names the pictures around it."""
+    """Raised when no column of a table matches the pictures in its folder."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(f"{path}: names pictures that are not in its folder; put the table beside them")
@@ -120,7 +120,7 @@ def _label_by_schema(tree: Tree, path: Path, label: str, options: ReadOptions, t
 
 
 def _refuse_unstable_labels(tree: Tree, items: list[Item], label_all: Callable[[Tree], list[Item]]) -> None:
-    """Raise UnstableGuessError if the other pictures are labelled or split differently without a single one."""
+    """Raise UnstableGuessError if removing one picture changes how the others are labelled or split."""
 
     def guess(indices: NDArray[np.intp]) -> dict[str, object]:
         subset = copy.copy(tree)
@@ -148,7 +148,9 @@ def _guess_labels(tree: Tree, path: Path, label: str, options: ReadOptions, tabl
         reason = NOT_IN_TABLE
     else:
         items, labelling_report, reason = _first_labelling(tree, path, label, options)
-    return (items if reason == NOT_IN_CLASS_FOLDER else _with_splits(items, labelling_report)), labelling_report, reason
+    if reason != NOT_IN_CLASS_FOLDER:
+        items = _with_splits(items, labelling_report)
+    return items, labelling_report, reason
 
 
 def _first_labelling(tree: Tree, path: Path, label: str, options: ReadOptions) -> Labelling:
@@ -173,19 +175,16 @@ def _first_labelling(tree: Tree, path: Path, label: str, options: ReadOptions) -
     if known_classes:
         diagnostics = Oddities()
         paths = {name: tree.with_archive(name) for name in tree.pictures}
-        single_class_results.append(
-            (
-                Folders(paths, known_classes).label_as_known(path.resolve().name, diagnostics),
-                diagnostics,
-                NOT_IN_CLASS_FOLDER,
-            )
-        )
+        items = Folders(paths, known_classes).label_as_known(path.resolve().name, diagnostics)
+        single_class_results.append((items, diagnostics, NOT_IN_CLASS_FOLDER))
         matching = [
             result
             for result in single_class_results
             if any(same_class(name, known_classes) for name in {i.label for i in result[0]})
         ]
-        single_class_results, errors = (matching, []) if matching else (single_class_results, errors)
+        if matching:
+            single_class_results = matching
+            errors = []
     if errors:
         raise errors[-1]
     if label and not single_class_results:
@@ -207,9 +206,10 @@ def _strategies(tree: Tree, label: str, options: ReadOptions) -> Iterator[Strate
     paths = {name: path if "/" not in name and have_folders else name for name, path in archive_paths.items()}
 
     def by_name(labeller: Callable[..., list[Item]], **flags: bool) -> Strategy:
-        return lambda diagnostics: [
-            i._replace(name=names[i.name]) for i in labeller([*names], diagnostics, **flags)
-        ], UNLABELLED
+        def label_all(diagnostics: Oddities) -> list[Item]:
+            return [item._replace(name=names[item.name]) for item in labeller([*names], diagnostics, **flags)]
+
+        return label_all, UNLABELLED
 
     def by_tables(tables: list[str]) -> Strategy:
         return lambda diagnostics: label_by_tables(tree, tables, pictures, diagnostics, label, options), NOT_IN_TABLE
@@ -263,21 +263,13 @@ def _build_source(
     if reason in (NOT_IN_CLASS_FOLDER, NOT_IN_SCHEMA):
         items = _without_masks(items, diagnostics, by_name_alone=options.is_private)
     schema = _build_schema(tree, items, labelling_report.table_schema, options)
-    items = resolve_group_splits(
-        items,
-        labelling_report.table_schema.column_with("group") if labelling_report.table_schema else "",
-        options,
-        diagnostics,
-    )
+    group_column = labelling_report.table_schema.column_with("group") if labelling_report.table_schema else ""
+    items = resolve_group_splits(items, group_column, options, diagnostics)
     if not has_known_classes:
         _refuse_misspelt_classes(items, path)
     sizes = [tree.sizes[item.name] for item in items]
-    unique_items = [
-        items[index]
-        for index in deduplicate_pictures(
-            items, sizes, lambda index: tree.read(items[index].name), diagnostics, options
-        )
-    ]
+    indices = deduplicate_pictures(items, sizes, lambda index: tree.read(items[index].name), diagnostics, options)
+    unique_items = [items[index] for index in indices]
     classes = {item.label for item in unique_items}
     if len(classes) < (1 if has_known_classes else 2):
         problem = f"of one class, {min(classes)}" if classes else "without a class"
@@ -310,7 +302,7 @@ def _build_schema(tree: Tree, items: list[Item], table_schema: Schema | None, op
 
 
 def _without_masks(items: list[Item], diagnostics: Oddities, *, by_name_alone: bool) -> list[Item]:
-    """Leave out 7_mask.png if 7.jpg is beside it. With `by_name_alone`, no other picture affects that."""
+    """Drop files such as 7_mask.png if 7.jpg is in the same folder, or unconditionally with `by_name_alone`."""
     stems = {item.name.rpartition(".")[0] for item in items}
     masks = {
         item.name for item in items if (match := MASK.fullmatch(item.name)) and (by_name_alone or match[1] in stems)
@@ -333,12 +325,10 @@ def _file_name_hint(items: list[Item]) -> str:
 
 def _refuse_misspelt_classes(items: list[Item], path: Path) -> None:
     """Raise DataError if a test class looks like a misspelt training class, such as test/lotsu for train/lotus."""
-    train_labels, test_labels = (
-        {item.label for item in items if bool(item.is_held_out) == part} for part in (False, True)
-    )
-    for label, similar_label in meant(
-        sorted(test_labels - train_labels), sorted(train_labels - test_labels), {}
-    ).unsure.items():
+    train_labels = {item.label for item in items if not item.is_held_out}
+    test_labels = {item.label for item in items if item.is_held_out}
+    matches = meant(sorted(test_labels - train_labels), sorted(train_labels - test_labels), {})
+    for label, similar_label in matches.unsure.items():
         if similar_label:
             raise DataError(
                 f"{path}: {label} is only held out, and {similar_label} is only trained on; if they are one class, "

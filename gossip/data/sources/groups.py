@@ -108,7 +108,7 @@ def needs_group_warning(title: str, column: TableColumn, labels: Sequence[str]) 
 
 def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
     words = title_words(title)
-    if len(words) == 1:  # patientid
+    if len(words) == 1:  # split a fused title such as "patientid"
         suffix = next((end for end in ID_WORDS if words[0].removesuffix(end) in INDIVIDUALS - {words[0]}), "")
         words = [words[0].removesuffix(suffix), suffix] if suffix else words
     nouns = [word for word in words if word not in ID_WORDS]
@@ -148,9 +148,10 @@ def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[st
 
 
 def resolve_group_splits(items: list[Item], title: str, options: ReadOptions, diagnostics: Oddities) -> list[Item]:
-    """Report the groups, and deal with those that the data's own split puts on both sides.
+    """Report the groups in the column `title`, and handle those that occur in both the training and the test split.
 
-    If the user has named the column, each such group moves to one side. Otherwise they only get a warning.
+    If the user chose the column, each such group is moved entirely into one split. Otherwise only a warning is
+    added.
     """
     if not title:
         return items
@@ -180,7 +181,7 @@ def resolve_group_splits(items: list[Item], title: str, options: ReadOptions, di
 
 
 def is_held_out(group: str, share: float = 0.2) -> bool:
-    """Decide a group's side by its identifier alone, so that all members and all later exports agree."""
+    """Return whether a group is held out, by a hash of its identifier, so that all members and later exports agree."""
     return _uniform(group) < share
 
 
@@ -190,7 +191,7 @@ def held_out_by_group(items: Sequence[Item], share: float, seed: int | None) -> 
     Args:
         items: The samples. One without a group is a group of its own.
         share: The share of the groups to hold out.
-        seed: For an exact share of each class. With None, a group keeps its side when others are added.
+        seed: For an exact share of each class. With None, a group stays in its split when others are added.
 
     Returns:
         Indices into `items`.
@@ -219,4 +220,5 @@ def held_out_by_group(items: Sequence[Item], share: float, seed: int | None) -> 
 
 
 def _uniform(text: str) -> float:
+    """Hash text to a number in [0, 1)."""
     return int.from_bytes(hashlib.sha256(text.encode(errors="replace")).digest()[:6]) / 2**48

@@ -81,7 +81,7 @@ def unify_label_spellings(cells: Sequence[str], table: str, diagnostics: Odditie
 
 
 def declared_labels(cells: Sequence[str], classes: Sequence[str]) -> list[str]:
-    """Map each cell by itself to one of the declared classes, or to "" if it names none."""
+    """Map each cell independently to one of the declared classes, or to "" if it matches none."""
 
     def key(label: str) -> str:
         return _comparable(re.sub(r"^(-?\d+)\.0$", r"\1", " ".join(label.split())))
@@ -127,7 +127,7 @@ def _is_quantity(column: TableColumn, title: str) -> bool:
         return True
     if counts.min() >= max(5, counts.max() / 1.2):  # balanced by design
         return False
-    # Class numbers begin near 0 and leave few out. So do counts and ages, which only their title gives away.
+    # Class indices start near 0 and have few gaps. Counts and ages do too, so the title must tell them apart.
     is_numbering = numbers[0] >= -1 and numbers[-1] <= 2 * len(numbers)
     is_named_like_label = normalise_title(title) in LABEL_WORDS or title.startswith("column ")
     return not (is_numbering and (is_named_like_label or counts.min() == counts.max()))

@@ -49,7 +49,7 @@ def report_numbers(title: str, column: TableColumn, field: Field, diagnostics: O
 
 
 def report_outliers(title: str, features: Sequence[Feature], diagnostics: Oddities) -> None:
-    """Report far values that stretch the range of every feature so much that the other rows look alike."""
+    """Report outliers that stretch a column's range so much that its other values become indistinguishable."""
     for name, values in features:
         if name == f"{title} is missing":
             continue

@@ -1,4 +1,4 @@
-"""Encodes rows for a model or swarm whose features are fixed already."""
+"""Encodes new table rows with the existing features of a model or swarm."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def new_rows(
     }  # "bp" for "bp 1": see split_wanted
     matches = [set(map(normalise_title, row)) & expected for row in rows[:HEADER_SEARCH_ROWS]]
     header_index = max(range(len(matches)), key=lambda index: len(matches[index]))
-    # Numbers alone make a header only if all are there: some tables call their columns 0, 1, 2 ...
+    # A purely numeric row is a header only if it matches every title: some tables name their columns 0, 1, 2 ...
     has_header = matches[header_index] == expected or not all(map(str.isdecimal, matches[header_index]))
     unnamed = unique_titles([""] * len(rows[0]))
     if has_header:
@@ -85,7 +85,7 @@ def new_columns(
 
 
 def in_place_of(headers: Sequence[str], titles: Sequence[str]) -> Sequence[str]:
-    """Return a model's `titles` if the columns can only be matched by position, and otherwise their own."""
+    """Return the model's `titles` if the columns can only be matched by position, and otherwise the table's titles."""
     own_titles = unique_titles(headers)
     if len(own_titles) != len(titles) or all(find_title(title, own_titles) for title in titles):
         return own_titles

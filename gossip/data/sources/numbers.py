@@ -203,7 +203,7 @@ class _TableReader:
             yield from features
 
     def _formats(self) -> tuple[ColumnFormat, ...]:
-        """Return the formats of the columns that are not plain numbers. An inferred decimal mark is inferred again."""
+        """Return the formats of columns that are not plain numbers. Only a decimal mark from a schema is stored."""
         formats = [
             (field if self._options.schema else replace(field, decimal=".")).column_format(title)
             for title, field in self._fields.items()
@@ -240,7 +240,7 @@ def _is_among(cells: Sequence[str], values: set[str]) -> Mask:
 
 
 def _as_written(cells: Cells, decimal: str) -> Sequence[str]:
-    """Return cells as text that their field reads back."""
+    """Format cells as text with the column's decimal mark, so that they can be parsed again."""
     if isinstance(cells, np.ndarray) and decimal != ".":
         return [text.replace(".", decimal) for text in as_text(cells)]
     return as_text(cells)

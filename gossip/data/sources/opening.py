@@ -45,7 +45,7 @@ PICTURE_NAME = re.compile(rb"\.(" + "|".join(sorted(end[1:] for end in PICTURE_S
 NEARBY_FILES_MAX = 20_000  # files to scan near a table that has no picture suffix such as ".jpg" in its cells
 FIGURES_MAX = 10  # unreadable pictures beside a table; with more, it probably holds their labels
 EXAMPLES_SHOWN = 3
-READER_VERSION = b"6"  # increase when the same data are read differently, to invalidate cached data sets
+READING = b"6"  # increase when the same data are read differently, to invalidate cached data sets
 
 
 def open_source(path: Path, label: str = "", classes: Sequence[str] = (), options: ReadOptions = INFER) -> Source:
@@ -112,7 +112,7 @@ def stamp(path: Path) -> bytes:
     files = folder.paths if folder else {path.name: path}
     if is_table(path) and not is_parquet(path) and (tree := _nearby_files(path)):
         files |= {name: file for name, file in tree.paths.items() if is_picture(name)}
-    hasher = hashlib.sha256(READER_VERSION + os.fsencode(path.resolve()))
+    hasher = hashlib.sha256(READING + os.fsencode(path.resolve()))
     hasher.update(ascii([name for name, reason in (folder.skipped if folder else ()) if reason != HIDDEN]).encode())
     for name, file in sorted(files.items()):
         with contextlib.suppress(OSError):

@@ -38,7 +38,7 @@ Columns = Mapping[str, TableColumn]
 def infer_schema(
     table: Table, name: str, label: str, options: ReadOptions, diagnostics: Oddities
 ) -> tuple[Schema, Columns]:
-    """Guess everything but the classes, which follow from the rows that can be read.
+    """Infer a table's schema, except for the classes, which are collected later from the readable rows.
 
     Args:
         table: The table, with at least one row.
@@ -102,7 +102,7 @@ def _title_for(wanted: str, titles: Sequence[str], name: str) -> str:
 
 
 class _Guesser:
-    """Guesses in two stages: `fields` at once, and in `schema` whatever depends on the label."""
+    """Infers a schema in two stages: the column types in the constructor, then the label and group in `schema`."""
 
     def __init__(self, table: Table, name: str, label: str, options: ReadOptions, diagnostics: Oddities) -> None:
         self._table = table
@@ -185,7 +185,7 @@ class _Guesser:
         return word.endswith("id") and word not in NOT_IDS
 
     def _are_row_numbers(self, values: NDArray[np.float64]) -> bool:
-        """Without a header to confirm it, only consecutive numbers count."""
+        """Return whether the values look like row identifiers. Without a header, they must be consecutive."""
         numbers = values[np.isfinite(values)]
         if len(numbers) <= 2:
             return False
@@ -194,7 +194,7 @@ class _Guesser:
         return bool((numbers == np.rint(numbers)).all()) and 2 * len(np.unique(numbers)) > len(numbers)
 
     def _guess_label(self) -> str:
-        """Take a column named like a label, the only one with words, or the first or last if it has few integers."""
+        """Choose the label column: by its title, as the only categorical one, or as an outer one with few integers."""
         titles = list(self.columns)
         headers = [self._headers.get(title, title) for title in titles]
         index = label_column(self._table.headers, self._label, self._name)

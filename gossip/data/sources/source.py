@@ -67,7 +67,7 @@ class Oddities:
             self._names.setdefault(kind, []).extend(names)
 
     def leave_out(self, reason: str, *names: str) -> None:
-        """Note files that are not read, with one name for each. Advice may follow the reason, after a semicolon."""
+        """Record files that are skipped. `reason` may end with advice after a semicolon."""
         if names:
             self.left_out.setdefault(reason, []).extend(names)
         if reason not in ROUTINE:

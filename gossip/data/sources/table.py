@@ -91,7 +91,7 @@ def columns_in_schema(table: Table, schema: Schema, name: str) -> dict[str, Cell
 
 
 def split_wanted(columns: Mapping[str, Cells], wanted: Collection[str]) -> dict[str, Cells]:
-    """Split each column whose parts are wanted: "bp" becomes "bp 1" and "bp 2"."""
+    """Split the compound columns whose components are named in `wanted`: "bp" becomes "bp 1" and "bp 2"."""
     lengths: dict[str, int] = {}
     for name in wanted:
         base_title, _, position = name.rpartition(" ")

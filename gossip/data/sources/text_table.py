@@ -1,4 +1,4 @@
-"""Reads tables of text as spreadsheets, Windows and programs write them: CSV with any separator, JSON and ARFF."""
+"""Reads CSV with any delimiter, JSON, ARFF and spreadsheets as rows of text."""
 
 from __future__ import annotations
 
@@ -259,7 +259,7 @@ def is_header_row(row: Sequence[str], next_rows: Sequence[Sequence[str]]) -> boo
 
 
 def _trimmed_length(row: Sequence[str]) -> int:
-    """The row's length without the empty cells at its end."""
+    """Return a row's length without its trailing empty cells."""
     length = len(row)
     while length and not row[length - 1]:
         length -= 1

@@ -222,7 +222,7 @@ class FolderTree(Tree):
 
 
 class ZipTree(Tree):
-    """A zip file of any origin: the names of Macs, Windows and old tools are understood."""
+    """A zip file. Handles the file name encodings and separators of macOS, Windows and older tools."""
 
     def __init__(self, path: Path, file: BinaryIO) -> None:
         super().__init__()

@@ -9,7 +9,7 @@ _DAY_S = 86_400.0
 
 
 def _with_prefixes(*symbols: str) -> dict[str, float]:
-    largest = 1e3 if symbols[0] in ("g", "l", "m", "s", "mol") else 1e9  # ML and Mg are typed for ml and mg
+    largest = 1e3 if symbols[0] in ("g", "l", "m", "s", "mol") else 1e9  # users write ML and Mg for ml and mg
     return {prefix + symbol: size for symbol in symbols for prefix, size in _PREFIXES.items() if size <= largest}
 
 
