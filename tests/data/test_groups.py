@@ -1,4 +1,4 @@
-"""The samples of one patient or object stay on one side of the split."""
+"""Tests that all samples of one patient or object end up in the same split."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def write_visits(title: str, template: str = "{}", patients: int = 60, **more: l
 def groups_by_side(source: Source, classes: tuple[str, ...] = ()) -> tuple[set[str], set[str]]:
     """Return the groups that are trained on, and those that are held out."""
     sides = {"train": set(), "test": set()}
-    for side, indices in plan(source, DEFAULTS, classes).lots:
+    for side, indices in plan(source, DEFAULTS, classes).batches:
         sides[side].update(source.items[index].group for index in indices)
     return sides["train"], sides["test"]
 

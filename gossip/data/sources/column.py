@@ -37,7 +37,7 @@ def _format(number: float) -> str:
 
 
 def select_rows(cells: Cells, rows: NDArray[np.intp]) -> Cells:
-    """Return the cells at these ascending indices, without a copy if they are all."""
+    """Return the cells at these ascending indices. No copy is made if all rows are selected."""
     if len(rows) == len(cells):
         return cells
     return cells[rows] if isinstance(cells, np.ndarray) else list(map(cells.__getitem__, rows.tolist()))
@@ -63,7 +63,7 @@ class TableColumn:
 
     @cached_property
     def counts(self) -> Counter[str]:
-        """The number of rows for each distinct cell, except those that mean a missing value."""
+        """The number of rows for each distinct cell, excluding missing values."""
         counts = Counter(self.text)
         for cell in [cell for cell in counts if cell.strip().casefold() in MISSING]:
             del counts[cell]
@@ -122,7 +122,7 @@ class TableColumn:
         return ["" if cell in coded_cells else cell for cell in self.text]
 
 
-def are_codes(cells: Sequence[str], field: Field) -> list[bool]:
+def are_missing_codes(cells: Sequence[str], field: Field) -> list[bool]:
     """Return for each cell that was read as NaN whether it is one of the field's codes for missing values."""
     is_number = np.isfinite(TableColumn(cells).numbers(replace(field, missing=())))
     words = set(map(plain_word, field.missing))

@@ -6,59 +6,73 @@ import re
 from collections.abc import Sequence
 from pathlib import PurePosixPath
 
-from gossip.data.sources.account import some
-from gossip.data.sources.parts import part_of
+from gossip.data.sources.account import format_examples
+from gossip.data.sources.parts import is_held_out_path
 from gossip.data.sources.source import Item, Oddities
 
 NUMBERED = re.compile(r"([^\W\d][^.]*)\.\d+")  # as in "cat.12"
 LAST_NUMBER = re.compile(r"(\(\d+\)|(?<!\d)\d+)\Z")  # as in "cat (12)" and "cat_12"
 TEACHABLE = re.compile(r"(?:.*\.(?:tm|zip)/)?(.+)-!-\d+\.\w+")  # in a project file; the class may have a slash
-FROM_DEVICES = re.compile(  # how cameras, scanners and programs begin a name that says nothing
+DEVICE_PREFIX = re.compile(  # default file name prefixes of cameras, scanners and programs
     r"(img|image|dsc[nf]?|pict?|picture|photo|pxl|mvi?|p|frame|file|scan|screenshot|untitled|whatsapp|bild|foto"
     r"|gopr|dji|cimg|imgp|imag|mvimg|vlcsnap)(?![^\W\d_])",
     re.IGNORECASE,
 )
 
 
-def label_as_teachable(names: Sequence[str], odd: Oddities, *, is_packed: bool) -> list[Item]:
-    """An item for each picture of a Teachable Machine project; [] where most are not called so."""
-    found = {
+def label_teachable_machine(names: Sequence[str], diagnostics: Oddities, *, is_packed: bool) -> list[Item]:
+    """Label the pictures of a Teachable Machine project. Returns [] unless most names have its format."""
+    matches = {
         name: TEACHABLE.fullmatch(name if is_packed else name.rpartition("/")[2]) for name in names if "-!-" in name
     }
-    items = [Item(name, match[1]) for name, match in found.items() if match]
-    odd.classes_from = "the names of the files, as Teachable Machine writes them"
+    items = [Item(name, match[1]) for name, match in matches.items() if match]
+    diagnostics.classes_from = "the names of the files, as Teachable Machine writes them"
     return items if 2 * len(items) > len(names) else []
 
 
-def label_by_own_name(names: Sequence[str], odd: Oddities, *, is_wanted: bool = False) -> list[Item]:
-    """An item for each picture called like "cat.12.jpg", "cat_12.jpg" or "cat (12).jpg".
+def label_by_file_name(names: Sequence[str], diagnostics: Oddities, *, is_requested: bool = False) -> list[Item]:
+    """Label pictures by file names such as "cat.12.jpg", "cat_12.jpg" or "cat (12).jpg".
 
-    Unless the user wants these labels, [] where other pictures are not called so, besides a contest's test/1.jpg.
+    Args:
+        names: The pictures' paths.
+        diagnostics: Receives an explanation of where the classes came from.
+        is_requested: Whether the user asked for these labels, which skips the plausibility checks.
+
+    Returns:
+        The items, or [] if the labels are implausible or some names have none. Unlabelled test pictures, such as a
+        competition's test/1.jpg, are allowed.
     """
-    labels = {name: _before_dot(stem := PurePosixPath(name).stem) or _before_number(stem) for name in names}
+    stems = {name: PurePosixPath(name).stem for name in names}
+    labels = {name: _before_dot(stem) or _before_number(stem) for name, stem in stems.items()}
     items = [Item(name, label) for name, label in labels.items() if label]
     classes = [*dict.fromkeys(item.label for item in items)]
-    why = "" if is_wanted else ", since no folders or table give any"
-    odd.classes_from = f"the names of the files ({some(classes)}){why}"
-    are_all = all(label or part_of(name.rpartition("/")[0]) for name, label in labels.items())
-    is_plausible = are_all and len(classes) * 2 <= len(items) and not any(map(FROM_DEVICES.match, classes))
-    have_dots = are_all and all(_before_dot(PurePosixPath(item.name).stem) for item in items)
-    trained, tested = ({item.label for item in items if part_of(item.name) is part} for part in (False, True))
-    are_splits = len(trained) == len(tested) == 1 and trained != tested and len(classes) == 2  # train_1 and test_1
-    return items if is_wanted or ((is_plausible or have_dots) and not are_splits) else []
+    explanation = "" if is_requested else ", since no folders or table give any"
+    diagnostics.classes_from = f"the names of the files ({format_examples(classes)}){explanation}"
+    all_labelled = all(label or is_held_out_path(name.rpartition("/")[0]) for name, label in labels.items())
+    is_plausible = all_labelled and len(classes) * 2 <= len(items) and not any(map(DEVICE_PREFIX.match, classes))
+    have_dots = all_labelled and all(_before_dot(PurePosixPath(item.name).stem) for item in items)
+    train_labels, test_labels = (
+        {item.label for item in items if is_held_out_path(item.name) is part} for part in (False, True)
+    )
+    are_splits = (
+        len(train_labels) == len(test_labels) == 1 and train_labels != test_labels and len(classes) == 2
+    )  # train_1 and test_1
+    return items if is_requested or ((is_plausible or have_dots) and not are_splits) else []
 
 
 def _before_dot(stem: str) -> str:
-    """cat for "cat.12"; "" for any other name."""
+    """Return "cat" for "cat.12", or "" for a name of another form."""
     match = NUMBERED.fullmatch(stem)
     return match[1] if match else ""
 
 
 def _before_number(stem: str) -> str:
-    """cat for "cat_12", "cat 12" and "cat (12)"; "" for a name without a number or a word before it."""
+    """Return "cat" for "cat_12", "cat 12" or "cat (12)", or "" unless the name is a word followed by a number."""
     number = LAST_NUMBER.search(stem)
-    before = stem[: number.start()] if number else ""
-    label = before.rstrip(" ._-")
-    if before[len(label) :].startswith(("-_", "- ", "--")):  # a sign, and then what separates: CD4-_12
+    prefix = stem[: number.start()] if number else ""
+    label = prefix.rstrip(" ._-")
+    if prefix[len(label) :].startswith(
+        ("-_", "- ", "--")
+    ):  # keep a minus sign that precedes the separator, as in CD4-_12
         label += "-"
     return label if label[:1].isalpha() or label[:1] == "_" else ""

@@ -52,8 +52,9 @@ CATEGORIES = {
     "source", "channel", "diagnosis", "treatment", "drug", "year", "month", "week", "day", "species", "genre", "job",
 }  # fmt: skip
 SERIAL_CODE = re.compile(r"[a-z]{1,8}[-_ ]?0\d{2,}|[0-9a-f-]{16,}")  # P007, or a hash
-GROUPS_MIN, GROUPS_MIN_WITHOUT_TITLE = 5, 20
-REPEATED_SHARE_MIN = 0.02  # of the rows must repeat an earlier row's group
+GROUPS_MIN = 5
+GROUPS_MIN_WITHOUT_TITLE = 20
+REPEATED_SHARE_MIN = 0.02  # share of the rows that must repeat an earlier row's group
 ONE_LABEL_SHARE_MIN = 0.9  # Cohen's kappa, for the labels of consecutive rows of one group
 
 
@@ -94,7 +95,7 @@ def may_be_group(column: TableColumn, labels: Sequence[str]) -> bool:
     return agreements / (rows - groups) - by_chance > ONE_LABEL_SHARE_MIN * (1 - by_chance)
 
 
-def is_doubtful(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
+def needs_group_warning(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
     """Return whether a column that `guess_group` has not chosen deserves a warning."""
     words = title_words(title)
     if not CATEGORIES.isdisjoint(words):
@@ -107,7 +108,7 @@ def is_doubtful(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
 
 def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
     words = title_words(title)
-    if len(words) == 1:  # patientid
+    if len(words) == 1:  # split a fused title such as "patientid"
         suffix = next((end for end in ID_WORDS if words[0].removesuffix(end) in INDIVIDUALS - {words[0]}), "")
         words = [words[0].removesuffix(suffix), suffix] if suffix else words
     nouns = [word for word in words if word not in ID_WORDS]
@@ -146,10 +147,11 @@ def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[st
     return groups >= (10 if are_numbered else GROUPS_MIN_WITHOUT_TITLE)
 
 
-def settle_groups(items: list[Item], title: str, options: ReadOptions, odd: Oddities) -> list[Item]:
-    """Report the groups, and deal with those that the data's own split puts on both sides.
+def resolve_group_splits(items: list[Item], title: str, options: ReadOptions, diagnostics: Oddities) -> list[Item]:
+    """Report the groups in the column `title`, and handle those that occur in both the training and the test split.
 
-    If the user has named the column, each such group moves to one side. Otherwise they only get a warning.
+    If the user chose the column, each such group is moved entirely into one split. Otherwise only a warning is
+    added.
     """
     if not title:
         return items
@@ -160,24 +162,26 @@ def settle_groups(items: list[Item], title: str, options: ReadOptions, odd: Oddi
     sides.pop("", None)
     divided = {group for group, group_sides in sides.items() if len(group_sides) > 1}
     if divided and not options.has_explicit_group:
-        odd.add(
+        diagnostics.add(
             f"values of {title} that the given split both trains on and holds out, which inflates the accuracy "
             f"(--group {title} keeps each on one side)",
             *sorted(divided),
         )
         return items
-    odd.add(f"groups by {title}, which is not a feature; each is either trained on or held out{hint}", *sides)
-    odd.add(f"groups by {title} that the given split had on both sides, moved to one", *sorted(divided))
+    diagnostics.add(f"groups by {title}, which is not a feature; each is either trained on or held out{hint}", *sides)
+    diagnostics.add(f"groups by {title} that the given split had on both sides, moved to one", *sorted(divided))
     ungrouped = [item.name for item in items if not item.group]
     if options.is_private and options.has_explicit_group:
-        odd.add(f"samples without a {title}, not trained on because their group cannot be protected", *ungrouped)
+        diagnostics.add(
+            f"samples without a {title}, not trained on because their group cannot be protected", *ungrouped
+        )
     else:
-        odd.add(f"samples without a {title}, each taken as a group of its own", *ungrouped)
+        diagnostics.add(f"samples without a {title}, each taken as a group of its own", *ungrouped)
     return [item._replace(is_held_out=is_held_out(item.group)) if item.group in divided else item for item in items]
 
 
 def is_held_out(group: str, share: float = 0.2) -> bool:
-    """Decide a group's side by its identifier alone, so that all members and all later exports agree."""
+    """Return whether a group is held out, by a hash of its identifier, so that all members and later exports agree."""
     return _uniform(group) < share
 
 
@@ -187,7 +191,7 @@ def held_out_by_group(items: Sequence[Item], share: float, seed: int | None) -> 
     Args:
         items: The samples. One without a group is a group of its own.
         share: The share of the groups to hold out.
-        seed: For an exact share of each class. With None, a group keeps its side when others are added.
+        seed: For an exact share of each class. With None, a group stays in its split when others are added.
 
     Returns:
         Indices into `items`.
@@ -216,4 +220,5 @@ def held_out_by_group(items: Sequence[Item], share: float, seed: int | None) -> 
 
 
 def _uniform(text: str) -> float:
+    """Hash text to a number in [0, 1)."""
     return int.from_bytes(hashlib.sha256(text.encode(errors="replace")).digest()[:6]) / 2**48

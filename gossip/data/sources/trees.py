@@ -1,7 +1,7 @@
-"""The files of a folder, a zip file or a tar file, found and read in one way.
+"""Provides one interface for listing and reading the files of a folder, a zip file or a tar file.
 
-A name is a path inside, with "/" between its parts, in composed Unicode (NFC), whatever the system or the archive
-wrote. Nothing is unpacked under its name, so none can lead out of the folder.
+A file's name is its relative path with "/" separators, normalised to Unicode NFC. Archive entries are never
+extracted under their own names, which rules out path traversal.
 """
 
 from __future__ import annotations
@@ -23,27 +23,31 @@ from pathlib import Path, PurePosixPath
 from typing import IO, Any, BinaryIO, cast
 
 from gossip.data.sources.account import HIDDEN
-from gossip.data.sources.parts import part_of
-from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, CLOSED, why_hidden, why_left_out
+from gossip.data.sources.parts import is_held_out_path
+from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, CANNOT_OPEN, hidden_file_reason, skip_reason
 from gossip.data.sources.source import Oddities
 from gossip.data.zips import DAMAGE, ENCRYPTED, has_unknown_encoding, is_hidden
 from gossip.errors import DataError, cause
 from gossip.platforms.files import long_path, read_at
 from gossip.util.text import normalised
 
-FILE_BYTES_MAX = 1 << 28  # of one file inside: the largest pictures of scanners and telescopes
-PIECE_BYTES = 1 << 20  # read at a time
+FILE_BYTES_MAX = 1 << 28  # per file; enough for the largest scanner and telescope pictures
+READ_BYTES = 1 << 20  # read at a time
 FILES_MAX = 5_000_000
-NAME_CHARS_MAX, LEVELS_MAX = 1_024, 64  # of a path in an archive
-RATIO_MAX = 100  # a tar file of pictures shrinks by a few percent, one of text ten times: more is made to fill the disk
-# The first bytes of a compressed file -> what opens it.
+# of a path in an archive
+NAME_CHARS_MAX = 1_024
+LEVELS_MAX = 64
+RATIO_MAX = 100  # guards against decompression bombs; pictures compress by a few percent, text tenfold
+# Maps the magic bytes of a compressed file to the function that opens it.
 UNPACKERS: dict[bytes, Callable[[BinaryIO], Any]] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
 
 
 class Tree(ABC):
-    """Files by name.
+    """A collection of files that are read by name.
 
-    skipped: (name, reason) of each file that is not among `names`, such as a hidden one. folders: also empty ones.
+    Attributes:
+        skipped: (name, reason) for each file that is excluded from `names`, such as a hidden file.
+        folders: All folders, including empty ones.
     """
 
     def __init__(self) -> None:
@@ -54,7 +58,7 @@ class Tree(ABC):
 
     @abstractmethod
     def read(self, name: str, size: int = 0) -> bytes:
-        """A file's content, or its first `size` bytes. Several threads may call it at once. Raises DataError."""
+        """Return a file's content, or its first `size` bytes. Thread-safe. Raises DataError."""
 
     @cached_property
     def names(self) -> list[str]:
@@ -66,55 +70,61 @@ class Tree(ABC):
 
     @cached_property
     def _reasons(self) -> dict[str, str]:
-        return {name: why_left_out(name, self.read) for name in self.names}
+        return {name: skip_reason(name, self.read) for name in self.names}
 
     def survey(self) -> Oddities:
-        """The beginning of an account: all files are counted, and those that are not `pictures` are left out."""
-        odd = Oddities()
-        odd.extend(self.odd)
+        """Return diagnostics that count all files and record why each non-picture is left out."""
+        diagnostics = Oddities()
+        diagnostics.extend(self.odd)
         for name, reason in sorted([*self._reasons.items(), *self.all_skipped()]):
-            odd.found += 1
+            diagnostics.found += 1
             if reason:
-                odd.leave_out(reason, name)
-        return odd
+                diagnostics.leave_out(reason, name)
+        return diagnostics
 
     def all_skipped(self) -> list[tuple[str, str]]:
-        """With the files in hidden folders, which may take long to list."""
+        """Return `skipped` plus the files in hidden folders, which can be slow to list."""
         return self.skipped
 
     def with_archive(self, name: str) -> str:
-        """A file's path if each archive is a folder."""
+        """Return a file's path with its enclosing archive included as a folder."""
         return name
 
     def _add(self, path: str, size: int | None) -> str:
-        """Note a file, and return its name, or "" if it is skipped. size: None for a broken link or a pipe."""
-        parts = [part for part in _composed(path).split("/") if part not in ("", ".")]
+        """Register a file and return its name, or "" if it is skipped. `size` is None for a broken link or a pipe."""
+        parts = [part for part in _normalise_name(path).split("/") if part not in ("", ".")]
         name = "/".join(parts)
         if len(path) > NAME_CHARS_MAX or len(parts) > LEVELS_MAX:
             reason = f"files of more than {NAME_CHARS_MAX:,} letters or {LEVELS_MAX} folders in their path"
         elif ".." in parts:
             reason = "files whose path leads out of the archive"
         elif any(map(is_hidden, parts)):
-            reason = why_hidden(name)
+            reason = hidden_file_reason(name)
         elif size is None or not name:
-            reason = CLOSED
+            reason = CANNOT_OPEN
         else:
-            self.skipped += [(name, "files that a later one of the same name replaces")] * (name in self.sizes)
+            if name in self.sizes:
+                self.skipped.append((name, "files that a later one of the same name replaces"))
             self.sizes[name] = size
             return name
         self.skipped.append((name[:NAME_CHARS_MAX], reason))
         return ""
 
 
-def unpacker_of(begin: bytes) -> Callable[[BinaryIO], Any] | None:
-    """What opens a compressed file that begins so; None for any other file."""
-    return next((opener for start, opener in UNPACKERS.items() if begin.startswith(start)), None)
+def find_decompressor(first_bytes: bytes) -> Callable[[BinaryIO], Any] | None:
+    """Return the function that opens a compressed file with these first bytes, or None if it is not compressed."""
+    return next((opener for start, opener in UNPACKERS.items() if first_bytes.startswith(start)), None)
 
 
 def open_tree(path: Path, *, with_archives: bool = False) -> Tree:
-    """The files in a folder or an archive, with those of the archives in it if these outnumber its pictures.
+    """Open a folder or an archive. Nested archives are included if they outnumber the pictures.
 
-    With `with_archives` they are always opened, so that no picture decides it. Raises DataError.
+    Args:
+        path: The folder or archive.
+        with_archives: Always include nested archives, so that the choice cannot depend on one private picture.
+
+    Raises:
+        DataError: If an archive is unsupported, damaged or too large, or there are too many files.
     """
     tree = FolderTree(path) if path.is_dir() else _open_archive(path)
     archives = [name for name in tree.names if name.lower().endswith(ARCHIVE_SUFFIXES)]
@@ -137,7 +147,7 @@ def open_tree(path: Path, *, with_archives: bool = False) -> Tree:
 
 
 def _open_archive(path: Path, file: BinaryIO | None = None) -> Tree:
-    """file: its content, where `path` only names it."""
+    """Open a zip or tar file. If `file` is given, it is read instead, and `path` is only used in messages."""
     try:
         file = file or path.open("rb")
         file.seek(257)
@@ -156,65 +166,71 @@ def _open_archive(path: Path, file: BinaryIO | None = None) -> Tree:
 
 
 class FolderTree(Tree):
-    """A folder and all below it. Links are followed last, and not to a folder that is read already or lies above."""
+    """A folder and its subfolders. Symlinks are followed last, and never to a visited folder or an ancestor."""
 
     def __init__(self, folder: Path, files_max: int = FILES_MAX) -> None:
         """Raises DataError where there are more files than files_max."""
         super().__init__()
         self.paths: dict[str, Path] = {}
-        given, folder = folder, long_path(folder, always=True)
-        self._root, self._hidden = folder, list[str]()
-        seen, waiting = {*folder.resolve().parents}, deque([""])
-        while waiting:
-            inside = waiting.popleft()
-            if (real := (folder / inside).resolve()) in seen:
-                self.odd.add("links to folders that are read already, not followed", _composed(inside))
+        original_path = folder
+        folder = long_path(folder, always=True)
+        self._root = folder
+        self._hidden: list[str] = []
+        seen = {*folder.resolve().parents}
+        queue = deque([""])
+        while queue:
+            subfolder = queue.popleft()
+            if (real_path := (folder / subfolder).resolve()) in seen:
+                self.odd.add("links to folders that are read already, not followed", _normalise_name(subfolder))
                 continue
-            seen.add(real)
+            seen.add(real_path)
             try:
-                entries = sorted(os.scandir(folder / inside), key=lambda entry: entry.name)
+                entries = sorted(os.scandir(folder / subfolder), key=lambda entry: entry.name)
             except OSError:
-                self.odd.add("folders that cannot be read", _composed(inside) or str(given))
+                self.odd.add("folders that cannot be read", _normalise_name(subfolder) or str(original_path))
                 continue
-            self.folders.append(_composed(inside))
+            self.folders.append(_normalise_name(subfolder))
             for entry in entries:
-                path, size, is_folder = posixpath.join(inside, entry.name), None, False
+                path = posixpath.join(subfolder, entry.name)
+                size = None
+                is_folder = False
                 with contextlib.suppress(OSError):
-                    size, is_folder = entry.stat().st_size if entry.is_file() else None, entry.is_dir()
+                    size = entry.stat().st_size if entry.is_file() else None
+                    is_folder = entry.is_dir()
                 if is_folder and (is_hidden(entry.name) or _holds_runs(Path(entry.path))):
                     self._hidden.append(path)
                 elif is_folder:
-                    waiting.insert(len(waiting) * entry.is_symlink(), path)
+                    queue.insert(len(queue) if entry.is_symlink() else 0, path)
                 elif name := self._add(path, size):
-                    self.paths[name] = long_path(given / path)
-            _refuse_too_many(len(self.paths), given, files_max)
+                    self.paths[name] = long_path(original_path / path)
+            _refuse_too_many(len(self.paths), original_path, files_max)
 
     def all_skipped(self) -> list[tuple[str, str]]:
         return self.skipped + [
-            (_composed(Path(place, name).relative_to(self._root).as_posix()), HIDDEN)
+            (_normalise_name(Path(directory, name).relative_to(self._root).as_posix()), HIDDEN)
             for folder in self._hidden
-            for place, _, names in os.walk(self._root / folder)
+            for directory, _, names in os.walk(self._root / folder)
             for name in names
         ]
 
     def read(self, name: str, size: int = 0) -> bytes:
         try:
             with self.paths[name].open("rb") as file:
-                return file.read(size) if size else _limited(file, name)
+                return file.read(size) if size else _read_with_limit(file, name)
         except OSError as error:
             raise DataError(f"{name}: cannot be read ({error.strerror})") from error
 
 
 class ZipTree(Tree):
-    """A zip file of any origin: the names of Macs, Windows and old tools are understood."""
+    """A zip file. Handles the file name encodings and separators of macOS, Windows and older tools."""
 
     def __init__(self, path: Path, file: BinaryIO) -> None:
         super().__init__()
         self._archive = zipfile.ZipFile(file)
         members = self._archive.infolist()
         _refuse_too_many(len(members), path)
-        unknown = [member.filename.encode("cp437") for member in members if has_unknown_encoding(member)]
-        is_utf_8 = all(map(_is_utf_8, unknown))  # Macs write it, and do not say so
+        raw_names = [member.filename.encode("cp437") for member in members if has_unknown_encoding(member)]
+        is_utf_8 = all(map(_is_utf_8, raw_names))  # macOS writes UTF-8 names without setting the flag
         self._members: dict[str, zipfile.ZipInfo] = {}
         for member in members:
             name = member.filename
@@ -222,9 +238,9 @@ class ZipTree(Tree):
                 name = name.encode("cp437").decode()
             name = name if "/" in name else name.replace("\\", "/")
             if name.endswith("/"):
-                self.folders.append(_composed(name).strip("/"))
-            elif clean := self._add(name, member.file_size):
-                self._members[clean] = member
+                self.folders.append(_normalise_name(name).strip("/"))
+            elif clean_name := self._add(name, member.file_size):
+                self._members[clean_name] = member
 
     def read(self, name: str, size: int = 0) -> bytes:
         member = self._members[name]
@@ -232,7 +248,7 @@ class ZipTree(Tree):
             raise DataError(f"{name}: encrypted with a password; expected a zip file without one")
         try:
             with self._archive.open(member) as file:
-                return file.read(size) if size else _limited(file, name)
+                return file.read(size) if size else _read_with_limit(file, name)
         except NotImplementedError as error:
             raise DataError(f"{name}: compressed in a way that cannot be read here") from error
         except DAMAGE as error:
@@ -245,64 +261,73 @@ class TarTree(Tree):
     def __init__(self, path: Path, file: BinaryIO) -> None:
         super().__init__()
         self._file = _uncompressed(path, file)
-        self._begins: dict[str, int] = {}
+        self._offsets: dict[str, int] = {}
         with tarfile.open(fileobj=self._file, mode="r:") as archive:
             for count, member in enumerate(archive):
                 _refuse_too_many(count, path)
-                size, begin = member.size if member.isfile() and not member.issparse() else None, member.offset_data
-                if member.islnk() and (first := posixpath.normpath(_composed(member.linkname))) in self.sizes:
-                    size, begin = self.sizes[first], self._begins[first]
+                size = member.size if member.isfile() and not member.issparse() else None
+                offset = member.offset_data
+                if (
+                    member.islnk()
+                    and (link_target := posixpath.normpath(_normalise_name(member.linkname))) in self.sizes
+                ):
+                    size = self.sizes[link_target]
+                    offset = self._offsets[link_target]
                 if member.isdir():
-                    self.folders.append(posixpath.normpath(_composed(member.name)))
-                elif clean := self._add(member.name, size):
-                    self._begins[clean] = begin
+                    self.folders.append(posixpath.normpath(_normalise_name(member.name)))
+                elif clean_name := self._add(member.name, size):
+                    self._offsets[clean_name] = offset
         self._file.seek(0)
 
     def read(self, name: str, size: int = 0) -> bytes:
-        begin, size = self._begins[name], min(size or self.sizes[name], self.sizes[name])
+        offset = self._offsets[name]
+        size = min(size or self.sizes[name], self.sizes[name])
         if size > FILE_BYTES_MAX:
             raise _too_large(name)
-        content = read_at(self._file.fileno(), size, begin)
+        content = read_at(self._file.fileno(), size, offset)
         if len(content) < size:
             raise DataError(f"{name}: cut off, because the tar file is incomplete")
         return content
 
 
 class JoinedTree(Tree):
-    """Several archives in a folder, as if they were unpacked there.
+    """Presents several archives as if they were extracted into their folder.
 
-    One that is called like a part of the data, as train.zip, becomes a folder of that name. Where another archive has
-    files of the same names, as WebDataset's shards do, the archive's name goes before theirs.
+    An archive named after a split, such as train.zip, becomes a folder of that name. If file names collide, as in
+    WebDataset shards, they are prefixed with the archive's name.
     """
 
     def __init__(self, outer: Tree, parts: Mapping[str, Tree]) -> None:
-        """parts: the files of the archives in `outer`, by the archive's name."""
+        """Merge `outer` with `parts`, which maps the name of each archive in it to that archive's tree."""
         super().__init__()
-        self._places: dict[str, tuple[Tree, str, str]] = {}  # name -> its tree, its name there, and its archive
-        self._outer, self.odd = outer, outer.odd
+        self._locations: dict[str, tuple[Tree, str, str]] = {}  # name -> its tree, its name there, and its archive
+        self._outer = outer
+        self.odd = outer.odd
         if outer.pictures or any(tree.pictures for tree in parts.values()):  # labels.csv beside images.zip
-            self._places = {self._add(n, outer.sizes[n]): (outer, n, "") for n in outer.names if n not in parts}
+            self._locations = {self._add(n, outer.sizes[n]): (outer, n, "") for n in outer.names if n not in parts}
         for archive, tree in parts.items():
             self.skipped += [(f"{archive}/{name}", reason) for name, reason in tree.skipped]
             path = PurePosixPath(archive)
             stem = path.name.partition(".")[0]
-            folder = path.with_name(stem) if part_of(stem) is not None else path.parent
-            places = {str(folder / name): name for name in tree.names}
+            folder = path.with_name(stem) if is_held_out_path(stem) is not None else path.parent
+            inner_names = {str(folder / name): name for name in tree.names}
             for prefix in (stem, path.name):
-                if not places.keys().isdisjoint(self._places):
-                    places = {str(folder / _with_stem(name, prefix)): name for name in tree.names}
-            self._places |= {self._add(new, tree.sizes[name]): (tree, name, archive) for new, name in places.items()}
+                if not inner_names.keys().isdisjoint(self._locations):
+                    inner_names = {str(folder / _with_stem(name, prefix)): name for name in tree.names}
+            self._locations |= {
+                self._add(new, tree.sizes[name]): (tree, name, archive) for new, name in inner_names.items()
+            }
             self.folders += [str(folder / name) for name in tree.folders] if tree.names else [archive]
 
     def read(self, name: str, size: int = 0) -> bytes:
-        tree, inner, _ = self._places[name]
+        tree, inner, _ = self._locations[name]
         return tree.read(inner, size)
 
     def all_skipped(self) -> list[tuple[str, str]]:
         return self.skipped + self._outer.all_skipped()
 
     def with_archive(self, name: str) -> str:
-        _, inner, archive = self._places[name]
+        _, inner, archive = self._locations[name]
         return posixpath.join(archive, inner)
 
 
@@ -315,12 +340,12 @@ def _with_stem(name: str, stem: str) -> PurePosixPath:
 
 
 def _holds_runs(folder: Path) -> bool:
-    """Whether gossip has written this folder, because it was started among the pictures."""
+    """Return whether this is gossip's own output folder, created by a run inside the picture folder."""
     return folder.name == "runs" and any(folder.glob("*/run.json"))
 
 
-def _composed(name: str) -> str:
-    """In composed Unicode. Python gives the bytes of names that are not UTF-8, from old systems, as surrogates."""
+def _normalise_name(name: str) -> str:
+    """Normalise a file name to NFC. Names that are not UTF-8 arrive with surrogates and are decoded as cp1252."""
     content = name.encode(errors="surrogateescape")
     return normalised("NFC", content.decode() if _is_utf_8(content) else content.decode("cp1252", "replace"))
 
@@ -333,7 +358,7 @@ def _is_utf_8(name: bytes) -> bool:
     return True
 
 
-def _limited(file: IO[bytes], name: str) -> bytes:
+def _read_with_limit(file: IO[bytes], name: str) -> bytes:
     content = read_at_most(file, FILE_BYTES_MAX + 1)
     if len(content) > FILE_BYTES_MAX:
         raise _too_large(name)
@@ -341,41 +366,41 @@ def _limited(file: IO[bytes], name: str) -> bytes:
 
 
 def read_at_most(file: IO[bytes], size: int) -> bytes:
-    """As file.read(size), which would reserve memory for the whole size, however little there is to read."""
-    pieces = [file.read(min(size, PIECE_BYTES))]
-    while len(pieces[-1]) == PIECE_BYTES and (left := size - PIECE_BYTES * len(pieces)):
-        pieces.append(file.read(min(left, PIECE_BYTES)))
-    return b"".join(pieces)
+    """Read up to `size` bytes incrementally, because `file.read(size)` would allocate the full size up front."""
+    buffers = [file.read(min(size, READ_BYTES))]
+    while len(buffers[-1]) == READ_BYTES and (remaining := size - READ_BYTES * len(buffers)):
+        buffers.append(file.read(min(remaining, READ_BYTES)))
+    return b"".join(buffers)
 
 
 def _too_large(name: str) -> DataError:
     return DataError(f"{name}: more than {FILE_BYTES_MAX >> 20} MB; expected smaller files")
 
 
-def _refuse_too_many(count: int, path: Path, most: int = FILES_MAX) -> None:
-    if count > most:
-        raise DataError(f"{path}: more than {most:,} files; give a folder that holds only the pictures")
+def _refuse_too_many(count: int, path: Path, limit: int = FILES_MAX) -> None:
+    if count > limit:
+        raise DataError(f"{path}: more than {limit:,} files; give a folder that holds only the pictures")
 
 
 def _uncompressed(path: Path, file: BinaryIO) -> BinaryIO:
-    """A tar file opened for reading, unpacked where it is compressed. Raises DataError where it grows out of bounds."""
+    """Return the tar file, decompressed into a temporary file if necessary. Raises DataError if it is too large."""
     file.seek(0)
     magic = file.read(6)
     file.seek(0)
-    opener = unpacker_of(magic)
+    opener = find_decompressor(magic)
     if opener is None:
         return file
-    most = RATIO_MAX * os.fstat(file.fileno()).st_size
-    plain = cast("BinaryIO", tempfile.TemporaryFile())  # noqa: SIM115 - read until the process ends
+    limit = RATIO_MAX * os.fstat(file.fileno()).st_size
+    decompressed = cast("BinaryIO", tempfile.TemporaryFile())  # noqa: SIM115 - read until the process ends
     try:
         with file, opener(file) as packed:
-            while plain.tell() <= most and (part := packed.read(1 << 20)):
-                plain.write(part)
+            while decompressed.tell() <= limit and (part := packed.read(1 << 20)):
+                decompressed.write(part)
     except OSError as error:
         if error.errno is None:
             raise  # damage in the file itself
         raise DataError(f"{path}: cannot be unpacked in {tempfile.gettempdir()} ({error.strerror})") from error
-    if plain.tell() > most:
+    if decompressed.tell() > limit:
         raise DataError(f"{path}: unpacks to more than {RATIO_MAX} times its size; expected an archive of pictures")
-    plain.seek(0)
-    return plain
+    decompressed.seek(0)
+    return decompressed
