@@ -219,12 +219,10 @@ def first_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
     names = {label: label for label in (schema or opened).classes}
     source = opened
     if own.budget and not schema:  # the declared spelling is published, since a label's may be a single sample's
-        declared = zip(opened.classes, declared_labels(opened.classes, classes), strict=True)
-        names = {label: name or re.sub(r"^(-?\d+)\.0$", r"\1", label) for label, name in declared}
+        names = _public_class_names(opened.classes, classes)
         source = replace(opened, items=[item._replace(label=names[item.label]) for item in opened.items])
-    every = in_order(
-        {*source.classes, *(classes if own.budget or schema else further_classes(classes, source.classes))}
-    )
+    extra_classes = classes if own.budget or schema else further_classes(classes, source.classes)
+    every = in_order({*source.classes, *extra_classes})
     if len(every) < 2:
         raise SpecError(
             f"{own.name}: only the class {every[0]}; name those that others will bring: --classes {every[0]},OTHER"
@@ -234,17 +232,31 @@ def first_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
         own.say(
             f"{GUESSED} the classes {', '.join(every)}" + (f" in the column {source.label}" if source.label else "")
         )
-    # Else the number of photos would choose a private member's backbone.
-    has_private_photos = own.budget and (not source.columns if schema else are_photos(source))
-    choice = choose(source, own.backbone or (next(iter(BACKBONES)) if has_private_photos else ""))
+    source, features_key = _choose_features(own, source)
+    mark += features_key + msgspec.json.encode(every)
+    return _prepared(own, source, mark, DEFAULTS, every, (opened, names), begins=True)
+
+
+def _public_class_names(labels: Sequence[str], classes: Sequence[str]) -> dict[str, str]:
+    """Map each label to its spelling in the declared `classes`, or else to itself, with "1.0" written as "1"."""
+    declared_names = zip(labels, declared_labels(labels, classes), strict=True)
+    return {label: name or re.sub(r"^(-?\d+)\.0$", r"\1", label) for label, name in declared_names}
+
+
+def _choose_features(own: Own, source: Source) -> tuple[Source, bytes]:
+    """Attach a backbone to photos, or drop a table's rare values. Return the source and a suffix for its cache key."""
+    # Private photos get a fixed backbone, because the automatic choice would reveal their number.
+    has_private_photos = own.budget and (not source.columns if own.reading.schema else are_photos(source))
+    default_backbone = next(iter(BACKBONES)) if has_private_photos else ""
+    choice = choose(source, own.backbone or default_backbone)
     if choice.note:
         own.say(choice.note)
     if choice.backbone:
-        source = with_backbone(source, choice.backbone)
-    elif source.columns and not own.budget:
+        return with_backbone(source, choice.backbone), b""
+    if source.columns and not own.budget:
         source = without_rare_words(source)
-        mark += msgspec.json.encode(source.columns)
-    return _prepared(own, source, mark + msgspec.json.encode(every), DEFAULTS, every, (opened, names), begins=True)
+        return source, msgspec.json.encode(source.columns)
+    return source, b""
 
 
 def in_form(own: Own, recipe: Recipe) -> Prepared:
@@ -255,23 +267,44 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     _refuse_other_backbone(own, recipe)
     if isinstance(own.data, Path) and is_prepared(own.data) and not own.budget:
         refuse_options_for_prepared(own.data, own.reading)
-        prepared = open_prepared(own.data)
-        found, columns = prepared.recipe, manifest_in(prepared.folder).columns
-        wanted = recipe.shape, recipe.dtype, recipe.classes, recipe.columns or (), recipe.backbone_sha256
-        if (found.shape, found.dtype, found.classes, columns, found.backbone_sha256) != wanted:
-            raise DataError(f"{own.data}: prepared in another form than this swarm's; give the pictures or the table")
-        return prepared
+        return _open_matching_prepared(own.data, recipe)
     source, mark = own.open(recipe.label or "", recipe.classes, recipe.columns or ())
     labels = (own.reading.schema or source).classes
+    _check_same_task(own, source, recipe)
+    known = {label: own.known[label] for label in labels if label in own.known}
+    names = _meant(replace(own, answers={**known, **own.answers}), labels, recipe)
+    beyond = [f"class {label}" for label, name in names.items() if not name and not same_class(label, [*own.answers])]
+    beyond += beyond_form(source, recipe) if own.anew and recipe.columns and not own.budget else []
+    converted = _convert_source(own, source, recipe, names)
+    height, width, channels = recipe.shape
+    options = ImageOptions((height, width), channels == 1, recipe.fit, normalisation=(recipe.mean, recipe.std))
+    mark += msgspec.json.encode((names, recipe.classes, recipe.columns or (), recipe.formats or ()))
+    prepared = _prepared(own, converted, mark, options, recipe.classes, (source, names), begins=False)
+    return replace(prepared, same_as=names, beyond_form=tuple(beyond))
+
+
+def _open_matching_prepared(folder: Path, recipe: Recipe) -> Prepared:
+    """Open a prepared data set. Raises DataError unless it matches the swarm's recipe."""
+    prepared = open_prepared(folder)
+    actual = prepared.recipe
+    columns = manifest_in(prepared.folder).columns
+    expected = recipe.shape, recipe.dtype, recipe.classes, recipe.columns or (), recipe.backbone_sha256
+    if (actual.shape, actual.dtype, actual.classes, columns, actual.backbone_sha256) != expected:
+        raise DataError(f"{folder}: prepared in another form than this swarm's; give the pictures or the table")
+    return prepared
+
+
+def _check_same_task(own: Own, source: Source, recipe: Recipe) -> None:
+    """Raise DataError if the swarm trains on another kind of data, or its first member has changed the label column."""
     if bool(source.columns) != bool(recipe.columns):
         mine, theirs = ("a table", "pictures") if source.columns else ("pictures", "tables")
         raise DataError(f"{own.name}: {mine}, but this swarm trains on {theirs}")
     if own.anew and source.label != recipe.label and source.cells and recipe.label in source.cells():
         raise DataError(f"--label {own.label}: this swarm learns the column {recipe.label}{own.remedy}")
-    known = {label: own.known[label] for label in labels if label in own.known}
-    names = _meant(replace(own, answers={**known, **own.answers}), labels, recipe)
-    beyond = [f"class {label}" for label, name in names.items() if not name and not same_class(label, [*own.answers])]
-    beyond += beyond_form(source, recipe) if own.anew and recipe.columns and not own.budget else []
+
+
+def _convert_source(own: Own, source: Source, recipe: Recipe, names: Mapping[str, str]) -> Source:
+    """Keep the samples of the swarm's classes, relabel them, and apply its columns or backbone. Raises DataError."""
     kept = [number for number, item in enumerate(source.items) if names[item.label]]
     if not kept:
         raise DataError(
@@ -287,9 +320,6 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
             reader = Pixels(rows_in_form(source, kept, recipe, own.name, own.read_options))
         except DataError as error:
             raise DataError(str(error) + own.remedy) from error
-    height, width, channels = recipe.shape
-    options = ImageOptions((height, width), channels == 1, recipe.fit, normalisation=(recipe.mean, recipe.std))
-    told = mark + msgspec.json.encode((names, recipe.classes, recipe.columns or (), recipe.formats or ()))
     cells = partial(cells_of, source, kept) if source.cells else None
     brought = Source(
         items,
@@ -304,8 +334,7 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     )
     if recipe.backbone:
         brought = with_backbone(brought, find_backbone(recipe.backbone, recipe.backbone_sha256 or ""))
-    prepared = _prepared(own, brought, told, options, recipe.classes, (source, names), begins=False)
-    return replace(prepared, same_as=names, beyond_form=tuple(beyond))
+    return brought
 
 
 def _refuse_other_backbone(own: Own, recipe: Recipe) -> None:
