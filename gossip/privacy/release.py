@@ -4,9 +4,7 @@ what a private member sends.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
-import math
 import sys
 import time
 from collections import Counter
@@ -16,24 +14,18 @@ from functools import cached_property
 from typing import NamedTuple
 
 import msgspec
-import numpy as np
 
-from gossip.data.sources.features import of_new_rows
-from gossip.data.sources.groups import is_held_out
 from gossip.data.sources.preparing import HELD_OUT
-from gossip.data.sources.scaling import Column, scaled
 from gossip.data.sources.schema import ReadOptions
-from gossip.data.sources.source import Pixels, Selection, Source
+from gossip.data.sources.source import Source
 from gossip.errors import DataError
 from gossip.privacy import class_sums, ledger, rows
-from gossip.privacy.columns import private_columns
 from gossip.privacy.gaussian import Budget, Mechanism
 from gossip.privacy.ledger import Release
+from gossip.privacy.synthesis import one_per_group, synthesize
 
-COLUMNS_SHARE = 0.2
 WARNED_FROM, WARNING_S = 5.0, 10  # points of accuracy; the time to think again, at a terminal
 WARNED_LOSS_SHARE = 0.25  # of the rows; more unread ones suggest a mistake in the schema
-FEATURES_MAX, COVARIANCES_MAX = 1_024, 30_000_000  # of a table; the latter is classes times features squared
 REUSABLE = "To use that release again, leave out --total-epsilon"
 NOT_REUSABLE = (
     "That release cannot be used again, since the samples, their classes, the schema, the swarm's columns, the "
@@ -190,89 +182,6 @@ def _make(request: Request, data: ledger.Fingerprint) -> Release:
     release = msgspec.structs.replace(release, columns=columns, features=features.astype("<f4").tobytes(), labels=names)
     ledger.record(release)
     return release
-
-
-def one_per_group(source: Source) -> Source:
-    """Keep one sample of each group, chosen by a hash of its content, so that a group weighs as much as a sample.
-
-    With k samples of each, the noise would have to be k times larger, which cancels the gain.
-    """
-    cells = source.cells() if source.cells else {}
-    # An ignored column may be a running number, which other groups shift.
-    features = [texts for title, texts in cells.items() if source.fields[title].role == "feature"]
-
-    def digest(index: int) -> bytes:
-        item = source.items[index]
-        content = [texts[index] for texts in features] or item.name
-        return hashlib.sha256(ascii((content, item.label)).encode()).digest()
-
-    by_group = {source.items[index].group: index for index in sorted(range(len(source.items)), key=digest)}
-    chosen = sorted(index for group, index in by_group.items() if group)
-    if not chosen:
-        raise DataError("--group: that column is empty; expected an identifier in each row")
-    chosen_cells = {title: [texts[index] for index in chosen] for title, texts in cells.items()}
-    items = [source.items[index] for index in chosen]
-    reader = Selection([source.reader] * len(chosen), chosen)
-    return replace(source, items=items, reader=reader, cells=chosen_cells.copy if cells else None)
-
-
-def synthesize(
-    source: Source, classes: Sequence[str], mechanism: Mechanism, words_delta: float = 0.0
-) -> tuple[tuple[Column, ...], class_sums.Samples]:
-    """Return the features and synthetic samples. With `words_delta`, a table gets private ones. Raises DataError."""
-    if source.photos:
-        return (), class_sums.synthetic_features(_trained_on(source, classes), len(classes), mechanism)
-    if words_delta:
-        source = in_columns(source, private_columns(source, mechanism.part(COLUMNS_SHARE), words_delta))
-    most = min(FEATURES_MAX, math.isqrt(COVARIANCES_MAX // len(classes)))
-    if len(source.columns) > most:
-        raise DataError(f"--epsilon: the table has {len(source.columns):,} features; expected at most {most:,}")
-    real, random = _trained_on(source, classes), np.random.default_rng(0)  # it only draws from what is noised already
-    return source.columns, rows.synthetic_rows(real, len(classes), mechanism.part(mechanism.left), random)
-
-
-def in_columns(source: Source, columns: tuple[Column, ...]) -> Source:
-    """A table with these features in place of its own. Raises DataError."""
-    assert source.cells is not None
-    if not columns:
-        raise DataError("--epsilon: no word of the table is frequent enough to be released; bring more rows")
-    table = of_new_rows([name for name, _, _ in columns], source.cells(), "the table", source.fields, row_by_row=True)
-    return replace(source, columns=columns, reader=Pixels(scaled(table, columns)))
-
-
-def with_split(source: Source) -> Source:
-    """Hold out a fifth of the samples, each by its own group or content, unless the schema has a split."""
-    if source.schema.has_split if source.schema else len({bool(item.is_held_out) for item in source.items}) > 1:
-        return source
-    items, seen, reader = [], Counter[tuple[bytes, str]](), source.reader
-    for number, item in enumerate(source.items):
-        if item.group:
-            items.append(item._replace(is_held_out=is_held_out(item.group, HELD_OUT)))
-            continue
-        content = b""
-        with contextlib.suppress(DataError):
-            content = reader.content(number) if source.photos else _features(source, number).tobytes()
-        digest = hashlib.sha256(content).digest()
-        copies = seen[digest, item.label]
-        seen[digest, item.label] += 1
-        if copies:  # a frequent row must be on both sides
-            digest = hashlib.sha256(digest + copies.to_bytes(8)).digest()
-        items.append(item._replace(is_held_out=int.from_bytes(digest[:4]) < HELD_OUT * 2**32))
-    return replace(source, items=items)
-
-
-def _features(source: Source, number: int) -> np.ndarray:
-    return source.reader.pixels(number, source.reader.shape(number), "pad").ravel()
-
-
-def _trained_on(source: Source, classes: Sequence[str]) -> class_sums.Samples:
-    features, labels, label_of = [], [], {name: label for label, name in enumerate(classes)}
-    for number, item in enumerate(with_split(source).items):
-        if not item.is_held_out:
-            with contextlib.suppress(DataError):  # named when the data are prepared
-                features.append(_features(source, number))
-                labels.append(label_of[item.label])
-    return np.array(features, np.float64).reshape(-1, math.prod(source.reader.shape(0))), np.array(labels, np.intp)
 
 
 def _warn(request: Request, say: Callable[[str], object]) -> None:

@@ -28,7 +28,8 @@ from gossip.platforms.files import local_name
 from gossip.privacy.class_sums import around
 from gossip.privacy.gaussian import DELTA, Budget
 from gossip.privacy.ledger import Release
-from gossip.privacy.release import Request, in_columns, released, with_split
+from gossip.privacy.release import Request, released
+from gossip.privacy.synthesis import in_columns, with_split
 from gossip.spec.members_tables import KNOWN_FROM, report_rare_words
 from gossip.spec.own_data import Preparation, Prepared, is_prepared, open_prepared, write_file
 

@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 
 from gossip.data.sources.schema import ReadOptions
-from gossip.privacy import release
+from gossip.privacy import synthesis
 from gossip.privacy.gaussian import Budget, Mechanism
 from gossip.spec.members_data import Own, begin_with, in_form
 from gossip.spec.private_data import guarantee_of
@@ -51,7 +51,7 @@ class Observer:
         self._queries: list[tuple[Any, Any, float]] = []
         self._encodings: list[Counter[bytes]] = []
         self._is_second = False
-        noised, frequent, trained_on = Mechanism.noised, Mechanism.frequent, release._trained_on
+        noised, frequent, trained_on = Mechanism.noised, Mechanism.frequent, synthesis._trained_on
 
         def fixed_noise(mechanism: Mechanism, values: Any, sensitivity: float = 1.0, share: float = 1.0) -> np.ndarray:
             answer = noised(mechanism, values, sensitivity, share)
@@ -76,7 +76,7 @@ class Observer:
 
         monkeypatch.setattr(Mechanism, "noised", fixed_noise)
         monkeypatch.setattr(Mechanism, "frequent", fixed_words)
-        monkeypatch.setattr(release, "_trained_on", recorded_samples)
+        monkeypatch.setattr(synthesis, "_trained_on", recorded_samples)
         monkeypatch.setattr("gossip.privacy.rows.PRETRAINING_STEPS", 5)
 
     def _first_query(self, exact: Any, answer: Any, noise_scale: float) -> tuple[Any, Any]:

@@ -18,7 +18,7 @@ from gossip.data.sources.stability import UnstableGuessError
 from gossip.errors import DataError
 from gossip.privacy import ledger
 from gossip.privacy.gaussian import Budget
-from gossip.privacy.release import one_per_group
+from gossip.privacy.synthesis import one_per_group
 from gossip.runs import RunFolder
 from gossip.spec.members_data import Own, begin_with, check_before_joining, in_form
 from gossip.spec.private_data import guarantee_of
