@@ -1,7 +1,7 @@
-"""Photos: a member releases the noised sum of each class's features, and a head follows from everybody's sums.
+"""Releases photos as the noised sum of each class's features, and pools the sums of all members.
 
-A sum travels as a few synthetic samples, in a parcel like those of --share. So members without privacy, and those of
-earlier versions, train on it as on any other sample.
+A sum is sent as a few synthetic samples, in the same format as samples sent with --share. So members without privacy,
+and members that run earlier versions, train on it like on any other sample.
 """
 
 from __future__ import annotations
@@ -15,21 +15,28 @@ from numpy.typing import NDArray
 
 from gossip.privacy.gaussian import Floats, Mechanism, class_counts, clipped, sums_by
 
-COUNTS_SHARE = 0.2
-PHOTOS_PER_PAIR, PAIRS_MAX = 3, 8  # the number of a class's synthetic samples is its weight
-NORM_MAX = 3.0  # of a noised mean; real features have 1, and the rest is noise
-SPREAD = 0.7  # the usual distance of a photo's features from the mean of its class, and that mean's length
-# Points of accuracy that a lone member with ten classes loses, by photos per class times mu.
+COUNTS_SHARE = 0.2  # share of the budget spent on class counts
+# A class with more photos gets more pairs of synthetic samples, and so more weight in training.
+PHOTOS_PER_PAIR = 3
+PAIRS_MAX = 8
+NORM_MAX = 3.0  # noised means are clipped to this norm; real features have norm 1, so any excess is noise
+SPREAD = 0.7  # the usual distance of a photo's features from the mean of its class, and that mean's norm
+# Pairs of (photos per class times mu, accuracy points that a lone member with ten classes loses).
 COSTS = ((0, 90), (2, 72), (4, 44), (8, 12), (16, 3), (32, 1))
 
 Samples = tuple[Floats, NDArray[np.intp]]  # float64[n, d], and their labels
 
 
 def synthetic_features(real: Samples, classes: int, mechanism: Mechanism) -> Samples:
-    """Pairs of a shorter and a longer copy of each class's noised mean. Spends the whole mechanism.
+    """Return pairs of scaled-down and scaled-up copies of each class's noised mean.
 
-    Real photos reach only part of the way along a noised mean, and the shorter copy lies there. Without it, a trained
-    head gives those photos to the classes of members without noise.
+    Projected onto a noised mean, real photos fall short of it, near the scaled-down copy. Without that copy, a trained
+    classifier head assigns those photos to the classes of members that add no noise.
+
+    Args:
+        real: The features and labels of the real photos.
+        classes: The number of classes in the swarm.
+        mechanism: Adds the noise. Its whole budget is spent.
     """
     features, labels = real
     counts = class_counts(labels, classes, mechanism.part(COUNTS_SHARE))
@@ -42,22 +49,29 @@ def synthetic_features(real: Samples, classes: int, mechanism: Mechanism) -> Sam
 
 
 def around(samples: Samples, count: int, random: np.random.Generator) -> Samples:
-    """At least `count` random points, as far from these samples as photos are from their mean."""
+    """Draw at least `count` Gaussian points around the samples, with the typical spread of photos within a class."""
     times = math.ceil(count / len(samples[1]))
     means, labels = np.repeat(samples[0], times, axis=0), np.repeat(samples[1], times)
     return means + random.normal(0, SPREAD / math.sqrt(means.shape[1]), means.shape), labels
 
 
 def pooled(releases: Sequence[Samples], classes: int) -> Samples:
-    """The mean direction of each class that somebody holds, of length 1. releases: one for each member.
+    """Combine all members' releases into a mean direction for each class.
 
-    A class depends only on the members that claim it. Each member's sums are scaled down until their lengths add up to
-    no more than the median member's. So a liar has the weight of one ordinary member, to divide among all classes.
+    A class depends only on the members that claim to hold it. Each member's sums are scaled down until their total norm
+    is at most the median member's. So a dishonest member has no more weight, over all classes, than an ordinary one.
+
+    Args:
+        releases: The synthetic samples of each member.
+        classes: The number of classes in the swarm.
+
+    Returns:
+        The unit vectors and labels of the classes that at least one member holds.
     """
     sums = [sums_by(labels, features, classes) for features, labels in releases]
-    weights = [float(np.linalg.norm(each, axis=1).sum()) or 1.0 for each in sums]
+    weights = [float(np.linalg.norm(member_sums, axis=1).sum()) or 1.0 for member_sums in sums]
     most = median_high(weights)
-    # All sums have about the same noise, so one of far fewer photos than usual for its class counts less.
+    # All sums have about the same noise, so a sum of far fewer photos than usual for its class counts less.
     copies = np.minimum([np.bincount(labels, minlength=classes) for _, labels in releases], 2 * PAIRS_MAX)
     usual = [median_high(np.repeat(each, each).tolist() or [1]) for each in copies.T]
     shares = np.minimum(1.0, 1.5 * copies / usual) * np.minimum(1.0, most / np.array(weights))[:, None]
@@ -67,5 +81,5 @@ def pooled(releases: Sequence[Samples], classes: int) -> Samples:
 
 
 def expected_cost(counts: Sequence[int], mu: float) -> float:
-    """Roughly, in points of accuracy. counts: photos of each class."""
+    """Estimate the accuracy points lost to noise, given the number of photos in each class."""
     return float(np.interp(np.multiply(counts, mu), *np.transpose(COSTS)).mean())

@@ -1,4 +1,4 @@
-"""The ranges and words of a table's columns, from noised histograms, for the first member of a swarm.
+"""Estimates the ranges and category values ("words") of a table from noised histograms, for a swarm's first member.
 
 The schema, with the name, type and notation of each column, is public. Words are not known in advance, so
 only those whose noised count passes a threshold are kept (Wilkins et al., "Exact Privacy Analysis of the Gaussian
@@ -26,16 +26,24 @@ from gossip.data.sources.source import Source
 from gossip.privacy.gaussian import Floats, Mechanism
 
 POWERS = 4.0 ** np.arange(-15, 23)
-EDGES = np.concatenate([-POWERS[::-1], POWERS])  # of the first histogram; its middle bin holds the zeros
-MAGNITUDE_SHARE, NARROWINGS, BINS = 0.6, 2, 8
-FILLED_SHARE = 0.01  # of the rows, in a bin that belongs to the range
-KEPT_SHARE = 0.85  # of the rows must stay in a narrower range
-UNKNOWN_RANGE = 0.0, 1.0  # where the noise hides all values
-LONG_TAIL_FROM = 5  # bins on one side of 0
+EDGES = np.concatenate([-POWERS[::-1], POWERS])  # bins of the magnitude histogram; the middle bin holds the zeros
+MAGNITUDE_SHARE = 0.6  # share of a column's budget spent on the magnitude histogram
+NARROWINGS = 2  # further histograms, each of which narrows the range
+BINS = 8  # bins in each of those histograms
+FILLED_SHARE = 0.01  # a bin belongs to the range only if it holds more than this share of the rows
+KEPT_SHARE = 0.85  # a narrower range must still cover this share of the rows
+UNKNOWN_RANGE = 0.0, 1.0  # used if the noise hides all values
+LONG_TAIL_FROM = 5  # a column whose magnitudes span this many bins also gets an asinh feature
 
 
 def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple[Column, ...]:
-    """The features of a table with their ranges. delta: for all words together. Spends the whole mechanism."""
+    """Return the features of a table as (name, low, high), with differential privacy.
+
+    Args:
+        source: The table, with its cells.
+        mechanism: Adds the noise. Its whole budget is spent.
+        delta: The allowed probability, over all columns, of releasing a word that only one row has.
+    """
     assert source.cells is not None
     cells = {title: texts for title, texts in source.cells().items() if source.fields[title].role == "feature"}
     features: list[Column] = []
@@ -56,22 +64,27 @@ def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple
 
 
 def _of_words(title: str, cells: Sequence[str], mechanism: Mechanism, delta: float) -> list[Column]:
-    """Return features for the frequent words, in lower case because a spelling may be a single row's."""
+    """Return one-hot features for the frequent words, in lower case because a spelling could identify a row."""
     counts = mechanism.frequent(Counter(plain_word(cell) or "nothing" for cell in cells), delta)
     words = sorted(sorted(counts, key=lambda word: (-counts[word], word))[:WORDS_MOST])
     return [] if words == ["nothing"] else [(f"{title} = {word}", 0.0, 1.0) for word in words]
 
 
 def _of_numbers(title: str, values: Floats, mechanism: Mechanism) -> list[Column]:
-    """One histogram finds the orders of magnitude, and further ones narrow the range. values: NaN where missing."""
+    """Return the features of a numeric column, in which NaN marks a missing value.
+
+    A first histogram finds the orders of magnitude, and further histograms narrow the range.
+    """
     bins = np.where(np.isnan(values), len(EDGES) - 1, np.searchsorted(EDGES[1:-1], values))
     counts = mechanism.noised(np.bincount(bins, minlength=len(EDGES)), 1.0, MAGNITUDE_SHARE)
-    deviation, zero = mechanism.deviation(1.0, MAGNITUDE_SHARE), len(POWERS) - 1
+    deviation = mechanism.deviation(1.0, MAGNITUDE_SHARE)
+    zero = len(POWERS) - 1
     is_filled = counts > 4.5 * deviation
     rows = counts[is_filled].sum()
     has_gaps = is_filled[-1] and counts[-1] > MISSING_SHARE * rows
     missing = [(f"{title} is missing", 0.0, 1.0)] if has_gaps else []
-    has_zeros, is_filled[[zero, -1]] = bool(is_filled[zero]), False
+    has_zeros = bool(is_filled[zero])
+    is_filled[[zero, -1]] = False  # the last bin counts the missing values
     filled = _filled(counts[:-1], is_filled[:-1], deviation, rows)
     if not len(filled):
         if has_gaps and not has_zeros:  # nearly empty
@@ -90,12 +103,13 @@ def _of_numbers(title: str, values: Floats, mechanism: Mechanism) -> list[Column
 
 
 def _filled(counts: Floats, is_certain: NDArray[np.bool_], deviation: float, rows: float) -> NDArray[np.intp]:
-    """The bins of the range. Beside one that is certainly filled, less evidence will do."""
+    """Return the indices of the bins that hold data. Bins next to a certainly filled bin have a lower threshold."""
     is_near = np.convolve(is_certain, [1, 1, 1], "same") > 0
     return np.flatnonzero(is_near & (counts > max(1.5 * deviation, FILLED_SHARE * rows)))
 
 
 def _narrower(values: Floats, low: float, high: float, mechanism: Mechanism) -> tuple[float, float]:
+    """Shrink the range to the filled bins of a noised histogram, if those cover enough rows."""
     exact, edges = np.histogram(np.clip(values[~np.isnan(values)], low, high), BINS, (low, high))
     counts = mechanism.noised(exact)
     filled = _filled(counts, counts > 3 * mechanism.deviation(), mechanism.deviation(), counts.sum())

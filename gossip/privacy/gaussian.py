@@ -18,16 +18,23 @@ from numpy.typing import ArrayLike, NDArray
 from gossip.errors import InvariantError, SpecError
 
 DELTA = 1e-6
-EPSILON_MIN, EPSILON_MAX, DELTA_MIN, DELTA_MAX = 0.001, 500.0, 1e-20, 0.01
-WORDS_DELTA_SHARE = 0.1  # of delta: the chance that a word of a single row passes `threshold`
-GRID = 1024  # results are rounded to this part of the deviation: low bits can reveal the input (Mironov 2012)
+EPSILON_MIN, EPSILON_MAX = 0.001, 500.0
+DELTA_MIN, DELTA_MAX = 1e-20, 0.01
+WORDS_DELTA_SHARE = 0.1  # share of delta reserved for `Budget.words_delta`
+GRID = 1024  # results are rounded to 1 / GRID of the deviation: low bits can reveal the input (Mironov 2012)
 
 Floats = NDArray[np.float64]
 
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """What one release may spend. total: the epsilon that all releases of these data may reach. Raises SpecError."""
+    """The (epsilon, delta) that one release may spend.
+
+    `total` is the epsilon that all releases of the same data may reach together.
+
+    Raises:
+        SpecError: If a value is out of range.
+    """
 
     epsilon: float
     delta: float = DELTA
@@ -49,26 +56,28 @@ class Budget:
 
     @property
     def words_delta(self) -> float:
+        """The allowed probability that a category value of a single row passes `Mechanism.threshold`."""
         return WORDS_DELTA_SHARE * self.delta
 
     @property
     def mu(self) -> float:
-        """1 / the deviation of the noise, if one query of sensitivity 1 takes the whole budget."""
+        """The GDP parameter: 1 / the noise's deviation, if one query of sensitivity 1 takes the whole budget."""
         return 1 / _least(lambda sigma: delta_of(1 / sigma, self.epsilon) <= self.delta - self.words_delta)
 
 
 def delta_of(mu: float, epsilon: float) -> float:
-    """The least delta of a mu-GDP mechanism at this epsilon (Balle and Wang, arXiv:1805.06530, theorem 8)."""
+    """Return the smallest delta of a mu-GDP mechanism at `epsilon` (Balle and Wang, arXiv:1805.06530, theorem 8)."""
     first, second = (math.erfc((epsilon / mu + half) / math.sqrt(2)) / 2 for half in (-mu / 2, mu / 2))
     return first - math.exp(epsilon + math.log(second)) if second else first
 
 
 def epsilon_of(mu: float, delta: float) -> float:
-    """The least epsilon of a mu-GDP mechanism at this delta."""
+    """Return the smallest epsilon of a mu-GDP mechanism at this delta."""
     return _least(lambda epsilon: delta_of(mu, epsilon) <= delta)
 
 
 def _least(holds: Callable[[float], bool]) -> float:
+    """Return the smallest positive value that satisfies a monotone condition, by bisection on a log scale."""
     low, high = 1e-9, 1e9
     for _ in range(60):
         middle = math.sqrt(low * high)
@@ -77,31 +86,40 @@ def _least(holds: Callable[[float], bool]) -> float:
 
 
 def standard_normal(shape: tuple[int, ...]) -> Floats:
-    """From the operating system's secure generator, by the Box-Muller transform."""
+    """Draw standard normal noise from the operating system's secure generator, by the Box-Muller transform."""
     bits = np.frombuffer(token_bytes(16 * math.prod(shape)), np.uint64).reshape(2, -1)
     length, angle = (bits + 0.5) / 2.0**64
     return np.reshape(np.sqrt(-2 * np.log(length)) * np.cos(2 * np.pi * angle), shape)
 
 
 class Mechanism:
-    """Answers queries until its budget is spent. A share is a part of mu**2, from 0 to 1."""
+    """A Gaussian mechanism that answers queries until its budget is spent. A `share` is a fraction of mu**2."""
 
     def __init__(self, mu: float) -> None:
-        self.mu, self.left = mu, 1.0
+        self.mu = mu
+        self.left = 1.0
 
     def deviation(self, sensitivity: float = 1.0, share: float = 1.0) -> float:
+        """Return the standard deviation of the noise for a query that spends `share` of the budget."""
         return sensitivity / (self.mu * math.sqrt(share))
 
     def part(self, share: float) -> Mechanism:
-        """Spend this share on a mechanism of its own."""
+        """Move `share` of the budget into a new mechanism. Raises InvariantError if less remains."""
         self.left -= share
         if self.left < -1e-9:
             raise InvariantError("the privacy budget is overspent")
         return type(self)(self.mu * math.sqrt(share))
 
     def noised(self, values: ArrayLike, sensitivity: float = 1.0, share: float = 1.0) -> Floats:
-        """sensitivity: the largest L2 distance by which one sample can move all values together."""
-        deviation, exact = self.part(share).deviation(sensitivity), np.asarray(values, np.float64)
+        """Return the values with Gaussian noise added.
+
+        Args:
+            values: The exact answer to a query.
+            sensitivity: The largest L2 distance by which one sample can move all values together.
+            share: The fraction of the budget to spend.
+        """
+        deviation = self.part(share).deviation(sensitivity)
+        exact = np.asarray(values, np.float64)
         return np.rint((exact / deviation + standard_normal(exact.shape)) * GRID) * (deviation / GRID)
 
     def frequent(self, counts: Mapping[str, int], delta: float) -> dict[str, float]:
@@ -111,29 +129,31 @@ class Mechanism:
         return {key: count for key, count in noised if count > threshold}
 
     def threshold(self, delta: float) -> float:
-        """A count of 1 that is noised with the whole budget exceeds this with probability delta."""
+        """Return the value that a count of 1, noised with the whole budget, exceeds with probability `delta`."""
         return 1 + self.deviation() * (1 / GRID - NormalDist().inv_cdf(delta))
 
 
 def clipped(rows: Floats, radius: float) -> Floats:
-    """float64[n, d], with longer rows scaled to this L2 norm."""
+    """Clip each row of a float64[n, d] array to an L2 norm of at most `radius`."""
     return rows / np.maximum(1.0, np.linalg.norm(rows, axis=1, keepdims=True) / radius)
 
 
 def sums_by(groups: NDArray[np.intp], rows: Floats, count: int) -> Floats:
-    """float64[count, d]: the sum of each group's rows. groups: int[n]. rows: float64[n, d]."""
+    """Sum `rows` (float64[n, d]) by their indices in `groups` (int[n]), and return float64[count, d]."""
     sums = np.zeros((count, rows.shape[1]))
     np.add.at(sums, groups, rows)
     return sums
 
 
 def class_counts(labels: NDArray[np.intp], classes: int, mechanism: Mechanism) -> Floats:
-    """Noised counts, float64[classes]: 0 for a class that the member seems not to hold, else at least 1.
+    """Return noised counts, float64[classes]: 0 for a class that the member seems not to hold, else at least 1.
 
     All of the swarm's classes are counted, since a single sample may decide whether a member holds one.
     """
-    counts, doubt = mechanism.noised(np.bincount(labels, minlength=classes)), 2 * mechanism.deviation()
+    counts = mechanism.noised(np.bincount(labels, minlength=classes))
+    doubt = 2 * mechanism.deviation()
     is_small = counts < doubt
-    if is_small.all() or counts[is_small].sum() > doubt * math.sqrt(is_small.sum()):  # small, but not empty
+    # If the small counts add up to more than noise explains, those classes are rare but not absent.
+    if is_small.all() or counts[is_small].sum() > doubt * math.sqrt(is_small.sum()):
         return np.maximum(counts, 1.0)
     return np.where(is_small, 0.0, np.maximum(counts, 1.0))

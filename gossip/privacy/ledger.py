@@ -1,4 +1,4 @@
-"""Keeps every release of this user, so that it can be used again, and no data spend their budget twice unnoticed.
+"""Records each of this user's private releases, so that it can be reused and a second one of the same data is noticed.
 
 The files are not in the cache, which people delete. They hold hashes of the real samples, so they are private too.
 """
@@ -30,23 +30,25 @@ from gossip.platforms.locks import Lock
 from gossip.privacy.gaussian import Budget, epsilon_of
 from gossip.util.atomic_files import write_atomically
 
-VARIED_FROM = 20  # different values, from which a column with its labels identifies a table
-KEY_COLUMNS, UNIQUE_SHARE = 5, 0.9
-BY_CHANCE = 4  # two tables may have so many equal rows, and as many again for each row that one of them repeats
-BY_CHANCE_SHARE_MAX = 0.1  # of the rows; where chance explains more, as in a yes/no survey, it could hide any overlap
+VARIED_FROM = 20  # a column with this many distinct values identifies a table, together with the labels
+KEY_COLUMNS = 5  # row keys are sought among pairs of this many columns, those with the most distinct values
+UNIQUE_SHARE = 0.9  # a pair of columns is a key if it has this many distinct values per row
+BY_CHANCE = 4  # equal rows tolerated between unrelated tables, plus as many for each repeated row
+# Caps that tolerance, as a share of the rows. In a yes/no survey, it could otherwise hide any overlap.
+BY_CHANCE_SHARE_MAX = 0.1
 
 
 class Fingerprint(msgspec.Struct, frozen=True):
     """Hashes by which data are recognised under other names, in another order, or in part."""
 
-    whole: bytes  # of all samples with their labels, and of what else decides a release
-    marks: frozenset[bytes]  # of the path, and of whole columns: one equal mark means the same cases
-    samples: frozenset[bytes]
-    by_chance: int  # how many of these other data may have too, without being about the same cases
-    keys: list[frozenset[bytes]]  # for some pairs of columns that tell rows apart: their values
+    whole: bytes  # hash of all labelled samples, their split, and the column names or the backbone
+    marks: frozenset[bytes]  # hashes of the path and of entire columns; a single match means the same individuals
+    samples: frozenset[bytes]  # a hash of each sample
+    by_chance: int  # how many samples an unrelated data set may have in common by coincidence
+    keys: list[frozenset[bytes]]  # the hashed values of each pair of columns that identifies rows
     # Absent from the records of version 0.5.0:
     rows: dict[bytes, int] = {}  # how often each row occurs, hashed with its column names
-    titles: frozenset[bytes] = frozenset()
+    titles: frozenset[bytes] = frozenset()  # hashes of the column names
     groups: frozenset[bytes] = frozenset()  # the identifiers of patients or objects
 
     def equal_samples(self, other: Fingerprint) -> int:
@@ -54,7 +56,7 @@ class Fingerprint(msgspec.Struct, frozen=True):
         return max((Counter(self.rows) & Counter(other.rows)).total(), len(self.samples & other.samples))
 
     def overlaps(self, other: Fingerprint) -> bool:
-        """Return whether both data sets may describe the same cases. In doubt they do."""
+        """Return whether both data sets may describe the same individuals. If in doubt, return True."""
         if self.marks & other.marks:
             return True
         pairs = [(self.samples, other.samples), *product(self.keys, other.keys)]
@@ -73,51 +75,53 @@ class Fingerprint(msgspec.Struct, frozen=True):
 
 
 def _mostly_shared(ours: frozenset[bytes], theirs: frozenset[bytes]) -> bool:
+    """Return whether more than half of the smaller set is also in the other set."""
     return 2 * len(ours & theirs) > min(len(ours), len(theirs))
 
 
 class Release(msgspec.Struct, frozen=True, kw_only=True):
-    """Synthetic samples, and what they have cost. features: little-endian float32[len(labels), d]."""
+    """Synthetic samples and the budget spent on them. `features` is little-endian float32[len(labels), d]."""
 
     format: Literal[1] = 1
     data: Fingerprint
     budget: Budget
     columns: tuple[Column, ...]
-    has_own_columns: bool  # they were released too, and are not another member's
+    has_own_columns: bool  # whether `columns` were estimated from these data, and not taken from the swarm
     features: bytes
     labels: list[str]  # empty if the release failed after it had drawn noise
     # Absent from the records of version 0.5.0:
     origin: bytes = b""  # hash of the data with all their classes, and of how they were read
-    same_as: dict[str, str] = {}  # the class that each of their labels became
+    same_as: dict[str, str] = {}  # maps each label in the data to the swarm's class
     group: str = ""  # the column whose groups are protected as a whole
 
 
 def fingerprint_of(source: Source, path: str) -> Fingerprint:
-    """source: a table with its cells, or photos."""
+    """Compute the fingerprint of photos, or of a table with its cells. `path` is "" for data in memory."""
     marks = {_hash(path)} if path else set()
     named_rows: list[bytes] = []
     titles: list[str] = []
     if source.cells is None:
         kind = [source.photos.backbone_sha256 if source.photos else ""]
         exact = samples = [_of_photo(source, number) for number in range(len(source.items))]
-        by_chance, keys = 0, []
+        by_chance = 0
+        keys = []
     else:
         cells = {title: _plain(texts) for title, texts in source.cells().items()}
         kind = sorted(cells)
         exact = [_hash(row) for row in zip(*(cells[title] for title in kind), strict=True)]
         labels = _plain([item.label for item in source.items])
         rows = zip(*cells.values(), labels, strict=True)
-        samples = [_hash(sorted(row)) for row in rows]  # whichever column is the label
+        samples = [_hash(sorted(row)) for row in rows]  # sorted, so the choice of label column does not matter
         titles = [plain_word(title) for title in (*cells, source.label)]
         named_rows = [_hash(sorted(zip(titles, row, strict=True))) for row in zip(*cells.values(), labels, strict=True)]
         varied = sorted((each for each in cells.values() if _variety(each) >= VARIED_FROM), key=_variety)
         marks |= {_hash(sorted(zip(each, labels, strict=True))) for each in varied}
         pairs = (zip(*two, strict=True) for two in combinations(varied[-KEY_COLUMNS:], 2))
         keys = [frozenset(_hash(sorted(values)) for values in pair) for pair in pairs]
-        keys = [each for each in keys if len(each) >= UNIQUE_SHARE * len(labels)]
+        keys = [key for key in keys if len(key) >= UNIQUE_SHARE * len(labels)]
         by_chance = BY_CHANCE * (1 + sum(count > 1 for count in Counter(samples).values()))
     labelled = sorted(
-        (each, item.label, bool(item.is_held_out)) for each, item in zip(exact, source.items, strict=True)
+        (digest, item.label, bool(item.is_held_out)) for digest, item in zip(exact, source.items, strict=True)
     )
     return Fingerprint(
         _hash((kind, labelled)),
@@ -142,13 +146,14 @@ def _identifiers(source: Source) -> set[str]:
 
 
 def _variety(cells: Sequence[str]) -> int:
-    """The number of different values; 0 if one of them fills a quarter of the column."""
+    """Return the number of distinct values, or 0 if one of them fills a quarter of the column."""
     counts = Counter(cells)
     return len(counts) if 4 * max(counts.values()) < len(cells) else 0
 
 
 def was_released(path: str) -> bool:
-    with contextlib.suppress(DataError, OSError, RuntimeError):  # the last: there is no home folder
+    """Return whether the ledger has a release of the data at `path`. An unreadable ledger counts as empty."""
+    with contextlib.suppress(DataError, OSError, RuntimeError):  # RuntimeError: there is no home folder
         return any(_hash(path) in each.data.marks for each in releases())
     return False
 
@@ -156,11 +161,12 @@ def was_released(path: str) -> bool:
 def _of_photo(source: Source, number: int) -> bytes:
     try:
         return hashlib.sha256(source.reader.content(number)).digest()[:8]
-    except DataError:  # it is left out, and named when the data are prepared
+    except DataError:  # an unreadable photo is left out, and reported when the data are prepared
         return b""
 
 
 def _plain(cells: Sequence[str]) -> list[str]:
+    """Normalise the cells, so that different spellings of a word or number get the same hash."""
     numbers = numbers_of(cells)
     return [*map(plain_word, cells)] if numbers is None else [f"{number:.10g}" for number in numbers.tolist()]
 
@@ -170,7 +176,7 @@ def _hash(value: object) -> bytes:
 
 
 def total_of(budgets: Sequence[Budget]) -> tuple[float, float]:
-    """(epsilon, delta) for a sample that is in all of these releases. Epsilon is rounded up to three digits."""
+    """Return the (epsilon, delta) for a sample that is in all these releases. Epsilon is rounded up to three digits."""
     if len(budgets) == 1:
         return budgets[0].epsilon, budgets[0].delta
     of_words = sum(each.words_delta for each in budgets)
@@ -186,7 +192,7 @@ def ledger_folder() -> Path:
 
 @contextlib.contextmanager
 def locked() -> Iterator[None]:
-    """Hold this from reading the releases until a new one is recorded. Raises DataError."""
+    """Lock the ledger. Hold the lock from reading the releases until a new one is recorded. Raises DataError."""
     folder = ledger_folder()
     try:
         folder.mkdir(0o700, parents=True, exist_ok=True)
@@ -215,5 +221,6 @@ def releases() -> Iterator[Release]:
 
 
 def record(release: Release) -> None:
+    """Write a release into the ledger, readable only by this user."""
     content = msgspec.msgpack.encode(release)
     write_atomically(ledger_folder() / f"{hashlib.sha256(content).hexdigest()[:16]}.release", content, mode=0o600)

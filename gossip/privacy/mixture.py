@@ -15,18 +15,30 @@ from numpy.typing import NDArray
 from gossip.privacy.class_sums import Samples
 from gossip.privacy.gaussian import Floats, Mechanism, clipped, sums_by
 
-MEAN_SHARES, CLUSTER_SHARES = (0.04, 0.08), (0.08, 0.08, 0.24)  # of each round; the covariances get the rest
-RADIUS_SHARE, COUNTS_SHARE = 0.1, 0.1  # of a round
-ROWS_PER_NOISE, CLUSTERS_MAX = 15, 12  # rows of a cluster for each unit of its sum's noise; clusters of a class
-UNCLIPPED = 0.75  # of the rows
-WIDER = 1.2  # factor on the variances, for what clipping takes
-RADII = 2.0 ** np.arange(-6, 2, 0.5)  # to choose from, times the square root of the number of features
+# Shares of the budget for each round that estimates class means or cluster centres. The covariances get the rest.
+MEAN_SHARES = (0.04, 0.08)
+CLUSTER_SHARES = (0.08, 0.08, 0.24)
+RADIUS_SHARE = 0.1  # share of a round's budget spent on the clipping radius
+COUNTS_SHARE = 0.1  # share of a round's budget spent on the cluster sizes
+ROWS_PER_NOISE = 15  # a cluster needs this many rows per unit of noise in its sum
+CLUSTERS_MAX = 12  # per class
+UNCLIPPED = 0.75  # the clipping radius is this quantile of the rows' distances from their centres
+WIDER = 1.2  # compensates for the variance that clipping removes
+RADII = 2.0 ** np.arange(-6, 2, 0.5)  # candidate clipping radii, in units of sqrt(number of features)
 
 
 def drawn_rows(
     real: Samples, counts: Floats, wanted: int, mechanism: Mechanism, random: np.random.Generator
 ) -> Samples:
-    """About `wanted` synthetic rows. counts: noised and positive, by class. Spends the whole mechanism."""
+    """Fit the mixture with differential privacy, and return labelled rows drawn from it.
+
+    Args:
+        real: The real rows and their labels.
+        counts: The noised number of rows in each class. All are positive.
+        row_count: Roughly how many rows to draw.
+        mechanism: Adds the noise. Its whole budget is spent.
+        random: Initialises the clusters and draws the rows.
+    """
     rows, labels = real
     width = rows.shape[1]
     centres = np.full((len(counts), width), 0.5)
@@ -35,11 +47,13 @@ def drawn_rows(
     each = np.clip(counts / (ROWS_PER_NOISE * mechanism.deviation() * math.sqrt(width)), 1, CLUSTERS_MAX).astype(int)
     class_of = np.repeat(np.arange(len(counts)), each)
     centres = centres[class_of] + random.normal(0, 1e-4, (len(class_of), width))
-    for share in CLUSTER_SHARES if each.max() > 1 else [sum(CLUSTER_SHARES)]:
+    round_shares = CLUSTER_SHARES if each.max() > 1 else [sum(CLUSTER_SHARES)]
+    for share in round_shares:
         clusters = _nearest(real, centres, class_of)
         centres, sizes = _moved(centres, rows, clusters, mechanism.part(share))
     offsets, radius = _bounded(rows - centres[clusters], mechanism.part(RADIUS_SHARE * mechanism.left))
-    products = [(own := offsets[clusters == cluster]).T @ own for cluster in range(len(centres))]
+    offsets_by_cluster = (offsets[clusters == cluster] for cluster in range(len(centres)))
+    products = [cluster_offsets.T @ cluster_offsets for cluster_offsets in offsets_by_cluster]
     deviation = mechanism.deviation(radius**2, mechanism.left)
     noised = mechanism.noised(products, radius**2, mechanism.left)
     shares = sizes / np.bincount(class_of, sizes)[class_of] * (counts / counts.sum())[class_of]
@@ -52,17 +66,19 @@ def drawn_rows(
 
 
 def _nearest(real: Samples, centres: Floats, class_of: NDArray[np.intp]) -> NDArray[np.intp]:
-    """For each row, the nearest centre of its own class."""
+    """Return, for each row, the index of the nearest centre of its class."""
     rows, labels = real
     found = np.zeros(len(rows), np.intp)
     for label in np.unique(class_of):
-        own, is_in = np.flatnonzero(class_of == label), labels == label
-        found[is_in] = own[((centres[own] ** 2).sum(axis=1) - 2 * rows[is_in] @ centres[own].T).argmin(axis=1)]
+        own = np.flatnonzero(class_of == label)
+        is_in = labels == label
+        distances = (centres[own] ** 2).sum(axis=1) - 2 * rows[is_in] @ centres[own].T  # squared, up to a constant
+        found[is_in] = own[distances.argmin(axis=1)]
     return found
 
 
 def _moved(centres: Floats, rows: Floats, clusters: NDArray[np.intp], mechanism: Mechanism) -> tuple[Floats, Floats]:
-    """The noised means and sizes of the clusters. One that is small beside the noise moves only part of the way."""
+    """Return the noised means and sizes of the clusters. The update is damped if noise dominates a small cluster."""
     offsets, radius = _bounded(rows - centres[clusters], mechanism.part(RADIUS_SHARE))
     sizes = np.maximum(1.0, mechanism.noised(np.bincount(clusters, minlength=len(centres)), 1.0, COUNTS_SHARE))
     sums = mechanism.noised(sums_by(clusters, offsets, len(centres)), radius, mechanism.left)
@@ -70,7 +86,7 @@ def _moved(centres: Floats, rows: Floats, clusters: NDArray[np.intp], mechanism:
 
 
 def _bounded(offsets: Floats, mechanism: Mechanism) -> tuple[Floats, float]:
-    """The offsets, clipped to a radius that a noised histogram of their lengths gives; and that radius."""
+    """Choose a radius from a noised histogram of the offsets' norms. Return the clipped offsets and the radius."""
     radii = RADII * math.sqrt(offsets.shape[1])
     bins = np.searchsorted(radii[:-1], np.linalg.norm(offsets, axis=1))
     counts = mechanism.noised(np.bincount(bins, minlength=len(radii)))
@@ -80,7 +96,10 @@ def _bounded(offsets: Floats, mechanism: Mechanism) -> tuple[Floats, float]:
 
 
 def _root(covariance: Floats, deviation: float, radius: float) -> Floats:
-    """A square root of a noised covariance. Eigenvalues that noise alone would reach (Wigner) are replaced by one."""
+    """Return a square root of a noised covariance matrix.
+
+    Eigenvalues that noise alone would reach (Wigner's semicircle law) are replaced by a common value.
+    """
     values, vectors = np.linalg.eigh((covariance + covariance.T) / 2)
     total = np.clip(values.sum(), radius**2 / 50, radius**2)
     clear = np.sqrt(np.maximum(0.0, np.maximum(values, 0.0) ** 2 - 2 * len(values) * deviation**2))

@@ -1,5 +1,7 @@
-"""Makes the release of a member's data, or finds the one that was made before. Only this leads from real samples to
-what a private member sends.
+"""Accounts for the privacy budget: reuses an earlier release of a member's data, or allows and records a new one.
+
+A release is a set of differentially private synthetic samples, made by synthesis.py. This module is the only path from
+real samples to anything that a private member sends.
 """
 
 from __future__ import annotations
@@ -24,8 +26,9 @@ from gossip.privacy.gaussian import Budget, Mechanism
 from gossip.privacy.ledger import Release
 from gossip.privacy.synthesis import one_per_group, synthesize
 
-WARNED_FROM, WARNING_S = 5.0, 10  # points of accuracy; the time to think again, at a terminal
-WARNED_LOSS_SHARE = 0.25  # of the rows; more unread ones suggest a mistake in the schema
+WARNED_FROM = 5.0  # warn if a release is expected to cost this many accuracy points
+WARNING_S = 10  # how long a user at a terminal has to cancel after a warning
+WARNED_LOSS_SHARE = 0.25  # a larger share of unreadable rows suggests a mistake in the schema
 REUSABLE = "To use that release again, leave out --total-epsilon"
 NOT_REUSABLE = (
     "That release cannot be used again, since the samples, their classes, the schema, the swarm's columns, the "
@@ -44,7 +47,7 @@ class Request:
     options: ReadOptions
     original: Source  # the data as they were opened, with all their labels
     same_as: Mapping[str, str]  # the class for each of those labels, "" for none
-    begins: bool  # whether this member begins the swarm, and so releases a table's ranges and words too
+    begins: bool  # whether this member begins the swarm, and so releases a table's ranges and categories
 
     @property
     def group(self) -> str:
@@ -58,7 +61,7 @@ class Request:
 
     @cached_property
     def origin(self) -> bytes:
-        """A hash of the data and how they are read. The swarm's classes do not affect it, so they cannot probe it."""
+        """A hash of the data and how they are read. It omits the swarm's classes, which could probe the data."""
         fields = self.original.fields if self.original.schema else {}
         features = sorted((title, repr(field)) for title, field in fields.items() if field.role == "feature")
         groups = sorted((item.group, item.label) for item in self.original.items if item.group)
@@ -68,7 +71,7 @@ class Request:
 
 
 class Total(NamedTuple):
-    """The guarantee of all releases of some data together. It is for each `group`, or with "" for each sample."""
+    """The combined guarantee of all releases of a data set: per value of the column `group`, or per sample if ""."""
 
     epsilon: float
     delta: float
@@ -83,6 +86,9 @@ def released(request: Request, say: Callable[[str], object]) -> tuple[Release, T
     Args:
         request: What to release.
         say: Receives notes and warnings for the user.
+
+    Returns:
+        The release, and the combined guarantee of all releases of these data.
 
     Raises:
         DataError: If the budget is spent or cannot be recorded, or the table cannot be released.
@@ -124,13 +130,14 @@ def released(request: Request, say: Callable[[str], object]) -> tuple[Release, T
 
 
 def _is_reusable(release: Release, request: Request, data: ledger.Fingerprint) -> bool:
+    """Return whether a recorded release has the data, budget, columns and classes that the request needs."""
     source = request.source
     has_columns = release.has_own_columns if request.begins and source.cells else release.columns == source.columns
     if not has_columns or release.budget != replace(request.budget, total=None):
         return False
     if set(release.labels).isdisjoint(request.classes):
         return False
-    if not release.origin:  # of version 0.5.0, which knew neither schemas, groups nor number formats
+    if not release.origin:  # recorded by version 0.5.0, which had no schemas, groups or number formats
         is_read_anew = request.options.schema or request.any_group or source.formats
         return release.data.whole == data.whole and not is_read_anew
     return release.origin == request.origin and all(
@@ -150,7 +157,7 @@ def _total(releases: Sequence[Release | Request]) -> Total:
     """Compose releases. Unless all protect the same groups, the total holds only for single samples."""
     if len({release.group for release in releases}) == 1:
         return Total(*ledger.total_of([release.budget for release in releases]), releases[0].group)
-    # Another sample may replace the one that stands for its group. That doubles mu, as four releases do.
+    # An added sample may replace the sample that represents its group. That doubles mu, as four releases do.
     budgets = [release.budget for release in releases for _ in range(4 if release.group else 1)]
     return Total(*ledger.total_of(budgets), "")
 
@@ -192,7 +199,8 @@ def _warn(request: Request, say: Callable[[str], object]) -> None:
     if request.group:
         share = len(source.items) / len(request.source.items)
         say(f"one sample stands for each {request.group} in the release, which is {100 * share:.0f} % of them")
-    count, mu = len(source.items), (1 - HELD_OUT) * budget.mu
+    count = len(source.items)
+    mu = (1 - HELD_OUT) * budget.mu
     counts = [*Counter(item.label for item in source.items).values()]
     if source.photos:
         cost = class_sums.expected_cost(counts, mu)

@@ -1,6 +1,6 @@
-"""Tables: synthetic rows from a private mixture of Gaussians, labelled by a small network that is trained privately.
+"""Draws synthetic table rows from a private mixture of Gaussians, labelled by a small privately trained network.
 
-The mixture says where the rows lie, and the network where the classes meet. The network first learns from the
+The mixture models the features, and the network the class boundaries. The network first learns from the
 mixture's rows, which costs no budget. Then it learns from the real ones by full-batch gradient descent with clipping
 and noise (Abadi et al., "Deep Learning with Differential Privacy", arXiv:1607.00133).
 """
@@ -19,26 +19,47 @@ from gossip.privacy.mixture import drawn_rows
 from gossip.protocol.interface.class_balance import needs_weights
 from gossip.util.table_scale import REACH
 
-COUNTS_SHARE, MIXTURE_SHARE = 0.02, 0.4  # the network gets the rest
-ROWS, PRETRAINING_ROWS = 12_000, 2_000
-HIDDEN, INPUT_NORM, MOMENTUM, AVERAGING = 32, 3.0, 0.8, 0.1
-PRETRAINING_STEPS, PRETRAINING_RATE = 150, 0.3
-STEPS, RATE_MAX = 100, 1.0
+# Shares of the budget for the class counts and the mixture. The network gets the rest.
+COUNTS_SHARE = 0.02
+MIXTURE_SHARE = 0.4
+ROWS = 12_000  # synthetic rows in a release
+PRETRAINING_ROWS = 2_000
+HIDDEN = 32
+INPUT_NORM = 3.0  # root mean square norm of the whitened inputs
+MOMENTUM = 0.8
+AVERAGING = 0.1  # weight of the latest step in the moving average of the parameters
+PRETRAINING_STEPS = 150
+PRETRAINING_RATE = 0.3
+STEPS = 100
+RATE_MAX = 1.0
 NOISE_PER_STEP = 0.012  # sets the learning rate: the deviation by which one step's noise moves a weight
-COST = 500  # points of accuracy, times rows and mu, divided by the square root of features times classes
+COST = 500  # accuracy points lost = this * sqrt(features * classes) / (rows * mu)
 
 
 def synthetic_rows(real: Samples, classes: int, mechanism: Mechanism, random: np.random.Generator) -> Samples:
-    """About ROWS rows in random order. real: scaled as a model reads them. Spends the whole mechanism."""
-    counts = class_counts(real[1], classes, mechanism.part(COUNTS_SHARE))
-    held, is_kept = np.flatnonzero(counts), counts[real[1]] > 0
-    rows, labels, counts = real[0][is_kept], np.searchsorted(held, real[1][is_kept]), counts[held]
+    """Return about ROWS labelled synthetic rows, in random order.
+
+    Args:
+        real: The real rows, scaled as model inputs, and their labels.
+        classes: The number of classes in the swarm.
+        mechanism: Adds the noise. Its whole budget is spent.
+        random: Makes the draws on which privacy does not depend.
+    """
+    real_rows, real_labels = real
+    counts = class_counts(real_labels, classes, mechanism.part(COUNTS_SHARE))
+    held = np.flatnonzero(counts)
+    is_kept = counts[real_labels] > 0
+    rows = real_rows[is_kept]
+    labels = np.searchsorted(held, real_labels[is_kept])
+    counts = counts[held]
     share = MIXTURE_SHARE if len(held) > 1 else mechanism.left
     drawn, drawn_labels = drawn_rows((rows, labels), counts, ROWS, mechanism.part(share), random)
     order = random.permutation(len(drawn))
-    drawn, drawn_labels = np.clip(drawn[order], -REACH, 1 + REACH), drawn_labels[order]
+    drawn = np.clip(drawn[order], -REACH, 1 + REACH)
+    drawn_labels = drawn_labels[order]
     if len(held) > 1:
-        whiten, network = _whitening((drawn, drawn_labels), len(held)), Network(rows.shape[1], counts, random)
+        whiten = _whitening((drawn, drawn_labels), len(held))
+        network = Network(rows.shape[1], counts, random)
         network.pretrain((whiten(drawn[:PRETRAINING_ROWS]), drawn_labels[:PRETRAINING_ROWS]))
         network.train((whiten(rows), labels), mechanism.part(mechanism.left))
         drawn_labels = network.forward(whiten(drawn))[1].argmax(axis=1)
@@ -46,14 +67,18 @@ def synthetic_rows(real: Samples, classes: int, mechanism: Mechanism, random: np
 
 
 def expected_cost(counts: Sequence[int], features: int, classes: int, mu: float) -> float:
-    """Roughly, in points of accuracy. counts: rows of each class; a large class does not make up for small ones."""
+    """Estimate the accuracy points lost to noise, given the number of rows in each class.
+
+    The counts are capped at their median, because a large class does not make up for small classes.
+    """
     rows = int(np.minimum(counts, median_low(counts)).sum())
-    cost, most = COST * math.sqrt(features * classes) / (rows * mu), 100 * (1 - 1 / classes)
+    cost = COST * math.sqrt(features * classes) / (rows * mu)
+    most = 100 * (1 - 1 / classes)
     return cost * most / (cost + most)
 
 
 class Network:
-    """One hidden layer with ReLU. Inputs end with a 1, for the bias. counts: noised, by class."""
+    """A classifier with one hidden ReLU layer. Inputs end with a 1, for the bias. `counts` are noised class sizes."""
 
     def __init__(self, features: int, counts: Floats, random: np.random.Generator) -> None:
         first = random.normal(0, 1 / INPUT_NORM, (features + 1) * HIDDEN)
@@ -61,25 +86,29 @@ class Network:
         self._first = self._x[: len(first)].reshape(-1, HIDDEN)
         self._second = self._x[len(first) :].reshape(HIDDEN + 1, -1)
         is_skewed = needs_weights(counts.astype(int).tolist())
-        # At most 1, for the sensitivity. Full balancing would leave too little beside the noise.
+        # Weights are at most 1, to bound the sensitivity. Full balancing would leave too little signal for the noise.
         self._weights = np.minimum(1.0, median_low(counts) / counts) ** 0.5 if is_skewed else np.ones(len(counts))
         self._rows = float(self._weights @ counts)
 
     def forward(self, inputs: Floats) -> tuple[Floats, Floats]:
-        """(hidden activations, logits)."""
+        """Return the hidden activations and the logits."""
         hidden = _with_one(np.maximum(inputs @ self._first, 0.0))
         return hidden, hidden @ self._second
 
     def pretrain(self, synthetic: Samples) -> None:
+        """Train on synthetic rows, without noise."""
         rate = PRETRAINING_RATE / self._weights[synthetic[1]].sum()
         self._descend(lambda: self._gradient(synthetic, 10.0), rate, PRETRAINING_STEPS)
 
     def train(self, real: Samples, mechanism: Mechanism) -> None:
+        """Train on the real rows with clipped, noised gradients. Spends the mechanism's whole budget."""
         rate = min(RATE_MAX / self._rows, NOISE_PER_STEP / mechanism.deviation(1.0, 1 / STEPS))
         self._descend(lambda: mechanism.noised(self._gradient(real, 1.0), 1.0, 1 / STEPS), rate, STEPS)
 
     def _descend(self, gradient: Callable[[], Floats], rate: float, steps: int) -> None:
-        velocity, average = np.zeros_like(self._x), self._x.copy()
+        """Run gradient descent with momentum, and keep the moving average of the parameters."""
+        velocity = np.zeros_like(self._x)
+        average = self._x.copy()
         for _ in range(steps):
             velocity = MOMENTUM * velocity + gradient()
             self._x -= rate * velocity
@@ -87,9 +116,9 @@ class Network:
         self._x[:] = average
 
     def _gradient(self, samples: Samples, norm_max: float) -> Floats:
-        """The sum of the samples' gradients of the cross-entropy, each clipped to this norm.
+        """Return the sum of the per-sample gradients of the cross-entropy, each clipped to `norm_max`.
 
-        A sample's gradient of a layer is an outer product, so its norm is a product of two (Goodfellow 2015).
+        A sample's gradient of a layer is an outer product, so its norm is a product of two norms (Goodfellow 2015).
         """
         inputs, labels = samples
         hidden, logits = self.forward(inputs)
@@ -103,9 +132,11 @@ class Network:
 
 
 def _whitening(synthetic: Samples, classes: int) -> Callable[[Floats], Floats]:
-    """Rows to inputs, whose spread within classes is more even: noise drowns the directions in which it is small."""
+    """Return a function that partly whitens rows, since noise drowns the directions of low within-class variance."""
     rows, labels = synthetic
-    mean, within = rows.mean(axis=0), rows - (sums_by(labels, rows, classes) / np.bincount(labels)[:, None])[labels]
+    mean = rows.mean(axis=0)
+    class_means = sums_by(labels, rows, classes) / np.bincount(labels)[:, None]
+    within = rows - class_means[labels]
     values, vectors = np.linalg.eigh(within.T @ within)
     matrix = vectors / np.cbrt(values + values.mean() / 10 + 1e-9)
     matrix *= INPUT_NORM / math.sqrt(_squares((rows - mean) @ matrix).mean() + 1e-9)

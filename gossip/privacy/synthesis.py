@@ -35,7 +35,7 @@ def one_per_group(source: Source) -> Source:
     With k samples of each, the noise would have to be k times larger, which cancels the gain.
     """
     cells = source.cells() if source.cells else {}
-    # An ignored column may be a running number, which other groups shift.
+    # An ignored column may be a row number, which would make the choice depend on other groups.
     features = [texts for title, texts in cells.items() if source.fields[title].role == "feature"]
 
     def digest(index: int) -> bytes:
@@ -56,7 +56,20 @@ def one_per_group(source: Source) -> Source:
 def synthesize(
     source: Source, classes: Sequence[str], mechanism: Mechanism, words_delta: float = 0.0
 ) -> tuple[tuple[Column, ...], class_sums.Samples]:
-    """Return the features and synthetic samples. With `words_delta`, a table gets private ones. Raises DataError."""
+    """Make synthetic samples from the training split of a source.
+
+    Args:
+        source: Photos with a backbone, or a table with its cells.
+        classes: The swarm's classes.
+        mechanism: Adds the noise. Its whole budget is spent.
+        words_delta: If positive, a table's ranges and category values are estimated privately too, with this delta.
+
+    Returns:
+        The table's features (none for photos), and the synthetic samples.
+
+    Raises:
+        DataError: If the table has no features, or too many.
+    """
     if source.photos:
         return (), class_sums.synthetic_features(_trained_on(source, classes), len(classes), mechanism)
     if words_delta:
@@ -64,12 +77,13 @@ def synthesize(
     most = min(FEATURES_MAX, math.isqrt(COVARIANCES_MAX // len(classes)))
     if len(source.columns) > most:
         raise DataError(f"--epsilon: the table has {len(source.columns):,} features; expected at most {most:,}")
-    real, random = _trained_on(source, classes), np.random.default_rng(0)  # it only draws from what is noised already
+    real = _trained_on(source, classes)
+    random = np.random.default_rng(0)  # a fixed seed is safe: it only draws from statistics that are already noised
     return source.columns, rows.synthetic_rows(real, len(classes), mechanism.part(mechanism.left), random)
 
 
 def in_columns(source: Source, columns: tuple[Column, ...]) -> Source:
-    """A table with these features in place of its own. Raises DataError."""
+    """Encode a table with the features in `columns`. Raises DataError if there are none."""
     assert source.cells is not None
     if not columns:
         raise DataError("--epsilon: no word of the table is frequent enough to be released; bring more rows")
@@ -78,10 +92,16 @@ def in_columns(source: Source, columns: tuple[Column, ...]) -> Source:
 
 
 def with_split(source: Source) -> Source:
-    """Hold out a fifth of the samples, each by its own group or content, unless the schema has a split."""
-    if source.schema.has_split if source.schema else len({bool(item.is_held_out) for item in source.items}) > 1:
+    """Hold out a fifth of the samples, by a hash of each one's group or content, unless the data have a split."""
+    if source.schema:
+        has_split = source.schema.has_split
+    else:
+        has_split = len({bool(item.is_held_out) for item in source.items}) > 1
+    if has_split:
         return source
-    items, seen, reader = [], Counter[tuple[bytes, str]](), source.reader
+    items = []
+    seen = Counter[tuple[bytes, str]]()
+    reader = source.reader
     for number, item in enumerate(source.items):
         if item.group:
             items.append(item._replace(is_held_out=is_held_out(item.group, HELD_OUT)))
@@ -92,7 +112,7 @@ def with_split(source: Source) -> Source:
         digest = hashlib.sha256(content).digest()
         copies = seen[digest, item.label]
         seen[digest, item.label] += 1
-        if copies:  # a frequent row must be on both sides
+        if copies:  # a frequent row must occur in both splits
             digest = hashlib.sha256(digest + copies.to_bytes(8)).digest()
         items.append(item._replace(is_held_out=int.from_bytes(digest[:4]) < HELD_OUT * 2**32))
     return replace(source, items=items)
@@ -103,10 +123,13 @@ def _features(source: Source, number: int) -> np.ndarray:
 
 
 def _trained_on(source: Source, classes: Sequence[str]) -> class_sums.Samples:
-    features, labels, label_of = [], [], {name: label for label, name in enumerate(classes)}
+    """Return the features and labels of the samples that are not held out."""
+    features = []
+    labels = []
+    label_of = {name: label for label, name in enumerate(classes)}
     for number, item in enumerate(with_split(source).items):
         if not item.is_held_out:
-            with contextlib.suppress(DataError):  # named when the data are prepared
+            with contextlib.suppress(DataError):  # an unreadable sample is reported when the data are prepared
                 features.append(_features(source, number))
                 labels.append(label_of[item.label])
     return np.array(features, np.float64).reshape(-1, math.prod(source.reader.shape(0))), np.array(labels, np.intp)

@@ -10,7 +10,7 @@ from tests.backbones import tiny_backbone
 
 @pytest.fixture(autouse=True)
 def own_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An empty cache and ledger, seeded noise, and few synthetic rows."""
+    """Give each test an empty cache and ledger, seeded noise, and few synthetic rows."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     tiny_backbone.install(monkeypatch, tmp_path)

@@ -51,7 +51,9 @@ class Observer:
         self._queries: list[tuple[Any, Any, float]] = []
         self._encodings: list[Counter[bytes]] = []
         self._is_second = False
-        noised, frequent, trained_on = Mechanism.noised, Mechanism.frequent, synthesis._trained_on
+        noised = Mechanism.noised
+        frequent = Mechanism.frequent
+        trained_on = synthesis._trained_on
 
         def fixed_noise(mechanism: Mechanism, values: Any, sensitivity: float = 1.0, share: float = 1.0) -> np.ndarray:
             answer = noised(mechanism, values, sensitivity, share)
@@ -75,11 +77,12 @@ class Observer:
             return features, labels
 
         monkeypatch.setattr(Mechanism, "noised", fixed_noise)
-        monkeypatch.setattr(Mechanism, "frequent", fixed_words)
-        monkeypatch.setattr(synthesis, "_trained_on", recorded_samples)
+        monkeypatch.setattr(Mechanism, "frequent_counts", fixed_words)
+        monkeypatch.setattr(synthesis, "_training_samples", recorded_samples)
         monkeypatch.setattr("gossip.privacy.rows.PRETRAINING_STEPS", 5)
 
     def _first_query(self, exact: Any, answer: Any, noise_scale: float) -> tuple[Any, Any]:
+        """Return this query's exact and noised answers from the first release, recording them during that release."""
         if not self._is_second:
             self._queries.append((exact, answer, noise_scale))
             return exact, answer
@@ -132,6 +135,7 @@ def odd_row(rng: random.Random, patient: int) -> bytes:
 
 
 def seeds(fast: int, total: int) -> list[Any]:
+    """Return `total` seeds, of which all but the first `fast` are marked as slow."""
     return [*range(fast), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(fast, total))]
 
 

@@ -1,4 +1,4 @@
-"""Whole private runs. The release is made in this process, so its noise is seeded."""
+"""End-to-end tests of private runs. The release is made in this process, so its noise is seeded."""
 
 from __future__ import annotations
 
@@ -24,13 +24,14 @@ pytestmark = pytest.mark.slow
 
 def run(command: str) -> dict[str, Any]:
     result = CliRunner().invoke(cli, [*command.split(), "--json"], catch_exceptions=False)
-    return json.loads(result.stdout.splitlines()[-1]) | {"said": result.stdout}
+    return json.loads(result.stdout.splitlines()[-1]) | {"stdout": result.stdout}
 
 
 def test_a_node_saves_the_head_of_the_class_sums() -> None:
     first = Own(data=write_photos(Path("first"), ("red",), 25), budget=Budget(8))
     write_photos(Path("p"), ("green", "blue"), 25)
-    tickets, here = queue.SimpleQueue(), "tcp://127.0.0.1:0"
+    tickets = queue.SimpleQueue()
+    here = "tcp://127.0.0.1:0"
     given = (
         begin_with(first, ["green", "blue"], "15 s"),
         NodeOptions(listen=here),
@@ -52,7 +53,7 @@ def test_train_reports_its_guarantee_and_the_accuracy_on_real_rows() -> None:
     result = run("train t.csv --epsilon 4 --delta 1e-7 --nodes 1 --run-dir r")
     tested = run("eval r")
     assert (result["epsilon"], result["delta"]) == (4, 1e-7)
-    assert "privacy  epsilon 4, delta 1e-07" in result["said"]
+    assert "privacy  epsilon 4, delta 1e-07" in result["stdout"]
     assert result["accuracy_mean"] == pytest.approx(tested["accuracy"])
     assert tested["accuracy"] > 0.7
-    assert "t.csv row" in tested["said"]
+    assert "t.csv row" in tested["stdout"]

@@ -1,4 +1,4 @@
-"""The noise and its accounting."""
+"""Tests of the Gaussian mechanism's noise and its privacy accounting."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ def test_it_agrees_with_dp_accounting(epsilon: float, delta: float) -> None:
 
 
 def test_the_noise_is_normal_with_the_stated_deviation() -> None:
-    assert 1 / Budget(8).mu == pytest.approx(0.655257, rel=1e-5)  # as dp-accounting has it
-    noised, shares = Mechanism(2.0).noised(np.full(400_000, 7.0), 3.0, 0.25), [0.001, 0.1, 0.5, 0.9, 0.999]
-    assert np.quantile(noised, shares) == pytest.approx([*map(NormalDist(7, 3).inv_cdf, shares)], abs=0.12)
+    assert 1 / Budget(8).mu == pytest.approx(0.655257, rel=1e-5)  # reference value from dp-accounting
+    values = Mechanism(2.0).noised(np.full(400_000, 7.0), 3.0, 0.25)
+    shares = [0.001, 0.1, 0.5, 0.9, 0.999]
+    assert np.quantile(values, shares) == pytest.approx([*map(NormalDist(7, 3).inv_cdf, shares)], abs=0.12)
 
 
 def test_no_seed_repeats_the_noise(monkeypatch: pytest.MonkeyPatch) -> None:

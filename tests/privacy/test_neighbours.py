@@ -1,4 +1,4 @@
-"""One sample more changes nothing on the wire, except through the Gaussian mechanism, and there within its budget.
+"""Tests that an extra sample affects what a member sends only through the Gaussian mechanism, within its budget.
 
 A member runs twice, in virtual time. The second time it has one more sample, and the noise is fixed so that every query
 gets the first run's answer. All bytes must then be equal, and the noise may have moved by at most mu deviations.
@@ -32,16 +32,19 @@ BUDGET = Budget(8)
 
 
 def photos(name: str, has_more: bool) -> Path:
-    """The further one is the only one of its class."""
-    return write_photos(write_photos(Path(name), ("red", "green"), 15), ("blue",) * has_more, 1)
+    """Write a folder of photos. The extra photo, if any, is the only sample of its class."""
+    return write_photos(write_photos(Path(name), ("red", "green"), 15), ("blue",) if has_more else (), 1)
 
 
 def table(name: str, has_more: bool) -> Path:
-    return write_patients(f"{name}.csv", more="119,-1e9,Isolation,1931-02-03,ill" * has_more)
+    return write_patients(f"{name}.csv", more="119,-1e9,Isolation,1931-02-03,ill" if has_more else "")
 
 
 def on_the_wire(own: Own, first: Own | None, monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """The experiment, and all frames between two nodes with these data. first: of the member who began the swarm."""
+    """Simulate two nodes with a member's data, and return the experiment and all frames that they send.
+
+    `first` is None if that member founds the swarm itself.
+    """
     monkeypatch.setenv("XDG_STATE_HOME", f"{own.path}.state")
     monkeypatch.setenv("GOSSIP_CACHE", f"{own.path}.cache")
     Path(f"{own.path}.cache").mkdir()
@@ -71,7 +74,8 @@ def on_the_wire(own: Own, first: Own | None, monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.parametrize("joins", [False, True])
 @pytest.mark.parametrize("write", [photos, table])
 def test_a_private_member(write: Callable[..., Path], joins: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    first, noised = Own(data=write("first", False)) if joins else None, Mechanism.noised
+    first = Own(data=write("first", False)) if joins else None
+    noised = Mechanism.noised
     queries, shifts, spent = [], [], []
 
     def record(self: Mechanism, values: Any, sensitivity: float = 1.0, share: float = 1.0) -> np.ndarray:
@@ -82,7 +86,7 @@ def test_a_private_member(write: Callable[..., Path], joins: bool, monkeypatch: 
 
     def replay(self: Mechanism, values: Any, sensitivity: float = 1.0, share: float = 1.0) -> np.ndarray:
         before, answer, deviation = queries.pop(0)
-        if len(values) == len(before) + 1:  # the new word, which only a chance of delta lifts over the threshold
+        if len(values) == len(before) + 1:  # a new category; it passes the threshold with probability delta
             before, answer = np.append(before, 0), np.append(answer, 1)
         assert self.part(share).deviation(sensitivity) == pytest.approx(deviation, rel=1e-12)
         assert np.linalg.norm(values - before) <= sensitivity * (1 + 1e-6)
@@ -94,7 +98,7 @@ def test_a_private_member(write: Callable[..., Path], joins: bool, monkeypatch: 
     monkeypatch.setattr(Mechanism, "noised", replay)
     assert on_the_wire(Own(data=write("other", True), budget=BUDGET), first, monkeypatch) == without
     assert not queries
-    assert BUDGET.mu / 2 < math.hypot(*shifts), "the further sample was used"
+    assert BUDGET.mu / 2 < math.hypot(*shifts), "the extra sample was used"
     assert math.sqrt(sum(spent)) <= BUDGET.mu * (1 + 1e-9)
 
 

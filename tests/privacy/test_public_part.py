@@ -1,4 +1,4 @@
-"""Nothing outside the noise reveals a single sample: guesses, names, reuse of releases, or published accuracies."""
+"""Tests that outputs without noise reveal no single sample: inferred schemas, names, reuse of releases, accuracies."""
 
 from __future__ import annotations
 

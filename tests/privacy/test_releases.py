@@ -1,4 +1,4 @@
-"""What is released, and that no data spend their budget twice unnoticed."""
+"""Tests of what a private release contains, and of how the ledger detects a second release of the same data."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ BUDGET = Budget(8)
 
 
 def epsilon_after(path: Path, budget: Budget = BUDGET, label: str = "") -> float:
+    """Release the data, and return the total epsilon spent on them so far."""
     prepared = first_data(Own(data=path, budget=budget, label=label))
     return guarantee_of(prepared.recipe, prepared.folder).epsilon
 
@@ -67,7 +68,9 @@ def test_photos_are_released_once_for_swarms_with_other_classes() -> None:
 def test_another_release_needs_its_total_to_be_allowed() -> None:
     assert epsilon_after(write_patients("t.csv")) == epsilon_after(write_patients("others.csv", seed=1)) == 8
     Path("narrow.csv").write_text("\n".join(line.partition(",")[2] for line in Path("t.csv").read_text().splitlines()))
-    part, narrow, copy = write_patients("part.csv", 100), Path("narrow.csv"), write_patients("copy.csv")
+    part = write_patients("part.csv", 100)
+    narrow = Path("narrow.csv")
+    copy = write_patients("copy.csv")
     for given in ((part,), (narrow,), (part, Budget(8, total=12)), (copy, BUDGET, "ward"), (copy, Budget(2))):
         with pytest.raises(DataError, match=r"epsilon 8 is spent.*add --epsilon \d --total-epsilon (12\.2|8\.4\d)$"):
             epsilon_after(*given)
@@ -130,20 +133,23 @@ def test_nothing_is_released_without_a_sound_ledger(monkeypatch: pytest.MonkeyPa
     [("photos", 30, 8, 0), ("photos", 5, 0.001, 1), ("table", 1200, 8, 0), ("table", 24, 0.01, 1), ("table", 60, 8, 1)],
 )
 def test_few_samples_get_a_warning_before_the_release(kind: str, count: int, epsilon: float, warnings: int) -> None:
-    path, said = write_photos(Path("p"), count=count) if kind == "photos" else write_patients("t.csv", count), []
+    path = write_photos(Path("p"), count=count) if kind == "photos" else write_patients("t.csv", count)
+    said = []
     begin_with(Own(data=path, budget=Budget(epsilon), say=lambda line: said.append((line, [*ledger.releases()]))))
     assert [made for line, made in said if "points of accuracy" in line] == [[]] * warnings
 
 
 def test_one_bad_member_does_not_decide_the_head() -> None:
     experiment = begin_with(Own(data=write_photos(Path("p"))))
-    model, recipe = model_of(experiment), experiment.recipe
-    means, labels = np.eye(3, 24, dtype="<f4"), np.arange(3, dtype="<u2")
+    model = model_of(experiment)
+    recipe = experiment.recipe
+    means = np.eye(3, 24, dtype="<f4")
+    labels = np.arange(3, dtype="<u2")
     honest = [means[n].tobytes() + labels[n].tobytes() for n in range(3)]
     false = (60 * means).tobytes() + np.roll(labels, 1).tobytes()
     good = head_from_sums(model, recipe, model.init(0), [*honest, false], 4)
     assert model.evaluate(good, means.reshape(3, *recipe.shape), labels).accuracy == 1
-    assert head_from_sums(model, recipe, good, honest, 4) is None, "a sound trained head stays"
+    assert head_from_sums(model, recipe, good, honest, 4) is None, "an accurate trained head is kept"
     assert head_from_sums(model, recipe, -good, [*honest, b"x"], 4) is not None
     assert head_from_sums(model, recipe, good, [false], 2) is None
 
