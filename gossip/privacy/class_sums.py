@@ -13,7 +13,7 @@ from statistics import median_high
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.privacy.gaussian import Floats, Mechanism, class_counts, clipped, sums_by
+from gossip.privacy.gaussian import Floats, Mechanism, class_counts, clip_rows, sums_by
 
 COUNTS_SHARE = 0.2  # share of the budget spent on class counts
 # A class with more photos gets more pairs of synthetic samples, and so more weight in training.
@@ -22,7 +22,7 @@ PAIRS_MAX = 8
 NORM_MAX = 3.0  # noised means are clipped to this norm; real features have norm 1, so any excess is noise
 SPREAD = 0.7  # the usual distance of a photo's features from the mean of its class, and that mean's norm
 # Pairs of (photos per class times mu, accuracy points that a lone member with ten classes loses).
-COSTS = ((0, 90), (2, 72), (4, 44), (8, 12), (16, 3), (32, 1))
+ACCURACY_LOSSES = ((0, 90), (2, 72), (4, 44), (8, 12), (16, 3), (32, 1))
 
 Samples = tuple[Floats, NDArray[np.intp]]  # float64[n, d], and their labels
 
@@ -39,23 +39,27 @@ def synthetic_features(real: Samples, classes: int, mechanism: Mechanism) -> Sam
         mechanism: Adds the noise. Its whole budget is spent.
     """
     features, labels = real
-    counts = class_counts(labels, classes, mechanism.part(COUNTS_SHARE))
-    noise = features.shape[1] * mechanism.deviation(1.0, mechanism.left) ** 2
-    sums = mechanism.noised(sums_by(labels, clipped(features, 1.0), classes), 1.0, mechanism.left)
-    units = np.maximum(1, np.rint(counts / PHOTOS_PER_PAIR)).astype(np.intp)
-    copies = np.repeat(np.arange(classes), 2 * np.minimum(units, PAIRS_MAX) * (counts > 0))
-    lengths = 1 + np.resize([-1, 1], len(copies)) * noise / (noise + (SPREAD * counts[copies]) ** 2)
-    return lengths[:, None] * clipped(sums / (PHOTOS_PER_PAIR * units[:, None]), NORM_MAX)[copies], copies
+    counts = class_counts(labels, classes, mechanism.split_off(COUNTS_SHARE))
+    noise_squared_norm = features.shape[1] * mechanism.deviation(1.0, mechanism.remaining_share) ** 2
+    sums = mechanism.noised(sums_by(labels, clip_rows(features, 1.0), classes), 1.0, mechanism.remaining_share)
+    pair_counts = np.maximum(1, np.rint(counts / PHOTOS_PER_PAIR)).astype(np.intp)
+    synthetic_labels = np.repeat(np.arange(classes), 2 * np.minimum(pair_counts, PAIRS_MAX) * (counts > 0))
+    scales = 1 + np.resize([-1, 1], len(synthetic_labels)) * noise_squared_norm / (
+        noise_squared_norm + (SPREAD * counts[synthetic_labels]) ** 2
+    )
+    return scales[:, None] * clip_rows(sums / (PHOTOS_PER_PAIR * pair_counts[:, None]), NORM_MAX)[
+        synthetic_labels
+    ], synthetic_labels
 
 
-def around(samples: Samples, count: int, random: np.random.Generator) -> Samples:
+def sample_around(samples: Samples, count: int, random: np.random.Generator) -> Samples:
     """Draw at least `count` Gaussian points around the samples, with the typical spread of photos within a class."""
-    times = math.ceil(count / len(samples[1]))
-    means, labels = np.repeat(samples[0], times, axis=0), np.repeat(samples[1], times)
+    repeats = math.ceil(count / len(samples[1]))
+    means, labels = np.repeat(samples[0], repeats, axis=0), np.repeat(samples[1], repeats)
     return means + random.normal(0, SPREAD / math.sqrt(means.shape[1]), means.shape), labels
 
 
-def pooled(releases: Sequence[Samples], classes: int) -> Samples:
+def pool_class_means(releases: Sequence[Samples], classes: int) -> Samples:
     """Combine all members' releases into a mean direction for each class.
 
     A class depends only on the members that claim to hold it. Each member's sums are scaled down until their total norm
@@ -69,17 +73,20 @@ def pooled(releases: Sequence[Samples], classes: int) -> Samples:
         The unit vectors and labels of the classes that at least one member holds.
     """
     sums = [sums_by(labels, features, classes) for features, labels in releases]
-    weights = [float(np.linalg.norm(member_sums, axis=1).sum()) or 1.0 for member_sums in sums]
-    most = median_high(weights)
+    total_norms = [float(np.linalg.norm(member_sums, axis=1).sum()) or 1.0 for member_sums in sums]
+    median_norm = median_high(total_norms)
     # All sums have about the same noise, so a sum of far fewer photos than usual for its class counts less.
-    copies = np.minimum([np.bincount(labels, minlength=classes) for _, labels in releases], 2 * PAIRS_MAX)
-    usual = [median_high(np.repeat(each, each).tolist() or [1]) for each in copies.T]
-    shares = np.minimum(1.0, 1.5 * copies / usual) * np.minimum(1.0, most / np.array(weights))[:, None]
-    total = np.einsum("mc,mcd->cd", shares, sums)
-    held = np.flatnonzero(total.any(axis=1))
-    return total[held] / np.linalg.norm(total[held], axis=1, keepdims=True), held
+    sample_counts = np.minimum([np.bincount(labels, minlength=classes) for _, labels in releases], 2 * PAIRS_MAX)
+    typical_counts = [median_high(np.repeat(counts, counts).tolist() or [1]) for counts in sample_counts.T]
+    weights = (
+        np.minimum(1.0, 1.5 * sample_counts / typical_counts)
+        * np.minimum(1.0, median_norm / np.array(total_norms))[:, None]
+    )
+    total = np.einsum("mc,mcd->cd", weights, sums)
+    present_classes = np.flatnonzero(total.any(axis=1))
+    return total[present_classes] / np.linalg.norm(total[present_classes], axis=1, keepdims=True), present_classes
 
 
-def expected_cost(counts: Sequence[int], mu: float) -> float:
+def expected_accuracy_loss(counts: Sequence[int], mu: float) -> float:
     """Estimate the accuracy points lost to noise, given the number of photos in each class."""
-    return float(np.interp(np.multiply(counts, mu), *np.transpose(COSTS)).mean())
+    return float(np.interp(np.multiply(counts, mu), *np.transpose(ACCURACY_LOSSES)).mean())

@@ -31,9 +31,9 @@ MAGNITUDE_SHARE = 0.6  # share of a column's budget spent on the magnitude histo
 NARROWINGS = 2  # further histograms, each of which narrows the range
 BINS = 8  # bins in each of those histograms
 FILLED_SHARE = 0.01  # a bin belongs to the range only if it holds more than this share of the rows
-KEPT_SHARE = 0.85  # a narrower range must still cover this share of the rows
+COVERAGE_MIN = 0.85  # a narrower range must still cover this share of the rows
 UNKNOWN_RANGE = 0.0, 1.0  # used if the noise hides all values
-LONG_TAIL_FROM = 5  # a column whose magnitudes span this many bins also gets an asinh feature
+LONG_TAIL_BINS_MIN = 5  # a column whose magnitudes span this many bins also gets an asinh feature
 
 
 def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple[Column, ...]:
@@ -48,29 +48,29 @@ def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple
     cells = {title: texts for title, texts in source.cells().items() if source.fields[title].role == "feature"}
     features: list[Column] = []
     for title, texts in cells.items():
-        part = mechanism.part(1 / len(cells))
+        column_mechanism = mechanism.split_off(1 / len(cells))
         field = source.fields[title]
         column = TableColumn(texts)
         if field.type == "number":
-            features += _of_numbers(title, column.numbers(field), part)
+            features += _numeric_features(title, column.numbers(field), column_mechanism)
         elif field.type == "date":
             days, month, weekday, hour = date_names(title, field.order)
-            of_days = _of_numbers(days, column.dates(field).days, part)
-            if of_days and of_days[0][1:] != UNKNOWN_RANGE:
-                features += [of_days[0], (month, 1.0, 12.0), (weekday, 1.0, 7.0), (hour, 0.0, 24.0)]
+            day_features = _numeric_features(days, column.dates(field).days, column_mechanism)
+            if day_features and day_features[0][1:] != UNKNOWN_RANGE:
+                features += [day_features[0], (month, 1.0, 12.0), (weekday, 1.0, 7.0), (hour, 0.0, 24.0)]
         else:
-            features += _of_words(title, column.words(field), part, delta / len(cells))
+            features += _categorical_features(title, column.words(field), column_mechanism, delta / len(cells))
     return tuple(feature for feature in features if len(feature[0]) <= COLUMN_CHARS_MAX)
 
 
-def _of_words(title: str, cells: Sequence[str], mechanism: Mechanism, delta: float) -> list[Column]:
+def _categorical_features(title: str, cells: Sequence[str], mechanism: Mechanism, delta: float) -> list[Column]:
     """Return one-hot features for the frequent words, in lower case because a spelling could identify a row."""
-    counts = mechanism.frequent(Counter(plain_word(cell) or "nothing" for cell in cells), delta)
+    counts = mechanism.frequent_counts(Counter(plain_word(cell) or "nothing" for cell in cells), delta)
     words = sorted(sorted(counts, key=lambda word: (-counts[word], word))[:WORDS_MOST])
     return [] if words == ["nothing"] else [(f"{title} = {word}", 0.0, 1.0) for word in words]
 
 
-def _of_numbers(title: str, values: Floats, mechanism: Mechanism) -> list[Column]:
+def _numeric_features(title: str, values: Floats, mechanism: Mechanism) -> list[Column]:
     """Return the features of a numeric column, in which NaN marks a missing value.
 
     A first histogram finds the orders of magnitude, and further histograms narrow the range.
@@ -78,41 +78,47 @@ def _of_numbers(title: str, values: Floats, mechanism: Mechanism) -> list[Column
     bins = np.where(np.isnan(values), len(EDGES) - 1, np.searchsorted(EDGES[1:-1], values))
     counts = mechanism.noised(np.bincount(bins, minlength=len(EDGES)), 1.0, MAGNITUDE_SHARE)
     deviation = mechanism.deviation(1.0, MAGNITUDE_SHARE)
-    zero = len(POWERS) - 1
+    zero_bin = len(POWERS) - 1
     is_filled = counts > 4.5 * deviation
-    rows = counts[is_filled].sum()
-    has_gaps = is_filled[-1] and counts[-1] > MISSING_SHARE * rows
-    missing = [(f"{title} is missing", 0.0, 1.0)] if has_gaps else []
-    has_zeros = bool(is_filled[zero])
-    is_filled[[zero, -1]] = False  # the last bin counts the missing values
-    filled = _filled(counts[:-1], is_filled[:-1], deviation, rows)
-    if not len(filled):
-        if has_gaps and not has_zeros:  # nearly empty
+    row_count = counts[is_filled].sum()
+    has_missing = is_filled[-1] and counts[-1] > MISSING_SHARE * row_count
+    missing_indicator = [(f"{title} is missing", 0.0, 1.0)] if has_missing else []
+    has_zeros = bool(is_filled[zero_bin])
+    is_filled[[zero_bin, -1]] = False  # the last bin counts the missing values
+    filled_bins = _find_filled_bins(counts[:-1], is_filled[:-1], deviation, row_count)
+    if not len(filled_bins):
+        if has_missing and not has_zeros:  # nearly empty
             return []
-        return [(title, *UNKNOWN_RANGE), *missing]
-    low, high = float(EDGES[filled[0]]), float(EDGES[filled[-1] + 1])
+        return [(title, *UNKNOWN_RANGE), *missing_indicator]
+    low, high = float(EDGES[filled_bins[0]]), float(EDGES[filled_bins[-1] + 1])
     for _ in range(NARROWINGS):
-        low, high = _narrower(values[values != 0], low, high, mechanism.part((1 - MAGNITUDE_SHARE) / NARROWINGS))
+        low, high = _narrow_range(
+            values[values != 0], low, high, mechanism.split_off((1 - MAGNITUDE_SHARE) / NARROWINGS)
+        )
     if has_zeros:
         low, high = min(low, 0.0), max(high, 0.0)
-    found = [(title, low, high)]
-    if np.ptp(np.abs(filled - zero)) + 1 >= LONG_TAIL_FROM:
-        unit = float(f"{np.abs(EDGES[filled]).min():.1g}")
-        found.append((f"asinh({title} / {unit:g})", math.asinh(low / unit), math.asinh(high / unit)))
-    return found + missing
+    features = [(title, low, high)]
+    if np.ptp(np.abs(filled_bins - zero_bin)) + 1 >= LONG_TAIL_BINS_MIN:
+        unit = float(f"{np.abs(EDGES[filled_bins]).min():.1g}")
+        features.append((f"asinh({title} / {unit:g})", math.asinh(low / unit), math.asinh(high / unit)))
+    return features + missing_indicator
 
 
-def _filled(counts: Floats, is_certain: NDArray[np.bool_], deviation: float, rows: float) -> NDArray[np.intp]:
+def _find_filled_bins(
+    counts: Floats, is_certain: NDArray[np.bool_], deviation: float, row_count: float
+) -> NDArray[np.intp]:
     """Return the indices of the bins that hold data. Bins next to a certainly filled bin have a lower threshold."""
     is_near = np.convolve(is_certain, [1, 1, 1], "same") > 0
-    return np.flatnonzero(is_near & (counts > max(1.5 * deviation, FILLED_SHARE * rows)))
+    return np.flatnonzero(is_near & (counts > max(1.5 * deviation, FILLED_SHARE * row_count)))
 
 
-def _narrower(values: Floats, low: float, high: float, mechanism: Mechanism) -> tuple[float, float]:
+def _narrow_range(values: Floats, low: float, high: float, mechanism: Mechanism) -> tuple[float, float]:
     """Shrink the range to the filled bins of a noised histogram, if those cover enough rows."""
-    exact, edges = np.histogram(np.clip(values[~np.isnan(values)], low, high), BINS, (low, high))
-    counts = mechanism.noised(exact)
-    filled = _filled(counts, counts > 3 * mechanism.deviation(), mechanism.deviation(), counts.sum())
-    if not len(filled) or counts[filled].sum() < max(KEPT_SHARE * counts.sum(), BINS * mechanism.deviation()):
+    exact_counts, edges = np.histogram(np.clip(values[~np.isnan(values)], low, high), BINS, (low, high))
+    counts = mechanism.noised(exact_counts)
+    filled_bins = _find_filled_bins(counts, counts > 3 * mechanism.deviation(), mechanism.deviation(), counts.sum())
+    if not len(filled_bins) or counts[filled_bins].sum() < max(
+        COVERAGE_MIN * counts.sum(), BINS * mechanism.deviation()
+    ):
         return low, high
-    return float(edges[filled[0]]), float(edges[filled[-1] + 1])
+    return float(edges[filled_bins[0]]), float(edges[filled_bins[-1] + 1])

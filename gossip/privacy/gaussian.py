@@ -62,34 +62,34 @@ class Budget:
     @property
     def mu(self) -> float:
         """The GDP parameter: 1 / the noise's deviation, if one query of sensitivity 1 takes the whole budget."""
-        return 1 / _least(lambda sigma: delta_of(1 / sigma, self.epsilon) <= self.delta - self.words_delta)
+        return 1 / _bisect_smallest(lambda sigma: gdp_delta(1 / sigma, self.epsilon) <= self.delta - self.words_delta)
 
 
-def delta_of(mu: float, epsilon: float) -> float:
+def gdp_delta(mu: float, epsilon: float) -> float:
     """Return the smallest delta of a mu-GDP mechanism at `epsilon` (Balle and Wang, arXiv:1805.06530, theorem 8)."""
     first, second = (math.erfc((epsilon / mu + half) / math.sqrt(2)) / 2 for half in (-mu / 2, mu / 2))
     return first - math.exp(epsilon + math.log(second)) if second else first
 
 
-def epsilon_of(mu: float, delta: float) -> float:
+def gdp_epsilon(mu: float, delta: float) -> float:
     """Return the smallest epsilon of a mu-GDP mechanism at this delta."""
-    return _least(lambda epsilon: delta_of(mu, epsilon) <= delta)
+    return _bisect_smallest(lambda epsilon: gdp_delta(mu, epsilon) <= delta)
 
 
-def _least(holds: Callable[[float], bool]) -> float:
+def _bisect_smallest(condition: Callable[[float], bool]) -> float:
     """Return the smallest positive value that satisfies a monotone condition, by bisection on a log scale."""
     low, high = 1e-9, 1e9
     for _ in range(60):
         middle = math.sqrt(low * high)
-        low, high = (low, middle) if holds(middle) else (middle, high)
+        low, high = (low, middle) if condition(middle) else (middle, high)
     return high
 
 
 def standard_normal(shape: tuple[int, ...]) -> Floats:
     """Draw standard normal noise from the operating system's secure generator, by the Box-Muller transform."""
     bits = np.frombuffer(token_bytes(16 * math.prod(shape)), np.uint64).reshape(2, -1)
-    length, angle = (bits + 0.5) / 2.0**64
-    return np.reshape(np.sqrt(-2 * np.log(length)) * np.cos(2 * np.pi * angle), shape)
+    uniform, angle = (bits + 0.5) / 2.0**64
+    return np.reshape(np.sqrt(-2 * np.log(uniform)) * np.cos(2 * np.pi * angle), shape)
 
 
 class Mechanism:
@@ -97,16 +97,16 @@ class Mechanism:
 
     def __init__(self, mu: float) -> None:
         self.mu = mu
-        self.left = 1.0
+        self.remaining_share = 1.0
 
     def deviation(self, sensitivity: float = 1.0, share: float = 1.0) -> float:
         """Return the standard deviation of the noise for a query that spends `share` of the budget."""
         return sensitivity / (self.mu * math.sqrt(share))
 
-    def part(self, share: float) -> Mechanism:
+    def split_off(self, share: float) -> Mechanism:
         """Move `share` of the budget into a new mechanism. Raises InvariantError if less remains."""
-        self.left -= share
-        if self.left < -1e-9:
+        self.remaining_share -= share
+        if self.remaining_share < -1e-9:
             raise InvariantError("the privacy budget is overspent")
         return type(self)(self.mu * math.sqrt(share))
 
@@ -118,11 +118,11 @@ class Mechanism:
             sensitivity: The largest L2 distance by which one sample can move all values together.
             share: The fraction of the budget to spend.
         """
-        deviation = self.part(share).deviation(sensitivity)
-        exact = np.asarray(values, np.float64)
-        return np.rint((exact / deviation + standard_normal(exact.shape)) * GRID) * (deviation / GRID)
+        deviation = self.split_off(share).deviation(sensitivity)
+        exact_values = np.asarray(values, np.float64)
+        return np.rint((exact_values / deviation + standard_normal(exact_values.shape)) * GRID) * (deviation / GRID)
 
-    def frequent(self, counts: Mapping[str, int], delta: float) -> dict[str, float]:
+    def frequent_counts(self, counts: Mapping[str, int], delta: float) -> dict[str, float]:
         """Return the noised counts that pass `threshold`. A sample adds 1 to one count. Spends the whole budget."""
         threshold = self.threshold(delta)
         noised = zip(counts, self.noised(list(counts.values())).tolist(), strict=True)
@@ -133,7 +133,7 @@ class Mechanism:
         return 1 + self.deviation() * (1 / GRID - NormalDist().inv_cdf(delta))
 
 
-def clipped(rows: Floats, radius: float) -> Floats:
+def clip_rows(rows: Floats, radius: float) -> Floats:
     """Clip each row of a float64[n, d] array to an L2 norm of at most `radius`."""
     return rows / np.maximum(1.0, np.linalg.norm(rows, axis=1, keepdims=True) / radius)
 
@@ -151,9 +151,9 @@ def class_counts(labels: NDArray[np.intp], classes: int, mechanism: Mechanism) -
     All of the swarm's classes are counted, since a single sample may decide whether a member holds one.
     """
     counts = mechanism.noised(np.bincount(labels, minlength=classes))
-    doubt = 2 * mechanism.deviation()
-    is_small = counts < doubt
+    noise_floor = 2 * mechanism.deviation()
+    is_small = counts < noise_floor
     # If the small counts add up to more than noise explains, those classes are rare but not absent.
-    if is_small.all() or counts[is_small].sum() > doubt * math.sqrt(is_small.sum()):
+    if is_small.all() or counts[is_small].sum() > noise_floor * math.sqrt(is_small.sum()):
         return np.maximum(counts, 1.0)
     return np.where(is_small, 0.0, np.maximum(counts, 1.0))

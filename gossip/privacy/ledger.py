@@ -27,15 +27,15 @@ from gossip.errors import DataError, cause
 from gossip.platforms.files import open_descriptor
 from gossip.platforms.folders import user_state
 from gossip.platforms.locks import Lock
-from gossip.privacy.gaussian import Budget, epsilon_of
+from gossip.privacy.gaussian import Budget, gdp_epsilon
 from gossip.util.atomic_files import write_atomically
 
-VARIED_FROM = 20  # a column with this many distinct values identifies a table, together with the labels
+DISTINCT_VALUES_MIN = 20  # a column with this many distinct values identifies a table, together with the labels
 KEY_COLUMNS = 5  # row keys are sought among pairs of this many columns, those with the most distinct values
 UNIQUE_SHARE = 0.9  # a pair of columns is a key if it has this many distinct values per row
-BY_CHANCE = 4  # equal rows tolerated between unrelated tables, plus as many for each repeated row
+CHANCE_MATCHES = 4  # equal rows tolerated between unrelated tables, plus as many for each repeated row
 # Caps that tolerance, as a share of the rows. In a yes/no survey, it could otherwise hide any overlap.
-BY_CHANCE_SHARE_MAX = 0.1
+CHANCE_MATCH_SHARE_MAX = 0.1
 
 
 class Fingerprint(msgspec.Struct, frozen=True):
@@ -60,23 +60,23 @@ class Fingerprint(msgspec.Struct, frozen=True):
         if self.marks & other.marks:
             return True
         pairs = [(self.samples, other.samples), *product(self.keys, other.keys)]
-        if any(_mostly_shared(ours, theirs) for ours, theirs in pairs):
+        if any(_mostly_shared(hashes, other_hashes) for hashes, other_hashes in pairs):
             return True
         # Rows without identifying values cannot be compared once a column is added or removed.
         if not (self.keys and other.keys) and self.titles != other.titles and _mostly_shared(self.titles, other.titles):
             return True
-        our_rows, their_rows = (sum(data.rows.values()) or len(data.samples) for data in (self, other))
-        for ours, theirs in product(self.keys, other.keys):
-            repeats = max(0, our_rows - len(ours), their_rows - len(theirs))
-            if len(ours & theirs) > BY_CHANCE * (BY_CHANCE + repeats):
+        row_count, other_row_count = (sum(data.rows.values()) or len(data.samples) for data in (self, other))
+        for hashes, other_hashes in product(self.keys, other.keys):
+            repeats = max(0, row_count - len(hashes), other_row_count - len(other_hashes))
+            if len(hashes & other_hashes) > CHANCE_MATCHES * (CHANCE_MATCHES + repeats):
                 return True
-        rows = min(our_rows, their_rows)
-        return self.equal_samples(other) > min(max(self.by_chance, other.by_chance), BY_CHANCE_SHARE_MAX * rows)
+        rows = min(row_count, other_row_count)
+        return self.equal_samples(other) > min(max(self.by_chance, other.by_chance), CHANCE_MATCH_SHARE_MAX * rows)
 
 
-def _mostly_shared(ours: frozenset[bytes], theirs: frozenset[bytes]) -> bool:
+def _mostly_shared(hashes: frozenset[bytes], other_hashes: frozenset[bytes]) -> bool:
     """Return whether more than half of the smaller set is also in the other set."""
-    return 2 * len(ours & theirs) > min(len(ours), len(theirs))
+    return 2 * len(hashes & other_hashes) > min(len(hashes), len(other_hashes))
 
 
 class Release(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,39 +95,41 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     group: str = ""  # the column whose groups are protected as a whole
 
 
-def fingerprint_of(source: Source, path: str) -> Fingerprint:
+def compute_fingerprint(source: Source, path: str) -> Fingerprint:
     """Compute the fingerprint of photos, or of a table with its cells. `path` is "" for data in memory."""
-    marks = {_hash(path)} if path else set()
+    identifying_hashes = {_hash(path)} if path else set()
     named_rows: list[bytes] = []
     titles: list[str] = []
     if source.cells is None:
-        kind = [source.photos.backbone_sha256 if source.photos else ""]
-        exact = samples = [_of_photo(source, number) for number in range(len(source.items))]
-        by_chance = 0
+        layout = [source.photos.backbone_sha256 if source.photos else ""]
+        content_hashes = samples = [_hash_photo(source, number) for number in range(len(source.items))]
+        chance_matches = 0
         keys = []
     else:
-        cells = {title: _plain(texts) for title, texts in source.cells().items()}
-        kind = sorted(cells)
-        exact = [_hash(row) for row in zip(*(cells[title] for title in kind), strict=True)]
-        labels = _plain([item.label for item in source.items])
+        cells = {title: _normalise_cells(texts) for title, texts in source.cells().items()}
+        layout = sorted(cells)
+        content_hashes = [_hash(row) for row in zip(*(cells[title] for title in layout), strict=True)]
+        labels = _normalise_cells([item.label for item in source.items])
         rows = zip(*cells.values(), labels, strict=True)
         samples = [_hash(sorted(row)) for row in rows]  # sorted, so the choice of label column does not matter
         titles = [plain_word(title) for title in (*cells, source.label)]
         named_rows = [_hash(sorted(zip(titles, row, strict=True))) for row in zip(*cells.values(), labels, strict=True)]
-        varied = sorted((each for each in cells.values() if _variety(each) >= VARIED_FROM), key=_variety)
-        marks |= {_hash(sorted(zip(each, labels, strict=True))) for each in varied}
-        pairs = (zip(*two, strict=True) for two in combinations(varied[-KEY_COLUMNS:], 2))
+        varied_columns = sorted(
+            (column for column in cells.values() if _count_distinct(column) >= DISTINCT_VALUES_MIN), key=_count_distinct
+        )
+        identifying_hashes |= {_hash(sorted(zip(column, labels, strict=True))) for column in varied_columns}
+        pairs = (zip(*column_pair, strict=True) for column_pair in combinations(varied_columns[-KEY_COLUMNS:], 2))
         keys = [frozenset(_hash(sorted(values)) for values in pair) for pair in pairs]
         keys = [key for key in keys if len(key) >= UNIQUE_SHARE * len(labels)]
-        by_chance = BY_CHANCE * (1 + sum(count > 1 for count in Counter(samples).values()))
-    labelled = sorted(
-        (digest, item.label, bool(item.is_held_out)) for digest, item in zip(exact, source.items, strict=True)
+        chance_matches = CHANCE_MATCHES * (1 + sum(count > 1 for count in Counter(samples).values()))
+    labelled_hashes = sorted(
+        (digest, item.label, bool(item.is_held_out)) for digest, item in zip(content_hashes, source.items, strict=True)
     )
     return Fingerprint(
-        _hash((kind, labelled)),
-        frozenset(marks),
+        _hash((layout, labelled_hashes)),
+        frozenset(identifying_hashes),
         frozenset(samples) - {b""},
-        by_chance,
+        chance_matches,
         keys,
         dict(Counter(named_rows)),
         frozenset(map(_hash, titles)),
@@ -145,7 +147,7 @@ def _identifiers(source: Source) -> set[str]:
     return identifiers - {""}
 
 
-def _variety(cells: Sequence[str]) -> int:
+def _count_distinct(cells: Sequence[str]) -> int:
     """Return the number of distinct values, or 0 if one of them fills a quarter of the column."""
     counts = Counter(cells)
     return len(counts) if 4 * max(counts.values()) < len(cells) else 0
@@ -154,18 +156,18 @@ def _variety(cells: Sequence[str]) -> int:
 def was_released(path: str) -> bool:
     """Return whether the ledger has a release of the data at `path`. An unreadable ledger counts as empty."""
     with contextlib.suppress(DataError, OSError, RuntimeError):  # RuntimeError: there is no home folder
-        return any(_hash(path) in each.data.marks for each in releases())
+        return any(_hash(path) in release.data.marks for release in releases())
     return False
 
 
-def _of_photo(source: Source, number: int) -> bytes:
+def _hash_photo(source: Source, number: int) -> bytes:
     try:
         return hashlib.sha256(source.reader.content(number)).digest()[:8]
     except DataError:  # an unreadable photo is left out, and reported when the data are prepared
         return b""
 
 
-def _plain(cells: Sequence[str]) -> list[str]:
+def _normalise_cells(cells: Sequence[str]) -> list[str]:
     """Normalise the cells, so that different spellings of a word or number get the same hash."""
     numbers = numbers_of(cells)
     return [*map(plain_word, cells)] if numbers is None else [f"{number:.10g}" for number in numbers.tolist()]
@@ -179,9 +181,9 @@ def total_of(budgets: Sequence[Budget]) -> tuple[float, float]:
     """Return the (epsilon, delta) for a sample that is in all these releases. Epsilon is rounded up to three digits."""
     if len(budgets) == 1:
         return budgets[0].epsilon, budgets[0].delta
-    of_words = sum(each.words_delta for each in budgets)
-    delta = max(2 * of_words, *(each.delta for each in budgets))
-    epsilon = epsilon_of(math.hypot(*(each.mu for each in budgets)), delta - of_words)
+    words_delta = sum(budget.words_delta for budget in budgets)
+    delta = max(2 * words_delta, *(budget.delta for budget in budgets))
+    epsilon = gdp_epsilon(math.hypot(*(budget.mu for budget in budgets)), delta - words_delta)
     scale = 10.0 ** (2 - math.floor(math.log10(epsilon)))
     return math.ceil(epsilon * scale) / scale, delta
 

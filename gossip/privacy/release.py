@@ -26,11 +26,11 @@ from gossip.privacy.gaussian import Budget, Mechanism
 from gossip.privacy.ledger import Release
 from gossip.privacy.synthesis import one_per_group, synthesize
 
-WARNED_FROM = 5.0  # warn if a release is expected to cost this many accuracy points
-WARNING_S = 10  # how long a user at a terminal has to cancel after a warning
-WARNED_LOSS_SHARE = 0.25  # a larger share of unreadable rows suggests a mistake in the schema
-REUSABLE = "To use that release again, leave out --total-epsilon"
-NOT_REUSABLE = (
+ACCURACY_LOSS_WARNING = 5.0  # warn if a release is expected to cost this many accuracy points
+CANCEL_WINDOW_S = 10  # how long a user at a terminal has to cancel after a warning
+UNREADABLE_SHARE_WARNING = 0.25  # a larger share of unreadable rows suggests a mistake in the schema
+REUSE_ADVICE = "To use that release again, leave out --total-epsilon"
+NO_REUSE_REASON = (
     "That release cannot be used again, since the samples, their classes, the schema, the swarm's columns, the "
     "backbone or the budget differ"
 )
@@ -47,15 +47,15 @@ class Request:
     options: ReadOptions
     original: Source  # the data as they were opened, with all their labels
     same_as: Mapping[str, str]  # the class for each of those labels, "" for none
-    begins: bool  # whether this member begins the swarm, and so releases a table's ranges and categories
+    is_founder: bool  # whether this member begins the swarm, and so releases a table's ranges and categories
 
     @property
     def group(self) -> str:
         """The column whose groups are to be protected as a whole, or ""."""
-        return self.any_group if self.options.has_explicit_group else ""
+        return self.detected_group if self.options.has_explicit_group else ""
 
     @property
-    def any_group(self) -> str:
+    def detected_group(self) -> str:
         """The group column, also if it was only guessed."""
         return self.source.schema.column_with("group") if self.source.schema else ""
 
@@ -66,11 +66,11 @@ class Request:
         features = sorted((title, repr(field)) for title, field in fields.items() if field.role == "feature")
         groups = sorted((item.group, item.label) for item in self.original.items if item.group)
         backbone = self.source.photos.backbone_sha256 if self.source.photos else ""
-        parts = ledger.fingerprint_of(self.original, "").whole, features, groups, self.group, backbone
+        parts = ledger.compute_fingerprint(self.original, "").whole, features, groups, self.group, backbone
         return hashlib.sha256(ascii(parts).encode()).digest()
 
 
-class Total(NamedTuple):
+class TotalGuarantee(NamedTuple):
     """The combined guarantee of all releases of a data set: per value of the column `group`, or per sample if ""."""
 
     epsilon: float
@@ -78,7 +78,7 @@ class Total(NamedTuple):
     group: str
 
 
-def released(request: Request, say: Callable[[str], object]) -> tuple[Release, Total]:
+def make_or_reuse_release(request: Request, notify: Callable[[str], object]) -> tuple[Release, TotalGuarantee]:
     """Make and record a release, or find the one that was made of the same data.
 
     With --total-epsilon the release is always new. Otherwise, comparing two models would show whether the data changed.
@@ -94,52 +94,56 @@ def released(request: Request, say: Callable[[str], object]) -> tuple[Release, T
         DataError: If the budget is spent or cannot be recorded, or the table cannot be released.
     """
     budget = request.budget
-    data = ledger.fingerprint_of(request.source, request.path)
+    fingerprint = ledger.compute_fingerprint(request.source, request.path)
     with ledger.locked():
-        earlier: list[Release] = []
+        earlier_releases: list[Release] = []
         equal_by_chance = 0
         for release in ledger.releases():
-            has_same_groups = (request.group or release.group) and data.groups & release.data.groups
-            if has_same_groups or data.overlaps(release.data):
-                earlier.append(release)
+            has_same_groups = (request.group or release.group) and fingerprint.groups & release.data.groups
+            if has_same_groups or fingerprint.overlaps(release.data):
+                earlier_releases.append(release)
             else:
-                equal_by_chance += data.equal_samples(release.data)
-        reusable = next((release for release in earlier if _is_reusable(release, request, data)), None)
-        if reusable and budget.total is None:
-            say("these data were released before; that release is used again, which spends nothing")
-            _warn_of_new_classes(reusable, request, say)
-            return reusable, _total(earlier)
-        total = _total([*earlier, request])
-        if earlier and total.epsilon > (budget.total or 0.0):
-            reason = REUSABLE if reusable else NOT_REUSABLE
+                equal_by_chance += fingerprint.equal_samples(release.data)
+        reusable_release = next(
+            (release for release in earlier_releases if _is_reusable(release, request, fingerprint)), None
+        )
+        if reusable_release and budget.total is None:
+            notify("these data were released before; that release is used again, which spends nothing")
+            _warn_of_new_classes(reusable_release, request, notify)
+            return reusable_release, _compose_releases(earlier_releases)
+        total = _compose_releases([*earlier_releases, request])
+        if earlier_releases and total.epsilon > (budget.total or 0.0):
+            reason = REUSE_ADVICE if reusable_release else NO_REUSE_REASON
             raise DataError(
-                f"{request.path or 'the data'}: epsilon {_total(earlier).epsilon:g} is spent on these data, or on some "
+                f"{request.path or 'the data'}: epsilon {_compose_releases(earlier_releases).epsilon:g} is spent on these data, or on some "
                 f"that cannot be told from them. {reason}. Another one would bring the total to {total.epsilon:g}; to "
                 f"allow it, add --epsilon {budget.epsilon:g} --total-epsilon {total.epsilon:g}"
             )
         if equal_by_chance:
-            say(
+            notify(
                 f"rows that equal one in another released table: {equal_by_chance:,}. They count as other cases; if "
                 "they are the same, the epsilons of both releases add up for them"
             )
-        if request.any_group and not total.group:
-            advice = "an earlier release did not protect it" if request.group else f"add --group {request.any_group}"
-            say(f"warning: epsilon holds for each sample, not for each {request.any_group}; {advice}")
-        _warn(request, say)
-        return _make(request, data), total
+        if request.detected_group and not total.group:
+            advice = (
+                "an earlier release did not protect it" if request.group else f"add --group {request.detected_group}"
+            )
+            notify(f"warning: epsilon holds for each sample, not for each {request.detected_group}; {advice}")
+        _warn_before_release(request, notify)
+        return _make_release(request, fingerprint), total
 
 
-def _is_reusable(release: Release, request: Request, data: ledger.Fingerprint) -> bool:
+def _is_reusable(release: Release, request: Request, fingerprint: ledger.Fingerprint) -> bool:
     """Return whether a recorded release has the data, budget, columns and classes that the request needs."""
     source = request.source
-    has_columns = release.has_own_columns if request.begins and source.cells else release.columns == source.columns
+    has_columns = release.has_own_columns if request.is_founder and source.cells else release.columns == source.columns
     if not has_columns or release.budget != replace(request.budget, total=None):
         return False
     if set(release.labels).isdisjoint(request.classes):
         return False
     if not release.origin:  # recorded by version 0.5.0, which had no schemas, groups or number formats
-        is_read_anew = request.options.schema or request.any_group or source.formats
-        return release.data.whole == data.whole and not is_read_anew
+        is_read_differently = request.options.schema or request.detected_group or source.formats
+        return release.data.whole == fingerprint.whole and not is_read_differently
     return release.origin == request.origin and all(
         request.same_as.get(label, "") == (name if name in request.classes else "")
         for label, name in release.same_as.items()
@@ -147,29 +151,31 @@ def _is_reusable(release: Release, request: Request, data: ledger.Fingerprint) -
     )
 
 
-def _warn_of_new_classes(release: Release, request: Request, say: Callable[[str], object]) -> None:
-    new = [name for label, name in request.same_as.items() if name and release.same_as.get(label) == ""]
-    if new:
-        say(f"warning: that release lacks the classes {', '.join(new)}; --total-epsilon makes one with them")
+def _warn_of_new_classes(release: Release, request: Request, notify: Callable[[str], object]) -> None:
+    missing_classes = [name for label, name in request.same_as.items() if name and release.same_as.get(label) == ""]
+    if missing_classes:
+        notify(
+            f"warning: that release lacks the classes {', '.join(missing_classes)}; --total-epsilon makes one with them"
+        )
 
 
-def _total(releases: Sequence[Release | Request]) -> Total:
+def _compose_releases(releases: Sequence[Release | Request]) -> TotalGuarantee:
     """Compose releases. Unless all protect the same groups, the total holds only for single samples."""
     if len({release.group for release in releases}) == 1:
-        return Total(*ledger.total_of([release.budget for release in releases]), releases[0].group)
+        return TotalGuarantee(*ledger.total_of([release.budget for release in releases]), releases[0].group)
     # An added sample may replace the sample that represents its group. That doubles mu, as four releases do.
     budgets = [release.budget for release in releases for _ in range(4 if release.group else 1)]
-    return Total(*ledger.total_of(budgets), "")
+    return TotalGuarantee(*ledger.total_of(budgets), "")
 
 
-def _make(request: Request, data: ledger.Fingerprint) -> Release:
+def _make_release(request: Request, fingerprint: ledger.Fingerprint) -> Release:
     """Draw the noise, and record the release. A failure that depends on noised values has spent the budget too."""
     mechanism = Mechanism(request.budget.mu)
     release = Release(
-        data=data,
+        data=fingerprint,
         budget=replace(request.budget, total=None),
         columns=(),
-        has_own_columns=request.begins and not request.source.photos,
+        has_own_columns=request.is_founder and not request.source.photos,
         features=b"",
         labels=[],
         origin=request.origin,
@@ -181,7 +187,7 @@ def _make(request: Request, data: ledger.Fingerprint) -> Release:
     try:
         columns, (features, labels) = synthesize(source, request.classes, mechanism, words_delta)
     except DataError as error:
-        if mechanism.left == 1:
+        if mechanism.remaining_share == 1:
             raise
         ledger.record(release)
         raise DataError(f"{error}. This attempt counts as a release") from error
@@ -191,34 +197,34 @@ def _make(request: Request, data: ledger.Fingerprint) -> Release:
     return release
 
 
-def _warn(request: Request, say: Callable[[str], object]) -> None:
+def _warn_before_release(request: Request, notify: Callable[[str], object]) -> None:
     """Warn if the release will cost much accuracy, or if delta is too large for so many samples."""
     source = one_per_group(request.source) if request.group else request.source
     budget = request.budget
     unit = "groups" if request.group else "samples"
     if request.group:
         share = len(source.items) / len(request.source.items)
-        say(f"one sample stands for each {request.group} in the release, which is {100 * share:.0f} % of them")
+        notify(f"one sample stands for each {request.group} in the release, which is {100 * share:.0f} % of them")
     count = len(source.items)
     mu = (1 - HELD_OUT) * budget.mu
     counts = [*Counter(item.label for item in source.items).values()]
     if source.photos:
-        cost = class_sums.expected_cost(counts, mu)
+        cost = class_sums.expected_accuracy_loss(counts, mu)
     else:
-        cost = rows.expected_cost(counts, len(source.columns), len(request.classes), mu)
-    if cost >= WARNED_FROM:
-        say(
+        cost = rows.expected_accuracy_loss(counts, len(source.columns), len(request.classes), mu)
+    if cost >= ACCURACY_LOSS_WARNING:
+        notify(
             f"warning: {count:,} {unit} are few for --epsilon {budget.epsilon:g}: on these alone, expect to lose "
             f"roughly {cost:.0f} points of accuracy. More {unit}, other members with the same classes, or a larger "
             "epsilon lower the cost"
         )
-    losses = source.odd.large_losses(WARNED_LOSS_SHARE)
+    losses = source.odd.large_losses(UNREADABLE_SHARE_WARNING)
     for line in losses:
-        say(f"warning: {line}")
-    if (losses or cost >= WARNED_FROM) and sys.stdout.isatty():
-        say(f"the release follows in {WARNING_S} s; until then, Ctrl-C spends nothing")
-        time.sleep(WARNING_S)
+        notify(f"warning: {line}")
+    if (losses or cost >= ACCURACY_LOSS_WARNING) and sys.stdout.isatty():
+        notify(f"the release follows in {CANCEL_WINDOW_S} s; until then, Ctrl-C spends nothing")
+        time.sleep(CANCEL_WINDOW_S)
     if budget.delta * count >= 1:
-        say(
+        notify(
             f"warning: --delta {budget.delta:g} promises little for {count:,} samples; choose one below {1 / count:.1g}"
         )

@@ -15,7 +15,7 @@ import numpy as np
 
 from gossip.privacy.class_sums import Samples
 from gossip.privacy.gaussian import Floats, Mechanism, class_counts, sums_by
-from gossip.privacy.mixture import drawn_rows
+from gossip.privacy.mixture import sample_private_mixture
 from gossip.protocol.interface.class_balance import needs_weights
 from gossip.util.table_scale import REACH
 
@@ -24,16 +24,16 @@ COUNTS_SHARE = 0.02
 MIXTURE_SHARE = 0.4
 ROWS = 12_000  # synthetic rows in a release
 PRETRAINING_ROWS = 2_000
-HIDDEN = 32
+HIDDEN_UNITS = 32
 INPUT_NORM = 3.0  # root mean square norm of the whitened inputs
 MOMENTUM = 0.8
-AVERAGING = 0.1  # weight of the latest step in the moving average of the parameters
+EMA_RATE = 0.1  # weight of the latest step in the moving average of the parameters
 PRETRAINING_STEPS = 150
 PRETRAINING_RATE = 0.3
 STEPS = 100
 RATE_MAX = 1.0
 NOISE_PER_STEP = 0.012  # sets the learning rate: the deviation by which one step's noise moves a weight
-COST = 500  # accuracy points lost = this * sqrt(features * classes) / (rows * mu)
+ACCURACY_LOSS_FACTOR = 500  # accuracy points lost = this * sqrt(features * classes) / (rows * mu)
 
 
 def synthetic_rows(real: Samples, classes: int, mechanism: Mechanism, random: np.random.Generator) -> Samples:
@@ -46,74 +46,76 @@ def synthetic_rows(real: Samples, classes: int, mechanism: Mechanism, random: np
         random: Makes the draws on which privacy does not depend.
     """
     real_rows, real_labels = real
-    counts = class_counts(real_labels, classes, mechanism.part(COUNTS_SHARE))
-    held = np.flatnonzero(counts)
+    counts = class_counts(real_labels, classes, mechanism.split_off(COUNTS_SHARE))
+    present_classes = np.flatnonzero(counts)
     is_kept = counts[real_labels] > 0
     rows = real_rows[is_kept]
-    labels = np.searchsorted(held, real_labels[is_kept])
-    counts = counts[held]
-    share = MIXTURE_SHARE if len(held) > 1 else mechanism.left
-    drawn, drawn_labels = drawn_rows((rows, labels), counts, ROWS, mechanism.part(share), random)
-    order = random.permutation(len(drawn))
-    drawn = np.clip(drawn[order], -REACH, 1 + REACH)
-    drawn_labels = drawn_labels[order]
-    if len(held) > 1:
-        whiten = _whitening((drawn, drawn_labels), len(held))
+    labels = np.searchsorted(present_classes, real_labels[is_kept])
+    counts = counts[present_classes]
+    share = MIXTURE_SHARE if len(present_classes) > 1 else mechanism.remaining_share
+    mixture_rows, mixture_labels = sample_private_mixture(
+        (rows, labels), counts, ROWS, mechanism.split_off(share), random
+    )
+    order = random.permutation(len(mixture_rows))
+    mixture_rows = np.clip(mixture_rows[order], -REACH, 1 + REACH)
+    mixture_labels = mixture_labels[order]
+    if len(present_classes) > 1:
+        whiten = _whitening((mixture_rows, mixture_labels), len(present_classes))
         network = Network(rows.shape[1], counts, random)
-        network.pretrain((whiten(drawn[:PRETRAINING_ROWS]), drawn_labels[:PRETRAINING_ROWS]))
-        network.train((whiten(rows), labels), mechanism.part(mechanism.left))
-        drawn_labels = network.forward(whiten(drawn))[1].argmax(axis=1)
-    return drawn, held[drawn_labels]
+        network.pretrain((whiten(mixture_rows[:PRETRAINING_ROWS]), mixture_labels[:PRETRAINING_ROWS]))
+        network.train((whiten(rows), labels), mechanism.split_off(mechanism.remaining_share))
+        mixture_labels = network.forward(whiten(mixture_rows))[1].argmax(axis=1)
+    return mixture_rows, present_classes[mixture_labels]
 
 
-def expected_cost(counts: Sequence[int], features: int, classes: int, mu: float) -> float:
+def expected_accuracy_loss(counts: Sequence[int], features: int, classes: int, mu: float) -> float:
     """Estimate the accuracy points lost to noise, given the number of rows in each class.
 
     The counts are capped at their median, because a large class does not make up for small classes.
     """
     rows = int(np.minimum(counts, median_low(counts)).sum())
-    cost = COST * math.sqrt(features * classes) / (rows * mu)
-    most = 100 * (1 - 1 / classes)
-    return cost * most / (cost + most)
+    loss = ACCURACY_LOSS_FACTOR * math.sqrt(features * classes) / (rows * mu)
+    loss_at_chance = 100 * (1 - 1 / classes)
+    return loss * loss_at_chance / (loss + loss_at_chance)
 
 
 class Network:
     """A classifier with one hidden ReLU layer. Inputs end with a 1, for the bias. `counts` are noised class sizes."""
 
     def __init__(self, features: int, counts: Floats, random: np.random.Generator) -> None:
-        first = random.normal(0, 1 / INPUT_NORM, (features + 1) * HIDDEN)
-        self._x = np.concatenate([first, np.zeros((HIDDEN + 1) * len(counts))])
-        self._first = self._x[: len(first)].reshape(-1, HIDDEN)
-        self._second = self._x[len(first) :].reshape(HIDDEN + 1, -1)
+        hidden_weights = random.normal(0, 1 / INPUT_NORM, (features + 1) * HIDDEN_UNITS)
+        self._parameters = np.concatenate([hidden_weights, np.zeros((HIDDEN_UNITS + 1) * len(counts))])
+        self._hidden_weights = self._parameters[: len(hidden_weights)].reshape(-1, HIDDEN_UNITS)
+        self._output_weights = self._parameters[len(hidden_weights) :].reshape(HIDDEN_UNITS + 1, -1)
         is_skewed = needs_weights(counts.astype(int).tolist())
         # Weights are at most 1, to bound the sensitivity. Full balancing would leave too little signal for the noise.
-        self._weights = np.minimum(1.0, median_low(counts) / counts) ** 0.5 if is_skewed else np.ones(len(counts))
-        self._rows = float(self._weights @ counts)
+        self._class_weights = np.minimum(1.0, median_low(counts) / counts) ** 0.5 if is_skewed else np.ones(len(counts))
+        self._weighted_row_count = float(self._class_weights @ counts)
 
     def forward(self, inputs: Floats) -> tuple[Floats, Floats]:
         """Return the hidden activations and the logits."""
-        hidden = _with_one(np.maximum(inputs @ self._first, 0.0))
-        return hidden, hidden @ self._second
+        hidden = _append_ones(np.maximum(inputs @ self._hidden_weights, 0.0))
+        return hidden, hidden @ self._output_weights
 
     def pretrain(self, synthetic: Samples) -> None:
         """Train on synthetic rows, without noise."""
-        rate = PRETRAINING_RATE / self._weights[synthetic[1]].sum()
+        rate = PRETRAINING_RATE / self._class_weights[synthetic[1]].sum()
         self._descend(lambda: self._gradient(synthetic, 10.0), rate, PRETRAINING_STEPS)
 
     def train(self, real: Samples, mechanism: Mechanism) -> None:
         """Train on the real rows with clipped, noised gradients. Spends the mechanism's whole budget."""
-        rate = min(RATE_MAX / self._rows, NOISE_PER_STEP / mechanism.deviation(1.0, 1 / STEPS))
+        rate = min(RATE_MAX / self._weighted_row_count, NOISE_PER_STEP / mechanism.deviation(1.0, 1 / STEPS))
         self._descend(lambda: mechanism.noised(self._gradient(real, 1.0), 1.0, 1 / STEPS), rate, STEPS)
 
     def _descend(self, gradient: Callable[[], Floats], rate: float, steps: int) -> None:
         """Run gradient descent with momentum, and keep the moving average of the parameters."""
-        velocity = np.zeros_like(self._x)
-        average = self._x.copy()
+        velocity = np.zeros_like(self._parameters)
+        average = self._parameters.copy()
         for _ in range(steps):
             velocity = MOMENTUM * velocity + gradient()
-            self._x -= rate * velocity
-            average += AVERAGING * (self._x - average)
-        self._x[:] = average
+            self._parameters -= rate * velocity
+            average += EMA_RATE * (self._parameters - average)
+        self._parameters[:] = average
 
     def _gradient(self, samples: Samples, norm_max: float) -> Floats:
         """Return the sum of the per-sample gradients of the cross-entropy, each clipped to `norm_max`.
@@ -125,10 +127,12 @@ class Network:
         errors = np.exp(logits - logits.max(axis=1, keepdims=True))
         errors /= errors.sum(axis=1, keepdims=True)
         errors[np.arange(len(labels)), labels] -= 1
-        back = (errors @ self._second[:-1].T) * (hidden[:, :-1] > 0)
-        norms = np.sqrt(_squares(inputs) * _squares(back) + _squares(hidden) * _squares(errors))
-        scales = (self._weights[labels] / np.maximum(1.0, norms / norm_max))[:, None]
-        return np.concatenate([(inputs.T @ (back * scales)).ravel(), (hidden.T @ (errors * scales)).ravel()])
+        hidden_errors = (errors @ self._output_weights[:-1].T) * (hidden[:, :-1] > 0)
+        norms = np.sqrt(
+            _squared_norms(inputs) * _squared_norms(hidden_errors) + _squared_norms(hidden) * _squared_norms(errors)
+        )
+        scales = (self._class_weights[labels] / np.maximum(1.0, norms / norm_max))[:, None]
+        return np.concatenate([(inputs.T @ (hidden_errors * scales)).ravel(), (hidden.T @ (errors * scales)).ravel()])
 
 
 def _whitening(synthetic: Samples, classes: int) -> Callable[[Floats], Floats]:
@@ -136,16 +140,16 @@ def _whitening(synthetic: Samples, classes: int) -> Callable[[Floats], Floats]:
     rows, labels = synthetic
     mean = rows.mean(axis=0)
     class_means = sums_by(labels, rows, classes) / np.bincount(labels)[:, None]
-    within = rows - class_means[labels]
-    values, vectors = np.linalg.eigh(within.T @ within)
+    residuals = rows - class_means[labels]
+    values, vectors = np.linalg.eigh(residuals.T @ residuals)
     matrix = vectors / np.cbrt(values + values.mean() / 10 + 1e-9)
-    matrix *= INPUT_NORM / math.sqrt(_squares((rows - mean) @ matrix).mean() + 1e-9)
-    return lambda given: _with_one((given - mean) @ matrix)
+    matrix *= INPUT_NORM / math.sqrt(_squared_norms((rows - mean) @ matrix).mean() + 1e-9)
+    return lambda batch: _append_ones((batch - mean) @ matrix)
 
 
-def _with_one(rows: Floats) -> Floats:
+def _append_ones(rows: Floats) -> Floats:
     return np.column_stack([rows, np.ones(len(rows))])
 
 
-def _squares(rows: Floats) -> Floats:
+def _squared_norms(rows: Floats) -> Floats:
     return np.einsum("ij,ij->i", rows, rows)

@@ -44,12 +44,12 @@ def one_per_group(source: Source) -> Source:
         return hashlib.sha256(ascii((content, item.label)).encode()).digest()
 
     by_group = {source.items[index].group: index for index in sorted(range(len(source.items)), key=digest)}
-    chosen = sorted(index for group, index in by_group.items() if group)
-    if not chosen:
+    chosen_indices = sorted(index for group, index in by_group.items() if group)
+    if not chosen_indices:
         raise DataError("--group: that column is empty; expected an identifier in each row")
-    chosen_cells = {title: [texts[index] for index in chosen] for title, texts in cells.items()}
-    items = [source.items[index] for index in chosen]
-    reader = Selection([source.reader] * len(chosen), chosen)
+    chosen_cells = {title: [texts[index] for index in chosen_indices] for title, texts in cells.items()}
+    items = [source.items[index] for index in chosen_indices]
+    reader = Selection([source.reader] * len(chosen_indices), chosen_indices)
     return replace(source, items=items, reader=reader, cells=chosen_cells.copy if cells else None)
 
 
@@ -71,18 +71,20 @@ def synthesize(
         DataError: If the table has no features, or too many.
     """
     if source.photos:
-        return (), class_sums.synthetic_features(_trained_on(source, classes), len(classes), mechanism)
+        return (), class_sums.synthetic_features(_training_samples(source, classes), len(classes), mechanism)
     if words_delta:
-        source = in_columns(source, private_columns(source, mechanism.part(COLUMNS_SHARE), words_delta))
-    most = min(FEATURES_MAX, math.isqrt(COVARIANCES_MAX // len(classes)))
-    if len(source.columns) > most:
-        raise DataError(f"--epsilon: the table has {len(source.columns):,} features; expected at most {most:,}")
-    real = _trained_on(source, classes)
+        source = encode_with_columns(source, private_columns(source, mechanism.split_off(COLUMNS_SHARE), words_delta))
+    features_max = min(FEATURES_MAX, math.isqrt(COVARIANCES_MAX // len(classes)))
+    if len(source.columns) > features_max:
+        raise DataError(f"--epsilon: the table has {len(source.columns):,} features; expected at most {features_max:,}")
+    real = _training_samples(source, classes)
     random = np.random.default_rng(0)  # a fixed seed is safe: it only draws from statistics that are already noised
-    return source.columns, rows.synthetic_rows(real, len(classes), mechanism.part(mechanism.left), random)
+    return source.columns, rows.synthetic_rows(
+        real, len(classes), mechanism.split_off(mechanism.remaining_share), random
+    )
 
 
-def in_columns(source: Source, columns: tuple[Column, ...]) -> Source:
+def encode_with_columns(source: Source, columns: tuple[Column, ...]) -> Source:
     """Encode a table with the features in `columns`. Raises DataError if there are none."""
     assert source.cells is not None
     if not columns:
@@ -100,36 +102,36 @@ def with_split(source: Source) -> Source:
     if has_split:
         return source
     items = []
-    seen = Counter[tuple[bytes, str]]()
+    occurrences = Counter[tuple[bytes, str]]()
     reader = source.reader
-    for number, item in enumerate(source.items):
+    for index, item in enumerate(source.items):
         if item.group:
             items.append(item._replace(is_held_out=is_held_out(item.group, HELD_OUT)))
             continue
         content = b""
         with contextlib.suppress(DataError):
-            content = reader.content(number) if source.photos else _features(source, number).tobytes()
+            content = reader.content(index) if source.photos else _features(source, index).tobytes()
         digest = hashlib.sha256(content).digest()
-        copies = seen[digest, item.label]
-        seen[digest, item.label] += 1
+        copies = occurrences[digest, item.label]
+        occurrences[digest, item.label] += 1
         if copies:  # a frequent row must occur in both splits
             digest = hashlib.sha256(digest + copies.to_bytes(8)).digest()
         items.append(item._replace(is_held_out=int.from_bytes(digest[:4]) < HELD_OUT * 2**32))
     return replace(source, items=items)
 
 
-def _features(source: Source, number: int) -> np.ndarray:
-    return source.reader.pixels(number, source.reader.shape(number), "pad").ravel()
+def _features(source: Source, index: int) -> np.ndarray:
+    return source.reader.pixels(index, source.reader.shape(index), "pad").ravel()
 
 
-def _trained_on(source: Source, classes: Sequence[str]) -> class_sums.Samples:
+def _training_samples(source: Source, classes: Sequence[str]) -> class_sums.Samples:
     """Return the features and labels of the samples that are not held out."""
     features = []
     labels = []
-    label_of = {name: label for label, name in enumerate(classes)}
-    for number, item in enumerate(with_split(source).items):
+    label_by_name = {name: label for label, name in enumerate(classes)}
+    for index, item in enumerate(with_split(source).items):
         if not item.is_held_out:
             with contextlib.suppress(DataError):  # an unreadable sample is reported when the data are prepared
-                features.append(_features(source, number))
-                labels.append(label_of[item.label])
+                features.append(_features(source, index))
+                labels.append(label_by_name[item.label])
     return np.array(features, np.float64).reshape(-1, math.prod(source.reader.shape(0))), np.array(labels, np.intp)

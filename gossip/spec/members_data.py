@@ -234,7 +234,7 @@ def first_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
         )
     source, features_key = _choose_features(own, source)
     mark += features_key + msgspec.json.encode(every)
-    return _prepared(own, source, mark, DEFAULTS, every, (opened, names), begins=True)
+    return _prepared(own, source, mark, DEFAULTS, every, (opened, names), is_founder=True)
 
 
 def _public_class_names(labels: Sequence[str], classes: Sequence[str]) -> dict[str, str]:
@@ -279,7 +279,7 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     height, width, channels = recipe.shape
     options = ImageOptions((height, width), channels == 1, recipe.fit, normalisation=(recipe.mean, recipe.std))
     mark += msgspec.json.encode((names, recipe.classes, recipe.columns or (), recipe.formats or ()))
-    prepared = _prepared(own, converted, mark, options, recipe.classes, (source, names), begins=False)
+    prepared = _prepared(own, converted, mark, options, recipe.classes, (source, names), is_founder=False)
     return replace(prepared, same_as=names, beyond_form=tuple(beyond))
 
 
@@ -407,7 +407,7 @@ def _prepared(
     classes: Sequence[str],
     original: tuple[Source, Mapping[str, str]],
     *,
-    begins: bool,
+    is_founder: bool,
 ) -> Prepared:
     """Prepare the data, or synthetic samples of them. original: the data as opened, and the class for each label."""
 
@@ -419,5 +419,5 @@ def _prepared(
         if was_released(own.path):
             own.say(f"warning: {own.name} had --epsilon in an earlier run; this one has none, and is not private")
         return prepare(source)
-    request = Request(source, classes, own.budget, own.path, own.reading, *original, begins=begins)
+    request = Request(source, classes, own.budget, own.path, own.reading, *original, is_founder=is_founder)
     return synthetic_set(request, prepare, own.say)

@@ -25,11 +25,11 @@ from gossip.data.store import Dataset, cache_folder, load_dataset
 from gossip.errors import DataError, SpecError
 from gossip.models.portable import Privacy
 from gossip.platforms.files import local_name
-from gossip.privacy.class_sums import around
+from gossip.privacy.class_sums import sample_around
 from gossip.privacy.gaussian import DELTA, Budget
 from gossip.privacy.ledger import Release
-from gossip.privacy.release import Request, released
-from gossip.privacy.synthesis import in_columns, with_split
+from gossip.privacy.release import Request, make_or_reuse_release
+from gossip.privacy.synthesis import encode_with_columns, with_split
 from gossip.spec.members_tables import KNOWN_FROM, report_rare_words
 from gossip.spec.own_data import Preparation, Prepared, is_prepared, open_prepared, write_file
 
@@ -144,7 +144,7 @@ def check_public_names(source: Source, declared: Sequence[str], name: str) -> No
 def synthetic_set(
     request: Request, prepare: Callable[[Source, bytes], Prepared], say: Callable[[str], object]
 ) -> Prepared:
-    """Release the data, as `released` does, and prepare the synthetic samples. Raises GossipError.
+    """Release the data, as `make_or_reuse_release` does, and prepare the synthetic samples. Raises GossipError.
 
     prepare: prepares the real data, given what to add to their cache key.
     """
@@ -152,16 +152,16 @@ def synthetic_set(
     if not (source.photos or source.cells) or source.dtype != "float32":
         raise no_private_method("a model that learns from pixels")
     real = prepare(with_split(source), b"private") if source.photos else None  # shows the backbone's progress
-    release, total = released(request, say)
+    release, total = make_or_reuse_release(request, say)
     if lost := sorted({*source.classes} - {*release.labels}):
         say(f"warning: too rare for this budget, and not learnt from your data: {', '.join(lost)}")
-    if request.begins and source.cells:
+    if request.is_founder and source.cells:
         source.odd.add(
             "columns without values that are frequent enough to be released, left out",
             *(title for title in unused(release.columns, source.cells()) if source.fields[title].role == "feature"),
         )
         report_rare_words(source, release.columns)
-        source = in_columns(source, release.columns)
+        source = encode_with_columns(source, release.columns)
     real = real or prepare(with_split(source), msgspec.json.encode(("private", release.columns)))
     # The folder's name becomes the experiment's, so it follows from the release alone.
     mark = hashlib.sha256(release.features).digest() + msgspec.json.encode((classes, source.label, *source.formats))
@@ -180,7 +180,7 @@ def _as_source(release: Release, real: Source, classes: Sequence[str]) -> Source
     kept = np.flatnonzero(np.isin(release.labels, classes))  # noise may have added a class of an earlier swarm
     features, photos, trained = features[kept], real.photos, len(kept) - min(HELD_OUT_ROWS, len(kept) // 5)
     if photos:
-        tests, origins = around((features, kept), HELD_OUT_PHOTOS, np.random.default_rng(0))
+        tests, origins = sample_around((features, kept), HELD_OUT_PHOTOS, np.random.default_rng(0))
         features, kept, trained = np.concatenate([features, tests]), np.concatenate([kept, origins]), len(kept)
         photos = photos._replace(reader=Pixels(np.zeros((len(kept), 1, 1, 3), np.uint8)))
     items = [Item(f"synthetic {n + 1}", release.labels[origin], n >= trained) for n, origin in enumerate(kept)]

@@ -35,15 +35,25 @@ seen = { type = "date", order = "day/month" }
 "bp 2" = { type = "number" }
 label = { role = "label" }
 """
-ODD_CELLS = [
+UNUSUAL_CELLS = [
     b"", b"NA", b"-999", b"1e308", b"-1e308", b"1e-320", b"inf", b'"50,5"', b"4.300", b"<3 lb", b"Z\xfcrich", b'"Bern',
     b'Bern"', b"01/24/2026", b"0001-01-01", b"9999-12-31 23:59", b"[1 2 3]", b"a;b;c", b"a,b", b"\0", b"\xff\xfe", b"{",
     b"label", b"Rabies", b"ILL.", b"test", b"excluded", b"9" * 400, b"x" * 140_000, b"\xe2\x80\xa8", b"\x0b",
 ]  # fmt: skip
-ODD_FOLDERS = ["", "train", "test", "train/red", "test/red", "train/Blue", "train/Red/x", "train/all", "Trash/green"]
+UNUSUAL_FOLDERS = [
+    "",
+    "train",
+    "test",
+    "train/red",
+    "test/red",
+    "train/Blue",
+    "train/Red/x",
+    "train/all",
+    "Trash/green",
+]
 
 
-class Observer:
+class QueryReplayer:
     """Records the queries of one release, and checks those of a second one against them."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -51,28 +61,28 @@ class Observer:
         self._queries: list[tuple[Any, Any, float]] = []
         self._encodings: list[Counter[bytes]] = []
         self._is_second = False
-        noised = Mechanism.noised
-        frequent = Mechanism.frequent
-        trained_on = synthesis._trained_on
+        original_noised = Mechanism.noised
+        original_frequent_counts = Mechanism.frequent_counts
+        original_training_samples = synthesis._training_samples
 
         def fixed_noise(mechanism: Mechanism, values: Any, sensitivity: float = 1.0, share: float = 1.0) -> np.ndarray:
-            answer = noised(mechanism, values, sensitivity, share)
+            answer = original_noised(mechanism, values, sensitivity, share)
             exact = np.array(values, float)
-            before, answer = self._first_query(exact, answer, mechanism.deviation(sensitivity, share))
-            assert np.linalg.norm(exact - before) <= sensitivity * (1 + 1e-6)
+            first_exact, answer = self._record_or_replay(exact, answer, mechanism.deviation(sensitivity, share))
+            assert np.linalg.norm(exact - first_exact) <= sensitivity * (1 + 1e-6)
             return answer.copy()
 
         def fixed_words(mechanism: Mechanism, counts: Counter[str], delta: float) -> dict[str, float]:
             with monkeypatch.context() as patch:
-                patch.setattr(Mechanism, "noised", noised)
-                before, answer = self._first_query(
-                    counts, frequent(mechanism, counts, delta), mechanism.threshold(delta)
+                patch.setattr(Mechanism, "noised", original_noised)
+                first_exact, answer = self._record_or_replay(
+                    counts, original_frequent_counts(mechanism, counts, delta), mechanism.threshold(delta)
                 )
-            assert distance(counts, before) <= 1
+            assert distance(counts, first_exact) <= 1
             return answer
 
         def recorded_samples(*arguments: Any) -> Any:
-            features, labels = trained_on(*arguments)
+            features, labels = original_training_samples(*arguments)
             self._encodings.append(Counter(row.tobytes() for row in np.column_stack([features, labels])))
             return features, labels
 
@@ -81,7 +91,7 @@ class Observer:
         monkeypatch.setattr(synthesis, "_training_samples", recorded_samples)
         monkeypatch.setattr("gossip.privacy.rows.PRETRAINING_STEPS", 5)
 
-    def _first_query(self, exact: Any, answer: Any, noise_scale: float) -> tuple[Any, Any]:
+    def _record_or_replay(self, exact: Any, answer: Any, noise_scale: float) -> tuple[Any, Any]:
         """Return this query's exact and noised answers from the first release, recording them during that release."""
         if not self._is_second:
             self._queries.append((exact, answer, noise_scale))
@@ -90,15 +100,15 @@ class Observer:
         assert noise_scale == first_scale
         return exact, answer
 
-    def check(self, without: Path, with_extra: Path, reading: ReadOptions, *, joins: bool) -> None:
+    def check(self, baseline: Path, with_extra: Path, read_options: ReadOptions, *, joins: bool) -> None:
         """Assert that both data sets give equal outputs, and that at most one encoded sample differs."""
-        swarm = begin_with(Own(data=without, reading=reading)) if joins else None
+        swarm = begin_with(Own(data=baseline, reading=read_options)) if joins else None
         outputs = []
-        for path in (without, with_extra):
+        for path in (baseline, with_extra):
             self._monkeypatch.setenv("XDG_STATE_HOME", str(Path(f"{path}.state").resolve()))
-            own = Own(data=path, budget=Budget(8), reading=reading)
-            experiment = swarm or begin_with(own)
-            folder = in_form(own, swarm.recipe).folder if swarm else Path(experiment.node.data_dir)
+            member_data = Own(data=path, budget=Budget(8), reading=read_options)
+            experiment = swarm or begin_with(member_data)
+            folder = in_form(member_data, swarm.recipe).folder if swarm else Path(experiment.node.data_dir)
             # The manifest has a hash of all synthetic samples, which are all that the node reads.
             manifest = (folder / "manifest.json").read_bytes()
             outputs.append((experiment.canonical(), manifest, guarantee_of(experiment.recipe, folder).for_model()))
@@ -127,10 +137,10 @@ def ordinary_row(rng: random.Random, patient: int) -> list[bytes]:
     return [str(cell).encode() for cell in cells]
 
 
-def odd_row(rng: random.Random, patient: int) -> bytes:
+def unusual_row(rng: random.Random, patient: int) -> bytes:
     cells = ordinary_row(rng, patient)
     for column in rng.sample(range(1, len(cells)), rng.randint(0, 3)):
-        cells[column] = rng.choice([*ODD_CELLS, b"".join(rng.randbytes(8).splitlines())])
+        cells[column] = rng.choice([*UNUSUAL_CELLS, b"".join(rng.randbytes(8).splitlines())])
     return b",".join(cells[: rng.choice([3, 8, 8, 8, 8])])
 
 
@@ -143,14 +153,14 @@ def seeds(fast: int, total: int) -> list[Any]:
 def test_extra_row_or_group_changes_only_noised_statistics(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
     has_groups = seed % 3 == 0
-    reading = schema_options(TABLE_SCHEMA + rng.choice(["", 'split = { role = "split" }']))
+    read_options = schema_options(TABLE_SCHEMA + rng.choice(["", 'split = { role = "split" }']))
     lines = [b"patient,mass,cost,town,seen,bp,label,split", *(b",".join(ordinary_row(rng, n // 2)) for n in range(200))]
     Path("without.csv").write_bytes(b"\n".join(lines))
     for _ in range(30 if has_groups else 1):
-        lines.insert(rng.choice([1, 100, len(lines)]), odd_row(rng, 1000 + seed))
+        lines.insert(rng.choice([1, 100, len(lines)]), unusual_row(rng, 1000 + seed))
     Path("with.csv").write_bytes(b"\n".join(lines))
-    reading = replace(reading, group="patient" if has_groups else "")
-    Observer(monkeypatch).check(Path("without.csv"), Path("with.csv"), reading, joins=seed % 2 == 1)
+    read_options = replace(read_options, group="patient" if has_groups else "")
+    QueryReplayer(monkeypatch).check(Path("without.csv"), Path("with.csv"), read_options, joins=seed % 2 == 1)
 
 
 @pytest.mark.parametrize("seed", seeds(3, 40))
@@ -159,10 +169,12 @@ def test_extra_photo_changes_only_noised_statistics(seed: int, monkeypatch: pyte
     write_photos(Path("without/train"), ("red", "green"), 8)
     write_photos(Path("without/test"), ("green",), 3, seed=1)
     shutil.copytree("without/train/red", "without/test/red")
-    copied = rng.choice(sorted(shutil.copytree("without", Path("with")).rglob("*.jpg"))).read_bytes()
-    new = next(write_photos(Path("new"), ("blue",), 1, seed=seed).rglob("*.jpg")).read_bytes()
-    extra = Path("with", rng.choice(ODD_FOLDERS), rng.choice(["a.jpg", "0-0_mask.png", "red.1.jpg"]))
+    duplicate_photo = rng.choice(sorted(shutil.copytree("without", Path("with")).rglob("*.jpg"))).read_bytes()
+    new_photo = next(write_photos(Path("new"), ("blue",), 1, seed=seed).rglob("*.jpg")).read_bytes()
+    extra = Path("with", rng.choice(UNUSUAL_FOLDERS), rng.choice(["a.jpg", "0-0_mask.png", "red.1.jpg"]))
     extra.parent.mkdir(parents=True, exist_ok=True)
-    extra.write_bytes(rng.choice([copied, copied, new, new, new[:300], b"", rng.randbytes(99)]))
-    reading = schema_options(f'classes = ["red", "green", "blue"]\nphotos.split = {rng.choice(["true", "false"])}')
-    Observer(monkeypatch).check(Path("without"), Path("with"), reading, joins=seed % 2 == 1)
+    extra.write_bytes(
+        rng.choice([duplicate_photo, duplicate_photo, new_photo, new_photo, new_photo[:300], b"", rng.randbytes(99)])
+    )
+    read_options = schema_options(f'classes = ["red", "green", "blue"]\nphotos.split = {rng.choice(["true", "false"])}')
+    QueryReplayer(monkeypatch).check(Path("without"), Path("with"), read_options, joins=seed % 2 == 1)

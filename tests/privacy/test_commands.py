@@ -22,38 +22,38 @@ from tests.privacy.patients import write_patients
 pytestmark = pytest.mark.slow
 
 
-def run(command: str) -> dict[str, Any]:
+def run_cli(command: str) -> dict[str, Any]:
     result = CliRunner().invoke(cli, [*command.split(), "--json"], catch_exceptions=False)
     return json.loads(result.stdout.splitlines()[-1]) | {"stdout": result.stdout}
 
 
-def test_a_node_saves_the_head_of_the_class_sums() -> None:
-    first = Own(data=write_photos(Path("first"), ("red",), 25), budget=Budget(8))
+def test_private_node_saves_head_computed_from_class_sums() -> None:
+    founder_data = Own(data=write_photos(Path("first"), ("red",), 25), budget=Budget(8))
     write_photos(Path("p"), ("green", "blue"), 25)
     tickets = queue.SimpleQueue()
-    here = "tcp://127.0.0.1:0"
-    given = (
-        begin_with(first, ["green", "blue"], "15 s"),
-        NodeOptions(listen=here),
+    endpoint = "tcp://127.0.0.1:0"
+    founder_args = (
+        begin_with(founder_data, ["green", "blue"], "15 s"),
+        NodeOptions(listen=endpoint),
         MemberListener("", None, tickets.put),
     )
-    founder = threading.Thread(target=run_node, args=given, daemon=True)
+    founder = threading.Thread(target=run_node, args=founder_args, daemon=True)
     founder.start()
-    result = run(f"node p --join {tickets.get(timeout=100)} --epsilon 8 --listen {here}")
+    result = run_cli(f"node p --join {tickets.get(timeout=100)} --epsilon 8 --listen {endpoint}")
     founder.join(100)
-    assert run("predict runs/p first/red/0-0.jpg")["class"] == "red"
-    tested = run("eval runs/p")
+    assert run_cli("predict runs/p first/red/0-0.jpg")["class"] == "red"
+    evaluation = run_cli("eval runs/p")
     assert (result["from_class_sums"], result["epsilon"]) == (True, 8)
-    assert result["accuracy"] == tested["accuracy"] == 1
-    assert result["looked_at"] == tested["samples"] < 30
+    assert result["accuracy"] == evaluation["accuracy"] == 1
+    assert result["looked_at"] == evaluation["samples"] < 30
 
 
 def test_train_reports_its_guarantee_and_the_accuracy_on_real_rows() -> None:
     write_patients("t.csv")
-    result = run("train t.csv --epsilon 4 --delta 1e-7 --nodes 1 --run-dir r")
-    tested = run("eval r")
+    result = run_cli("train t.csv --epsilon 4 --delta 1e-7 --nodes 1 --run-dir r")
+    evaluation = run_cli("eval r")
     assert (result["epsilon"], result["delta"]) == (4, 1e-7)
     assert "privacy  epsilon 4, delta 1e-07" in result["stdout"]
-    assert result["accuracy_mean"] == pytest.approx(tested["accuracy"])
-    assert tested["accuracy"] > 0.7
-    assert "t.csv row" in tested["stdout"]
+    assert result["accuracy_mean"] == pytest.approx(evaluation["accuracy"])
+    assert evaluation["accuracy"] > 0.7
+    assert "t.csv row" in evaluation["stdout"]

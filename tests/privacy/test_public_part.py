@@ -34,11 +34,11 @@ BUDGET = Budget(8)
     ("row", "guess"),
     [("50,39.1,north,03/04/2026,ill", "the column seen"), ("50,39.1,north,2026-03-04,ill,7", "number of columns")],
 )
-def test_guess_decided_by_one_row_is_refused_before_connecting(row: str, guess: str) -> None:
-    own = Own(data=write_patients("t.csv", more=row), budget=BUDGET)
+def test_schema_inference_decided_by_one_row_is_refused_before_connecting(row: str, guess: str) -> None:
+    member_data = Own(data=write_patients("t.csv", extra_rows=row), budget=BUDGET)
     for start in (begin_with, check_before_joining):
         with pytest.raises(UnstableGuessError, match=f"60[12] alone decides .*{guess}.*--schema"):
-            start(own)
+            start(member_data)
     assert not list(ledger.releases())
 
 
@@ -49,7 +49,7 @@ def test_decimal_mark_decided_by_one_row_is_refused() -> None:
 
 
 @pytest.mark.parametrize("row", [b"Z\xfcrich,train,ill", b"Bern,excluded,ill", b'"Bern,train,ill'])
-def test_odd_row_does_not_change_other_rows_without_a_schema(row: bytes) -> None:
+def test_malformed_row_does_not_change_other_rows_without_a_schema(row: bytes) -> None:
     path = write_columns(town=["Zürich", "Bern", "Bern"] * 20, split=["train", "train", "train", "test"] * 15)
     clean = open_source(path, options=ReadOptions(is_private=True))
     lines = path.read_bytes().splitlines()
@@ -69,8 +69,8 @@ def test_joining_member_is_told_what_is_public() -> None:
     ("labels", "odd_label", "declared"),
     [(["ill", "well"], "Rabies", ("ill", "rabies", "well")), (["0.0", "1.0"], "NA", ("0", "1"))],
 )
-def test_declared_class_names_are_published(labels: list[str], odd_label: str, declared: tuple[str, ...]) -> None:
-    path = write_columns(age=range(201), label=[*labels * 100, odd_label])
+def test_declared_class_names_are_published(labels: list[str], rare_label: str, declared: tuple[str, ...]) -> None:
+    path = write_columns(age=range(201), label=[*labels * 100, rare_label])
     assert begin_with(Own(data=path, budget=BUDGET), declared).recipe.classes == declared
 
 
@@ -85,7 +85,7 @@ def test_single_date_adds_no_column_under_heavy_noise() -> None:
     assert b"died" not in begin_with(Own(data=path, budget=Budget(0.1))).canonical()
 
 
-def test_swarms_range_does_not_choose_a_private_members_decimal_mark() -> None:
+def test_private_decimal_mark_is_independent_of_swarm_range() -> None:
     recipe = begin_with(Own(data=write_columns("first.csv", cost=[1, 2, 3, 4, 5] * 20, fever=range(100)))).recipe
     path = write_columns(cost=[f"4.{row:03}" for row in range(100)], fever=[f"{row},5" for row in range(100)])
     real = guarantee_of(recipe, in_form(Own(data=path, budget=BUDGET), recipe).folder).held_out()
@@ -106,16 +106,16 @@ def test_split_decided_by_one_photo_is_refused() -> None:
 
 
 def test_total_epsilon_always_makes_a_new_release() -> None:
-    own = Own(data=write_patients("t.csv"), budget=Budget(8, total=12.2))
-    assert begin_with(own).hash != begin_with(own).hash
+    member_data = Own(data=write_patients("t.csv"), budget=Budget(8, total=12.2))
+    assert begin_with(member_data).hash != begin_with(member_data).hash
     with pytest.raises(DataError, match="leave out --total-epsilon"):
-        begin_with(own)
+        begin_with(member_data)
 
 
 def test_reuse_does_not_depend_on_a_class_that_only_the_second_swarm_has() -> None:
-    own = Own(data=write_photos(write_photos(Path("p"), ("red", "green")), ("blue",), 1), budget=BUDGET)
+    member_data = Own(data=write_photos(write_photos(Path("p"), ("red", "green")), ("blue",), 1), budget=BUDGET)
     for classes in (("red", "green"), ("red", "green", "blue")):
-        in_form(own, begin_with(Own(data=write_photos(Path(classes[-1]), classes, seed=1))).recipe)
+        in_form(member_data, begin_with(Own(data=write_photos(Path(classes[-1]), classes, seed=1))).recipe)
     assert len(list(ledger.releases())) == 1
 
 
@@ -123,22 +123,22 @@ def test_release_is_not_reused_after_the_schema_drops_a_column() -> None:
     path = write_patients("t.csv")
     schema = open_source(path).schema.to_toml()
     begin_with(Own(data=path, budget=BUDGET, reading=schema_options(schema)))
-    edited = schema_options(schema.replace("ward = {", 'ward = { role = "ignore",'))
+    edited_options = schema_options(schema.replace("ward = {", 'ward = { role = "ignore",'))
     with pytest.raises(DataError, match="--total-epsilon"):
-        begin_with(Own(data=path, budget=BUDGET, reading=edited))
+        begin_with(Own(data=path, budget=BUDGET, reading=edited_options))
 
 
 @pytest.mark.parametrize(("questions", "rows"), [(9, 301), (9, 100), (8, 300)])
-def test_later_export_of_a_survey_is_charged(questions: int, rows: int) -> None:
+def test_later_export_of_a_survey_counts_against_budget(questions: int, rows: int) -> None:
     answers = np.random.default_rng(1).choice(["yes", "no"], (9, 301))
     answers[0, 300] = ""
     begin_with(Own(data=write_columns("may.csv", **{f"q{n}": answers[n, :300] for n in range(9)}), budget=BUDGET))
-    later = write_columns("june.csv", **{f"q{n}": answers[n, :rows] for n in range(questions)})
+    later_export = write_columns("june.csv", **{f"q{n}": answers[n, :rows] for n in range(questions)})
     with pytest.raises(DataError, match="epsilon 8 is spent"):
-        begin_with(Own(data=later, budget=BUDGET))
+        begin_with(Own(data=later_export, budget=BUDGET))
 
 
-def test_new_rows_of_released_groups_are_charged() -> None:
+def test_new_rows_of_released_groups_count_against_budget() -> None:
     may, june = (
         Own(
             data=write_columns(
@@ -157,11 +157,11 @@ def test_new_rows_of_released_groups_are_charged() -> None:
         begin_with(june)
 
 
-def test_failure_after_noise_is_charged() -> None:
-    own = Own(data=write_columns(ward=["north", "south"] * 10), budget=Budget(0.1))
+def test_failure_after_drawing_noise_counts_against_budget() -> None:
+    member_data = Own(data=write_columns(ward=["north", "south"] * 10), budget=Budget(0.1))
     for message in ("counts as a release", r"epsilon 0\.1 is spent"):
         with pytest.raises(DataError, match=message):
-            begin_with(own)
+            begin_with(member_data)
 
 
 def test_model_file_states_epsilon() -> None:
@@ -185,7 +185,7 @@ def test_published_curve_omits_accuracy_on_real_samples() -> None:
 
 
 @pytest.mark.parametrize("record", [None, {"weight": 1, "label": "a"}, {"bp 1": 1, "label": "a"}])
-def test_odd_json_record_changes_no_other_row(record: object) -> None:
+def test_malformed_json_record_changes_no_other_row(record: object) -> None:
     records = [{"Weight": row, "bp": f"{row}/80", "label": "ab"[row % 2]} for row in range(9)]
     Path("t.json").write_text(json.dumps([*records, record]))
     columns = '[columns]\nweight.type = "number"\n"bp 1".type = "number"\nlabel.role = "label"'
@@ -194,7 +194,7 @@ def test_odd_json_record_changes_no_other_row(record: object) -> None:
     assert list(cells["weight"][:9]) == list(cells["bp 1"][:9]) == list("012345678")
 
 
-def test_listed_photo_does_not_stand_in_for_absent_ones_of_its_name() -> None:
+def test_missing_photo_is_not_replaced_by_file_of_same_name() -> None:
     write_photos(Path(), ("red",), 1)
     path = write_columns(file=["red/0-0.jpg", "blue/0-0.jpg"], who=[1, 2])
     options = schema_options(
@@ -203,15 +203,15 @@ def test_listed_photo_does_not_stand_in_for_absent_ones_of_its_name() -> None:
     assert [item.group for item in open_source(path, options=replace(options, is_private=True)).items] == ["1"]
 
 
-def test_running_number_does_not_choose_a_groups_sample() -> None:
-    chosen = []
+def test_one_per_group_ignores_row_number_column() -> None:
+    chosen_samples = []
     for first in (1, 2):
         path = write_columns(row=range(first, first + 60), patient_id=[*range(20)] * 3, pulse=range(60))
-        chosen.append(one_per_group(open_source(path)).cells()["pulse"])
-    assert chosen[0] == chosen[1]
+        chosen_samples.append(one_per_group(open_source(path)).cells()["pulse"])
+    assert chosen_samples[0] == chosen_samples[1]
 
 
-def test_partial_overlap_with_an_added_column_is_charged() -> None:
+def test_partial_overlap_with_added_column_counts_against_budget() -> None:
     header, *rows = write_patients("t.csv", 500).read_text().splitlines()
     begin_with(Own(data=write_patients("first.csv", 300), budget=BUDGET))
     Path("later.csv").write_text("\n".join([f"{header},site", *(f"{row},A" for row in rows[220:])]))
@@ -221,13 +221,13 @@ def test_partial_overlap_with_an_added_column_is_charged() -> None:
 
 def test_schema_mistake_is_reported_before_the_release() -> None:
     path = write_patients("t.csv")
-    reading = schema_options(open_source(path).schema.to_toml().replace('"well"', '"healthy"'))
+    read_options = schema_options(open_source(path).schema.to_toml().replace('"well"', '"healthy"'))
     releases_at_line = {}
     begin_with(
         Own(
             data=path,
             budget=BUDGET,
-            reading=reading,
+            reading=read_options,
             say=lambda line: releases_at_line.update({line: list(ledger.releases())}),
         )
     )

@@ -25,14 +25,14 @@ from tests.privacy.patients import write_patients
 BUDGET = Budget(8)
 
 
-def epsilon_after(path: Path, budget: Budget = BUDGET, label: str = "") -> float:
+def epsilon_after_release(path: Path, budget: Budget = BUDGET, label: str = "") -> float:
     """Release the data, and return the total epsilon spent on them so far."""
     prepared = first_data(Own(data=path, budget=budget, label=label))
     return guarantee_of(prepared.recipe, prepared.folder).epsilon
 
 
-def test_synthetic_rows_teach_the_real_ones() -> None:
-    path = write_patients("t.csv", 1500, more="\n".join(["50,37,Isolation,2026-01-10,ill"] * 6))
+def test_model_trained_on_synthetic_rows_classifies_real_rows() -> None:
+    path = write_patients("t.csv", 1500, extra_rows="\n".join(["50,37,Isolation,2026-01-10,ill"] * 6))
     experiment = begin_with(Own(data=path, budget=BUDGET))
     ranges = {name: (low, high) for name, low, high in experiment.recipe.columns}
     assert [name for name in ranges if "ward" in name] == ["ward = north", "ward = south"]
@@ -48,84 +48,94 @@ def test_synthetic_rows_teach_the_real_ones() -> None:
 
 
 def test_a_table_is_released_once_whatever_its_name_order_and_separator() -> None:
-    own = Own(data=write_patients("t.csv"), budget=BUDGET)
-    experiment = begin_with(own)
-    assert str(in_form(own, experiment.recipe).folder) == experiment.node.data_dir
-    head, *rows = own.data.read_text().splitlines()
-    Path("copy.csv").write_text("\r\n".join(";".join(line.split(",")[::-1]) for line in [head, *rows[::-1]]))
+    member_data = Own(data=write_patients("t.csv"), budget=BUDGET)
+    experiment = begin_with(member_data)
+    assert str(in_form(member_data, experiment.recipe).folder) == experiment.node.data_dir
+    header, *rows = member_data.data.read_text().splitlines()
+    Path("copy.csv").write_text("\r\n".join(";".join(line.split(",")[::-1]) for line in [header, *rows[::-1]]))
     shutil.rmtree("cache")
     assert begin_with(Own(data=Path("copy.csv"), budget=BUDGET)).hash == experiment.hash
     assert len([*ledger.releases()]) == 1
 
 
 def test_photos_are_released_once_for_swarms_with_other_classes() -> None:
-    own = Own(data=write_photos(Path("p")), budget=BUDGET)
-    assert "amber" in begin_with(own, ["amber"]).recipe.classes
-    assert epsilon_after(shutil.copytree(own.data, Path("copy"))) == 8
+    member_data = Own(data=write_photos(Path("p")), budget=BUDGET)
+    assert "amber" in begin_with(member_data, ["amber"]).recipe.classes
+    assert epsilon_after_release(shutil.copytree(member_data.data, Path("copy"))) == 8
     assert len([*ledger.releases()]) == 1
 
 
-def test_another_release_needs_its_total_to_be_allowed() -> None:
-    assert epsilon_after(write_patients("t.csv")) == epsilon_after(write_patients("others.csv", seed=1)) == 8
+def test_second_release_requires_sufficient_total_epsilon() -> None:
+    assert (
+        epsilon_after_release(write_patients("t.csv"))
+        == epsilon_after_release(write_patients("others.csv", seed=1))
+        == 8
+    )
     Path("narrow.csv").write_text("\n".join(line.partition(",")[2] for line in Path("t.csv").read_text().splitlines()))
-    part = write_patients("part.csv", 100)
-    narrow = Path("narrow.csv")
+    fewer_rows = write_patients("part.csv", 100)
+    fewer_columns = Path("narrow.csv")
     copy = write_patients("copy.csv")
-    for given in ((part,), (narrow,), (part, Budget(8, total=12)), (copy, BUDGET, "ward"), (copy, Budget(2))):
+    for arguments in (
+        (fewer_rows,),
+        (fewer_columns,),
+        (fewer_rows, Budget(8, total=12)),
+        (copy, BUDGET, "ward"),
+        (copy, Budget(2)),
+    ):
         with pytest.raises(DataError, match=r"epsilon 8 is spent.*add --epsilon \d --total-epsilon (12\.2|8\.4\d)$"):
-            epsilon_after(*given)
-    assert epsilon_after(part, Budget(8, total=12.2)) == epsilon_after(Path("t.csv")) == 12.2
+            epsilon_after_release(*arguments)
+    assert epsilon_after_release(fewer_rows, Budget(8, total=12.2)) == epsilon_after_release(Path("t.csv")) == 12.2
 
 
-def test_a_later_export_with_other_rows_and_columns_is_noticed() -> None:
-    epsilon_after(write_patients("t.csv"))
+def test_ledger_detects_export_with_other_rows_and_columns() -> None:
+    epsilon_after_release(write_patients("t.csv"))
     lines = write_patients("later.csv", 700).read_text().splitlines()
     Path("later.csv").write_text("\n".join(line.rpartition(",")[0] for line in lines))
     with pytest.raises(DataError, match="--total-epsilon"):
-        epsilon_after(Path("later.csv"), label="ward")
+        epsilon_after_release(Path("later.csv"), label="ward")
 
 
-def test_a_later_run_without_privacy_says_so() -> None:
-    said = []
-    epsilon_after(write_patients("t.csv"))
-    begin_with(Own(data=Path("t.csv"), say=said.append))
-    assert "is not private" in said[-1]
+def test_non_private_run_on_released_data_warns() -> None:
+    messages = []
+    epsilon_after_release(write_patients("t.csv"))
+    begin_with(Own(data=Path("t.csv"), say=messages.append))
+    assert "is not private" in messages[-1]
 
 
-def test_a_single_row_gives_no_public_name() -> None:
+def test_class_or_column_name_from_single_row_is_refused() -> None:
     with pytest.raises(DataError, match="fewer than 5 samples: rabies"):
-        epsilon_after(write_patients("t.csv", more="30,39,north,2026-01-10,rabies"))
+        epsilon_after_release(write_patients("t.csv", extra_rows="30,39,north,2026-01-10,rabies"))
     rows = (f"P{n},1961-04-{10 + n % 9},{'FM'[n % 2]},{('ill', 'well')[n % 3 > 0]}" for n in range(60))
     Path("bare.csv").write_text("\n".join(["Eve,1950-01-02,X,ill", *rows]))
     with pytest.raises(DataError, match="look like a row's values"):
-        epsilon_after(Path("bare.csv"), label="4")
+        epsilon_after_release(Path("bare.csv"), label="4")
     assert not [*ledger.releases()]
 
 
 @pytest.mark.parametrize("cell", ["", "7", "2026-03-01", "yes"])
-def test_a_single_cell_gives_a_column_no_type(cell: str) -> None:
-    head, first, *rest = write_patients("t.csv").read_text().splitlines()
-    Path("t.csv").write_text("\n".join([f"{head},died", f"{first},{cell}", *(f"{row}," for row in rest)]))
+def test_column_with_single_value_is_not_published(cell: str) -> None:
+    header, first, *rest = write_patients("t.csv").read_text().splitlines()
+    Path("t.csv").write_text("\n".join([f"{header},died", f"{first},{cell}", *(f"{row}," for row in rest)]))
     assert b"died" not in begin_with(Own(data=Path("t.csv"), budget=BUDGET)).canonical()
 
 
-def test_one_photo_in_common_is_noticed() -> None:
-    epsilon_after(write_photos(Path("p")))
+def test_ledger_detects_overlap_of_one_photo() -> None:
+    epsilon_after_release(write_photos(Path("p")))
     shutil.copy("p/red/0-0.jpg", write_photos(Path("q"), seed=1) / "blue")
     with pytest.raises(DataError, match="--total-epsilon"):
-        epsilon_after(Path("q"))
+        epsilon_after_release(Path("q"))
 
 
-def test_nothing_is_released_without_a_sound_ledger(monkeypatch: pytest.MonkeyPatch) -> None:
-    epsilon_after(write_photos(Path("p")))
+def test_release_is_refused_if_ledger_is_damaged_or_unwritable(monkeypatch: pytest.MonkeyPatch) -> None:
+    epsilon_after_release(write_photos(Path("p")))
     (file,) = ledger.ledger_folder().glob("*.release")
     assert is_private(file)
     file.write_bytes(file.read_bytes()[:100])
     with pytest.raises(DataError, match="budget is unknown"):
-        epsilon_after(Path("p"))
+        epsilon_after_release(Path("p"))
     monkeypatch.setenv("XDG_STATE_HOME", str(file))
     with pytest.raises(DataError, match="nothing is released"):
-        epsilon_after(Path("p"))
+        epsilon_after_release(Path("p"))
 
 
 @pytest.mark.parametrize(
@@ -134,28 +144,28 @@ def test_nothing_is_released_without_a_sound_ledger(monkeypatch: pytest.MonkeyPa
 )
 def test_few_samples_get_a_warning_before_the_release(kind: str, count: int, epsilon: float, warnings: int) -> None:
     path = write_photos(Path("p"), count=count) if kind == "photos" else write_patients("t.csv", count)
-    said = []
-    begin_with(Own(data=path, budget=Budget(epsilon), say=lambda line: said.append((line, [*ledger.releases()]))))
-    assert [made for line, made in said if "points of accuracy" in line] == [[]] * warnings
+    messages = []
+    begin_with(Own(data=path, budget=Budget(epsilon), say=lambda line: messages.append((line, [*ledger.releases()]))))
+    assert [releases for line, releases in messages if "points of accuracy" in line] == [[]] * warnings
 
 
-def test_one_bad_member_does_not_decide_the_head() -> None:
+def test_head_from_sums_resists_one_dishonest_member() -> None:
     experiment = begin_with(Own(data=write_photos(Path("p"))))
     model = model_of(experiment)
     recipe = experiment.recipe
     means = np.eye(3, 24, dtype="<f4")
     labels = np.arange(3, dtype="<u2")
-    honest = [means[n].tobytes() + labels[n].tobytes() for n in range(3)]
-    false = (60 * means).tobytes() + np.roll(labels, 1).tobytes()
-    good = head_from_sums(model, recipe, model.init(0), [*honest, false], 4)
-    assert model.evaluate(good, means.reshape(3, *recipe.shape), labels).accuracy == 1
-    assert head_from_sums(model, recipe, good, honest, 4) is None, "an accurate trained head is kept"
-    assert head_from_sums(model, recipe, -good, [*honest, b"x"], 4) is not None
-    assert head_from_sums(model, recipe, good, [false], 2) is None
+    honest_sums = [means[n].tobytes() + labels[n].tobytes() for n in range(3)]
+    forged_sums = (60 * means).tobytes() + np.roll(labels, 1).tobytes()
+    accurate_head = head_from_sums(model, recipe, model.init(0), [*honest_sums, forged_sums], 4)
+    assert model.evaluate(accurate_head, means.reshape(3, *recipe.shape), labels).accuracy == 1
+    assert head_from_sums(model, recipe, accurate_head, honest_sums, 4) is None, "an accurate trained head is kept"
+    assert head_from_sums(model, recipe, -accurate_head, [*honest_sums, b"x"], 4) is not None
+    assert head_from_sums(model, recipe, accurate_head, [forged_sums], 2) is None
 
 
-def test_a_member_has_one_parcel_of_sums() -> None:
+def test_class_sums_count_once_per_member() -> None:
     shared = SharedSamples([b"ours", b"first", b"second"], 0, is_private=True)
-    for peer, parcel in ((b"a", b"first"), (b"a", b"second"), (b"b", b"ours"), (b"banned", b"first")):
-        shared.on_list(peer, SharedList((), digest_of(parcel)), 0.0)
+    for peer, payload in ((b"a", b"first"), (b"a", b"second"), (b"b", b"ours"), (b"banned", b"first")):
+        shared.on_list(peer, SharedList((), digest_of(payload)), 0.0)
     assert sorted(shared.class_sums([b"a", b"b"])) == [b"ours", b"second"]
