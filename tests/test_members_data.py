@@ -1,4 +1,4 @@
-"""Somebody's own data in the form that their swarm shares."""
+"""Tests of converting a member's own data to the classes and input format of its swarm."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def images(*classes: str, count: int = 10, side: int = 8, channels: int = 3) -> Own:
-    """So many grey images of each class, all different."""
+    """Return `count` random images of each class."""
     pixels = np.random.default_rng(len(classes)).integers(0, 255, (count * len(classes), side, side, channels))
     return Own(data=(pixels.astype(np.uint8), np.repeat(classes, count)))
 
@@ -30,16 +30,16 @@ def swarm() -> Experiment:
 
 
 def test_what_members_are_told_is_a_form(swarm: Experiment) -> None:
-    """No path, no number of samples, no file: nothing that could be fetched."""
+    """Other members must learn nothing with which they could fetch the data."""
     sent = from_canonical(swarm.canonical())
-    assert sent.recipe.classes == ("cat", "dog", "fox"), "Dogs are dogs"
+    assert sent.recipe.classes == ("cat", "dog", "fox"), "'Dogs' is matched to 'dog'"
     assert (sent.recipe.files, sent.recipe.train_samples, sent.recipe.test_samples) == ((), 1, 1)
     assert b"cache" not in swarm.canonical()
     assert sent.hash == swarm.hash
 
 
 def test_other_sizes_and_colours_are_converted(swarm: Experiment) -> None:
-    """A phone's pictures and a scanner's grey ones meet in the first member's form."""
+    """Larger, grey images are converted to the size and colours of the first member's images."""
     prepared = in_form(images("Foxes", "wolf", side=20, channels=1), swarm.recipe)
     dataset = load_dataset(swarm.recipe, str(prepared.folder))
     assert dataset.train_images.shape[1:] == (8, 8, 3) and dataset.is_own
@@ -55,7 +55,7 @@ def test_the_first_member_s_own_data_are_not_prepared_twice(swarm: Experiment, t
 
 
 def test_three_pictures_are_enough(swarm: Experiment) -> None:
-    """One of them is held out; a single one cannot be both."""
+    """One picture is held out. A single picture cannot serve for both training and testing."""
     dataset = load_dataset(swarm.recipe, str(in_form(images("fox", count=3), swarm.recipe).folder))
     assert sorted([len(dataset.train_labels), len(dataset.test_labels)]) == [1, 2]
     with pytest.raises(DataError, match="only one sample"):
@@ -63,7 +63,7 @@ def test_three_pictures_are_enough(swarm: Experiment) -> None:
 
 
 def test_nobody_guesses_what_a_name_means(swarm: Experiment) -> None:
-    """Where nobody can be asked, the error says how to answer."""
+    """Without an interactive user, the error names the option that maps the class."""
     with pytest.raises(DataError, match=r'is your class foxy what this swarm calls fox.*--as "foxy=fox"'):
         in_form(images("foxy"), swarm.recipe)
     with pytest.raises(DataError, match="no class that this swarm has; yours: wolf; the swarm's: cat, dog, fox"):
@@ -71,7 +71,7 @@ def test_nobody_guesses_what_a_name_means(swarm: Experiment) -> None:
 
 
 def test_a_table_finds_the_form_s_columns(tmp_path: Path) -> None:
-    """By name, whatever their order; the range is the first member's."""
+    """The order of the columns does not matter, and values are scaled by the first member's range."""
     (tmp_path / "a.csv").write_text(
         "size,colour,kind\n" + "".join(f"{n},{'rg'[n % 2]},{'ab'[n % 2]}\n" for n in range(40))
     )
@@ -86,19 +86,21 @@ def test_a_table_finds_the_form_s_columns(tmp_path: Path) -> None:
 
 
 def test_what_was_trained_on_is_never_held_out_later(swarm: Experiment) -> None:
-    """Members add pictures and start again: else the model would be tested on what it has learnt by heart."""
+    """Members add pictures and restart. The model must not then be tested on samples that it has memorised."""
     pixels = np.random.default_rng(1).integers(0, 255, (90, 8, 8, 3)).astype(np.uint8)
-    seen = []
+    train_sets = []
+    test_sets = []
     for count in (60, 90):
         own = Own(data=(pixels[:count], ["cat"] * count))
         dataset = load_dataset(swarm.recipe, str(in_form(own, swarm.recipe).folder))
-        seen.append(({image.tobytes() for image in dataset.train_images}, {i.tobytes() for i in dataset.test_images}))
-    assert not seen[0][0] & seen[1][1]
-    assert 5 < len(seen[0][1]) < len(seen[1][1]) < 30
+        train_sets.append({image.tobytes() for image in dataset.train_images})
+        test_sets.append({image.tobytes() for image in dataset.test_images})
+    assert not train_sets[0] & test_sets[1]
+    assert 5 < len(test_sets[0]) < len(test_sets[1]) < 30
 
 
 def test_others_see_no_word_that_tells_of_single_rows(tmp_path: Path) -> None:
-    """A column of remarks is no category, though some are repeated; a rare word of a category is left out too."""
+    """A column of remarks is dropped even if some remarks repeat, and so is a rare value of a categorical column."""
     rows = []
     for n in range(60):
         colour = "rg"[n % 2]
@@ -110,7 +112,7 @@ def test_others_see_no_word_that_tells_of_single_rows(tmp_path: Path) -> None:
 
 
 def test_another_unit_is_named(tmp_path: Path) -> None:
-    """Else a clinic that measures in mg/dl would teach everybody nonsense."""
+    """Otherwise a clinic that measures in mg/dl would corrupt the common model unnoticed."""
     for name, factor in (("a", 1), ("b", 39)):
         rows = "".join(f"{n % 9 * factor + 2 * factor},{'ab'[n % 2]}\n" for n in range(60))
         (tmp_path / f"{name}.csv").write_text(f"cholesterol,kind\n{rows}")
@@ -122,7 +124,7 @@ def test_another_unit_is_named(tmp_path: Path) -> None:
 
 
 def test_what_is_shared_has_something_of_every_class(swarm: Experiment) -> None:
-    """1 % of ten pictures is none, and helps nobody."""
+    """The count is rounded up, since 1 % of ten pictures would be none."""
     dataset = load_dataset(swarm.recipe, swarm.node.data_dir)
     shared, count = parcel(dataset, 0.01)
     assert count == 2 and len(shared) == 2 * (8 * 8 * 3 + 2)
@@ -135,7 +137,7 @@ def test_one_class_alone_is_no_swarm() -> None:
 
 
 def test_only_a_run_without_a_given_time_ends_early(swarm: Experiment, tmp_path: Path) -> None:
-    """One that an earlier version has stored keeps its hash, and so can be resumed by the same command."""
+    """An experiment that an earlier version has stored keeps its hash, and so can be resumed by the same command."""
     timed = begin_with(images("cat", "dog"), ["fox", "Dogs"], "10 min")
     assert from_canonical(swarm.canonical()).train.early_stop_after_s == 120
     assert b"early_stop" not in timed.canonical()

@@ -1,6 +1,6 @@
 """Keeps a saved experiment up to date with the folder or table that it was made for.
 
-Such an experiment names a prepared copy in the cache, and that copy notes its origin.
+Such an experiment names a prepared copy in the cache, and that copy records its source.
 """
 
 from __future__ import annotations
@@ -30,11 +30,20 @@ from gossip.spec.own_data import ORIGIN, Origin, open_prepared, preparation_of
 def with_current_data(
     experiment: Experiment, say: Callable[[str], object], report: Report = lambda done, total: None
 ) -> Experiment:
-    """The experiment on its data as they are now, prepared again if they have changed. Raises GossipError.
+    """Return the experiment with its current data, which are prepared again if they have changed.
 
-    A run's spec.toml has its own copy of the recipe, and keeps the data of that run. say: gets lines for the user.
+    A run's spec.toml has its own copy of the recipe, and keeps the data of that run.
+
+    Args:
+        experiment: The saved experiment.
+        say: Receives messages for the user.
+        report: Receives the progress of the preparation.
+
+    Raises:
+        GossipError: If the changed data cannot be prepared.
     """
-    recipe, folder = experiment.recipe, Path(experiment.data.recipe).parent
+    recipe = experiment.recipe
+    folder = Path(experiment.data.recipe).parent
     if (origin := _origin_in(folder)) is None:
         if note := note_on_kept_data(recipe):
             say(note)
@@ -68,15 +77,18 @@ def with_current_data(
 
 
 def lacks_origin(experiment: Experiment) -> bool:
-    """Whether it names a copy in the cache that cannot be compared with its data, as those of earlier versions."""
+    """Return whether the experiment uses a cached copy that does not record its source, as in earlier versions."""
     folder = Path(experiment.data.recipe).parent
     return folder.parent == cache_folder().resolve() and _origin_in(folder) is None
 
 
 def note_on_kept_data(recipe: Recipe) -> str:
-    """A line for the user where a run's data have changed since they were prepared on this machine; else ""."""
+    """Return a message for the user if a run's data have changed since they were prepared here, or else ""."""
     origin = _origin_in(cache_of(recipe))
-    if origin is None or not (path := Path(os.fsdecode(origin.path))).exists() or _is_unchanged(origin):
+    if origin is None:
+        return ""
+    path = Path(os.fsdecode(origin.path))
+    if not path.exists() or _is_unchanged(origin):
         return ""
     return (
         f"files of {path} have changed, but a run keeps the data that it began with; to train on them as they are "

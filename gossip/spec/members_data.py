@@ -1,7 +1,8 @@
-"""Swarms whose members train on data of their own, which stay where they are.
+"""Prepares the data for swarms in which each member trains on local data that stay on its machine.
 
-What members share is a form: a recipe of the format "own", with classes, image size and colours, or a table's columns
-and their scales. The first member's data decide it. Everybody's are brought into it, each on their own machine.
+Members share only a description of the inputs, called the form: a recipe of the format "own", with the classes, and
+the image size and colours or a table's columns and scales. The first member's data define the form (`begin_with`).
+Every other member converts its data to it locally (`in_form`).
 """
 
 from __future__ import annotations
@@ -58,17 +59,18 @@ from gossip.spec.private_data import check_public_names, no_private_method, synt
 from gossip.spec.units import seconds_of
 
 FORM = "form.toml"  # the shared form, beside the first member's prepared data
-TIME = "10 min"  # that such a run takes at most, unless told otherwise
-JOIN_TIME = "2 min"  # that latecomers have before it may end early; by then the learning rate has reached its peak
-ASKED_MOST = 5  # classes that the swarm does not seem to have; more are another kind of data
+TIME = "10 min"  # the longest that a run takes, unless the user sets a time
+JOIN_TIME = "2 min"  # no early stop before this, so that others can join; the learning rate has peaked by then
+ASKED_MOST = 5  # ask about at most this many unmatched labels; more suggest unrelated data
 SAMPLES = 10**12  # never reached: the time ends the run
-# With a constant column. Divided by the first table's own deviation, the others' features are so large that the model
-# stays at chance. Smaller inputs need larger weights, hence less decay.
-OPEN_STD, OPEN_DECAY_DIVISOR = (1.0,), 4
+# Used if the first table has a constant column. Dividing by its deviation would make other members' features so large
+# that the model stays at chance. The smaller inputs need larger weights, hence less weight decay.
+OPEN_STD = (1.0,)
+OPEN_DECAY_DIVISOR = 4
 GUESSED = "taken as public, and guessed from your data (--schema avoids that):"
 
 Ask = Callable[[str, str, Sequence[str]], str]
-"""Called with a label, the swarm's class that it may be or "", and all classes. Returns the right one, "" for none."""
+"""Asks the user for a label's class. Takes the label, a suggestion or "", and all classes. Returns "" for none."""
 
 
 def _quiet(*told: object) -> None:
@@ -77,38 +79,38 @@ def _quiet(*told: object) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Own:
-    """A member's data, and what is known about them. data: a path, or images (or rows) and labels as arrays."""
+    """A member's own data, and the options for reading them. `data` is a path, or (images or rows, labels)."""
 
     data: Path | tuple[Any, Any]
-    label: str = ""  # the table's column with the classes; "" for that of the form
+    label: str = ""  # the table's column with the classes; "" for the swarm's label column
     answers: Mapping[str, str] = field(default_factory=dict)  # the swarm's class for a label, "" for none of them
-    known: Mapping[str, str] = field(default_factory=dict)  # the same from an earlier start; labels may be gone
+    known: Mapping[str, str] = field(default_factory=dict)  # an earlier start's answers; may name absent labels
     anew: str = ""  # for the first member after a restart: the command that begins a new swarm with these data
-    ask: Ask | None = None  # None where nobody is there to answer
+    ask: Ask | None = None  # None if the session is not interactive
     report: Report = _quiet
-    backbone: str = ""  # the wish for `choose`; a joiner's must be what its swarm has
-    say: Callable[[str], object] = _quiet  # which backbone was chosen, and how long its features will take
-    budget: Budget | None = None  # with one, synthetic samples are prepared in place of the real ones
+    backbone: str = ""  # the value of --backbone; when joining, it must match the swarm's
+    say: Callable[[str], object] = _quiet  # receives messages for the user, such as the chosen backbone
+    budget: Budget | None = None  # if set, synthetic samples are prepared in place of the real ones
     reading: ReadOptions = INFER  # --schema and --group
 
     @property
     def short_name(self) -> str:
-        """For folders on this machine."""
+        """The name used for folders on this machine."""
         return name_of(Path(self.path)) if self.path else "images"
 
     @property
     def name(self) -> str:
-        """For errors."""
+        """The name used in error messages."""
         return str(self.data) if isinstance(self.data, Path) else "the data"
 
     @property
     def path(self) -> str:
-        """Absolute; "" for data in memory."""
+        """The absolute path, or "" for data in memory."""
         return str(self.data.expanduser().resolve()) if isinstance(self.data, Path) else ""
 
     @property
     def remedy(self) -> str:
-        """The end of an error about data that do not fit the swarm; "" unless this member can begin another."""
+        """Advice to append to an error about mismatched data, or "" unless this member can found a new swarm."""
         return self.anew and f". For a new run: {self.anew}"
 
     @property
@@ -123,7 +125,7 @@ class Own:
 
         Args:
             label: The label column, unless this member has named one.
-            classes: As for `open_source`.
+            classes: The classes that are known in advance.
             columns: The swarm's features.
             announce: Whether to `say` which guesses about private data are treated as public.
 
@@ -170,18 +172,28 @@ def check_before_joining(own: Own) -> None:
 
 
 def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: Mapping[str, Any] = {}) -> Experiment:
-    """An experiment for a swarm that begins with these data. Its [node] section has them, prepared.
+    """Create the experiment of a new swarm from its first member's data.
 
-    classes: that other members may bring. time: how long it takes; "" for until the model stops improving, after
-    JOIN_TIME at the earliest and TIME at the latest, or sooner with a backbone. changes: as for `load`.
-    Raises GossipError.
+    Args:
+        own: The first member's data.
+        classes: Further classes that other members may have.
+        time: The duration of the run. With "", it ends when the model stops improving: after `JOIN_TIME` at the
+            earliest and `TIME` at the latest, or sooner with a backbone.
+        changes: Overrides of the experiment's settings.
+
+    Returns:
+        The experiment. Its [node] section points to the prepared data.
+
+    Raises:
+        GossipError: If the data or the settings cannot be used.
     """
     if time and own.budget:
-        seconds_of(time)  # a typing error must not cost a release
+        seconds_of(time)  # validate first, so that a typo does not spend privacy budget
     backbone, changes = backbone_among(changes, own.backbone)
     prepared = first_data(replace(own, backbone=backbone), classes)
-    name = prepared.kind if own.path else own.short_name  # members must not see a file's
-    recipe, columns = prepared.recipe, manifest_in(prepared.folder).columns
+    name = prepared.kind if own.path else own.short_name  # members must not see the file's name
+    recipe = prepared.recipe
+    columns = manifest_in(prepared.folder).columns
     form = Recipe(
         name=f"{name}-{recipe.name.rpartition('-')[2]}",
         format="float-own" if recipe.dtype == "float32" else "own",
@@ -189,7 +201,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
         classes=recipe.classes,
         mean=recipe.mean,
         std=OPEN_STD if has_open_scale(columns) else recipe.std,
-        train_samples=1,  # what each member has is no business of the others
+        train_samples=1,  # placeholders, which hide the size of this member's data
         test_samples=1,
         columns=columns or UNSET,
         label=prepared.label or UNSET,
@@ -211,14 +223,22 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
 
 
 def first_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
-    """The data that decide a swarm's form, prepared. classes: that other members may bring. Raises GossipError."""
+    """Prepare the data of a swarm's first member, which define its form.
+
+    Args:
+        own: The first member's data.
+        classes: Further classes that other members may have.
+
+    Raises:
+        GossipError: If the data cannot be read or released, or there is only one class.
+    """
     opened, mark = own.open("", classes, announce=True)
     schema = own.reading.schema
     if schema:
         classes = [*schema.classes, *further_classes(classes, schema.classes)]
     names = {label: label for label in (schema or opened).classes}
     source = opened
-    if own.budget and not schema:  # the declared spelling is published, since a label's may be a single sample's
+    if own.budget and not schema:  # publish the declared spelling, since the data's could identify a sample
         names = _public_class_names(opened.classes, classes)
         source = replace(opened, items=[item._replace(label=names[item.label]) for item in opened.items])
     extra_classes = classes if own.budget or schema else further_classes(classes, source.classes)
@@ -260,9 +280,15 @@ def _choose_features(own: Own, source: Source) -> tuple[Source, bytes]:
 
 
 def in_form(own: Own, recipe: Recipe) -> Prepared:
-    """A member's data in the form of its swarm, prepared in this machine's cache. Raises DataError.
+    """Convert a member's data to the swarm's classes and input format, and prepare them in this machine's cache.
 
-    recipe: of the format "own". A folder that is prepared already is used as it is.
+    Args:
+        own: The member's data. A folder that is already prepared is used as it is.
+        recipe: The swarm's recipe, of the format "own".
+
+    Raises:
+        DataError: If the data do not fit the recipe.
+        SpecError: If the member asks for another backbone than the swarm's.
     """
     _refuse_other_backbone(own, recipe)
     if isinstance(own.data, Path) and is_prepared(own.data) and not own.budget:
@@ -274,7 +300,8 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     known = {label: own.known[label] for label in labels if label in own.known}
     names = _meant(replace(own, answers={**known, **own.answers}), labels, recipe)
     beyond = [f"class {label}" for label, name in names.items() if not name and not same_class(label, [*own.answers])]
-    beyond += beyond_form(source, recipe) if own.anew and recipe.columns and not own.budget else []
+    if own.anew and recipe.columns and not own.budget:
+        beyond += beyond_form(source, recipe)
     converted = _convert_source(own, source, recipe, names)
     height, width, channels = recipe.shape
     options = ImageOptions((height, width), channels == 1, recipe.fit, normalisation=(recipe.mean, recipe.std))
@@ -338,11 +365,12 @@ def _convert_source(own: Own, source: Source, recipe: Recipe, names: Mapping[str
 
 
 def _refuse_other_backbone(own: Own, recipe: Recipe) -> None:
-    """Features of different backbones have nothing in common. Raises SpecError."""
+    """Raise SpecError if the member asks for another backbone than the swarm's, as their features are incompatible."""
     if not own.backbone:
         return
     wished = wished_backbone(own.backbone)
-    mine, theirs = wished.name if wished else NONE, recipe.backbone or NONE
+    mine = wished.name if wished else NONE
+    theirs = recipe.backbone or NONE
     if mine != theirs:
         raise SpecError(
             f"--backbone {own.backbone}: this swarm's backbone is {theirs}, not {mine}, and all members must have the "
@@ -351,9 +379,17 @@ def _refuse_other_backbone(own: Own, recipe: Recipe) -> None:
 
 
 def parcel(dataset: Dataset, share: float) -> tuple[bytes, int]:
-    """This part of a member's samples to train on, as in a chunk, and their number: some of every class.
+    """Serialise the training samples that a member shares with the others. A restart selects the same samples.
 
-    The same after a restart. b"" for a share of 0. Raises DataError where that is more than members take.
+    Args:
+        dataset: The member's data.
+        share: The fraction of each class to select, rounded up.
+
+    Returns:
+        The samples in the format of a chunk (b"" for a share of 0), and their number.
+
+    Raises:
+        DataError: If the samples are larger than members accept.
     """
     labels = dataset.train_labels
     picked: list[int] = []
@@ -370,14 +406,14 @@ def parcel(dataset: Dataset, share: float) -> tuple[bytes, int]:
 
 
 def counted(prepared: Prepared) -> dict[str, int]:
-    """How many samples there are of each class that occurs, held-out ones among them."""
+    """Return the number of samples, including held-out samples, of each class that occurs."""
     manifest = manifest_in(prepared.folder)
     counts = zip(manifest.classes, *manifest.counts.values(), strict=True)
     return {name: sum(of_parts) for name, *of_parts in counts if any(of_parts)}
 
 
 def _meant(own: Own, labels: Sequence[str], recipe: Recipe) -> Mapping[str, str]:
-    """The swarm's class for each label, "" for none. Asks where that is not certain. Raises DataError."""
+    """Map each label to the swarm's class, or to "" for none. Asks the user if in doubt, or raises DataError."""
     found = meant(labels, recipe.classes, own.answers)
     open_questions = [label for label, name in found.names.items() if not name and label not in own.answers]
     if own.ask is not None and (found.unsure or len(open_questions) <= ASKED_MOST):
@@ -409,7 +445,10 @@ def _prepared(
     *,
     is_founder: bool,
 ) -> Prepared:
-    """Prepare the data, or synthetic samples of them. original: the data as opened, and the class for each label."""
+    """Prepare the data, or with a privacy budget their synthetic samples.
+
+    `original` holds the data as they were opened, and the swarm's class for each of their labels.
+    """
 
     def prepare(real: Source, more: bytes = b"") -> Prepared:
         work = Preparation(real, own.short_name, mark + more, options, classes=classes)

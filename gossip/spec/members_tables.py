@@ -1,4 +1,8 @@
-"""A member's table in the columns of its swarm: which words the others may see, and what a joiner's rows lose."""
+"""Encodes a member's table with the swarm's columns, and reports the values that the encoding loses.
+
+All members see the swarm's recipe, which lists the category values ("words") of the first member's table. So this
+module also removes the words that could identify a row.
+"""
 
 from __future__ import annotations
 
@@ -33,25 +37,29 @@ from gossip.data.sources.units import conversion_factor
 from gossip.errors import DataError
 from gossip.util.column_format import ColumnFormat
 
-KNOWN_FROM = 5  # rows that have a word, before others may see it
-CATEGORY_FROM = 0.8  # of a column's rows have such words
-# The share of a joiner's rows, and their least number, that are reported if far outside the range. Fewer are the
+KNOWN_FROM = 5  # a word is shown to other members only if this many rows have it
+CATEGORY_FROM = 0.8  # a column is kept only if such frequent words cover this share of its rows
+# Values far outside the swarm's range are reported if they reach both this share and this number of rows. Fewer are the
 # outliers that any table has, and they are kept as they are.
-FAR_SHARE, FAR_LEAST = 0.02, 3
-# In a swarm that keeps 256 levels: numbers this many widths outside the range are reported if this share of rows is.
-CUT_BEYOND, CUT_SHARE = 0.1, 0.05
+FAR_SHARE = 0.02
+FAR_LEAST = 3
+# Swarms that store features as uint8 clip them. This is reported if enough values are clearly outside the range.
+CUT_BEYOND = 0.1  # how far outside, as a fraction of the range's width
+CUT_SHARE = 0.05  # the share of rows
 UNLIKE = "columns unlike the swarm's; in another unit, or in other words?"
-COLUMNS_BYTES_MAX = 40_000  # with the features of constant columns: the form must fit into the experiment
-# Of a column that was constant: the spread that one of its features needs. 0.16 was learnt, 0.04 was not.
+COLUMNS_BYTES_MAX = 40_000  # limits the features added for constant columns, so the recipe fits into the experiment
+# A column that was constant in the first table needs this spread in one feature. Models learnt from 0.16, but not 0.04.
 LEARNT_FROM = 0.1
 
 
 def without_rare_words(source: Source) -> Source:
-    """A table without columns whose words would tell the other members something about single rows.
+    """Return the table without the words and columns that could reveal single rows to other members.
 
-    Words are a part of the form. So only those stay that some rows share, and only of columns that hold few others:
-    remarks and addresses are left out. Constant columns get features for the values that other members may have.
-    Ranges are rounded. Raises DataError where nothing is left.
+    A word is kept only if several rows share it, and a column only if such words fill most of it. This drops remarks
+    and addresses. Constant columns get features for the values that other members may have. Ranges are rounded.
+
+    Raises:
+        DataError: If no column is left.
     """
     assert source.cells is not None
     cells = source.cells()
@@ -61,7 +69,8 @@ def without_rare_words(source: Source) -> Source:
     table = of_new_rows(names, cells, "the table", source.fields, row_by_row=True)
     counts = dict(zip(names, np.count_nonzero(table == 1, axis=0).tolist(), strict=True))
     words = [name for name in names if is_word(name, names)]
-    rare, share_of = {name for name in words if counts[name] < KNOWN_FROM}, defaultdict[str, float](float)
+    rare = {name for name in words if counts[name] < KNOWN_FROM}
+    share_of = defaultdict[str, float](float)
     for name in words:
         share_of[source_of(name, names)] += 0 if name in rare else counts[name] / len(table)
     private = {title for title, share in share_of.items() if share < CATEGORY_FROM}
@@ -76,7 +85,7 @@ def without_rare_words(source: Source) -> Source:
 
 
 def report_rare_words(source: Source, columns: Sequence[Column]) -> None:
-    """Add the words of a table that these features do not encode to its oddities."""
+    """Add a warning to the source about the words that `columns` do not encode."""
     assert source.cells is not None
     names = [name for name, _, _ in columns]
     for title, texts in source.cells().items():
@@ -84,7 +93,7 @@ def report_rare_words(source: Source, columns: Sequence[Column]) -> None:
 
 
 def _rounded(column: Column) -> Column:
-    """Widened to a round step of up to a fifth of the range, so that its ends are no single rows' numbers."""
+    """Round a range outwards, in steps of up to a fifth of its width, so that its ends reveal no row's value."""
     name, low, high = column
     if constant_of(low, high) is not None or not 1e-300 < high - low < 1e300:
         return column
@@ -94,6 +103,7 @@ def _rounded(column: Column) -> Column:
 
 
 def _of_constants(columns: Sequence[Column], cells: Mapping[str, Sequence[str]]) -> list[Column]:
+    """Return extra features for the constant columns, or none if they would make the recipe too large."""
     numbers = {name: constant_of(low, high) for name, low, high in columns if name in cells}
     titles = [title for title, number in numbers.items() if number is not None] + unused(columns, cells)
     found = [each for title in titles for each in of_constant(title, cells[title], numbers.get(title))]
@@ -102,13 +112,13 @@ def _of_constants(columns: Sequence[Column], cells: Mapping[str, Sequence[str]])
 
 
 def has_open_scale(columns: Sequence[Column]) -> bool:
-    """Whether a column of numbers is constant, so that other members' features may lie far outside 0 to 1."""
+    """Return whether a numeric column is constant, so that other members' features may lie far outside 0 to 1."""
     names = [name for name, _, _ in columns]
     return any(constant_of(low, high) is not None and not is_word(name, names) for name, low, high in columns)
 
 
 def beyond_form(source: Source, form: Recipe) -> list[str]:
-    """The columns and words that a swarm would learn from if it began with this table, and that this form lacks."""
+    """List the columns and words that the swarm lacks, but would use if it had been founded with this table."""
     try:
         mine = [name for name, _, _ in without_rare_words(replace(source, odd=Oddities())).columns]
     except DataError:
@@ -129,9 +139,9 @@ def cells_of(source: Source, rows: Sequence[int]) -> dict[str, Sequence[str]]:
 def _fields_for(
     source: Source, cells: Mapping[str, Sequence[str]], form: Recipe, *, row_by_row: bool
 ) -> dict[str, Field]:
-    """Combine a table's own fields with the swarm's units and codes.
+    """Combine a table's own fields with the swarm's units and missing-value codes.
 
-    Unless `row_by_row`, the swarm's ranges and date orders settle what the table's cells leave open.
+    Unless `row_by_row`, the swarm's ranges and date orders resolve ambiguous cells.
     """
     assert form.columns
     if row_by_row:
@@ -141,11 +151,12 @@ def _fields_for(
         fields |= {title: field for title, field in source.fields.items() if field.role == "group"}
     formats = {column_format.column: column_format for column_format in form.formats or ()}
     for feature, low, high in form.columns:
-        if (title := find_title(feature, cells)) not in fields or title is None:
+        title = find_title(feature, cells)
+        if title is None or title not in fields:
             continue
         own = source.fields.get(title, Field())
         swarm = formats.get(feature, ColumnFormat(feature))
-        # A guessed code within the swarm's range is a value that is merely unusual here.
+        # A guessed missing-value code within the swarm's range is a value that is merely unusual here.
         codes = [code for code in own.missing if row_by_row or not low <= parse_numbers([code])[0] <= high]
         fields[title] = msgspec.structs.replace(
             fields[title], unit=own.unit or swarm.unit, marks=own.marks or swarm.marks, missing=(*codes, *swarm.missing)
@@ -168,12 +179,12 @@ def _convert_units(cells: dict[str, Sequence[str]], fields: dict[str, Field], fo
 
 
 def rows_in_form(source: Source, rows: Sequence[int], form: Recipe, name: str, options: ReadOptions) -> Inputs:
-    """Encode a table for the swarm's model, and add what it loses to the source's oddities.
+    """Encode a table for the swarm's model, and add warnings about lost values to the source.
 
     Args:
         source: The table.
         rows: The items to encode.
-        form: The swarm's recipe, with its columns.
+        recipe: The swarm's recipe, with its columns.
         name: The table's name in errors.
         options: With a schema or privacy, no row affects how another one is encoded.
 
@@ -188,7 +199,7 @@ def rows_in_form(source: Source, rows: Sequence[int], form: Recipe, name: str, o
     _convert_units(cells, fields, form, name)
     table = of_new_rows(names, cells, name, fields, row_by_row=options.schema is not None)
     odd = source.odd
-    odd.forget_features()  # the form decides them, not this table
+    odd.forget_features()  # the swarm's recipe defines the features, not this table
     for each in differences(form.columns, cells, table, fields):
         if each.kind != "was constant":
             _report(each, len(table), odd)
@@ -196,12 +207,13 @@ def rows_in_form(source: Source, rows: Sequence[int], form: Recipe, name: str, o
         if field.type == "number" and field.role == "feature" and (field.missing or field.marks):
             report_numbers(title, TableColumn(cells[title]), field, odd)
     _report_constant(form.columns, table, odd)
-    unordered = (dated[2] for dated in map(DATED.fullmatch, names) if dated and not dated[3])
-    for title in filter(None, (find_title(each, cells) for each in dict.fromkeys(unordered))):
-        if (
-            not options.schema and (read := dates_of(cells[title])) and not read.is_settled
-        ):  # and the form does not tell their order either
-            odd.add(unsettled_dates(name, read), title)
+    if not options.schema:
+        # Report the date columns whose day/month order follows neither from the recipe nor from the cells.
+        unordered_columns = (match[2] for match in map(DATED.fullmatch, names) if match and not match[3])
+        for title in filter(None, (find_title(column, cells) for column in dict.fromkeys(unordered_columns))):
+            dates = dates_of(cells[title])
+            if dates and not dates.is_settled:
+                odd.add(unsettled_dates(name, dates), title)
     if form.dtype == "uint8":
         _report_cut(form.columns, table, odd)
     odd.add("columns that the swarm does not use, left out", *unused(form.columns, cells))
@@ -209,7 +221,8 @@ def rows_in_form(source: Source, rows: Sequence[int], form: Recipe, name: str, o
 
 
 def _report(found: Difference, rows: int, odd: Oddities) -> None:
-    column, count = found.column, len(found.rows)
+    column = found.column
+    count = len(found.rows)
     if found.kind == "another unit":
         odd.add(UNLIKE, f"{column}: the swarm's are {found.expected}")
     elif found.kind == "other date order":
@@ -231,10 +244,14 @@ def _report(found: Difference, rows: int, odd: Oddities) -> None:
 
 
 def _report_constant(columns: Sequence[Column], table: NDArray[np.float64], odd: Oddities) -> None:
-    """Numbers that lie close together, far from the first table's constant, are alike at all of its scales."""
+    """Warn of columns that were constant in the first table, and whose features barely vary in this table.
+
+    This happens if the values lie close together but far from that constant.
+    """
     names = [name for name, _, _ in columns]
     for (name, low, high), values in zip(columns, table.T, strict=True):
-        if (constant := constant_of(low, high)) is None or is_word(name, names):
+        constant = constant_of(low, high)
+        if constant is None or is_word(name, names):
             continue
         own = [place for place, each in enumerate(names) if source_of(each, names) == name]
         rows = table[np.isfinite(values)][:, own]
@@ -249,7 +266,7 @@ def _report_constant(columns: Sequence[Column], table: NDArray[np.float64], odd:
 
 
 def _report_cut(columns: Sequence[Column], table: NDArray[np.float64], odd: Oddities) -> None:
-    """A swarm that an earlier version began clips every number to its first member's range."""
+    """Warn of clipped values. A swarm founded by an earlier version clips numbers to its first member's range."""
     names = [name for name, _, _ in columns]
     for (name, low, high), values in zip(columns, table.T, strict=True):
         margin = CUT_BEYOND * (high - low)

@@ -1,7 +1,7 @@
-"""An experiment for somebody's own data: prepares it, and suggests a model and how to train it.
+"""Prepares a user's own data, and suggests a model and training settings for them.
 
 The suggestion is a starting point that learns something in minutes on a few cores, written as an experiment file that
-one can keep and change.
+the user can keep and change.
 """
 
 from __future__ import annotations
@@ -39,40 +39,43 @@ from gossip.spec.photos import choose, forecast_of_features, with_backbone
 from gossip.util.atomic_files import write_atomically
 from gossip.util.toml_writing import toml_value
 
-ODD = "odd.txt"
+ODD = "odd.txt"  # warnings about the data, one per line
 SCHEMA = "schema.toml"
 ORIGIN = "origin.json"
-LABEL = "classes are the column "  # begins its first line, for a table
-SAMPLES_LEAST, SAMPLES_MOST = 20_000, 2_000_000  # what the swarm trains on in all
+LABEL = "classes are the column "  # for a table, the first line of the warnings file begins with this
+SAMPLES_LEAST, SAMPLES_MOST = 20_000, 2_000_000  # bounds on the samples that the whole swarm trains on
 TABLE_SAMPLES_LEAST = 100_000  # a second of training; tables are often small (analysis/bench/tables.py)
-# Pictures that each node trains on at least, and up to how many in all. With half as many, in larger batches, nodes
+# Each node trains on a minimum of pictures, up to a cap for the swarm. With half as many, in larger batches, nodes
 # with different classes were 7 points worse. Group normalisation did not help them (analysis/bench/pictures.py).
-PICTURES_PER_NODE_LEAST, PICTURES_LEAST_OF_MANY = 10_000, 100_000
+PICTURES_PER_NODE_LEAST = 10_000
+PICTURES_LEAST_OF_MANY = 100_000
 EPOCHS = 40
-BATCH, BATCH_OF_FEW = 32, 16  # the latter for sets that are seen more than EPOCHS times
+BATCH = 32
+BATCH_OF_FEW = 16  # for data sets that are trained on for more than EPOCHS epochs
 WEIGHT_DECAY = 0.003
-# A weighted class with few rows for each feature is learnt by heart, unless the decay is stronger. With more rows that
+# A weighted class with few rows for each feature is memorised, unless the decay is stronger. With more rows that
 # would only blur the class's boundary (analysis/bench/skewed.py).
-WEIGHT_DECAY_OF_RARE, RARE_ROWS_PER_FEATURE = 0.03, 25
+WEIGHT_DECAY_OF_RARE = 0.03
+RARE_ROWS_PER_FEATURE = 25
 FEW_CLASSES = 10
-# Samples of the smallest class from which weights pay where no class has the majority. With fewer they only add noise:
+# Without a majority class, class weights help only if the smallest class has this many samples. Else they add noise:
 # the glass table loses several points (analysis/bench/tables.py).
 WEIGHTED_WITHOUT_MAJORITY_FROM = 20
 SIDE_OF_TRUNK = 32  # pixels: larger images are halved first
-SIDE_LEAST = 9  # smaller ones cannot be halved twice and then take a 3 by 3 convolution
+SIDE_LEAST = 9  # smaller images cannot be halved twice and then take a 3 by 3 convolution
 
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """A prepared data set on this machine. folder: where it is; is_cached: whether gossip finds it there by itself."""
+    """A data set that is prepared for training, in `folder`. `is_cached` tells whether that is in gossip's cache."""
 
     recipe: Recipe
     folder: Path
     is_table: bool
     is_cached: bool
-    odd: tuple[str, ...] = ()  # what was odd in the data, a line each
-    label: str = ""  # the table's column with the classes, where it was one of numbers and words
-    # Of a member's data: the swarm's class for each label, and the classes, columns and words that its form lacks.
+    odd: tuple[str, ...] = ()  # warnings about the data, one line each
+    label: str = ""  # the label column, if the data are a table of features
+    # Only for a member's data: the swarm's class for each label, and the classes, columns and categories that it lacks.
     same_as: Mapping[str, str] = field(default_factory=dict)
     beyond_form: tuple[str, ...] = ()
 
@@ -83,7 +86,7 @@ class Prepared:
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """What a data set in the cache was prepared from, and how. stamp: of the files at `path`, at that time."""
+    """The source and options from which a cached data set was prepared. `stamp` changes when the source files do."""
 
     path: bytes
     stamp: bytes
@@ -94,7 +97,7 @@ class Origin:
 
 
 def is_prepared(path: Path) -> bool:
-    """Whether a folder holds a prepared data set."""
+    """Return whether a folder holds a prepared data set."""
     return (path / MANIFEST).is_file() and (path / RECIPE).is_file()
 
 
@@ -105,7 +108,7 @@ def refuse_options_for_prepared(folder: Path, reading: ReadOptions) -> None:
 
 
 def open_prepared(folder: Path) -> Prepared:
-    """Raises DataError or SpecError where its recipe or manifest cannot be read."""
+    """Open a prepared data set. Raises DataError or SpecError if its recipe or manifest cannot be read."""
     recipe = read_recipe(folder / RECIPE)
     manifest = manifest_in(folder)
     odd = (folder / ODD).read_text(encoding="utf-8").splitlines() if (folder / ODD).is_file() else []
@@ -123,10 +126,7 @@ def write_file(path: Path, content: bytes, *, durable: bool = False) -> None:
 
 
 class Preparation:
-    """The way from somebody's data to a prepared set: inspect `planned`, then `run`.
-
-    folder: where to write; None for the cache, under a name that changes with the data.
-    """
+    """A job that converts a user's data into a prepared data set. Inspect its plan in `planned`, then call `run`."""
 
     def __init__(
         self,
@@ -138,7 +138,17 @@ class Preparation:
         classes: Sequence[str] = (),
         backbone: str = NONE,
     ) -> None:
-        """mark: differs where the data do. classes: as for `plan`. backbone: the wish for `choose`."""
+        """Plan the preparation.
+
+        Args:
+            source: The opened data.
+            name: The name of the data set.
+            cache_key: Bytes that change whenever the data do.
+            options: The image size, colours and split.
+            folder: Where to write. None means the cache, under a name that changes with the data.
+            classes: The classes of the data set, if they differ from the source's.
+            backbone: The requested backbone, "none", or "" to choose automatically.
+        """
         self.choice = choose(source, backbone)
         if self.choice.backbone is not None:
             source = with_backbone(source, self.choice.backbone)
@@ -147,18 +157,19 @@ class Preparation:
             options = replace(options, size=None, is_grey=None, normalisation=options.normalisation or NORMALISATION)
         self.planned: Plan = plan(source, options, classes)
         told = msgspec.json.encode((mark.hex(), self.planned.shape, options))
-        told += b"float32" * (self.planned.dtype == "float32")  # earlier versions prepared the same table as pixels
+        if self.planned.dtype == "float32":  # earlier versions prepared the same table as pixels
+            told += b"float32"
         self.name = name if folder else f"{name[:50]}-{hashlib.sha256(told).hexdigest()[:8]}"
         self.folder = folder or cache_folder() / self.name
         self._is_cached = folder is None
         self.origin: Origin | None = None
 
     def finished(self) -> Prepared | None:
-        """What an earlier run has left in the cache."""
+        """Return the data set if it is already in the cache, or else None."""
         return open_prepared(self.folder) if self._is_cached and is_prepared(self.folder) else None
 
     def forecast(self) -> str:
-        """What `run` will do and how long that will take, for a person. Raises GossipError."""
+        """Describe to the user what `run` will do and how long it will take. Raises GossipError."""
         planned = self.planned
         if planned.source.photos:
             return forecast_of_features(planned.source)
@@ -170,7 +181,8 @@ class Preparation:
         """Write the data set. Raises DataError."""
         recipe = prepare(self.planned, self.folder, self.name, report)
         source = self.planned.source
-        odd = [f"{LABEL}{source.label}"] * bool(source.label) + source.odd.lines()
+        label_lines = [f"{LABEL}{source.label}"] if source.label else []
+        odd = label_lines + source.odd.lines()
         write_file(self.folder / ODD, "".join(f"{line}\n" for line in odd).encode(errors="replace"))
         if self.origin and source.schema and source.schema.is_complete:
             write_file(self.folder / SCHEMA, source.schema.to_toml().encode(errors="replace"))
@@ -180,7 +192,7 @@ class Preparation:
         return open_prepared(self.folder)
 
     def result(self, say: Callable[[str], object] | None, report: Report) -> Prepared:
-        """The data set from the cache, or else written now. say: gets the forecast then. Raises GossipError."""
+        """Return the cached data set, or else pass the forecast to `say` and prepare it now. Raises GossipError."""
         if found := self.finished():
             return found
         if say:
@@ -196,12 +208,25 @@ def preparation_of(
     backbone: str = NONE,
     reading: ReadOptions = INFER,
 ) -> Preparation:
-    """Of a folder, an archive, a table or an array file. label: as for `open_source`. Raises GossipError."""
+    """Open the data at a path, and plan their preparation.
+
+    Args:
+        path: A folder, an archive, a table or an array file.
+        label: The value of --label, or "" to detect the labels.
+        options: The image size, colours and split.
+        folder: Where to write, or None for the cache.
+        backbone: The requested backbone, "none", or "" to choose automatically.
+        reading: The values of --schema and --group.
+
+    Raises:
+        GossipError: If the data cannot be read with these options.
+    """
     path = path.expanduser()
-    source, stamped = open_source(path, label, (), reading), stamp(path) + reading.cache_key()
+    source = open_source(path, label, (), reading)
+    stamped = stamp(path) + reading.cache_key()
     source = source.as_published() if folder else source
     work = Preparation(source, name_of(path.resolve()), stamped + label.encode(), options, folder, (), backbone)
-    if folder is None:  # any other folder may be published
+    if folder is None:  # a folder outside the cache may be published, so it must not record local paths
         work.origin = Origin(os.fsencode(path.resolve()), stamped, label, options, reading.schema_file, reading.group)
     return work
 
@@ -214,10 +239,18 @@ def experiment_for(
     backbone: str = "",
     reading: ReadOptions = INFER,
 ) -> Experiment:
-    """The experiment that is suggested for a path, or for arrays of images and labels. Raises GossipError.
+    """Prepare the data, and return the suggested experiment. Warns about anything that is left out or guessed.
 
-    labels: with a path, as `label` for `open_source`.
-    backbone: the wish for `choose`, unless the changes have one. Warns of what is left out or guessed.
+    Args:
+        source: A path, or a table, photos or an array in memory.
+        labels: The labels of data in memory. With a path, the value of --label.
+        nodes: The number of nodes that will train.
+        changes: Overrides of the suggested settings.
+        backbone: The requested backbone, unless `changes` names one. "" chooses automatically.
+        reading: The values of --schema and --group.
+
+    Raises:
+        GossipError: If the data or the settings cannot be used.
     """
     backbone, changes = backbone_among(changes, backbone)
     if isinstance(source, Path):
@@ -239,11 +272,11 @@ def experiment_for(
 
 
 def _in_memory(given: Any, labels: Any, reading: ReadOptions) -> tuple[str, Source, bytes]:
-    """(a name, the source, a mark that differs where the data do) of a program's table, photos or array."""
+    """Open a table, photos or an array in memory. Return a name, the source and a cache key."""
     is_like_array = is_frame(given) and labels is not None and np.asarray(given).dtype != object
     if has_named_columns(given) and (not is_like_array or reading != INFER):
         return "table", *from_frame(given, labels, reading)
-    if is_like_array:  # a frame of numbers is read like an array, unless it has groups or codes
+    if is_like_array:  # a frame of numbers is read like an array, unless it has groups or missing-value codes
         with contextlib.suppress(DataError):
             table, key = from_frame(given, labels)
             if table.formats or any(item.group for item in table.items):
@@ -252,13 +285,15 @@ def _in_memory(given: Any, labels: Any, reading: ReadOptions) -> tuple[str, Sour
         return "images", *from_listed(given, labels, "images")
     arrays = from_arrays([(given, labels, None)], "images")
     mark = hashlib.sha256(np.ascontiguousarray(given).tobytes()).digest() + msgspec.json.encode(list(arrays.items))
-    return "images", arrays, mark + msgspec.json.encode(arrays.columns) * is_like_array  # with their names
+    if is_like_array:  # a frame's column names are part of the key
+        mark += msgspec.json.encode(arrays.columns)
+    return "images", arrays, mark
 
 
 def backbone_among(changes: Mapping[str, Any] | None, wish: str) -> tuple[str, dict[str, Any]]:
-    """(the wish for `choose`, the changes without model.backbone).
+    """Return the requested backbone, and the overrides without model.backbone.
 
-    Whoever chooses layers, a model to begin with or augmentations, and no backbone, has pixels in mind.
+    If the user sets layers, an initial model or augmentations, but no backbone, the model is trained on pixels.
     """
     flat = dict(by_dotted_key(changes or {}))
     if "model.backbone" in flat:
@@ -268,12 +303,22 @@ def backbone_among(changes: Mapping[str, Any] | None, wish: str) -> tuple[str, d
 
 
 def like(model: PortableModel) -> ImageOptions:
-    """Images as a trained model wants them; for one with a backbone, only the normalisation counts."""
+    """Return the image options that match a trained model. With a backbone, only the normalisation matters."""
     return ImageOptions(model.shape[:2], model.shape[2] == 1, normalisation=(model.mean, model.std))
 
 
 def suggested(data: Prepared, name: str, nodes: int = 4, init: Path | None = None) -> dict[str, Any]:
-    """The values of an experiment, nested as in its file. init: a model file to go on from. Raises SpecError."""
+    """Return the suggested settings of an experiment, nested as in its file.
+
+    Args:
+        data: The data set to train on.
+        name: The experiment's name.
+        nodes: The number of nodes that will train.
+        init: A model file to fine-tune.
+
+    Raises:
+        SpecError: If the model file cannot be read.
+    """
     recipe = data.recipe
     if data.is_table:
         least = TABLE_SAMPLES_LEAST
@@ -310,7 +355,7 @@ def suggested(data: Prepared, name: str, nodes: int = 4, init: Path | None = Non
 
 
 def _against_skew(data: Prepared) -> dict[str, Any]:
-    """Keys of [train] for skewed classes; none for others."""
+    """Return the [train] settings that counter class imbalance, if there is any."""
     samples = manifest_in(data.folder).counts["train"]
     if not needs_weights(samples):
         return {}
@@ -321,13 +366,13 @@ def _against_skew(data: Prepared) -> dict[str, Any]:
     if data.recipe.backbone:  # a head's decay is strong already
         return {"class_weights": "balanced"}
     is_rare = has_majority and data.is_table and rarest < RARE_ROWS_PER_FEATURE * data.recipe.shape[1]
-    # With many classes a model needs its weights to tell them apart, and one of them is nearly always small.
+    # Strong decay harms a model that must separate many classes, and one of many classes is nearly always small.
     is_strong = is_rare and len(samples) <= FEW_CLASSES
     return {"class_weights": "balanced", "weight_decay": WEIGHT_DECAY_OF_RARE if is_strong else WEIGHT_DECAY}
 
 
 def as_file(table: dict[str, Any], heading: str) -> str:
-    """The values as an experiment file that begins with a comment."""
+    """Format the settings as an experiment file that begins with the comment `heading`."""
     lines = [
         f"# {heading}",
         *(f"{key} = {toml_value(value)}" for key, value in table.items() if not isinstance(value, dict)),
@@ -355,7 +400,7 @@ def _layers(recipe: Recipe, is_table: bool) -> list[str]:
 
 
 def _halving(filters: int, height: int, width: int, after: list[str]) -> list[str]:
-    """Layers that give an image of half the size, rounded up: pools cannot take one with an odd side."""
+    """Return layers that halve the image size, rounding up. Odd sizes use a stride, since pooling needs even ones."""
     if height % 2 or width % 2:
         return [f"conv {filters} 3x3 same stride 2", *after]
     return [f"conv {filters} 3x3 same", *after, "maxpool 2"]

@@ -35,29 +35,32 @@ from gossip.spec.own_data import Preparation, Prepared, is_prepared, open_prepar
 
 GUARANTEE = "privacy.json"
 AGAIN = "start again with the same DATA and --epsilon, which spends nothing"
-HELD_OUT_PHOTOS, HELD_OUT_ROWS = 100, 1_000  # synthetic ones, by which a node sees that training has converged
+# Numbers of synthetic held-out samples, on which a node measures whether training has converged.
+HELD_OUT_PHOTOS = 100
+HELD_OUT_ROWS = 1_000
 
 
 @dataclass(frozen=True, slots=True)
 class Guarantee:
-    """epsilon, delta: of all releases of these data. real: the name of their own prepared set, in the cache."""
+    """The combined privacy guarantee of all releases of a member's data."""
 
     epsilon: float
     delta: float
-    real: str
+    real: str  # the name of the cache folder with the real samples
     group: str = ""  # the column whose groups are protected as a whole
     has_schema: bool = False
     allowed_epsilon: float | None = None  # --total-epsilon
 
     @property
     def prepared(self) -> Prepared:
-        """Raises GossipError."""
-        if not is_prepared(folder := cache_folder() / self.real):
+        """The prepared real samples. Raises GossipError if they are no longer in the cache."""
+        folder = cache_folder() / self.real
+        if not is_prepared(folder):
             raise DataError(f"{folder}: the real samples are gone from the cache; {AGAIN}")
         return open_prepared(folder)
 
     def held_out(self) -> Dataset:
-        """The real samples to test with. Nothing that follows from them may be sent. Raises GossipError."""
+        """Load the real held-out samples. Nothing computed from them may be sent. Raises GossipError."""
         prepared = self.prepared
         return load_dataset(prepared.recipe, str(prepared.folder), parts=("test",))
 
@@ -86,7 +89,11 @@ class Guarantee:
 
 
 def budget_of(epsilon: float | None, delta: float | None, total: float | None, share: str = "") -> Budget | None:
-    """From the options, which are None unless given. Raises SpecError."""
+    """Build the privacy budget from --epsilon, --delta and --total-epsilon. Return None without --epsilon.
+
+    Raises:
+        SpecError: If a value is out of range, the other options lack --epsilon, or it is combined with --share.
+    """
     if epsilon is None:
         if delta is not None or total is not None:
             raise SpecError("--delta and --total-epsilon give no privacy by themselves; add --epsilon, such as 8")
@@ -97,7 +104,7 @@ def budget_of(epsilon: float | None, delta: float | None, total: float | None, s
 
 
 def guarantee_of(recipe: Recipe, data_dir: str | Path) -> Guarantee | None:
-    """None unless this machine has made the recipe's samples from private data. Raises DataError."""
+    """Read the guarantee of a data set, or return None unless it was synthesised on this machine. Raises DataError."""
     path = (Path(data_dir) if recipe.is_own else cache_folder() / local_name(recipe.name)) / GUARANTEE
     try:
         return msgspec.json.decode(path.read_bytes(), type=Guarantee)
@@ -108,12 +115,13 @@ def guarantee_of(recipe: Recipe, data_dir: str | Path) -> Guarantee | None:
 
 
 def real_data(recipe: Recipe, data_dir: str) -> tuple[Recipe, str]:
-    """The recipe and folder with which to test a model: those given, unless their samples are synthetic."""
+    """Return the recipe and folder to evaluate on: the real data behind synthetic samples, or else the arguments."""
     guarantee = guarantee_of(recipe, data_dir)
     return (guarantee.prepared.recipe, str(guarantee.prepared.folder)) if guarantee else (recipe, data_dir)
 
 
 def no_private_method(what: str) -> SpecError:
+    """Return the error for a kind of data or model that --epsilon does not support."""
     return SpecError(
         f"--epsilon: there is no private method for {what}; expected a table, or photos with a "
         "backbone (--backbone). For other models use Opacus with gossip.torch.join"
@@ -121,7 +129,7 @@ def no_private_method(what: str) -> SpecError:
 
 
 def check_public_names(source: Source, declared: Sequence[str], name: str) -> None:
-    """Raises DataError where the first member's names of columns or classes may be those of single samples."""
+    """Raise DataError if the first member's column or class names, which become public, could reveal a sample."""
     labels = Counter(item.label for item in source.items)
     columns = {**source.cells(), source.label: [*labels]} if source.cells else {}
     values = [
@@ -134,7 +142,8 @@ def check_public_names(source: Source, declared: Sequence[str], name: str) -> No
             f"{name}: the column names would be public, but {', '.join(values[:5])} look like a row's values; begin "
             "the table with a line of other names"
         )
-    if rare := [each for each, count in labels.items() if count < KNOWN_FROM and not same_class(each, declared)]:
+    rare = [label for label, count in labels.items() if count < KNOWN_FROM and not same_class(label, declared)]
+    if rare:
         raise DataError(
             f"{name}: class names are public, and these have fewer than {KNOWN_FROM} samples: {', '.join(rare[:20])}; "
             "correct or remove those samples, or declare the names with gossip node --classes"
@@ -144,9 +153,15 @@ def check_public_names(source: Source, declared: Sequence[str], name: str) -> No
 def synthetic_set(
     request: Request, prepare: Callable[[Source, bytes], Prepared], say: Callable[[str], object]
 ) -> Prepared:
-    """Release the data, as `make_or_reuse_release` does, and prepare the synthetic samples. Raises GossipError.
+    """Make or reuse a private release, and prepare its synthetic samples as a data set.
 
-    prepare: prepares the real data, given what to add to their cache key.
+    Args:
+        request: The data to release, and the budget.
+        prepare: Prepares the real data, given a suffix for their cache key.
+        notify: Receives messages for the user.
+
+    Raises:
+        GossipError: If the data cannot be released or written.
     """
     source, classes = request.source, request.classes
     if not (source.photos or source.cells) or source.dtype != "float32":
@@ -163,7 +178,7 @@ def synthetic_set(
         report_rare_words(source, release.columns)
         source = encode_with_columns(source, release.columns)
     real = real or prepare(with_split(source), msgspec.json.encode(("private", release.columns)))
-    # The folder's name becomes the experiment's, so it follows from the release alone.
+    # The folder's name becomes the experiment's, so it must depend only on the release.
     mark = hashlib.sha256(release.features).digest() + msgspec.json.encode((classes, source.label, *source.formats))
     name = "photos" if source.photos else "table"
     work = Preparation(_as_source(release, source, classes), name, mark, classes=classes)
@@ -175,13 +190,17 @@ def synthetic_set(
 
 
 def _as_source(release: Release, real: Source, classes: Sequence[str]) -> Source:
-    """real: gives only the label's column, the number formats and the backbone."""
+    """Wrap a release as a source. Only the label column's name, number formats and backbone come from `real`."""
     features = np.frombuffer(release.features, "<f4").reshape(len(release.labels), -1).astype(np.float64)
     kept = np.flatnonzero(np.isin(release.labels, classes))  # noise may have added a class of an earlier swarm
-    features, photos, trained = features[kept], real.photos, len(kept) - min(HELD_OUT_ROWS, len(kept) // 5)
+    features = features[kept]
+    photos = real.photos
+    trained = len(kept) - min(HELD_OUT_ROWS, len(kept) // 5)
     if photos:
         tests, origins = sample_around((features, kept), HELD_OUT_PHOTOS, np.random.default_rng(0))
-        features, kept, trained = np.concatenate([features, tests]), np.concatenate([kept, origins]), len(kept)
+        trained = len(kept)
+        features = np.concatenate([features, tests])
+        kept = np.concatenate([kept, origins])
         photos = photos._replace(reader=Pixels(np.zeros((len(kept), 1, 1, 3), np.uint8)))
     items = [Item(f"synthetic {n + 1}", release.labels[origin], n >= trained) for n, origin in enumerate(kept)]
     reader = Pixels(features.astype(np.float32)[:, None, :, None])

@@ -1,4 +1,4 @@
-"""A joiner's table in the form of a swarm that another table began."""
+"""Tests of encoding a joining member's table with the columns of the first member's table."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def clinic(path: Path, oldest: int, seed: int, wards: tuple[str, ...] = ("north", "south")) -> Own:
+    """Write a table of patients aged 18 to `oldest`, in which those over 60 have the label "high"."""
     rng = np.random.default_rng(seed)
     ages = rng.uniform(18, oldest, 300)
     rows = [f"{age:.1f},{rng.normal(70, 8):.1f},{rng.choice(wards)},{'high' if age > 60 else 'low'}" for age in ages]
@@ -38,9 +39,11 @@ def joined(swarm: Experiment, own: Own) -> Dataset:
 
 
 def test_a_class_beyond_the_first_members_range_is_learnt(swarm: Experiment, tmp_path: Path) -> None:
-    """Clipped to 40, the ages 41 to 90 are one number, and 3 of 10 rows are answered wrongly."""
-    data, model = joined(swarm, clinic(tmp_path / "all.csv", 90, 2)), model_of(swarm)
-    x, gradient = model.init(1), np.zeros(model.dim, np.float32)
+    """If ages were clipped to 40, those from 41 to 90 would be equal, and 3 in 10 rows would be misclassified."""
+    data = joined(swarm, clinic(tmp_path / "all.csv", 90, 2))
+    model = model_of(swarm)
+    x = model.init(1)
+    gradient = np.zeros(model.dim, np.float32)
     for _ in range(400):
         model.loss_and_grad(x, data.train_images, data.train_labels, gradient)
         x -= 0.05 * gradient
@@ -48,16 +51,14 @@ def test_a_class_beyond_the_first_members_range_is_learnt(swarm: Experiment, tmp
 
 
 def test_who_loses_nothing_is_told_nothing(swarm: Experiment, tmp_path: Path) -> None:
-    """Not even that its ward, the same in all rows, is left out: the swarm uses it."""
+    """A constant ward column is not reported as left out either, because the swarm uses it."""
     assert in_form(clinic(tmp_path / "same.csv", 40, 3), swarm.recipe).odd == ()
     assert in_form(clinic(tmp_path / "older.csv", 90, 4, ("south",)), swarm.recipe).odd == ()
 
 
 def test_all_that_a_joiner_loses_is_counted(swarm: Experiment, tmp_path: Path) -> None:
-    rows = [
-        f"{'old' if n < 8 else '' if n < 11 else 20 + n % 9},{70 + n % 7},{'east' if n < 4 else 'north'},{n % 5},low"
-        for n in range(40)
-    ]
+    ages = ["old"] * 8 + [""] * 3 + [str(20 + n % 9) for n in range(11, 40)]
+    rows = [f"{ages[n]},{70 + n % 7},{'east' if n < 4 else 'north'},{n % 5},low" for n in range(40)]
     (tmp_path / "b.csv").write_text("\n".join(["age,pulse,ward,weight,label", *rows]))
     assert in_form(Own(data=tmp_path / "b.csv"), swarm.recipe).odd == (
         "cells of age that are not a number, treated as missing: 8 (old), 20 % of the rows",
@@ -70,7 +71,7 @@ def test_all_that_a_joiner_loses_is_counted(swarm: Experiment, tmp_path: Path) -
 def test_an_earlier_versions_form_gets_pixels_and_says_what_is_clipped(swarm: Experiment, tmp_path: Path) -> None:
     form = msgspec.structs.replace(swarm.recipe, format="own")
     own = clinic(tmp_path / "all.csv", 90, 2)
-    joined(swarm, own)  # the cache must not confuse the two
+    joined(swarm, own)  # the cache must not confuse the float32 and uint8 versions
     prepared = in_form(own, form)
     assert load_dataset(form, str(prepared.folder)).train_images.dtype == np.uint8
     assert len(prepared.odd) == 1 and prepared.odd[0].startswith("cells of age that are clipped to 18 to 40")
@@ -78,10 +79,13 @@ def test_an_earlier_versions_form_gets_pixels_and_says_what_is_clipped(swarm: Ex
 
 def test_shared_features_arrive_whole_and_wild_ones_are_dropped(swarm: Experiment, tmp_path: Path) -> None:
     """Unlike a pixel, a peer's float can be NaN, which would end the run of whoever trains on it."""
-    own, theirs = load_dataset(swarm.recipe, swarm.node.data_dir), joined(swarm, clinic(tmp_path / "all.csv", 90, 2))
-    trainer = Trainer(swarm.train, 1, model_of(swarm), own, np.arange(len(own.train_labels)), order_seed=1)
+    local_data = load_dataset(swarm.recipe, swarm.node.data_dir)
+    theirs = joined(swarm, clinic(tmp_path / "all.csv", 90, 2))
+    trainer = Trainer(
+        swarm.train, 1, model_of(swarm), local_data, np.arange(len(local_data.train_labels)), order_seed=1
+    )
     content, count = parcel(theirs, 0.1)
     for each in (np.float32("nan").tobytes() + content[4:], np.float32(1e9).tobytes() + content[4:], content):
         trainer.take_shared(each)
-    taken = trainer._dataset.train_images[len(own.train_labels) :]
+    taken = trainer._dataset.train_images[len(local_data.train_labels) :]
     assert len(taken) == count and {row.tobytes() for row in taken} <= {row.tobytes() for row in theirs.train_images}

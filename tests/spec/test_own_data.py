@@ -1,4 +1,4 @@
-"""The experiment that is suggested for arrays of one's own."""
+"""Tests of the experiment that is suggested for a user's arrays."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_many_pictures_are_seen_forty_times_in_larger_batches() -> None:
 
 
 def test_rows_of_measurements_keep_their_numbers() -> None:
-    """Four of them are no image of 2 x 2."""
+    """A row of four numbers must not be read as a 2 x 2 image."""
     rows = np.linspace([0, 10, -1, 5], [0.5, 2000, 1, 5], 12)
     made = experiment_for(rows, LABELS)
     assert made.recipe.shape == (1, 4, 1) and made.model.layers[0] == "dense 64"
