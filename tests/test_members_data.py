@@ -29,13 +29,17 @@ def swarm() -> Experiment:
     return begin_with(images("cat", "dog"), ["fox", "Dogs"])
 
 
-def test_what_members_are_told_is_a_form(swarm: Experiment) -> None:
+def test_shared_experiment_has_no_paths_or_sample_counts(swarm: Experiment) -> None:
     """Other members must learn nothing with which they could fetch the data."""
-    sent = from_canonical(swarm.canonical())
-    assert sent.recipe.classes == ("cat", "dog", "fox"), "'Dogs' is matched to 'dog'"
-    assert (sent.recipe.files, sent.recipe.train_samples, sent.recipe.test_samples) == ((), 1, 1)
+    public_experiment = from_canonical(swarm.canonical())
+    assert public_experiment.recipe.classes == ("cat", "dog", "fox"), "'Dogs' is matched to 'dog'"
+    assert (
+        public_experiment.recipe.files,
+        public_experiment.recipe.train_samples,
+        public_experiment.recipe.test_samples,
+    ) == ((), 1, 1)
     assert b"cache" not in swarm.canonical()
-    assert sent.hash == swarm.hash
+    assert public_experiment.hash == swarm.hash
 
 
 def test_other_sizes_and_colours_are_converted(swarm: Experiment) -> None:
@@ -48,13 +52,13 @@ def test_other_sizes_and_colours_are_converted(swarm: Experiment) -> None:
     assert prepared.odd == ("left out, since the swarm does not have their class: 10 (wolf)",)
 
 
-def test_the_first_member_s_own_data_are_not_prepared_twice(swarm: Experiment, tmp_path: Path) -> None:
+def test_prepared_folder_is_not_prepared_again(swarm: Experiment, tmp_path: Path) -> None:
     folder = Path(swarm.node.data_dir)
     assert in_form(Own(data=folder), swarm.recipe).folder == folder
     assert len([*(tmp_path / "cache").iterdir()]) == 1
 
 
-def test_three_pictures_are_enough(swarm: Experiment) -> None:
+def test_member_can_join_with_three_pictures_but_not_one(swarm: Experiment) -> None:
     """One picture is held out. A single picture cannot serve for both training and testing."""
     dataset = load_dataset(swarm.recipe, str(in_form(images("fox", count=3), swarm.recipe).folder))
     assert sorted([len(dataset.train_labels), len(dataset.test_labels)]) == [1, 2]
@@ -62,7 +66,7 @@ def test_three_pictures_are_enough(swarm: Experiment) -> None:
         in_form(images("fox", count=1), swarm.recipe)
 
 
-def test_nobody_guesses_what_a_name_means(swarm: Experiment) -> None:
+def test_ambiguous_or_unknown_class_name_raises(swarm: Experiment) -> None:
     """Without an interactive user, the error names the option that maps the class."""
     with pytest.raises(DataError, match=r'is your class foxy what this swarm calls fox.*--as "foxy=fox"'):
         in_form(images("foxy"), swarm.recipe)
@@ -70,7 +74,7 @@ def test_nobody_guesses_what_a_name_means(swarm: Experiment) -> None:
         in_form(images("wolf"), swarm.recipe)
 
 
-def test_a_table_finds_the_form_s_columns(tmp_path: Path) -> None:
+def test_table_columns_are_matched_by_name(tmp_path: Path) -> None:
     """The order of the columns does not matter, and values are scaled by the first member's range."""
     (tmp_path / "a.csv").write_text(
         "size,colour,kind\n" + "".join(f"{n},{'rg'[n % 2]},{'ab'[n % 2]}\n" for n in range(40))
@@ -85,21 +89,21 @@ def test_a_table_finds_the_form_s_columns(tmp_path: Path) -> None:
         in_form(images("a"), swarm.recipe)
 
 
-def test_what_was_trained_on_is_never_held_out_later(swarm: Experiment) -> None:
+def test_training_samples_are_not_held_out_after_data_grow(swarm: Experiment) -> None:
     """Members add pictures and restart. The model must not then be tested on samples that it has memorised."""
     pixels = np.random.default_rng(1).integers(0, 255, (90, 8, 8, 3)).astype(np.uint8)
     train_sets = []
     test_sets = []
     for count in (60, 90):
-        own = Own(data=(pixels[:count], ["cat"] * count))
-        dataset = load_dataset(swarm.recipe, str(in_form(own, swarm.recipe).folder))
+        member_data = Own(data=(pixels[:count], ["cat"] * count))
+        dataset = load_dataset(swarm.recipe, str(in_form(member_data, swarm.recipe).folder))
         train_sets.append({image.tobytes() for image in dataset.train_images})
         test_sets.append({image.tobytes() for image in dataset.test_images})
     assert not train_sets[0] & test_sets[1]
     assert 5 < len(test_sets[0]) < len(test_sets[1]) < 30
 
 
-def test_others_see_no_word_that_tells_of_single_rows(tmp_path: Path) -> None:
+def test_recipe_omits_values_that_could_identify_rows(tmp_path: Path) -> None:
     """A column of remarks is dropped even if some remarks repeat, and so is a rare value of a categorical column."""
     rows = []
     for n in range(60):
@@ -107,40 +111,40 @@ def test_others_see_no_word_that_tells_of_single_rows(tmp_path: Path) -> None:
         remark = "see letter" if n % 4 else f"note {n}"
         rows.append(f"{n % 9},{colour},{'pale' if n < 3 else colour},{remark},{'ab'[n % 2]}")
     (tmp_path / "a.csv").write_text("\n".join(["size,colour,skin,remark,kind", *rows]))
-    form = begin_with(Own(data=tmp_path / "a.csv", label="kind")).recipe
-    assert [name for name, _, _ in form.columns or ()] == ["size", "colour = r", "colour = g", "skin = g", "skin = r"]
+    recipe = begin_with(Own(data=tmp_path / "a.csv", label="kind")).recipe
+    assert [name for name, _, _ in recipe.columns or ()] == ["size", "colour = r", "colour = g", "skin = g", "skin = r"]
 
 
-def test_another_unit_is_named(tmp_path: Path) -> None:
+def test_column_in_another_unit_is_reported(tmp_path: Path) -> None:
     """Otherwise a clinic that measures in mg/dl would corrupt the common model unnoticed."""
     for name, factor in (("a", 1), ("b", 39)):
         rows = "".join(f"{n % 9 * factor + 2 * factor},{'ab'[n % 2]}\n" for n in range(60))
         (tmp_path / f"{name}.csv").write_text(f"cholesterol,kind\n{rows}")
     swarm = begin_with(Own(data=tmp_path / "a.csv", label="kind"))
-    odd = in_form(Own(data=tmp_path / "b.csv"), swarm.recipe).odd
-    assert odd == (
+    warnings = in_form(Own(data=tmp_path / "b.csv"), swarm.recipe).odd
+    assert warnings == (
         "columns unlike the swarm's; in another unit, or in other words?: 1 (cholesterol: the swarm's are 2 to 10)",
     )
 
 
-def test_what_is_shared_has_something_of_every_class(swarm: Experiment) -> None:
+def test_shared_samples_include_every_class(swarm: Experiment) -> None:
     """The count is rounded up, since 1 % of ten pictures would be none."""
     dataset = load_dataset(swarm.recipe, swarm.node.data_dir)
-    shared, count = parcel(dataset, 0.01)
-    assert count == 2 and len(shared) == 2 * (8 * 8 * 3 + 2)
+    payload, count = parcel(dataset, 0.01)
+    assert count == 2 and len(payload) == 2 * (8 * 8 * 3 + 2)
     assert parcel(dataset, 0.0) == (b"", 0)
 
 
-def test_one_class_alone_is_no_swarm() -> None:
+def test_founding_a_swarm_with_one_class_raises() -> None:
     with pytest.raises(GossipError, match="only the class cat; name those that others will bring"):
         begin_with(images("cat"), ["cats"])
 
 
 def test_only_a_run_without_a_given_time_ends_early(swarm: Experiment, tmp_path: Path) -> None:
     """An experiment that an earlier version has stored keeps its hash, and so can be resumed by the same command."""
-    timed = begin_with(images("cat", "dog"), ["fox", "Dogs"], "10 min")
+    timed_experiment = begin_with(images("cat", "dog"), ["fox", "Dogs"], "10 min")
     assert from_canonical(swarm.canonical()).train.early_stop_after_s == 120
-    assert b"early_stop" not in timed.canonical()
-    for begun in (timed, swarm):
-        (tmp_path / "spec.toml").write_text(begun.to_toml())
-        assert swarm.as_begun(tmp_path / "spec.toml").hash == begun.hash
+    assert b"early_stop" not in timed_experiment.canonical()
+    for stored_experiment in (timed_experiment, swarm):
+        (tmp_path / "spec.toml").write_text(stored_experiment.to_toml())
+        assert swarm.as_begun(tmp_path / "spec.toml").hash == stored_experiment.hash

@@ -47,7 +47,9 @@ def restarted(given: NodeOptions, past: Past, say: Callable[[str], object]) -> N
     anew = _command_for_new_run(given, options, past)
     own = given.own or (Own(data=Path(given.data_dir)) if given.data_dir else _own_as_before(options, before, say))
     if own is not None and (past.run.owner_key.exists() or not past.swarm.seeds):
-        own = replace(own, anew=anew, known={**{name: name for name in recipe.classes}, **own.known})
+        own = replace(
+            own, anew=anew, earlier_answers={**{name: name for name in recipe.classes}, **own.earlier_answers}
+        )
     if conflicts := _conflicts(given, past, before):
         raise SpecError(f"{past.run.path}: {'; '.join(conflicts)}; that cannot change in a run. For a new one: {anew}")
     if given.budget and own is None and [given.budget.epsilon, given.budget.delta] != past.options["budget"]:
@@ -72,9 +74,9 @@ def own_to_remember(options: NodeOptions, prepared: Prepared) -> dict[str, Any]:
 
 def note_on_form(options: NodeOptions, prepared: Prepared) -> str:
     """A line on what a member's data have and the swarm cannot learn, with the remedy; "" if there is nothing."""
-    if not prepared.beyond_form or options.own is None:
+    if not prepared.unsupported_by_swarm or options.own is None:
         return ""
-    shown = ", ".join(prepared.beyond_form[:10]) + " ..." * (len(prepared.beyond_form) > 10)
+    shown = ", ".join(prepared.unsupported_by_swarm[:10]) + " ..." * (len(prepared.unsupported_by_swarm) > 10)
     anew = options.own.anew or "on the first machine, gossip node DATA --classes NAME,... --fresh"
     return f"not learnt, because the swarm began without them: {shown}. For a new run with them: {anew}"
 
@@ -111,7 +113,11 @@ def _own_as_before(options: NodeOptions, before: dict[str, Any], say: Callable[[
         return None
     if before and Path(options.brought).exists():
         return Own(
-            data=Path(options.brought), label=before["label"], known=before["same_as"], say=say, reading=options.reading
+            data=Path(options.brought),
+            label=before["label"],
+            earlier_answers=before["same_as"],
+            say=say,
+            reading=options.reading,
         )
     again = f"gossip node DATA --run-dir {shell.quote(options.run_dir or 'RUN')}"
     if not Path(options.data_dir).exists():

@@ -44,7 +44,7 @@ def with_current_data(
     """
     recipe = experiment.recipe
     folder = Path(experiment.data.recipe).parent
-    if (origin := _origin_in(folder)) is None:
+    if (origin := _read_origin(folder)) is None:
         if note := note_on_kept_data(recipe):
             say(note)
         return experiment
@@ -52,39 +52,45 @@ def with_current_data(
     if not path.exists():
         say(f"{path} is no longer there, so its prepared copy is used; if it has moved: gossip train NEW_PATH")
         return experiment
-    reading = ReadOptions.from_user(origin.schema_file, origin.group)
+    read_options = ReadOptions.from_user(origin.schema_file, origin.group)
     if _is_unchanged(origin):
         return experiment
-    before = open_prepared(folder)
-    if before.is_table:
-        work = preparation_of(
+    old_data = open_prepared(folder)
+    if old_data.is_table:
+        preparation = preparation_of(
             path,
-            origin.label or ("" if reading.schema else before.label),
+            origin.label or ("" if read_options.schema else old_data.label),
             replace(origin.options, size=None),
-            reading=reading,
+            reading=read_options,
         )
     else:  # the layers were chosen for this size
         options = replace(origin.options, size=recipe.shape[:2])
-        work = preparation_of(path, origin.label, options, backbone=recipe.backbone or NONE, reading=reading)
-    now = work.result(say, report)
-    for line in account_in(now.folder).lines(now.odd):
+        preparation = preparation_of(
+            path, origin.label, options, backbone=recipe.backbone or NONE, reading=read_options
+        )
+    new_data = preparation.result(say, report)
+    for line in account_in(new_data.folder).lines(new_data.odd):
         say(line)
-    if now.recipe.files == recipe.files:
+    if new_data.recipe.files == recipe.files:
         return experiment
-    say(f"{path} has changed since the experiment was saved, and is used as it is now: {_changes(recipe, now.recipe)}")
-    found = from_table(tomllib.loads(experiment.to_toml(str(now.folder / RECIPE))), source=experiment.name)
-    return msgspec.structs.replace(found, note=experiment.note)
+    say(
+        f"{path} has changed since the experiment was saved, and is used as it is now: {_describe_changes(recipe, new_data.recipe)}"
+    )
+    updated_experiment = from_table(
+        tomllib.loads(experiment.to_toml(str(new_data.folder / RECIPE))), source=experiment.name
+    )
+    return msgspec.structs.replace(updated_experiment, note=experiment.note)
 
 
 def lacks_origin(experiment: Experiment) -> bool:
     """Return whether the experiment uses a cached copy that does not record its source, as in earlier versions."""
     folder = Path(experiment.data.recipe).parent
-    return folder.parent == cache_folder().resolve() and _origin_in(folder) is None
+    return folder.parent == cache_folder().resolve() and _read_origin(folder) is None
 
 
 def note_on_kept_data(recipe: Recipe) -> str:
     """Return a message for the user if a run's data have changed since they were prepared here, or else ""."""
-    origin = _origin_in(cache_of(recipe))
+    origin = _read_origin(cache_of(recipe))
     if origin is None:
         return ""
     path = Path(os.fsdecode(origin.path))
@@ -104,16 +110,18 @@ def _is_unchanged(origin: Origin) -> bool:
     return stamp(Path(os.fsdecode(origin.path))) + options_key == origin.stamp
 
 
-def _origin_in(folder: Path) -> Origin | None:
+def _read_origin(folder: Path) -> Origin | None:
     try:
         return msgspec.json.decode((folder / ORIGIN).read_bytes(), type=Origin)
     except (OSError, msgspec.DecodeError):
         return None
 
 
-def _changes(before: Recipe, now: Recipe) -> str:
-    parts = [f"{now.train_samples + now.test_samples:,} samples, from {before.train_samples + before.test_samples:,}"]
-    for what, one, other in (("added", now, before), ("removed", before, now)):
-        if names := sorted({*one.classes} - {*other.classes}):
-            parts.append(f"classes {what}: {', '.join(names)}")
+def _describe_changes(old_recipe: Recipe, new_recipe: Recipe) -> str:
+    parts = [
+        f"{new_recipe.train_samples + new_recipe.test_samples:,} samples, from {old_recipe.train_samples + old_recipe.test_samples:,}"
+    ]
+    for verb, recipe, other_recipe in (("added", new_recipe, old_recipe), ("removed", old_recipe, new_recipe)):
+        if names := sorted({*recipe.classes} - {*other_recipe.classes}):
+            parts.append(f"classes {verb}: {', '.join(names)}")
     return "; ".join(parts)

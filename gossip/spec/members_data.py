@@ -43,11 +43,17 @@ from gossip.privacy.release import Request
 from gossip.protocol.interface.messages import SHARED_BYTES_MAX
 from gossip.spec.experiment import Experiment, from_table, name_of, recipe_to_toml
 from gossip.spec.head import timing_of_members
-from gossip.spec.members_tables import beyond_form, cells_of, has_open_scale, rows_in_form, without_rare_words
+from gossip.spec.members_tables import (
+    has_unknown_scale,
+    rows_in_form,
+    select_cells,
+    unsupported_by_swarm,
+    without_rare_words,
+)
 from gossip.spec.own_data import (
     Preparation,
     Prepared,
-    backbone_among,
+    extract_backbone,
     is_prepared,
     open_prepared,
     refuse_options_for_prepared,
@@ -55,25 +61,25 @@ from gossip.spec.own_data import (
     write_file,
 )
 from gossip.spec.photos import are_photos, choose, wished_backbone, with_backbone
-from gossip.spec.private_data import check_public_names, no_private_method, synthetic_set
+from gossip.spec.private_data import check_public_names, no_private_method, prepare_synthetic_data
 from gossip.spec.units import seconds_of
 
-FORM = "form.toml"  # the shared form, beside the first member's prepared data
-TIME = "10 min"  # the longest that a run takes, unless the user sets a time
+FORM_FILE = "form.toml"  # the shared form, beside the first member's prepared data
+DEFAULT_TIME_LIMIT = "10 min"  # the longest that a run takes, unless the user sets a time
 JOIN_TIME = "2 min"  # no early stop before this, so that others can join; the learning rate has peaked by then
-ASKED_MOST = 5  # ask about at most this many unmatched labels; more suggest unrelated data
-SAMPLES = 10**12  # never reached: the time ends the run
+QUESTIONS_MAX = 5  # ask about at most this many unmatched labels; more suggest unrelated data
+UNLIMITED_SAMPLES = 10**12  # never reached: the time ends the run
 # Used if the first table has a constant column. Dividing by its deviation would make other members' features so large
 # that the model stays at chance. The smaller inputs need larger weights, hence less weight decay.
-OPEN_STD = (1.0,)
-OPEN_DECAY_DIVISOR = 4
-GUESSED = "taken as public, and guessed from your data (--schema avoids that):"
+UNKNOWN_SCALE_STD = (1.0,)
+UNKNOWN_SCALE_DECAY_DIVISOR = 4
+PUBLIC_GUESS_NOTICE = "taken as public, and guessed from your data (--schema avoids that):"
 
 Ask = Callable[[str, str, Sequence[str]], str]
 """Asks the user for a label's class. Takes the label, a suggestion or "", and all classes. Returns "" for none."""
 
 
-def _quiet(*told: object) -> None:
+def _ignore(*args: object) -> None:
     """A callback for progress or notes that does nothing."""
 
 
@@ -84,12 +90,14 @@ class Own:
     data: Path | tuple[Any, Any]
     label: str = ""  # the table's column with the classes; "" for the swarm's label column
     answers: Mapping[str, str] = field(default_factory=dict)  # the swarm's class for a label, "" for none of them
-    known: Mapping[str, str] = field(default_factory=dict)  # an earlier start's answers; may name absent labels
+    earlier_answers: Mapping[str, str] = field(
+        default_factory=dict
+    )  # an earlier start's answers; may name absent labels
     anew: str = ""  # for the first member after a restart: the command that begins a new swarm with these data
     ask: Ask | None = None  # None if the session is not interactive
-    report: Report = _quiet
+    report: Report = _ignore
     backbone: str = ""  # the value of --backbone; when joining, it must match the swarm's
-    say: Callable[[str], object] = _quiet  # receives messages for the user, such as the chosen backbone
+    say: Callable[[str], object] = _ignore  # receives messages for the user, such as the chosen backbone
     budget: Budget | None = None  # if set, synthetic samples are prepared in place of the real ones
     reading: ReadOptions = INFER  # --schema and --group
 
@@ -134,7 +142,7 @@ class Own:
         """
         options = replace(self.read_options, known_classes=tuple(classes), known_columns=tuple(source_titles(columns)))
         if announce:
-            options = replace(options, on_guess=lambda guess: self.say(f"{GUESSED} {guess}"))
+            options = replace(options, on_guess=lambda guess: self.say(f"{PUBLIC_GUESS_NOTICE} {guess}"))
         if isinstance(self.data, Path):
             path = self.data.expanduser()
             if self.budget and is_prepared(path):
@@ -178,7 +186,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
         own: The first member's data.
         classes: Further classes that other members may have.
         time: The duration of the run. With "", it ends when the model stops improving: after `JOIN_TIME` at the
-            earliest and `TIME` at the latest, or sooner with a backbone.
+            earliest and `DEFAULT_TIME_LIMIT` at the latest, or sooner with a backbone.
         changes: Overrides of the experiment's settings.
 
     Returns:
@@ -189,7 +197,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     """
     if time and own.budget:
         seconds_of(time)  # validate first, so that a typo does not spend privacy budget
-    backbone, changes = backbone_among(changes, own.backbone)
+    backbone, changes = extract_backbone(changes, own.backbone)
     prepared = first_data(replace(own, backbone=backbone), classes)
     name = prepared.kind if own.path else own.short_name  # members must not see the file's name
     recipe = prepared.recipe
@@ -200,7 +208,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
         shape=recipe.shape,
         classes=recipe.classes,
         mean=recipe.mean,
-        std=OPEN_STD if has_open_scale(columns) else recipe.std,
+        std=UNKNOWN_SCALE_STD if has_unknown_scale(columns) else recipe.std,
         train_samples=1,  # placeholders, which hide the size of this member's data
         test_samples=1,
         columns=columns or UNSET,
@@ -209,17 +217,21 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
         backbone=recipe.backbone,
         backbone_sha256=recipe.backbone_sha256,
     )
-    write_file(prepared.folder / FORM, recipe_to_toml(form).encode())
-    table = suggested(prepared, name, nodes=1)
-    table["data"] = {"recipe": str(prepared.folder / FORM), "shards": 1}
-    table["train"] |= {"samples": SAMPLES, "time": time or TIME, "early_stop_after": "" if time else JOIN_TIME}
+    write_file(prepared.folder / FORM_FILE, recipe_to_toml(form).encode())
+    settings = suggested(prepared, name, nodes=1)
+    settings["data"] = {"recipe": str(prepared.folder / FORM_FILE), "shards": 1}
+    settings["train"] |= {
+        "samples": UNLIMITED_SAMPLES,
+        "time": time or DEFAULT_TIME_LIMIT,
+        "early_stop_after": "" if time else JOIN_TIME,
+    }
     if recipe.backbone:
-        table["train"] |= timing_of_members(has_time=bool(time))
-    if has_open_scale(columns):
-        table["train"]["weight_decay"] /= OPEN_DECAY_DIVISOR
-    table["train"].pop("class_weights", None)  # "auto": each member decides by its own data
-    table["node"] = {"data_dir": str(prepared.folder)}
-    return from_table(table, changes, name)
+        settings["train"] |= timing_of_members(has_time=bool(time))
+    if has_unknown_scale(columns):
+        settings["train"]["weight_decay"] /= UNKNOWN_SCALE_DECAY_DIVISOR
+    settings["train"].pop("class_weights", None)  # "auto": each member decides by its own data
+    settings["node"] = {"data_dir": str(prepared.folder)}
+    return from_table(settings, changes, name)
 
 
 def first_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
@@ -232,29 +244,34 @@ def first_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
     Raises:
         GossipError: If the data cannot be read or released, or there is only one class.
     """
-    opened, mark = own.open("", classes, announce=True)
+    original_source, cache_key = own.open("", classes, announce=True)
     schema = own.reading.schema
     if schema:
         classes = [*schema.classes, *further_classes(classes, schema.classes)]
-    names = {label: label for label in (schema or opened).classes}
-    source = opened
+    class_by_label = {label: label for label in (schema or original_source).classes}
+    source = original_source
     if own.budget and not schema:  # publish the declared spelling, since the data's could identify a sample
-        names = _public_class_names(opened.classes, classes)
-        source = replace(opened, items=[item._replace(label=names[item.label]) for item in opened.items])
+        class_by_label = _public_class_names(original_source.classes, classes)
+        source = replace(
+            original_source, items=[item._replace(label=class_by_label[item.label]) for item in original_source.items]
+        )
     extra_classes = classes if own.budget or schema else further_classes(classes, source.classes)
-    every = in_order({*source.classes, *extra_classes})
-    if len(every) < 2:
+    all_classes = in_order({*source.classes, *extra_classes})
+    if len(all_classes) < 2:
         raise SpecError(
-            f"{own.name}: only the class {every[0]}; name those that others will bring: --classes {every[0]},OTHER"
+            f"{own.name}: only the class {all_classes[0]}; name those that others will bring: --classes {all_classes[0]},OTHER"
         )
     if own.budget and not schema:
         check_public_names(source, classes, own.name)
         own.say(
-            f"{GUESSED} the classes {', '.join(every)}" + (f" in the column {source.label}" if source.label else "")
+            f"{PUBLIC_GUESS_NOTICE} the classes {', '.join(all_classes)}"
+            + (f" in the column {source.label}" if source.label else "")
         )
     source, features_key = _choose_features(own, source)
-    mark += features_key + msgspec.json.encode(every)
-    return _prepared(own, source, mark, DEFAULTS, every, (opened, names), is_founder=True)
+    cache_key += features_key + msgspec.json.encode(all_classes)
+    return _prepare_real_or_synthetic(
+        own, source, cache_key, DEFAULTS, all_classes, (original_source, class_by_label), is_founder=True
+    )
 
 
 def _public_class_names(labels: Sequence[str], classes: Sequence[str]) -> dict[str, str]:
@@ -294,20 +311,24 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     if isinstance(own.data, Path) and is_prepared(own.data) and not own.budget:
         refuse_options_for_prepared(own.data, own.reading)
         return _open_matching_prepared(own.data, recipe)
-    source, mark = own.open(recipe.label or "", recipe.classes, recipe.columns or ())
+    source, cache_key = own.open(recipe.label or "", recipe.classes, recipe.columns or ())
     labels = (own.reading.schema or source).classes
     _check_same_task(own, source, recipe)
-    known = {label: own.known[label] for label in labels if label in own.known}
-    names = _meant(replace(own, answers={**known, **own.answers}), labels, recipe)
-    beyond = [f"class {label}" for label, name in names.items() if not name and not same_class(label, [*own.answers])]
+    earlier_answers = {label: own.earlier_answers[label] for label in labels if label in own.earlier_answers}
+    class_by_label = _match_classes(replace(own, answers={**earlier_answers, **own.answers}), labels, recipe)
+    unsupported = [
+        f"class {label}" for label, name in class_by_label.items() if not name and not same_class(label, [*own.answers])
+    ]
     if own.anew and recipe.columns and not own.budget:
-        beyond += beyond_form(source, recipe)
-    converted = _convert_source(own, source, recipe, names)
+        unsupported += unsupported_by_swarm(source, recipe)
+    converted_source = _convert_source(own, source, recipe, class_by_label)
     height, width, channels = recipe.shape
     options = ImageOptions((height, width), channels == 1, recipe.fit, normalisation=(recipe.mean, recipe.std))
-    mark += msgspec.json.encode((names, recipe.classes, recipe.columns or (), recipe.formats or ()))
-    prepared = _prepared(own, converted, mark, options, recipe.classes, (source, names), is_founder=False)
-    return replace(prepared, same_as=names, beyond_form=tuple(beyond))
+    cache_key += msgspec.json.encode((class_by_label, recipe.classes, recipe.columns or (), recipe.formats or ()))
+    prepared = _prepare_real_or_synthetic(
+        own, converted_source, cache_key, options, recipe.classes, (source, class_by_label), is_founder=False
+    )
+    return replace(prepared, same_as=class_by_label, unsupported_by_swarm=tuple(unsupported))
 
 
 def _open_matching_prepared(folder: Path, recipe: Recipe) -> Prepared:
@@ -324,31 +345,31 @@ def _open_matching_prepared(folder: Path, recipe: Recipe) -> Prepared:
 def _check_same_task(own: Own, source: Source, recipe: Recipe) -> None:
     """Raise DataError if the swarm trains on another kind of data, or its first member has changed the label column."""
     if bool(source.columns) != bool(recipe.columns):
-        mine, theirs = ("a table", "pictures") if source.columns else ("pictures", "tables")
-        raise DataError(f"{own.name}: {mine}, but this swarm trains on {theirs}")
+        local_kind, swarm_kind = ("a table", "pictures") if source.columns else ("pictures", "tables")
+        raise DataError(f"{own.name}: {local_kind}, but this swarm trains on {swarm_kind}")
     if own.anew and source.label != recipe.label and source.cells and recipe.label in source.cells():
         raise DataError(f"--label {own.label}: this swarm learns the column {recipe.label}{own.remedy}")
 
 
-def _convert_source(own: Own, source: Source, recipe: Recipe, names: Mapping[str, str]) -> Source:
+def _convert_source(own: Own, source: Source, recipe: Recipe, class_by_label: Mapping[str, str]) -> Source:
     """Keep the samples of the swarm's classes, relabel them, and apply its columns or backbone. Raises DataError."""
-    kept = [number for number, item in enumerate(source.items) if names[item.label]]
-    if not kept:
+    kept_indices = [index for index, item in enumerate(source.items) if class_by_label[item.label]]
+    if not kept_indices:
         raise DataError(
             f"{own.name}: no class that this swarm has; yours: {', '.join(source.classes[:20])}; the swarm's: "
             f"{', '.join(recipe.classes[:20])}; say which are the same with --as YOURS=THEIRS" + own.remedy
         )
-    others = [item.label for item in source.items if not names[item.label]]
-    source.odd.leave_out("left out, since the swarm does not have their class", *others)
-    items = [source.items[number]._replace(label=names[source.items[number].label]) for number in kept]
-    reader: Reader = Selection([source.reader] * len(kept), kept)
+    unmatched_labels = [item.label for item in source.items if not class_by_label[item.label]]
+    source.odd.leave_out("left out, since the swarm does not have their class", *unmatched_labels)
+    items = [source.items[index]._replace(label=class_by_label[source.items[index].label]) for index in kept_indices]
+    reader: Reader = Selection([source.reader] * len(kept_indices), kept_indices)
     if recipe.columns:
         try:
-            reader = Pixels(rows_in_form(source, kept, recipe, own.name, own.read_options))
+            reader = Pixels(rows_in_form(source, kept_indices, recipe, own.name, own.read_options))
         except DataError as error:
             raise DataError(str(error) + own.remedy) from error
-    cells = partial(cells_of, source, kept) if source.cells else None
-    brought = Source(
+    cells = partial(select_cells, source, kept_indices) if source.cells else None
+    converted_source = Source(
         items,
         reader,
         source.odd,
@@ -360,20 +381,20 @@ def _convert_source(own: Own, source: Source, recipe: Recipe, names: Mapping[str
         formats=recipe.formats or (),
     )
     if recipe.backbone:
-        brought = with_backbone(brought, find_backbone(recipe.backbone, recipe.backbone_sha256 or ""))
-    return brought
+        converted_source = with_backbone(converted_source, find_backbone(recipe.backbone, recipe.backbone_sha256 or ""))
+    return converted_source
 
 
 def _refuse_other_backbone(own: Own, recipe: Recipe) -> None:
     """Raise SpecError if the member asks for another backbone than the swarm's, as their features are incompatible."""
     if not own.backbone:
         return
-    wished = wished_backbone(own.backbone)
-    mine = wished.name if wished else NONE
-    theirs = recipe.backbone or NONE
-    if mine != theirs:
+    backbone = wished_backbone(own.backbone)
+    requested_name = backbone.name if backbone else NONE
+    swarm_backbone = recipe.backbone or NONE
+    if requested_name != swarm_backbone:
         raise SpecError(
-            f"--backbone {own.backbone}: this swarm's backbone is {theirs}, not {mine}, and all members must have the "
+            f"--backbone {own.backbone}: this swarm's backbone is {swarm_backbone}, not {requested_name}, and all members must have the "
             "same; leave the option out" + own.remedy
         )
 
@@ -392,53 +413,53 @@ def parcel(dataset: Dataset, share: float) -> tuple[bytes, int]:
         DataError: If the samples are larger than members accept.
     """
     labels = dataset.train_labels
-    picked: list[int] = []
+    indices: list[int] = []
     for label in np.unique(labels) if share else ():
-        of_class = np.flatnonzero(labels == label)
-        picked += of_class[: math.ceil(share * len(of_class))].tolist()
-    size = len(picked) * (dataset.train_images[:1].nbytes + LABEL_BYTES)
+        class_indices = np.flatnonzero(labels == label)
+        indices += class_indices[: math.ceil(share * len(class_indices))].tolist()
+    size = len(indices) * (dataset.train_images[:1].nbytes + LABEL_BYTES)
     if size > SHARED_BYTES_MAX:
         raise DataError(
-            f"--share {share:.2%}: {len(picked):,} samples, {size / 1e6:,.0f} MB; expected at most "
+            f"--share {share:.2%}: {len(indices):,} samples, {size / 1e6:,.0f} MB; expected at most "
             f"{SHARED_BYTES_MAX / 1e6:,.0f} MB"
         )
-    return dataset.train_images[picked].tobytes() + labels[picked].astype("<u2").tobytes(), len(picked)
+    return dataset.train_images[indices].tobytes() + labels[indices].astype("<u2").tobytes(), len(indices)
 
 
 def counted(prepared: Prepared) -> dict[str, int]:
     """Return the number of samples, including held-out samples, of each class that occurs."""
     manifest = manifest_in(prepared.folder)
     counts = zip(manifest.classes, *manifest.counts.values(), strict=True)
-    return {name: sum(of_parts) for name, *of_parts in counts if any(of_parts)}
+    return {name: sum(split_counts) for name, *split_counts in counts if any(split_counts)}
 
 
-def _meant(own: Own, labels: Sequence[str], recipe: Recipe) -> Mapping[str, str]:
+def _match_classes(own: Own, labels: Sequence[str], recipe: Recipe) -> Mapping[str, str]:
     """Map each label to the swarm's class, or to "" for none. Asks the user if in doubt, or raises DataError."""
-    found = meant(labels, recipe.classes, own.answers)
-    open_questions = [label for label, name in found.names.items() if not name and label not in own.answers]
-    if own.ask is not None and (found.unsure or len(open_questions) <= ASKED_MOST):
-        unsure = {**found.unsure, **dict.fromkeys(open_questions, "")}
-        told = {label: own.ask(label, near, recipe.classes) for label, near in unsure.items()}
-        return meant(labels, recipe.classes, {**own.answers, **told}).names
-    if not found.unsure:
-        return found.names
-    (label, near), *_ = found.unsure.items()
-    if not near:
+    matches = meant(labels, recipe.classes, own.answers)
+    unmatched_labels = [label for label, name in matches.names.items() if not name and label not in own.answers]
+    if own.ask is not None and (matches.unsure or len(unmatched_labels) <= QUESTIONS_MAX):
+        suggestions = {**matches.unsure, **dict.fromkeys(unmatched_labels, "")}
+        user_answers = {label: own.ask(label, suggestion, recipe.classes) for label, suggestion in suggestions.items()}
+        return meant(labels, recipe.classes, {**own.answers, **user_answers}).names
+    if not matches.unsure:
+        return matches.names
+    (label, suggestion), *_ = matches.unsure.items()
+    if not suggestion:
         raise DataError(
             f"{own.name}: is your class {label} one of this swarm's: {', '.join(recipe.classes[:20])}? If so, add "
             f'--as "{label}=THEIRS"; to leave its samples out: --as "{label}="'
         )
-    answers = " ".join(f'--as "{label}={near}"' for label, near in found.unsure.items() if near)
+    answers = " ".join(f'--as "{label}={suggestion}"' for label, suggestion in matches.unsure.items() if suggestion)
     raise DataError(
-        f"{own.name}: is your class {label} what this swarm calls {near}? If so, add {answers}; to leave its samples "
+        f"{own.name}: is your class {label} what this swarm calls {suggestion}? If so, add {answers}; to leave its samples "
         f'out: --as "{label}="'
     )
 
 
-def _prepared(
+def _prepare_real_or_synthetic(
     own: Own,
     source: Source,
-    mark: bytes,
+    cache_key: bytes,
     options: ImageOptions,
     classes: Sequence[str],
     original: tuple[Source, Mapping[str, str]],
@@ -450,13 +471,13 @@ def _prepared(
     `original` holds the data as they were opened, and the swarm's class for each of their labels.
     """
 
-    def prepare(real: Source, more: bytes = b"") -> Prepared:
-        work = Preparation(real, own.short_name, mark + more, options, classes=classes)
-        return work.result(own.say if real.photos else None, own.report)
+    def prepare(real: Source, key_suffix: bytes = b"") -> Prepared:
+        preparation = Preparation(real, own.short_name, cache_key + key_suffix, options, classes=classes)
+        return preparation.result(own.say if real.photos else None, own.report)
 
     if own.budget is None:
         if was_released(own.path):
             own.say(f"warning: {own.name} had --epsilon in an earlier run; this one has none, and is not private")
         return prepare(source)
     request = Request(source, classes, own.budget, own.path, own.reading, *original, is_founder=is_founder)
-    return synthetic_set(request, prepare, own.say)
+    return prepare_synthetic_data(request, prepare, own.say)

@@ -37,19 +37,19 @@ from gossip.data.sources.units import conversion_factor
 from gossip.errors import DataError
 from gossip.util.column_format import ColumnFormat
 
-KNOWN_FROM = 5  # a word is shown to other members only if this many rows have it
-CATEGORY_FROM = 0.8  # a column is kept only if such frequent words cover this share of its rows
+PUBLIC_NAME_ROWS_MIN = 5  # a word is shown to other members only if this many rows have it
+CATEGORY_COVERAGE_MIN = 0.8  # a column is kept only if such frequent words cover this share of its rows
 # Values far outside the swarm's range are reported if they reach both this share and this number of rows. Fewer are the
 # outliers that any table has, and they are kept as they are.
-FAR_SHARE = 0.02
-FAR_LEAST = 3
+OUTLIER_SHARE_MIN = 0.02
+OUTLIER_ROWS_MIN = 3
 # Swarms that store features as uint8 clip them. This is reported if enough values are clearly outside the range.
-CUT_BEYOND = 0.1  # how far outside, as a fraction of the range's width
-CUT_SHARE = 0.05  # the share of rows
-UNLIKE = "columns unlike the swarm's; in another unit, or in other words?"
+CLIP_MARGIN = 0.1  # how far outside, as a fraction of the range's width
+CLIPPED_SHARE_MIN = 0.05  # the share of rows
+MISMATCH_WARNING = "columns unlike the swarm's; in another unit, or in other words?"
 COLUMNS_BYTES_MAX = 40_000  # limits the features added for constant columns, so the recipe fits into the experiment
 # A column that was constant in the first table needs this spread in one feature. Models learnt from 0.16, but not 0.04.
-LEARNT_FROM = 0.1
+LEARNABLE_SPREAD_MIN = 0.1
 
 
 def without_rare_words(source: Source) -> Source:
@@ -64,24 +64,30 @@ def without_rare_words(source: Source) -> Source:
     assert source.cells is not None
     cells = source.cells()
     features = {title: texts for title, texts in cells.items() if source.fields[title].role == "feature"}
-    every = [*map(_rounded, source.columns), *_of_constants(source.columns, features)]
-    names = [name for name, _, _ in every]
+    candidates = [*map(_round_range, source.columns), *_constant_column_features(source.columns, features)]
+    names = [name for name, _, _ in candidates]
     table = of_new_rows(names, cells, "the table", source.fields, row_by_row=True)
     counts = dict(zip(names, np.count_nonzero(table == 1, axis=0).tolist(), strict=True))
     words = [name for name in names if is_word(name, names)]
-    rare = {name for name in words if counts[name] < KNOWN_FROM}
-    share_of = defaultdict[str, float](float)
+    rare_words = {name for name in words if counts[name] < PUBLIC_NAME_ROWS_MIN}
+    coverage_by_title = defaultdict[str, float](float)
     for name in words:
-        share_of[source_of(name, names)] += 0 if name in rare else counts[name] / len(table)
-    private = {title for title, share in share_of.items() if share < CATEGORY_FROM}
-    kept = [place for place, name in enumerate(names) if name not in rare and source_of(name, names) not in private]
-    if not kept:
+        coverage_by_title[source_of(name, names)] += 0 if name in rare_words else counts[name] / len(table)
+    identifying_titles = {title for title, share in coverage_by_title.items() if share < CATEGORY_COVERAGE_MIN}
+    kept_indices = [
+        index
+        for index, name in enumerate(names)
+        if name not in rare_words and source_of(name, names) not in identifying_titles
+    ]
+    if not kept_indices:
         raise DataError("no column to learn from whose words others may see; expected numbers, or a few words")
-    source.odd.add("columns whose words tell of single rows, left out, since members would see them", *sorted(private))
-    columns = tuple(every[place] for place in kept)
-    source.odd.forget_left_out({source_of(names[place], names) for place in kept})
+    source.odd.add(
+        "columns whose words tell of single rows, left out, since members would see them", *sorted(identifying_titles)
+    )
+    columns = tuple(candidates[index] for index in kept_indices)
+    source.odd.forget_left_out({source_of(names[index], names) for index in kept_indices})
     report_rare_words(source, columns)
-    return replace(source, columns=columns, reader=Pixels(scaled(table[:, kept], columns)))
+    return replace(source, columns=columns, reader=Pixels(scaled(table[:, kept_indices], columns)))
 
 
 def report_rare_words(source: Source, columns: Sequence[Column]) -> None:
@@ -92,93 +98,110 @@ def report_rare_words(source: Source, columns: Sequence[Column]) -> None:
         report_words(title, TableColumn(texts).words(source.fields[title]), names, source.odd)
 
 
-def _rounded(column: Column) -> Column:
+def _round_range(column: Column) -> Column:
     """Round a range outwards, in steps of up to a fifth of its width, so that its ends reveal no row's value."""
     name, low, high = column
     if constant_of(low, high) is not None or not 1e-300 < high - low < 1e300:
         return column
     digits = math.floor(math.log10((high - low) / 5))
-    step = 10.0**digits * max((each for each in (2, 5) if each * 10.0**digits <= (high - low) / 5), default=1)
+    step = 10.0**digits * max(
+        (multiple for multiple in (2, 5) if multiple * 10.0**digits <= (high - low) / 5), default=1
+    )
     return name, round(math.floor(low / step) * step, -digits), round(math.ceil(high / step) * step, -digits)
 
 
-def _of_constants(columns: Sequence[Column], cells: Mapping[str, Sequence[str]]) -> list[Column]:
+def _constant_column_features(columns: Sequence[Column], cells: Mapping[str, Sequence[str]]) -> list[Column]:
     """Return extra features for the constant columns, or none if they would make the recipe too large."""
     numbers = {name: constant_of(low, high) for name, low, high in columns if name in cells}
     titles = [title for title, number in numbers.items() if number is not None] + unused(columns, cells)
-    found = [each for title in titles for each in of_constant(title, cells[title], numbers.get(title))]
-    found = [each for each in found if len(each[0]) <= COLUMN_CHARS_MAX]
-    return found if len(msgspec.json.encode([*columns, *found])) <= COLUMNS_BYTES_MAX else []
+    features = [feature for title in titles for feature in of_constant(title, cells[title], numbers.get(title))]
+    features = [feature for feature in features if len(feature[0]) <= COLUMN_CHARS_MAX]
+    return features if len(msgspec.json.encode([*columns, *features])) <= COLUMNS_BYTES_MAX else []
 
 
-def has_open_scale(columns: Sequence[Column]) -> bool:
+def has_unknown_scale(columns: Sequence[Column]) -> bool:
     """Return whether a numeric column is constant, so that other members' features may lie far outside 0 to 1."""
     names = [name for name, _, _ in columns]
     return any(constant_of(low, high) is not None and not is_word(name, names) for name, low, high in columns)
 
 
-def beyond_form(source: Source, form: Recipe) -> list[str]:
+def unsupported_by_swarm(source: Source, recipe: Recipe) -> list[str]:
     """List the columns and words that the swarm lacks, but would use if it had been founded with this table."""
     try:
-        mine = [name for name, _, _ in without_rare_words(replace(source, odd=Oddities())).columns]
+        local_features = [name for name, _, _ in without_rare_words(replace(source, odd=Oddities())).columns]
     except DataError:
         return []
-    theirs = [name for name, _, _ in form.columns or ()]
-    titles = {source_of(name, theirs) for name in theirs}
-    new = [title for title in dict.fromkeys(source_of(name, mine) for name in mine) if not find_title(title, titles)]
-    words = [name for name in mine if is_word(name, mine) and source_of(name, mine) not in new]
-    return [f"column {title}" for title in new] + [name for name in words if not find_title(name, theirs)]
+    swarm_features = [name for name, _, _ in recipe.columns or ()]
+    titles = {source_of(name, swarm_features) for name in swarm_features}
+    new_titles = [
+        title
+        for title in dict.fromkeys(source_of(name, local_features) for name in local_features)
+        if not find_title(title, titles)
+    ]
+    words = [
+        name
+        for name in local_features
+        if is_word(name, local_features) and source_of(name, local_features) not in new_titles
+    ]
+    return [f"column {title}" for title in new_titles] + [
+        name for name in words if not find_title(name, swarm_features)
+    ]
 
 
-def cells_of(source: Source, rows: Sequence[int]) -> dict[str, Sequence[str]]:
+def select_cells(source: Source, rows: Sequence[int]) -> dict[str, Sequence[str]]:
     """Return the cells of these items of a table, by title."""
     assert source.cells is not None
     return {title: [texts[row] for row in rows] for title, texts in source.cells().items()}
 
 
-def _fields_for(
-    source: Source, cells: Mapping[str, Sequence[str]], form: Recipe, *, row_by_row: bool
+def _merge_fields(
+    source: Source, cells: Mapping[str, Sequence[str]], recipe: Recipe, *, row_by_row: bool
 ) -> dict[str, Field]:
     """Combine a table's own fields with the swarm's units and missing-value codes.
 
     Unless `row_by_row`, the swarm's ranges and date orders resolve ambiguous cells.
     """
-    assert form.columns
+    assert recipe.columns
     if row_by_row:
         fields = dict(source.fields)
     else:
-        fields = number_fields(form.columns, cells, ())
+        fields = number_fields(recipe.columns, cells, ())
         fields |= {title: field for title, field in source.fields.items() if field.role == "group"}
-    formats = {column_format.column: column_format for column_format in form.formats or ()}
-    for feature, low, high in form.columns:
+    formats = {column_format.column: column_format for column_format in recipe.formats or ()}
+    for feature, low, high in recipe.columns:
         title = find_title(feature, cells)
         if title is None or title not in fields:
             continue
-        own = source.fields.get(title, Field())
-        swarm = formats.get(feature, ColumnFormat(feature))
+        local_field = source.fields.get(title, Field())
+        swarm_format = formats.get(feature, ColumnFormat(feature))
         # A guessed missing-value code within the swarm's range is a value that is merely unusual here.
-        codes = [code for code in own.missing if row_by_row or not low <= parse_numbers([code])[0] <= high]
+        codes = [code for code in local_field.missing if row_by_row or not low <= parse_numbers([code])[0] <= high]
         fields[title] = msgspec.structs.replace(
-            fields[title], unit=own.unit or swarm.unit, marks=own.marks or swarm.marks, missing=(*codes, *swarm.missing)
+            fields[title],
+            unit=local_field.unit or swarm_format.unit,
+            marks=local_field.marks or swarm_format.marks,
+            missing=(*codes, *swarm_format.missing),
         )
     return fields
 
 
-def _convert_units(cells: dict[str, Sequence[str]], fields: dict[str, Field], form: Recipe, name: str) -> None:
+def _convert_units(cells: dict[str, Sequence[str]], fields: dict[str, Field], recipe: Recipe, name: str) -> None:
     """Rewrite the columns that have another unit than the swarm's. Raises DataError if one cannot be converted."""
-    for swarm in form.formats or ():
-        title = find_title(swarm.column, fields)
-        if title is None or not swarm.unit or fields[title].unit in ("", swarm.unit):
+    for swarm_format in recipe.formats or ():
+        title = find_title(swarm_format.column, fields)
+        if title is None or not swarm_format.unit or fields[title].unit in ("", swarm_format.unit):
             continue
-        factor = conversion_factor(fields[title].unit, swarm.unit)
+        factor = conversion_factor(fields[title].unit, swarm_format.unit)
         if factor is None:
-            raise DataError(f"{name}: {title} is in {fields[title].unit}; expected {swarm.unit}, so convert it first")
+            raise DataError(
+                f"{name}: {title} is in {fields[title].unit}; expected {swarm_format.unit}, so convert it first"
+            )
         with np.errstate(over="ignore"):
             cells[title] = as_text(factor * TableColumn(cells[title]).numbers(fields[title]))
         fields[title] = Field(role=fields[title].role, type="number")
 
 
-def rows_in_form(source: Source, rows: Sequence[int], form: Recipe, name: str, options: ReadOptions) -> Inputs:
+def rows_in_form(source: Source, rows: Sequence[int], recipe: Recipe, name: str, options: ReadOptions) -> Inputs:
     """Encode a table for the swarm's model, and add warnings about lost values to the source.
 
     Args:
@@ -191,59 +214,65 @@ def rows_in_form(source: Source, rows: Sequence[int], form: Recipe, name: str, o
     Raises:
         DataError: If the table lacks a column, or has words or an unrelated unit in place of all its numbers.
     """
-    assert form.columns
+    assert recipe.columns
     row_by_row = options.is_private or options.schema is not None
-    cells = without_word_codes(cells_of(source, rows), form.columns, form.formats or ())
-    names = [feature for feature, _, _ in form.columns]
-    fields = _fields_for(source, cells, form, row_by_row=row_by_row)
-    _convert_units(cells, fields, form, name)
+    cells = without_word_codes(select_cells(source, rows), recipe.columns, recipe.formats or ())
+    names = [feature for feature, _, _ in recipe.columns]
+    fields = _merge_fields(source, cells, recipe, row_by_row=row_by_row)
+    _convert_units(cells, fields, recipe, name)
     table = of_new_rows(names, cells, name, fields, row_by_row=options.schema is not None)
-    odd = source.odd
-    odd.forget_features()  # the swarm's recipe defines the features, not this table
-    for each in differences(form.columns, cells, table, fields):
-        if each.kind != "was constant":
-            _report(each, len(table), odd)
+    warnings = source.odd
+    warnings.forget_features()  # the swarm's recipe defines the features, not this table
+    for difference in differences(recipe.columns, cells, table, fields):
+        if difference.kind != "was constant":
+            _report_difference(difference, len(table), warnings)
     for title, field in fields.items():
         if field.type == "number" and field.role == "feature" and (field.missing or field.marks):
-            report_numbers(title, TableColumn(cells[title]), field, odd)
-    _report_constant(form.columns, table, odd)
+            report_numbers(title, TableColumn(cells[title]), field, warnings)
+    _report_constant(recipe.columns, table, warnings)
     if not options.schema:
         # Report the date columns whose day/month order follows neither from the recipe nor from the cells.
         unordered_columns = (match[2] for match in map(DATED.fullmatch, names) if match and not match[3])
         for title in filter(None, (find_title(column, cells) for column in dict.fromkeys(unordered_columns))):
             dates = dates_of(cells[title])
             if dates and not dates.is_settled:
-                odd.add(unsettled_dates(name, dates), title)
-    if form.dtype == "uint8":
-        _report_cut(form.columns, table, odd)
-    odd.add("columns that the swarm does not use, left out", *unused(form.columns, cells))
-    return scaled(table, form.columns, form.dtype)
+                warnings.add(unsettled_dates(name, dates), title)
+    if recipe.dtype == "uint8":
+        _report_clipped(recipe.columns, table, warnings)
+    warnings.add("columns that the swarm does not use, left out", *unused(recipe.columns, cells))
+    return scaled(table, recipe.columns, recipe.dtype)
 
 
-def _report(found: Difference, rows: int, odd: Oddities) -> None:
-    column = found.column
-    count = len(found.rows)
-    if found.kind == "another unit":
-        odd.add(UNLIKE, f"{column}: the swarm's are {found.expected}")
-    elif found.kind == "other date order":
-        odd.add(f"columns whose dates cannot be {found.expected} like the swarm's, read in the other order", column)
-    elif found.kind == "unknown word":
-        odd.add_share(
-            f"cells of {column} with a word that the swarm does not know, all treated alike", found.cells, rows
+def _report_difference(difference: Difference, row_count: int, warnings: Oddities) -> None:
+    column = difference.column
+    count = len(difference.rows)
+    if difference.kind == "another unit":
+        warnings.add(MISMATCH_WARNING, f"{column}: the swarm's are {difference.expected}")
+    elif difference.kind == "other date order":
+        warnings.add(
+            f"columns whose dates cannot be {difference.expected} like the swarm's, read in the other order", column
         )
-        if count > rows / 2:
-            odd.add(UNLIKE, f"{column}: the swarm's words are {found.expected}")
-    elif found.kind == "missing":
-        odd.add_share(
-            f"missing cells of {column}, of which the swarm's first table had few or none", ["empty"] * count, rows
+    elif difference.kind == "unknown word":
+        warnings.add_share(
+            f"cells of {column} with a word that the swarm does not know, all treated alike",
+            difference.cells,
+            row_count,
         )
-    elif found.kind != "far out of range":
-        odd.add_share(f"cells of {column} that are {found.kind}, treated as missing", found.cells, rows)
-    elif count >= max(FAR_LEAST, FAR_SHARE * rows):
-        odd.add(f"cells of {column} far outside the swarm's usual range, {found.expected}", *found.cells)
+        if count > row_count / 2:
+            warnings.add(MISMATCH_WARNING, f"{column}: the swarm's words are {difference.expected}")
+    elif difference.kind == "missing":
+        warnings.add_share(
+            f"missing cells of {column}, of which the swarm's first table had few or none", ["empty"] * count, row_count
+        )
+    elif difference.kind != "far out of range":
+        warnings.add_share(
+            f"cells of {column} that are {difference.kind}, treated as missing", difference.cells, row_count
+        )
+    elif count >= max(OUTLIER_ROWS_MIN, OUTLIER_SHARE_MIN * row_count):
+        warnings.add(f"cells of {column} far outside the swarm's usual range, {difference.expected}", *difference.cells)
 
 
-def _report_constant(columns: Sequence[Column], table: NDArray[np.float64], odd: Oddities) -> None:
+def _report_constant(columns: Sequence[Column], table: NDArray[np.float64], warnings: Oddities) -> None:
     """Warn of columns that were constant in the first table, and whose features barely vary in this table.
 
     This happens if the values lie close together but far from that constant.
@@ -253,26 +282,26 @@ def _report_constant(columns: Sequence[Column], table: NDArray[np.float64], odd:
         constant = constant_of(low, high)
         if constant is None or is_word(name, names):
             continue
-        own = [place for place, each in enumerate(names) if source_of(each, names) == name]
-        rows = table[np.isfinite(values)][:, own]
-        if not own or len(np.unique(rows[:, 0])) < 2:
+        feature_indices = [index for index, feature in enumerate(names) if source_of(feature, names) == name]
+        rows = table[np.isfinite(values)][:, feature_indices]
+        if not feature_indices or len(np.unique(rows[:, 0])) < 2:
             continue
-        if np.ptp(scaled(rows, [columns[place] for place in own]), axis=0).max() < LEARNT_FROM:
-            odd.add(
+        if np.ptp(scaled(rows, [columns[index] for index in feature_indices]), axis=0).max() < LEARNABLE_SPREAD_MIN:
+            warnings.add(
                 "columns that were constant in the swarm's first table, so they have no scale and the model may learn "
                 "little from them; begin the swarm with a table in which they vary",
                 f"{name}: always {constant:.12g} there",
             )
 
 
-def _report_cut(columns: Sequence[Column], table: NDArray[np.float64], odd: Oddities) -> None:
+def _report_clipped(columns: Sequence[Column], table: NDArray[np.float64], warnings: Oddities) -> None:
     """Warn of clipped values. A swarm founded by an earlier version clips numbers to its first member's range."""
     names = [name for name, _, _ in columns]
     for (name, low, high), values in zip(columns, table.T, strict=True):
-        margin = CUT_BEYOND * (high - low)
-        cut = values[(values < low - margin) | (values > high + margin)]
-        if not is_word(name, names) and len(cut) >= max(FAR_LEAST, CUT_SHARE * len(values)):
-            odd.add(
+        margin = CLIP_MARGIN * (high - low)
+        clipped_values = values[(values < low - margin) | (values > high + margin)]
+        if not is_word(name, names) and len(clipped_values) >= max(OUTLIER_ROWS_MIN, CLIPPED_SHARE_MIN * len(values)):
+            warnings.add(
                 f"cells of {name} that are clipped to {low:.4g} to {high:.4g} (in a new swarm they would not be)",
-                *(f"{value:.6g}" for value in cut.tolist()),
+                *(f"{value:.6g}" for value in clipped_values.tolist()),
             )

@@ -39,30 +39,30 @@ from gossip.spec.photos import choose, forecast_of_features, with_backbone
 from gossip.util.atomic_files import write_atomically
 from gossip.util.toml_writing import toml_value
 
-ODD = "odd.txt"  # warnings about the data, one per line
+WARNINGS_FILE = "odd.txt"  # warnings about the data, one per line
 SCHEMA = "schema.toml"
 ORIGIN = "origin.json"
-LABEL = "classes are the column "  # for a table, the first line of the warnings file begins with this
-SAMPLES_LEAST, SAMPLES_MOST = 20_000, 2_000_000  # bounds on the samples that the whole swarm trains on
-TABLE_SAMPLES_LEAST = 100_000  # a second of training; tables are often small (analysis/bench/tables.py)
+LABEL_PREFIX = "classes are the column "  # for a table, the first line of the warnings file begins with this
+SAMPLES_MIN, SAMPLES_MAX = 20_000, 2_000_000  # bounds on the samples that the whole swarm trains on
+TABLE_SAMPLES_MIN = 100_000  # a second of training; tables are often small (analysis/bench/tables.py)
 # Each node trains on a minimum of pictures, up to a cap for the swarm. With half as many, in larger batches, nodes
 # with different classes were 7 points worse. Group normalisation did not help them (analysis/bench/pictures.py).
-PICTURES_PER_NODE_LEAST = 10_000
-PICTURES_LEAST_OF_MANY = 100_000
+PICTURES_PER_NODE_MIN = 10_000
+PICTURES_MIN_CAP = 100_000
 EPOCHS = 40
 BATCH = 32
-BATCH_OF_FEW = 16  # for data sets that are trained on for more than EPOCHS epochs
+SMALL_DATASET_BATCH = 16  # for data sets that are trained on for more than EPOCHS epochs
 WEIGHT_DECAY = 0.003
 # A weighted class with few rows for each feature is memorised, unless the decay is stronger. With more rows that
 # would only blur the class's boundary (analysis/bench/skewed.py).
-WEIGHT_DECAY_OF_RARE = 0.03
+RARE_CLASS_WEIGHT_DECAY = 0.03
 RARE_ROWS_PER_FEATURE = 25
 FEW_CLASSES = 10
 # Without a majority class, class weights help only if the smallest class has this many samples. Else they add noise:
 # the glass table loses several points (analysis/bench/tables.py).
-WEIGHTED_WITHOUT_MAJORITY_FROM = 20
-SIDE_OF_TRUNK = 32  # pixels: larger images are halved first
-SIDE_LEAST = 9  # smaller images cannot be halved twice and then take a 3 by 3 convolution
+NO_MAJORITY_CLASS_SIZE_MIN = 20
+TRUNK_INPUT_SIDE = 32  # pixels: larger images are halved first
+CONV_SIDE_MIN = 9  # smaller images cannot be halved twice and then take a 3 by 3 convolution
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class Prepared:
     label: str = ""  # the label column, if the data are a table of features
     # Only for a member's data: the swarm's class for each label, and the classes, columns and categories that it lacks.
     same_as: Mapping[str, str] = field(default_factory=dict)
-    beyond_form: tuple[str, ...] = ()
+    unsupported_by_swarm: tuple[str, ...] = ()
 
     @property
     def kind(self) -> str:
@@ -111,10 +111,16 @@ def open_prepared(folder: Path) -> Prepared:
     """Open a prepared data set. Raises DataError or SpecError if its recipe or manifest cannot be read."""
     recipe = read_recipe(folder / RECIPE)
     manifest = manifest_in(folder)
-    odd = (folder / ODD).read_text(encoding="utf-8").splitlines() if (folder / ODD).is_file() else []
-    label = odd.pop(0).removeprefix(LABEL) if odd and odd[0].startswith(LABEL) else ""
+    warning_lines = (
+        (folder / WARNINGS_FILE).read_text(encoding="utf-8").splitlines() if (folder / WARNINGS_FILE).is_file() else []
+    )
+    label = (
+        warning_lines.pop(0).removeprefix(LABEL_PREFIX)
+        if warning_lines and warning_lines[0].startswith(LABEL_PREFIX)
+        else ""
+    )
     is_cached = folder.parent == cache_folder()
-    return Prepared(recipe, folder.resolve(), bool(manifest.columns), is_cached, tuple(odd), label)
+    return Prepared(recipe, folder.resolve(), bool(manifest.columns), is_cached, tuple(warning_lines), label)
 
 
 def write_file(path: Path, content: bytes, *, durable: bool = False) -> None:
@@ -181,9 +187,9 @@ class Preparation:
         """Write the data set. Raises DataError."""
         recipe = prepare(self.planned, self.folder, self.name, report)
         source = self.planned.source
-        label_lines = [f"{LABEL}{source.label}"] if source.label else []
-        odd = label_lines + source.odd.lines()
-        write_file(self.folder / ODD, "".join(f"{line}\n" for line in odd).encode(errors="replace"))
+        label_lines = [f"{LABEL_PREFIX}{source.label}"] if source.label else []
+        warning_lines = label_lines + source.odd.lines()
+        write_file(self.folder / WARNINGS_FILE, "".join(f"{line}\n" for line in warning_lines).encode(errors="replace"))
         if self.origin and source.schema and source.schema.is_complete:
             write_file(self.folder / SCHEMA, source.schema.to_toml().encode(errors="replace"))
         if self.origin:
@@ -252,7 +258,7 @@ def experiment_for(
     Raises:
         GossipError: If the data or the settings cannot be used.
     """
-    backbone, changes = backbone_among(changes, backbone)
+    backbone, changes = extract_backbone(changes, backbone)
     if isinstance(source, Path):
         name = name_of(source.expanduser().resolve())
         if is_prepared(source):  # the experiment's backbone is checked against it, or applied to it
@@ -261,7 +267,7 @@ def experiment_for(
             return from_table(suggested(open_prepared(source), name, nodes), changes, name)
         work = preparation_of(source, labels or "", backbone=backbone, reading=reading)
     else:
-        name, opened, mark = _in_memory(source, labels, reading)
+        name, opened, mark = _open_in_memory(source, labels, reading)
         refuse_unused_options(opened, reading, name)
         work = Preparation(opened, name, mark, backbone=backbone)
     data = work.finished() or work.run()
@@ -271,26 +277,26 @@ def experiment_for(
     return from_table(suggested(data, name, nodes), changes, name)
 
 
-def _in_memory(given: Any, labels: Any, reading: ReadOptions) -> tuple[str, Source, bytes]:
+def _open_in_memory(data: Any, labels: Any, reading: ReadOptions) -> tuple[str, Source, bytes]:
     """Open a table, photos or an array in memory. Return a name, the source and a cache key."""
-    is_like_array = is_frame(given) and labels is not None and np.asarray(given).dtype != object
-    if has_named_columns(given) and (not is_like_array or reading != INFER):
-        return "table", *from_frame(given, labels, reading)
+    is_like_array = is_frame(data) and labels is not None and np.asarray(data).dtype != object
+    if has_named_columns(data) and (not is_like_array or reading != INFER):
+        return "table", *from_frame(data, labels, reading)
     if is_like_array:  # a frame of numbers is read like an array, unless it has groups or missing-value codes
         with contextlib.suppress(DataError):
-            table, key = from_frame(given, labels)
+            table, key = from_frame(data, labels)
             if table.formats or any(item.group for item in table.items):
                 return "table", table, key
-    if are_listed(given):
-        return "images", *from_listed(given, labels, "images")
-    arrays = from_arrays([(given, labels, None)], "images")
-    mark = hashlib.sha256(np.ascontiguousarray(given).tobytes()).digest() + msgspec.json.encode(list(arrays.items))
+    if are_listed(data):
+        return "images", *from_listed(data, labels, "images")
+    arrays = from_arrays([(data, labels, None)], "images")
+    mark = hashlib.sha256(np.ascontiguousarray(data).tobytes()).digest() + msgspec.json.encode(list(arrays.items))
     if is_like_array:  # a frame's column names are part of the key
         mark += msgspec.json.encode(arrays.columns)
     return "images", arrays, mark
 
 
-def backbone_among(changes: Mapping[str, Any] | None, wish: str) -> tuple[str, dict[str, Any]]:
+def extract_backbone(changes: Mapping[str, Any] | None, wish: str) -> tuple[str, dict[str, Any]]:
     """Return the requested backbone, and the overrides without model.backbone.
 
     If the user sets layers, an initial model or augmentations, but no backbone, the model is trained on pixels.
@@ -321,63 +327,63 @@ def suggested(data: Prepared, name: str, nodes: int = 4, init: Path | None = Non
     """
     recipe = data.recipe
     if data.is_table:
-        least = TABLE_SAMPLES_LEAST
+        samples_min = TABLE_SAMPLES_MIN
     else:
-        least = min(max(SAMPLES_LEAST, nodes * PICTURES_PER_NODE_LEAST), PICTURES_LEAST_OF_MANY)
-    samples = min(max(EPOCHS * recipe.train_samples, least), SAMPLES_MOST)
-    is_few = not data.is_table and EPOCHS * recipe.train_samples < least
-    table: dict[str, Any] = {
+        samples_min = min(max(SAMPLES_MIN, nodes * PICTURES_PER_NODE_MIN), PICTURES_MIN_CAP)
+    samples = min(max(EPOCHS * recipe.train_samples, samples_min), SAMPLES_MAX)
+    is_small_dataset = not data.is_table and EPOCHS * recipe.train_samples < samples_min
+    settings: dict[str, Any] = {
         "name": name,
         "data": {"recipe": str(data.folder / RECIPE), "shards": min(nodes, recipe.train_samples)},
         "model": {"layers": _layers(recipe, data.is_table)},
         "train": {
             "samples": round(samples, -3),
-            "batch": BATCH_OF_FEW if is_few else BATCH,
+            "batch": SMALL_DATASET_BATCH if is_small_dataset else BATCH,
             "learning_rate": 0.02,
             "scaling": "members",
         },
     }
-    if data.is_table or is_few:
-        table["train"]["weight_decay"] = WEIGHT_DECAY
+    if data.is_table or is_small_dataset:
+        settings["train"]["weight_decay"] = WEIGHT_DECAY
     if recipe.backbone:
-        table |= suggested_head(recipe, nodes)
-    table["train"] |= _against_skew(data)
+        settings |= suggested_head(recipe, nodes)
+    settings["train"] |= _class_imbalance_settings(data)
     if recipe.shape[2] == 3 and not data.is_table:
         crop = min(recipe.shape[:2]) // 8
-        table["train"]["augment"] = ["flip", f"crop {crop}"] if crop else ["flip"]
+        settings["train"]["augment"] = ["flip", f"crop {crop}"] if crop else ["flip"]
     if init is not None:
         layers = [layer.text for layer in read(init).layers]
-        table["model"] |= {"layers": [*layers[:-1], "dense classes"], "init": str(init.resolve())}
-        table["train"]["learning_rate"] = 0.005
+        settings["model"] |= {"layers": [*layers[:-1], "dense classes"], "init": str(init.resolve())}
+        settings["train"]["learning_rate"] = 0.005
     if not data.is_cached:
-        table["node"] = {"data_dir": str(data.folder)}
-    return table
+        settings["node"] = {"data_dir": str(data.folder)}
+    return settings
 
 
-def _against_skew(data: Prepared) -> dict[str, Any]:
+def _class_imbalance_settings(data: Prepared) -> dict[str, Any]:
     """Return the [train] settings that counter class imbalance, if there is any."""
     samples = manifest_in(data.folder).counts["train"]
     if not needs_weights(samples):
         return {}
     rarest = min(count for count in samples if count >= WEIGHTED_FROM)
     has_majority = 2 * max(samples) > sum(samples)
-    if not has_majority and rarest < WEIGHTED_WITHOUT_MAJORITY_FROM:
+    if not has_majority and rarest < NO_MAJORITY_CLASS_SIZE_MIN:
         return {}
     if data.recipe.backbone:  # a head's decay is strong already
         return {"class_weights": "balanced"}
     is_rare = has_majority and data.is_table and rarest < RARE_ROWS_PER_FEATURE * data.recipe.shape[1]
     # Strong decay harms a model that must separate many classes, and one of many classes is nearly always small.
     is_strong = is_rare and len(samples) <= FEW_CLASSES
-    return {"class_weights": "balanced", "weight_decay": WEIGHT_DECAY_OF_RARE if is_strong else WEIGHT_DECAY}
+    return {"class_weights": "balanced", "weight_decay": RARE_CLASS_WEIGHT_DECAY if is_strong else WEIGHT_DECAY}
 
 
-def as_file(table: dict[str, Any], heading: str) -> str:
+def as_file(settings: dict[str, Any], heading: str) -> str:
     """Format the settings as an experiment file that begins with the comment `heading`."""
     lines = [
         f"# {heading}",
-        *(f"{key} = {toml_value(value)}" for key, value in table.items() if not isinstance(value, dict)),
+        *(f"{key} = {toml_value(value)}" for key, value in settings.items() if not isinstance(value, dict)),
     ]
-    for section, values in table.items():
+    for section, values in settings.items():
         if isinstance(values, dict):
             lines += ["", f"[{section}]", *(f"{key} = {toml_value(value)}" for key, value in values.items())]
     return "\n".join(lines) + "\n"
@@ -387,19 +393,19 @@ def _layers(recipe: Recipe, is_table: bool) -> list[str]:
     if is_table:
         return ["dense 64", "relu", "dense 64", "relu", "dense classes"]
     height, width, _ = recipe.shape
-    if min(height, width) < SIDE_LEAST:
+    if min(height, width) < CONV_SIDE_MIN:
         return ["dense 128", "relu", "dense classes"]
     layers: list[str] = []
-    while min(height, width) > SIDE_OF_TRUNK:
-        layers += _halving(16, height, width, ["relu"])
+    while min(height, width) > TRUNK_INPUT_SIDE:
+        layers += _downsampling_layers(16, height, width, ["relu"])
         height, width = -(-height // 2), -(-width // 2)
     for filters in (32, 64):
-        layers += _halving(filters, height, width, ["batchnorm", "relu"])
+        layers += _downsampling_layers(filters, height, width, ["batchnorm", "relu"])
         height, width = -(-height // 2), -(-width // 2)
     return [*layers, "conv 64 3x3 same", "batchnorm", "relu", "dense 128", "relu", "dense classes"]
 
 
-def _halving(filters: int, height: int, width: int, after: list[str]) -> list[str]:
+def _downsampling_layers(filters: int, height: int, width: int, after: list[str]) -> list[str]:
     """Return layers that halve the image size, rounding up. Odd sizes use a stride, since pooling needs even ones."""
     if height % 2 or width % 2:
         return [f"conv {filters} 3x3 same stride 2", *after]

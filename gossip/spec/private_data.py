@@ -30,11 +30,11 @@ from gossip.privacy.gaussian import DELTA, Budget
 from gossip.privacy.ledger import Release
 from gossip.privacy.release import Request, make_or_reuse_release
 from gossip.privacy.synthesis import encode_with_columns, with_split
-from gossip.spec.members_tables import KNOWN_FROM, report_rare_words
+from gossip.spec.members_tables import PUBLIC_NAME_ROWS_MIN, report_rare_words
 from gossip.spec.own_data import Preparation, Prepared, is_prepared, open_prepared, write_file
 
-GUARANTEE = "privacy.json"
-AGAIN = "start again with the same DATA and --epsilon, which spends nothing"
+GUARANTEE_FILE = "privacy.json"
+RESTART_ADVICE = "start again with the same DATA and --epsilon, which spends nothing"
 # Numbers of synthetic held-out samples, on which a node measures whether training has converged.
 HELD_OUT_PHOTOS = 100
 HELD_OUT_ROWS = 1_000
@@ -56,7 +56,7 @@ class Guarantee:
         """The prepared real samples. Raises GossipError if they are no longer in the cache."""
         folder = cache_folder() / self.real
         if not is_prepared(folder):
-            raise DataError(f"{folder}: the real samples are gone from the cache; {AGAIN}")
+            raise DataError(f"{folder}: the real samples are gone from the cache; {RESTART_ADVICE}")
         return open_prepared(folder)
 
     def held_out(self) -> Dataset:
@@ -105,13 +105,13 @@ def budget_of(epsilon: float | None, delta: float | None, total: float | None, s
 
 def guarantee_of(recipe: Recipe, data_dir: str | Path) -> Guarantee | None:
     """Read the guarantee of a data set, or return None unless it was synthesised on this machine. Raises DataError."""
-    path = (Path(data_dir) if recipe.is_own else cache_folder() / local_name(recipe.name)) / GUARANTEE
+    path = (Path(data_dir) if recipe.is_own else cache_folder() / local_name(recipe.name)) / GUARANTEE_FILE
     try:
         return msgspec.json.decode(path.read_bytes(), type=Guarantee)
     except OSError:
         return None
     except msgspec.DecodeError as error:
-        raise DataError(f"{path}: damaged; {AGAIN}") from error
+        raise DataError(f"{path}: damaged; {RESTART_ADVICE}") from error
 
 
 def real_data(recipe: Recipe, data_dir: str) -> tuple[Recipe, str]:
@@ -120,38 +120,42 @@ def real_data(recipe: Recipe, data_dir: str) -> tuple[Recipe, str]:
     return (guarantee.prepared.recipe, str(guarantee.prepared.folder)) if guarantee else (recipe, data_dir)
 
 
-def no_private_method(what: str) -> SpecError:
+def no_private_method(subject: str) -> SpecError:
     """Return the error for a kind of data or model that --epsilon does not support."""
     return SpecError(
-        f"--epsilon: there is no private method for {what}; expected a table, or photos with a "
+        f"--epsilon: there is no private method for {subject}; expected a table, or photos with a "
         "backbone (--backbone). For other models use Opacus with gossip.torch.join"
     )
 
 
-def check_public_names(source: Source, declared: Sequence[str], name: str) -> None:
+def check_public_names(source: Source, declared_classes: Sequence[str], name: str) -> None:
     """Raise DataError if the first member's column or class names, which become public, could reveal a sample."""
     labels = Counter(item.label for item in source.items)
     columns = {**source.cells(), source.label: [*labels]} if source.cells else {}
-    values = [
+    suspect_titles = [
         title for title, cells in columns.items() if not is_number(title) and (title in cells or dates_of([title]))
     ]
-    if source.label and same_class(source.label, [*labels, *declared]):
-        values = list(columns)
-    if len(values) > 1:
+    if source.label and same_class(source.label, [*labels, *declared_classes]):
+        suspect_titles = list(columns)
+    if len(suspect_titles) > 1:
         raise DataError(
-            f"{name}: the column names would be public, but {', '.join(values[:5])} look like a row's values; begin "
+            f"{name}: the column names would be public, but {', '.join(suspect_titles[:5])} look like a row's values; begin "
             "the table with a line of other names"
         )
-    rare = [label for label, count in labels.items() if count < KNOWN_FROM and not same_class(label, declared)]
-    if rare:
+    rare_classes = [
+        label
+        for label, count in labels.items()
+        if count < PUBLIC_NAME_ROWS_MIN and not same_class(label, declared_classes)
+    ]
+    if rare_classes:
         raise DataError(
-            f"{name}: class names are public, and these have fewer than {KNOWN_FROM} samples: {', '.join(rare[:20])}; "
+            f"{name}: class names are public, and these have fewer than {PUBLIC_NAME_ROWS_MIN} samples: {', '.join(rare_classes[:20])}; "
             "correct or remove those samples, or declare the names with gossip node --classes"
         )
 
 
-def synthetic_set(
-    request: Request, prepare: Callable[[Source, bytes], Prepared], say: Callable[[str], object]
+def prepare_synthetic_data(
+    request: Request, prepare: Callable[[Source, bytes], Prepared], notify: Callable[[str], object]
 ) -> Prepared:
     """Make or reuse a private release, and prepare its synthetic samples as a data set.
 
@@ -167,9 +171,9 @@ def synthetic_set(
     if not (source.photos or source.cells) or source.dtype != "float32":
         raise no_private_method("a model that learns from pixels")
     real = prepare(with_split(source), b"private") if source.photos else None  # shows the backbone's progress
-    release, total = make_or_reuse_release(request, say)
-    if lost := sorted({*source.classes} - {*release.labels}):
-        say(f"warning: too rare for this budget, and not learnt from your data: {', '.join(lost)}")
+    release, total = make_or_reuse_release(request, notify)
+    if lost_classes := sorted({*source.classes} - {*release.labels}):
+        notify(f"warning: too rare for this budget, and not learnt from your data: {', '.join(lost_classes)}")
     if request.is_founder and source.cells:
         source.odd.add(
             "columns without values that are frequent enough to be released, left out",
@@ -179,30 +183,32 @@ def synthetic_set(
         source = encode_with_columns(source, release.columns)
     real = real or prepare(with_split(source), msgspec.json.encode(("private", release.columns)))
     # The folder's name becomes the experiment's, so it must depend only on the release.
-    mark = hashlib.sha256(release.features).digest() + msgspec.json.encode((classes, source.label, *source.formats))
+    cache_key = hashlib.sha256(release.features).digest() + msgspec.json.encode(
+        (classes, source.label, *source.formats)
+    )
     name = "photos" if source.photos else "table"
-    work = Preparation(_as_source(release, source, classes), name, mark, classes=classes)
-    prepared = work.finished() or work.run()
+    preparation = Preparation(_as_source(release, source, classes), name, cache_key, classes=classes)
+    prepared = preparation.finished() or preparation.run()
     has_schema = request.options.schema is not None
     guarantee = Guarantee(total.epsilon, total.delta, real.folder.name, total.group, has_schema, request.budget.total)
-    write_file(prepared.folder / GUARANTEE, msgspec.json.encode(guarantee), durable=True)
+    write_file(prepared.folder / GUARANTEE_FILE, msgspec.json.encode(guarantee), durable=True)
     return prepared
 
 
 def _as_source(release: Release, real: Source, classes: Sequence[str]) -> Source:
     """Wrap a release as a source. Only the label column's name, number formats and backbone come from `real`."""
     features = np.frombuffer(release.features, "<f4").reshape(len(release.labels), -1).astype(np.float64)
-    kept = np.flatnonzero(np.isin(release.labels, classes))  # noise may have added a class of an earlier swarm
-    features = features[kept]
+    indices = np.flatnonzero(np.isin(release.labels, classes))  # noise may have added a class of an earlier swarm
+    features = features[indices]
     photos = real.photos
-    trained = len(kept) - min(HELD_OUT_ROWS, len(kept) // 5)
+    train_count = len(indices) - min(HELD_OUT_ROWS, len(indices) // 5)
     if photos:
-        tests, origins = sample_around((features, kept), HELD_OUT_PHOTOS, np.random.default_rng(0))
-        trained = len(kept)
-        features = np.concatenate([features, tests])
-        kept = np.concatenate([kept, origins])
-        photos = photos._replace(reader=Pixels(np.zeros((len(kept), 1, 1, 3), np.uint8)))
-    items = [Item(f"synthetic {n + 1}", release.labels[origin], n >= trained) for n, origin in enumerate(kept)]
+        test_features, origins = sample_around((features, indices), HELD_OUT_PHOTOS, np.random.default_rng(0))
+        train_count = len(indices)
+        features = np.concatenate([features, test_features])
+        indices = np.concatenate([indices, origins])
+        photos = photos._replace(reader=Pixels(np.zeros((len(indices), 1, 1, 3), np.uint8)))
+    items = [Item(f"synthetic {n + 1}", release.labels[origin], n >= train_count) for n, origin in enumerate(indices)]
     reader = Pixels(features.astype(np.float32)[:, None, :, None])
     return Source(
         items, reader, columns=release.columns, label=real.label, dtype="float32", photos=photos, formats=real.formats

@@ -20,10 +20,10 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
 
 
-def clinic(path: Path, oldest: int, seed: int, wards: tuple[str, ...] = ("north", "south")) -> Own:
-    """Write a table of patients aged 18 to `oldest`, in which those over 60 have the label "high"."""
+def write_clinic(path: Path, age_max: int, seed: int, wards: tuple[str, ...] = ("north", "south")) -> Own:
+    """Write a table of patients aged 18 to `age_max`, in which those over 60 have the label "high"."""
     rng = np.random.default_rng(seed)
-    ages = rng.uniform(18, oldest, 300)
+    ages = rng.uniform(18, age_max, 300)
     rows = [f"{age:.1f},{rng.normal(70, 8):.1f},{rng.choice(wards)},{'high' if age > 60 else 'low'}" for age in ages]
     path.write_text("\n".join(["age,pulse,ward,label", *rows]))
     return Own(data=path)
@@ -31,16 +31,16 @@ def clinic(path: Path, oldest: int, seed: int, wards: tuple[str, ...] = ("north"
 
 @pytest.fixture
 def swarm(tmp_path: Path) -> Experiment:
-    return begin_with(clinic(tmp_path / "young.csv", 40, 1), ["high"])
+    return begin_with(write_clinic(tmp_path / "young.csv", 40, 1), ["high"])
 
 
-def joined(swarm: Experiment, own: Own) -> Dataset:
-    return load_dataset(swarm.recipe, str(in_form(own, swarm.recipe).folder))
+def load_as_member(swarm: Experiment, member_data: Own) -> Dataset:
+    return load_dataset(swarm.recipe, str(in_form(member_data, swarm.recipe).folder))
 
 
 def test_a_class_beyond_the_first_members_range_is_learnt(swarm: Experiment, tmp_path: Path) -> None:
     """If ages were clipped to 40, those from 41 to 90 would be equal, and 3 in 10 rows would be misclassified."""
-    data = joined(swarm, clinic(tmp_path / "all.csv", 90, 2))
+    data = load_as_member(swarm, write_clinic(tmp_path / "all.csv", 90, 2))
     model = model_of(swarm)
     x = model.init(1)
     gradient = np.zeros(model.dim, np.float32)
@@ -50,13 +50,13 @@ def test_a_class_beyond_the_first_members_range_is_learnt(swarm: Experiment, tmp
     assert model.evaluate(x, data.test_images, data.test_labels).accuracy > 0.92
 
 
-def test_who_loses_nothing_is_told_nothing(swarm: Experiment, tmp_path: Path) -> None:
+def test_compatible_table_gives_no_warnings(swarm: Experiment, tmp_path: Path) -> None:
     """A constant ward column is not reported as left out either, because the swarm uses it."""
-    assert in_form(clinic(tmp_path / "same.csv", 40, 3), swarm.recipe).odd == ()
-    assert in_form(clinic(tmp_path / "older.csv", 90, 4, ("south",)), swarm.recipe).odd == ()
+    assert in_form(write_clinic(tmp_path / "same.csv", 40, 3), swarm.recipe).odd == ()
+    assert in_form(write_clinic(tmp_path / "older.csv", 90, 4, ("south",)), swarm.recipe).odd == ()
 
 
-def test_all_that_a_joiner_loses_is_counted(swarm: Experiment, tmp_path: Path) -> None:
+def test_warnings_count_every_lost_cell_and_column(swarm: Experiment, tmp_path: Path) -> None:
     ages = ["old"] * 8 + [""] * 3 + [str(20 + n % 9) for n in range(11, 40)]
     rows = [f"{ages[n]},{70 + n % 7},{'east' if n < 4 else 'north'},{n % 5},low" for n in range(40)]
     (tmp_path / "b.csv").write_text("\n".join(["age,pulse,ward,weight,label", *rows]))
@@ -68,24 +68,26 @@ def test_all_that_a_joiner_loses_is_counted(swarm: Experiment, tmp_path: Path) -
     )
 
 
-def test_an_earlier_versions_form_gets_pixels_and_says_what_is_clipped(swarm: Experiment, tmp_path: Path) -> None:
-    form = msgspec.structs.replace(swarm.recipe, format="own")
-    own = clinic(tmp_path / "all.csv", 90, 2)
-    joined(swarm, own)  # the cache must not confuse the float32 and uint8 versions
-    prepared = in_form(own, form)
-    assert load_dataset(form, str(prepared.folder)).train_images.dtype == np.uint8
+def test_legacy_recipe_encodes_as_uint8_and_reports_clipping(swarm: Experiment, tmp_path: Path) -> None:
+    uint8_recipe = msgspec.structs.replace(swarm.recipe, format="own")
+    member_data = write_clinic(tmp_path / "all.csv", 90, 2)
+    load_as_member(swarm, member_data)  # the cache must not confuse the float32 and uint8 versions
+    prepared = in_form(member_data, uint8_recipe)
+    assert load_dataset(uint8_recipe, str(prepared.folder)).train_images.dtype == np.uint8
     assert len(prepared.odd) == 1 and prepared.odd[0].startswith("cells of age that are clipped to 18 to 40")
 
 
-def test_shared_features_arrive_whole_and_wild_ones_are_dropped(swarm: Experiment, tmp_path: Path) -> None:
+def test_trainer_accepts_shared_features_unless_nan_or_huge(swarm: Experiment, tmp_path: Path) -> None:
     """Unlike a pixel, a peer's float can be NaN, which would end the run of whoever trains on it."""
     local_data = load_dataset(swarm.recipe, swarm.node.data_dir)
-    theirs = joined(swarm, clinic(tmp_path / "all.csv", 90, 2))
+    peer_data = load_as_member(swarm, write_clinic(tmp_path / "all.csv", 90, 2))
     trainer = Trainer(
         swarm.train, 1, model_of(swarm), local_data, np.arange(len(local_data.train_labels)), order_seed=1
     )
-    content, count = parcel(theirs, 0.1)
-    for each in (np.float32("nan").tobytes() + content[4:], np.float32(1e9).tobytes() + content[4:], content):
-        trainer.take_shared(each)
-    taken = trainer._dataset.train_images[len(local_data.train_labels) :]
-    assert len(taken) == count and {row.tobytes() for row in taken} <= {row.tobytes() for row in theirs.train_images}
+    content, count = parcel(peer_data, 0.1)
+    for payload in (np.float32("nan").tobytes() + content[4:], np.float32(1e9).tobytes() + content[4:], content):
+        trainer.take_shared(payload)
+    accepted_rows = trainer._dataset.train_images[len(local_data.train_labels) :]
+    assert len(accepted_rows) == count and {row.tobytes() for row in accepted_rows} <= {
+        row.tobytes() for row in peer_data.train_images
+    }
