@@ -1,4 +1,4 @@
-"""Runs one node that trains an experiment, from start to end: keys, links, data, trainer, and the files it leaves."""
+"""Runs one training node from start to end: sets up its keys, links, data and trainer, and saves its results."""
 
 from __future__ import annotations
 
@@ -61,38 +61,52 @@ STEP_PATIENCE_S = 1.0  # and waits this long for the current training step: a la
 
 
 def run_node(experiment: Experiment | None, options: NodeOptions, console: Console) -> dict[str, Any]:
-    """Run a node to the end of its run and return its result. Raises GossipError, one line.
+    """Run a node until it leaves its swarm. It restarts by itself if the owner rolls the run back.
 
-    experiment: None for the swarm's own, with a ticket, or that of the run to resume.
+    Args:
+        experiment: What to train. None takes the experiment of the ticket's swarm, or of the run to resume.
+        options: The node's command-line options.
+        console: Receives messages and events for the user.
+
+    Returns:
+        The node's result, as --json prints it.
+
+    Raises:
+        GossipError: If the node cannot start, or its run fails.
     """
-    while isinstance(result := _run_once(experiment, options, console), Path):
+    result = _run_once(experiment, options, console)
+    while isinstance(result, Path):
         console.say(f"{ROLLED_BACK}: this node starts again from its checkpoints")
         options = replace(
             options,
             run_dir=result,
-            listen="",  # at the same port as before: the others start again too, and know that one
+            listen="",  # keep the previous port, which the restarting peers know
             ticket=options.ticket if options.secret_file else "",
             fresh=False,
-            budget=None,  # as remembered: --total-epsilon would make another release
+            budget=None,  # use the saved budget, since --total-epsilon would make another release
             waits_for_others=False,
             on_home=lambda run: None,
         )
+        result = _run_once(experiment, options, console)
     return result
 
 
 def _run_once(experiment: Experiment | None, options: NodeOptions, console: Console) -> dict[str, Any] | Path:
-    """The node's result; or its run folder, where the owner has rolled the swarm back and it has to start again."""
+    """Run the node and return its result, or its run folder if it must restart after a rollback."""
     secret, ticket = invitation(options, begins=experiment is not None or options.own is not None)
     with contextlib.ExitStack() as stack:
         stop = stack.enter_context(StopButton())
         home = find_home(options, experiment, ticket, secret)
         stack.callback(home.leave)
-        past, notify = home.past, partial(_notify, options, console)
+        past = home.past
+        notify = partial(_notify, options, console)
         if home.passed_over:
             notify(home.passed_over)
         new: NewKeys | None = None
         if past is not None:
-            experiment, options, keys = past.experiment, restarted(options, past, notify), past.keys
+            experiment = past.experiment
+            options = restarted(options, past, notify)
+            keys = past.keys
             console.say(past.story())
         elif secret is not None and ticket is None:
             keys = secret.first_node
@@ -126,25 +140,28 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
         if options.budget and not isinstance(data, PrivateData):
             raise SpecError("--epsilon: the synthetic samples are not here; start again with DATA")
         if isinstance(data, OwnData | GivenData):
-            for line in data.story(begins=past is None and ticket is None):
-                (notify if isinstance(data, PrivateData) else console.say)(line)
-            if (train := live.entry.experiment.train).early_stop_after:
+            show_line = notify if isinstance(data, PrivateData) else console.say
+            for line in data.summary_lines(is_founder=past is None and ticket is None):
+                show_line(line)
+            train = live.entry.experiment.train
+            if train.early_stop_after:
+                time_limit = f", and after {train.time} at the latest" if train.time else ""
                 console.say(
                     f"others have at least {train.early_stop_after} of training to join; after that the run ends when "
-                    "the common model stops improving" + f", and after {train.time} at the latest" * bool(train.time)
+                    f"the common model stops improving{time_limit}"
                 )
         if isinstance(data, OwnData):
             if past is not None and (note := note_on_form(options, data.prepared)):
                 notify(note)
             machine = machine.settled(data_dir=str(data.prepared.folder))
             options = replace(options, data_dir=machine.data_dir)
-        shard = shard_for(live.entry.experiment, options, keys.public)  # one that does not exist leaves no run folder
+        shard = shard_for(live.entry.experiment, options, keys.public)  # validate before creating the run folder
 
         live.open_folder(on_created=home.move_in)
         run = live.folder
         if new is not None:
             new.keep_for(run)
-        if past is None and not options.follow:  # a launcher keeps its nodes' folders in its own
+        if past is None and not options.follow:  # a launcher keeps its nodes' folders inside its own run folder
             console.say(f"begins in {run.path}")
         stack.enter_context(PidFile(run.path))
         options.on_home(run.path)
@@ -160,7 +177,7 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
             node.run(shard)
             if node.loop.engine.finished == ROLLED_BACK:
                 core = node.loop.engine.node
-                live.addresses.write_now(core)  # it holds the command, by which checkpoints are chosen
+                live.addresses.write_now(core)  # saves the rollback command, which selects the checkpoint
                 node.checkpointing.go_back(core.commands.all)
                 return run.path
         result = node.result() | (account_in(data.real.folder).as_json() if isinstance(data, OwnData) else {})
@@ -175,13 +192,13 @@ def _notify(options: NodeOptions, console: Console, line: str) -> None:
 
 
 def _line_bytes(ledger: Ledger) -> dict[str, int]:
-    """Bytes since this process began, downloads included. The core's own counts continue across restarts."""
+    """Return this process's network traffic, including downloads. The core's own counters also span restarts."""
     received = ledger.metered_bytes("received") + DOWNLOADED.total()
     return {"line_sent": ledger.metered_bytes("sent"), "line_received": received}
 
 
 def _warn_of_second_swarm(running: Path, console: Console, *, has_secret: bool) -> None:
-    """Another process trains the same experiment in the folder `running`. A secret has only one swarm: SpecError."""
+    """Warn that another process trains the same experiment. With --secret, which allows one swarm, raise SpecError."""
     if has_secret:
         raise SpecError(f"{running}: this secret's first node runs there; add others with --join")
     console.say(
@@ -192,7 +209,7 @@ def _warn_of_second_swarm(running: Path, console: Console, *, has_secret: bool) 
 
 @dataclass
 class _TrainingNode:
-    """A node that has joined or founded its swarm, and trains the swarm's experiment with our own trainer."""
+    """A node that has joined or founded its swarm, and trains the swarm's experiment with the built-in trainer."""
 
     live: LiveNode
     options: NodeOptions
@@ -203,7 +220,8 @@ class _TrainingNode:
 
     def run(self, shard: int) -> None:
         """Prepare, train on this shard, and return once the node has left the swarm."""
-        entry, transport = self.live.entry, self.live.transport
+        entry = self.live.entry
+        transport = self.live.transport
         self.model, self.trainer = self._prepare(shard)
         self.checkpointing = Checkpointing(self.live, self.options.name, self.trainer, self.model, shard)
         resumed = self.checkpointing.restore() if entry.was_here else None
@@ -223,10 +241,12 @@ class _TrainingNode:
         if self.options.follow:
             transport.watch(standard_input().fileno(), self._on_standard_input)
         own = [(transport.address, transport.key)] if transport.address else []
-        # Only now: a node that joins with this ticket must get an answer.
+        # The ticket is published this late so that a node that joins with it gets an answer.
         self.console.on_ticket(entry.ticket([*own, *entry.seeds]).text())
-        if not entry.seeds and not self.options.open_port and (note := ticket_note([transport.address])):
-            _notify(self.options, self.console, note)
+        if not entry.seeds and not self.options.open_port:
+            note = ticket_note([transport.address])
+            if note:
+                _notify(self.options, self.console, note)
         try:
             self.loop.run(self._each_round)
         finally:
@@ -235,7 +255,8 @@ class _TrainingNode:
 
     def _prepare(self, shard: int) -> tuple[Model, Trainer]:
         """Compile the kernels, and build the model and its trainer."""
-        experiment, dataset = self.live.entry.experiment, self.data.dataset
+        experiment = self.live.entry.experiment
+        dataset = self.data.dataset
         warm_up(self.console.on_warm_up)
         model = model_of(experiment, self.cores.most())
         order_seed = int.from_bytes(self.live.transport.key[:4], "big")
@@ -266,7 +287,7 @@ class _TrainingNode:
         self.live.observe(name, fields)
 
     def _each_round(self) -> None:
-        """What the main loop does in each round for our own trainer."""
+        """Handle stop requests, pending reports and the thread count, once per iteration of the main loop."""
         if self.stop.reason is not None:
             self.loop.engine.handle(ev.StopRequested(self.stop.reason))
         self.checkpointing.say()
@@ -278,21 +299,22 @@ class _TrainingNode:
             self.live.observe("finding", self.trainer.health.findings.get().told())
 
     def _on_standard_input(self) -> None:
-        """Whatever a launcher writes means that all of its nodes are ready to train."""
+        """Read from the launcher's pipe. Any input means that all of its nodes are ready to train."""
         if on_standard_input(self.stop):
             self.loop.engine.handle(ev.AllAreReady())
 
-    # -- The end -------------------------------------------------------------------------------------
+    # -- Results -------------------------------------------------------------------------------------
 
     def result(self) -> dict[str, Any]:
         """Save the last checkpoint and the model, evaluate on all held-out samples, and return the node's result."""
-        engine, trainer = self.loop.engine, self.trainer
+        engine = self.loop.engine
+        trainer = self.trainer
         has_state = engine.node.life.has_state
         has_learnt = trainer.steps > 0 or engine.node.life.holds_the_swarms
         if has_learnt and not self.loop.workers.has_diverged:
             self.checkpointing.save_last(engine.notes(), self._why_not_saved())
-        # If a step is still running x is between two steps: good enough to save, but not to evaluate. The accuracy is
-        # then the last one that we told the swarm.
+        # While a step is running, the parameters are partly updated: they can be saved, but not evaluated. The
+        # result then has the accuracy that this node last reported to the swarm.
         told = engine.node.membership.status.accuracy
         last = _last_evaluation(trainer, self.stop) if self.has_stopped_stepping else None
         accuracy, looked_at = (last.accuracy, len(last.predictions)) if last else (max(0.0, told), 0)
@@ -320,8 +342,10 @@ class _TrainingNode:
         return result | {"run": str(self.live.folder.path)}
 
     def _head_from_sums(self) -> NDArray[np.float32] | None:
+        """Return a classifier head computed from private members' class sums, or None to keep the trained head."""
         core = self.loop.engine.node
-        members, banned = core.membership.members, core.membership.banned
+        members = core.membership.members
+        banned = core.membership.banned
         others = [member.key for member in members.values() if member.status.step and member.key not in banned]
         parcels = core.shared.class_sums(others)
         x = head_from_sums(self.model, self.live.entry.experiment.recipe, self.trainer.x, parcels, 1 + len(others))
@@ -333,7 +357,10 @@ class _TrainingNode:
         return x
 
     def _on_real_samples(self, x: NDArray[np.float32], *, is_trained: bool) -> dict[str, Any]:
-        """The result's accuracies, measured after all links are closed. is_trained: other members have tested x too."""
+        """Evaluate the final parameters on real held-out samples, after all links are closed.
+
+        `is_trained` means that they are the trained parameters, so that the peers' evaluations apply to them too.
+        """
         real = self.data.guarantee.held_out() if isinstance(self.data, PrivateData) else self.data.dataset
         found = self.model.evaluate(x, real.test_images, real.test_labels)
         classes = self.live.entry.experiment.recipe.classes
@@ -341,17 +368,21 @@ class _TrainingNode:
         counts = {label: by_name[name] for label, name in enumerate(classes) if by_name[name][1]}
         own = over_everybodys(counts, classes, found.accuracy)
         with_others = with_own_data(self.loop.engine.node.scores, classes, found.accuracy, counts, counts)
-        return own | with_others if is_trained else with_others | own | {"from_class_sums": True}
+        if is_trained:
+            return own | with_others
+        return with_others | own | {"from_class_sums": True}
 
     def _class_report(self, predictions: NDArray[np.uint16]) -> dict[str, Any]:
-        """predictions: uint16[n], for the first n held-out samples."""
-        recipe, labels = self.live.entry.experiment.recipe, self.data.dataset.test_labels[: len(predictions)]
+        """Return per-class results, given the predictions (uint16[n]) for the first n held-out samples."""
+        recipe = self.live.entry.experiment.recipe
+        labels = self.data.dataset.test_labels[: len(predictions)]
         counts = counts_of(labels, predictions, recipe.classes)
-        are_all = not recipe.is_own and len(labels) >= recipe.test_samples  # else other samples may have other classes
+        # A class without samples is listed only if the whole test set was evaluated.
+        are_all = not recipe.is_own and len(labels) >= recipe.test_samples
         return class_report({name: count for name, count in counts.items() if are_all or count[1]})
 
     def _judge_length(self, result: dict[str, Any]) -> None:
-        """Say so if the run was too short. The others' steps count too: a latecomer has their model."""
+        """Warn if the run was too short. The peers' steps count too, because a late joiner starts from their model."""
         members = self.loop.engine.node.membership.members.values()
         steps = max([self.trainer.steps, *(member.status.step for member in members)])
         target = self.live.entry.experiment.train.target_accuracy
@@ -369,7 +400,7 @@ class _TrainingNode:
         return result
 
     def _why_not_saved(self) -> str:
-        """Why there can be no last checkpoint, or ""."""
+        """Return the reason why the final checkpoint cannot be saved, or "" if it can."""
         if not self.loop.engine.node.life.has_state:
             return "the swarm's state has not come whole, and ours is on the disk"
         if not self.has_stopped_stepping:
@@ -377,7 +408,7 @@ class _TrainingNode:
         return "the disk is still busy with the one before" if self.loop.workers.is_still_saving else ""
 
     def _outcome(self) -> str:
-        """finished: at the end of the swarm's run. left: earlier, in order. failed: its model diverged."""
+        """Return "finished" if the run ended, "left" if this node stopped earlier, or "failed" if it diverged."""
         if self.loop.workers.has_diverged:
             return "failed"
         engine = self.loop.engine
@@ -386,7 +417,7 @@ class _TrainingNode:
 
 
 def _last_evaluation(trainer: Trainer, stop: StopButton) -> Evaluation | None:
-    """On all held-out samples, or after a request to stop those that LAST_EVALUATION_S allows."""
+    """Evaluate on all held-out samples. After a stop request, evaluate only for LAST_EVALUATION_S."""
     began = time.perf_counter()
     parts = []
     for part in trainer.evaluate_in_slices():

@@ -1,4 +1,4 @@
-"""The data set of a live node: all here before it begins, or, in chunks, arriving while it trains."""
+"""Opens the data set of a live node, which is either loaded before training or arrives in chunks during it."""
 
 from __future__ import annotations
 
@@ -38,43 +38,46 @@ from gossip.spec.private_data import Guarantee, guarantee_of
 from gossip.spec.units import bytes_of, share_of
 from gossip.util.atomic_files import write_atomically
 
-ADVISED = 0.01  # to be shared of one's own data; analysis/common_sample.py measures what sharing gains
-SAMPLED = 1_000  # files of a folder, to see whether it holds pictures
-MEMORY_SHARE = 4  # of the free memory, a node's data set takes one part in so many
+ADVISED = 0.01  # the suggested value of --share; analysis/common_sample.py measures its benefit
+SAMPLED = 1_000  # how many files are checked to see whether a folder holds pictures
+MEMORY_SHARE = 4  # by default, a node's data set may take the free memory divided by this
 
 
 class WholeData:
     """A data set that is all in memory."""
 
     chunks = NO_CHUNKS
-    shared: tuple[bytes, ...] = ()  # what this member gives to all others
+    shared: tuple[bytes, ...] = ()  # serialised samples that this member sends to all peers
 
     def __init__(self, experiment: Experiment, dataset: Dataset) -> None:
-        self.dataset, self._experiment = dataset, experiment
+        self.dataset = dataset
+        self._experiment = experiment
 
     def samples(self, shard: int, order_seed: int) -> NDArray[np.int64]:
-        """What the trainer takes its samples from: the indices of a shard."""
+        """Return the indices of the training samples in a shard."""
         return self._experiment.indices_of(shard, self.dataset.train_labels)
 
     def workers(self, deliver: Callable[[ev.Input], None]) -> None:
-        """Nothing is left to be done."""
+        """Return None, since data in memory need no background workers."""
 
 
 class ChunkedData:
-    """A data set of which some chunks are here."""
+    """A data set whose chunks are downloaded while the node trains."""
 
     shared: tuple[bytes, ...] = ()
 
     def __init__(self, experiment: Experiment, manifest: Manifest, files: ChunkFiles) -> None:
-        node, train = experiment.node, [chunk.part == "train" for chunk in manifest.chunks]
+        node = experiment.node
+        train = [chunk.part == "train" for chunk in manifest.chunks]
         memory = bytes_of(node.data_memory) if node.data_memory else available_memory() / MEMORY_SHARE
         self.dataset = ArrivingData(manifest, experiment.recipe.mean, memory)
-        self._files, self._batch_max = files, experiment.train.batch_max
+        self._files = files
+        self._batch_max = experiment.train.batch_max
         here = files.here()
         for number in (number for number in here if not train[number]):
             if (content := files.read(number)) is not None:
                 self.dataset.add_tests(number, content)
-        here = files.here()  # without damaged ones
+        here = files.here()  # reading has dropped any damaged chunks
         self._here = [number for number in here if train[number]]
         self.chunks = ChunkSettings(
             sizes=tuple(chunk.bytes for chunk in manifest.chunks),
@@ -87,20 +90,17 @@ class ChunkedData:
         )
 
     def samples(self, shard: int, order_seed: int) -> ChunkSampler:
-        """What the trainer takes its samples from."""
+        """Create the sampler that draws training batches from the available chunks."""
         self._sampler = ChunkSampler(self.dataset, self._here, self._files.read, self._batch_max, order_seed)
         return self._sampler
 
     def workers(self, deliver: Callable[[ev.Input], None]) -> ChunkWorkers:
-        """Who reads and writes chunks from now on."""
+        """Create the background workers that read and write chunks."""
         return ChunkWorkers(self._files, self.dataset, self._sampler, deliver)
 
 
 class OwnData(WholeData):
-    """Data that this member has brought, and that stay here, but for what it shares.
-
-    prepared: where they are, and what was odd.
-    """
+    """A member's own data. They stay on this machine, except for the fraction `share` that is sent to all peers."""
 
     def __init__(self, experiment: Experiment, prepared: Prepared, share: float) -> None:
         super().__init__(experiment, load_dataset(experiment.recipe, str(prepared.folder)))
@@ -109,7 +109,7 @@ class OwnData(WholeData):
         self.shared = (content,) if content else ()
 
     def story(self, *, begins: bool) -> list[str]:
-        """What it trains on, and what others get, in lines for a person. begins: whether this is the first member."""
+        """Describe to the user what the node trains on, and what the other members receive."""
         counts = ", ".join(f"{name} ({count:,})" for name, count in counted(self.real).items())
         lines = [
             *account_in(self.real.folder).lines(self.real.odd),
@@ -135,12 +135,13 @@ class OwnData(WholeData):
 
 
 class PrivateData(OwnData):
-    """Synthetic samples in place of a member's own. Those of photos are its class sums, and go to all members."""
+    """Differentially private synthetic samples. For photos they encode class sums, and are sent to all members."""
 
     def __init__(self, experiment: Experiment, prepared: Prepared, guarantee: Guarantee) -> None:
         super().__init__(experiment, prepared, 0.0)
         self.dataset = replace(self.dataset, is_given=True)
-        self.guarantee, self.real = guarantee, guarantee.prepared
+        self.guarantee = guarantee
+        self.real = guarantee.prepared
         if experiment.recipe.backbone:
             share = min(1.0, SHARED_BYTES_MAX / 2 / self.dataset.train_images.nbytes)
             self.shared = (parcel(self.dataset, share)[0],)
@@ -150,11 +151,11 @@ class PrivateData(OwnData):
 
 
 class GivenData(WholeData):
-    """Samples that members share, for one that has joined without any. A fifth of them tests what others send."""
+    """The samples that peers share, for a member without data. A fifth is held out to test the peers' updates."""
 
     def __init__(self, experiment: Experiment, parcels: tuple[bytes, ...]) -> None:
         recipe = experiment.recipe
-        parts = [samples_in(each, recipe.shape, recipe.dtype) for each in parcels]
+        parts = [samples_in(payload, recipe.shape, recipe.dtype) for payload in parcels]
         images, labels = (np.concatenate(each) for each in zip(*parts, strict=True))
         is_test = np.arange(len(labels)) % 5 == 1
         if len(labels) < 2 or labels.max() >= len(recipe.classes) or not are_bounded(images):
@@ -164,13 +165,13 @@ class GivenData(WholeData):
         self.shared = parcels
 
     def story(self, *, begins: bool) -> list[str]:
-        """As for OwnData."""
+        """Describe to the user what the node trains on."""
         count = len(self.dataset.train_labels) + len(self.dataset.test_labels)
         return [f"without data of your own: this node trains on {count:,} samples that other members share"]
 
 
 def _words(recipe: Recipe) -> str:
-    """The words of a table that are a part of the swarm's form."""
+    """List, by column, the category values that all members can see in the recipe."""
     names = [name for name, _, _ in recipe.columns or ()]
     found: dict[str, list[str]] = {}
     for name in names:
@@ -190,12 +191,22 @@ def open_data(
     own: Own | None = None,
     share: str = "",
 ) -> WholeData | ChunkedData:
-    """The experiment's data set, or as much of it as a node needs to begin. Raises DataError, NetworkError.
+    """Open the experiment's data set, and download as much of it as the node needs to start.
 
-    seeds: (address, key) of members that may have it, where this machine has not. own: what this member brings. share:
-    the part of it that goes to all members, such as "1%"; "" for none.
+    Args:
+        experiment: The swarm's experiment.
+        transport: Used to download from members.
+        seeds: The (address, key) of members that may have data that this machine lacks.
+        own: This member's own data, if any.
+        share: The part of its own data that is sent to all members, such as "1%", or "" for none.
+
+    Raises:
+        DataError: If the data are missing, do not fit the swarm, or cannot be written.
+        NetworkError: If a download from the members fails.
+        SpecError: If the swarm trains a PyTorch model.
     """
-    recipe, data_dir = experiment.recipe, experiment.node.data_dir
+    recipe = experiment.recipe
+    data_dir = experiment.node.data_dir
     if experiment.model.torch:
         raise SpecError(
             "this swarm trains a PyTorch model: join it with gossip.torch.join, in that model's own program"
@@ -203,7 +214,8 @@ def open_data(
     if recipe.is_own:
         own = own or (Own(data=Path(data_dir)) if data_dir else None)
         if own is None:
-            if parcels := shared_by_members(transport, experiment.hash, seeds) if seeds else ():
+            parcels = shared_by_members(transport, experiment.hash, seeds) if seeds else ()
+            if parcels:
                 return GivenData(experiment, parcels)
             raise DataError(
                 "each member of this swarm trains on data of its own, and none shares any; add yours: gossip node "
@@ -239,7 +251,7 @@ def open_data(
 
 
 def _say_what_is_not_used(recipe: Recipe, data_dir: str) -> None:
-    """Somebody who joins with a folder of pictures of his own expects that they are trained on."""
+    """Warn if `data_dir` holds pictures that are not the swarm's data, since the user may expect to train on them."""
     folder = Path(data_dir).expanduser()
     if not data_dir or not folder.is_dir():
         return
@@ -261,7 +273,7 @@ def _is_in(folder: Path, recipe: Recipe, file: RecipeFile) -> bool:
 
 
 def _manifest(recipe: Recipe, data_dir: str, members: MemberFiles | None) -> tuple[bytes, Path]:
-    """(content, folder) of the manifest: from this machine, the web, or a member."""
+    """Return the manifest's content and folder. It comes from this machine, the web or a member."""
     (file,) = recipe.files
     if members is None or file.urls or find_here(recipe, file, data_dir):
         content, path = obtain(recipe, file, data_dir)
@@ -291,7 +303,7 @@ def _get_first(files: ChunkFiles, recipe: Recipe, manifest: Manifest, members: M
 
 
 def _get_all(files: ChunkFiles, recipe: Recipe, manifest: Manifest, members: MemberFiles | None) -> None:
-    """Get what is missing from members; what a web server has `load_dataset` gets."""
+    """Download all missing chunks from members. Chunks that have a URL are left to `load_dataset`."""
     listed = dict(enumerate(chunk_files(recipe, manifest)))
     while members is not None and not files.have_urls:
         missing = {number: file for number, file in listed.items() if number not in files.here()}

@@ -1,8 +1,8 @@
-"""Finds the run folder of a node: that of an unfinished run to resume, or none, and then a new run begins.
+"""Finds and locks the folder of an unfinished run that a node should resume. Without one, a new run begins.
 
 The folder of a run holds the node's key, swarm.json (how it gets into its swarm again) and, after a while, checkpoints.
 If the user names a folder, its run is resumed. If not, it is the newest one under runs/ that fits the experiment, the
-ticket and the key, is not finished, and is not in use. Knows files; does not know sockets.
+ticket and the key, is not finished, and is not in use. This module opens no sockets.
 """
 
 from __future__ import annotations
@@ -40,17 +40,17 @@ from gossip.spec.experiment import by_dotted_key
 from gossip.spec.members_data import Own
 
 UPDATE_EVERY_S = 10.0  # between updates of the member list in swarm.json
-GROWN_EVERY_S = 1.0  # where the list has grown: a node killed soon after it met its first member must know whom to dial
+GROWN_EVERY_S = 1.0  # if the list has grown, so that a node that is killed early knows whom to redial
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeOptions:
     """The command-line options of one node."""
 
-    listen: str = ""  # "": as before a restart, else as the experiment says, or, with a ticket, at any free port
+    listen: str = ""  # "" means the previous start's, else the experiment's, or with a ticket any free port
     advertise: str = ""
-    meet: tuple[str, ...] = ()  # meeting points to wait at, beside the ticket's, HOST:PORT each; ("none",): at none
-    open_port: bool | None = None  # ask the router for a port; None: as before a restart, else not
+    meet: tuple[str, ...] = ()  # HOST:PORT of meeting points in addition to the ticket's; ("none",) disables all
+    open_port: bool | None = None  # ask the router for a port; None keeps the previous start's choice, if any
     ticket: str = ""  # "" starts a new swarm; with a secret, HOST:PORT of its first node
     secret_file: Path | None = None  # takes the place of tickets
     shard: int | None = None
@@ -58,20 +58,20 @@ class NodeOptions:
     upload: str = ""
     key_file: Path | None = None
     run_dir: Path | None = None
-    name: str = ""  # "": as before a restart, or "node"
+    name: str = ""  # "" keeps the previous start's name, or else means "node"
     fresh: bool = False  # begin a new run, even where there is one to resume
     follow: bool = False  # the end of standard input ends the node
     waits_for_others: bool = False  # trains only once a line comes through standard input
     on_home: Callable[[Path], object] = lambda run: None  # is called with the run folder once the node has it
     on_notice: Callable[[str], object] = lambda line: None  # is called with each line on how others reach the node
-    swarm_key: bytes = field(default=b"", repr=False)  # 32 bytes for a new swarm, known to others beforehand; b"": new
+    swarm_key: bytes = field(default=b"", repr=False)  # 32 bytes agreed in advance for a new swarm; b"" for random
     join_within_s: float = JOIN_TIMEOUT_S  # how long to keep dialing members that do not answer yet
-    detour: Detour | None = None  # to members that this machine cannot reach by itself
-    own: Own | None = None  # data that this member brings, and keeps
-    brought: str = ""  # where those came from, to know the run again
-    share: str = ""  # part of them that goes to all members, such as "1%"
-    budget: Budget | None = None  # of differential privacy for them; None: as before a restart, else none
-    # What the first member asks for. They are in a new run's experiment already; a restart compares or reuses them.
+    detour: Detour | None = None  # a route to members that this machine cannot reach directly
+    own: Own | None = None  # this member's own data
+    brought: str = ""  # the absolute path of those data, by which a restart finds the run
+    share: str = ""  # the part of those data that is sent to all members, such as "1%"
+    budget: Budget | None = None  # their differential privacy budget; None keeps the previous start's, if any
+    # The first member's data options. A new run's experiment has them already; a restart compares or reuses them.
     classes: tuple[str, ...] = ()
     time: str = ""
     label: str = ""
@@ -81,12 +81,12 @@ class NodeOptions:
 
     @property
     def remedy(self) -> str:
-        """The end of an error about an option that a run cannot change."""
+        """Advice to append to an error about an option that cannot change during a run."""
         return f"for a new run: {self.anew}" if self.anew else "for a new run, choose another --run-dir"
 
 
 def router_options(meet: str | Sequence[str] | None, open_port: bool | None) -> dict[str, Any]:
-    """Fields of NodeOptions from the arguments of a Python call. Notices go to standard error. Raises SpecError."""
+    """Convert arguments of the Python API to NodeOptions fields. Notices go to standard error. Raises SpecError."""
     if open_port is not None and not isinstance(open_port, bool):
         raise SpecError(f"open_port={open_port!r}: expected True or False; `listen` chooses the port")
     return {
@@ -98,19 +98,19 @@ def router_options(meet: str | Sequence[str] | None, open_port: bool | None) -> 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Past:
-    """An earlier start of this node, as its run folder tells."""
+    """The state that an earlier start of this node saved in its run folder."""
 
     run: RunFolder
     experiment: Experiment
     keys: KeyPair
     swarm: SwarmFile
-    options: dict[str, Any]  # of the command line at that time
+    options: dict[str, Any]  # the command-line options of that start
 
     def swarm_now(self, ticket: Ticket | None) -> SwarmFile:
-        """swarm.json for this start: the next incarnation number, and a new ticket's seeds before the old ones.
+        """Return swarm.json for this start, with the next incarnation number and a new ticket's seeds first.
 
-        Our address is left open, since the old port may be somebody else's by now. Where the ticket names a member that
-        we know, the ticket's address is the newer one.
+        This node's address is cleared, since another process may have taken the old port. If the ticket names a known
+        member, the ticket's address replaces the saved address.
         """
         fresh = tuple(Endpoint(address, key.hex()) for address, key in ticket.seeds) if ticket is not None else ()
         named = {seed.key for seed in fresh}
@@ -127,7 +127,7 @@ class Past:
         )
 
     def story(self) -> str:
-        """One line for a person: what is resumed, and at which step."""
+        """Return a line that tells the user which run is resumed, and at which step."""
         paths = self.run.checkpoints.paths()
         return f"resuming {self.run.path} at step {step_of(paths[0]) if paths else 0:,}; --fresh starts a new one"
 
@@ -140,15 +140,15 @@ class Home:
     past: Past | None = None
     made: Path | None = None  # the folder, if we have created it
     running: Path | None = None  # the folder of another process that trains the same experiment
-    passed_over: str = ""  # for the user: why an unfinished run of the same name or swarm is not resumed
+    passed_over: str = ""  # tells the user why an unfinished run of this name or swarm is not resumed
 
     def move_in(self, run: RunFolder) -> None:
-        """Lock a folder that we have just made, unless we hold one already."""
+        """Lock a newly created folder, unless a folder is locked already."""
         if self.lock is None:
             self.lock = _locked(run.path)
 
     def leave(self) -> None:
-        """Unlock the folder. One made for a run that could not begin is removed."""
+        """Unlock the folder, and remove it if it was created for a run that never started."""
         is_unused = self.made is not None and [file.name for file in self.made.glob("*")] == [RunLock.NAME]
         if self.made and is_unused:
             (self.made / RunLock.NAME).unlink()
@@ -166,10 +166,20 @@ def find_home(
     secret: SharedSecret | None = None,
     under: Path = Path("runs"),
 ) -> Home:
-    """The folder to run in, locked, or none where a new one is to be made. Raises GossipError, one sentence.
+    """Find and lock the folder in which the node will run.
 
-    under: where to look for a run, unless the options name its folder. secret: of the node's swarm. It has one run:
-    where that is finished here, none is begun.
+    Args:
+        options: The node's command-line options.
+        experiment: The experiment that a resumed run must match, if any.
+        ticket: The ticket whose swarm a resumed run must belong to, if any.
+        secret: The swarm's shared secret, if any. A secret is good for only one run.
+        under: Where to look for runs, unless the options name a folder.
+
+    Returns:
+        The lock and the saved state. Both are None if the caller must create a new folder.
+
+    Raises:
+        GossipError: If the named folder cannot be used, there is nothing to run, or the secret's run is finished.
     """
     read_past = partial(_read_past, options=options, experiment=experiment, ticket=ticket, secret=secret)
     must_resume = experiment is None and ticket is None
@@ -183,11 +193,14 @@ def find_home(
         )
     if secret is not None and not options.fresh:
         _refuse_if_finished(secret, under)
-    running, passed_over = None, ""
-    for run in [] if options.fresh else _runs_newest_first(under):
-        with contextlib.suppress(GossipError, OSError), contextlib.ExitStack() as on_failure:  # a damaged run
+    running = None
+    passed_over = ""
+    candidates = [] if options.fresh else _runs_newest_first(under)
+    for run in candidates:
+        with contextlib.suppress(GossipError, OSError), contextlib.ExitStack() as on_failure:  # skips damaged runs
             try:
-                read_past(run)  # before the lock: held even for a moment, it would stop a process that needs the folder
+                # Check before locking: even a brief lock would stop another process that needs the folder.
+                read_past(run)
                 lock = RunLock.take(run.path)
             except GossipError as error:
                 passed_over = passed_over or _passed_over(run, experiment, ticket, options.brought, error)
@@ -204,12 +217,16 @@ def find_home(
 def _passed_over(
     run: RunFolder, experiment: Experiment | None, ticket: Ticket | None, brought: str, why: GossipError
 ) -> str:
-    """A line for a user who may expect this run to be resumed; else "". Raises GossipError."""
-    if run.is_finished or running_pid(run.path) or (swarm := read_swarm_file(run.path)) is None:
+    """Explain why a run is not resumed, or return "" if the user would not expect it to be. Raises GossipError."""
+    if run.is_finished or running_pid(run.path):
+        return ""
+    swarm = read_swarm_file(run.path)
+    if swarm is None:
         return ""
     has_name = experiment is not None and run.experiment().name == experiment.name
     has_name &= run.notes().get("node", {}).get("brought", "") == brought
-    if not (ticket.swarm_id.hex() == swarm.swarm_id if ticket else has_name):
+    is_related = ticket.swarm_id.hex() == swarm.swarm_id if ticket else has_name
+    if not is_related:
         return ""
     resume = f"gossip node --run-dir {shell.quote(run.path)}"
     return f"{str(why).rpartition('; ')[0] or why}; so a new run begins. To resume that one: {resume}"
@@ -219,7 +236,7 @@ class NewKeys:
     """The key pair for a new run: from the given file, from the run folder, from the person's identity, or new."""
 
     def __init__(self, options: NodeOptions, swarm: bytes) -> None:
-        """swarm: its id. Raises GossipError, one sentence."""
+        """Load, derive or generate the key pair for the swarm whose id is `swarm`. Raises GossipError."""
         self._number: NodeNumber | None = None
         key_file = options.key_file
         if key_file is None and options.run_dir is not None and RunFolder(options.run_dir).node_key.exists():
@@ -233,7 +250,7 @@ class NewKeys:
             self.pair = KeyPair.new()
 
     def keep_for(self, run: RunFolder) -> None:
-        """The keys are in this folder now: no other node of this person's may take them."""
+        """Reserve the keys for this run, so that no other node of the same user derives them."""
         if self._number is not None:
             self._number.keep_for(run.path)
 
@@ -256,17 +273,20 @@ class Addresses:
         self._folder = run.path
         self._content = content
         self._update_at = self._update_at_if_grown = 0.0
-        self._members = 0  # how many there were at the last update
+        self._members = 0  # at the last update
         with writing_to(run.path, "make room or choose another folder"):
             write_swarm_file(run.path, content)
 
     def job_if_due(self, node: Node, now: float) -> Callable[[], None] | None:
-        """A job that writes swarm.json, where that is due and its content has changed. Any thread may run it."""
+        """Return a job that writes swarm.json if it is due and has changed, or else None. Any thread may run it."""
         members = len(node.membership.members)
         has_new_key = node.keys.key.hex() != self._content.swarm_key
-        if not has_new_key and now < (self._update_at_if_grown if members > self._members else self._update_at):
+        due_at = self._update_at_if_grown if members > self._members else self._update_at
+        if not has_new_key and now < due_at:
             return None
-        self._update_at, self._update_at_if_grown, self._members = now + UPDATE_EVERY_S, now + GROWN_EVERY_S, members
+        self._update_at = now + UPDATE_EVERY_S
+        self._update_at_if_grown = now + GROWN_EVERY_S
+        self._members = members
         content = self._content_of(node)
         if content == self._content:
             return None
@@ -274,7 +294,7 @@ class Addresses:
         return lambda: self._write(content)
 
     def write_now(self, node: Node) -> None:
-        """Write swarm.json now, since the node has left: it may come back."""
+        """Write swarm.json immediately, so that a node that has left can rejoin later."""
         self._write(self._content_of(node))
 
     def _write(self, content: SwarmFile) -> None:
@@ -282,9 +302,9 @@ class Addresses:
             write_swarm_file(self._folder, content)
 
     def _content_of(self, node: Node) -> SwarmFile:
-        """What swarm.json should hold now.
+        """Return the current content for swarm.json.
 
-        It names at most ENDPOINTS_MAX members: linked ones before others alive, and these before those known earlier.
+        It lists at most ENDPOINTS_MAX members: neighbours first, then other live peers, then peers known from before.
         """
         banned = {key.hex() for key in node.membership.banned}
         alive = sorted(
@@ -300,7 +320,7 @@ class Addresses:
             swarm_key=node.keys.key.hex(),
             history=KeyHistory.of(node.keys.kept()),
             address=node.links.reachability.addresses,
-            # Without any, this node would pass for the one that began the swarm.
+            # Never leave the seeds empty, because that marks the node that founded the swarm.
             seeds=tuple(endpoint for endpoint in self._content.seeds if endpoint.key not in banned)
             or self._content.seeds,
             members=tuple(endpoints),
@@ -317,7 +337,8 @@ def _home_at(path: Path, read_past: Callable[[RunFolder], Past], *, must_resume:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise SpecError(f"{path}: cannot make the run's folder ({cause(error)}); choose another") from error
-    run, home = RunFolder(path), Home(_locked(path), made=made)
+    run = RunFolder(path)
+    home = Home(_locked(path), made=made)
     try:
         run.clear_if_half_made()
         if (path / "run.json").exists():
@@ -347,7 +368,7 @@ def _runs_newest_first(under: Path) -> list[RunFolder]:
 
 
 def _refuse_if_finished(secret: SharedSecret, under: Path) -> None:
-    """Raises RunIsFinishedError where a node of this secret's swarm has finished its run under `under`.
+    """Raise RunIsFinishedError if the folder `under` holds a finished run of this secret's swarm.
 
     A container is often started again when its node is done. It must not begin the same run again.
     """
@@ -371,7 +392,7 @@ def _read_past(
     ticket: Ticket | None,
     secret: SharedSecret | None,
 ) -> Past:
-    """The run in this folder. Raises GossipError unless it is unfinished, and of this node in this swarm."""
+    """Read a run's saved state. Raises GossipError unless it is unfinished and belongs to this node and swarm."""
     if run.is_finished:
         raise RunIsFinishedError(f"{run.path}: this run is finished (gossip eval shows it); choose another --run-dir")
     swarm = read_swarm_file(run.path)
@@ -415,7 +436,7 @@ def _keys_of(run: RunFolder, swarm: SwarmFile, options: NodeOptions) -> KeyPair:
 
 
 def _experiment_of(run: RunFolder, from_file: Experiment | None, remedy: str) -> Experiment:
-    """The run's experiment. Its [node] section is that of the file given, or else of the run's own spec.toml."""
+    """Load the run's experiment, with the [node] section of `from_file` or else of the run's spec.toml."""
     own = run.experiment()
     found = from_file.as_begun(run.path / "spec.toml") if from_file else spec.load(run.path / "spec.toml")
     found = found.with_features_of(own)
@@ -439,7 +460,7 @@ def _differences(one: Experiment, other: Experiment) -> str:
 def first_swarm_file(
     experiment: Experiment, swarm_key: bytes, keys: KeyPair, seeds: tuple[Endpoint, ...], swarm: bytes = b""
 ) -> SwarmFile:
-    """swarm.json of a node that has just joined or founded its swarm. swarm: its id, if its key is not the first."""
+    """Return the initial swarm.json of a node. Pass the swarm's id as `swarm` if its key has ever been replaced."""
     return SwarmFile(
         swarm_id=(swarm or swarm_id(swarm_key)).hex(),
         swarm_key=swarm_key.hex(),

@@ -1,7 +1,7 @@
-"""Starts a node, whoever trains its model: as the first member, with a ticket, or after a restart as the member it was.
+"""Starts a node with any trainer: it founds a swarm, joins one with a ticket, or rejoins after a restart.
 
 `LiveNode` is the start-up that `gossip node` and a user's own loop share. `open_transport` decides how a node reaches
-its peers. Knows options, tickets and keys; node_folder.py reads what an earlier start left in the run folder.
+its peers. node_folder.py reads what an earlier start left in the run folder.
 """
 
 from __future__ import annotations
@@ -45,29 +45,29 @@ if TYPE_CHECKING:
     from gossip.rule import Rule  # it loads Numba, without which `gossip doctor` must run
 
 ANYWHERE = "tcp://*:0"
-# Options that a restart keeps, like the shard. What only [node] says is read anew: it may have been changed.
+# Options that a restart keeps, as it does the shard. The [node] section is read again, since it may have been edited.
 REMEMBERED = ("name", "data_dir", "upload", "advertise", "listen", "share", "brought")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Entry:
-    """What a node knows once it is in a swarm."""
+    """The experiment, keys and first contacts that a node has after founding or joining a swarm."""
 
     experiment: Experiment
     swarm_key: bytes
     swarm_id: bytes
-    seeds: tuple[tuple[str, bytes], ...]  # (address, public key) of members to dial; none: we are the first
-    owner_key: OwnerKey | None = None  # a new one, where we founded a swarm whose spec names no owner
+    seeds: tuple[tuple[str, bytes], ...]  # (address, public key) of members to dial; empty for the founder
+    owner_key: OwnerKey | None = None  # set if this node founded a swarm whose experiment names no owner
     incarnation: int = 0
     keys: KeptKeys = NO_KEYS  # from before a restart
-    was_here: bool = False  # restarted, with a state to go on from: its checkpoint, or the initial model
+    was_here: bool = False  # whether the node resumes, from its checkpoint or the initial model
 
     @property
     def swarm(self) -> SwarmName:
         return SwarmName(self.experiment.hash, self.swarm_id)
 
     def ticket(self, seeds: Sequence[tuple[str, bytes]], valid_for_s: float = VALID_FOR_S, key: bytes = b"") -> Ticket:
-        """A ticket to this swarm, as any member can make one. key: the swarm's latest, where it has changed since."""
+        """Create a ticket to this swarm. Pass the swarm's current `key` if it has changed since this node joined."""
         return mint(key or self.swarm_key, seeds[:SEEDS_MAX], valid_for_s, now=time.time(), swarm=self.swarm_id)
 
 
@@ -78,9 +78,17 @@ def open_transport(
     advertise: str = "",
     names: tuple[str, str] = ("", DEFAULT_CODEC),
 ) -> ZmqTransport:
-    """Every transport of a node is made here, so a new way of reaching peers is added here and in NodeOptions.
+    """Create a node's transport. A new way of reaching peers is added here and in NodeOptions.
 
-    advertise: as for ZmqTransport. names: of the rule and the codec, unless it only fetches. Raises NetworkError.
+    Args:
+        keys: The node's key pair.
+        options: The node's command-line options.
+        ledger: Counts the traffic.
+        advertise: The address at which peers reach the node, if it differs from where it listens.
+        names: The names of the update rule and the codec. A client that only downloads leaves them out.
+
+    Raises:
+        NetworkError: If the transport cannot be created.
     """
     rule, codec = names
     return ZmqTransport(
@@ -96,6 +104,7 @@ def open_transport(
 
 
 def _names_of(rule: Rule | None) -> tuple[str, str]:
+    """Return the names of the update rule and its codec. Raises SpecError if one is invalid."""
     names = (DEFAULT_RULE, DEFAULT_CODEC) if rule is None else (rule.name, rule.codec.name)
     if not all(map(is_rule_name, names)):
         raise SpecError(f"rule {names[0]!r} with codec {names[1]!r}: expected names of {RULE_NAME_FORM}")
@@ -111,17 +120,29 @@ class LiveNode:
 
     entry: Entry  # after `enter`
     folder: RunFolder  # after `open_folder`
-    addresses: Addresses  # likewise
+    addresses: Addresses  # after `open_folder`
     observe: EventLog  # after `open_log`
 
     def __init__(
         self, keys: KeyPair, options: NodeOptions, machine: NodeSpec, past: Past | None, rule: Rule | None = None
     ) -> None:
-        """Listen for peers. machine: this machine's settings. past: the node's earlier start.
+        """Open the transport and listen for peers.
 
-        rule: the trainer's, unless it is the default. Raises NetworkError, SpecError.
+        Args:
+            keys: The node's key pair.
+            options: The node's command-line options.
+            machine: This machine's settings.
+            previous_run: The saved state of an earlier start, or None.
+            rule: The trainer's update rule, or None for the default.
+
+        Raises:
+            NetworkError: If the node cannot listen.
+            SpecError: If the name of the rule or its codec is invalid.
         """
-        self._keys, self._options, self._machine, self._past = keys, options, machine, past
+        self._keys = keys
+        self._options = options
+        self._machine = machine
+        self._past = past
         self._events: EventFile | None = None
         self.ledger = Ledger()
         self.transport = open_transport(keys, options, self.ledger, machine.announced, _names_of(rule))
@@ -151,28 +172,39 @@ class LiveNode:
         has_state: bool = False,
         say: Callable[[str], object] = lambda line: None,
     ) -> None:
-        """Found a swarm, join the ticket's, or be a member again. Raises NetworkError, SpecError.
+        """Found a swarm, join the ticket's swarm, or rejoin after a restart.
 
-        experiment: None to take the swarm's. has_state: a node that comes back has its model without a checkpoint.
-        say: prints what a person should know of the router and the meeting points.
+        Args:
+            experiment: What to train, or None to take the swarm's experiment.
+            ticket: The ticket to join with, if any.
+            secret: The shared secret from --secret, if any.
+            has_state: Whether a restarted node has its model even without a checkpoint.
+            say: Receives messages for the user about the router and the meeting points.
+
+        Raises:
+            NetworkError: If the swarm cannot be joined.
+            SpecError: If the experiment is missing or unusable.
         """
-        past, within_s = self._past, PATIENCE_S if secret else self._options.join_within_s
+        past = self._past
+        within_s = PATIENCE_S if secret else self._options.join_within_s
         known = [address for address, _ in ticket.seeds] if ticket else []
         known += [seed.address for seed in past.swarm.seeds] if past else []
         self._router.open(known, say, begins=past is None and ticket is None)
         if past is None:
             entry = enter(self.transport, experiment, ticket, secret, self._options.swarm_key, within_s)
         else:
-            self.addresses = Addresses(past.run, past.swarm_now(ticket))  # on the disk before any peer hears from us
+            # Save the new incarnation number before any peer sees it.
+            self.addresses = Addresses(past.run, past.swarm_now(ticket))
             entry = enter_again(self.transport, past, ticket, within_s, has_state)
-        self._as_given = entry.experiment  # for the run's spec.toml, which must not record this start's options
+        # The run's spec.toml must not record this start's options.
+        self._as_given = entry.experiment
         # A swarm sends no [node] section with its experiment.
         self.entry = replace(entry, experiment=msgspec.structs.replace(entry.experiment, node=self._machine))
 
     def open_folder(self, on_created: Callable[[RunFolder], object] = lambda run: None) -> None:
         """Use the folder of the earlier start, or create one with all that a restart needs. Raises GossipError.
 
-        on_created: called with a new folder before another process can find it and try to resume its run.
+        `on_created` is called with a new folder before another process can find it and try to resume its run.
         """
         if self._past is not None:
             self.folder = self._past.run
@@ -190,7 +222,7 @@ class LiveNode:
         self.addresses = Addresses(self.folder, swarm)
 
     def open_log(self, name: str, console: Console, **facts: Any) -> None:
-        """Open events.jsonl and write the event `started`, with these facts beside the node's key and address."""
+        """Open events.jsonl and write the event `started`, with `facts` in addition to the node's key and address."""
         self._events = self.folder.open_events()
         self.observe = EventLog(self._events, name, time.time, console)
         node = {"key": self.transport.key.hex()[:8], "address": self.transport.address}
@@ -198,14 +230,23 @@ class LiveNode:
 
 
 def invitation(options: NodeOptions, *, begins: bool) -> tuple[SharedSecret | None, Ticket | None]:
-    """The secret and the ticket that the options name. begins: they may begin a swarm. Raises NetworkError."""
+    """Return the shared secret and the ticket that the options name. Either may be None.
+
+    Args:
+        options: The node's command-line options.
+        begins: Whether the node may found a swarm, and so create a missing secret file.
+
+    Raises:
+        NetworkError: If the secret or the ticket is invalid.
+    """
     if options.secret_file is None:
         return None, parse_ticket(options.ticket) if options.ticket else None
     secret = read_shared_secret(options.secret_file, may_create=begins and not options.ticket)
     if not options.ticket:
         return secret, None
-    ticket, points = secret.ticket(options.ticket, now=time.time()), [each for each in options.meet if each != NONE]
-    # No ticket tells where the first node waits, so it is looked for at our own meeting points too.
+    ticket = secret.ticket(options.ticket, now=time.time())
+    points = [point for point in options.meet if point != NONE]
+    # A secret does not list the first node's meeting points, so try this node's own.
     return secret, replace(ticket, seeds=tuple((with_meeting_points(at, points), key) for at, key in ticket.seeds))
 
 
@@ -217,9 +258,19 @@ def enter(
     swarm_key: bytes = b"",
     within_s: float = JOIN_TIMEOUT_S,
 ) -> Entry:
-    """Join the ticket's swarm, or found a new one: with `secret` the one that follows from it, else with this key.
+    """Join the ticket's swarm, or found a new swarm if there is no ticket.
 
-    within_s: how long to dial the ticket's members. Raises NetworkError, SpecError.
+    Args:
+        transport: The node's transport.
+        experiment: What to train, or None to take the swarm's experiment.
+        ticket: The ticket to join with, if any.
+        secret: A shared secret, from which a new swarm's keys are derived.
+        swarm_key: The key of a new swarm without a secret, or b"" for a random key.
+        within_s: How long to keep dialing the ticket's members.
+
+    Raises:
+        NetworkError: If the swarm cannot be joined, or a founder cannot be dialed.
+        SpecError: If a founder lacks the experiment or its initial model.
     """
     if ticket is not None:
         welcome = _join(transport, ticket, within_s, experiment)
@@ -241,7 +292,7 @@ def enter(
         experiment = experiment.owned_by(owner_key.public)
     transport.become_member(swarm_key, experiment.canonical())
     # With a secret this may be a first node that has lost its disk. Like after a restart, it then takes the state of
-    # the swarm, once that has found it.
+    # the swarm, once the other members have reconnected.
     return Entry(
         experiment=experiment,
         swarm_key=swarm_key,
@@ -259,12 +310,23 @@ def enter_again(
     within_s: float = JOIN_TIMEOUT_S,
     has_state: bool = False,
 ) -> Entry:
-    """Be a member again after a restart, with the swarm's key. Known members are dialed once the node runs.
+    """Rejoin a swarm after a restart, with its saved key. Known members are dialed once the node runs.
 
-    A node that had joined, but has no checkpoint of the swarm's model yet, joins anew; so does one with a ticket made
-    with a key that it does not know. has_state: it has the model from elsewhere. Raises NetworkError.
+    The node repeats the join handshake if it has no checkpoint of the swarm's model yet, or if its ticket was made
+    with a swarm key that it does not know.
+
+    Args:
+        transport: The node's transport.
+        previous_run: The saved state of the earlier start.
+        ticket: A new ticket, if any.
+        within_s: The timeout of the handshake.
+        has_state: Whether the node has the model even without a checkpoint.
+
+    Raises:
+        NetworkError: If the node has no model and cannot join.
     """
-    swarm, experiment = past.swarm_now(ticket), past.experiment
+    swarm = past.swarm_now(ticket)
+    experiment = past.experiment
     endpoints = tuple((endpoint.address, endpoint.key_bytes) for endpoint in swarm.endpoints())
     was_here = has_state or bool(past.run.checkpoints.paths()) or not swarm.seeds
     keys = swarm.kept_keys()
@@ -293,12 +355,13 @@ def enter_again(
 
 
 def as_before(options: NodeOptions, past: Past) -> NodeOptions:
-    """The options; those left open are as at the earlier start. Raises SpecError if they ask for another shard."""
-    before, experiment = past.options, past.experiment
+    """Fill in the unset options from the previous start. Raises SpecError if the options ask for another shard."""
+    before = past.options
+    experiment = past.experiment
     shard = before.get("shard")
     own = shard_of_key(past.keys.public, experiment.seed, experiment.data.shards) if shard is None else shard
     if options.shard not in (None, own):
-        command = options.anew and f": {options.anew}"
+        command = f": {options.anew}" if options.anew else ""
         raise SpecError(
             f"{past.run.path}: this node trains on shard {own}; --shard {options.shard} needs --fresh{command}"
         )
@@ -313,7 +376,7 @@ def as_before(options: NodeOptions, past: Past) -> NodeOptions:
 
 
 def shard_for(experiment: Experiment, options: NodeOptions, key: bytes) -> int:
-    """The shard a node trains on: from its options, or else from its key. Raises SpecError if it does not exist."""
+    """Return the shard that the options name, or else derive it from the key. Raises SpecError if it does not exist."""
     shards = experiment.data.shards
     if options.shard is None:
         return shard_of_key(key, experiment.seed, shards)
@@ -323,7 +386,7 @@ def shard_for(experiment: Experiment, options: NodeOptions, key: bytes) -> int:
 
 
 def to_remember(options: NodeOptions, machine: NodeSpec, endpoint: str) -> dict[str, Any]:
-    """The options to write into run.json, for `as_before`. endpoint: where the node listens; others know that port."""
+    """Return the options to save in run.json for a restart, with the listening `endpoint` that the peers know."""
     is_from_file = not options.listen and not machine.endpoint.endswith(":0")
     listen = "" if is_from_file else endpoint.replace("[::]", "*") or NONE  # "*" also works without IPv6
     router = {"meet": list(options.meet), "open_port": options.open_port}
@@ -333,7 +396,7 @@ def to_remember(options: NodeOptions, machine: NodeSpec, endpoint: str) -> dict[
 
 
 def machine_of(options: NodeOptions, experiment: Experiment | None, *, joins: bool) -> NodeSpec:
-    """This machine's settings, from the options and the [node] section. A node that joins listens at any free port."""
+    """Merge the options into the [node] section. By default, a joining node listens at any free port."""
     section = experiment.node if experiment else NodeSpec()
     return section.settled(
         listen=options.listen or (ANYWHERE if joins else ""),
@@ -344,7 +407,7 @@ def machine_of(options: NodeOptions, experiment: Experiment | None, *, joins: bo
 
 
 def listen(transport: ZmqTransport, endpoint: str, *, was_here: bool) -> None:
-    """Accept links at `endpoint`; after a restart at any port, if this one is taken now. Raises NetworkError."""
+    """Accept links at `endpoint`. If its port is taken, a restarted node picks another; others raise NetworkError."""
     if endpoint == NONE:
         return
     try:
@@ -356,7 +419,7 @@ def listen(transport: ZmqTransport, endpoint: str, *, was_here: bool) -> None:
 
 
 def _join(transport: ZmqTransport, ticket: Ticket, within_s: float, ours: Experiment | None) -> Welcome:
-    """Join with the experiment that we brought. One that lacks features has no hash yet, and is compared afterwards."""
+    """Perform the join handshake. An experiment without its backbone features has no hash, and is compared later."""
     try:
         return join_swarm(transport, ticket, within_s, ours.canonical() if ours and not ours.lacks_features else b"")
     except NetworkError as error:
@@ -366,7 +429,7 @@ def _join(transport: ZmqTransport, ticket: Ticket, within_s: float, ours: Experi
 
 
 def _swarm_experiment(from_file: Experiment | None, welcome: Welcome) -> Experiment:
-    """The swarm's experiment, with the [node] section of the file we brought. Raises NetworkError, SpecError."""
+    """Return the swarm's experiment, with the local file's [node] section. Raises NetworkError or SpecError."""
     if from_file is not None and not welcome.spec:
         return from_file
     swarms = spec.from_canonical(welcome.spec)

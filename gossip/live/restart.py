@@ -1,7 +1,7 @@
 """Applies what a user has changed since a node's last start, or refuses it with the command that would apply it.
 
 All members share the experiment, so nothing in it can change during a run: an option that contradicts it is an error.
-A member's own data are read again. What the swarm's form cannot take of them is left out, and named.
+A member's own data are read again. Classes and columns that the swarm lacks are left out and reported.
 """
 
 from __future__ import annotations
@@ -22,14 +22,27 @@ from gossip.spec.members_data import Own
 from gossip.spec.own_data import Prepared, is_prepared
 from gossip.spec.units import seconds_of
 
-TOLD = ("share", "upload", "advertise")  # options that a user may have left out in order to be rid of them
+# The user is told when these options are kept, because leaving one out may have been meant to remove it.
+TOLD = ("share", "upload", "advertise")
 
 
 def restarted(given: NodeOptions, past: Past, say: Callable[[str], object]) -> NodeOptions:
-    """The options of a node that resumes. say: gets lines for the user. Raises SpecError, DataError."""
-    options, recipe = as_before(given, past), past.experiment.recipe
+    """Return the options of a resuming node: those of this start, completed from the previous start.
+
+    Args:
+        new_options: The options of this start.
+        previous_run: The saved state of the previous start.
+        notify: Receives messages for the user.
+
+    Raises:
+        SpecError: If an option contradicts the run, or the member's data are gone.
+        DataError: If the member's data cannot be read.
+    """
+    options = as_before(given, past)
+    recipe = past.experiment.recipe
     for key in TOLD:
-        if (value := getattr(options, key)) and not getattr(given, key):
+        value = getattr(options, key)
+        if value and not getattr(given, key):
             say(f"--{key} {shell.quote(value)} is kept from the last start; --{key}= removes it")
     if not recipe.is_own:
         if given.budget:
@@ -45,7 +58,9 @@ def restarted(given: NodeOptions, past: Past, say: Callable[[str], object]) -> N
     options = replace(options, reading=reading)
     given = replace(given, own=replace(given.own, reading=reading)) if given.own else given
     anew = _command_for_new_run(given, options, past)
-    own = given.own or (Own(data=Path(given.data_dir)) if given.data_dir else _own_as_before(options, before, say))
+    own = given.own
+    if own is None:
+        own = Own(data=Path(given.data_dir)) if given.data_dir else _own_as_before(options, before, say)
     if own is not None and (past.run.owner_key.exists() or not past.swarm.seeds):
         own = replace(
             own, anew=anew, earlier_answers={**{name: name for name in recipe.classes}, **own.earlier_answers}
@@ -58,7 +73,7 @@ def restarted(given: NodeOptions, past: Past, say: Callable[[str], object]) -> N
 
 
 def with_brought(options: NodeOptions, data_dir: str) -> NodeOptions:
-    """The options, with `own` and `brought` filled in for a member that has data. data_dir: this machine's setting."""
+    """Add the member's own data and their path to the options, if it has any. The data default to `data_dir`."""
     own = options.own or (Own(data=Path(data_dir)) if data_dir else None)
     if own is None or (isinstance(own.data, Path) and is_prepared(own.data) and options.own is None):
         return options
@@ -66,23 +81,23 @@ def with_brought(options: NodeOptions, data_dir: str) -> NodeOptions:
 
 
 def own_to_remember(options: NodeOptions, prepared: Prepared) -> dict[str, Any]:
-    """What run.json keeps under "own", so that a restart without DATA reads the data in the same way."""
+    """Return the entry "own" of run.json, with which a restart without DATA reads the data in the same way."""
     label = options.own.label if options.own else options.label
     reading = {"schema": options.reading.schema_file, "group": options.reading.group}
     return {"classes": options.classes, "label": label, "same_as": prepared.same_as, **reading}
 
 
 def note_on_form(options: NodeOptions, prepared: Prepared) -> str:
-    """A line on what a member's data have and the swarm cannot learn, with the remedy; "" if there is nothing."""
+    """Return a message about the member's classes and columns that the swarm cannot learn, or "" if there are none."""
     if not prepared.unsupported_by_swarm or options.own is None:
         return ""
-    shown = ", ".join(prepared.unsupported_by_swarm[:10]) + " ..." * (len(prepared.unsupported_by_swarm) > 10)
+    shown = ", ".join(prepared.unsupported_by_swarm[:10]) + (" ..." if len(prepared.unsupported_by_swarm) > 10 else "")
     anew = options.own.anew or "on the first machine, gossip node DATA --classes NAME,... --fresh"
     return f"not learnt, because the swarm began without them: {shown}. For a new run with them: {anew}"
 
 
 def check_port(wanted: str, found: str, past: Past, options: NodeOptions, say: Callable[[str], object]) -> None:
-    """Report that a node listens at `found`, because its port is taken. Raises NetworkError if --listen is new."""
+    """Tell the user if the node could not get its port. Raises NetworkError if --listen newly asked for that port."""
     endpoints = wanted, found, past.options.get("listen", ""), past.options.get("listen_asked", "")
     port, now, *before = (each.rpartition(":")[2] for each in endpoints)
     if not found or port in ("0", now):
@@ -93,7 +108,7 @@ def check_port(wanted: str, found: str, past: Past, options: NodeOptions, say: C
 
 
 def _command_for_new_run(given: NodeOptions, options: NodeOptions, past: Past) -> str:
-    """With the --classes and --time of the first start, where they were not typed again."""
+    """Return the command that starts a new run, including earlier options such as --classes that were not repeated."""
     command = given.anew or shell.join(["gossip", "node", options.brought or "DATA", "--fresh"])
     if not command.endswith(" --fresh") or " --join " in command:
         return command
@@ -108,7 +123,7 @@ def _command_for_new_run(given: NodeOptions, options: NodeOptions, past: Past) -
 
 
 def _own_as_before(options: NodeOptions, before: dict[str, Any], say: Callable[[str], object]) -> Own | None:
-    """The data of the last start, to be read again; None for their prepared copy."""
+    """Return the previous start's data so that they are read again, or None to use their prepared copy."""
     if not options.brought:
         return None
     if before and Path(options.brought).exists():
@@ -127,7 +142,10 @@ def _own_as_before(options: NodeOptions, before: dict[str, Any], say: Callable[[
 
 
 def _conflicts(given: NodeOptions, past: Past, before: dict[str, Any]) -> list[str]:
-    train, classes, found = past.experiment.train, past.experiment.recipe.classes, []
+    """Describe each new option that contradicts the run."""
+    train = past.experiment.train
+    classes = past.experiment.recipe.classes
+    found = []
     if given.budget and "budget" not in past.options:
         found.append("--epsilon is new, but this node has sent updates without it")
     if given.share and "budget" in past.options:
