@@ -20,7 +20,7 @@ from gossip.errors import GossipError, SpecError
 from gossip.history import COMPLETED
 from gossip.live.checkpointing import Checkpointing
 from gossip.live.main_loop import MainLoop
-from gossip.live.node_data import ChunkedData, GivenData, OwnData, PrivateData, WholeData, open_data
+from gossip.live.node_data import ChunkedData, InMemoryData, OwnData, PeerSharedData, PrivateData, open_data
 from gossip.live.node_folder import NewKeys, find_home
 from gossip.live.node_start import (
     LiveNode,
@@ -30,7 +30,13 @@ from gossip.live.node_start import (
     shard_for,
     to_remember,
 )
-from gossip.live.restart import check_port, note_on_form, own_to_remember, restarted, with_brought
+from gossip.live.restart import (
+    check_port,
+    data_options_to_save,
+    options_for_restart,
+    unsupported_data_notice,
+    with_local_data,
+)
 from gossip.live.stop_signals import StopButton, on_standard_input
 from gossip.models.interface import Evaluation
 from gossip.models.model import Model
@@ -57,7 +63,7 @@ from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
 
 LAST_EVALUATION_S = 0.5  # a node that was told to stop evaluates its model for this long at most
-STEP_PATIENCE_S = 1.0  # and waits this long for the current training step: a large batch must not delay Ctrl-C
+STEP_TIMEOUT_S = 1.0  # and waits this long for the current training step: a large batch must not delay Ctrl-C
 
 
 def run_node(experiment: Experiment | None, options: NodeOptions, console: Console) -> dict[str, Any]:
@@ -96,54 +102,58 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
     secret, ticket = invitation(options, begins=experiment is not None or options.own is not None)
     with contextlib.ExitStack() as stack:
         stop = stack.enter_context(StopButton())
-        home = find_home(options, experiment, ticket, secret)
-        stack.callback(home.leave)
-        past = home.past
+        folder_claim = find_home(options, experiment, ticket, secret)
+        stack.callback(folder_claim.leave)
+        previous_run = folder_claim.past
         notify = partial(_notify, options, console)
-        if home.passed_over:
-            notify(home.passed_over)
-        new: NewKeys | None = None
-        if past is not None:
-            experiment = past.experiment
-            options = restarted(options, past, notify)
-            keys = past.keys
-            console.say(past.story())
+        if folder_claim.skipped_run_notice:
+            notify(folder_claim.skipped_run_notice)
+        new_keys: NewKeys | None = None
+        if previous_run is not None:
+            experiment = previous_run.experiment
+            options = options_for_restart(options, previous_run, notify)
+            keys = previous_run.keys
+            console.say(previous_run.story())
         elif secret is not None and ticket is None:
             keys = secret.first_node
         else:
             options = replace(options, swarm_key=options.swarm_key or token_bytes(32))
-            new = NewKeys(options, ticket.swarm_id if ticket else swarm_id(options.swarm_key))
-            stack.callback(new.release)
-            keys = new.pair
-        machine = machine_of(options, experiment, joins=past is None and ticket is not None)
-        if home.running is not None and ticket is None:
-            _warn_of_second_swarm(home.running, console, has_secret=secret is not None)
+            new_keys = NewKeys(options, ticket.swarm_id if ticket else swarm_id(options.swarm_key))
+            stack.callback(new_keys.release)
+            keys = new_keys.pair
+        machine = machine_of(options, experiment, joins=previous_run is None and ticket is not None)
+        if folder_claim.active_folder is not None and ticket is None:
+            _warn_of_second_swarm(folder_claim.active_folder, console, has_secret=secret is not None)
 
         if options.own is not None:
             check_before_joining(replace(options.own, budget=options.budget, say=notify))
 
-        live = stack.enter_context(LiveNode(keys, options, machine, past))
-        if past is not None:
-            check_port(machine.endpoint, live.transport.endpoint, past, options, notify)
+        live_node = stack.enter_context(LiveNode(keys, options, machine, previous_run))
+        if previous_run is not None:
+            check_port(machine.endpoint, live_node.transport.endpoint, previous_run, options, notify)
         if options.follow:
-            live.transport.watch(standard_input().fileno(), lambda: on_standard_input(stop))
+            live_node.transport.watch(standard_input().fileno(), lambda: on_standard_input(stop))
             if options.run_dir is not None:
-                stack.enter_context(EarlyTraffic(options.run_dir).reporting(lambda: _line_bytes(live.ledger).values()))
-        elif missing := missing_guards():
-            console.say(missing)
-        if past is None and secret is not None and ticket is not None:
+                stack.enter_context(
+                    EarlyTraffic(options.run_dir).reporting(lambda: _traffic_bytes(live_node.ledger).values())
+                )
+        elif guard_warning := missing_guards():
+            console.say(guard_warning)
+        if previous_run is None and secret is not None and ticket is not None:
             console.say(f"waits for the first node at {options.ticket}")
-        live.enter(experiment, ticket, secret, say=notify)
-        if live.entry.experiment.recipe.is_own:
-            options = with_brought(options, machine.data_dir)
-        data = open_data(live.entry.experiment, live.transport, live.entry.seeds, options.own, options.share)
+        live_node.enter(experiment, ticket, secret, say=notify)
+        if live_node.entry.experiment.recipe.is_own:
+            options = with_local_data(options, machine.data_dir)
+        data = open_data(
+            live_node.entry.experiment, live_node.transport, live_node.entry.seeds, options.own, options.share
+        )
         if options.budget and not isinstance(data, PrivateData):
             raise SpecError("--epsilon: the synthetic samples are not here; start again with DATA")
-        if isinstance(data, OwnData | GivenData):
+        if isinstance(data, OwnData | PeerSharedData):
             show_line = notify if isinstance(data, PrivateData) else console.say
-            for line in data.summary_lines(is_founder=past is None and ticket is None):
+            for line in data.summary_lines(is_founder=previous_run is None and ticket is None):
                 show_line(line)
-            train = live.entry.experiment.train
+            train = live_node.entry.experiment.train
             if train.early_stop_after:
                 time_limit = f", and after {train.time} at the latest" if train.time else ""
                 console.say(
@@ -151,33 +161,33 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
                     f"the common model stops improving{time_limit}"
                 )
         if isinstance(data, OwnData):
-            if past is not None and (note := note_on_form(options, data.prepared)):
+            if previous_run is not None and (note := unsupported_data_notice(options, data.prepared)):
                 notify(note)
             machine = machine.settled(data_dir=str(data.prepared.folder))
             options = replace(options, data_dir=machine.data_dir)
-        shard = shard_for(live.entry.experiment, options, keys.public)  # validate before creating the run folder
+        shard = shard_for(live_node.entry.experiment, options, keys.public)  # validate before creating the run folder
 
-        live.open_folder(on_created=home.move_in)
-        run = live.folder
-        if new is not None:
-            new.keep_for(run)
-        if past is None and not options.follow:  # a launcher keeps its nodes' folders inside its own run folder
+        live_node.open_folder(on_created=folder_claim.move_in)
+        run = live_node.folder
+        if new_keys is not None:
+            new_keys.keep_for(run)
+        if previous_run is None and not options.follow:  # a launcher keeps its nodes' folders inside its own run folder
             console.say(f"begins in {run.path}")
         stack.enter_context(PidFile(run.path))
         options.on_home(run.path)
         options = replace(options, name=options.name or "node")
-        run.note(node=to_remember(options, machine, live.transport.endpoint), data_dir=machine.data_folder)
-        if isinstance(data, OwnData) and (options.own or past is None):
-            run.note(own=own_to_remember(options, data.prepared))
+        run.note(node=to_remember(options, machine, live_node.transport.endpoint), data_dir=machine.data_folder)
+        if isinstance(data, OwnData) and (options.own or previous_run is None):
+            run.note(own=data_options_to_save(options, data.prepared))
         cores = stack.enter_context(Cores(machine.threads))
-        live.open_log(options.name, console, shard=shard, pid=os.getpid())
+        live_node.open_log(options.name, console, shard=shard, pid=os.getpid())
 
-        node = _TrainingNode(live, options, data, console, stop, cores)
-        with contextlib.closing(live.transport):  # sends the last messages before the slow work on the result
+        node = _TrainingNode(live_node, options, data, console, stop, cores)
+        with contextlib.closing(live_node.transport):  # sends the last messages before the slow work on the result
             node.run(shard)
             if node.loop.engine.finished == ROLLED_BACK:
                 core = node.loop.engine.node
-                live.addresses.write_now(core)  # saves the rollback command, which selects the checkpoint
+                live_node.addresses.write_now(core)  # saves the rollback command, which selects the checkpoint
                 node.checkpointing.go_back(core.commands.all)
                 return run.path
         result = node.result() | (account_in(data.real.folder).as_json() if isinstance(data, OwnData) else {})
@@ -191,19 +201,19 @@ def _notify(options: NodeOptions, console: Console, line: str) -> None:
     options.on_notice(line)
 
 
-def _line_bytes(ledger: Ledger) -> dict[str, int]:
+def _traffic_bytes(ledger: Ledger) -> dict[str, int]:
     """Return this process's network traffic, including downloads. The core's own counters also span restarts."""
     received = ledger.metered_bytes("received") + DOWNLOADED.total()
     return {"line_sent": ledger.metered_bytes("sent"), "line_received": received}
 
 
-def _warn_of_second_swarm(running: Path, console: Console, *, has_secret: bool) -> None:
+def _warn_of_second_swarm(active_folder: Path, console: Console, *, has_secret: bool) -> None:
     """Warn that another process trains the same experiment. With --secret, which allows one swarm, raise SpecError."""
     if has_secret:
-        raise SpecError(f"{running}: this secret's first node runs there; add others with --join")
+        raise SpecError(f"{active_folder}: this secret's first node runs there; add others with --join")
     console.say(
-        f"{running} trains this experiment already; this node begins a swarm of its own. To add it to that one "
-        f"instead: gossip node --join TICKET, which gossip ticket {shell.quote(running)} prints"
+        f"{active_folder} trains this experiment already; this node begins a swarm of its own. To add it to that one "
+        f"instead: gossip node --join TICKET, which gossip ticket {shell.quote(active_folder)} prints"
     )
 
 
@@ -213,7 +223,7 @@ class _TrainingNode:
 
     live: LiveNode
     options: NodeOptions
-    data: WholeData | ChunkedData
+    data: InMemoryData | ChunkedData
     console: Console
     stop: StopButton
     cores: Cores
@@ -224,7 +234,7 @@ class _TrainingNode:
         transport = self.live.transport
         self.model, self.trainer = self._prepare(shard)
         self.checkpointing = Checkpointing(self.live, self.options.name, self.trainer, self.model, shard)
-        resumed = self.checkpointing.restore() if entry.was_here else None
+        restored_state = self.checkpointing.restore() if entry.was_here else None
         self.loop = MainLoop(
             self.live,
             self.trainer,
@@ -235,23 +245,23 @@ class _TrainingNode:
             shared=self.data.shared,
             is_private=isinstance(self.data, PrivateData),
             waits_for_others=self.options.waits_for_others,
-            resumed=resumed,
+            resumed=restored_state,
         )
         self.stop.arm(transport.wake)
         if self.options.follow:
             transport.watch(standard_input().fileno(), self._on_standard_input)
-        own = [(transport.address, transport.key)] if transport.address else []
+        local_endpoints = [(transport.address, transport.key)] if transport.address else []
         # The ticket is published this late so that a node that joins with it gets an answer.
-        self.console.on_ticket(entry.ticket([*own, *entry.seeds]).text())
+        self.console.on_ticket(entry.ticket([*local_endpoints, *entry.seeds]).text())
         if not entry.seeds and not self.options.open_port:
             note = ticket_note([transport.address])
             if note:
                 _notify(self.options, self.console, note)
         try:
-            self.loop.run(self._each_round)
+            self.loop.run(self._on_loop_iteration)
         finally:
-            patience_s = STEP_PATIENCE_S if self.stop.reason is not None else None
-            self.has_stopped_stepping = self.loop.workers.close(patience_s)
+            timeout_s = STEP_TIMEOUT_S if self.stop.reason is not None else None
+            self.has_stopped_stepping = self.loop.workers.close(timeout_s)
 
     def _prepare(self, shard: int) -> tuple[Model, Trainer]:
         """Compile the kernels, and build the model and its trainer."""
@@ -283,10 +293,10 @@ class _TrainingNode:
             fields = fields | {"classes": [classes[label] for label in fields["labels"] if label < len(classes)]}
         if name == "status":  # for gossip volunteer, which pauses when the connection is congested
             queue_s = self.loop.engine.node.pacing.windows.queues.ours_s(time.perf_counter())
-            fields = fields | _line_bytes(self.live.ledger) | {"queue_s": round(queue_s, 3)}
+            fields = fields | _traffic_bytes(self.live.ledger) | {"queue_s": round(queue_s, 3)}
         self.live.observe(name, fields)
 
-    def _each_round(self) -> None:
+    def _on_loop_iteration(self) -> None:
         """Handle stop requests, pending reports and the thread count, once per iteration of the main loop."""
         if self.stop.reason is not None:
             self.loop.engine.handle(ev.StopRequested(self.stop.reason))
@@ -315,29 +325,31 @@ class _TrainingNode:
             self.checkpointing.save_last(engine.notes(), self._why_not_saved())
         # While a step is running, the parameters are partly updated: they can be saved, but not evaluated. The
         # result then has the accuracy that this node last reported to the swarm.
-        told = engine.node.membership.status.accuracy
-        last = _last_evaluation(trainer, self.stop) if self.has_stopped_stepping else None
-        accuracy, looked_at = (last.accuracy, len(last.predictions)) if last else (max(0.0, told), 0)
-        result = self.loop.result(self.options.name, self._outcome(), accuracy, looked_at)
-        if last and has_learnt:
-            result |= self._class_report(last.predictions)
+        reported_accuracy = engine.node.membership.status.accuracy
+        evaluation = _last_evaluation(trainer, self.stop) if self.has_stopped_stepping else None
+        accuracy, evaluated_count = (
+            (evaluation.accuracy, len(evaluation.predictions)) if evaluation else (max(0.0, reported_accuracy), 0)
+        )
+        result = self.loop.result(self.options.name, self._outcome(), accuracy, evaluated_count)
+        if evaluation and has_learnt:
+            result |= self._class_report(evaluation.predictions)
         if (recipe := self.live.entry.experiment.recipe).is_own:
-            own = set(self.data.dataset.test_labels.tolist()) if has_learnt else set()
-            result |= with_own_data(engine.node.scores, recipe.classes, accuracy, own)
-        is_good = has_learnt and trainer.store.is_finite() and (self.has_stopped_stepping or has_state)
-        from_sums = self._head_from_sums() if is_good and last else None
-        x = trainer.x if from_sums is None else from_sums
+            local_classes = set(self.data.dataset.test_labels.tolist()) if has_learnt else set()
+            result |= with_own_data(engine.node.scores, recipe.classes, accuracy, local_classes)
+        has_usable_model = has_learnt and trainer.store.is_finite() and (self.has_stopped_stepping or has_state)
+        computed_head = self._head_from_sums() if has_usable_model and evaluation else None
+        parameters = trainer.x if computed_head is None else computed_head
         if isinstance(self.data, PrivateData):
             result |= self.data.guarantee.as_json()
-        if is_good and last and (from_sums is not None or isinstance(self.data, PrivateData)):
-            result |= self._on_real_samples(x, is_trained=from_sums is None)
-        result = self._save_result(result, x if is_good else None)
+        if has_usable_model and evaluation and (computed_head is not None or isinstance(self.data, PrivateData)):
+            result |= self._evaluate_on_real_samples(parameters, is_trained=computed_head is None)
+        result = self._save_result(result, parameters if has_usable_model else None)
         if result["outcome"] in COMPLETED:
-            if has_learnt and "epsilon" not in result and from_sums is None:
-                self._judge_length(result)
+            if has_learnt and "epsilon" not in result and computed_head is None:
+                self._warn_if_run_too_short(result)
             self.checkpointing.forget_older()
         # Before the last backup, so that the result need not wait for it.
-        self.live.observe("finished", result | _line_bytes(self.live.ledger))
+        self.live.observe("finished", result | _traffic_bytes(self.live.ledger))
         self.checkpointing.back_up_last(lambda: self.stop.pressed_at)
         return result | {"run": str(self.live.folder.path)}
 
@@ -346,31 +358,33 @@ class _TrainingNode:
         core = self.loop.engine.node
         members = core.membership.members
         banned = core.membership.banned
-        others = [member.key for member in members.values() if member.status.step and member.key not in banned]
-        parcels = core.shared.class_sums(others)
-        x = head_from_sums(self.model, self.live.entry.experiment.recipe, self.trainer.x, parcels, 1 + len(others))
-        if x is not None and len(parcels) <= len(others):
+        peer_keys = [member.key for member in members.values() if member.status.step and member.key not in banned]
+        class_sums = core.shared.class_sums(peer_keys)
+        parameters = head_from_sums(
+            self.model, self.live.entry.experiment.recipe, self.trainer.x, class_sums, 1 + len(peer_keys)
+        )
+        if parameters is not None and len(class_sums) <= len(peer_keys):
             self.console.say(
-                f"the trained model contradicts the class sums of {len(parcels)} private members, so the saved one is "
+                f"the trained model contradicts the class sums of {len(class_sums)} private members, so the saved one is "
                 "computed from those alone; a member may have sent harmful updates or wrong labels"
             )
-        return x
+        return parameters
 
-    def _on_real_samples(self, x: NDArray[np.float32], *, is_trained: bool) -> dict[str, Any]:
+    def _evaluate_on_real_samples(self, parameters: NDArray[np.float32], *, is_trained: bool) -> dict[str, Any]:
         """Evaluate the final parameters on real held-out samples, after all links are closed.
 
         `is_trained` means that they are the trained parameters, so that the peers' evaluations apply to them too.
         """
-        real = self.data.guarantee.held_out() if isinstance(self.data, PrivateData) else self.data.dataset
-        found = self.model.evaluate(x, real.test_images, real.test_labels)
+        dataset = self.data.guarantee.held_out() if isinstance(self.data, PrivateData) else self.data.dataset
+        evaluation = self.model.evaluate(parameters, dataset.test_images, dataset.test_labels)
         classes = self.live.entry.experiment.recipe.classes
-        by_name = counts_of(real.test_labels, found.predictions, classes)
-        counts = {label: by_name[name] for label, name in enumerate(classes) if by_name[name][1]}
-        own = over_everybodys(counts, classes, found.accuracy)
-        with_others = with_own_data(self.loop.engine.node.scores, classes, found.accuracy, counts, counts)
+        counts_by_name = counts_of(dataset.test_labels, evaluation.predictions, classes)
+        counts = {label: counts_by_name[name] for label, name in enumerate(classes) if counts_by_name[name][1]}
+        local_metrics = over_everybodys(counts, classes, evaluation.accuracy)
+        swarm_metrics = with_own_data(self.loop.engine.node.scores, classes, evaluation.accuracy, counts, counts)
         if is_trained:
-            return own | with_others
-        return with_others | own | {"from_class_sums": True}
+            return local_metrics | swarm_metrics
+        return swarm_metrics | local_metrics | {"from_class_sums": True}
 
     def _class_report(self, predictions: NDArray[np.uint16]) -> dict[str, Any]:
         """Return per-class results, given the predictions (uint16[n]) for the first n held-out samples."""
@@ -378,10 +392,10 @@ class _TrainingNode:
         labels = self.data.dataset.test_labels[: len(predictions)]
         counts = counts_of(labels, predictions, recipe.classes)
         # A class without samples is listed only if the whole test set was evaluated.
-        are_all = not recipe.is_own and len(labels) >= recipe.test_samples
-        return class_report({name: count for name, count in counts.items() if are_all or count[1]})
+        is_full_test_set = not recipe.is_own and len(labels) >= recipe.test_samples
+        return class_report({name: count for name, count in counts.items() if is_full_test_set or count[1]})
 
-    def _judge_length(self, result: dict[str, Any]) -> None:
+    def _warn_if_run_too_short(self, result: dict[str, Any]) -> None:
         """Warn if the run was too short. The peers' steps count too, because a late joiner starts from their model."""
         members = self.loop.engine.node.membership.members.values()
         steps = max([self.trainer.steps, *(member.status.step for member in members)])
@@ -418,10 +432,10 @@ class _TrainingNode:
 
 def _last_evaluation(trainer: Trainer, stop: StopButton) -> Evaluation | None:
     """Evaluate on all held-out samples. After a stop request, evaluate only for LAST_EVALUATION_S."""
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     parts = []
     for part in trainer.evaluate_in_slices():
         parts.append(part)
-        if stop.reason is not None and time.perf_counter() > began + LAST_EVALUATION_S:
+        if stop.reason is not None and time.perf_counter() > started_at + LAST_EVALUATION_S:
             break
     return Evaluation.of_all(parts) if parts else None

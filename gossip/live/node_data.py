@@ -38,12 +38,12 @@ from gossip.spec.private_data import Guarantee, guarantee_of
 from gossip.spec.units import bytes_of, share_of
 from gossip.util.atomic_files import write_atomically
 
-ADVISED = 0.01  # the suggested value of --share; analysis/common_sample.py measures its benefit
-SAMPLED = 1_000  # how many files are checked to see whether a folder holds pictures
-MEMORY_SHARE = 4  # by default, a node's data set may take the free memory divided by this
+SUGGESTED_SHARE = 0.01  # the suggested value of --share; analysis/common_sample.py measures its benefit
+FILES_CHECKED_MAX = 1_000  # how many files are checked to see whether a folder holds pictures
+MEMORY_DIVISOR = 4  # by default, a node's data set may take the free memory divided by this
 
 
-class WholeData:
+class InMemoryData:
     """A data set that is all in memory."""
 
     chunks = NO_CHUNKS
@@ -68,30 +68,32 @@ class ChunkedData:
 
     def __init__(self, experiment: Experiment, manifest: Manifest, files: ChunkFiles) -> None:
         node = experiment.node
-        train = [chunk.part == "train" for chunk in manifest.chunks]
-        memory = bytes_of(node.data_memory) if node.data_memory else available_memory() / MEMORY_SHARE
+        is_training_chunk = [chunk.part == "train" for chunk in manifest.chunks]
+        memory = bytes_of(node.data_memory) if node.data_memory else available_memory() / MEMORY_DIVISOR
         self.dataset = ArrivingData(manifest, experiment.recipe.mean, memory)
         self._files = files
         self._batch_max = experiment.train.batch_max
-        here = files.here()
-        for number in (number for number in here if not train[number]):
+        local_chunks = files.here()
+        for number in (number for number in local_chunks if not is_training_chunk[number]):
             if (content := files.read(number)) is not None:
                 self.dataset.add_tests(number, content)
-        here = files.here()  # reading has dropped any damaged chunks
-        self._here = [number for number in here if train[number]]
+        local_chunks = files.here()  # reading has dropped any damaged chunks
+        self._local_training_chunks = [number for number in local_chunks if is_training_chunk[number]]
         self.chunks = ChunkSettings(
             sizes=tuple(chunk.bytes for chunk in manifest.chunks),
-            to_train_on=sum(train),
+            to_train_on=sum(is_training_chunk),
             are_divided=experiment.data.shards > 1,
             has_urls=files.have_urls,
-            held=here,
+            held=local_chunks,
             begun=files.begun(),
             disk_bytes=bytes_of(node.data_disk) if node.data_disk else math.inf,
         )
 
     def samples(self, shard: int, order_seed: int) -> ChunkSampler:
         """Create the sampler that draws training batches from the available chunks."""
-        self._sampler = ChunkSampler(self.dataset, self._here, self._files.read, self._batch_max, order_seed)
+        self._sampler = ChunkSampler(
+            self.dataset, self._local_training_chunks, self._files.read, self._batch_max, order_seed
+        )
         return self._sampler
 
     def workers(self, deliver: Callable[[ev.Input], None]) -> ChunkWorkers:
@@ -99,37 +101,39 @@ class ChunkedData:
         return ChunkWorkers(self._files, self.dataset, self._sampler, deliver)
 
 
-class OwnData(WholeData):
+class OwnData(InMemoryData):
     """A member's own data. They stay on this machine, except for the fraction `share` that is sent to all peers."""
 
     def __init__(self, experiment: Experiment, prepared: Prepared, share: float) -> None:
         super().__init__(experiment, load_dataset(experiment.recipe, str(prepared.folder)))
         self.prepared = self.real = prepared
-        content, self._count = parcel(self.dataset, share)
+        content, self._shared_count = parcel(self.dataset, share)
         self.shared = (content,) if content else ()
 
-    def story(self, *, begins: bool) -> list[str]:
+    def summary_lines(self, *, is_founder: bool) -> list[str]:
         """Describe to the user what the node trains on, and what the other members receive."""
         counts = ", ".join(f"{name} ({count:,})" for name, count in counted(self.real).items())
         lines = [
             *account_in(self.real.folder).lines(self.real.odd),
             f"yours: {counts}; {self.real.recipe.test_samples:,} of them only test the model",
         ]
-        if begins and (words := _words(self._experiment.recipe)):
+        if is_founder and (words := _public_categories(self._experiment.recipe)):
             lines.append(f"members see the names of your columns, and these words: {words}")
-        return lines + self._what_leaves(begins=begins)
+        return lines + self._describe_sharing(is_founder=is_founder)
 
-    def _what_leaves(self, *, begins: bool) -> list[str]:
+    def _describe_sharing(self, *, is_founder: bool) -> list[str]:
         features = "the features of " if self._experiment.recipe.backbone else ""
         if self.shared:
-            rest = "features can reveal what a photo shows" if features else "the others stay here"
-            return [f"{features}{self._count:,} of them go to all members ({_size(*self.shared)}); {rest}"]
+            remark = "features can reveal what a photo shows" if features else "the others stay here"
+            return [
+                f"{features}{self._shared_count:,} of them go to all members ({_format_size(*self.shared)}); {remark}"
+            ]
         lines = ["they stay on this machine"]
-        if begins:
-            few, count = parcel(self.dataset, ADVISED)
+        if is_founder:
+            example_payload, count = parcel(self.dataset, SUGGESTED_SHARE)
             lines.append(
                 "if members will have different classes, the model gets much better where each shares a little: "
-                f"--share {ADVISED:.0%} would send {features}{count:,} of yours to all members, {_size(few)}"
+                f"--share {SUGGESTED_SHARE:.0%} would send {features}{count:,} of yours to all members, {_format_size(example_payload)}"
             )
         return lines
 
@@ -146,41 +150,41 @@ class PrivateData(OwnData):
             share = min(1.0, SHARED_BYTES_MAX / 2 / self.dataset.train_images.nbytes)
             self.shared = (parcel(self.dataset, share)[0],)
 
-    def _what_leaves(self, *, begins: bool) -> list[str]:
+    def _describe_sharing(self, *, is_founder: bool) -> list[str]:
         return self.guarantee.lines()
 
 
-class GivenData(WholeData):
+class PeerSharedData(InMemoryData):
     """The samples that peers share, for a member without data. A fifth is held out to test the peers' updates."""
 
-    def __init__(self, experiment: Experiment, parcels: tuple[bytes, ...]) -> None:
+    def __init__(self, experiment: Experiment, payloads: tuple[bytes, ...]) -> None:
         recipe = experiment.recipe
-        parts = [samples_in(payload, recipe.shape, recipe.dtype) for payload in parcels]
-        images, labels = (np.concatenate(each) for each in zip(*parts, strict=True))
+        parts = [samples_in(payload, recipe.shape, recipe.dtype) for payload in payloads]
+        images, labels = (np.concatenate(arrays) for arrays in zip(*parts, strict=True))
         is_test = np.arange(len(labels)) % 5 == 1
         if len(labels) < 2 or labels.max() >= len(recipe.classes) or not are_bounded(images):
             raise DataError(f"{recipe.name}: what the members share is too little to train on; bring data of your own")
-        parts_of = images[~is_test], labels[~is_test], images[is_test], labels[is_test]
-        super().__init__(experiment, Dataset(*parts_of, recipe.mean, is_own=True, is_given=True))
-        self.shared = parcels
+        splits = images[~is_test], labels[~is_test], images[is_test], labels[is_test]
+        super().__init__(experiment, Dataset(*splits, recipe.mean, is_own=True, is_given=True))
+        self.shared = payloads
 
-    def story(self, *, begins: bool) -> list[str]:
+    def summary_lines(self, *, is_founder: bool) -> list[str]:
         """Describe to the user what the node trains on."""
         count = len(self.dataset.train_labels) + len(self.dataset.test_labels)
         return [f"without data of your own: this node trains on {count:,} samples that other members share"]
 
 
-def _words(recipe: Recipe) -> str:
+def _public_categories(recipe: Recipe) -> str:
     """List, by column, the category values that all members can see in the recipe."""
     names = [name for name, _, _ in recipe.columns or ()]
-    found: dict[str, list[str]] = {}
+    values_by_title: dict[str, list[str]] = {}
     for name in names:
         if is_word(name, names):
-            found.setdefault(source_of(name, names), []).append(name.partition(" = ")[2])
-    return "; ".join(f"{title}: {', '.join(words)}" for title, words in found.items())
+            values_by_title.setdefault(source_of(name, names), []).append(name.partition(" = ")[2])
+    return "; ".join(f"{title}: {', '.join(words)}" for title, words in values_by_title.items())
 
 
-def _size(content: bytes) -> str:
+def _format_size(content: bytes) -> str:
     return f"{len(content) / 1000:,.0f} kB"
 
 
@@ -190,7 +194,7 @@ def open_data(
     seeds: Sequence[tuple[str, bytes]],
     own: Own | None = None,
     share: str = "",
-) -> WholeData | ChunkedData:
+) -> InMemoryData | ChunkedData:
     """Open the experiment's data set, and download as much of it as the node needs to start.
 
     Args:
@@ -214,9 +218,9 @@ def open_data(
     if recipe.is_own:
         own = own or (Own(data=Path(data_dir)) if data_dir else None)
         if own is None:
-            parcels = shared_by_members(transport, experiment.hash, seeds) if seeds else ()
-            if parcels:
-                return GivenData(experiment, parcels)
+            payloads = shared_by_members(transport, experiment.hash, seeds) if seeds else ()
+            if payloads:
+                return PeerSharedData(experiment, payloads)
             raise DataError(
                 "each member of this swarm trains on data of its own, and none shares any; add yours: gossip node "
                 "--join TICKET FOLDER"
@@ -232,14 +236,14 @@ def open_data(
         )
     _say_what_is_not_used(recipe, data_dir)
     if not recipe.is_chunked:
-        return WholeData(experiment, load_dataset(recipe, data_dir))
+        return InMemoryData(experiment, load_dataset(recipe, data_dir))
     try:
         with MemberFiles(transport, experiment.hash, seeds) as members:
-            content, beside = _manifest(recipe, data_dir, members if seeds else None)
-            manifest = parse_manifest(content, beside / MANIFEST)
-            files = ChunkFiles(recipe, manifest, content, [cache_of(recipe), beside])
-            get = _get_first if experiment.trains_while_data_arrives else _get_all
-            get(files, recipe, manifest, members if seeds else None)
+            content, manifest_folder = _manifest(recipe, data_dir, members if seeds else None)
+            manifest = parse_manifest(content, manifest_folder / MANIFEST)
+            files = ChunkFiles(recipe, manifest, content, [cache_of(recipe), manifest_folder])
+            fetch = _fetch_first_chunks if experiment.trains_while_data_arrives else _fetch_all_chunks
+            fetch(files, recipe, manifest, members if seeds else None)
     except OSError as error:
         raise DataError(
             f"{cache_of(recipe)}: the data cannot be written there ({cause(error)}); make room, or name another "
@@ -247,7 +251,7 @@ def open_data(
         ) from error
     if experiment.trains_while_data_arrives:
         return ChunkedData(experiment, manifest, files)
-    return WholeData(experiment, load_dataset(recipe, data_dir))
+    return InMemoryData(experiment, load_dataset(recipe, data_dir))
 
 
 def _say_what_is_not_used(recipe: Recipe, data_dir: str) -> None:
@@ -258,7 +262,7 @@ def _say_what_is_not_used(recipe: Recipe, data_dir: str) -> None:
     if recipe.files and all(_is_in(folder, recipe, file) for file in recipe.files):
         return
     entries = (name for _, _, files in os.walk(folder) for name in files)
-    if any(map(is_picture, islice(entries, SAMPLED))):
+    if any(map(is_picture, islice(entries, FILES_CHECKED_MAX))):
         print(
             f"{data_dir}: these pictures are not used: all members train on the data with which the swarm began, "
             f"{recipe.name}",
@@ -268,8 +272,8 @@ def _say_what_is_not_used(recipe: Recipe, data_dir: str) -> None:
 
 
 def _is_in(folder: Path, recipe: Recipe, file: RecipeFile) -> bool:
-    found = find_here(recipe, file, str(folder))
-    return found is not None and found[1].is_relative_to(folder)
+    location = find_here(recipe, file, str(folder))
+    return location is not None and location[1].is_relative_to(folder)
 
 
 def _manifest(recipe: Recipe, data_dir: str, members: MemberFiles | None) -> tuple[bytes, Path]:
@@ -283,18 +287,18 @@ def _manifest(recipe: Recipe, data_dir: str, members: MemberFiles | None) -> tup
     return content, cache_of(recipe)
 
 
-def _get_first(files: ChunkFiles, recipe: Recipe, manifest: Manifest, members: MemberFiles | None) -> None:
+def _fetch_first_chunks(files: ChunkFiles, recipe: Recipe, manifest: Manifest, members: MemberFiles | None) -> None:
     """Get a chunk to train on and a held-out one, if there are none yet. Raises DataError, NetworkError."""
-    listed = dict(enumerate(chunk_files(recipe, manifest)))
+    files_by_number = dict(enumerate(chunk_files(recipe, manifest)))
     for part in PARTS:
-        wanted = {number: file for number, file in listed.items() if manifest.chunks[number].part == part}
-        if any(files.read(number) is not None for number in files.here() if number in wanted):
+        candidates = {number: file for number, file in files_by_number.items() if manifest.chunks[number].part == part}
+        if any(files.read(number) is not None for number in files.here() if number in candidates):
             continue
         if members is not None and not files.have_urls:
-            number, content = members.any_of(wanted)
+            number, content = members.any_of(candidates)
             files.receive(number, 0, content)
         elif files.have_urls:
-            files.download(random.choice(list(wanted)))
+            files.download(random.choice(list(candidates)))
         else:
             raise DataError(
                 f"{recipe.name}: its manifest is here, but none of its chunks, and its recipe names no url; give the "
@@ -302,11 +306,11 @@ def _get_first(files: ChunkFiles, recipe: Recipe, manifest: Manifest, members: M
             )
 
 
-def _get_all(files: ChunkFiles, recipe: Recipe, manifest: Manifest, members: MemberFiles | None) -> None:
+def _fetch_all_chunks(files: ChunkFiles, recipe: Recipe, manifest: Manifest, members: MemberFiles | None) -> None:
     """Download all missing chunks from members. Chunks that have a URL are left to `load_dataset`."""
-    listed = dict(enumerate(chunk_files(recipe, manifest)))
+    files_by_number = dict(enumerate(chunk_files(recipe, manifest)))
     while members is not None and not files.have_urls:
-        missing = {number: file for number, file in listed.items() if number not in files.here()}
+        missing = {number: file for number, file in files_by_number.items() if number not in files.here()}
         if not missing:
             return
         number, content = members.any_of(missing)

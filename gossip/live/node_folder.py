@@ -40,7 +40,7 @@ from gossip.spec.experiment import by_dotted_key
 from gossip.spec.members_data import Own
 
 UPDATE_EVERY_S = 10.0  # between updates of the member list in swarm.json
-GROWN_EVERY_S = 1.0  # if the list has grown, so that a node that is killed early knows whom to redial
+UPDATE_AFTER_GROWTH_S = 1.0  # if the list has grown, so that a node that is killed early knows whom to redial
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,17 +112,19 @@ class Past:
         This node's address is cleared, since another process may have taken the old port. If the ticket names a known
         member, the ticket's address replaces the saved address.
         """
-        fresh = tuple(Endpoint(address, key.hex()) for address, key in ticket.seeds) if ticket is not None else ()
-        named = {seed.key for seed in fresh}
-        old, members = (
-            tuple(endpoint for endpoint in endpoints if endpoint.key not in named)
+        ticket_seeds = (
+            tuple(Endpoint(address, key.hex()) for address, key in ticket.seeds) if ticket is not None else ()
+        )
+        ticket_keys = {seed.key for seed in ticket_seeds}
+        old_seeds, members = (
+            tuple(endpoint for endpoint in endpoints if endpoint.key not in ticket_keys)
             for endpoints in (self.swarm.seeds, self.swarm.members)
         )
         return msgspec.structs.replace(
             self.swarm,
             address="",
             incarnation=self.swarm.incarnation + 1,
-            seeds=(*fresh, *old)[:SEEDS_MAX],
+            seeds=(*ticket_seeds, *old_seeds)[:SEEDS_MAX],
             members=members,
         )
 
@@ -138,25 +140,27 @@ class Home:
 
     lock: RunLock | None = None  # None: no folder is chosen yet
     past: Past | None = None
-    made: Path | None = None  # the folder, if we have created it
-    running: Path | None = None  # the folder of another process that trains the same experiment
-    passed_over: str = ""  # tells the user why an unfinished run of this name or swarm is not resumed
+    created_folder: Path | None = None  # the folder, if we have created it
+    active_folder: Path | None = None  # the folder of another process that trains the same experiment
+    skipped_run_notice: str = ""  # tells the user why an unfinished run of this name or swarm is not resumed
 
     def move_in(self, run: RunFolder) -> None:
         """Lock a newly created folder, unless a folder is locked already."""
         if self.lock is None:
-            self.lock = _locked(run.path)
+            self.lock = _lock_folder(run.path)
 
     def leave(self) -> None:
         """Unlock the folder, and remove it if it was created for a run that never started."""
-        is_unused = self.made is not None and [file.name for file in self.made.glob("*")] == [RunLock.NAME]
-        if self.made and is_unused:
-            (self.made / RunLock.NAME).unlink()
+        is_unused = self.created_folder is not None and [file.name for file in self.created_folder.glob("*")] == [
+            RunLock.NAME
+        ]
+        if self.created_folder and is_unused:
+            (self.created_folder / RunLock.NAME).unlink()
         if self.lock is not None:
             self.lock.release()
-        if self.made and is_unused:  # only now, since Windows keeps a deleted file until it is closed
+        if self.created_folder and is_unused:  # only now, since Windows keeps a deleted file until it is closed
             with contextlib.suppress(OSError):  # another process has taken the folder
-                self.made.rmdir()
+                self.created_folder.rmdir()
 
 
 def find_home(
@@ -181,41 +185,45 @@ def find_home(
     Raises:
         GossipError: If the named folder cannot be used, there is nothing to run, or the secret's run is finished.
     """
-    read_past = partial(_read_past, options=options, experiment=experiment, ticket=ticket, secret=secret)
+    read_previous_run = partial(
+        _read_previous_run, options=options, experiment=experiment, ticket=ticket, secret=secret
+    )
     must_resume = experiment is None and ticket is None
     if (run_dir := options.run_dir) is not None:
         if must_resume and not run_dir.exists() and (under / run_dir / "run.json").exists():
             run_dir = under / run_dir
-        return _home_at(run_dir, read_past, must_resume=must_resume, fresh=options.fresh)
+        return _claim_folder(run_dir, read_previous_run, must_resume=must_resume, fresh=options.fresh)
     if must_resume:
         raise SpecError(
             "expected an experiment file, --join TICKET to take the swarm's, or --run-dir of a run to go on with"
         )
     if secret is not None and not options.fresh:
         _refuse_if_finished(secret, under)
-    running = None
-    passed_over = ""
+    active_folder = None
+    skipped_run_notice = ""
     candidates = [] if options.fresh else _runs_newest_first(under)
     for run in candidates:
         with contextlib.suppress(GossipError, OSError), contextlib.ExitStack() as on_failure:  # skips damaged runs
             try:
                 # Check before locking: even a brief lock would stop another process that needs the folder.
-                read_past(run)
+                read_previous_run(run)
                 lock = RunLock.take(run.path)
             except GossipError as error:
-                passed_over = passed_over or _passed_over(run, experiment, ticket, options.brought, error)
+                skipped_run_notice = skipped_run_notice or _explain_skipped_run(
+                    run, experiment, ticket, options.brought, error
+                )
             except BlockingIOError:
-                running = running or run.path
+                active_folder = active_folder or run.path
             else:
                 on_failure.callback(lock.release)
-                home = Home(lock, read_past(run))
+                folder_claim = Home(lock, read_previous_run(run))
                 on_failure.pop_all()
-                return home
-    return Home(running=running, passed_over=passed_over)
+                return folder_claim
+    return Home(active_folder=active_folder, skipped_run_notice=skipped_run_notice)
 
 
-def _passed_over(
-    run: RunFolder, experiment: Experiment | None, ticket: Ticket | None, brought: str, why: GossipError
+def _explain_skipped_run(
+    run: RunFolder, experiment: Experiment | None, ticket: Ticket | None, data_path: str, error: GossipError
 ) -> str:
     """Explain why a run is not resumed, or return "" if the user would not expect it to be. Raises GossipError."""
     if run.is_finished or running_pid(run.path):
@@ -223,13 +231,13 @@ def _passed_over(
     swarm = read_swarm_file(run.path)
     if swarm is None:
         return ""
-    has_name = experiment is not None and run.experiment().name == experiment.name
-    has_name &= run.notes().get("node", {}).get("brought", "") == brought
-    is_related = ticket.swarm_id.hex() == swarm.swarm_id if ticket else has_name
+    has_same_name = experiment is not None and run.experiment().name == experiment.name
+    has_same_name &= run.notes().get("node", {}).get("brought", "") == data_path
+    is_related = ticket.swarm_id.hex() == swarm.swarm_id if ticket else has_same_name
     if not is_related:
         return ""
     resume = f"gossip node --run-dir {shell.quote(run.path)}"
-    return f"{str(why).rpartition('; ')[0] or why}; so a new run begins. To resume that one: {resume}"
+    return f"{str(error).rpartition('; ')[0] or error}; so a new run begins. To resume that one: {resume}"
 
 
 class NewKeys:
@@ -273,21 +281,21 @@ class Addresses:
         self._folder = run.path
         self._content = content
         self._update_at = self._update_at_if_grown = 0.0
-        self._members = 0  # at the last update
+        self._member_count = 0  # at the last update
         with writing_to(run.path, "make room or choose another folder"):
             write_swarm_file(run.path, content)
 
     def job_if_due(self, node: Node, now: float) -> Callable[[], None] | None:
         """Return a job that writes swarm.json if it is due and has changed, or else None. Any thread may run it."""
-        members = len(node.membership.members)
+        member_count = len(node.membership.members)
         has_new_key = node.keys.key.hex() != self._content.swarm_key
-        due_at = self._update_at_if_grown if members > self._members else self._update_at
+        due_at = self._update_at_if_grown if member_count > self._member_count else self._update_at
         if not has_new_key and now < due_at:
             return None
         self._update_at = now + UPDATE_EVERY_S
-        self._update_at_if_grown = now + GROWN_EVERY_S
-        self._members = members
-        content = self._content_of(node)
+        self._update_at_if_grown = now + UPDATE_AFTER_GROWTH_S
+        self._member_count = member_count
+        content = self._current_content(node)
         if content == self._content:
             return None
         self._content = content
@@ -295,13 +303,13 @@ class Addresses:
 
     def write_now(self, node: Node) -> None:
         """Write swarm.json immediately, so that a node that has left can rejoin later."""
-        self._write(self._content_of(node))
+        self._write(self._current_content(node))
 
     def _write(self, content: SwarmFile) -> None:
         with contextlib.suppress(OSError):  # an older list will do; a full disk is reported by the next checkpoint
             write_swarm_file(self._folder, content)
 
-    def _content_of(self, node: Node) -> SwarmFile:
+    def _current_content(self, node: Node) -> SwarmFile:
         """Return the current content for swarm.json.
 
         It lists at most ENDPOINTS_MAX members: neighbours first, then other live peers, then peers known from before.
@@ -331,29 +339,31 @@ class Addresses:
 # -- Reading a folder -----------------------------------------------------------------------------------
 
 
-def _home_at(path: Path, read_past: Callable[[RunFolder], Past], *, must_resume: bool, fresh: bool) -> Home:
-    made = None if path.exists() else path
+def _claim_folder(
+    path: Path, read_previous_run: Callable[[RunFolder], Past], *, must_resume: bool, fresh: bool
+) -> Home:
+    created_folder = None if path.exists() else path
     try:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise SpecError(f"{path}: cannot make the run's folder ({cause(error)}); choose another") from error
     run = RunFolder(path)
-    home = Home(_locked(path), made=made)
+    folder_claim = Home(_lock_folder(path), created_folder=created_folder)
     try:
         run.clear_if_half_made()
         if (path / "run.json").exists():
             if fresh:
                 raise SpecError(f"{path}: holds a run already; choose another --run-dir or remove it")
-            home.past = read_past(run)
+            folder_claim.past = read_previous_run(run)
         elif must_resume:
             raise SpecError(f"{path}: no run there to go on with; expected an experiment file or --join TICKET")
     except GossipError:
-        home.leave()
+        folder_claim.leave()
         raise
-    return home
+    return folder_claim
 
 
-def _locked(path: Path) -> RunLock:
+def _lock_folder(path: Path) -> RunLock:
     try:
         return RunLock.take(path)
     except BlockingIOError as error:
@@ -385,7 +395,7 @@ def _refuse_if_finished(secret: SharedSecret, under: Path) -> None:
             )
 
 
-def _read_past(
+def _read_previous_run(
     run: RunFolder,
     options: NodeOptions,
     experiment: Experiment | None,
@@ -411,17 +421,17 @@ def _read_past(
         else:
             hint = "that of the secret's first node; leave out --join to resume it"
         raise SpecError(f"{run.path}: holds a run, but {hint}")
-    keys = _keys_of(run, swarm, options)
+    keys = _load_run_keys(run, swarm, options)
     return Past(
         run=run,
-        experiment=_experiment_of(run, experiment, options.remedy),
+        experiment=_load_run_experiment(run, experiment, options.remedy),
         keys=keys,
         swarm=swarm,
         options=run.notes().get("node", {}),
     )
 
 
-def _keys_of(run: RunFolder, swarm: SwarmFile, options: NodeOptions) -> KeyPair:
+def _load_run_keys(run: RunFolder, swarm: SwarmFile, options: NodeOptions) -> KeyPair:
     path = options.key_file or run.node_key
     if not path.exists():
         raise NetworkError(
@@ -435,25 +445,31 @@ def _keys_of(run: RunFolder, swarm: SwarmFile, options: NodeOptions) -> KeyPair:
     return keys
 
 
-def _experiment_of(run: RunFolder, from_file: Experiment | None, remedy: str) -> Experiment:
+def _load_run_experiment(run: RunFolder, from_file: Experiment | None, remedy: str) -> Experiment:
     """Load the run's experiment, with the [node] section of `from_file` or else of the run's spec.toml."""
-    own = run.experiment()
-    found = from_file.as_begun(run.path / "spec.toml") if from_file else spec.load(run.path / "spec.toml")
-    found = found.with_features_of(own)
-    if found.owner in ("", own.owner):
-        found = found.owned_by(own.owner)
-    if found.hash != own.hash:
-        given = "the experiment given" if from_file else "its spec.toml, which was changed,"
+    saved_experiment = run.experiment()
+    experiment = from_file.as_begun(run.path / "spec.toml") if from_file else spec.load(run.path / "spec.toml")
+    experiment = experiment.with_features_of(saved_experiment)
+    if experiment.owner in ("", saved_experiment.owner):
+        experiment = experiment.owned_by(saved_experiment.owner)
+    if experiment.hash != saved_experiment.hash:
+        description = "the experiment given" if from_file else "its spec.toml, which was changed,"
         raise SpecError(
-            f"{run.path}: holds a run of experiment {own.hash.hex()}, and {given} is {found.hash.hex()}, which "
-            f"differs in {_differences(own, found)}; {remedy}"
+            f"{run.path}: holds a run of experiment {saved_experiment.hash.hex()}, and {description} is {experiment.hash.hex()}, which "
+            f"differs in {_differences(saved_experiment, experiment)}; {remedy}"
         )
-    return found
+    return experiment
 
 
-def _differences(one: Experiment, other: Experiment) -> str:
-    ours, theirs = (dict(by_dotted_key(msgspec.json.decode(each.canonical()))) for each in (one, other))
-    keys = [key for key in ours | theirs if ours.get(key) != theirs.get(key) and key != "layers"]
+def _differences(first: Experiment, second: Experiment) -> str:
+    first_settings, second_settings = (
+        dict(by_dotted_key(msgspec.json.decode(experiment.canonical()))) for experiment in (first, second)
+    )
+    keys = [
+        key
+        for key in first_settings | second_settings
+        if first_settings.get(key) != second_settings.get(key) and key != "layers"
+    ]
     return ", ".join(dict.fromkeys("the data" if "recipe" in key else key for key in keys)) or "its layers"
 
 

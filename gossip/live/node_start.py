@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 ANYWHERE = "tcp://*:0"
 # Options that a restart keeps, as it does the shard. The [node] section is read again, since it may have been edited.
-REMEMBERED = ("name", "data_dir", "upload", "advertise", "listen", "share", "brought")
+SAVED_OPTIONS = ("name", "data_dir", "upload", "advertise", "listen", "share", "brought")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,7 +142,7 @@ class LiveNode:
         self._keys = keys
         self._options = options
         self._machine = machine
-        self._past = past
+        self._previous_run = past
         self._events: EventFile | None = None
         self.ledger = Ledger()
         self.transport = open_transport(keys, options, self.ledger, machine.announced, _names_of(rule))
@@ -185,19 +185,19 @@ class LiveNode:
             NetworkError: If the swarm cannot be joined.
             SpecError: If the experiment is missing or unusable.
         """
-        past = self._past
-        within_s = PATIENCE_S if secret else self._options.join_within_s
-        known = [address for address, _ in ticket.seeds] if ticket else []
-        known += [seed.address for seed in past.swarm.seeds] if past else []
-        self._router.open(known, say, begins=past is None and ticket is None)
+        past = self._previous_run
+        timeout_s = PATIENCE_S if secret else self._options.join_within_s
+        known_addresses = [address for address, _ in ticket.seeds] if ticket else []
+        known_addresses += [seed.address for seed in past.swarm.seeds] if past else []
+        self._router.open(known_addresses, say, begins=past is None and ticket is None)
         if past is None:
-            entry = enter(self.transport, experiment, ticket, secret, self._options.swarm_key, within_s)
+            entry = enter(self.transport, experiment, ticket, secret, self._options.swarm_key, timeout_s)
         else:
             # Save the new incarnation number before any peer sees it.
             self.addresses = Addresses(past.run, past.swarm_now(ticket))
-            entry = enter_again(self.transport, past, ticket, within_s, has_state)
+            entry = enter_again(self.transport, past, ticket, timeout_s, has_state)
         # The run's spec.toml must not record this start's options.
-        self._as_given = entry.experiment
+        self._original_experiment = entry.experiment
         # A swarm sends no [node] section with its experiment.
         self.entry = replace(entry, experiment=msgspec.structs.replace(entry.experiment, node=self._machine))
 
@@ -206,11 +206,13 @@ class LiveNode:
 
         `on_created` is called with a new folder before another process can find it and try to resume its run.
         """
-        if self._past is not None:
-            self.folder = self._past.run
+        if self._previous_run is not None:
+            self.folder = self._previous_run.run
             return
         brought = self._options.own.path if self._options.own else self._options.brought
-        self.folder = RunFolder.create(self._as_given, self._options.run_dir, name=brought and name_of(Path(brought)))
+        self.folder = RunFolder.create(
+            self._original_experiment, self._options.run_dir, name=brought and name_of(Path(brought))
+        )
         on_created(self.folder)
         entry = self.entry
         if entry.owner_key is not None:
@@ -328,19 +330,19 @@ def enter_again(
     swarm = past.swarm_now(ticket)
     experiment = past.experiment
     endpoints = tuple((endpoint.address, endpoint.key_bytes) for endpoint in swarm.endpoints())
-    was_here = has_state or bool(past.run.checkpoints.paths()) or not swarm.seeds
+    can_resume = has_state or bool(past.run.checkpoints.paths()) or not swarm.seeds
     keys = swarm.kept_keys()
-    known = [keys.key, *(earlier.key for earlier in keys.earlier)]
-    has_new_key = ticket is not None and not any(ticket.permit.is_made_with(key) for key in known)
-    if not was_here or has_new_key:
-        invitation = ticket or mint(keys.key, endpoints[:SEEDS_MAX], now=time.time())
+    known_keys = [keys.key, *(old_key.key for old_key in keys.earlier)]
+    has_new_key = ticket is not None and not any(ticket.permit.is_made_with(key) for key in known_keys)
+    if not can_resume or has_new_key:
+        join_ticket = ticket or mint(keys.key, endpoints[:SEEDS_MAX], now=time.time())
         try:
-            key = join_swarm(transport, invitation, within_s, experiment.canonical()).swarm_key
+            key = join_swarm(transport, join_ticket, within_s, experiment.canonical()).swarm_key
         except NetworkError:
-            if not was_here:
+            if not can_resume:
                 raise
             key = keys.key  # the members that we know may let us in without the ticket
-        if key not in known:
+        if key not in known_keys:
             keys = replace(keys, key=key, told=None, earlier=(EarlierKey(keys.key, keys.began), *keys.earlier))
     transport.become_member(keys.key, experiment.canonical())
     return Entry(
@@ -350,28 +352,32 @@ def enter_again(
         seeds=endpoints,
         incarnation=swarm.incarnation,
         keys=keys,
-        was_here=was_here,
+        was_here=can_resume,
     )
 
 
 def as_before(options: NodeOptions, past: Past) -> NodeOptions:
     """Fill in the unset options from the previous start. Raises SpecError if the options ask for another shard."""
-    before = past.options
+    saved_options = past.options
     experiment = past.experiment
-    shard = before.get("shard")
-    own = shard_of_key(past.keys.public, experiment.seed, experiment.data.shards) if shard is None else shard
-    if options.shard not in (None, own):
+    shard = saved_options.get("shard")
+    previous_shard = shard_of_key(past.keys.public, experiment.seed, experiment.data.shards) if shard is None else shard
+    if options.shard not in (None, previous_shard):
         command = f": {options.anew}" if options.anew else ""
         raise SpecError(
-            f"{past.run.path}: this node trains on shard {own}; --shard {options.shard} needs --fresh{command}"
+            f"{past.run.path}: this node trains on shard {previous_shard}; --shard {options.shard} needs --fresh{command}"
         )
     return replace(
         options,
         shard=shard if options.shard is None else options.shard,
-        budget=options.budget or (Budget(*before["budget"]) if "budget" in before else None),
-        meet=options.meet or tuple(before.get("meet", ())),
-        open_port=before.get("open_port") if options.open_port is None else options.open_port,
-        **{key: getattr(options, key) or before.get(key, "") for key in REMEMBERED if key not in options.cleared},
+        budget=options.budget or (Budget(*saved_options["budget"]) if "budget" in saved_options else None),
+        meet=options.meet or tuple(saved_options.get("meet", ())),
+        open_port=saved_options.get("open_port") if options.open_port is None else options.open_port,
+        **{
+            key: getattr(options, key) or saved_options.get(key, "")
+            for key in SAVED_OPTIONS
+            if key not in options.cleared
+        },
     )
 
 
@@ -392,7 +398,7 @@ def to_remember(options: NodeOptions, machine: NodeSpec, endpoint: str) -> dict[
     router = {"meet": list(options.meet), "open_port": options.open_port}
     place = {"listen": listen, "listen_asked": machine.endpoint, "shard": options.shard}
     budget = {"budget": [options.budget.epsilon, options.budget.delta]} if options.budget else {}
-    return {key: getattr(options, key) for key in REMEMBERED} | router | place | budget
+    return {key: getattr(options, key) for key in SAVED_OPTIONS} | router | place | budget
 
 
 def machine_of(options: NodeOptions, experiment: Experiment | None, *, joins: bool) -> NodeSpec:
@@ -428,20 +434,20 @@ def _join(transport: ZmqTransport, ticket: Ticket, within_s: float, ours: Experi
         raise
 
 
-def _swarm_experiment(from_file: Experiment | None, welcome: Welcome) -> Experiment:
+def _swarm_experiment(local_experiment: Experiment | None, welcome: Welcome) -> Experiment:
     """Return the swarm's experiment, with the local file's [node] section. Raises NetworkError or SpecError."""
-    if from_file is not None and not welcome.spec:
-        return from_file
+    if local_experiment is not None and not welcome.spec:
+        return local_experiment
     swarms = spec.from_canonical(welcome.spec)
-    if from_file is None:
+    if local_experiment is None:
         return swarms
-    if from_file.model.backbone != swarms.model.backbone:
+    if local_experiment.model.backbone != swarms.model.backbone:
         raise NetworkError(
             f"could not join: BAD_SPEC, the swarm's backbone is {swarms.model.backbone or 'none'}, and your "
-            f"experiment's is {from_file.model.backbone or 'none'}; join without a spec to take the swarm's"
+            f"experiment's is {local_experiment.model.backbone or 'none'}; join without a spec to take the swarm's"
         )
-    owned = from_file.with_features_of(swarms).owned_by(swarms.owner)
-    if owned.hash != swarms.hash or from_file.owner not in ("", swarms.owner):
+    owned = local_experiment.with_features_of(swarms).owned_by(swarms.owner)
+    if owned.hash != swarms.hash or local_experiment.owner not in ("", swarms.owner):
         raise NetworkError(
             f"could not join: BAD_SPEC, the swarm sent experiment {swarms.hash.hex()} and not the one we brought; "
             "join without a spec to take it"

@@ -23,10 +23,10 @@ from gossip.spec.own_data import Prepared, is_prepared
 from gossip.spec.units import seconds_of
 
 # The user is told when these options are kept, because leaving one out may have been meant to remove it.
-TOLD = ("share", "upload", "advertise")
+ANNOUNCED_OPTIONS = ("share", "upload", "advertise")
 
 
-def restarted(given: NodeOptions, past: Past, say: Callable[[str], object]) -> NodeOptions:
+def options_for_restart(new_options: NodeOptions, previous_run: Past, notify: Callable[[str], object]) -> NodeOptions:
     """Return the options of a resuming node: those of this start, completed from the previous start.
 
     Args:
@@ -38,128 +38,173 @@ def restarted(given: NodeOptions, past: Past, say: Callable[[str], object]) -> N
         SpecError: If an option contradicts the run, or the member's data are gone.
         DataError: If the member's data cannot be read.
     """
-    options = as_before(given, past)
-    recipe = past.experiment.recipe
-    for key in TOLD:
+    options = as_before(new_options, previous_run)
+    recipe = previous_run.experiment.recipe
+    for key in ANNOUNCED_OPTIONS:
         value = getattr(options, key)
-        if value and not getattr(given, key):
-            say(f"--{key} {shell.quote(value)} is kept from the last start; --{key}= removes it")
+        if value and not getattr(new_options, key):
+            notify(f"--{key} {shell.quote(value)} is kept from the last start; --{key}= removes it")
     if not recipe.is_own:
-        if given.budget:
-            raise SpecError(f"--epsilon: {past.run.path} trains on data that all members get; leave it out")
+        if new_options.budget:
+            raise SpecError(f"--epsilon: {previous_run.run.path} trains on data that all members get; leave it out")
         if note := note_on_kept_data(recipe):
-            say(note)
+            notify(note)
         return options
-    before = past.run.notes().get("own", {})
-    options = replace(options, classes=given.classes or tuple(before.get("classes", ())))
-    reading = ReadOptions.from_user(
-        given.reading.schema_file or before.get("schema"), given.reading.group or before.get("group", "")
+    saved_options = previous_run.run.notes().get("own", {})
+    options = replace(options, classes=new_options.classes or tuple(saved_options.get("classes", ())))
+    read_options = ReadOptions.from_user(
+        new_options.reading.schema_file or saved_options.get("schema"),
+        new_options.reading.group or saved_options.get("group", ""),
     )
-    options = replace(options, reading=reading)
-    given = replace(given, own=replace(given.own, reading=reading)) if given.own else given
-    anew = _command_for_new_run(given, options, past)
-    own = given.own
-    if own is None:
-        own = Own(data=Path(given.data_dir)) if given.data_dir else _own_as_before(options, before, say)
-    if own is not None and (past.run.owner_key.exists() or not past.swarm.seeds):
-        own = replace(
-            own, anew=anew, earlier_answers={**{name: name for name in recipe.classes}, **own.earlier_answers}
+    options = replace(options, reading=read_options)
+    new_options = (
+        replace(new_options, own=replace(new_options.own, reading=read_options)) if new_options.own else new_options
+    )
+    new_run_command = _command_for_new_run(new_options, options, previous_run)
+    member_data = new_options.own
+    if member_data is None:
+        member_data = (
+            Own(data=Path(new_options.data_dir))
+            if new_options.data_dir
+            else _previous_data(options, saved_options, notify)
         )
-    if conflicts := _conflicts(given, past, before):
-        raise SpecError(f"{past.run.path}: {'; '.join(conflicts)}; that cannot change in a run. For a new one: {anew}")
-    if given.budget and own is None and [given.budget.epsilon, given.budget.delta] != past.options["budget"]:
-        raise SpecError(f"{past.run.path}: another --epsilon or --delta needs a new release; give DATA too")
-    return replace(options, own=own)
+    if member_data is not None and (previous_run.run.owner_key.exists() or not previous_run.swarm.seeds):
+        member_data = replace(
+            member_data,
+            anew=new_run_command,
+            earlier_answers={**{name: name for name in recipe.classes}, **member_data.earlier_answers},
+        )
+    if conflicts := _conflicts(new_options, previous_run, saved_options):
+        raise SpecError(
+            f"{previous_run.run.path}: {'; '.join(conflicts)}; that cannot change in a run. For a new one: {new_run_command}"
+        )
+    if (
+        new_options.budget
+        and member_data is None
+        and [new_options.budget.epsilon, new_options.budget.delta] != previous_run.options["budget"]
+    ):
+        raise SpecError(f"{previous_run.run.path}: another --epsilon or --delta needs a new release; give DATA too")
+    return replace(options, own=member_data)
 
 
-def with_brought(options: NodeOptions, data_dir: str) -> NodeOptions:
+def with_local_data(options: NodeOptions, data_dir: str) -> NodeOptions:
     """Add the member's own data and their path to the options, if it has any. The data default to `data_dir`."""
-    own = options.own or (Own(data=Path(data_dir)) if data_dir else None)
-    if own is None or (isinstance(own.data, Path) and is_prepared(own.data) and options.own is None):
+    member_data = options.own or (Own(data=Path(data_dir)) if data_dir else None)
+    if member_data is None or (
+        isinstance(member_data.data, Path) and is_prepared(member_data.data) and options.own is None
+    ):
         return options
-    return replace(options, own=replace(own, budget=options.budget or own.budget), brought=own.path)
+    return replace(
+        options, own=replace(member_data, budget=options.budget or member_data.budget), brought=member_data.path
+    )
 
 
-def own_to_remember(options: NodeOptions, prepared: Prepared) -> dict[str, Any]:
+def data_options_to_save(options: NodeOptions, prepared: Prepared) -> dict[str, Any]:
     """Return the entry "own" of run.json, with which a restart without DATA reads the data in the same way."""
     label = options.own.label if options.own else options.label
-    reading = {"schema": options.reading.schema_file, "group": options.reading.group}
-    return {"classes": options.classes, "label": label, "same_as": prepared.same_as, **reading}
+    read_options = {"schema": options.reading.schema_file, "group": options.reading.group}
+    return {"classes": options.classes, "label": label, "same_as": prepared.same_as, **read_options}
 
 
-def note_on_form(options: NodeOptions, prepared: Prepared) -> str:
+def unsupported_data_notice(options: NodeOptions, prepared: Prepared) -> str:
     """Return a message about the member's classes and columns that the swarm cannot learn, or "" if there are none."""
     if not prepared.unsupported_by_swarm or options.own is None:
         return ""
-    shown = ", ".join(prepared.unsupported_by_swarm[:10]) + (" ..." if len(prepared.unsupported_by_swarm) > 10 else "")
-    anew = options.own.anew or "on the first machine, gossip node DATA --classes NAME,... --fresh"
-    return f"not learnt, because the swarm began without them: {shown}. For a new run with them: {anew}"
+    names = ", ".join(prepared.unsupported_by_swarm[:10]) + (" ..." if len(prepared.unsupported_by_swarm) > 10 else "")
+    new_run_command = options.own.anew or "on the first machine, gossip node DATA --classes NAME,... --fresh"
+    return f"not learnt, because the swarm began without them: {names}. For a new run with them: {new_run_command}"
 
 
-def check_port(wanted: str, found: str, past: Past, options: NodeOptions, say: Callable[[str], object]) -> None:
+def check_port(
+    requested_endpoint: str,
+    actual_endpoint: str,
+    previous_run: Past,
+    options: NodeOptions,
+    notify: Callable[[str], object],
+) -> None:
     """Tell the user if the node could not get its port. Raises NetworkError if --listen newly asked for that port."""
-    endpoints = wanted, found, past.options.get("listen", ""), past.options.get("listen_asked", "")
-    port, now, *before = (each.rpartition(":")[2] for each in endpoints)
-    if not found or port in ("0", now):
+    endpoints = (
+        requested_endpoint,
+        actual_endpoint,
+        previous_run.options.get("listen", ""),
+        previous_run.options.get("listen_asked", ""),
+    )
+    port, actual_port, *previous_ports = (endpoint.rpartition(":")[2] for endpoint in endpoints)
+    if not actual_endpoint or port in ("0", actual_port):
         return
-    if options.listen and port not in before:
+    if options.listen and port not in previous_ports:
         raise NetworkError(f"--listen {options.listen}: port {port} cannot be used; free it, or choose another")
-    say(f"port {port} cannot be used, so this node listens at {now}; once it is free, restart with --listen {wanted}")
+    notify(
+        f"port {port} cannot be used, so this node listens at {actual_port}; once it is free, restart with --listen {requested_endpoint}"
+    )
 
 
-def _command_for_new_run(given: NodeOptions, options: NodeOptions, past: Past) -> str:
+def _command_for_new_run(new_options: NodeOptions, options: NodeOptions, previous_run: Past) -> str:
     """Return the command that starts a new run, including earlier options such as --classes that were not repeated."""
-    command = given.anew or shell.join(["gossip", "node", options.brought or "DATA", "--fresh"])
+    command = new_options.anew or shell.join(["gossip", "node", options.brought or "DATA", "--fresh"])
     if not command.endswith(" --fresh") or " --join " in command:
         return command
-    train = past.experiment.train
-    time = given.time or ("" if train.early_stop_after else train.time)
-    kept = {"--classes": ",".join(options.classes), "--time": time}
-    kept |= {"--schema": options.reading.schema_file, "--group": options.reading.group}
-    if options.budget and not given.budget and not given.share:
-        kept |= {"--epsilon": f"{options.budget.epsilon:g}", "--delta": f"{options.budget.delta:g}"}
-    words = [word for name, value in kept.items() if value and f" {name}" not in command for word in (name, value)]
-    return command.removesuffix("--fresh") + shell.join([*words, "--fresh"])
+    train = previous_run.experiment.train
+    time = new_options.time or ("" if train.early_stop_after else train.time)
+    inherited_options = {"--classes": ",".join(options.classes), "--time": time}
+    inherited_options |= {"--schema": options.reading.schema_file, "--group": options.reading.group}
+    if options.budget and not new_options.budget and not new_options.share:
+        inherited_options |= {"--epsilon": f"{options.budget.epsilon:g}", "--delta": f"{options.budget.delta:g}"}
+    arguments = [
+        word
+        for name, value in inherited_options.items()
+        if value and f" {name}" not in command
+        for word in (name, value)
+    ]
+    return command.removesuffix("--fresh") + shell.join([*arguments, "--fresh"])
 
 
-def _own_as_before(options: NodeOptions, before: dict[str, Any], say: Callable[[str], object]) -> Own | None:
+def _previous_data(options: NodeOptions, saved_options: dict[str, Any], notify: Callable[[str], object]) -> Own | None:
     """Return the previous start's data so that they are read again, or None to use their prepared copy."""
     if not options.brought:
         return None
-    if before and Path(options.brought).exists():
+    if saved_options and Path(options.brought).exists():
         return Own(
             data=Path(options.brought),
-            label=before["label"],
-            earlier_answers=before["same_as"],
-            say=say,
+            label=saved_options["label"],
+            earlier_answers=saved_options["same_as"],
+            say=notify,
             reading=options.reading,
         )
-    again = f"gossip node DATA --run-dir {shell.quote(options.run_dir or 'RUN')}"
+    resume_command = f"gossip node DATA --run-dir {shell.quote(options.run_dir or 'RUN')}"
     if not Path(options.data_dir).exists():
-        raise SpecError(f"neither {options.brought} nor its prepared copy is on this machine; name the data: {again}")
-    say(f"trains on the copy of {options.brought} from the last start; to read the data as they are now: {again}")
+        raise SpecError(
+            f"neither {options.brought} nor its prepared copy is on this machine; name the data: {resume_command}"
+        )
+    notify(
+        f"trains on the copy of {options.brought} from the last start; to read the data as they are now: {resume_command}"
+    )
     return None
 
 
-def _conflicts(given: NodeOptions, past: Past, before: dict[str, Any]) -> list[str]:
+def _conflicts(new_options: NodeOptions, previous_run: Past, saved_options: dict[str, Any]) -> list[str]:
     """Describe each new option that contradicts the run."""
-    train = past.experiment.train
-    classes = past.experiment.recipe.classes
-    found = []
-    if given.budget and "budget" not in past.options:
-        found.append("--epsilon is new, but this node has sent updates without it")
-    if given.share and "budget" in past.options:
-        found.append("--share would send real samples, but this node began with --epsilon")
-    if given.reading.group not in ("", before.get("group")):
-        found.append(f"--group {given.reading.group} is new, and would hold out samples that were trained on")
-    if added := further_classes(given.classes, classes):
-        found.append(f"--classes adds {', '.join(added)}")
-    dropped = further_classes(before.get("classes", ()), given.classes) if given.classes else []
-    if dropped and given.own:
-        source, _ = given.own.open(past.experiment.recipe.label or "", classes)
-        if gone := further_classes(dropped, source.classes):
-            found.append(f"--classes leaves out {', '.join(gone)}")
-    if given.time and (train.early_stop_after or not train.time or seconds_of(given.time) != seconds_of(train.time)):
-        length = "until it stops improving" if train.early_stop_after or not train.time else f"for {train.time}"
-        found.append(f"--time is {given.time}, but this run trains {length}")
-    return found
+    train = previous_run.experiment.train
+    classes = previous_run.experiment.recipe.classes
+    conflicts = []
+    if new_options.budget and "budget" not in previous_run.options:
+        conflicts.append("--epsilon is new, but this node has sent updates without it")
+    if new_options.share and "budget" in previous_run.options:
+        conflicts.append("--share would send real samples, but this node began with --epsilon")
+    if new_options.reading.group not in ("", saved_options.get("group")):
+        conflicts.append(f"--group {new_options.reading.group} is new, and would hold out samples that were trained on")
+    if added_classes := further_classes(new_options.classes, classes):
+        conflicts.append(f"--classes adds {', '.join(added_classes)}")
+    dropped_classes = (
+        further_classes(saved_options.get("classes", ()), new_options.classes) if new_options.classes else []
+    )
+    if dropped_classes and new_options.own:
+        source, _ = new_options.own.open(previous_run.experiment.recipe.label or "", classes)
+        if missing_classes := further_classes(dropped_classes, source.classes):
+            conflicts.append(f"--classes leaves out {', '.join(missing_classes)}")
+    if new_options.time and (
+        train.early_stop_after or not train.time or seconds_of(new_options.time) != seconds_of(train.time)
+    ):
+        duration = "until it stops improving" if train.early_stop_after or not train.time else f"for {train.time}"
+        conflicts.append(f"--time is {new_options.time}, but this run trains {duration}")
+    return conflicts
