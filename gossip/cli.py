@@ -1,4 +1,4 @@
-"""The `gossip` command. Each command is a few lines: options in, one function called, result out.
+"""The `gossip` command. Each subcommand checks its options, calls the library and prints the result.
 
 Heavy imports happen inside the commands, so that --help is instant.
 """
@@ -119,7 +119,7 @@ def node(
     detach: bool,
     detached: int | None,
     follow: bool,
-    **passed_on: Any,  # options that are fields of NodeOptions as they are
+    **passed_on: Any,  # options that are passed to NodeOptions unchanged
 ) -> None:
     """Start a node in a new swarm, or join an existing one.
 
@@ -140,7 +140,7 @@ def node(
     from gossip.ui.console import NodeConsole
     from gossip.ui.launcher_pipe import FollowedConsole
 
-    if follow:  # before waiting for the ticket, so that the node joins soon after it comes
+    if follow:  # do the slow import before waiting for the ticket, so that the node joins sooner
         import gossip.live.node  # noqa: F401
     if ticket == "-":
         # With --follow only one line is read: the launcher keeps the pipe open, and closes it to end this node.
@@ -175,8 +175,9 @@ def node(
     if backbone and not spec:
         raise click.UsageError("--backbone goes with DATA or SPEC; a node without photos of its own needs none")
     experiment = experiments.read(spec, backbone) if spec and not brought else None
-    if experiment and experiment.lacks_features and not ticket:  # a node that joins gets them from the members
-        experiment, data_dir = experiments.ready(experiment.on_this_machine(data_dir=data_dir)), ""
+    if experiment and experiment.lacks_features and not ticket:  # a joining node downloads the features
+        experiment = experiments.ready(experiment.on_this_machine(data_dir=data_dir))
+        data_dir = ""
     context = click.get_current_context()
     if detach:
         background.start(background.words_of(context), ticket)
@@ -285,7 +286,8 @@ def train(
     from gossip.spec.own_data import is_prepared
     from gossip.spec.private_data import budget_of, no_private_method
 
-    budget, is_data = budget_of(epsilon, delta, total_epsilon), experiments.is_data(spec)
+    budget = budget_of(epsilon, delta, total_epsilon)
+    is_data = experiments.is_data(spec)
     if budget and (init or not is_data):
         raise no_private_method("a model from --init" if is_data else NO_DATA)
     if is_data:
@@ -382,7 +384,7 @@ for name in [name.replace("-", "_") for names in SECTIONS.values() for name in n
 
 
 def _print_whereabouts(run: str) -> None:
-    """Print where a node's model is and how to evaluate it; nothing where the node never trained."""
+    """Print where a node's model is and how to evaluate it, if the node saved one."""
 
     from gossip.runs import RunFolder
 
@@ -392,7 +394,7 @@ def _print_whereabouts(run: str) -> None:
 
 
 def _report(result: dict[str, Any]) -> None:
-    """Print a swarm's result for --json. Raises GossipError where a node failed by itself, even if others finished."""
+    """Print a swarm's result for --json. Raises GossipError if a node failed by itself, even if others finished."""
     print_json(result)
     if failed := result["failed"]:
         raise GossipError(

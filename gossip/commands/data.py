@@ -1,4 +1,4 @@
-"""`gossip data`: look at data of one's own, prepare it for training, check a prepared set."""
+"""`gossip data`: inspects a user's data, prepares them for training, and verifies a prepared data set."""
 
 from __future__ import annotations
 
@@ -115,7 +115,8 @@ def look(source: Path, sheet: Path | None, label: str, schema: Path | None, grou
     height, width, channels = recipe.shape
     what = f"{len(recipe.classes):,} classes, {recipe.train_samples:,} to train on, {recipe.test_samples:,} held out"
     if manifest.columns:
-        click.echo(f"{what}; {len(manifest.columns):,} number{'s' * (len(manifest.columns) > 1)} a row")
+        plural = "s" if len(manifest.columns) > 1 else ""
+        click.echo(f"{what}; {len(manifest.columns):,} number{plural} a row")
         first = [(found.label, "the class; --label chooses another column")] if found.label else []
         columns = [*first, *described(manifest.columns).items()]
         _print_table(("column", "read as"), columns, len(first) + COLUMNS_SHOWN, "columns")
@@ -251,10 +252,7 @@ def prepared(
     backbone: str = "none",
     reading: ReadOptions | None = None,
 ) -> Prepared:
-    """The prepared data set of a source, made where there is none yet, with progress on standard error.
-
-    backbone: as the option has it.
-    """
+    """Return the prepared data set of a source. If there is none yet, prepare it, with progress on standard error."""
     from gossip.data.sources.preparing import ImageOptions
     from gossip.spec.own_data import is_prepared, open_prepared, preparation_of, refuse_options_for_prepared
 
@@ -285,9 +283,16 @@ def suggest_experiment(
     backbone: str = "",
     reading: ReadOptions | None = None,
 ) -> Experiment:
-    """An experiment for a source, printed, and written into the working folder as a file to keep and change.
+    """Suggest an experiment for a user's data, print it, and save it in the working folder for editing.
 
-    changes: for this run alone, as for `load`.
+    Args:
+        source: The path of the data.
+        nodes: The number of nodes that will train.
+        label: The value of --label.
+        init: A run or model file to fine-tune, or "".
+        changes: Overrides of the settings, for this run only.
+        backbone: The value of --backbone.
+        reading: The values of --schema and --group.
     """
     from gossip.data.sources.preparing import ImageOptions
     from gossip.models.portable import read
@@ -300,13 +305,15 @@ def suggest_experiment(
     options = ImageOptions()
     if model:
         trained = read(model)
-        options, backbone = like(trained), _backbone_of(trained, backbone, init)
+        options = like(trained)
+        backbone = _backbone_of(trained, backbone, init)
     if backbone and is_prepared(source):  # the experiment's backbone is checked against it, or applied to it
         changes = {**changes, "model.backbone": backbone}
     found = prepared(source, label, options, backbone=backbone, reading=reading)
     say(*_account(found).lines(found.odd))
     name = name_of(source.expanduser().resolve())
-    table, path = suggested(found, name, nodes, model), Path(f"{name}.toml")
+    table = suggested(found, name, nodes, model)
+    path = Path(f"{name}.toml")
     table = with_suggested_head(table, changes, str(path)) or table
     free = "anything but the backbone" if found.recipe.backbone else "what you like"
     text = as_file(table, f"Made for {source}. Change {free}, and train it with: gossip train {shell.quote(path)}")
@@ -324,23 +331,28 @@ def suggest_experiment(
 
 
 def _account(found: Prepared) -> Account:
+    """Return the record of which samples were used and which were left out."""
     from gossip.data.sources.account import account_in
 
     return account_in(found.folder)
 
 
 def _backbone_of(trained: PortableModel, wish: str, name: str) -> str:
-    """The backbone of a model to begin with, or "none". Raises SpecError where the user asks for another."""
+    """Return the backbone of the initial model, or "none". Raises SpecError if the user asks for another."""
     from gossip.spec.photos import wished_backbone
 
     its = trained.backbone or "none"
-    if wish and (mine.name if (mine := wished_backbone(wish)) else "none") != its:
+    if not wish:
+        return its
+    backbone = wished_backbone(wish)
+    requested_name = backbone.name if backbone else "none"
+    if requested_name != its:
         raise SpecError(f"--backbone {wish}: the backbone of {name} is {its}; leave out --backbone or --init")
     return its
 
 
 def _print_table(heads: Sequence[str], rows: Sequence[Sequence[str]], most: int, things: str) -> None:
-    """Print at most so many rows, and how many more `things` there are."""
+    """Print up to `most` rows, and the number of rows that were omitted."""
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text

@@ -1,4 +1,4 @@
-"""Finds the samples on which `gossip eval` tries a model: from its run, --recipe and --data-dir."""
+"""Finds the samples on which `gossip eval` evaluates a model, from its run, --recipe and --data-dir."""
 
 from __future__ import annotations
 
@@ -27,9 +27,12 @@ NAMES_SHOWN = 5
 
 @dataclass(frozen=True, slots=True)
 class HeldOut:
-    """Samples as a model's layers read them, labelled by its classes. notes: lines that say which samples count.
+    """The samples to evaluate a model on.
 
-    previews: None where the samples are no features of photos.
+    Attributes:
+        dataset: The samples as model inputs, labelled with the model's class indices.
+        notes: Messages that tell the user which samples are evaluated.
+        previews: The pictures behind the samples if those are backbone features, or else None.
     """
 
     dataset: Dataset
@@ -38,8 +41,19 @@ class HeldOut:
 
 
 def held_out_for(trained: TrainedModel, name: str, data_dir: str, recipe_name: str) -> HeldOut:
-    """name: the model's, for errors. data_dir, recipe_name: "" where they were not given. Raises GossipError."""
-    recipe, given = find_recipe(recipe_name) if recipe_name else trained.recipe, Path(data_dir).expanduser()
+    """Load the held-out samples for a model.
+
+    Args:
+        model: The model to evaluate.
+        name: The model's name in error messages.
+        data_dir: The value of --data-dir, or "".
+        recipe_name: The value of --recipe, or "".
+
+    Raises:
+        GossipError: If the samples cannot be found, or do not fit the model.
+    """
+    recipe = find_recipe(recipe_name) if recipe_name else trained.recipe
+    given = Path(data_dir).expanduser()
     is_of_members = recipe is not None and recipe.is_own
     if trained.backbone and data_dir and not recipe_name and are_new_photos(given, recipe):
         with progress("computing features") as report:
@@ -67,21 +81,21 @@ def held_out_for(trained: TrainedModel, name: str, data_dir: str, recipe_name: s
 
 
 def _of_member(trained: TrainedModel, recipe: Recipe, given: Path) -> HeldOut:
-    """Anybody's data, for the model of a swarm whose members each have their own."""
+    """Split the data as a member of the model's swarm would, and return the held-out part."""
     with progress() as report:
         prepared = in_form(Own(data=given, report=report, reading=_reading_of(trained, given)), recipe)
     folder = str(prepared.folder)
     dataset = load_dataset(recipe, folder, parts=("test",))
     notes = [f"{given.name} may be a member's data, so only the part that a member holds out counts"]
     if not recipe.backbone:
-        with suppress(DataError):  # only remarks are missing then
+        with suppress(DataError):  # a failure here loses only the warnings
             notes += held_out_table(given, trained, recipe)[1] if is_table(given) else []
         return HeldOut(dataset, notes)
     return HeldOut(dataset, [*notes, *prepared.odd], previews_of(recipe, folder, dataset))
 
 
 def _reading_of(trained: TrainedModel, data: Path) -> ReadOptions:
-    """Return the --schema and --group with which the run read these data. Others would give another split."""
+    """Return the --schema and --group with which the run read these data. Other values would change the split."""
     notes = RunFolder(trained.path).notes() if trained.path.is_dir() else {}
     if notes.get("node", {}).get("brought") != str(data.resolve()):
         return INFER
@@ -90,22 +104,24 @@ def _reading_of(trained: TrainedModel, data: Path) -> ReadOptions:
 
 
 def _by_name(labels: np.ndarray, recipe: Recipe, trained: TrainedModel) -> np.ndarray:
-    """The recipe's labels as indices into the model's classes, whatever their order."""
+    """Convert the recipe's labels to the model's class indices, matching the classes by name."""
     return np.take(np.array([trained.classes.index(each) for each in recipe.classes], np.uint16), labels)
 
 
 def _refuse_another_kind(trained: TrainedModel, name: str, recipe: Recipe) -> None:
-    """Raises SpecError where the model cannot read the recipe's samples, or has other classes."""
-    advice, found = "choose another with --recipe", trained.found
+    """Raise SpecError if the model cannot read the recipe's samples, or has other classes."""
+    advice = "choose another with --recipe"
+    found = trained.found
     are_pictures = recipe.dtype == "uint8" and recipe.shape[0] > 1 and recipe.shape[2] in (1, 3)
-    if not (trained.backbone and are_pictures):  # pictures of any size become its features
+    if not (trained.backbone and are_pictures):  # a backbone accepts pictures of any size
         if found.backbone_sha256 != (recipe.backbone_sha256 or ""):
             ours, theirs = (
                 f"the backbone {each}" if each else "no backbone" for each in (found.backbone, recipe.backbone)
             )
-            other = " with other weights" * (ours == theirs)
+            other = " with other weights" if ours == theirs else ""
             raise SpecError(f"{name}: the model has {ours}, recipe {recipe.name} is for {theirs}{other}; {advice}")
-        given, expected = (recipe.shape, len(recipe.classes)), (found.shape, len(found.classes))
+        given = (recipe.shape, len(recipe.classes))
+        expected = (found.shape, len(found.classes))
         if recipe.shape != found.shape or (given != expected and not trained.backbone):
             raise SpecError(
                 f"{name}: the model is for {_images(*expected)}, recipe {recipe.name} has {_images(*given)}; {advice}"
@@ -122,5 +138,5 @@ def _images(shape: tuple[int, int, int], classes: int) -> str:
 
 
 def _names(classes: tuple[str, ...]) -> str:
-    """The first few, for an error message."""
+    """List the first few class names, for an error message."""
     return ", ".join(classes[:NAMES_SHOWN]) + (" ..." if len(classes) > NAMES_SHOWN else "")

@@ -1,4 +1,4 @@
-"""`gossip node DATA`: a swarm whose members train on data of their own, and the questions that this brings."""
+"""Options and prompts of `gossip node DATA`, for swarms whose members train on their own data."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _names(text: str) -> str:
 
 
 def _sides(pair: str) -> tuple[str, str]:
-    """Of YOURS=THEIRS. The = of a comparison belongs to its name: <=50K=low."""
+    """Split a value of --as, YOURS=THEIRS. The = of a comparison is part of the name, as in <=50K=low."""
     found = re.fullmatch(r"(.*?[^<>!=])=(.*)", pair, re.DOTALL)
     own, theirs = found.groups() if found else pair.rpartition("=")[::2]
     return own.strip(), theirs.strip()
@@ -79,12 +79,12 @@ share = text_option(
 
 
 def privacy(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Adds the options of differential privacy."""
+    """Add the options of differential privacy to a command."""
     return epsilon(delta(total_epsilon(command)))
 
 
 def names_in(classes: str) -> tuple[str, ...]:
-    """The names of --classes."""
+    """Split the value of --classes into names."""
     return tuple(name.strip() for name in classes.split(",") if name.strip())
 
 
@@ -97,7 +97,7 @@ def begin(
     budget: Budget | None = None,
     reading: ReadOptions | None = None,
 ) -> Experiment:
-    """The experiment of a swarm that begins with these data. wish: of --backbone. Raises GossipError."""
+    """Create the experiment of a new swarm from DATA and its command-line options. Raises GossipError."""
     from gossip.data.sources.schema import INFER
     from gossip.spec.members_data import Own, begin_with
 
@@ -125,7 +125,7 @@ def synthetic(data: Path, column: str, wish: str, budget: Budget, reading: ReadO
 
 
 def bring(data: Path, same_as: Sequence[str], column: str, wish: str, reading: ReadOptions, *, may_ask: bool) -> Own:
-    """Data for a swarm that one joins. may_ask: where a class is not certain, if somebody sits at the terminal."""
+    """Describe the data of a joining member. `may_ask` allows prompts about ambiguous classes, at a terminal."""
     from gossip.spec.members_data import Own
 
     answers = dict(map(_sides, same_as))
@@ -143,7 +143,7 @@ def bring(data: Path, same_as: Sequence[str], column: str, wish: str, reading: R
 
 
 def earlier(data: Path) -> Path | None:
-    """The newest unfinished run under runs/ that a first machine began with these data, whatever is in them now."""
+    """Return the newest unfinished run in runs/ that was founded with this data path, even if the data have changed."""
     from gossip.runs import RunFolder
 
     brought = str(data.expanduser().resolve())
@@ -156,18 +156,20 @@ def earlier(data: Path) -> Path | None:
 
 
 def _ask(label: str, near: str, classes: Sequence[str]) -> str:
-    """Which of the swarm's classes a label is."""
+    """Ask the user which of the swarm's classes a label means. Return "" for none."""
     from gossip.data.class_names import same_class
 
     shown = ", ".join(map(printable, classes[:20]))
     click.echo(f"the swarm's classes are {shown}{' ...' if len(classes) > 20 else ''}")
-    are_codes = label.isdecimal()  # 1 may mean the opposite elsewhere: nobody should just press Enter
+    are_codes = label.isdecimal()  # no default then, since 1 may mean the opposite in another member's data
     none = "no class" if "-" in classes else "-"
     while True:
         question = f"which of them is your {printable(label)}? ({none} for none)"
-        answer = str(click.prompt(question, default=None if are_codes else printable(near) or none)).strip()
+        default = None if are_codes else printable(near) or none
+        answer = str(click.prompt(question, default=default)).strip()
         if answer == none:
             return ""
-        if found := near if near and answer == printable(near) else same_class(answer, classes):
+        found = near if near and answer == printable(near) else same_class(answer, classes)
+        if found:
             return found
         click.echo(f"{answer}: the swarm has no such class")
