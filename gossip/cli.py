@@ -22,13 +22,13 @@ from gossip.errors import GossipError, RunIsFinishedError, SpecError
 from gossip.history import COMPLETED
 from gossip.platforms import shell
 
-DATA_TWICE = "--data-dir goes with SPEC; DATA names the data already. To train on that folder: gossip {} FOLDER"
-NO_DATA = "an experiment, whose data all members get"
+DATA_DIR_CONFLICT = "--data-dir goes with SPEC; DATA names the data already. To train on that folder: gossip {} FOLDER"
+SHARED_DATA_DESCRIPTION = "an experiment, whose data all members get"
 NEEDS_DATA = "--schema and --group go with DATA: gossip {} patients.csv --group patient_id"
 NODE_NAME = re.compile(r"[A-Za-z0-9._-]{1,32}")
 
 
-def _node_name(name: str) -> str:
+def _validate_node_name(name: str) -> str:
     if not NODE_NAME.fullmatch(name):
         raise click.BadParameter(f"{name!r}: expected 1 to 32 letters, digits, '.', '_' or '-'")
     return name
@@ -85,7 +85,7 @@ def cli() -> None:
 @option(
     "--name",
     "Name of the node in its events. Other members see it too, unless your identity has a name.  [default: node]",
-    read=_node_name,
+    read=_validate_node_name,
 )
 @flag("--fresh", "Start a new run, even if there is one to resume.")
 @options.data_dir
@@ -119,7 +119,7 @@ def node(
     detach: bool,
     detached: int | None,
     follow: bool,
-    **passed_on: Any,  # options that are passed to NodeOptions unchanged
+    **other_options: Any,  # options that are passed to NodeOptions unchanged
 ) -> None:
     """Start a node in a new swarm, or join an existing one.
 
@@ -147,34 +147,34 @@ def node(
         ticket = (sys.stdin.readline(8192) if follow else sys.stdin.read(8192)).strip()
     if not ticket and is_given("ticket"):
         raise click.UsageError("--join: the ticket is empty; gossip ticket RUN prints one, on a machine of the swarm")
-    if passed_on["secret_file"] and passed_on["key_file"] and not ticket:
+    if other_options["secret_file"] and other_options["key_file"] and not ticket:
         raise click.UsageError("--key: the first node takes its key from the --secret file; leave out --key")
-    wants_way_in = passed_on["open_port"] or passed_on["meet"] not in ((), ("none",))
-    if wants_way_in and (listen or "").strip().lower() == "none":
+    wants_inbound_links = other_options["open_port"] or other_options["meet"] not in ((), ("none",))
+    if wants_inbound_links and (listen or "").strip().lower() == "none":
         raise click.UsageError("--meet and --open-port need a node that listens; leave out --listen none")
-    brought = spec if spec and experiments.is_data(spec) else None
-    if (classes or time) and (ticket or not brought):
+    data_path = spec if spec and experiments.is_data(spec) else None
+    if (classes or time) and (ticket or not data_path):
         raise click.UsageError("--classes and --time go with DATA that begins a swarm: gossip node DATA --classes a,b")
-    if brought and not ticket and not fresh:
-        run_dir = run_dir or own.earlier(brought)
-    goes_on = run_dir is not None and (run_dir / "run.json").is_file()
-    if brought and data_dir:
-        raise click.UsageError(DATA_TWICE.format("node"))
-    if same_as and not (brought and (ticket or goes_on)):
+    if data_path and not ticket and not fresh:
+        run_dir = run_dir or own.find_unfinished_run(data_path)
+    is_resuming = run_dir is not None and (run_dir / "run.json").is_file()
+    if data_path and data_dir:
+        raise click.UsageError(DATA_DIR_CONFLICT.format("node"))
+    if same_as and not (data_path and (ticket or is_resuming)):
         raise click.UsageError("--as goes with data that you bring: gossip node --join TICKET DATA --as yours=theirs")
-    if (label or share) and not brought:
+    if (label or share) and not data_path:
         raise click.UsageError("--label and --share go with DATA: gossip node DATA --share 1%")
-    if (schema or group) and not brought:
+    if (schema or group) and not data_path:
         raise click.UsageError(NEEDS_DATA.format("node"))
-    reading = data.read_options(schema, group)
+    read_options = data.read_options(schema, group)
     if spec and not (spec.exists() or spec.suffix or is_known(spec)) and len(spec.parts) > 1:
         raise SpecError(f"{spec}: no such file or folder; expected an experiment file, or your own pictures or table")
     budget = budget_of(epsilon, delta, total_epsilon, share)
-    if budget and not brought and (spec or not goes_on):
-        raise no_private_method(NO_DATA)
+    if budget and not data_path and (spec or not is_resuming):
+        raise no_private_method(SHARED_DATA_DESCRIPTION)
     if backbone and not spec:
         raise click.UsageError("--backbone goes with DATA or SPEC; a node without photos of its own needs none")
-    experiment = experiments.read(spec, backbone) if spec and not brought else None
+    experiment = experiments.read(spec, backbone) if spec and not data_path else None
     if experiment and experiment.lacks_features and not ticket:  # a joining node downloads the features
         experiment = experiments.ready(experiment.on_this_machine(data_dir=data_dir))
         data_dir = ""
@@ -185,11 +185,13 @@ def node(
     from gossip.live.node import NodeOptions, run_node
     from gossip.live.stop_signals import wait_to_be_stopped
 
-    bring = None
-    if brought and (ticket or goes_on):
-        bring = own.bring(brought, same_as, label, backbone, reading, may_ask=not follow and detached is None)
-    elif brought:
-        experiment = own.begin(brought, classes, time, label, backbone, budget, reading)
+    member_data = None
+    if data_path and (ticket or is_resuming):
+        member_data = own.bring(
+            data_path, same_as, label, backbone, read_options, may_ask=not follow and detached is None
+        )
+    elif data_path:
+        experiment = own.begin(data_path, classes, time, label, backbone, budget, read_options)
     console: Any = background.console(detached) if detached is not None else NodeConsole()
     console = FollowedConsole() if follow else console
     node_options = NodeOptions(
@@ -202,17 +204,17 @@ def node(
         follow=follow,
         on_home=getattr(console, "move_in", lambda run: None),
         on_notice=getattr(console, "on_notice", lambda line: None),
-        own=bring,
-        brought=str(brought.expanduser().resolve()) if brought else "",
+        own=member_data,
+        brought=str(data_path.expanduser().resolve()) if data_path else "",
         share=share,
         budget=budget,
-        classes=own.names_in(classes),
+        classes=own.parse_class_names(classes),
         time=time,
         label=label,
-        reading=reading,
+        reading=read_options,
         cleared=background.cleared(context),
         anew=background.command_for_new_run(context),
-        **passed_on,
+        **other_options,
     )
     try:
         with console:
@@ -223,7 +225,7 @@ def node(
         click.echo(str(error))
         wait_to_be_stopped()
     if not follow:
-        _print_whereabouts(result["run"])
+        _print_model_location(result["run"])
     print_json(result)
     if stay and result["outcome"] in COMPLETED:
         wait_to_be_stopped()
@@ -289,16 +291,16 @@ def train(
     budget = budget_of(epsilon, delta, total_epsilon)
     is_data = experiments.is_data(spec)
     if budget and (init or not is_data):
-        raise no_private_method("a model from --init" if is_data else NO_DATA)
+        raise no_private_method("a model from --init" if is_data else SHARED_DATA_DESCRIPTION)
     if is_data:
         if data_dir and not is_prepared(spec):
-            raise click.UsageError(DATA_TWICE.format("train"))
-        reading = data.read_options(schema, group)
+            raise click.UsageError(DATA_DIR_CONFLICT.format("train"))
+        read_options = data.read_options(schema, group)
         if budget:
-            synthetic = own.synthetic(spec, label, backbone, budget, reading)
-            experiment = data.suggest_experiment(synthetic, nodes, "", init, changes)
+            synthetic_folder = own.release_synthetic_data(spec, label, backbone, budget, read_options)
+            experiment = data.suggest_experiment(synthetic_folder, nodes, "", init, changes)
         else:
-            experiment = data.suggest_experiment(spec, nodes, label, init, changes, backbone, reading)
+            experiment = data.suggest_experiment(spec, nodes, label, init, changes, backbone, read_options)
     elif schema or group:
         raise click.UsageError(NEEDS_DATA.format("train"))
     elif label or init:
@@ -383,7 +385,7 @@ for name in [name.replace("-", "_") for names in SECTIONS.values() for name in n
     cli.add_command(getattr(import_module(f"gossip.commands.{name}"), name))
 
 
-def _print_whereabouts(run: str) -> None:
+def _print_model_location(run: str) -> None:
     """Print where a node's model is and how to evaluate it, if the node saved one."""
 
     from gossip.runs import RunFolder

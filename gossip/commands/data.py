@@ -65,14 +65,14 @@ def read_options(schema: Path | None, group: str) -> ReadOptions:
     return ReadOptions.from_user(schema, group)
 
 
-def _size(text: str) -> tuple[int, int]:
+def _parse_size(text: str) -> tuple[int, int]:
     numbers = text.lower().replace("×", "x").split("x")
     if not all(number.isdecimal() and 1 <= int(number) <= 1024 for number in numbers) or len(numbers) > 2:
         raise click.BadParameter(f"{text!r}: expected pixels up to 1024, such as 64, or 48x64 for height x width")
     return int(numbers[0]), int(numbers[-1])
 
 
-def _share(text: str) -> float:
+def _parse_share(text: str) -> float:
     number = text.removesuffix("%").strip()
     if not number.replace(".", "", 1).isdecimal() or not 0 < float(number) < 100:
         raise click.BadParameter(f"{text!r}: expected a share such as 10%")
@@ -106,25 +106,25 @@ def look(source: Path, sheet: Path | None, label: str, schema: Path | None, grou
     from gossip.spec.experiment import name_of
     from gossip.ui.contact_sheet import contact_sheet, few_of_each, legible
 
-    found = prepared(source, label, reading=read_options(schema, group))
+    found = open_or_prepare(source, label, reading=read_options(schema, group))
     recipe = found.recipe
     manifest = parse_manifest((found.folder / MANIFEST).read_bytes(), found.folder)
     counts, held_out = (dict(zip(recipe.classes, manifest.counts[part], strict=True)) for part in ("train", "test"))
     rows = [(name, f"{count:,}", f"{held_out[name]:,}") for name, count in counts.items()]
     _print_table(("class", "to train on", "held out"), rows, CLASSES_SHOWN, "classes")
     height, width, channels = recipe.shape
-    what = f"{len(recipe.classes):,} classes, {recipe.train_samples:,} to train on, {recipe.test_samples:,} held out"
+    summary = f"{len(recipe.classes):,} classes, {recipe.train_samples:,} to train on, {recipe.test_samples:,} held out"
     if manifest.columns:
         plural = "s" if len(manifest.columns) > 1 else ""
-        click.echo(f"{what}; {len(manifest.columns):,} number{plural} a row")
-        first = [(found.label, "the class; --label chooses another column")] if found.label else []
-        columns = [*first, *described(manifest.columns).items()]
-        _print_table(("column", "read as"), columns, len(first) + COLUMNS_SHOWN, "columns")
+        click.echo(f"{summary}; {len(manifest.columns):,} number{plural} a row")
+        label_rows = [(found.label, "the class; --label chooses another column")] if found.label else []
+        columns = [*label_rows, *described(manifest.columns).items()]
+        _print_table(("column", "read as"), columns, len(label_rows) + COLUMNS_SHOWN, "columns")
     elif recipe.backbone:
-        click.echo(f"{what}; {width:,} features of each photo, by {recipe.backbone}")
+        click.echo(f"{summary}; {width:,} features of each photo, by {recipe.backbone}")
     else:
-        click.echo(f"{what}; images of {height}x{width} in {'colour' if channels == 3 else 'grey'}")
-    for line in _account(found).lines(found.odd):
+        click.echo(f"{summary}; images of {height}x{width} in {'colour' if channels == 3 else 'grey'}")
+    for line in _sample_report(found).lines(found.odd):
         say(f"  {line}")
     picture = ""
     if not (found.is_table or recipe.backbone):
@@ -145,7 +145,7 @@ def look(source: Path, sheet: Path | None, label: str, schema: Path | None, grou
             say(f"  {legend}")
     result = {"classes": counts, "held_out": held_out, "shape": recipe.shape, "odd": found.odd, "picture": picture}
     saved_schema = schema or _save_schema(found, source)
-    print_json(result | {"schema": str(saved_schema or "")} | _account(found).as_json())
+    print_json(result | {"schema": str(saved_schema or "")} | _sample_report(found).as_json())
 
 
 def _save_schema(data_set: Prepared, source: Path) -> Path | None:
@@ -175,7 +175,7 @@ def _save_schema(data_set: Prepared, source: Path) -> Path | None:
 @click.argument("source", type=_Path())
 @option("--out", "Folder to write to.", required=True, type=_Path())
 @text_option(
-    "--size PIXELS", "Height and width of the images: 64, or 48x64.  [default: chosen from the data]", read=_size
+    "--size PIXELS", "Height and width of the images: 64, or 48x64.  [default: chosen from the data]", read=_parse_size
 )
 @option(
     "--grey/--colour",
@@ -193,7 +193,7 @@ def _save_schema(data_set: Prepared, source: Path) -> Path | None:
 @text_option(
     "--held-out SHARE",
     "Share of each class to hold out for testing.  [default: the source's own test set, or else up to 20%]",
-    read=_share,
+    read=_parse_share,
 )
 @option(
     "--seed", "Random seed for the order and for the held-out samples.", default=1, type=click.IntRange(0, 2**32 - 1)
@@ -202,7 +202,7 @@ def _save_schema(data_set: Prepared, source: Path) -> Path | None:
 @schema
 @group
 @as_json
-def prepare(source: Path, out: Path, label: str, schema: Path | None, group: str, **given: Any) -> None:
+def prepare(source: Path, out: Path, label: str, schema: Path | None, group: str, **image_options: Any) -> None:
     """Prepare a data set for training.
 
     Writes SOURCE as small images in shuffled chunks. You can copy the resulting folder, or put it on any web server.
@@ -212,15 +212,15 @@ def prepare(source: Path, out: Path, label: str, schema: Path | None, group: str
     """
     from gossip.data.sources.preparing import ImageOptions
 
-    options = ImageOptions(**{name: value for name, value in given.items() if value != ""})
-    found = prepared(source, label, options, out, reading=read_options(schema, group))
+    options = ImageOptions(**{name: value for name, value in image_options.items() if value != ""})
+    found = open_or_prepare(source, label, options, out, reading=read_options(schema, group))
     recipe = found.recipe
-    say(*_account(found).lines(found.odd))
-    what = "rows" if found.is_table else "images"
-    click.echo(f"{recipe.train_samples:,} {what} to train on and {recipe.test_samples:,} held out, in {out}")
+    say(*_sample_report(found).lines(found.odd))
+    sample_noun = "rows" if found.is_table else "images"
+    click.echo(f"{recipe.train_samples:,} {sample_noun} to train on and {recipe.test_samples:,} held out, in {out}")
     click.echo(f"train on them with\n  gossip train {shell.quote(out)}")
     result = {"out": str(out), "train_samples": recipe.train_samples, "test_samples": recipe.test_samples}
-    result |= _account(found).as_json()
+    result |= _sample_report(found).as_json()
     print_json(result | {"manifest_sha256": recipe.files[0].sha256, "shape": recipe.shape, "odd": found.odd})
 
 
@@ -244,7 +244,7 @@ def verify(folder: Path) -> None:
     click.echo("every chunk is as it was")
 
 
-def prepared(
+def open_or_prepare(
     source: Path,
     label: str = "",
     wishes: ImageOptions | None = None,
@@ -304,19 +304,21 @@ def suggest_experiment(
     model = model_file(init) if init else None
     options = ImageOptions()
     if model:
-        trained = read(model)
-        options = like(trained)
-        backbone = _backbone_of(trained, backbone, init)
+        initial_model = read(model)
+        options = like(initial_model)
+        backbone = _initial_model_backbone(initial_model, backbone, init)
     if backbone and is_prepared(source):  # the experiment's backbone is checked against it, or applied to it
         changes = {**changes, "model.backbone": backbone}
-    found = prepared(source, label, options, backbone=backbone, reading=reading)
-    say(*_account(found).lines(found.odd))
+    found = open_or_prepare(source, label, options, backbone=backbone, reading=reading)
+    say(*_sample_report(found).lines(found.odd))
     name = name_of(source.expanduser().resolve())
-    table = suggested(found, name, nodes, model)
+    settings = suggested(found, name, nodes, model)
     path = Path(f"{name}.toml")
-    table = with_suggested_head(table, changes, str(path)) or table
-    free = "anything but the backbone" if found.recipe.backbone else "what you like"
-    text = as_file(table, f"Made for {source}. Change {free}, and train it with: gossip train {shell.quote(path)}")
+    settings = with_suggested_head(settings, changes, str(path)) or settings
+    editable_part = "anything but the backbone" if found.recipe.backbone else "what you like"
+    text = as_file(
+        settings, f"Made for {source}. Change {editable_part}, and train it with: gossip train {shell.quote(path)}"
+    )
     click.echo(text)
     if not path.exists():
         with contextlib.suppress(OSError):
@@ -327,17 +329,17 @@ def suggest_experiment(
             f"{path} exists with other settings and is not used here; to train with those: "
             f"gossip train {shell.quote(path)}"
         )
-    return from_table(table, changes, str(path))
+    return from_table(settings, changes, str(path))
 
 
-def _account(found: Prepared) -> Account:
+def _sample_report(found: Prepared) -> Account:
     """Return the record of which samples were used and which were left out."""
     from gossip.data.sources.account import account_in
 
     return account_in(found.folder)
 
 
-def _backbone_of(trained: PortableModel, wish: str, name: str) -> str:
+def _initial_model_backbone(trained: PortableModel, wish: str, name: str) -> str:
     """Return the backbone of the initial model, or "none". Raises SpecError if the user asks for another."""
     from gossip.spec.photos import wished_backbone
 

@@ -40,7 +40,7 @@ class HeldOut:
     previews: Previews | None = None
 
 
-def held_out_for(trained: TrainedModel, name: str, data_dir: str, recipe_name: str) -> HeldOut:
+def held_out_for(model: TrainedModel, name: str, data_dir: str, recipe_name: str) -> HeldOut:
     """Load the held-out samples for a model.
 
     Args:
@@ -52,91 +52,96 @@ def held_out_for(trained: TrainedModel, name: str, data_dir: str, recipe_name: s
     Raises:
         GossipError: If the samples cannot be found, or do not fit the model.
     """
-    recipe = find_recipe(recipe_name) if recipe_name else trained.recipe
-    given = Path(data_dir).expanduser()
-    is_of_members = recipe is not None and recipe.is_own
-    if trained.backbone and data_dir and not recipe_name and are_new_photos(given, recipe):
+    recipe = find_recipe(recipe_name) if recipe_name else model.recipe
+    data_path = Path(data_dir).expanduser()
+    uses_member_data = recipe is not None and recipe.is_own
+    if model.backbone and data_dir and not recipe_name and are_new_photos(data_path, recipe):
         with progress("computing features") as report:
-            dataset, previews, notes = held_out_photos(given, trained, report)
+            dataset, previews, notes = held_out_photos(data_path, model, report)
         return HeldOut(dataset, notes, previews)
     if recipe is None:
         raise SpecError(f"{name}: does not say what it was trained on; choose a data set with --recipe")
-    _refuse_another_kind(trained, name, recipe)
-    if is_of_members and data_dir:
-        found = _of_member(trained, recipe, given)
-    elif data_dir and is_table(given):
-        dataset, odd = held_out_table(given, trained, recipe)
-        found = HeldOut(dataset, [f"all rows of {given.name} count, also any that the model was trained on", *odd])
+    _check_compatible(model, name, recipe)
+    if uses_member_data and data_dir:
+        held_out = _held_out_member_data(model, recipe, data_path)
+    elif data_dir and is_table(data_path):
+        dataset, warnings = held_out_table(data_path, model, recipe)
+        held_out = HeldOut(
+            dataset, [f"all rows of {data_path.name} count, also any that the model was trained on", *warnings]
+        )
     else:
-        folder = data_dir or trained.data_dir
+        folder = data_dir or model.data_dir
         recipe, folder = real_data(recipe, folder)
         dataset = load_dataset(recipe, folder, parts=("test",))
-        found = HeldOut(dataset, previews=previews_of(recipe, folder, dataset) if recipe.backbone else None)
-    if trained.backbone and not recipe.backbone:
+        held_out = HeldOut(dataset, previews=previews_of(recipe, folder, dataset) if recipe.backbone else None)
+    if model.backbone and not recipe.backbone:
         with progress("computing features") as report:
-            dataset, previews = with_features(found.dataset, trained, report)
-        found = replace(found, dataset=dataset, previews=previews)
-    labels = _by_name(found.dataset.test_labels, recipe, trained)
-    return replace(found, dataset=replace(found.dataset, test_labels=labels))
+            dataset, previews = with_features(held_out.dataset, model, report)
+        held_out = replace(held_out, dataset=dataset, previews=previews)
+    labels = _remap_labels(held_out.dataset.test_labels, recipe, model)
+    return replace(held_out, dataset=replace(held_out.dataset, test_labels=labels))
 
 
-def _of_member(trained: TrainedModel, recipe: Recipe, given: Path) -> HeldOut:
+def _held_out_member_data(model: TrainedModel, recipe: Recipe, data_path: Path) -> HeldOut:
     """Split the data as a member of the model's swarm would, and return the held-out part."""
     with progress() as report:
-        prepared = in_form(Own(data=given, report=report, reading=_reading_of(trained, given)), recipe)
+        prepared = in_form(Own(data=data_path, report=report, reading=_saved_read_options(model, data_path)), recipe)
     folder = str(prepared.folder)
     dataset = load_dataset(recipe, folder, parts=("test",))
-    notes = [f"{given.name} may be a member's data, so only the part that a member holds out counts"]
+    notes = [f"{data_path.name} may be a member's data, so only the part that a member holds out counts"]
     if not recipe.backbone:
         with suppress(DataError):  # a failure here loses only the warnings
-            notes += held_out_table(given, trained, recipe)[1] if is_table(given) else []
+            notes += held_out_table(data_path, model, recipe)[1] if is_table(data_path) else []
         return HeldOut(dataset, notes)
     return HeldOut(dataset, [*notes, *prepared.odd], previews_of(recipe, folder, dataset))
 
 
-def _reading_of(trained: TrainedModel, data: Path) -> ReadOptions:
+def _saved_read_options(model: TrainedModel, data: Path) -> ReadOptions:
     """Return the --schema and --group with which the run read these data. Other values would change the split."""
-    notes = RunFolder(trained.path).notes() if trained.path.is_dir() else {}
-    if notes.get("node", {}).get("brought") != str(data.resolve()):
+    run_metadata = RunFolder(model.path).notes() if model.path.is_dir() else {}
+    if run_metadata.get("node", {}).get("brought") != str(data.resolve()):
         return INFER
-    remembered = notes.get("own", {})
-    return ReadOptions.from_user(remembered.get("schema"), remembered.get("group", ""))
+    saved_options = run_metadata.get("own", {})
+    return ReadOptions.from_user(saved_options.get("schema"), saved_options.get("group", ""))
 
 
-def _by_name(labels: np.ndarray, recipe: Recipe, trained: TrainedModel) -> np.ndarray:
+def _remap_labels(labels: np.ndarray, recipe: Recipe, model: TrainedModel) -> np.ndarray:
     """Convert the recipe's labels to the model's class indices, matching the classes by name."""
-    return np.take(np.array([trained.classes.index(each) for each in recipe.classes], np.uint16), labels)
+    return np.take(np.array([model.classes.index(name) for name in recipe.classes], np.uint16), labels)
 
 
-def _refuse_another_kind(trained: TrainedModel, name: str, recipe: Recipe) -> None:
+def _check_compatible(model: TrainedModel, name: str, recipe: Recipe) -> None:
     """Raise SpecError if the model cannot read the recipe's samples, or has other classes."""
     advice = "choose another with --recipe"
-    found = trained.found
+    model_file = model.found
     are_pictures = recipe.dtype == "uint8" and recipe.shape[0] > 1 and recipe.shape[2] in (1, 3)
-    if not (trained.backbone and are_pictures):  # a backbone accepts pictures of any size
-        if found.backbone_sha256 != (recipe.backbone_sha256 or ""):
-            ours, theirs = (
-                f"the backbone {each}" if each else "no backbone" for each in (found.backbone, recipe.backbone)
+    if not (model.backbone and are_pictures):  # a backbone accepts pictures of any size
+        if model_file.backbone_sha256 != (recipe.backbone_sha256 or ""):
+            model_backbone, recipe_backbone = (
+                f"the backbone {backbone}" if backbone else "no backbone"
+                for backbone in (model_file.backbone, recipe.backbone)
             )
-            other = " with other weights" if ours == theirs else ""
-            raise SpecError(f"{name}: the model has {ours}, recipe {recipe.name} is for {theirs}{other}; {advice}")
-        given = (recipe.shape, len(recipe.classes))
-        expected = (found.shape, len(found.classes))
-        if recipe.shape != found.shape or (given != expected and not trained.backbone):
+            suffix = " with other weights" if model_backbone == recipe_backbone else ""
             raise SpecError(
-                f"{name}: the model is for {_images(*expected)}, recipe {recipe.name} has {_images(*given)}; {advice}"
+                f"{name}: the model has {model_backbone}, recipe {recipe.name} is for {recipe_backbone}{suffix}; {advice}"
             )
-    if sorted(recipe.classes) != sorted(trained.classes):
+        actual = (recipe.shape, len(recipe.classes))
+        expected = (model_file.shape, len(model_file.classes))
+        if recipe.shape != model_file.shape or (actual != expected and not model.backbone):
+            raise SpecError(
+                f"{name}: the model is for {_describe_images(*expected)}, recipe {recipe.name} has {_describe_images(*actual)}; {advice}"
+            )
+    if sorted(recipe.classes) != sorted(model.classes):
         raise SpecError(
-            f"{name}: the model knows the classes {_names(trained.classes)}, recipe {recipe.name} has "
-            f"{_names(recipe.classes)}; {advice}"
+            f"{name}: the model knows the classes {_format_class_names(model.classes)}, recipe {recipe.name} has "
+            f"{_format_class_names(recipe.classes)}; {advice}"
         )
 
 
-def _images(shape: tuple[int, int, int], classes: int) -> str:
+def _describe_images(shape: tuple[int, int, int], classes: int) -> str:
     return f"images of {'x'.join(map(str, shape))} in {classes} classes"
 
 
-def _names(classes: tuple[str, ...]) -> str:
+def _format_class_names(classes: tuple[str, ...]) -> str:
     """List the first few class names, for an error message."""
     return ", ".join(classes[:NAMES_SHOWN]) + (" ..." if len(classes) > NAMES_SHOWN else "")

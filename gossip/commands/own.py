@@ -23,22 +23,22 @@ if TYPE_CHECKING:
     from gossip.spec.members_data import Own
 
 
-def _names(text: str) -> str:
+def _validate_class_names(text: str) -> str:
     if not all(name.strip() for name in text.split(",")):
         raise click.BadParameter(f"{text!r}: expected names with commas between, such as cat,dog,fox")
     return text
 
 
-def _sides(pair: str) -> tuple[str, str]:
+def _split_class_mapping(pair: str) -> tuple[str, str]:
     """Split a value of --as, YOURS=THEIRS. The = of a comparison is part of the name, as in <=50K=low."""
-    found = re.fullmatch(r"(.*?[^<>!=])=(.*)", pair, re.DOTALL)
-    own, theirs = found.groups() if found else pair.rpartition("=")[::2]
-    return own.strip(), theirs.strip()
+    match = re.fullmatch(r"(.*?[^<>!=])=(.*)", pair, re.DOTALL)
+    local_label, swarm_class = match.groups() if match else pair.rpartition("=")[::2]
+    return local_label.strip(), swarm_class.strip()
 
 
-def _pairs(pairs: tuple[str, ...]) -> tuple[str, ...]:
+def _validate_class_mappings(pairs: tuple[str, ...]) -> tuple[str, ...]:
     for pair in pairs:
-        if "=" not in pair or not _sides(pair)[0]:
+        if "=" not in pair or not _split_class_mapping(pair)[0]:
             raise click.BadParameter(f"{pair!r}: expected YOURS=THEIRS, such as --as kitten=cat")
     return pairs
 
@@ -46,7 +46,7 @@ def _pairs(pairs: tuple[str, ...]) -> tuple[str, ...]:
 classes = text_option(
     "--classes NAME,...",
     "With DATA that begins a swarm: classes that others will bring.  [default: only those in DATA]",
-    read=_names,
+    read=_validate_class_names,
 )
 time = text_option(
     "--time DURATION",
@@ -68,7 +68,7 @@ same_as = option(
     'With --join and DATA: which of the swarm\'s classes one of yours is; "YOURS=" leaves it out.',
     name="same_as",
     multiple=True,
-    read=_pairs,
+    read=_validate_class_mappings,
 )
 share = text_option(
     "--share PERCENT",
@@ -83,7 +83,7 @@ def privacy(command: Callable[..., Any]) -> Callable[..., Any]:
     return epsilon(delta(total_epsilon(command)))
 
 
-def names_in(classes: str) -> tuple[str, ...]:
+def parse_class_names(classes: str) -> tuple[str, ...]:
     """Split the value of --classes into names."""
     return tuple(name.strip() for name in classes.split(",") if name.strip())
 
@@ -92,8 +92,8 @@ def begin(
     data: Path,
     classes: str,
     time: str,
-    column: str,
-    wish: str = "",
+    label_column: str,
+    backbone: str = "",
     budget: Budget | None = None,
     reading: ReadOptions | None = None,
 ) -> Experiment:
@@ -102,13 +102,19 @@ def begin(
     from gossip.spec.members_data import Own, begin_with
 
     with progress() as report:
-        own = Own(
-            data=data, label=column, report=report, backbone=wish, say=say, budget=budget, reading=reading or INFER
+        member_data = Own(
+            data=data,
+            label=label_column,
+            report=report,
+            backbone=backbone,
+            say=say,
+            budget=budget,
+            reading=reading or INFER,
         )
-        return begin_with(own, names_in(classes), time)
+        return begin_with(member_data, parse_class_names(classes), time)
 
 
-def synthetic(data: Path, column: str, wish: str, budget: Budget, reading: ReadOptions) -> Path:
+def release_synthetic_data(data: Path, label_column: str, backbone: str, budget: Budget, reading: ReadOptions) -> Path:
     """Release the data for `gossip train`, and return the folder of their synthetic samples. Raises GossipError."""
     from gossip.data.sources.account import account_in
     from gossip.spec.members_data import Own, first_data
@@ -116,7 +122,9 @@ def synthetic(data: Path, column: str, wish: str, budget: Budget, reading: ReadO
 
     with progress() as report:
         prepared = first_data(
-            Own(data=data, label=column, report=report, backbone=wish, say=say, budget=budget, reading=reading)
+            Own(
+                data=data, label=label_column, report=report, backbone=backbone, say=say, budget=budget, reading=reading
+            )
         )
     guarantee = guarantee_of(prepared.recipe, prepared.folder)
     assert guarantee is not None
@@ -124,52 +132,54 @@ def synthetic(data: Path, column: str, wish: str, budget: Budget, reading: ReadO
     return prepared.folder
 
 
-def bring(data: Path, same_as: Sequence[str], column: str, wish: str, reading: ReadOptions, *, may_ask: bool) -> Own:
+def bring(
+    data: Path, same_as: Sequence[str], label_column: str, backbone: str, reading: ReadOptions, *, may_ask: bool
+) -> Own:
     """Describe the data of a joining member. `may_ask` allows prompts about ambiguous classes, at a terminal."""
     from gossip.spec.members_data import Own
 
-    answers = dict(map(_sides, same_as))
-    ask = _ask if may_ask and sys.stdin.isatty() else None
+    answers = dict(map(_split_class_mapping, same_as))
+    ask = _ask_for_class if may_ask and sys.stdin.isatty() else None
     return Own(
         data=data,
-        label=column,
+        label=label_column,
         answers=answers,
         ask=ask,
         report=progress_lines(),
-        backbone=wish,
+        backbone=backbone,
         say=say,
         reading=reading,
     )
 
 
-def earlier(data: Path) -> Path | None:
+def find_unfinished_run(data: Path) -> Path | None:
     """Return the newest unfinished run in runs/ that was founded with this data path, even if the data have changed."""
     from gossip.runs import RunFolder
 
-    brought = str(data.expanduser().resolve())
-    for notes in sorted(Path("runs").glob("*/run.json"), key=lambda path: -path.stat().st_mtime):
-        run = RunFolder(notes.parent)
+    data_path = str(data.expanduser().resolve())
+    for run_file in sorted(Path("runs").glob("*/run.json"), key=lambda path: -path.stat().st_mtime):
+        run = RunFolder(run_file.parent)
         with contextlib.suppress(GossipError, KeyError, TypeError):
-            if run.notes()["node"]["brought"] == brought and run.owner_key.exists() and not run.is_finished:
+            if run.notes()["node"]["brought"] == data_path and run.owner_key.exists() and not run.is_finished:
                 return run.path
     return None
 
 
-def _ask(label: str, near: str, classes: Sequence[str]) -> str:
+def _ask_for_class(label: str, suggestion: str, classes: Sequence[str]) -> str:
     """Ask the user which of the swarm's classes a label means. Return "" for none."""
     from gossip.data.class_names import same_class
 
-    shown = ", ".join(map(printable, classes[:20]))
-    click.echo(f"the swarm's classes are {shown}{' ...' if len(classes) > 20 else ''}")
-    are_codes = label.isdecimal()  # no default then, since 1 may mean the opposite in another member's data
-    none = "no class" if "-" in classes else "-"
+    class_list = ", ".join(map(printable, classes[:20]))
+    click.echo(f"the swarm's classes are {class_list}{' ...' if len(classes) > 20 else ''}")
+    is_numeric = label.isdecimal()  # no default then, since 1 may mean the opposite in another member's data
+    no_class_answer = "no class" if "-" in classes else "-"
     while True:
-        question = f"which of them is your {printable(label)}? ({none} for none)"
-        default = None if are_codes else printable(near) or none
+        question = f"which of them is your {printable(label)}? ({no_class_answer} for none)"
+        default = None if is_numeric else printable(suggestion) or no_class_answer
         answer = str(click.prompt(question, default=default)).strip()
-        if answer == none:
+        if answer == no_class_answer:
             return ""
-        found = near if near and answer == printable(near) else same_class(answer, classes)
-        if found:
-            return found
+        class_name = suggestion if suggestion and answer == printable(suggestion) else same_class(answer, classes)
+        if class_name:
+            return class_name
         click.echo(f"{answer}: the swarm has no such class")

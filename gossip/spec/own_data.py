@@ -138,7 +138,7 @@ class Preparation:
         self,
         source: Source,
         name: str,
-        mark: bytes,
+        cache_key: bytes,
         options: ImageOptions = DEFAULTS,
         folder: Path | None = None,
         classes: Sequence[str] = (),
@@ -159,13 +159,13 @@ class Preparation:
         if self.choice.backbone is not None:
             source = with_backbone(source, self.choice.backbone)
         if source.photos:
-            mark += source.photos.backbone_sha256.encode()
+            cache_key += source.photos.backbone_sha256.encode()
             options = replace(options, size=None, is_grey=None, normalisation=options.normalisation or NORMALISATION)
         self.planned: Plan = plan(source, options, classes)
-        told = msgspec.json.encode((mark.hex(), self.planned.shape, options))
+        full_key = msgspec.json.encode((cache_key.hex(), self.planned.shape, options))
         if self.planned.dtype == "float32":  # earlier versions prepared the same table as pixels
-            told += b"float32"
-        self.name = name if folder else f"{name[:50]}-{hashlib.sha256(told).hexdigest()[:8]}"
+            full_key += b"float32"
+        self.name = name if folder else f"{name[:50]}-{hashlib.sha256(full_key).hexdigest()[:8]}"
         self.folder = folder or cache_folder() / self.name
         self._is_cached = folder is None
         self.origin: Origin | None = None
@@ -180,8 +180,8 @@ class Preparation:
         if planned.source.photos:
             return forecast_of_features(planned.source)
         seconds = max(1, round(planned.seconds()))
-        written = f"writing {planned.bytes / 1e6:,.0f} MB to {self.folder}"
-        return f"{planned.samples:,} samples found; {written}, in about {seconds} s"
+        action = f"writing {planned.bytes / 1e6:,.0f} MB to {self.folder}"
+        return f"{planned.samples:,} samples found; {action}, in about {seconds} s"
 
     def run(self, report: Report = lambda done, total: None) -> Prepared:
         """Write the data set. Raises DataError."""
@@ -199,8 +199,8 @@ class Preparation:
 
     def result(self, say: Callable[[str], object] | None, report: Report) -> Prepared:
         """Return the cached data set, or else pass the forecast to `say` and prepare it now. Raises GossipError."""
-        if found := self.finished():
-            return found
+        if cached_data := self.finished():
+            return cached_data
         if say:
             say(self.forecast())
         return self.run(report)
@@ -229,12 +229,16 @@ def preparation_of(
     """
     path = path.expanduser()
     source = open_source(path, label, (), reading)
-    stamped = stamp(path) + reading.cache_key()
+    source_stamp = stamp(path) + reading.cache_key()
     source = source.as_published() if folder else source
-    work = Preparation(source, name_of(path.resolve()), stamped + label.encode(), options, folder, (), backbone)
+    preparation = Preparation(
+        source, name_of(path.resolve()), source_stamp + label.encode(), options, folder, (), backbone
+    )
     if folder is None:  # a folder outside the cache may be published, so it must not record local paths
-        work.origin = Origin(os.fsencode(path.resolve()), stamped, label, options, reading.schema_file, reading.group)
-    return work
+        preparation.origin = Origin(
+            os.fsencode(path.resolve()), source_stamp, label, options, reading.schema_file, reading.group
+        )
+    return preparation
 
 
 def experiment_for(
@@ -265,14 +269,14 @@ def experiment_for(
             refuse_options_for_prepared(source, reading)
             changes |= {"model.backbone": backbone} if backbone else {}
             return from_table(suggested(open_prepared(source), name, nodes), changes, name)
-        work = preparation_of(source, labels or "", backbone=backbone, reading=reading)
+        preparation = preparation_of(source, labels or "", backbone=backbone, reading=reading)
     else:
-        name, opened, mark = _open_in_memory(source, labels, reading)
-        refuse_unused_options(opened, reading, name)
-        work = Preparation(opened, name, mark, backbone=backbone)
-    data = work.finished() or work.run()
+        name, opened_source, cache_key = _open_in_memory(source, labels, reading)
+        refuse_unused_options(opened_source, reading, name)
+        preparation = Preparation(opened_source, name, cache_key, backbone=backbone)
+    data = preparation.finished() or preparation.run()
     account = account_in(data.folder)
-    if any(each.reason not in ROUTINE for each in account.left_out) or (data.is_table and data.odd):
+    if any(omission.reason not in ROUTINE for omission in account.left_out) or (data.is_table and data.odd):
         warnings.warn("\n".join(account.lines(data.odd)), DataWarning, stacklevel=2)
     return from_table(suggested(data, name, nodes), changes, name)
 
@@ -290,22 +294,22 @@ def _open_in_memory(data: Any, labels: Any, reading: ReadOptions) -> tuple[str, 
     if are_listed(data):
         return "images", *from_listed(data, labels, "images")
     arrays = from_arrays([(data, labels, None)], "images")
-    mark = hashlib.sha256(np.ascontiguousarray(data).tobytes()).digest() + msgspec.json.encode(list(arrays.items))
+    cache_key = hashlib.sha256(np.ascontiguousarray(data).tobytes()).digest() + msgspec.json.encode(list(arrays.items))
     if is_like_array:  # a frame's column names are part of the key
-        mark += msgspec.json.encode(arrays.columns)
-    return "images", arrays, mark
+        cache_key += msgspec.json.encode(arrays.columns)
+    return "images", arrays, cache_key
 
 
-def extract_backbone(changes: Mapping[str, Any] | None, wish: str) -> tuple[str, dict[str, Any]]:
+def extract_backbone(changes: Mapping[str, Any] | None, backbone: str) -> tuple[str, dict[str, Any]]:
     """Return the requested backbone, and the overrides without model.backbone.
 
     If the user sets layers, an initial model or augmentations, but no backbone, the model is trained on pixels.
     """
-    flat = dict(by_dotted_key(changes or {}))
-    if "model.backbone" in flat:
-        wish = str(flat.pop("model.backbone")) or NONE
-    is_for_pixels = any(key.startswith("model.") or key == "train.augment" for key in flat)
-    return wish or (NONE if is_for_pixels else ""), flat
+    overrides = dict(by_dotted_key(changes or {}))
+    if "model.backbone" in overrides:
+        backbone = str(overrides.pop("model.backbone")) or NONE
+    is_for_pixels = any(key.startswith("model.") or key == "train.augment" for key in overrides)
+    return backbone or (NONE if is_for_pixels else ""), overrides
 
 
 def like(model: PortableModel) -> ImageOptions:
@@ -373,8 +377,11 @@ def _class_imbalance_settings(data: Prepared) -> dict[str, Any]:
         return {"class_weights": "balanced"}
     is_rare = has_majority and data.is_table and rarest < RARE_ROWS_PER_FEATURE * data.recipe.shape[1]
     # Strong decay harms a model that must separate many classes, and one of many classes is nearly always small.
-    is_strong = is_rare and len(samples) <= FEW_CLASSES
-    return {"class_weights": "balanced", "weight_decay": RARE_CLASS_WEIGHT_DECAY if is_strong else WEIGHT_DECAY}
+    needs_strong_decay = is_rare and len(samples) <= FEW_CLASSES
+    return {
+        "class_weights": "balanced",
+        "weight_decay": RARE_CLASS_WEIGHT_DECAY if needs_strong_decay else WEIGHT_DECAY,
+    }
 
 
 def as_file(settings: dict[str, Any], heading: str) -> str:
@@ -405,8 +412,8 @@ def _layers(recipe: Recipe, is_table: bool) -> list[str]:
     return [*layers, "conv 64 3x3 same", "batchnorm", "relu", "dense 128", "relu", "dense classes"]
 
 
-def _downsampling_layers(filters: int, height: int, width: int, after: list[str]) -> list[str]:
+def _downsampling_layers(filters: int, height: int, width: int, following_layers: list[str]) -> list[str]:
     """Return layers that halve the image size, rounding up. Odd sizes use a stride, since pooling needs even ones."""
     if height % 2 or width % 2:
-        return [f"conv {filters} 3x3 same stride 2", *after]
-    return [f"conv {filters} 3x3 same", *after, "maxpool 2"]
+        return [f"conv {filters} 3x3 same stride 2", *following_layers]
+    return [f"conv {filters} 3x3 same", *following_layers, "maxpool 2"]
