@@ -122,8 +122,8 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
             stack.callback(new_keys.release)
             keys = new_keys.pair
         machine = machine_of(options, experiment, joins=previous_run is None and ticket is not None)
-        if folder_claim.active_folder is not None and ticket is None:
-            _warn_of_second_swarm(folder_claim.active_folder, console, has_secret=secret is not None)
+        if folder_claim.running is not None and ticket is None:
+            _warn_of_second_swarm(folder_claim.running, console, has_secret=secret is not None)
 
         if options.own is not None:
             check_before_joining(replace(options.own, budget=options.budget, say=notify))
@@ -416,10 +416,10 @@ class _TrainingNode:
     def _why_not_saved(self) -> str:
         """Return the reason why the final checkpoint cannot be saved, or "" if it can."""
         if not self.loop.engine.node.life.has_state:
-            return "the swarm's state has not come whole, and ours is on the disk"
+            return "the swarm's model has not fully arrived, and this node's model is already saved"
         if not self.has_stopped_stepping:
-            return "a step is still in hand"
-        return "the disk is still busy with the one before" if self.loop.workers.is_still_saving else ""
+            return "a training step is still running"
+        return "the previous checkpoint is still being written" if self.loop.workers.is_still_saving else ""
 
     def _outcome(self) -> str:
         """Return "finished" if the run ended, "left" if this node stopped earlier, or "failed" if it diverged."""

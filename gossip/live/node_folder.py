@@ -141,7 +141,7 @@ class Home:
     lock: RunLock | None = None  # None: no folder is chosen yet
     past: Past | None = None
     created_folder: Path | None = None  # the folder, if we have created it
-    active_folder: Path | None = None  # the folder of another process that trains the same experiment
+    running: Path | None = None  # the folder of another process that trains the same experiment
     skipped_run_notice: str = ""  # tells the user why an unfinished run of this name or swarm is not resumed
 
     def move_in(self, run: RunFolder) -> None:
@@ -219,7 +219,7 @@ def find_home(
                 folder_claim = Home(lock, read_previous_run(run))
                 on_failure.pop_all()
                 return folder_claim
-    return Home(active_folder=active_folder, skipped_run_notice=skipped_run_notice)
+    return Home(running=active_folder, skipped_run_notice=skipped_run_notice)
 
 
 def _explain_skipped_run(

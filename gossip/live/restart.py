@@ -72,7 +72,7 @@ def options_for_restart(new_options: NodeOptions, previous_run: Past, notify: Ca
         member_data = replace(
             member_data,
             anew=new_run_command,
-            earlier_answers={**{name: name for name in recipe.classes}, **member_data.earlier_answers},
+            known={**{name: name for name in recipe.classes}, **member_data.known},
         )
     if conflicts := _conflicts(new_options, previous_run, saved_options):
         raise SpecError(
@@ -167,7 +167,7 @@ def _previous_data(options: NodeOptions, saved_options: dict[str, Any], notify: 
         return Own(
             data=Path(options.brought),
             label=saved_options["label"],
-            earlier_answers=saved_options["same_as"],
+            known=saved_options["same_as"],
             say=notify,
             reading=options.reading,
         )

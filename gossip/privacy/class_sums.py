@@ -39,7 +39,7 @@ def synthetic_features(real: Samples, classes: int, mechanism: Mechanism) -> Sam
         mechanism: Adds the noise. Its whole budget is spent.
     """
     features, labels = real
-    counts = class_counts(labels, classes, mechanism.split_off(COUNTS_SHARE))
+    counts = class_counts(labels, classes, mechanism.part(COUNTS_SHARE))
     noise_squared_norm = features.shape[1] * mechanism.deviation(1.0, mechanism.remaining_share) ** 2
     sums = mechanism.noised(sums_by(labels, clip_rows(features, 1.0), classes), 1.0, mechanism.remaining_share)
     pair_counts = np.maximum(1, np.rint(counts / PHOTOS_PER_PAIR)).astype(np.intp)

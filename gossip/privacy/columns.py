@@ -48,7 +48,7 @@ def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple
     cells = {title: texts for title, texts in source.cells().items() if source.fields[title].role == "feature"}
     features: list[Column] = []
     for title, texts in cells.items():
-        column_mechanism = mechanism.split_off(1 / len(cells))
+        column_mechanism = mechanism.part(1 / len(cells))
         field = source.fields[title]
         column = TableColumn(texts)
         if field.type == "number":
@@ -92,9 +92,7 @@ def _numeric_features(title: str, values: Floats, mechanism: Mechanism) -> list[
         return [(title, *UNKNOWN_RANGE), *missing_indicator]
     low, high = float(EDGES[filled_bins[0]]), float(EDGES[filled_bins[-1] + 1])
     for _ in range(NARROWINGS):
-        low, high = _narrow_range(
-            values[values != 0], low, high, mechanism.split_off((1 - MAGNITUDE_SHARE) / NARROWINGS)
-        )
+        low, high = _narrow_range(values[values != 0], low, high, mechanism.part((1 - MAGNITUDE_SHARE) / NARROWINGS))
     if has_zeros:
         low, high = min(low, 0.0), max(high, 0.0)
     features = [(title, low, high)]

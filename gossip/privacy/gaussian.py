@@ -103,7 +103,7 @@ class Mechanism:
         """Return the standard deviation of the noise for a query that spends `share` of the budget."""
         return sensitivity / (self.mu * math.sqrt(share))
 
-    def split_off(self, share: float) -> Mechanism:
+    def part(self, share: float) -> Mechanism:
         """Move `share` of the budget into a new mechanism. Raises InvariantError if less remains."""
         self.remaining_share -= share
         if self.remaining_share < -1e-9:
@@ -118,7 +118,7 @@ class Mechanism:
             sensitivity: The largest L2 distance by which one sample can move all values together.
             share: The fraction of the budget to spend.
         """
-        deviation = self.split_off(share).deviation(sensitivity)
+        deviation = self.part(share).deviation(sensitivity)
         exact_values = np.asarray(values, np.float64)
         return np.rint((exact_values / deviation + standard_normal(exact_values.shape)) * GRID) * (deviation / GRID)
 

@@ -116,12 +116,12 @@ def make_or_reuse_release(request: Request, notify: Callable[[str], object]) -> 
             reason = REUSE_ADVICE if reusable_release else NO_REUSE_REASON
             raise DataError(
                 f"{request.path or 'the data'}: epsilon {_compose_releases(earlier_releases).epsilon:g} is spent on these data, or on some "
-                f"that cannot be told from them. {reason}. Another one would bring the total to {total.epsilon:g}; to "
+                f"that cannot be distinguished from them. {reason}. Another one would bring the total to {total.epsilon:g}; to "
                 f"allow it, add --epsilon {budget.epsilon:g} --total-epsilon {total.epsilon:g}"
             )
         if equal_by_chance:
             notify(
-                f"rows that equal one in another released table: {equal_by_chance:,}. They count as other cases; if "
+                f"rows that also occur in another released table: {equal_by_chance:,}. They count as different individuals; if "
                 "they are the same, the epsilons of both releases add up for them"
             )
         if request.detected_group and not total.group:
@@ -226,5 +226,5 @@ def _warn_before_release(request: Request, notify: Callable[[str], object]) -> N
         time.sleep(CANCEL_WINDOW_S)
     if budget.delta * count >= 1:
         notify(
-            f"warning: --delta {budget.delta:g} promises little for {count:,} samples; choose one below {1 / count:.1g}"
+            f"warning: --delta {budget.delta:g} is too large for {count:,} samples; choose one below {1 / count:.1g}"
         )

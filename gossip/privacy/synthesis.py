@@ -73,15 +73,13 @@ def synthesize(
     if source.photos:
         return (), class_sums.synthetic_features(_training_samples(source, classes), len(classes), mechanism)
     if words_delta:
-        source = encode_with_columns(source, private_columns(source, mechanism.split_off(COLUMNS_SHARE), words_delta))
+        source = encode_with_columns(source, private_columns(source, mechanism.part(COLUMNS_SHARE), words_delta))
     features_max = min(FEATURES_MAX, math.isqrt(COVARIANCES_MAX // len(classes)))
     if len(source.columns) > features_max:
         raise DataError(f"--epsilon: the table has {len(source.columns):,} features; expected at most {features_max:,}")
     real = _training_samples(source, classes)
     random = np.random.default_rng(0)  # a fixed seed is safe: it only draws from statistics that are already noised
-    return source.columns, rows.synthetic_rows(
-        real, len(classes), mechanism.split_off(mechanism.remaining_share), random
-    )
+    return source.columns, rows.synthetic_rows(real, len(classes), mechanism.part(mechanism.remaining_share), random)
 
 
 def encode_with_columns(source: Source, columns: tuple[Column, ...]) -> Source:

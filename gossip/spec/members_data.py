@@ -90,9 +90,7 @@ class Own:
     data: Path | tuple[Any, Any]
     label: str = ""  # the table's column with the classes; "" for the swarm's label column
     answers: Mapping[str, str] = field(default_factory=dict)  # the swarm's class for a label, "" for none of them
-    earlier_answers: Mapping[str, str] = field(
-        default_factory=dict
-    )  # an earlier start's answers; may name absent labels
+    known: Mapping[str, str] = field(default_factory=dict)  # an earlier start's answers; may name absent labels
     anew: str = ""  # for the first member after a restart: the command that begins a new swarm with these data
     ask: Ask | None = None  # None if the session is not interactive
     report: Report = _ignore
@@ -314,7 +312,7 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     source, cache_key = own.open(recipe.label or "", recipe.classes, recipe.columns or ())
     labels = (own.reading.schema or source).classes
     _check_same_task(own, source, recipe)
-    earlier_answers = {label: own.earlier_answers[label] for label in labels if label in own.earlier_answers}
+    earlier_answers = {label: own.known[label] for label in labels if label in own.known}
     class_by_label = _match_classes(replace(own, answers={**earlier_answers, **own.answers}), labels, recipe)
     unsupported = [
         f"class {label}" for label, name in class_by_label.items() if not name and not same_class(label, [*own.answers])

@@ -80,9 +80,9 @@ def without_rare_words(source: Source) -> Source:
         if name not in rare_words and source_of(name, names) not in identifying_titles
     ]
     if not kept_indices:
-        raise DataError("no column to learn from whose words others may see; expected numbers, or a few words")
+        raise DataError("no column to learn from: all could identify rows; expected numbers, or a few categories")
     source.odd.add(
-        "columns whose words tell of single rows, left out, since members would see them", *sorted(identifying_titles)
+        "columns whose values could identify rows, left out, since members would see them", *sorted(identifying_titles)
     )
     columns = tuple(candidates[index] for index in kept_indices)
     source.odd.forget_left_out({source_of(names[index], names) for index in kept_indices})

@@ -83,7 +83,7 @@ class Guarantee:
             f"privacy: the model and all that is sent are differentially private for each {unit}, with epsilon "
             f"{self.epsilon:g} and delta {self.delta:g}, even if all other members collude",
             f"taken as public: {public}; other members need their own --epsilon",
-            "training uses synthetic samples, and so do accuracies on the way; the final one is of your real held-out "
+            "training uses synthetic samples, and so do interim accuracies; the final one is of your real held-out "
             "samples, and is not sent",
         ]
 

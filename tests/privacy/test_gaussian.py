@@ -52,6 +52,6 @@ def test_count_of_one_passes_threshold_with_probability_delta() -> None:
 
 def test_mechanism_raises_when_budget_is_overspent() -> None:
     mechanism = Mechanism(1.0)
-    assert mechanism.split_off(0.5).mu == pytest.approx(math.sqrt(0.5))
+    assert mechanism.part(0.5).mu == pytest.approx(math.sqrt(0.5))
     with pytest.raises(InvariantError):
         mechanism.noised([0], 1.0, 0.51)

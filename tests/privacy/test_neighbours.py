@@ -90,7 +90,7 @@ def test_extra_sample_changes_private_traffic_only_through_noised_queries(
         first_values, answer, deviation = queries.pop(0)
         if len(values) == len(first_values) + 1:  # a new category; it passes the threshold with probability delta
             first_values, answer = np.append(first_values, 0), np.append(answer, 1)
-        assert self.split_off(share).deviation(sensitivity) == pytest.approx(deviation, rel=1e-12)
+        assert self.part(share).deviation(sensitivity) == pytest.approx(deviation, rel=1e-12)
         assert np.linalg.norm(values - first_values) <= sensitivity * (1 + 1e-6)
         shifts.append(np.linalg.norm(values - first_values) / deviation)
         return answer
