@@ -106,9 +106,9 @@ def look(source: Path, sheet: Path | None, label: str, schema: Path | None, grou
     from gossip.spec.experiment import name_of
     from gossip.ui.contact_sheet import contact_sheet, few_of_each, legible
 
-    found = open_or_prepare(source, label, reading=read_options(schema, group))
-    recipe = found.recipe
-    manifest = parse_manifest((found.folder / MANIFEST).read_bytes(), found.folder)
+    data_set = open_or_prepare(source, label, reading=read_options(schema, group))
+    recipe = data_set.recipe
+    manifest = parse_manifest((data_set.folder / MANIFEST).read_bytes(), data_set.folder)
     counts, held_out = (dict(zip(recipe.classes, manifest.counts[part], strict=True)) for part in ("train", "test"))
     rows = [(name, f"{count:,}", f"{held_out[name]:,}") for name, count in counts.items()]
     _print_table(("class", "to train on", "held out"), rows, CLASSES_SHOWN, "classes")
@@ -117,35 +117,35 @@ def look(source: Path, sheet: Path | None, label: str, schema: Path | None, grou
     if manifest.columns:
         plural = "s" if len(manifest.columns) > 1 else ""
         click.echo(f"{summary}; {len(manifest.columns):,} number{plural} a row")
-        label_rows = [(found.label, "the class; --label chooses another column")] if found.label else []
+        label_rows = [(data_set.label, "the class; --label chooses another column")] if data_set.label else []
         columns = [*label_rows, *described(manifest.columns).items()]
         _print_table(("column", "read as"), columns, len(label_rows) + COLUMNS_SHOWN, "columns")
     elif recipe.backbone:
         click.echo(f"{summary}; {width:,} features of each photo, by {recipe.backbone}")
     else:
         click.echo(f"{summary}; images of {height}x{width} in {'colour' if channels == 3 else 'grey'}")
-    for line in _sample_report(found).lines(found.odd):
+    for line in _sample_report(data_set).lines(data_set.odd):
         say(f"  {line}")
     picture = ""
-    if not (found.is_table or recipe.backbone):
+    if not (data_set.is_table or recipe.backbone):
         picture = str(sheet or Path(f"{name_of(source.resolve())}-classes.png"))
         chunks = (
-            samples_in((found.folder / chunk_name(number)).read_bytes(), recipe.shape)
+            samples_in((data_set.folder / chunk_name(number)).read_bytes(), recipe.shape)
             for number, chunk in enumerate(manifest.chunks)
             if chunk.part == "train"
         )
         try:
             images, labels = few_of_each(chunks, len(recipe.classes))
         except OSError as error:
-            raise DataError(f"{found.folder}: a chunk cannot be read ({cause(error)}); prepare it again") from error
+            raise DataError(f"{data_set.folder}: a chunk cannot be read ({cause(error)}); prepare it again") from error
         names, legend = legible(recipe.classes)
         contact_sheet(images, labels, names, counts=manifest.counts["train"]).save(picture)
         click.echo(f"picture  {picture}")
         if legend:
             say(f"  {legend}")
-    result = {"classes": counts, "held_out": held_out, "shape": recipe.shape, "odd": found.odd, "picture": picture}
-    saved_schema = schema or _save_schema(found, source)
-    print_json(result | {"schema": str(saved_schema or "")} | _sample_report(found).as_json())
+    result = {"classes": counts, "held_out": held_out, "shape": recipe.shape, "odd": data_set.odd, "picture": picture}
+    saved_schema = schema or _save_schema(data_set, source)
+    print_json(result | {"schema": str(saved_schema or "")} | _sample_report(data_set).as_json())
 
 
 def _save_schema(data_set: Prepared, source: Path) -> Path | None:
@@ -213,15 +213,15 @@ def prepare(source: Path, out: Path, label: str, schema: Path | None, group: str
     from gossip.data.sources.preparing import ImageOptions
 
     options = ImageOptions(**{name: value for name, value in image_options.items() if value != ""})
-    found = open_or_prepare(source, label, options, out, reading=read_options(schema, group))
-    recipe = found.recipe
-    say(*_sample_report(found).lines(found.odd))
-    sample_noun = "rows" if found.is_table else "images"
+    data_set = open_or_prepare(source, label, options, out, reading=read_options(schema, group))
+    recipe = data_set.recipe
+    say(*_sample_report(data_set).lines(data_set.odd))
+    sample_noun = "rows" if data_set.is_table else "images"
     click.echo(f"{recipe.train_samples:,} {sample_noun} to train on and {recipe.test_samples:,} held out, in {out}")
     click.echo(f"train on them with\n  gossip train {shell.quote(out)}")
     result = {"out": str(out), "train_samples": recipe.train_samples, "test_samples": recipe.test_samples}
-    result |= _sample_report(found).as_json()
-    print_json(result | {"manifest_sha256": recipe.files[0].sha256, "shape": recipe.shape, "odd": found.odd})
+    result |= _sample_report(data_set).as_json()
+    print_json(result | {"manifest_sha256": recipe.files[0].sha256, "shape": recipe.shape, "odd": data_set.odd})
 
 
 @data.command()
@@ -237,9 +237,9 @@ def verify(folder: Path) -> None:
     damaged = dict(damaged_chunks(folder))
     print_json({"damaged": damaged})
     if damaged:
-        named = "; ".join(f"{name}: {why}" for name, why in list(damaged.items())[:5])
+        details = "; ".join(f"{name}: {reason}" for name, reason in list(damaged.items())[:5])
         raise DataError(
-            f"{folder}: {len(damaged)} chunks are damaged: {named}; copy them again, or prepare the data again"
+            f"{folder}: {len(damaged)} chunks are damaged: {details}; copy them again, or prepare the data again"
         )
     click.echo("every chunk is as it was")
 
@@ -247,7 +247,7 @@ def verify(folder: Path) -> None:
 def open_or_prepare(
     source: Path,
     label: str = "",
-    wishes: ImageOptions | None = None,
+    image_options: ImageOptions | None = None,
     out: Path | None = None,
     backbone: str = "none",
     reading: ReadOptions | None = None,
@@ -265,13 +265,13 @@ def open_or_prepare(
                 "gossip data prepare SOURCE --out FOLDER"
             )
         return open_prepared(source)
-    work = preparation_of(source, label, wishes or ImageOptions(), out, backbone, reading)
-    say(work.choice.note)
-    if (found := work.finished()) is not None:
-        return found
-    click.echo(work.forecast(), err=True)
+    preparation = preparation_of(source, label, image_options or ImageOptions(), out, backbone, reading)
+    say(preparation.choice.note)
+    if (data_set := preparation.finished()) is not None:
+        return data_set
+    click.echo(preparation.forecast(), err=True)
     with progress() as report:
-        return work.run(report)
+        return preparation.run(report)
 
 
 def suggest_experiment(
@@ -309,13 +309,13 @@ def suggest_experiment(
         backbone = _initial_model_backbone(initial_model, backbone, init)
     if backbone and is_prepared(source):  # the experiment's backbone is checked against it, or applied to it
         changes = {**changes, "model.backbone": backbone}
-    found = open_or_prepare(source, label, options, backbone=backbone, reading=reading)
-    say(*_sample_report(found).lines(found.odd))
+    data_set = open_or_prepare(source, label, options, backbone=backbone, reading=reading)
+    say(*_sample_report(data_set).lines(data_set.odd))
     name = name_of(source.expanduser().resolve())
-    settings = suggested(found, name, nodes, model)
+    settings = suggested(data_set, name, nodes, model)
     path = Path(f"{name}.toml")
     settings = with_suggested_head(settings, changes, str(path)) or settings
-    editable_part = "anything but the backbone" if found.recipe.backbone else "what you like"
+    editable_part = "anything but the backbone" if data_set.recipe.backbone else "what you like"
     text = as_file(
         settings, f"Made for {source}. Change {editable_part}, and train it with: gossip train {shell.quote(path)}"
     )
@@ -332,36 +332,38 @@ def suggest_experiment(
     return from_table(settings, changes, str(path))
 
 
-def _sample_report(found: Prepared) -> Account:
+def _sample_report(data_set: Prepared) -> Account:
     """Return the record of which samples were used and which were left out."""
     from gossip.data.sources.account import account_in
 
-    return account_in(found.folder)
+    return account_in(data_set.folder)
 
 
-def _initial_model_backbone(trained: PortableModel, wish: str, name: str) -> str:
+def _initial_model_backbone(trained: PortableModel, backbone_option: str, name: str) -> str:
     """Return the backbone of the initial model, or "none". Raises SpecError if the user asks for another."""
     from gossip.spec.photos import wished_backbone
 
-    its = trained.backbone or "none"
-    if not wish:
-        return its
-    backbone = wished_backbone(wish)
+    model_backbone = trained.backbone or "none"
+    if not backbone_option:
+        return model_backbone
+    backbone = wished_backbone(backbone_option)
     requested_name = backbone.name if backbone else "none"
-    if requested_name != its:
-        raise SpecError(f"--backbone {wish}: the backbone of {name} is {its}; leave out --backbone or --init")
-    return its
+    if requested_name != model_backbone:
+        raise SpecError(
+            f"--backbone {backbone_option}: the backbone of {name} is {model_backbone}; leave out --backbone or --init"
+        )
+    return model_backbone
 
 
-def _print_table(heads: Sequence[str], rows: Sequence[Sequence[str]], most: int, things: str) -> None:
-    """Print up to `most` rows, and the number of rows that were omitted."""
+def _print_table(headers: Sequence[str], rows: Sequence[Sequence[str]], rows_max: int, plural_noun: str) -> None:
+    """Print up to `rows_max` rows, and the number of rows that were omitted."""
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
 
-    table = Table(*heads, pad_edge=False)
-    for row in rows[:most]:
+    table = Table(*headers, pad_edge=False)
+    for row in rows[:rows_max]:
         table.add_row(*(Text(printable(cell)) for cell in row))
     Console(highlight=False).print(table)
-    if len(rows) > most:
-        click.echo(f"and {len(rows) - most:,} more {things}")
+    if len(rows) > rows_max:
+        click.echo(f"and {len(rows) - rows_max:,} more {plural_noun}")

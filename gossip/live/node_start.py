@@ -124,7 +124,12 @@ class LiveNode:
     observe: EventLog  # after `open_log`
 
     def __init__(
-        self, keys: KeyPair, options: NodeOptions, machine: NodeSpec, past: Past | None, rule: Rule | None = None
+        self,
+        keys: KeyPair,
+        options: NodeOptions,
+        machine: NodeSpec,
+        previous_run: Past | None,
+        rule: Rule | None = None,
     ) -> None:
         """Open the transport and listen for peers.
 
@@ -142,13 +147,13 @@ class LiveNode:
         self._keys = keys
         self._options = options
         self._machine = machine
-        self._previous_run = past
+        self._previous_run = previous_run
         self._events: EventFile | None = None
         self.ledger = Ledger()
         self.transport = open_transport(keys, options, self.ledger, machine.announced, _names_of(rule))
         self._router = BehindRouter(self.transport, options, machine)
         try:
-            listen(self.transport, machine.endpoint, was_here=past is not None)
+            listen(self.transport, machine.endpoint, was_here=previous_run is not None)
         except BaseException:
             self.transport.close()
             raise
@@ -185,17 +190,17 @@ class LiveNode:
             NetworkError: If the swarm cannot be joined.
             SpecError: If the experiment is missing or unusable.
         """
-        past = self._previous_run
+        previous_run = self._previous_run
         timeout_s = PATIENCE_S if secret else self._options.join_within_s
         known_addresses = [address for address, _ in ticket.seeds] if ticket else []
-        known_addresses += [seed.address for seed in past.swarm.seeds] if past else []
-        self._router.open(known_addresses, say, begins=past is None and ticket is None)
-        if past is None:
+        known_addresses += [seed.address for seed in previous_run.swarm.seeds] if previous_run else []
+        self._router.open(known_addresses, say, begins=previous_run is None and ticket is None)
+        if previous_run is None:
             entry = enter(self.transport, experiment, ticket, secret, self._options.swarm_key, timeout_s)
         else:
             # Save the new incarnation number before any peer sees it.
-            self.addresses = Addresses(past.run, past.swarm_now(ticket))
-            entry = enter_again(self.transport, past, ticket, timeout_s, has_state)
+            self.addresses = Addresses(previous_run.run, previous_run.swarm_now(ticket))
+            entry = enter_again(self.transport, previous_run, ticket, timeout_s, has_state)
         # The run's spec.toml must not record this start's options.
         self._original_experiment = entry.experiment
         # A swarm sends no [node] section with its experiment.
@@ -209,9 +214,9 @@ class LiveNode:
         if self._previous_run is not None:
             self.folder = self._previous_run.run
             return
-        brought = self._options.own.path if self._options.own else self._options.brought
+        data_path = self._options.own.path if self._options.own else self._options.brought
         self.folder = RunFolder.create(
-            self._original_experiment, self._options.run_dir, name=brought and name_of(Path(brought))
+            self._original_experiment, self._options.run_dir, name=data_path and name_of(Path(data_path))
         )
         on_created(self.folder)
         entry = self.entry
@@ -223,12 +228,12 @@ class LiveNode:
         swarm = first_swarm_file(entry.experiment, entry.swarm_key, self._keys, seeds, entry.swarm_id)
         self.addresses = Addresses(self.folder, swarm)
 
-    def open_log(self, name: str, console: Console, **facts: Any) -> None:
-        """Open events.jsonl and write the event `started`, with `facts` in addition to the node's key and address."""
+    def open_log(self, name: str, console: Console, **fields: Any) -> None:
+        """Open events.jsonl and write the event `started`, with `fields` in addition to the node's key and address."""
         self._events = self.folder.open_events()
         self.observe = EventLog(self._events, name, time.time, console)
         node = {"key": self.transport.key.hex()[:8], "address": self.transport.address}
-        self.observe("started", node | facts | {"incarnation": self.entry.incarnation})
+        self.observe("started", node | fields | {"incarnation": self.entry.incarnation})
 
 
 def invitation(options: NodeOptions, *, begins: bool) -> tuple[SharedSecret | None, Ticket | None]:
@@ -247,9 +252,11 @@ def invitation(options: NodeOptions, *, begins: bool) -> tuple[SharedSecret | No
     if not options.ticket:
         return secret, None
     ticket = secret.ticket(options.ticket, now=time.time())
-    points = [point for point in options.meet if point != NONE]
+    meeting_points = [point for point in options.meet if point != NONE]
     # A secret does not list the first node's meeting points, so try this node's own.
-    return secret, replace(ticket, seeds=tuple((with_meeting_points(at, points), key) for at, key in ticket.seeds))
+    return secret, replace(
+        ticket, seeds=tuple((with_meeting_points(address, meeting_points), key) for address, key in ticket.seeds)
+    )
 
 
 def enter(
@@ -307,7 +314,7 @@ def enter(
 
 def enter_again(
     transport: ZmqTransport,
-    past: Past,
+    previous_run: Past,
     ticket: Ticket | None,
     within_s: float = JOIN_TIMEOUT_S,
     has_state: bool = False,
@@ -327,10 +334,10 @@ def enter_again(
     Raises:
         NetworkError: If the node has no model and cannot join.
     """
-    swarm = past.swarm_now(ticket)
-    experiment = past.experiment
+    swarm = previous_run.swarm_now(ticket)
+    experiment = previous_run.experiment
     endpoints = tuple((endpoint.address, endpoint.key_bytes) for endpoint in swarm.endpoints())
-    can_resume = has_state or bool(past.run.checkpoints.paths()) or not swarm.seeds
+    can_resume = has_state or bool(previous_run.run.checkpoints.paths()) or not swarm.seeds
     keys = swarm.kept_keys()
     known_keys = [keys.key, *(old_key.key for old_key in keys.earlier)]
     has_new_key = ticket is not None and not any(ticket.permit.is_made_with(key) for key in known_keys)
@@ -356,16 +363,18 @@ def enter_again(
     )
 
 
-def as_before(options: NodeOptions, past: Past) -> NodeOptions:
+def as_before(options: NodeOptions, previous_run: Past) -> NodeOptions:
     """Fill in the unset options from the previous start. Raises SpecError if the options ask for another shard."""
-    saved_options = past.options
-    experiment = past.experiment
+    saved_options = previous_run.options
+    experiment = previous_run.experiment
     shard = saved_options.get("shard")
-    previous_shard = shard_of_key(past.keys.public, experiment.seed, experiment.data.shards) if shard is None else shard
+    previous_shard = (
+        shard_of_key(previous_run.keys.public, experiment.seed, experiment.data.shards) if shard is None else shard
+    )
     if options.shard not in (None, previous_shard):
         command = f": {options.anew}" if options.anew else ""
         raise SpecError(
-            f"{past.run.path}: this node trains on shard {previous_shard}; --shard {options.shard} needs --fresh{command}"
+            f"{previous_run.run.path}: this node trains on shard {previous_shard}; --shard {options.shard} needs --fresh{command}"
         )
     return replace(
         options,
@@ -396,9 +405,9 @@ def to_remember(options: NodeOptions, machine: NodeSpec, endpoint: str) -> dict[
     is_from_file = not options.listen and not machine.endpoint.endswith(":0")
     listen = "" if is_from_file else endpoint.replace("[::]", "*") or NONE  # "*" also works without IPv6
     router = {"meet": list(options.meet), "open_port": options.open_port}
-    place = {"listen": listen, "listen_asked": machine.endpoint, "shard": options.shard}
+    placement = {"listen": listen, "listen_asked": machine.endpoint, "shard": options.shard}
     budget = {"budget": [options.budget.epsilon, options.budget.delta]} if options.budget else {}
-    return {key: getattr(options, key) for key in SAVED_OPTIONS} | router | place | budget
+    return {key: getattr(options, key) for key in SAVED_OPTIONS} | router | placement | budget
 
 
 def machine_of(options: NodeOptions, experiment: Experiment | None, *, joins: bool) -> NodeSpec:
@@ -424,13 +433,24 @@ def listen(transport: ZmqTransport, endpoint: str, *, was_here: bool) -> None:
         transport.listen(f"{endpoint.rpartition(':')[0]}:0")
 
 
-def _join(transport: ZmqTransport, ticket: Ticket, within_s: float, ours: Experiment | None) -> Welcome:
+def _join(transport: ZmqTransport, ticket: Ticket, within_s: float, local_experiment: Experiment | None) -> Welcome:
     """Perform the join handshake. An experiment without its backbone features has no hash, and is compared later."""
     try:
-        return join_swarm(transport, ticket, within_s, ours.canonical() if ours and not ours.lacks_features else b"")
+        return join_swarm(
+            transport,
+            ticket,
+            within_s,
+            local_experiment.canonical() if local_experiment and not local_experiment.lacks_features else b"",
+        )
     except NetworkError as error:
-        if ours is not None and "BAD_SPEC" in str(error) and (ours.model.backbone or "backbone" in str(error)):
-            raise NetworkError(f"{error}; your experiment's backbone is {ours.model.backbone or 'none'}") from error
+        if (
+            local_experiment is not None
+            and "BAD_SPEC" in str(error)
+            and (local_experiment.model.backbone or "backbone" in str(error))
+        ):
+            raise NetworkError(
+                f"{error}; your experiment's backbone is {local_experiment.model.backbone or 'none'}"
+            ) from error
         raise
 
 
@@ -438,18 +458,18 @@ def _swarm_experiment(local_experiment: Experiment | None, welcome: Welcome) -> 
     """Return the swarm's experiment, with the local file's [node] section. Raises NetworkError or SpecError."""
     if local_experiment is not None and not welcome.spec:
         return local_experiment
-    swarms = spec.from_canonical(welcome.spec)
+    swarm_experiment = spec.from_canonical(welcome.spec)
     if local_experiment is None:
-        return swarms
-    if local_experiment.model.backbone != swarms.model.backbone:
+        return swarm_experiment
+    if local_experiment.model.backbone != swarm_experiment.model.backbone:
         raise NetworkError(
-            f"could not join: BAD_SPEC, the swarm's backbone is {swarms.model.backbone or 'none'}, and your "
+            f"could not join: BAD_SPEC, the swarm's backbone is {swarm_experiment.model.backbone or 'none'}, and your "
             f"experiment's is {local_experiment.model.backbone or 'none'}; join without a spec to take the swarm's"
         )
-    owned = local_experiment.with_features_of(swarms).owned_by(swarms.owner)
-    if owned.hash != swarms.hash or local_experiment.owner not in ("", swarms.owner):
+    merged_experiment = local_experiment.with_features_of(swarm_experiment).owned_by(swarm_experiment.owner)
+    if merged_experiment.hash != swarm_experiment.hash or local_experiment.owner not in ("", swarm_experiment.owner):
         raise NetworkError(
-            f"could not join: BAD_SPEC, the swarm sent experiment {swarms.hash.hex()} and not the one we brought; "
+            f"could not join: BAD_SPEC, the swarm sent experiment {swarm_experiment.hash.hex()} and not the one we brought; "
             "join without a spec to take it"
         )
-    return owned
+    return merged_experiment
