@@ -123,13 +123,15 @@ def _check_compatible(model: TrainedModel, name: str, recipe: Recipe) -> None:
             )
             suffix = " with other weights" if model_backbone == recipe_backbone else ""
             raise SpecError(
-                f"{name}: the model has {model_backbone}, recipe {recipe.name} is for {recipe_backbone}{suffix}; {advice}"
+                f"{name}: the model has {model_backbone}, recipe {recipe.name} is for {recipe_backbone}{suffix}; "
+                f"{advice}"
             )
         actual = (recipe.shape, len(recipe.classes))
         expected = (model_file.shape, len(model_file.classes))
         if recipe.shape != model_file.shape or (actual != expected and not model.backbone):
             raise SpecError(
-                f"{name}: the model is for {_describe_images(*expected)}, recipe {recipe.name} has {_describe_images(*actual)}; {advice}"
+                f"{name}: the model is for {_describe_images(*expected)}, recipe {recipe.name} has "
+                f"{_describe_images(*actual)}; {advice}"
             )
     if sorted(recipe.classes) != sorted(model.classes):
         raise SpecError(

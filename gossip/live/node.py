@@ -327,9 +327,8 @@ class _TrainingNode:
         # result then has the accuracy that this node last reported to the swarm.
         reported_accuracy = engine.node.membership.status.accuracy
         evaluation = _last_evaluation(trainer, self.stop) if self.has_stopped_stepping else None
-        accuracy, evaluated_count = (
-            (evaluation.accuracy, len(evaluation.predictions)) if evaluation else (max(0.0, reported_accuracy), 0)
-        )
+        accuracy = evaluation.accuracy if evaluation else max(0.0, reported_accuracy)
+        evaluated_count = len(evaluation.predictions) if evaluation else 0
         result = self.loop.result(self.options.name, self._outcome(), accuracy, evaluated_count)
         if evaluation and has_learnt:
             result |= self._class_report(evaluation.predictions)
@@ -365,8 +364,8 @@ class _TrainingNode:
         )
         if parameters is not None and len(class_sums) <= len(peer_keys):
             self.console.say(
-                f"the trained model contradicts the class sums of {len(class_sums)} private members, so the saved one is "
-                "computed from those alone; a member may have sent harmful updates or wrong labels"
+                f"the trained model contradicts the class sums of {len(class_sums)} private members, so the saved one "
+                "is computed from those alone; a member may have sent harmful updates or wrong labels"
             )
         return parameters
 

@@ -133,7 +133,8 @@ class OwnData(InMemoryData):
             example_payload, count = parcel(self.dataset, SUGGESTED_SHARE)
             lines.append(
                 "if members will have different classes, the model gets much better where each shares a little: "
-                f"--share {SUGGESTED_SHARE:.0%} would send {features}{count:,} of yours to all members, {_format_size(example_payload)}"
+                f"--share {SUGGESTED_SHARE:.0%} would send {features}{count:,} of yours to all members, "
+                f"{_format_size(example_payload)}"
             )
         return lines
 

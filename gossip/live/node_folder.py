@@ -455,8 +455,8 @@ def _load_run_experiment(run: RunFolder, from_file: Experiment | None, remedy: s
     if experiment.hash != saved_experiment.hash:
         description = "the experiment given" if from_file else "its spec.toml, which was changed,"
         raise SpecError(
-            f"{run.path}: holds a run of experiment {saved_experiment.hash.hex()}, and {description} is {experiment.hash.hex()}, which "
-            f"differs in {_differences(saved_experiment, experiment)}; {remedy}"
+            f"{run.path}: holds a run of experiment {saved_experiment.hash.hex()}, and {description} is "
+            f"{experiment.hash.hex()}, which differs in {_differences(saved_experiment, experiment)}; {remedy}"
         )
     return experiment
 

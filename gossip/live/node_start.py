@@ -374,7 +374,8 @@ def as_before(options: NodeOptions, previous_run: Past) -> NodeOptions:
     if options.shard not in (None, previous_shard):
         command = f": {options.anew}" if options.anew else ""
         raise SpecError(
-            f"{previous_run.run.path}: this node trains on shard {previous_shard}; --shard {options.shard} needs --fresh{command}"
+            f"{previous_run.run.path}: this node trains on shard {previous_shard}; --shard {options.shard} needs "
+            f"--fresh{command}"
         )
     return replace(
         options,
@@ -469,7 +470,7 @@ def _swarm_experiment(local_experiment: Experiment | None, welcome: Welcome) -> 
     merged_experiment = local_experiment.with_features_of(swarm_experiment).owned_by(swarm_experiment.owner)
     if merged_experiment.hash != swarm_experiment.hash or local_experiment.owner not in ("", swarm_experiment.owner):
         raise NetworkError(
-            f"could not join: BAD_SPEC, the swarm sent experiment {swarm_experiment.hash.hex()} and not the one we brought; "
-            "join without a spec to take it"
+            f"could not join: BAD_SPEC, the swarm sent experiment {swarm_experiment.hash.hex()} and not the one we "
+            "brought; join without a spec to take it"
         )
     return merged_experiment

@@ -57,9 +57,8 @@ def options_for_restart(new_options: NodeOptions, previous_run: Past, notify: Ca
         new_options.reading.group or saved_options.get("group", ""),
     )
     options = replace(options, reading=read_options)
-    new_options = (
-        replace(new_options, own=replace(new_options.own, reading=read_options)) if new_options.own else new_options
-    )
+    if new_options.own:
+        new_options = replace(new_options, own=replace(new_options.own, reading=read_options))
     new_run_command = _command_for_new_run(new_options, options, previous_run)
     member_data = new_options.own
     if member_data is None:
@@ -76,7 +75,8 @@ def options_for_restart(new_options: NodeOptions, previous_run: Past, notify: Ca
         )
     if conflicts := _conflicts(new_options, previous_run, saved_options):
         raise SpecError(
-            f"{previous_run.run.path}: {'; '.join(conflicts)}; that cannot change in a run. For a new one: {new_run_command}"
+            f"{previous_run.run.path}: {'; '.join(conflicts)}; that cannot change in a run. For a new one: "
+            f"{new_run_command}"
         )
     if (
         new_options.budget
@@ -135,7 +135,8 @@ def check_port(
     if options.listen and port not in previous_ports:
         raise NetworkError(f"--listen {options.listen}: port {port} cannot be used; free it, or choose another")
     notify(
-        f"port {port} cannot be used, so this node listens at {actual_port}; once it is free, restart with --listen {requested_endpoint}"
+        f"port {port} cannot be used, so this node listens at {actual_port}; once it is free, restart with --listen "
+        f"{requested_endpoint}"
     )
 
 
@@ -177,7 +178,8 @@ def _previous_data(options: NodeOptions, saved_options: dict[str, Any], notify: 
             f"neither {options.brought} nor its prepared copy is on this machine; name the data: {resume_command}"
         )
     notify(
-        f"trains on the copy of {options.brought} from the last start; to read the data as they are now: {resume_command}"
+        f"trains on the copy of {options.brought} from the last start; to read the data as they are now: "
+        f"{resume_command}"
     )
     return None
 

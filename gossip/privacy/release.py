@@ -61,7 +61,10 @@ class Request:
 
     @cached_property
     def origin(self) -> bytes:
-        """A hash of the data and how they are read. It omits the swarm's classes, which could probe the data."""
+        """A hash of the data and how they are read.
+
+        It does not depend on the swarm's classes, so a swarm cannot choose its classes to learn about the data.
+        """
         fields = self.original.fields if self.original.schema else {}
         features = sorted((title, repr(field)) for title, field in fields.items() if field.role == "feature")
         groups = sorted((item.group, item.label) for item in self.original.items if item.group)
@@ -115,14 +118,15 @@ def make_or_reuse_release(request: Request, notify: Callable[[str], object]) -> 
         if earlier_releases and total.epsilon > (budget.total or 0.0):
             reason = REUSE_ADVICE if reusable_release else NO_REUSE_REASON
             raise DataError(
-                f"{request.path or 'the data'}: epsilon {_compose_releases(earlier_releases).epsilon:g} is spent on these data, or on some "
-                f"that cannot be distinguished from them. {reason}. Another one would bring the total to {total.epsilon:g}; to "
-                f"allow it, add --epsilon {budget.epsilon:g} --total-epsilon {total.epsilon:g}"
+                f"{request.path or 'the data'}: epsilon {_compose_releases(earlier_releases).epsilon:g} is spent on "
+                f"these data, or on some that cannot be distinguished from them. {reason}. Another one would bring the "
+                f"total to {total.epsilon:g}; to allow it, add --epsilon {budget.epsilon:g} --total-epsilon "
+                f"{total.epsilon:g}"
             )
         if equal_by_chance:
             notify(
-                f"rows that also occur in another released table: {equal_by_chance:,}. They count as different individuals; if "
-                "they are the same, the epsilons of both releases add up for them"
+                f"rows that also occur in another released table: {equal_by_chance:,}. They count as different "
+                "individuals; if they are the same, the epsilons of both releases add up for them"
             )
         if request.detected_group and not total.group:
             advice = (

@@ -74,7 +74,8 @@ def with_current_data(
     if new_data.recipe.files == recipe.files:
         return experiment
     say(
-        f"{path} has changed since the experiment was saved, and is used as it is now: {_describe_changes(recipe, new_data.recipe)}"
+        f"{path} has changed since the experiment was saved, and is used as it is now: "
+        f"{_describe_changes(recipe, new_data.recipe)}"
     )
     updated_experiment = from_table(
         tomllib.loads(experiment.to_toml(str(new_data.folder / RECIPE))), source=experiment.name
@@ -119,7 +120,8 @@ def _read_origin(folder: Path) -> Origin | None:
 
 def _describe_changes(old_recipe: Recipe, new_recipe: Recipe) -> str:
     parts = [
-        f"{new_recipe.train_samples + new_recipe.test_samples:,} samples, from {old_recipe.train_samples + old_recipe.test_samples:,}"
+        f"{new_recipe.train_samples + new_recipe.test_samples:,} samples, from "
+        f"{old_recipe.train_samples + old_recipe.test_samples:,}"
     ]
     for verb, recipe, other_recipe in (("added", new_recipe, old_recipe), ("removed", old_recipe, new_recipe)):
         if names := sorted({*recipe.classes} - {*other_recipe.classes}):

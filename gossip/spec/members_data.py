@@ -257,7 +257,8 @@ def first_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
     all_classes = in_order({*source.classes, *extra_classes})
     if len(all_classes) < 2:
         raise SpecError(
-            f"{own.name}: only the class {all_classes[0]}; name those that others will bring: --classes {all_classes[0]},OTHER"
+            f"{own.name}: only the class {all_classes[0]}; name those that others will bring: --classes "
+            f"{all_classes[0]},OTHER"
         )
     if own.budget and not schema:
         check_public_names(source, classes, own.name)
@@ -392,8 +393,8 @@ def _refuse_other_backbone(own: Own, recipe: Recipe) -> None:
     swarm_backbone = recipe.backbone or NONE
     if requested_name != swarm_backbone:
         raise SpecError(
-            f"--backbone {own.backbone}: this swarm's backbone is {swarm_backbone}, not {requested_name}, and all members must have the "
-            "same; leave the option out" + own.remedy
+            f"--backbone {own.backbone}: this swarm's backbone is {swarm_backbone}, not {requested_name}, and all "
+            "members must have the same; leave the option out" + own.remedy
         )
 
 
@@ -449,8 +450,8 @@ def _match_classes(own: Own, labels: Sequence[str], recipe: Recipe) -> Mapping[s
         )
     answers = " ".join(f'--as "{label}={suggestion}"' for label, suggestion in matches.unsure.items() if suggestion)
     raise DataError(
-        f"{own.name}: is your class {label} what this swarm calls {suggestion}? If so, add {answers}; to leave its samples "
-        f'out: --as "{label}="'
+        f"{own.name}: is your class {label} what this swarm calls {suggestion}? If so, add {answers}; to leave its "
+        f'samples out: --as "{label}="'
     )
 
 

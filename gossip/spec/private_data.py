@@ -139,8 +139,8 @@ def check_public_names(source: Source, declared_classes: Sequence[str], name: st
         suspect_titles = list(columns)
     if len(suspect_titles) > 1:
         raise DataError(
-            f"{name}: the column names would be public, but {', '.join(suspect_titles[:5])} look like a row's values; begin "
-            "the table with a line of other names"
+            f"{name}: the column names would be public, but {', '.join(suspect_titles[:5])} look like a row's values; "
+            "begin the table with a line of other names"
         )
     rare_classes = [
         label
@@ -149,8 +149,9 @@ def check_public_names(source: Source, declared_classes: Sequence[str], name: st
     ]
     if rare_classes:
         raise DataError(
-            f"{name}: class names are public, and these have fewer than {PUBLIC_NAME_ROWS_MIN} samples: {', '.join(rare_classes[:20])}; "
-            "correct or remove those samples, or declare the names with gossip node --classes"
+            f"{name}: class names are public, and these have fewer than {PUBLIC_NAME_ROWS_MIN} samples: "
+            f"{', '.join(rare_classes[:20])}; correct or remove those samples, or declare the names with gossip node "
+            "--classes"
         )
 
 
