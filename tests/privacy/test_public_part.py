@@ -66,7 +66,7 @@ def test_joining_member_is_told_what_is_public() -> None:
 
 
 @pytest.mark.parametrize(
-    ("labels", "odd_label", "declared"),
+    ("labels", "rare_label", "declared"),
     [(["ill", "well"], "Rabies", ("ill", "rabies", "well")), (["0.0", "1.0"], "NA", ("0", "1"))],
 )
 def test_declared_class_names_are_published(labels: list[str], rare_label: str, declared: tuple[str, ...]) -> None:
