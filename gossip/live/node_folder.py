@@ -140,7 +140,7 @@ class Home:
 
     lock: RunLock | None = None  # None: no folder is chosen yet
     past: Past | None = None
-    created_folder: Path | None = None  # the folder, if we have created it
+    made: Path | None = None  # the folder, if we have created it
     running: Path | None = None  # the folder of another process that trains the same experiment
     skipped_run_notice: str = ""  # tells the user why an unfinished run of this name or swarm is not resumed
 
@@ -151,16 +151,14 @@ class Home:
 
     def leave(self) -> None:
         """Unlock the folder, and remove it if it was created for a run that never started."""
-        is_unused = self.created_folder is not None and [file.name for file in self.created_folder.glob("*")] == [
-            RunLock.NAME
-        ]
-        if self.created_folder and is_unused:
-            (self.created_folder / RunLock.NAME).unlink()
+        is_unused = self.made is not None and [file.name for file in self.made.glob("*")] == [RunLock.NAME]
+        if self.made and is_unused:
+            (self.made / RunLock.NAME).unlink()
         if self.lock is not None:
             self.lock.release()
-        if self.created_folder and is_unused:  # only now, since Windows keeps a deleted file until it is closed
+        if self.made and is_unused:  # only now, since Windows keeps a deleted file until it is closed
             with contextlib.suppress(OSError):  # another process has taken the folder
-                self.created_folder.rmdir()
+                self.made.rmdir()
 
 
 def find_home(
@@ -348,7 +346,7 @@ def _claim_folder(
     except OSError as error:
         raise SpecError(f"{path}: cannot make the run's folder ({cause(error)}); choose another") from error
     run = RunFolder(path)
-    folder_claim = Home(_lock_folder(path), created_folder=created_folder)
+    folder_claim = Home(_lock_folder(path), made=created_folder)
     try:
         run.clear_if_half_made()
         if (path / "run.json").exists():
