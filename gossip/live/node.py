@@ -1,4 +1,4 @@
-"""Runs one node that trains an experiment, from start to end: keys, links, data, trainer, and the files it leaves."""
+"""Runs one training node from start to end: sets up its keys, links, data and trainer, and saves its results."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from gossip.errors import GossipError, SpecError
 from gossip.history import COMPLETED
 from gossip.live.checkpointing import Checkpointing
 from gossip.live.main_loop import MainLoop
-from gossip.live.node_data import ChunkedData, GivenData, OwnData, PrivateData, WholeData, open_data
+from gossip.live.node_data import ChunkedData, InMemoryData, OwnData, PeerSharedData, PrivateData, open_data
 from gossip.live.node_folder import NewKeys, find_home
 from gossip.live.node_start import (
     LiveNode,
@@ -30,7 +30,13 @@ from gossip.live.node_start import (
     shard_for,
     to_remember,
 )
-from gossip.live.restart import check_port, note_on_form, own_to_remember, restarted, with_brought
+from gossip.live.restart import (
+    check_port,
+    data_options_to_save,
+    options_for_restart,
+    unsupported_data_notice,
+    with_local_data,
+)
 from gossip.live.stop_signals import StopButton, on_standard_input
 from gossip.models.interface import Evaluation
 from gossip.models.model import Model
@@ -57,110 +63,131 @@ from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
 
 LAST_EVALUATION_S = 0.5  # a node that was told to stop evaluates its model for this long at most
-STEP_PATIENCE_S = 1.0  # and waits this long for the current training step: a large batch must not delay Ctrl-C
+STEP_TIMEOUT_S = 1.0  # and waits this long for the current training step: a large batch must not delay Ctrl-C
 
 
 def run_node(experiment: Experiment | None, options: NodeOptions, console: Console) -> dict[str, Any]:
-    """Run a node to the end of its run and return its result. Raises GossipError, one line.
+    """Run a node until it leaves its swarm. It restarts by itself if the owner rolls the run back.
 
-    experiment: None for the swarm's own, with a ticket, or that of the run to resume.
+    Args:
+        experiment: What to train. None takes the experiment of the ticket's swarm, or of the run to resume.
+        options: The node's command-line options.
+        console: Receives messages and events for the user.
+
+    Returns:
+        The node's result, as --json prints it.
+
+    Raises:
+        GossipError: If the node cannot start, or its run fails.
     """
-    while isinstance(result := _run_once(experiment, options, console), Path):
+    result = _run_once(experiment, options, console)
+    while isinstance(result, Path):
         console.say(f"{ROLLED_BACK}: this node starts again from its checkpoints")
         options = replace(
             options,
             run_dir=result,
-            listen="",  # at the same port as before: the others start again too, and know that one
+            listen="",  # keep the previous port, which the restarting peers know
             ticket=options.ticket if options.secret_file else "",
             fresh=False,
-            budget=None,  # as remembered: --total-epsilon would make another release
+            budget=None,  # use the saved budget, since --total-epsilon would make another release
             waits_for_others=False,
             on_home=lambda run: None,
         )
+        result = _run_once(experiment, options, console)
     return result
 
 
 def _run_once(experiment: Experiment | None, options: NodeOptions, console: Console) -> dict[str, Any] | Path:
-    """The node's result; or its run folder, where the owner has rolled the swarm back and it has to start again."""
+    """Run the node and return its result, or its run folder if it must restart after a rollback."""
     secret, ticket = invitation(options, begins=experiment is not None or options.own is not None)
     with contextlib.ExitStack() as stack:
         stop = stack.enter_context(StopButton())
-        home = find_home(options, experiment, ticket, secret)
-        stack.callback(home.leave)
-        past, notify = home.past, partial(_notify, options, console)
-        if home.passed_over:
-            notify(home.passed_over)
-        new: NewKeys | None = None
-        if past is not None:
-            experiment, options, keys = past.experiment, restarted(options, past, notify), past.keys
-            console.say(past.story())
+        folder_claim = find_home(options, experiment, ticket, secret)
+        stack.callback(folder_claim.leave)
+        previous_run = folder_claim.past
+        notify = partial(_notify, options, console)
+        if folder_claim.skipped_run_notice:
+            notify(folder_claim.skipped_run_notice)
+        new_keys: NewKeys | None = None
+        if previous_run is not None:
+            experiment = previous_run.experiment
+            options = options_for_restart(options, previous_run, notify)
+            keys = previous_run.keys
+            console.say(previous_run.story())
         elif secret is not None and ticket is None:
             keys = secret.first_node
         else:
             options = replace(options, swarm_key=options.swarm_key or token_bytes(32))
-            new = NewKeys(options, ticket.swarm_id if ticket else swarm_id(options.swarm_key))
-            stack.callback(new.release)
-            keys = new.pair
-        machine = machine_of(options, experiment, joins=past is None and ticket is not None)
-        if home.running is not None and ticket is None:
-            _warn_of_second_swarm(home.running, console, has_secret=secret is not None)
+            new_keys = NewKeys(options, ticket.swarm_id if ticket else swarm_id(options.swarm_key))
+            stack.callback(new_keys.release)
+            keys = new_keys.pair
+        machine = machine_of(options, experiment, joins=previous_run is None and ticket is not None)
+        if folder_claim.running is not None and ticket is None:
+            _warn_of_second_swarm(folder_claim.running, console, has_secret=secret is not None)
 
         if options.own is not None:
             check_before_joining(replace(options.own, budget=options.budget, say=notify))
 
-        live = stack.enter_context(LiveNode(keys, options, machine, past))
-        if past is not None:
-            check_port(machine.endpoint, live.transport.endpoint, past, options, notify)
+        live_node = stack.enter_context(LiveNode(keys, options, machine, previous_run))
+        if previous_run is not None:
+            check_port(machine.endpoint, live_node.transport.endpoint, previous_run, options, notify)
         if options.follow:
-            live.transport.watch(standard_input().fileno(), lambda: on_standard_input(stop))
+            live_node.transport.watch(standard_input().fileno(), lambda: on_standard_input(stop))
             if options.run_dir is not None:
-                stack.enter_context(EarlyTraffic(options.run_dir).reporting(lambda: _line_bytes(live.ledger).values()))
-        elif missing := missing_guards():
-            console.say(missing)
-        if past is None and secret is not None and ticket is not None:
+                stack.enter_context(
+                    EarlyTraffic(options.run_dir).reporting(lambda: _traffic_bytes(live_node.ledger).values())
+                )
+        elif guard_warning := missing_guards():
+            console.say(guard_warning)
+        if previous_run is None and secret is not None and ticket is not None:
             console.say(f"waits for the first node at {options.ticket}")
-        live.enter(experiment, ticket, secret, say=notify)
-        if live.entry.experiment.recipe.is_own:
-            options = with_brought(options, machine.data_dir)
-        data = open_data(live.entry.experiment, live.transport, live.entry.seeds, options.own, options.share)
+        live_node.enter(experiment, ticket, secret, say=notify)
+        if live_node.entry.experiment.recipe.is_own:
+            options = with_local_data(options, machine.data_dir)
+        data = open_data(
+            live_node.entry.experiment, live_node.transport, live_node.entry.seeds, options.own, options.share
+        )
         if options.budget and not isinstance(data, PrivateData):
             raise SpecError("--epsilon: the synthetic samples are not here; start again with DATA")
-        if isinstance(data, OwnData | GivenData):
-            for line in data.story(begins=past is None and ticket is None):
-                (notify if isinstance(data, PrivateData) else console.say)(line)
-            if (train := live.entry.experiment.train).early_stop_after:
+        if isinstance(data, OwnData | PeerSharedData):
+            show_line = notify if isinstance(data, PrivateData) else console.say
+            for line in data.summary_lines(is_founder=previous_run is None and ticket is None):
+                show_line(line)
+            train = live_node.entry.experiment.train
+            if train.early_stop_after:
+                time_limit = f", and after {train.time} at the latest" if train.time else ""
                 console.say(
                     f"others have at least {train.early_stop_after} of training to join; after that the run ends when "
-                    "the common model stops improving" + f", and after {train.time} at the latest" * bool(train.time)
+                    f"the common model stops improving{time_limit}"
                 )
         if isinstance(data, OwnData):
-            if past is not None and (note := note_on_form(options, data.prepared)):
+            if previous_run is not None and (note := unsupported_data_notice(options, data.prepared)):
                 notify(note)
             machine = machine.settled(data_dir=str(data.prepared.folder))
             options = replace(options, data_dir=machine.data_dir)
-        shard = shard_for(live.entry.experiment, options, keys.public)  # one that does not exist leaves no run folder
+        shard = shard_for(live_node.entry.experiment, options, keys.public)  # validate before creating the run folder
 
-        live.open_folder(on_created=home.move_in)
-        run = live.folder
-        if new is not None:
-            new.keep_for(run)
-        if past is None and not options.follow:  # a launcher keeps its nodes' folders in its own
+        live_node.open_folder(on_created=folder_claim.move_in)
+        run = live_node.folder
+        if new_keys is not None:
+            new_keys.keep_for(run)
+        if previous_run is None and not options.follow:  # a launcher keeps its nodes' folders inside its own run folder
             console.say(f"begins in {run.path}")
         stack.enter_context(PidFile(run.path))
         options.on_home(run.path)
         options = replace(options, name=options.name or "node")
-        run.note(node=to_remember(options, machine, live.transport.endpoint), data_dir=machine.data_folder)
-        if isinstance(data, OwnData) and (options.own or past is None):
-            run.note(own=own_to_remember(options, data.prepared))
+        run.note(node=to_remember(options, machine, live_node.transport.endpoint), data_dir=machine.data_folder)
+        if isinstance(data, OwnData) and (options.own or previous_run is None):
+            run.note(own=data_options_to_save(options, data.prepared))
         cores = stack.enter_context(Cores(machine.threads))
-        live.open_log(options.name, console, shard=shard, pid=os.getpid())
+        live_node.open_log(options.name, console, shard=shard, pid=os.getpid())
 
-        node = _TrainingNode(live, options, data, console, stop, cores)
-        with contextlib.closing(live.transport):  # sends the last messages before the slow work on the result
+        node = _TrainingNode(live_node, options, data, console, stop, cores)
+        with contextlib.closing(live_node.transport):  # sends the last messages before the slow work on the result
             node.run(shard)
             if node.loop.engine.finished == ROLLED_BACK:
                 core = node.loop.engine.node
-                live.addresses.write_now(core)  # it holds the command, by which checkpoints are chosen
+                live_node.addresses.write_now(core)  # saves the rollback command, which selects the checkpoint
                 node.checkpointing.go_back(core.commands.all)
                 return run.path
         result = node.result() | (account_in(data.real.folder).as_json() if isinstance(data, OwnData) else {})
@@ -174,39 +201,40 @@ def _notify(options: NodeOptions, console: Console, line: str) -> None:
     options.on_notice(line)
 
 
-def _line_bytes(ledger: Ledger) -> dict[str, int]:
-    """Bytes since this process began, downloads included. The core's own counts continue across restarts."""
+def _traffic_bytes(ledger: Ledger) -> dict[str, int]:
+    """Return this process's network traffic, including downloads. The core's own counters also span restarts."""
     received = ledger.metered_bytes("received") + DOWNLOADED.total()
     return {"line_sent": ledger.metered_bytes("sent"), "line_received": received}
 
 
-def _warn_of_second_swarm(running: Path, console: Console, *, has_secret: bool) -> None:
-    """Another process trains the same experiment in the folder `running`. A secret has only one swarm: SpecError."""
+def _warn_of_second_swarm(active_folder: Path, console: Console, *, has_secret: bool) -> None:
+    """Warn that another process trains the same experiment. With --secret, which allows one swarm, raise SpecError."""
     if has_secret:
-        raise SpecError(f"{running}: this secret's first node runs there; add others with --join")
+        raise SpecError(f"{active_folder}: this secret's first node runs there; add others with --join")
     console.say(
-        f"{running} trains this experiment already; this node begins a swarm of its own. To add it to that one "
-        f"instead: gossip node --join TICKET, which gossip ticket {shell.quote(running)} prints"
+        f"{active_folder} trains this experiment already; this node begins a swarm of its own. To add it to that one "
+        f"instead: gossip node --join TICKET, which gossip ticket {shell.quote(active_folder)} prints"
     )
 
 
 @dataclass
 class _TrainingNode:
-    """A node that has joined or founded its swarm, and trains the swarm's experiment with our own trainer."""
+    """A node that has joined or founded its swarm, and trains the swarm's experiment with the built-in trainer."""
 
     live: LiveNode
     options: NodeOptions
-    data: WholeData | ChunkedData
+    data: InMemoryData | ChunkedData
     console: Console
     stop: StopButton
     cores: Cores
 
     def run(self, shard: int) -> None:
         """Prepare, train on this shard, and return once the node has left the swarm."""
-        entry, transport = self.live.entry, self.live.transport
+        entry = self.live.entry
+        transport = self.live.transport
         self.model, self.trainer = self._prepare(shard)
         self.checkpointing = Checkpointing(self.live, self.options.name, self.trainer, self.model, shard)
-        resumed = self.checkpointing.restore() if entry.was_here else None
+        restored_state = self.checkpointing.restore() if entry.was_here else None
         self.loop = MainLoop(
             self.live,
             self.trainer,
@@ -217,25 +245,28 @@ class _TrainingNode:
             shared=self.data.shared,
             is_private=isinstance(self.data, PrivateData),
             waits_for_others=self.options.waits_for_others,
-            resumed=resumed,
+            resumed=restored_state,
         )
         self.stop.arm(transport.wake)
         if self.options.follow:
             transport.watch(standard_input().fileno(), self._on_standard_input)
-        own = [(transport.address, transport.key)] if transport.address else []
-        # Only now: a node that joins with this ticket must get an answer.
-        self.console.on_ticket(entry.ticket([*own, *entry.seeds]).text())
-        if not entry.seeds and not self.options.open_port and (note := ticket_note([transport.address])):
-            _notify(self.options, self.console, note)
+        local_endpoints = [(transport.address, transport.key)] if transport.address else []
+        # The ticket is published this late so that a node that joins with it gets an answer.
+        self.console.on_ticket(entry.ticket([*local_endpoints, *entry.seeds]).text())
+        if not entry.seeds and not self.options.open_port:
+            note = ticket_note([transport.address])
+            if note:
+                _notify(self.options, self.console, note)
         try:
-            self.loop.run(self._each_round)
+            self.loop.run(self._on_loop_iteration)
         finally:
-            patience_s = STEP_PATIENCE_S if self.stop.reason is not None else None
-            self.has_stopped_stepping = self.loop.workers.close(patience_s)
+            timeout_s = STEP_TIMEOUT_S if self.stop.reason is not None else None
+            self.has_stopped_stepping = self.loop.workers.close(timeout_s)
 
     def _prepare(self, shard: int) -> tuple[Model, Trainer]:
         """Compile the kernels, and build the model and its trainer."""
-        experiment, dataset = self.live.entry.experiment, self.data.dataset
+        experiment = self.live.entry.experiment
+        dataset = self.data.dataset
         warm_up(self.console.on_warm_up)
         model = model_of(experiment, self.cores.most())
         order_seed = int.from_bytes(self.live.transport.key[:4], "big")
@@ -262,11 +293,11 @@ class _TrainingNode:
             fields = fields | {"classes": [classes[label] for label in fields["labels"] if label < len(classes)]}
         if name == "status":  # for gossip volunteer, which pauses when the connection is congested
             queue_s = self.loop.engine.node.pacing.windows.queues.ours_s(time.perf_counter())
-            fields = fields | _line_bytes(self.live.ledger) | {"queue_s": round(queue_s, 3)}
+            fields = fields | _traffic_bytes(self.live.ledger) | {"queue_s": round(queue_s, 3)}
         self.live.observe(name, fields)
 
-    def _each_round(self) -> None:
-        """What the main loop does in each round for our own trainer."""
+    def _on_loop_iteration(self) -> None:
+        """Handle stop requests, pending reports and the thread count, once per iteration of the main loop."""
         if self.stop.reason is not None:
             self.loop.engine.handle(ev.StopRequested(self.stop.reason))
         self.checkpointing.say()
@@ -278,80 +309,93 @@ class _TrainingNode:
             self.live.observe("finding", self.trainer.health.findings.get().told())
 
     def _on_standard_input(self) -> None:
-        """Whatever a launcher writes means that all of its nodes are ready to train."""
+        """Read from the launcher's pipe. Any input means that all of its nodes are ready to train."""
         if on_standard_input(self.stop):
             self.loop.engine.handle(ev.AllAreReady())
 
-    # -- The end -------------------------------------------------------------------------------------
+    # -- Results -------------------------------------------------------------------------------------
 
     def result(self) -> dict[str, Any]:
         """Save the last checkpoint and the model, evaluate on all held-out samples, and return the node's result."""
-        engine, trainer = self.loop.engine, self.trainer
+        engine = self.loop.engine
+        trainer = self.trainer
         has_state = engine.node.life.has_state
         has_learnt = trainer.steps > 0 or engine.node.life.holds_the_swarms
         if has_learnt and not self.loop.workers.has_diverged:
             self.checkpointing.save_last(engine.notes(), self._why_not_saved())
-        # If a step is still running x is between two steps: good enough to save, but not to evaluate. The accuracy is
-        # then the last one that we told the swarm.
-        told = engine.node.membership.status.accuracy
-        last = _last_evaluation(trainer, self.stop) if self.has_stopped_stepping else None
-        accuracy, looked_at = (last.accuracy, len(last.predictions)) if last else (max(0.0, told), 0)
-        result = self.loop.result(self.options.name, self._outcome(), accuracy, looked_at)
-        if last and has_learnt:
-            result |= self._class_report(last.predictions)
+        # While a step is running, the parameters are partly updated: they can be saved, but not evaluated. The
+        # result then has the accuracy that this node last reported to the swarm.
+        reported_accuracy = engine.node.membership.status.accuracy
+        evaluation = _last_evaluation(trainer, self.stop) if self.has_stopped_stepping else None
+        accuracy = evaluation.accuracy if evaluation else max(0.0, reported_accuracy)
+        evaluated_count = len(evaluation.predictions) if evaluation else 0
+        result = self.loop.result(self.options.name, self._outcome(), accuracy, evaluated_count)
+        if evaluation and has_learnt:
+            result |= self._class_report(evaluation.predictions)
         if (recipe := self.live.entry.experiment.recipe).is_own:
-            own = set(self.data.dataset.test_labels.tolist()) if has_learnt else set()
-            result |= with_own_data(engine.node.scores, recipe.classes, accuracy, own)
-        is_good = has_learnt and trainer.store.is_finite() and (self.has_stopped_stepping or has_state)
-        from_sums = self._head_from_sums() if is_good and last else None
-        x = trainer.x if from_sums is None else from_sums
+            local_classes = set(self.data.dataset.test_labels.tolist()) if has_learnt else set()
+            result |= with_own_data(engine.node.scores, recipe.classes, accuracy, local_classes)
+        has_usable_model = has_learnt and trainer.store.is_finite() and (self.has_stopped_stepping or has_state)
+        computed_head = self._head_from_sums() if has_usable_model and evaluation else None
+        parameters = trainer.x if computed_head is None else computed_head
         if isinstance(self.data, PrivateData):
             result |= self.data.guarantee.as_json()
-        if is_good and last and (from_sums is not None or isinstance(self.data, PrivateData)):
-            result |= self._on_real_samples(x, is_trained=from_sums is None)
-        result = self._save_result(result, x if is_good else None)
+        if has_usable_model and evaluation and (computed_head is not None or isinstance(self.data, PrivateData)):
+            result |= self._evaluate_on_real_samples(parameters, is_trained=computed_head is None)
+        result = self._save_result(result, parameters if has_usable_model else None)
         if result["outcome"] in COMPLETED:
-            if has_learnt and "epsilon" not in result and from_sums is None:
-                self._judge_length(result)
+            if has_learnt and "epsilon" not in result and computed_head is None:
+                self._warn_if_run_too_short(result)
             self.checkpointing.forget_older()
         # Before the last backup, so that the result need not wait for it.
-        self.live.observe("finished", result | _line_bytes(self.live.ledger))
+        self.live.observe("finished", result | _traffic_bytes(self.live.ledger))
         self.checkpointing.back_up_last(lambda: self.stop.pressed_at)
         return result | {"run": str(self.live.folder.path)}
 
     def _head_from_sums(self) -> NDArray[np.float32] | None:
+        """Return a classifier head computed from private members' class sums, or None to keep the trained head."""
         core = self.loop.engine.node
-        members, banned = core.membership.members, core.membership.banned
-        others = [member.key for member in members.values() if member.status.step and member.key not in banned]
-        parcels = core.shared.class_sums(others)
-        x = head_from_sums(self.model, self.live.entry.experiment.recipe, self.trainer.x, parcels, 1 + len(others))
-        if x is not None and len(parcels) <= len(others):
+        members = core.membership.members
+        banned = core.membership.banned
+        peer_keys = [member.key for member in members.values() if member.status.step and member.key not in banned]
+        class_sums = core.shared.class_sums(peer_keys)
+        parameters = head_from_sums(
+            self.model, self.live.entry.experiment.recipe, self.trainer.x, class_sums, 1 + len(peer_keys)
+        )
+        if parameters is not None and len(class_sums) <= len(peer_keys):
             self.console.say(
-                f"the trained model contradicts the class sums of {len(parcels)} private members, so the saved one is "
-                "computed from those alone; a member may have sent harmful updates or wrong labels"
+                f"the trained model contradicts the class sums of {len(class_sums)} private members, so the saved one "
+                "is computed from those alone; a member may have sent harmful updates or wrong labels"
             )
-        return x
+        return parameters
 
-    def _on_real_samples(self, x: NDArray[np.float32], *, is_trained: bool) -> dict[str, Any]:
-        """The result's accuracies, measured after all links are closed. is_trained: other members have tested x too."""
-        real = self.data.guarantee.held_out() if isinstance(self.data, PrivateData) else self.data.dataset
-        found = self.model.evaluate(x, real.test_images, real.test_labels)
+    def _evaluate_on_real_samples(self, parameters: NDArray[np.float32], *, is_trained: bool) -> dict[str, Any]:
+        """Evaluate the final parameters on real held-out samples, after all links are closed.
+
+        `is_trained` means that they are the trained parameters, so that the peers' evaluations apply to them too.
+        """
+        dataset = self.data.guarantee.held_out() if isinstance(self.data, PrivateData) else self.data.dataset
+        evaluation = self.model.evaluate(parameters, dataset.test_images, dataset.test_labels)
         classes = self.live.entry.experiment.recipe.classes
-        by_name = counts_of(real.test_labels, found.predictions, classes)
-        counts = {label: by_name[name] for label, name in enumerate(classes) if by_name[name][1]}
-        own = over_everybodys(counts, classes, found.accuracy)
-        with_others = with_own_data(self.loop.engine.node.scores, classes, found.accuracy, counts, counts)
-        return own | with_others if is_trained else with_others | own | {"from_class_sums": True}
+        counts_by_name = counts_of(dataset.test_labels, evaluation.predictions, classes)
+        counts = {label: counts_by_name[name] for label, name in enumerate(classes) if counts_by_name[name][1]}
+        local_metrics = over_everybodys(counts, classes, evaluation.accuracy)
+        swarm_metrics = with_own_data(self.loop.engine.node.scores, classes, evaluation.accuracy, counts, counts)
+        if is_trained:
+            return local_metrics | swarm_metrics
+        return swarm_metrics | local_metrics | {"from_class_sums": True}
 
     def _class_report(self, predictions: NDArray[np.uint16]) -> dict[str, Any]:
-        """predictions: uint16[n], for the first n held-out samples."""
-        recipe, labels = self.live.entry.experiment.recipe, self.data.dataset.test_labels[: len(predictions)]
+        """Return per-class results, given the predictions (uint16[n]) for the first n held-out samples."""
+        recipe = self.live.entry.experiment.recipe
+        labels = self.data.dataset.test_labels[: len(predictions)]
         counts = counts_of(labels, predictions, recipe.classes)
-        are_all = not recipe.is_own and len(labels) >= recipe.test_samples  # else other samples may have other classes
-        return class_report({name: count for name, count in counts.items() if are_all or count[1]})
+        # A class without samples is listed only if the whole test set was evaluated.
+        is_full_test_set = not recipe.is_own and len(labels) >= recipe.test_samples
+        return class_report({name: count for name, count in counts.items() if is_full_test_set or count[1]})
 
-    def _judge_length(self, result: dict[str, Any]) -> None:
-        """Say so if the run was too short. The others' steps count too: a latecomer has their model."""
+    def _warn_if_run_too_short(self, result: dict[str, Any]) -> None:
+        """Warn if the run was too short. The peers' steps count too, because a late joiner starts from their model."""
         members = self.loop.engine.node.membership.members.values()
         steps = max([self.trainer.steps, *(member.status.step for member in members)])
         target = self.live.entry.experiment.train.target_accuracy
@@ -369,15 +413,15 @@ class _TrainingNode:
         return result
 
     def _why_not_saved(self) -> str:
-        """Why there can be no last checkpoint, or ""."""
+        """Return the reason why the final checkpoint cannot be saved, or "" if it can."""
         if not self.loop.engine.node.life.has_state:
-            return "the swarm's state has not come whole, and ours is on the disk"
+            return "the swarm's model has not fully arrived, and this node's model is already saved"
         if not self.has_stopped_stepping:
-            return "a step is still in hand"
-        return "the disk is still busy with the one before" if self.loop.workers.is_still_saving else ""
+            return "a training step is still running"
+        return "the previous checkpoint is still being written" if self.loop.workers.is_still_saving else ""
 
     def _outcome(self) -> str:
-        """finished: at the end of the swarm's run. left: earlier, in order. failed: its model diverged."""
+        """Return "finished" if the run ended, "left" if this node stopped earlier, or "failed" if it diverged."""
         if self.loop.workers.has_diverged:
             return "failed"
         engine = self.loop.engine
@@ -386,11 +430,11 @@ class _TrainingNode:
 
 
 def _last_evaluation(trainer: Trainer, stop: StopButton) -> Evaluation | None:
-    """On all held-out samples, or after a request to stop those that LAST_EVALUATION_S allows."""
-    began = time.perf_counter()
+    """Evaluate on all held-out samples. After a stop request, evaluate only for LAST_EVALUATION_S."""
+    started_at = time.perf_counter()
     parts = []
     for part in trainer.evaluate_in_slices():
         parts.append(part)
-        if stop.reason is not None and time.perf_counter() > began + LAST_EVALUATION_S:
+        if stop.reason is not None and time.perf_counter() > started_at + LAST_EVALUATION_S:
             break
     return Evaluation.of_all(parts) if parts else None

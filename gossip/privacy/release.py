@@ -1,12 +1,12 @@
-"""Makes the release of a member's data, or finds the one that was made before. Only this leads from real samples to
-what a private member sends.
+"""Accounts for the privacy budget: reuses an earlier release of a member's data, or allows and records a new one.
+
+A release is a set of differentially private synthetic samples, made by synthesis.py. This module is the only path from
+real samples to anything that a private member sends.
 """
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
-import math
 import sys
 import time
 from collections import Counter
@@ -16,26 +16,21 @@ from functools import cached_property
 from typing import NamedTuple
 
 import msgspec
-import numpy as np
 
-from gossip.data.sources.features import of_new_rows
-from gossip.data.sources.groups import is_held_out
 from gossip.data.sources.preparing import HELD_OUT
-from gossip.data.sources.scaling import Column, scaled
 from gossip.data.sources.schema import ReadOptions
-from gossip.data.sources.source import Pixels, Selection, Source
+from gossip.data.sources.source import Source
 from gossip.errors import DataError
 from gossip.privacy import class_sums, ledger, rows
-from gossip.privacy.columns import private_columns
 from gossip.privacy.gaussian import Budget, Mechanism
 from gossip.privacy.ledger import Release
+from gossip.privacy.synthesis import one_per_group, synthesize
 
-COLUMNS_SHARE = 0.2
-WARNED_FROM, WARNING_S = 5.0, 10  # points of accuracy; the time to think again, at a terminal
-WARNED_LOSS_SHARE = 0.25  # of the rows; more unread ones suggest a mistake in the schema
-FEATURES_MAX, COVARIANCES_MAX = 1_024, 30_000_000  # of a table; the latter is classes times features squared
-REUSABLE = "To use that release again, leave out --total-epsilon"
-NOT_REUSABLE = (
+ACCURACY_LOSS_WARNING = 5.0  # warn if a release is expected to cost this many accuracy points
+CANCEL_WINDOW_S = 10  # how long a user at a terminal has to cancel after a warning
+UNREADABLE_SHARE_WARNING = 0.25  # a larger share of unreadable rows suggests a mistake in the schema
+REUSE_ADVICE = "To use that release again, leave out --total-epsilon"
+NO_REUSE_REASON = (
     "That release cannot be used again, since the samples, their classes, the schema, the swarm's columns, the "
     "backbone or the budget differ"
 )
@@ -52,38 +47,41 @@ class Request:
     options: ReadOptions
     original: Source  # the data as they were opened, with all their labels
     same_as: Mapping[str, str]  # the class for each of those labels, "" for none
-    begins: bool  # whether this member begins the swarm, and so releases a table's ranges and words too
+    is_founder: bool  # whether this member begins the swarm, and so releases a table's ranges and categories
 
     @property
     def group(self) -> str:
         """The column whose groups are to be protected as a whole, or ""."""
-        return self.any_group if self.options.has_explicit_group else ""
+        return self.detected_group if self.options.has_explicit_group else ""
 
     @property
-    def any_group(self) -> str:
+    def detected_group(self) -> str:
         """The group column, also if it was only guessed."""
         return self.source.schema.column_with("group") if self.source.schema else ""
 
     @cached_property
     def origin(self) -> bytes:
-        """A hash of the data and how they are read. The swarm's classes do not affect it, so they cannot probe it."""
+        """A hash of the data and how they are read.
+
+        It does not depend on the swarm's classes, so a swarm cannot choose its classes to learn about the data.
+        """
         fields = self.original.fields if self.original.schema else {}
         features = sorted((title, repr(field)) for title, field in fields.items() if field.role == "feature")
         groups = sorted((item.group, item.label) for item in self.original.items if item.group)
         backbone = self.source.photos.backbone_sha256 if self.source.photos else ""
-        parts = ledger.fingerprint_of(self.original, "").whole, features, groups, self.group, backbone
+        parts = ledger.compute_fingerprint(self.original, "").whole, features, groups, self.group, backbone
         return hashlib.sha256(ascii(parts).encode()).digest()
 
 
-class Total(NamedTuple):
-    """The guarantee of all releases of some data together. It is for each `group`, or with "" for each sample."""
+class TotalGuarantee(NamedTuple):
+    """The combined guarantee of all releases of a data set: per value of the column `group`, or per sample if ""."""
 
     epsilon: float
     delta: float
     group: str
 
 
-def released(request: Request, say: Callable[[str], object]) -> tuple[Release, Total]:
+def make_or_reuse_release(request: Request, notify: Callable[[str], object]) -> tuple[Release, TotalGuarantee]:
     """Make and record a release, or find the one that was made of the same data.
 
     With --total-epsilon the release is always new. Otherwise, comparing two models would show whether the data changed.
@@ -92,55 +90,64 @@ def released(request: Request, say: Callable[[str], object]) -> tuple[Release, T
         request: What to release.
         say: Receives notes and warnings for the user.
 
+    Returns:
+        The release, and the combined guarantee of all releases of these data.
+
     Raises:
         DataError: If the budget is spent or cannot be recorded, or the table cannot be released.
     """
     budget = request.budget
-    data = ledger.fingerprint_of(request.source, request.path)
+    fingerprint = ledger.compute_fingerprint(request.source, request.path)
     with ledger.locked():
-        earlier: list[Release] = []
+        earlier_releases: list[Release] = []
         equal_by_chance = 0
         for release in ledger.releases():
-            has_same_groups = (request.group or release.group) and data.groups & release.data.groups
-            if has_same_groups or data.overlaps(release.data):
-                earlier.append(release)
+            has_same_groups = (request.group or release.group) and fingerprint.groups & release.data.groups
+            if has_same_groups or fingerprint.overlaps(release.data):
+                earlier_releases.append(release)
             else:
-                equal_by_chance += data.equal_samples(release.data)
-        reusable = next((release for release in earlier if _is_reusable(release, request, data)), None)
-        if reusable and budget.total is None:
-            say("these data were released before; that release is used again, which spends nothing")
-            _warn_of_new_classes(reusable, request, say)
-            return reusable, _total(earlier)
-        total = _total([*earlier, request])
-        if earlier and total.epsilon > (budget.total or 0.0):
-            reason = REUSABLE if reusable else NOT_REUSABLE
+                equal_by_chance += fingerprint.equal_samples(release.data)
+        reusable_release = next(
+            (release for release in earlier_releases if _is_reusable(release, request, fingerprint)), None
+        )
+        if reusable_release and budget.total is None:
+            notify("these data were released before; that release is used again, which spends nothing")
+            _warn_of_new_classes(reusable_release, request, notify)
+            return reusable_release, _compose_releases(earlier_releases)
+        total = _compose_releases([*earlier_releases, request])
+        if earlier_releases and total.epsilon > (budget.total or 0.0):
+            reason = REUSE_ADVICE if reusable_release else NO_REUSE_REASON
             raise DataError(
-                f"{request.path or 'the data'}: epsilon {_total(earlier).epsilon:g} is spent on these data, or on some "
-                f"that cannot be told from them. {reason}. Another one would bring the total to {total.epsilon:g}; to "
-                f"allow it, add --epsilon {budget.epsilon:g} --total-epsilon {total.epsilon:g}"
+                f"{request.path or 'the data'}: epsilon {_compose_releases(earlier_releases).epsilon:g} is spent on "
+                f"these data, or on some that cannot be distinguished from them. {reason}. Another one would bring the "
+                f"total to {total.epsilon:g}; to allow it, add --epsilon {budget.epsilon:g} --total-epsilon "
+                f"{total.epsilon:g}"
             )
         if equal_by_chance:
-            say(
-                f"rows that equal one in another released table: {equal_by_chance:,}. They count as other cases; if "
-                "they are the same, the epsilons of both releases add up for them"
+            notify(
+                f"rows that also occur in another released table: {equal_by_chance:,}. They count as different "
+                "individuals; if they are the same, the epsilons of both releases add up for them"
             )
-        if request.any_group and not total.group:
-            advice = "an earlier release did not protect it" if request.group else f"add --group {request.any_group}"
-            say(f"warning: epsilon holds for each sample, not for each {request.any_group}; {advice}")
-        _warn(request, say)
-        return _make(request, data), total
+        if request.detected_group and not total.group:
+            advice = (
+                "an earlier release did not protect it" if request.group else f"add --group {request.detected_group}"
+            )
+            notify(f"warning: epsilon holds for each sample, not for each {request.detected_group}; {advice}")
+        _warn_before_release(request, notify)
+        return _make_release(request, fingerprint), total
 
 
-def _is_reusable(release: Release, request: Request, data: ledger.Fingerprint) -> bool:
+def _is_reusable(release: Release, request: Request, fingerprint: ledger.Fingerprint) -> bool:
+    """Return whether a recorded release has the data, budget, columns and classes that the request needs."""
     source = request.source
-    has_columns = release.has_own_columns if request.begins and source.cells else release.columns == source.columns
+    has_columns = release.has_own_columns if request.is_founder and source.cells else release.columns == source.columns
     if not has_columns or release.budget != replace(request.budget, total=None):
         return False
     if set(release.labels).isdisjoint(request.classes):
         return False
-    if not release.origin:  # of version 0.5.0, which knew neither schemas, groups nor number formats
-        is_read_anew = request.options.schema or request.any_group or source.formats
-        return release.data.whole == data.whole and not is_read_anew
+    if not release.origin:  # recorded by version 0.5.0, which had no schemas, groups or number formats
+        is_read_differently = request.options.schema or request.detected_group or source.formats
+        return release.data.whole == fingerprint.whole and not is_read_differently
     return release.origin == request.origin and all(
         request.same_as.get(label, "") == (name if name in request.classes else "")
         for label, name in release.same_as.items()
@@ -148,29 +155,31 @@ def _is_reusable(release: Release, request: Request, data: ledger.Fingerprint) -
     )
 
 
-def _warn_of_new_classes(release: Release, request: Request, say: Callable[[str], object]) -> None:
-    new = [name for label, name in request.same_as.items() if name and release.same_as.get(label) == ""]
-    if new:
-        say(f"warning: that release lacks the classes {', '.join(new)}; --total-epsilon makes one with them")
+def _warn_of_new_classes(release: Release, request: Request, notify: Callable[[str], object]) -> None:
+    missing_classes = [name for label, name in request.same_as.items() if name and release.same_as.get(label) == ""]
+    if missing_classes:
+        notify(
+            f"warning: that release lacks the classes {', '.join(missing_classes)}; --total-epsilon makes one with them"
+        )
 
 
-def _total(releases: Sequence[Release | Request]) -> Total:
+def _compose_releases(releases: Sequence[Release | Request]) -> TotalGuarantee:
     """Compose releases. Unless all protect the same groups, the total holds only for single samples."""
     if len({release.group for release in releases}) == 1:
-        return Total(*ledger.total_of([release.budget for release in releases]), releases[0].group)
-    # Another sample may replace the one that stands for its group. That doubles mu, as four releases do.
+        return TotalGuarantee(*ledger.total_of([release.budget for release in releases]), releases[0].group)
+    # An added sample may replace the sample that represents its group. That doubles mu, as four releases do.
     budgets = [release.budget for release in releases for _ in range(4 if release.group else 1)]
-    return Total(*ledger.total_of(budgets), "")
+    return TotalGuarantee(*ledger.total_of(budgets), "")
 
 
-def _make(request: Request, data: ledger.Fingerprint) -> Release:
+def _make_release(request: Request, fingerprint: ledger.Fingerprint) -> Release:
     """Draw the noise, and record the release. A failure that depends on noised values has spent the budget too."""
     mechanism = Mechanism(request.budget.mu)
     release = Release(
-        data=data,
+        data=fingerprint,
         budget=replace(request.budget, total=None),
         columns=(),
-        has_own_columns=request.begins and not request.source.photos,
+        has_own_columns=request.is_founder and not request.source.photos,
         features=b"",
         labels=[],
         origin=request.origin,
@@ -182,7 +191,7 @@ def _make(request: Request, data: ledger.Fingerprint) -> Release:
     try:
         columns, (features, labels) = synthesize(source, request.classes, mechanism, words_delta)
     except DataError as error:
-        if mechanism.left == 1:
+        if mechanism.remaining_share == 1:
             raise
         ledger.record(release)
         raise DataError(f"{error}. This attempt counts as a release") from error
@@ -192,116 +201,34 @@ def _make(request: Request, data: ledger.Fingerprint) -> Release:
     return release
 
 
-def one_per_group(source: Source) -> Source:
-    """Keep one sample of each group, chosen by a hash of its content, so that a group weighs as much as a sample.
-
-    With k samples of each, the noise would have to be k times larger, which cancels the gain.
-    """
-    cells = source.cells() if source.cells else {}
-    # An ignored column may be a running number, which other groups shift.
-    features = [texts for title, texts in cells.items() if source.fields[title].role == "feature"]
-
-    def digest(index: int) -> bytes:
-        item = source.items[index]
-        content = [texts[index] for texts in features] or item.name
-        return hashlib.sha256(ascii((content, item.label)).encode()).digest()
-
-    by_group = {source.items[index].group: index for index in sorted(range(len(source.items)), key=digest)}
-    chosen = sorted(index for group, index in by_group.items() if group)
-    if not chosen:
-        raise DataError("--group: that column is empty; expected an identifier in each row")
-    chosen_cells = {title: [texts[index] for index in chosen] for title, texts in cells.items()}
-    items = [source.items[index] for index in chosen]
-    reader = Selection([source.reader] * len(chosen), chosen)
-    return replace(source, items=items, reader=reader, cells=chosen_cells.copy if cells else None)
-
-
-def synthesize(
-    source: Source, classes: Sequence[str], mechanism: Mechanism, words_delta: float = 0.0
-) -> tuple[tuple[Column, ...], class_sums.Samples]:
-    """Return the features and synthetic samples. With `words_delta`, a table gets private ones. Raises DataError."""
-    if source.photos:
-        return (), class_sums.synthetic_features(_trained_on(source, classes), len(classes), mechanism)
-    if words_delta:
-        source = in_columns(source, private_columns(source, mechanism.part(COLUMNS_SHARE), words_delta))
-    most = min(FEATURES_MAX, math.isqrt(COVARIANCES_MAX // len(classes)))
-    if len(source.columns) > most:
-        raise DataError(f"--epsilon: the table has {len(source.columns):,} features; expected at most {most:,}")
-    real, random = _trained_on(source, classes), np.random.default_rng(0)  # it only draws from what is noised already
-    return source.columns, rows.synthetic_rows(real, len(classes), mechanism.part(mechanism.left), random)
-
-
-def in_columns(source: Source, columns: tuple[Column, ...]) -> Source:
-    """A table with these features in place of its own. Raises DataError."""
-    assert source.cells is not None
-    if not columns:
-        raise DataError("--epsilon: no word of the table is frequent enough to be released; bring more rows")
-    table = of_new_rows([name for name, _, _ in columns], source.cells(), "the table", source.fields, row_by_row=True)
-    return replace(source, columns=columns, reader=Pixels(scaled(table, columns)))
-
-
-def with_split(source: Source) -> Source:
-    """Hold out a fifth of the samples, each by its own group or content, unless the schema has a split."""
-    if source.schema.has_split if source.schema else len({bool(item.is_held_out) for item in source.items}) > 1:
-        return source
-    items, seen, reader = [], Counter[tuple[bytes, str]](), source.reader
-    for number, item in enumerate(source.items):
-        if item.group:
-            items.append(item._replace(is_held_out=is_held_out(item.group, HELD_OUT)))
-            continue
-        content = b""
-        with contextlib.suppress(DataError):
-            content = reader.content(number) if source.photos else _features(source, number).tobytes()
-        digest = hashlib.sha256(content).digest()
-        copies = seen[digest, item.label]
-        seen[digest, item.label] += 1
-        if copies:  # a frequent row must be on both sides
-            digest = hashlib.sha256(digest + copies.to_bytes(8)).digest()
-        items.append(item._replace(is_held_out=int.from_bytes(digest[:4]) < HELD_OUT * 2**32))
-    return replace(source, items=items)
-
-
-def _features(source: Source, number: int) -> np.ndarray:
-    return source.reader.pixels(number, source.reader.shape(number), "pad").ravel()
-
-
-def _trained_on(source: Source, classes: Sequence[str]) -> class_sums.Samples:
-    features, labels, label_of = [], [], {name: label for label, name in enumerate(classes)}
-    for number, item in enumerate(with_split(source).items):
-        if not item.is_held_out:
-            with contextlib.suppress(DataError):  # named when the data are prepared
-                features.append(_features(source, number))
-                labels.append(label_of[item.label])
-    return np.array(features, np.float64).reshape(-1, math.prod(source.reader.shape(0))), np.array(labels, np.intp)
-
-
-def _warn(request: Request, say: Callable[[str], object]) -> None:
+def _warn_before_release(request: Request, notify: Callable[[str], object]) -> None:
     """Warn if the release will cost much accuracy, or if delta is too large for so many samples."""
     source = one_per_group(request.source) if request.group else request.source
     budget = request.budget
     unit = "groups" if request.group else "samples"
     if request.group:
         share = len(source.items) / len(request.source.items)
-        say(f"one sample stands for each {request.group} in the release, which is {100 * share:.0f} % of them")
-    count, mu = len(source.items), (1 - HELD_OUT) * budget.mu
+        notify(f"one sample stands for each {request.group} in the release, which is {100 * share:.0f} % of them")
+    count = len(source.items)
+    mu = (1 - HELD_OUT) * budget.mu
     counts = [*Counter(item.label for item in source.items).values()]
     if source.photos:
-        cost = class_sums.expected_cost(counts, mu)
+        cost = class_sums.expected_accuracy_loss(counts, mu)
     else:
-        cost = rows.expected_cost(counts, len(source.columns), len(request.classes), mu)
-    if cost >= WARNED_FROM:
-        say(
+        cost = rows.expected_accuracy_loss(counts, len(source.columns), len(request.classes), mu)
+    if cost >= ACCURACY_LOSS_WARNING:
+        notify(
             f"warning: {count:,} {unit} are few for --epsilon {budget.epsilon:g}: on these alone, expect to lose "
             f"roughly {cost:.0f} points of accuracy. More {unit}, other members with the same classes, or a larger "
             "epsilon lower the cost"
         )
-    losses = source.odd.large_losses(WARNED_LOSS_SHARE)
+    losses = source.odd.large_losses(UNREADABLE_SHARE_WARNING)
     for line in losses:
-        say(f"warning: {line}")
-    if (losses or cost >= WARNED_FROM) and sys.stdout.isatty():
-        say(f"the release follows in {WARNING_S} s; until then, Ctrl-C spends nothing")
-        time.sleep(WARNING_S)
+        notify(f"warning: {line}")
+    if (losses or cost >= ACCURACY_LOSS_WARNING) and sys.stdout.isatty():
+        notify(f"the release follows in {CANCEL_WINDOW_S} s; until then, Ctrl-C spends nothing")
+        time.sleep(CANCEL_WINDOW_S)
     if budget.delta * count >= 1:
-        say(
-            f"warning: --delta {budget.delta:g} promises little for {count:,} samples; choose one below {1 / count:.1g}"
+        notify(
+            f"warning: --delta {budget.delta:g} is too large for {count:,} samples; choose one below {1 / count:.1g}"
         )

@@ -1,7 +1,8 @@
-"""Swarms whose members train on data of their own, which stay where they are.
+"""Prepares the data for swarms in which each member trains on local data that stay on its machine.
 
-What members share is a form: a recipe of the format "own", with classes, image size and colours, or a table's columns
-and their scales. The first member's data decide it. Everybody's are brought into it, each on their own machine.
+Members share only a description of the inputs, called the form: a recipe of the format "own", with the classes, and
+the image size and colours or a table's columns and scales. The first member's data define the form (`begin_with`).
+Every other member converts its data to it locally (`in_form`).
 """
 
 from __future__ import annotations
@@ -42,11 +43,17 @@ from gossip.privacy.release import Request
 from gossip.protocol.interface.messages import SHARED_BYTES_MAX
 from gossip.spec.experiment import Experiment, from_table, name_of, recipe_to_toml
 from gossip.spec.head import timing_of_members
-from gossip.spec.members_tables import beyond_form, cells_of, has_open_scale, rows_in_form, without_rare_words
+from gossip.spec.members_tables import (
+    has_unknown_scale,
+    rows_in_form,
+    select_cells,
+    unsupported_by_swarm,
+    without_rare_words,
+)
 from gossip.spec.own_data import (
     Preparation,
     Prepared,
-    backbone_among,
+    extract_backbone,
     is_prepared,
     open_prepared,
     refuse_options_for_prepared,
@@ -54,61 +61,62 @@ from gossip.spec.own_data import (
     write_file,
 )
 from gossip.spec.photos import are_photos, choose, wished_backbone, with_backbone
-from gossip.spec.private_data import check_public_names, no_private_method, synthetic_set
+from gossip.spec.private_data import check_public_names, no_private_method, prepare_synthetic_data
 from gossip.spec.units import seconds_of
 
-FORM = "form.toml"  # the shared form, beside the first member's prepared data
-TIME = "10 min"  # that such a run takes at most, unless told otherwise
-JOIN_TIME = "2 min"  # that latecomers have before it may end early; by then the learning rate has reached its peak
-ASKED_MOST = 5  # classes that the swarm does not seem to have; more are another kind of data
-SAMPLES = 10**12  # never reached: the time ends the run
-# With a constant column. Divided by the first table's own deviation, the others' features are so large that the model
-# stays at chance. Smaller inputs need larger weights, hence less decay.
-OPEN_STD, OPEN_DECAY_DIVISOR = (1.0,), 4
-GUESSED = "taken as public, and guessed from your data (--schema avoids that):"
+FORM_FILE = "form.toml"  # the shared form, beside the first member's prepared data
+DEFAULT_TIME_LIMIT = "10 min"  # the longest that a run takes, unless the user sets a time
+JOIN_TIME = "2 min"  # no early stop before this, so that others can join; the learning rate has peaked by then
+QUESTIONS_MAX = 5  # ask about at most this many unmatched labels; more suggest unrelated data
+UNLIMITED_SAMPLES = 10**12  # never reached: the time ends the run
+# Used if the first table has a constant column. Dividing by its deviation would make other members' features so large
+# that the model stays at chance. The smaller inputs need larger weights, hence less weight decay.
+UNKNOWN_SCALE_STD = (1.0,)
+UNKNOWN_SCALE_DECAY_DIVISOR = 4
+PUBLIC_GUESS_NOTICE = "taken as public, and guessed from your data (--schema avoids that):"
 
 Ask = Callable[[str, str, Sequence[str]], str]
-"""Called with a label, the swarm's class that it may be or "", and all classes. Returns the right one, "" for none."""
+"""Asks the user for a label's class. Takes the label, a suggestion or "", and all classes. Returns "" for none."""
 
 
-def _quiet(*told: object) -> None:
+def _ignore(*args: object) -> None:
     """A callback for progress or notes that does nothing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Own:
-    """A member's data, and what is known about them. data: a path, or images (or rows) and labels as arrays."""
+    """A member's own data, and the options for reading them. `data` is a path, or (images or rows, labels)."""
 
     data: Path | tuple[Any, Any]
-    label: str = ""  # the table's column with the classes; "" for that of the form
+    label: str = ""  # the table's column with the classes; "" for the swarm's label column
     answers: Mapping[str, str] = field(default_factory=dict)  # the swarm's class for a label, "" for none of them
-    known: Mapping[str, str] = field(default_factory=dict)  # the same from an earlier start; labels may be gone
+    known: Mapping[str, str] = field(default_factory=dict)  # an earlier start's answers; may name absent labels
     anew: str = ""  # for the first member after a restart: the command that begins a new swarm with these data
-    ask: Ask | None = None  # None where nobody is there to answer
-    report: Report = _quiet
-    backbone: str = ""  # the wish for `choose`; a joiner's must be what its swarm has
-    say: Callable[[str], object] = _quiet  # which backbone was chosen, and how long its features will take
-    budget: Budget | None = None  # with one, synthetic samples are prepared in place of the real ones
+    ask: Ask | None = None  # None if the session is not interactive
+    report: Report = _ignore
+    backbone: str = ""  # the value of --backbone; when joining, it must match the swarm's
+    say: Callable[[str], object] = _ignore  # receives messages for the user, such as the chosen backbone
+    budget: Budget | None = None  # if set, synthetic samples are prepared in place of the real ones
     reading: ReadOptions = INFER  # --schema and --group
 
     @property
     def short_name(self) -> str:
-        """For folders on this machine."""
+        """The name used for folders on this machine."""
         return name_of(Path(self.path)) if self.path else "images"
 
     @property
     def name(self) -> str:
-        """For errors."""
+        """The name used in error messages."""
         return str(self.data) if isinstance(self.data, Path) else "the data"
 
     @property
     def path(self) -> str:
-        """Absolute; "" for data in memory."""
+        """The absolute path, or "" for data in memory."""
         return str(self.data.expanduser().resolve()) if isinstance(self.data, Path) else ""
 
     @property
     def remedy(self) -> str:
-        """The end of an error about data that do not fit the swarm; "" unless this member can begin another."""
+        """Advice to append to an error about mismatched data, or "" unless this member can found a new swarm."""
         return self.anew and f". For a new run: {self.anew}"
 
     @property
@@ -123,7 +131,7 @@ class Own:
 
         Args:
             label: The label column, unless this member has named one.
-            classes: As for `open_source`.
+            classes: The classes that are known in advance.
             columns: The swarm's features.
             announce: Whether to `say` which guesses about private data are treated as public.
 
@@ -132,7 +140,7 @@ class Own:
         """
         options = replace(self.read_options, known_classes=tuple(classes), known_columns=tuple(source_titles(columns)))
         if announce:
-            options = replace(options, on_guess=lambda guess: self.say(f"{GUESSED} {guess}"))
+            options = replace(options, on_guess=lambda guess: self.say(f"{PUBLIC_GUESS_NOTICE} {guess}"))
         if isinstance(self.data, Path):
             path = self.data.expanduser()
             if self.budget and is_prepared(path):
@@ -170,26 +178,36 @@ def check_before_joining(own: Own) -> None:
 
 
 def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: Mapping[str, Any] = {}) -> Experiment:
-    """An experiment for a swarm that begins with these data. Its [node] section has them, prepared.
+    """Create the experiment of a new swarm from its first member's data.
 
-    classes: that other members may bring. time: how long it takes; "" for until the model stops improving, after
-    JOIN_TIME at the earliest and TIME at the latest, or sooner with a backbone. changes: as for `load`.
-    Raises GossipError.
+    Args:
+        own: The first member's data.
+        classes: Further classes that other members may have.
+        time: The duration of the run. With "", it ends when the model stops improving: after `JOIN_TIME` at the
+            earliest and `DEFAULT_TIME_LIMIT` at the latest, or sooner with a backbone.
+        changes: Overrides of the experiment's settings.
+
+    Returns:
+        The experiment. Its [node] section points to the prepared data.
+
+    Raises:
+        GossipError: If the data or the settings cannot be used.
     """
     if time and own.budget:
-        seconds_of(time)  # a typing error must not cost a release
-    backbone, changes = backbone_among(changes, own.backbone)
+        seconds_of(time)  # validate first, so that a typo does not spend privacy budget
+    backbone, changes = extract_backbone(changes, own.backbone)
     prepared = first_data(replace(own, backbone=backbone), classes)
-    name = prepared.kind if own.path else own.short_name  # members must not see a file's
-    recipe, columns = prepared.recipe, manifest_in(prepared.folder).columns
+    name = prepared.kind if own.path else own.short_name  # members must not see the file's name
+    recipe = prepared.recipe
+    columns = manifest_in(prepared.folder).columns
     form = Recipe(
         name=f"{name}-{recipe.name.rpartition('-')[2]}",
         format="float-own" if recipe.dtype == "float32" else "own",
         shape=recipe.shape,
         classes=recipe.classes,
         mean=recipe.mean,
-        std=OPEN_STD if has_open_scale(columns) else recipe.std,
-        train_samples=1,  # what each member has is no business of the others
+        std=UNKNOWN_SCALE_STD if has_unknown_scale(columns) else recipe.std,
+        train_samples=1,  # placeholders, which hide the size of this member's data
         test_samples=1,
         columns=columns or UNSET,
         label=prepared.label or UNSET,
@@ -197,101 +215,160 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
         backbone=recipe.backbone,
         backbone_sha256=recipe.backbone_sha256,
     )
-    write_file(prepared.folder / FORM, recipe_to_toml(form).encode())
-    table = suggested(prepared, name, nodes=1)
-    table["data"] = {"recipe": str(prepared.folder / FORM), "shards": 1}
-    table["train"] |= {"samples": SAMPLES, "time": time or TIME, "early_stop_after": "" if time else JOIN_TIME}
+    write_file(prepared.folder / FORM_FILE, recipe_to_toml(form).encode())
+    settings = suggested(prepared, name, nodes=1)
+    settings["data"] = {"recipe": str(prepared.folder / FORM_FILE), "shards": 1}
+    settings["train"] |= {
+        "samples": UNLIMITED_SAMPLES,
+        "time": time or DEFAULT_TIME_LIMIT,
+        "early_stop_after": "" if time else JOIN_TIME,
+    }
     if recipe.backbone:
-        table["train"] |= timing_of_members(has_time=bool(time))
-    if has_open_scale(columns):
-        table["train"]["weight_decay"] /= OPEN_DECAY_DIVISOR
-    table["train"].pop("class_weights", None)  # "auto": each member decides by its own data
-    table["node"] = {"data_dir": str(prepared.folder)}
-    return from_table(table, changes, name)
+        settings["train"] |= timing_of_members(has_time=bool(time))
+    if has_unknown_scale(columns):
+        settings["train"]["weight_decay"] /= UNKNOWN_SCALE_DECAY_DIVISOR
+    settings["train"].pop("class_weights", None)  # "auto": each member decides by its own data
+    settings["node"] = {"data_dir": str(prepared.folder)}
+    return from_table(settings, changes, name)
 
 
 def first_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
-    """The data that decide a swarm's form, prepared. classes: that other members may bring. Raises GossipError."""
-    opened, mark = own.open("", classes, announce=True)
+    """Prepare the data of a swarm's first member, which define its form.
+
+    Args:
+        own: The first member's data.
+        classes: Further classes that other members may have.
+
+    Raises:
+        GossipError: If the data cannot be read or released, or there is only one class.
+    """
+    original_source, cache_key = own.open("", classes, announce=True)
     schema = own.reading.schema
     if schema:
         classes = [*schema.classes, *further_classes(classes, schema.classes)]
-    names = {label: label for label in (schema or opened).classes}
-    source = opened
-    if own.budget and not schema:  # the declared spelling is published, since a label's may be a single sample's
-        declared = zip(opened.classes, declared_labels(opened.classes, classes), strict=True)
-        names = {label: name or re.sub(r"^(-?\d+)\.0$", r"\1", label) for label, name in declared}
-        source = replace(opened, items=[item._replace(label=names[item.label]) for item in opened.items])
-    every = in_order(
-        {*source.classes, *(classes if own.budget or schema else further_classes(classes, source.classes))}
-    )
-    if len(every) < 2:
+    class_by_label = {label: label for label in (schema or original_source).classes}
+    source = original_source
+    if own.budget and not schema:  # publish the declared spelling, since the data's could identify a sample
+        class_by_label = _public_class_names(original_source.classes, classes)
+        source = replace(
+            original_source, items=[item._replace(label=class_by_label[item.label]) for item in original_source.items]
+        )
+    extra_classes = classes if own.budget or schema else further_classes(classes, source.classes)
+    all_classes = in_order({*source.classes, *extra_classes})
+    if len(all_classes) < 2:
         raise SpecError(
-            f"{own.name}: only the class {every[0]}; name those that others will bring: --classes {every[0]},OTHER"
+            f"{own.name}: only the class {all_classes[0]}; name those that others will bring: --classes "
+            f"{all_classes[0]},OTHER"
         )
     if own.budget and not schema:
         check_public_names(source, classes, own.name)
         own.say(
-            f"{GUESSED} the classes {', '.join(every)}" + (f" in the column {source.label}" if source.label else "")
+            f"{PUBLIC_GUESS_NOTICE} the classes {', '.join(all_classes)}"
+            + (f" in the column {source.label}" if source.label else "")
         )
-    # Else the number of photos would choose a private member's backbone.
-    has_private_photos = own.budget and (not source.columns if schema else are_photos(source))
-    choice = choose(source, own.backbone or (next(iter(BACKBONES)) if has_private_photos else ""))
+    source, features_key = _choose_features(own, source)
+    cache_key += features_key + msgspec.json.encode(all_classes)
+    return _prepare_real_or_synthetic(
+        own, source, cache_key, DEFAULTS, all_classes, (original_source, class_by_label), is_founder=True
+    )
+
+
+def _public_class_names(labels: Sequence[str], classes: Sequence[str]) -> dict[str, str]:
+    """Map each label to its spelling in the declared `classes`, or else to itself, with "1.0" written as "1"."""
+    declared_names = zip(labels, declared_labels(labels, classes), strict=True)
+    return {label: name or re.sub(r"^(-?\d+)\.0$", r"\1", label) for label, name in declared_names}
+
+
+def _choose_features(own: Own, source: Source) -> tuple[Source, bytes]:
+    """Attach a backbone to photos, or drop a table's rare values. Return the source and a suffix for its cache key."""
+    # Private photos get a fixed backbone, because the automatic choice would reveal their number.
+    has_private_photos = own.budget and (not source.columns if own.reading.schema else are_photos(source))
+    default_backbone = next(iter(BACKBONES)) if has_private_photos else ""
+    choice = choose(source, own.backbone or default_backbone)
     if choice.note:
         own.say(choice.note)
     if choice.backbone:
-        source = with_backbone(source, choice.backbone)
-    elif source.columns and not own.budget:
+        return with_backbone(source, choice.backbone), b""
+    if source.columns and not own.budget:
         source = without_rare_words(source)
-        mark += msgspec.json.encode(source.columns)
-    return _prepared(own, source, mark + msgspec.json.encode(every), DEFAULTS, every, (opened, names), begins=True)
+        return source, msgspec.json.encode(source.columns)
+    return source, b""
 
 
 def in_form(own: Own, recipe: Recipe) -> Prepared:
-    """A member's data in the form of its swarm, prepared in this machine's cache. Raises DataError.
+    """Convert a member's data to the swarm's classes and input format, and prepare them in this machine's cache.
 
-    recipe: of the format "own". A folder that is prepared already is used as it is.
+    Args:
+        own: The member's data. A folder that is already prepared is used as it is.
+        recipe: The swarm's recipe, of the format "own".
+
+    Raises:
+        DataError: If the data do not fit the recipe.
+        SpecError: If the member asks for another backbone than the swarm's.
     """
     _refuse_other_backbone(own, recipe)
     if isinstance(own.data, Path) and is_prepared(own.data) and not own.budget:
         refuse_options_for_prepared(own.data, own.reading)
-        prepared = open_prepared(own.data)
-        found, columns = prepared.recipe, manifest_in(prepared.folder).columns
-        wanted = recipe.shape, recipe.dtype, recipe.classes, recipe.columns or (), recipe.backbone_sha256
-        if (found.shape, found.dtype, found.classes, columns, found.backbone_sha256) != wanted:
-            raise DataError(f"{own.data}: prepared in another form than this swarm's; give the pictures or the table")
-        return prepared
-    source, mark = own.open(recipe.label or "", recipe.classes, recipe.columns or ())
+        return _open_matching_prepared(own.data, recipe)
+    source, cache_key = own.open(recipe.label or "", recipe.classes, recipe.columns or ())
     labels = (own.reading.schema or source).classes
+    _check_same_task(own, source, recipe)
+    earlier_answers = {label: own.known[label] for label in labels if label in own.known}
+    class_by_label = _match_classes(replace(own, answers={**earlier_answers, **own.answers}), labels, recipe)
+    unsupported = [
+        f"class {label}" for label, name in class_by_label.items() if not name and not same_class(label, [*own.answers])
+    ]
+    if own.anew and recipe.columns and not own.budget:
+        unsupported += unsupported_by_swarm(source, recipe)
+    converted_source = _convert_source(own, source, recipe, class_by_label)
+    height, width, channels = recipe.shape
+    options = ImageOptions((height, width), channels == 1, recipe.fit, normalisation=(recipe.mean, recipe.std))
+    cache_key += msgspec.json.encode((class_by_label, recipe.classes, recipe.columns or (), recipe.formats or ()))
+    prepared = _prepare_real_or_synthetic(
+        own, converted_source, cache_key, options, recipe.classes, (source, class_by_label), is_founder=False
+    )
+    return replace(prepared, same_as=class_by_label, unsupported_by_swarm=tuple(unsupported))
+
+
+def _open_matching_prepared(folder: Path, recipe: Recipe) -> Prepared:
+    """Open a prepared data set. Raises DataError unless it matches the swarm's recipe."""
+    prepared = open_prepared(folder)
+    actual = prepared.recipe
+    columns = manifest_in(prepared.folder).columns
+    expected = recipe.shape, recipe.dtype, recipe.classes, recipe.columns or (), recipe.backbone_sha256
+    if (actual.shape, actual.dtype, actual.classes, columns, actual.backbone_sha256) != expected:
+        raise DataError(f"{folder}: prepared in another form than this swarm's; give the pictures or the table")
+    return prepared
+
+
+def _check_same_task(own: Own, source: Source, recipe: Recipe) -> None:
+    """Raise DataError if the swarm trains on another kind of data, or its first member has changed the label column."""
     if bool(source.columns) != bool(recipe.columns):
-        mine, theirs = ("a table", "pictures") if source.columns else ("pictures", "tables")
-        raise DataError(f"{own.name}: {mine}, but this swarm trains on {theirs}")
+        local_kind, swarm_kind = ("a table", "pictures") if source.columns else ("pictures", "tables")
+        raise DataError(f"{own.name}: {local_kind}, but this swarm trains on {swarm_kind}")
     if own.anew and source.label != recipe.label and source.cells and recipe.label in source.cells():
         raise DataError(f"--label {own.label}: this swarm learns the column {recipe.label}{own.remedy}")
-    known = {label: own.known[label] for label in labels if label in own.known}
-    names = _meant(replace(own, answers={**known, **own.answers}), labels, recipe)
-    beyond = [f"class {label}" for label, name in names.items() if not name and not same_class(label, [*own.answers])]
-    beyond += beyond_form(source, recipe) if own.anew and recipe.columns and not own.budget else []
-    kept = [number for number, item in enumerate(source.items) if names[item.label]]
-    if not kept:
+
+
+def _convert_source(own: Own, source: Source, recipe: Recipe, class_by_label: Mapping[str, str]) -> Source:
+    """Keep the samples of the swarm's classes, relabel them, and apply its columns or backbone. Raises DataError."""
+    kept_indices = [index for index, item in enumerate(source.items) if class_by_label[item.label]]
+    if not kept_indices:
         raise DataError(
             f"{own.name}: no class that this swarm has; yours: {', '.join(source.classes[:20])}; the swarm's: "
             f"{', '.join(recipe.classes[:20])}; say which are the same with --as YOURS=THEIRS" + own.remedy
         )
-    others = [item.label for item in source.items if not names[item.label]]
-    source.odd.leave_out("left out, since the swarm does not have their class", *others)
-    items = [source.items[number]._replace(label=names[source.items[number].label]) for number in kept]
-    reader: Reader = Selection([source.reader] * len(kept), kept)
+    unmatched_labels = [item.label for item in source.items if not class_by_label[item.label]]
+    source.odd.leave_out("left out, since the swarm does not have their class", *unmatched_labels)
+    items = [source.items[index]._replace(label=class_by_label[source.items[index].label]) for index in kept_indices]
+    reader: Reader = Selection([source.reader] * len(kept_indices), kept_indices)
     if recipe.columns:
         try:
-            reader = Pixels(rows_in_form(source, kept, recipe, own.name, own.read_options))
+            reader = Pixels(rows_in_form(source, kept_indices, recipe, own.name, own.read_options))
         except DataError as error:
             raise DataError(str(error) + own.remedy) from error
-    height, width, channels = recipe.shape
-    options = ImageOptions((height, width), channels == 1, recipe.fit, normalisation=(recipe.mean, recipe.std))
-    told = mark + msgspec.json.encode((names, recipe.classes, recipe.columns or (), recipe.formats or ()))
-    cells = partial(cells_of, source, kept) if source.cells else None
-    brought = Source(
+    cells = partial(select_cells, source, kept_indices) if source.cells else None
+    converted_source = Source(
         items,
         reader,
         source.odd,
@@ -303,92 +380,103 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
         formats=recipe.formats or (),
     )
     if recipe.backbone:
-        brought = with_backbone(brought, find_backbone(recipe.backbone, recipe.backbone_sha256 or ""))
-    prepared = _prepared(own, brought, told, options, recipe.classes, (source, names), begins=False)
-    return replace(prepared, same_as=names, beyond_form=tuple(beyond))
+        converted_source = with_backbone(converted_source, find_backbone(recipe.backbone, recipe.backbone_sha256 or ""))
+    return converted_source
 
 
 def _refuse_other_backbone(own: Own, recipe: Recipe) -> None:
-    """Features of different backbones have nothing in common. Raises SpecError."""
+    """Raise SpecError if the member asks for another backbone than the swarm's, as their features are incompatible."""
     if not own.backbone:
         return
-    wished = wished_backbone(own.backbone)
-    mine, theirs = wished.name if wished else NONE, recipe.backbone or NONE
-    if mine != theirs:
+    backbone = wished_backbone(own.backbone)
+    requested_name = backbone.name if backbone else NONE
+    swarm_backbone = recipe.backbone or NONE
+    if requested_name != swarm_backbone:
         raise SpecError(
-            f"--backbone {own.backbone}: this swarm's backbone is {theirs}, not {mine}, and all members must have the "
-            "same; leave the option out" + own.remedy
+            f"--backbone {own.backbone}: this swarm's backbone is {swarm_backbone}, not {requested_name}, and all "
+            "members must have the same; leave the option out" + own.remedy
         )
 
 
 def parcel(dataset: Dataset, share: float) -> tuple[bytes, int]:
-    """This part of a member's samples to train on, as in a chunk, and their number: some of every class.
+    """Serialise the training samples that a member shares with the others. A restart selects the same samples.
 
-    The same after a restart. b"" for a share of 0. Raises DataError where that is more than members take.
+    Args:
+        dataset: The member's data.
+        share: The fraction of each class to select, rounded up.
+
+    Returns:
+        The samples in the format of a chunk (b"" for a share of 0), and their number.
+
+    Raises:
+        DataError: If the samples are larger than members accept.
     """
     labels = dataset.train_labels
-    picked: list[int] = []
+    indices: list[int] = []
     for label in np.unique(labels) if share else ():
-        of_class = np.flatnonzero(labels == label)
-        picked += of_class[: math.ceil(share * len(of_class))].tolist()
-    size = len(picked) * (dataset.train_images[:1].nbytes + LABEL_BYTES)
+        class_indices = np.flatnonzero(labels == label)
+        indices += class_indices[: math.ceil(share * len(class_indices))].tolist()
+    size = len(indices) * (dataset.train_images[:1].nbytes + LABEL_BYTES)
     if size > SHARED_BYTES_MAX:
         raise DataError(
-            f"--share {share:.2%}: {len(picked):,} samples, {size / 1e6:,.0f} MB; expected at most "
+            f"--share {share:.2%}: {len(indices):,} samples, {size / 1e6:,.0f} MB; expected at most "
             f"{SHARED_BYTES_MAX / 1e6:,.0f} MB"
         )
-    return dataset.train_images[picked].tobytes() + labels[picked].astype("<u2").tobytes(), len(picked)
+    return dataset.train_images[indices].tobytes() + labels[indices].astype("<u2").tobytes(), len(indices)
 
 
 def counted(prepared: Prepared) -> dict[str, int]:
-    """How many samples there are of each class that occurs, held-out ones among them."""
+    """Return the number of samples, including held-out samples, of each class that occurs."""
     manifest = manifest_in(prepared.folder)
     counts = zip(manifest.classes, *manifest.counts.values(), strict=True)
-    return {name: sum(of_parts) for name, *of_parts in counts if any(of_parts)}
+    return {name: sum(split_counts) for name, *split_counts in counts if any(split_counts)}
 
 
-def _meant(own: Own, labels: Sequence[str], recipe: Recipe) -> Mapping[str, str]:
-    """The swarm's class for each label, "" for none. Asks where that is not certain. Raises DataError."""
-    found = meant(labels, recipe.classes, own.answers)
-    open_questions = [label for label, name in found.names.items() if not name and label not in own.answers]
-    if own.ask is not None and (found.unsure or len(open_questions) <= ASKED_MOST):
-        unsure = {**found.unsure, **dict.fromkeys(open_questions, "")}
-        told = {label: own.ask(label, near, recipe.classes) for label, near in unsure.items()}
-        return meant(labels, recipe.classes, {**own.answers, **told}).names
-    if not found.unsure:
-        return found.names
-    (label, near), *_ = found.unsure.items()
-    if not near:
+def _match_classes(own: Own, labels: Sequence[str], recipe: Recipe) -> Mapping[str, str]:
+    """Map each label to the swarm's class, or to "" for none. Asks the user if in doubt, or raises DataError."""
+    matches = meant(labels, recipe.classes, own.answers)
+    unmatched_labels = [label for label, name in matches.names.items() if not name and label not in own.answers]
+    if own.ask is not None and (matches.unsure or len(unmatched_labels) <= QUESTIONS_MAX):
+        suggestions = {**matches.unsure, **dict.fromkeys(unmatched_labels, "")}
+        user_answers = {label: own.ask(label, suggestion, recipe.classes) for label, suggestion in suggestions.items()}
+        return meant(labels, recipe.classes, {**own.answers, **user_answers}).names
+    if not matches.unsure:
+        return matches.names
+    (label, suggestion), *_ = matches.unsure.items()
+    if not suggestion:
         raise DataError(
             f"{own.name}: is your class {label} one of this swarm's: {', '.join(recipe.classes[:20])}? If so, add "
             f'--as "{label}=THEIRS"; to leave its samples out: --as "{label}="'
         )
-    answers = " ".join(f'--as "{label}={near}"' for label, near in found.unsure.items() if near)
+    answers = " ".join(f'--as "{label}={suggestion}"' for label, suggestion in matches.unsure.items() if suggestion)
     raise DataError(
-        f"{own.name}: is your class {label} what this swarm calls {near}? If so, add {answers}; to leave its samples "
-        f'out: --as "{label}="'
+        f"{own.name}: is your class {label} what this swarm calls {suggestion}? If so, add {answers}; to leave its "
+        f'samples out: --as "{label}="'
     )
 
 
-def _prepared(
+def _prepare_real_or_synthetic(
     own: Own,
     source: Source,
-    mark: bytes,
+    cache_key: bytes,
     options: ImageOptions,
     classes: Sequence[str],
     original: tuple[Source, Mapping[str, str]],
     *,
-    begins: bool,
+    is_founder: bool,
 ) -> Prepared:
-    """Prepare the data, or synthetic samples of them. original: the data as opened, and the class for each label."""
+    """Prepare the data, or with a privacy budget their synthetic samples.
 
-    def prepare(real: Source, more: bytes = b"") -> Prepared:
-        work = Preparation(real, own.short_name, mark + more, options, classes=classes)
-        return work.result(own.say if real.photos else None, own.report)
+    `original` holds the data as they were opened, and the swarm's class for each of their labels.
+    """
+
+    def prepare(real: Source, key_suffix: bytes = b"") -> Prepared:
+        preparation = Preparation(real, own.short_name, cache_key + key_suffix, options, classes=classes)
+        return preparation.result(own.say if real.photos else None, own.report)
 
     if own.budget is None:
         if was_released(own.path):
             own.say(f"warning: {own.name} had --epsilon in an earlier run; this one has none, and is not private")
         return prepare(source)
-    request = Request(source, classes, own.budget, own.path, own.reading, *original, begins=begins)
-    return synthetic_set(request, prepare, own.say)
+    request = Request(source, classes, own.budget, own.path, own.reading, *original, is_founder=is_founder)
+    return prepare_synthetic_data(request, prepare, own.say)

@@ -1,7 +1,7 @@
-"""An experiment for somebody's own data: prepares it, and suggests a model and how to train it.
+"""Prepares a user's own data, and suggests a model and training settings for them.
 
 The suggestion is a starting point that learns something in minutes on a few cores, written as an experiment file that
-one can keep and change.
+the user can keep and change.
 """
 
 from __future__ import annotations
@@ -39,42 +39,45 @@ from gossip.spec.photos import choose, forecast_of_features, with_backbone
 from gossip.util.atomic_files import write_atomically
 from gossip.util.toml_writing import toml_value
 
-ODD = "odd.txt"
+WARNINGS_FILE = "odd.txt"  # warnings about the data, one per line
 SCHEMA = "schema.toml"
 ORIGIN = "origin.json"
-LABEL = "classes are the column "  # begins its first line, for a table
-SAMPLES_LEAST, SAMPLES_MOST = 20_000, 2_000_000  # what the swarm trains on in all
-TABLE_SAMPLES_LEAST = 100_000  # a second of training; tables are often small (analysis/bench/tables.py)
-# Pictures that each node trains on at least, and up to how many in all. With half as many, in larger batches, nodes
+LABEL_PREFIX = "classes are the column "  # for a table, the first line of the warnings file begins with this
+SAMPLES_MIN, SAMPLES_MAX = 20_000, 2_000_000  # bounds on the samples that the whole swarm trains on
+TABLE_SAMPLES_MIN = 100_000  # a second of training; tables are often small (analysis/bench/tables.py)
+# Each node trains on a minimum of pictures, up to a cap for the swarm. With half as many, in larger batches, nodes
 # with different classes were 7 points worse. Group normalisation did not help them (analysis/bench/pictures.py).
-PICTURES_PER_NODE_LEAST, PICTURES_LEAST_OF_MANY = 10_000, 100_000
+PICTURES_PER_NODE_MIN = 10_000
+PICTURES_MIN_CAP = 100_000
 EPOCHS = 40
-BATCH, BATCH_OF_FEW = 32, 16  # the latter for sets that are seen more than EPOCHS times
+BATCH = 32
+SMALL_DATASET_BATCH = 16  # for data sets that are trained on for more than EPOCHS epochs
 WEIGHT_DECAY = 0.003
-# A weighted class with few rows for each feature is learnt by heart, unless the decay is stronger. With more rows that
+# A weighted class with few rows for each feature is memorised, unless the decay is stronger. With more rows that
 # would only blur the class's boundary (analysis/bench/skewed.py).
-WEIGHT_DECAY_OF_RARE, RARE_ROWS_PER_FEATURE = 0.03, 25
+RARE_CLASS_WEIGHT_DECAY = 0.03
+RARE_ROWS_PER_FEATURE = 25
 FEW_CLASSES = 10
-# Samples of the smallest class from which weights pay where no class has the majority. With fewer they only add noise:
+# Without a majority class, class weights help only if the smallest class has this many samples. Else they add noise:
 # the glass table loses several points (analysis/bench/tables.py).
-WEIGHTED_WITHOUT_MAJORITY_FROM = 20
-SIDE_OF_TRUNK = 32  # pixels: larger images are halved first
-SIDE_LEAST = 9  # smaller ones cannot be halved twice and then take a 3 by 3 convolution
+NO_MAJORITY_CLASS_SIZE_MIN = 20
+TRUNK_INPUT_SIDE = 32  # pixels: larger images are halved first
+CONV_SIDE_MIN = 9  # smaller images cannot be halved twice and then take a 3 by 3 convolution
 
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """A prepared data set on this machine. folder: where it is; is_cached: whether gossip finds it there by itself."""
+    """A data set that is prepared for training, in `folder`. `is_cached` tells whether that is in gossip's cache."""
 
     recipe: Recipe
     folder: Path
     is_table: bool
     is_cached: bool
-    odd: tuple[str, ...] = ()  # what was odd in the data, a line each
-    label: str = ""  # the table's column with the classes, where it was one of numbers and words
-    # Of a member's data: the swarm's class for each label, and the classes, columns and words that its form lacks.
+    odd: tuple[str, ...] = ()  # warnings about the data, one line each
+    label: str = ""  # the label column, if the data are a table of features
+    # Only for a member's data: the swarm's class for each label, and the classes, columns and categories that it lacks.
     same_as: Mapping[str, str] = field(default_factory=dict)
-    beyond_form: tuple[str, ...] = ()
+    unsupported_by_swarm: tuple[str, ...] = ()
 
     @property
     def kind(self) -> str:
@@ -83,7 +86,7 @@ class Prepared:
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """What a data set in the cache was prepared from, and how. stamp: of the files at `path`, at that time."""
+    """The source and options from which a cached data set was prepared. `stamp` changes when the source files do."""
 
     path: bytes
     stamp: bytes
@@ -94,7 +97,7 @@ class Origin:
 
 
 def is_prepared(path: Path) -> bool:
-    """Whether a folder holds a prepared data set."""
+    """Return whether a folder holds a prepared data set."""
     return (path / MANIFEST).is_file() and (path / RECIPE).is_file()
 
 
@@ -105,13 +108,19 @@ def refuse_options_for_prepared(folder: Path, reading: ReadOptions) -> None:
 
 
 def open_prepared(folder: Path) -> Prepared:
-    """Raises DataError or SpecError where its recipe or manifest cannot be read."""
+    """Open a prepared data set. Raises DataError or SpecError if its recipe or manifest cannot be read."""
     recipe = read_recipe(folder / RECIPE)
     manifest = manifest_in(folder)
-    odd = (folder / ODD).read_text(encoding="utf-8").splitlines() if (folder / ODD).is_file() else []
-    label = odd.pop(0).removeprefix(LABEL) if odd and odd[0].startswith(LABEL) else ""
+    warning_lines = (
+        (folder / WARNINGS_FILE).read_text(encoding="utf-8").splitlines() if (folder / WARNINGS_FILE).is_file() else []
+    )
+    label = (
+        warning_lines.pop(0).removeprefix(LABEL_PREFIX)
+        if warning_lines and warning_lines[0].startswith(LABEL_PREFIX)
+        else ""
+    )
     is_cached = folder.parent == cache_folder()
-    return Prepared(recipe, folder.resolve(), bool(manifest.columns), is_cached, tuple(odd), label)
+    return Prepared(recipe, folder.resolve(), bool(manifest.columns), is_cached, tuple(warning_lines), label)
 
 
 def write_file(path: Path, content: bytes, *, durable: bool = False) -> None:
@@ -123,55 +132,64 @@ def write_file(path: Path, content: bytes, *, durable: bool = False) -> None:
 
 
 class Preparation:
-    """The way from somebody's data to a prepared set: inspect `planned`, then `run`.
-
-    folder: where to write; None for the cache, under a name that changes with the data.
-    """
+    """A job that converts a user's data into a prepared data set. Inspect its plan in `planned`, then call `run`."""
 
     def __init__(
         self,
         source: Source,
         name: str,
-        mark: bytes,
+        cache_key: bytes,
         options: ImageOptions = DEFAULTS,
         folder: Path | None = None,
         classes: Sequence[str] = (),
         backbone: str = NONE,
     ) -> None:
-        """mark: differs where the data do. classes: as for `plan`. backbone: the wish for `choose`."""
+        """Plan the preparation.
+
+        Args:
+            source: The opened data.
+            name: The name of the data set.
+            cache_key: Bytes that change whenever the data do.
+            options: The image size, colours and split.
+            folder: Where to write. None means the cache, under a name that changes with the data.
+            classes: The classes of the data set, if they differ from the source's.
+            backbone: The requested backbone, "none", or "" to choose automatically.
+        """
         self.choice = choose(source, backbone)
         if self.choice.backbone is not None:
             source = with_backbone(source, self.choice.backbone)
         if source.photos:
-            mark += source.photos.backbone_sha256.encode()
+            cache_key += source.photos.backbone_sha256.encode()
             options = replace(options, size=None, is_grey=None, normalisation=options.normalisation or NORMALISATION)
         self.planned: Plan = plan(source, options, classes)
-        told = msgspec.json.encode((mark.hex(), self.planned.shape, options))
-        told += b"float32" * (self.planned.dtype == "float32")  # earlier versions prepared the same table as pixels
-        self.name = name if folder else f"{name[:50]}-{hashlib.sha256(told).hexdigest()[:8]}"
+        full_key = msgspec.json.encode((cache_key.hex(), self.planned.shape, options))
+        if self.planned.dtype == "float32":  # earlier versions prepared the same table as pixels
+            full_key += b"float32"
+        self.name = name if folder else f"{name[:50]}-{hashlib.sha256(full_key).hexdigest()[:8]}"
         self.folder = folder or cache_folder() / self.name
         self._is_cached = folder is None
         self.origin: Origin | None = None
 
     def finished(self) -> Prepared | None:
-        """What an earlier run has left in the cache."""
+        """Return the data set if it is already in the cache, or else None."""
         return open_prepared(self.folder) if self._is_cached and is_prepared(self.folder) else None
 
     def forecast(self) -> str:
-        """What `run` will do and how long that will take, for a person. Raises GossipError."""
+        """Describe to the user what `run` will do and how long it will take. Raises GossipError."""
         planned = self.planned
         if planned.source.photos:
             return forecast_of_features(planned.source)
         seconds = max(1, round(planned.seconds()))
-        written = f"writing {planned.bytes / 1e6:,.0f} MB to {self.folder}"
-        return f"{planned.samples:,} samples found; {written}, in about {seconds} s"
+        action = f"writing {planned.bytes / 1e6:,.0f} MB to {self.folder}"
+        return f"{planned.samples:,} samples found; {action}, in about {seconds} s"
 
     def run(self, report: Report = lambda done, total: None) -> Prepared:
         """Write the data set. Raises DataError."""
         recipe = prepare(self.planned, self.folder, self.name, report)
         source = self.planned.source
-        odd = [f"{LABEL}{source.label}"] * bool(source.label) + source.odd.lines()
-        write_file(self.folder / ODD, "".join(f"{line}\n" for line in odd).encode(errors="replace"))
+        label_lines = [f"{LABEL_PREFIX}{source.label}"] if source.label else []
+        warning_lines = label_lines + source.odd.lines()
+        write_file(self.folder / WARNINGS_FILE, "".join(f"{line}\n" for line in warning_lines).encode(errors="replace"))
         if self.origin and source.schema and source.schema.is_complete:
             write_file(self.folder / SCHEMA, source.schema.to_toml().encode(errors="replace"))
         if self.origin:
@@ -180,9 +198,9 @@ class Preparation:
         return open_prepared(self.folder)
 
     def result(self, say: Callable[[str], object] | None, report: Report) -> Prepared:
-        """The data set from the cache, or else written now. say: gets the forecast then. Raises GossipError."""
-        if found := self.finished():
-            return found
+        """Return the cached data set, or else pass the forecast to `say` and prepare it now. Raises GossipError."""
+        if cached_data := self.finished():
+            return cached_data
         if say:
             say(self.forecast())
         return self.run(report)
@@ -196,14 +214,31 @@ def preparation_of(
     backbone: str = NONE,
     reading: ReadOptions = INFER,
 ) -> Preparation:
-    """Of a folder, an archive, a table or an array file. label: as for `open_source`. Raises GossipError."""
+    """Open the data at a path, and plan their preparation.
+
+    Args:
+        path: A folder, an archive, a table or an array file.
+        label: The value of --label, or "" to detect the labels.
+        options: The image size, colours and split.
+        folder: Where to write, or None for the cache.
+        backbone: The requested backbone, "none", or "" to choose automatically.
+        reading: The values of --schema and --group.
+
+    Raises:
+        GossipError: If the data cannot be read with these options.
+    """
     path = path.expanduser()
-    source, stamped = open_source(path, label, (), reading), stamp(path) + reading.cache_key()
+    source = open_source(path, label, (), reading)
+    source_stamp = stamp(path) + reading.cache_key()
     source = source.as_published() if folder else source
-    work = Preparation(source, name_of(path.resolve()), stamped + label.encode(), options, folder, (), backbone)
-    if folder is None:  # any other folder may be published
-        work.origin = Origin(os.fsencode(path.resolve()), stamped, label, options, reading.schema_file, reading.group)
-    return work
+    preparation = Preparation(
+        source, name_of(path.resolve()), source_stamp + label.encode(), options, folder, (), backbone
+    )
+    if folder is None:  # a folder outside the cache may be published, so it must not record local paths
+        preparation.origin = Origin(
+            os.fsencode(path.resolve()), source_stamp, label, options, reading.schema_file, reading.group
+        )
+    return preparation
 
 
 def experiment_for(
@@ -214,125 +249,148 @@ def experiment_for(
     backbone: str = "",
     reading: ReadOptions = INFER,
 ) -> Experiment:
-    """The experiment that is suggested for a path, or for arrays of images and labels. Raises GossipError.
+    """Prepare the data, and return the suggested experiment. Warns about anything that is left out or guessed.
 
-    labels: with a path, as `label` for `open_source`.
-    backbone: the wish for `choose`, unless the changes have one. Warns of what is left out or guessed.
+    Args:
+        source: A path, or a table, photos or an array in memory.
+        labels: The labels of data in memory. With a path, the value of --label.
+        nodes: The number of nodes that will train.
+        changes: Overrides of the suggested settings.
+        backbone: The requested backbone, unless `changes` names one. "" chooses automatically.
+        reading: The values of --schema and --group.
+
+    Raises:
+        GossipError: If the data or the settings cannot be used.
     """
-    backbone, changes = backbone_among(changes, backbone)
+    backbone, changes = extract_backbone(changes, backbone)
     if isinstance(source, Path):
         name = name_of(source.expanduser().resolve())
         if is_prepared(source):  # the experiment's backbone is checked against it, or applied to it
             refuse_options_for_prepared(source, reading)
             changes |= {"model.backbone": backbone} if backbone else {}
             return from_table(suggested(open_prepared(source), name, nodes), changes, name)
-        work = preparation_of(source, labels or "", backbone=backbone, reading=reading)
+        preparation = preparation_of(source, labels or "", backbone=backbone, reading=reading)
     else:
-        name, opened, mark = _in_memory(source, labels, reading)
-        refuse_unused_options(opened, reading, name)
-        work = Preparation(opened, name, mark, backbone=backbone)
-    data = work.finished() or work.run()
+        name, opened_source, cache_key = _open_in_memory(source, labels, reading)
+        refuse_unused_options(opened_source, reading, name)
+        preparation = Preparation(opened_source, name, cache_key, backbone=backbone)
+    data = preparation.finished() or preparation.run()
     account = account_in(data.folder)
-    if any(each.reason not in ROUTINE for each in account.left_out) or (data.is_table and data.odd):
+    if any(omission.reason not in ROUTINE for omission in account.left_out) or (data.is_table and data.odd):
         warnings.warn("\n".join(account.lines(data.odd)), DataWarning, stacklevel=2)
     return from_table(suggested(data, name, nodes), changes, name)
 
 
-def _in_memory(given: Any, labels: Any, reading: ReadOptions) -> tuple[str, Source, bytes]:
-    """(a name, the source, a mark that differs where the data do) of a program's table, photos or array."""
-    is_like_array = is_frame(given) and labels is not None and np.asarray(given).dtype != object
-    if has_named_columns(given) and (not is_like_array or reading != INFER):
-        return "table", *from_frame(given, labels, reading)
-    if is_like_array:  # a frame of numbers is read like an array, unless it has groups or codes
+def _open_in_memory(data: Any, labels: Any, reading: ReadOptions) -> tuple[str, Source, bytes]:
+    """Open a table, photos or an array in memory. Return a name, the source and a cache key."""
+    is_like_array = is_frame(data) and labels is not None and np.asarray(data).dtype != object
+    if has_named_columns(data) and (not is_like_array or reading != INFER):
+        return "table", *from_frame(data, labels, reading)
+    if is_like_array:  # a frame of numbers is read like an array, unless it has groups or missing-value codes
         with contextlib.suppress(DataError):
-            table, key = from_frame(given, labels)
+            table, key = from_frame(data, labels)
             if table.formats or any(item.group for item in table.items):
                 return "table", table, key
-    if are_listed(given):
-        return "images", *from_listed(given, labels, "images")
-    arrays = from_arrays([(given, labels, None)], "images")
-    mark = hashlib.sha256(np.ascontiguousarray(given).tobytes()).digest() + msgspec.json.encode(list(arrays.items))
-    return "images", arrays, mark + msgspec.json.encode(arrays.columns) * is_like_array  # with their names
+    if are_listed(data):
+        return "images", *from_listed(data, labels, "images")
+    arrays = from_arrays([(data, labels, None)], "images")
+    cache_key = hashlib.sha256(np.ascontiguousarray(data).tobytes()).digest() + msgspec.json.encode(list(arrays.items))
+    if is_like_array:  # a frame's column names are part of the key
+        cache_key += msgspec.json.encode(arrays.columns)
+    return "images", arrays, cache_key
 
 
-def backbone_among(changes: Mapping[str, Any] | None, wish: str) -> tuple[str, dict[str, Any]]:
-    """(the wish for `choose`, the changes without model.backbone).
+def extract_backbone(changes: Mapping[str, Any] | None, backbone: str) -> tuple[str, dict[str, Any]]:
+    """Return the requested backbone, and the overrides without model.backbone.
 
-    Whoever chooses layers, a model to begin with or augmentations, and no backbone, has pixels in mind.
+    If the user sets layers, an initial model or augmentations, but no backbone, the model is trained on pixels.
     """
-    flat = dict(by_dotted_key(changes or {}))
-    if "model.backbone" in flat:
-        wish = str(flat.pop("model.backbone")) or NONE
-    is_for_pixels = any(key.startswith("model.") or key == "train.augment" for key in flat)
-    return wish or (NONE if is_for_pixels else ""), flat
+    overrides = dict(by_dotted_key(changes or {}))
+    if "model.backbone" in overrides:
+        backbone = str(overrides.pop("model.backbone")) or NONE
+    is_for_pixels = any(key.startswith("model.") or key == "train.augment" for key in overrides)
+    return backbone or (NONE if is_for_pixels else ""), overrides
 
 
 def like(model: PortableModel) -> ImageOptions:
-    """Images as a trained model wants them; for one with a backbone, only the normalisation counts."""
+    """Return the image options that match a trained model. With a backbone, only the normalisation matters."""
     return ImageOptions(model.shape[:2], model.shape[2] == 1, normalisation=(model.mean, model.std))
 
 
 def suggested(data: Prepared, name: str, nodes: int = 4, init: Path | None = None) -> dict[str, Any]:
-    """The values of an experiment, nested as in its file. init: a model file to go on from. Raises SpecError."""
+    """Return the suggested settings of an experiment, nested as in its file.
+
+    Args:
+        data: The data set to train on.
+        name: The experiment's name.
+        nodes: The number of nodes that will train.
+        init: A model file to fine-tune.
+
+    Raises:
+        SpecError: If the model file cannot be read.
+    """
     recipe = data.recipe
     if data.is_table:
-        least = TABLE_SAMPLES_LEAST
+        samples_min = TABLE_SAMPLES_MIN
     else:
-        least = min(max(SAMPLES_LEAST, nodes * PICTURES_PER_NODE_LEAST), PICTURES_LEAST_OF_MANY)
-    samples = min(max(EPOCHS * recipe.train_samples, least), SAMPLES_MOST)
-    is_few = not data.is_table and EPOCHS * recipe.train_samples < least
-    table: dict[str, Any] = {
+        samples_min = min(max(SAMPLES_MIN, nodes * PICTURES_PER_NODE_MIN), PICTURES_MIN_CAP)
+    samples = min(max(EPOCHS * recipe.train_samples, samples_min), SAMPLES_MAX)
+    is_small_dataset = not data.is_table and EPOCHS * recipe.train_samples < samples_min
+    settings: dict[str, Any] = {
         "name": name,
         "data": {"recipe": str(data.folder / RECIPE), "shards": min(nodes, recipe.train_samples)},
         "model": {"layers": _layers(recipe, data.is_table)},
         "train": {
             "samples": round(samples, -3),
-            "batch": BATCH_OF_FEW if is_few else BATCH,
+            "batch": SMALL_DATASET_BATCH if is_small_dataset else BATCH,
             "learning_rate": 0.02,
             "scaling": "members",
         },
     }
-    if data.is_table or is_few:
-        table["train"]["weight_decay"] = WEIGHT_DECAY
+    if data.is_table or is_small_dataset:
+        settings["train"]["weight_decay"] = WEIGHT_DECAY
     if recipe.backbone:
-        table |= suggested_head(recipe, nodes)
-    table["train"] |= _against_skew(data)
+        settings |= suggested_head(recipe, nodes)
+    settings["train"] |= _class_imbalance_settings(data)
     if recipe.shape[2] == 3 and not data.is_table:
         crop = min(recipe.shape[:2]) // 8
-        table["train"]["augment"] = ["flip", f"crop {crop}"] if crop else ["flip"]
+        settings["train"]["augment"] = ["flip", f"crop {crop}"] if crop else ["flip"]
     if init is not None:
         layers = [layer.text for layer in read(init).layers]
-        table["model"] |= {"layers": [*layers[:-1], "dense classes"], "init": str(init.resolve())}
-        table["train"]["learning_rate"] = 0.005
+        settings["model"] |= {"layers": [*layers[:-1], "dense classes"], "init": str(init.resolve())}
+        settings["train"]["learning_rate"] = 0.005
     if not data.is_cached:
-        table["node"] = {"data_dir": str(data.folder)}
-    return table
+        settings["node"] = {"data_dir": str(data.folder)}
+    return settings
 
 
-def _against_skew(data: Prepared) -> dict[str, Any]:
-    """Keys of [train] for skewed classes; none for others."""
+def _class_imbalance_settings(data: Prepared) -> dict[str, Any]:
+    """Return the [train] settings that counter class imbalance, if there is any."""
     samples = manifest_in(data.folder).counts["train"]
     if not needs_weights(samples):
         return {}
     rarest = min(count for count in samples if count >= WEIGHTED_FROM)
     has_majority = 2 * max(samples) > sum(samples)
-    if not has_majority and rarest < WEIGHTED_WITHOUT_MAJORITY_FROM:
+    if not has_majority and rarest < NO_MAJORITY_CLASS_SIZE_MIN:
         return {}
     if data.recipe.backbone:  # a head's decay is strong already
         return {"class_weights": "balanced"}
     is_rare = has_majority and data.is_table and rarest < RARE_ROWS_PER_FEATURE * data.recipe.shape[1]
-    # With many classes a model needs its weights to tell them apart, and one of them is nearly always small.
-    is_strong = is_rare and len(samples) <= FEW_CLASSES
-    return {"class_weights": "balanced", "weight_decay": WEIGHT_DECAY_OF_RARE if is_strong else WEIGHT_DECAY}
+    # Strong decay harms a model that must separate many classes, and one of many classes is nearly always small.
+    needs_strong_decay = is_rare and len(samples) <= FEW_CLASSES
+    return {
+        "class_weights": "balanced",
+        "weight_decay": RARE_CLASS_WEIGHT_DECAY if needs_strong_decay else WEIGHT_DECAY,
+    }
 
 
-def as_file(table: dict[str, Any], heading: str) -> str:
-    """The values as an experiment file that begins with a comment."""
+def as_file(settings: dict[str, Any], heading: str) -> str:
+    """Format the settings as an experiment file that begins with the comment `heading`."""
     lines = [
         f"# {heading}",
-        *(f"{key} = {toml_value(value)}" for key, value in table.items() if not isinstance(value, dict)),
+        *(f"{key} = {toml_value(value)}" for key, value in settings.items() if not isinstance(value, dict)),
     ]
-    for section, values in table.items():
+    for section, values in settings.items():
         if isinstance(values, dict):
             lines += ["", f"[{section}]", *(f"{key} = {toml_value(value)}" for key, value in values.items())]
     return "\n".join(lines) + "\n"
@@ -342,20 +400,20 @@ def _layers(recipe: Recipe, is_table: bool) -> list[str]:
     if is_table:
         return ["dense 64", "relu", "dense 64", "relu", "dense classes"]
     height, width, _ = recipe.shape
-    if min(height, width) < SIDE_LEAST:
+    if min(height, width) < CONV_SIDE_MIN:
         return ["dense 128", "relu", "dense classes"]
     layers: list[str] = []
-    while min(height, width) > SIDE_OF_TRUNK:
-        layers += _halving(16, height, width, ["relu"])
+    while min(height, width) > TRUNK_INPUT_SIDE:
+        layers += _downsampling_layers(16, height, width, ["relu"])
         height, width = -(-height // 2), -(-width // 2)
     for filters in (32, 64):
-        layers += _halving(filters, height, width, ["batchnorm", "relu"])
+        layers += _downsampling_layers(filters, height, width, ["batchnorm", "relu"])
         height, width = -(-height // 2), -(-width // 2)
     return [*layers, "conv 64 3x3 same", "batchnorm", "relu", "dense 128", "relu", "dense classes"]
 
 
-def _halving(filters: int, height: int, width: int, after: list[str]) -> list[str]:
-    """Layers that give an image of half the size, rounded up: pools cannot take one with an odd side."""
+def _downsampling_layers(filters: int, height: int, width: int, following_layers: list[str]) -> list[str]:
+    """Return layers that halve the image size, rounding up. Odd sizes use a stride, since pooling needs even ones."""
     if height % 2 or width % 2:
-        return [f"conv {filters} 3x3 same stride 2", *after]
-    return [f"conv {filters} 3x3 same", *after, "maxpool 2"]
+        return [f"conv {filters} 3x3 same stride 2", *following_layers]
+    return [f"conv {filters} 3x3 same", *following_layers, "maxpool 2"]
