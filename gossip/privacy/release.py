@@ -66,7 +66,11 @@ class Request:
         It does not depend on the swarm's classes, so a swarm cannot choose its classes to learn about the data.
         """
         fields = self.original.fields if self.original.schema else {}
-        features = sorted((title, repr(field)) for title, field in fields.items() if field.role == "feature")
+        features = sorted(
+            (title, msgspec.json.encode(field, order="sorted"))
+            for title, field in fields.items()
+            if field.role == "feature"
+        )
         groups = sorted((item.group, item.label) for item in self.original.items if item.group)
         backbone = self.source.photos.backbone_sha256 if self.source.photos else ""
         parts = ledger.compute_fingerprint(self.original, "").whole, features, groups, self.group, backbone
