@@ -419,7 +419,7 @@ class Replica:
         self._mixed_at[mixed] = self.counts.exchanges
         self._drift[mixed] = 0.0
         self._mixed_with[mixed] = tag_of(update.peer)
-        self.outer.on_update(update.blocks, update.levels, update.by)
+        self.outer.on_update(update.blocks, update.levels, update.by, self.policy.controls.repeated_share)
         if self._download_error is not None:
             self._download_error[mixed] = 0.0
         self.policy.learn(*self.store.seen_by_rule(update, failed))

@@ -5,9 +5,9 @@ apart, the rule lowers their learning rate, and outer momentum restores the comm
 its value at its last exchange:
 
     before an exchange, on both sides    v = x - anchor;    anchor = x;    x += mu v
-    when it has added d to x             anchor += 0.7 d
+    when it has added d to x             anchor += (1 - r) d
 
-Both partners' updates d cancel. So the members' mean takes a Nesterov momentum step, as with the outer optimizers of
+With equal r, both partners' d cancel. So the members' mean takes a Nesterov momentum step, as with the optimizers of
 DiLoCo (Douillard et al. 2023, arXiv 2311.08105) and NoLoCo (Kolehmainen et al. 2025, arXiv 2506.10911). A lasting
 movement grows by 1 / (1 - mu), however often and with whom the block is averaged.
 
@@ -25,9 +25,9 @@ from gossip.kernels import anchors
 from gossip.kernels.blocks import BLOCK
 from gossip.rule.layout import Blocks, Floats
 
-# The share of an exchange's update that the anchor follows. The rest counts as movement, and is repeated: that offsets
-# the drift of non-IID members. With a smaller share, IID members overshoot each other.
-ANCHOR_UPDATE_SHARE = np.float32(0.7)
+# The largest share r of an exchange's update that counts as movement, and so is repeated by the momentum. That offsets
+# the drift of non-IID members. With a larger share, IID members overshoot each other.
+REPEATED_SHARE = 0.3
 LEVEL_MAX = np.iinfo(np.int16).max
 
 
@@ -54,10 +54,14 @@ class OuterMomentum:
         anchors.step(self._levels, self._scales, LEVEL_MAX, blocks, values, float(momentum), change)
         return change
 
-    def on_update(self, blocks: Blocks, levels: NDArray[Any], level_scales: Floats) -> None:
+    def on_update(
+        self, blocks: Blocks, levels: NDArray[Any], level_scales: Floats, repeated_share: float = REPEATED_SHARE
+    ) -> None:
         """Move the anchors after an exchange has added `levels`, [n, BLOCK], times `level_scales`, [n], to `blocks`."""
         if self._levels.size:
-            anchors.add(self._levels, self._scales, LEVEL_MAX, blocks, levels, ANCHOR_UPDATE_SHARE * level_scales)
+            anchors.add(
+                self._levels, self._scales, LEVEL_MAX, blocks, levels, np.float32(1 - repeated_share) * level_scales
+            )
 
     def forget(self, blocks: Blocks | slice = slice(None)) -> None:
         """Drop the anchors of blocks that were replaced, or averaged without momentum."""

@@ -5,6 +5,7 @@ x is one member's model. disagreement.py measures the period tau, the spread q a
     heterogeneity   h = clip((rho - persistence_iid) / (persistence_full - persistence_iid), 0, 1)
     separation      g = clip((3 distance / distance_full - 1) / 2, 0, 1), in a run of several periods
     outer momentum  mu = min(outer_momentum max(g, clip((tau - 20) / 40, 0, 1)), k / (k + 3)), after k periods
+                    r = 0.3 max(h, clip((tau - 20) / 40, 0, 1)) of each update is repeated, or 0.3 for Adam
     step            x += the optimizer's step, at ((1 - h) + h a b) c times its learning rate
                     a = min(1, (1 - progress) / annealing);   b = clip(sqrt(adam_period / tau), 1, adam_rate) for Adam
                     c = 1 - max(mu, min(outer_momentum, 0.6) g), or its root for Adam
@@ -35,6 +36,7 @@ from gossip.protocol.interface.messages import DEFAULT_RULE, RULE_NAME_FORM, is_
 from gossip.rule.candidates import Candidates
 from gossip.rule.disagreement import Disagreement
 from gossip.rule.layout import Blocks, Floats, Layout
+from gossip.rule.outer_momentum import REPEATED_SHARE
 
 EXCHANGE_BITS = 7  # bits per value in an offer and its answer together
 # Outer momentum, which makes up for shorter steps, takes some periods to build up. So the distance has no effect in a
@@ -80,6 +82,7 @@ class Controls(NamedTuple):
     # cannot be factored send group means instead.
     second_moments: float = 0.0
     outer_momentum: float = 0.0  # mu, for the blocks of the next exchanges: 0 to below 1
+    repeated_share: float = REPEATED_SHARE  # r, the share of an exchange's update that outer momentum repeats: 0 to 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -242,7 +245,18 @@ class Rule:
             renormalisation=h * self.renormalisation,
             second_moments=self.second_moments * self.affordable_share(state),
             outer_momentum=momentum,
+            repeated_share=self._repeated_share(state, effective_heterogeneity),
         )
+
+    def _repeated_share(self, state: State, heterogeneity: float) -> float:
+        """Return r. SGD members that mix often repeat an update only as far as updates are persistent.
+
+        Repeating any other update amplifies noise, and the growing distance then calls for more momentum. Adam and
+        rarely mixing members keep the full share, with which the slow-link benchmarks were tuned.
+        """
+        if state.layout.is_adam:
+            return REPEATED_SHARE
+        return REPEATED_SHARE * max(heterogeneity, _ramp(state.measured.period, *RARE_PERIODS))
 
     def reset(self, state: State) -> None:
         """Override this to discard state that depends on x. It is called after x was replaced or updates reverted."""

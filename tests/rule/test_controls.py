@@ -174,3 +174,9 @@ def test_the_rule_in_the_manual_learns(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.chdir(tmp_path)
     exec(page.split("```python")[1].split("```")[0], names)
     assert names["run"].result["accuracy_mean"] > 0.7
+
+
+def test_outer_momentum_repeats_sgd_updates_only_if_they_persist() -> None:
+    assert RULE.controls(state_at_distance(0.9), 0.5).repeated_share == 0.0
+    assert RULE.controls(simulate_updates(1.0), 0.5).repeated_share == pytest.approx(0.3)
+    assert RULE.controls(state_at_distance(0.9, is_adam=True), 0.5).repeated_share == pytest.approx(0.3)
