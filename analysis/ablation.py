@@ -29,7 +29,7 @@ from attacks import Scenario, simulate_attack
 from bytes_to_accuracy import MODELS
 
 from gossip.errors import GossipError
-from gossip.sim.tuning import SHIPPED
+from gossip.sim.tuning import DEFAULT_TUNING
 from gossip.util.overrides import parse_overrides, with_overrides
 from harness.cli import ArgumentParser, Option, process_pool, run_script
 
@@ -111,7 +111,7 @@ class Run(NamedTuple):
 def simulate_run(run: Run) -> dict[str, float]:
     """Simulate one run, and return the metrics of `attacks.simulate_attack`."""
     overrides = {name: tuple(v) if isinstance(v, list) else v for name, v in json.loads(run.overrides).items()}
-    tuning = with_overrides(SHIPPED, overrides)
+    tuning = with_overrides(DEFAULT_TUNING, overrides)
     return simulate_attack(replace(SCENARIOS[run.scenario], steps=run.steps, model=run.model, tuning=tuning), run.seed)
 
 
@@ -180,7 +180,7 @@ def main() -> None:
     if options.set:
         try:
             selected = {"--set": Heuristic(parse_overrides(options.set), ATTACKED)}
-            with_overrides(SHIPPED, selected["--set"].off)
+            with_overrides(DEFAULT_TUNING, selected["--set"].off)
         except GossipError as error:
             parser.error(str(error))
     else:

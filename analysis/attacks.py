@@ -39,10 +39,10 @@ from gossip.errors import GossipError, SpecError
 from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.replica import Replica
 from gossip.mixing.trust import Trust
-from gossip.sim.bad_members import ATTACKS, SPOILED_DATA, BadMembers
-from gossip.sim.tuning import SHIPPED, Tuning
+from gossip.sim.bad_members import ATTACKS, DATA_POISONING, BadMembers
+from gossip.sim.tuning import DEFAULT_TUNING, Tuning
 from gossip.sim.workloads import Training
-from gossip.spec.members_data import parcel
+from gossip.spec.members_data import serialise_shared_samples
 from gossip.training.trainer import Trainer
 from gossip.util.overrides import parse_overrides, with_overrides
 from harness.cli import ArgumentParser, Option, log_progress, process_pool, report, run_script
@@ -52,7 +52,7 @@ RATES = {"mnist-mlp": 0.1, "mnist-lenet": 0.05, "cifar": 0.03}
 NO_ATTACK = "none"
 NEEDS_CHURN = "donor"
 DEFENCE_METHODS = (
-    (Replica, "_follow"),
+    (Replica, "_apply_defence"),
     (Trainer, "_find_common_gradient"),
     (Trust, "on_own_loss"),
     (ExchangePolicy, "accepts_low_rank"),
@@ -74,7 +74,7 @@ class Scenario:
     churn: float = 0.0
     step_s: float = STEP_S
     new_keys: int = 0  # how often each attacker rejoins under a new key
-    tuning: Tuning = SHIPPED
+    tuning: Tuning = DEFAULT_TUNING
     own: float | None = None  # the part of its own data that each member shares; None: all have one data set
     model: str = "mnist-mlp"  # a key of MODELS
 
@@ -97,8 +97,8 @@ class Stopwatch:
 
 
 def own_data_trainer_factory(scenario: Scenario) -> Callable[..., Trainer]:
-    """Return a replacement for `Training._trainer` in which members have only their shard and what peers share."""
-    original = Training._trainer
+    """Return a replacement for `Training._build_trainer` that gives members only their shard and what peers share."""
+    original = Training._build_trainer
 
     def make_trainer(workload: Training, shard: int, order_seed: int, dataset: Dataset, *args: Any) -> Trainer:
         trainer = original(workload, shard, order_seed, replace(dataset, is_own=True), *args)
@@ -107,9 +107,9 @@ def own_data_trainer_factory(scenario: Scenario) -> Callable[..., Trainer]:
             images = workload.dataset.train_images[rows]
             labels = workload.dataset.train_labels[rows]
             peer_data = replace(workload.dataset, train_images=images, train_labels=labels)
-            if peer >= scenario.nodes - scenario.bad and scenario.attack in SPOILED_DATA:
-                peer_data = SPOILED_DATA[scenario.attack](peer_data)
-            trainer.take_shared(parcel(peer_data, scenario.own or 0.0)[0])
+            if peer >= scenario.nodes - scenario.bad and scenario.attack in DATA_POISONING:
+                peer_data = DATA_POISONING[scenario.attack](peer_data)
+            trainer.take_shared(serialise_shared_samples(peer_data, scenario.own or 0.0)[0])
         return trainer
 
     return make_trainer
@@ -147,7 +147,7 @@ def simulate_attack(scenario: Scenario, seed: int) -> dict[str, float]:
     }
     with ExitStack() as patches:
         if scenario.own is not None:
-            patches.enter_context(patch.object(Training, "_trainer", own_data_trainer_factory(scenario)))
+            patches.enter_context(patch.object(Training, "_build_trainer", own_data_trainer_factory(scenario)))
         defence = Stopwatch()
         for owner, name in DEFENCE_METHODS:
             patches.enter_context(patch.object(owner, name, defence.wrap(getattr(owner, name))))
@@ -210,7 +210,7 @@ def main() -> None:
         parser.error(f"{NEEDS_CHURN} affects only members that join in mid-run: add --churn 0.3 --step-s 0.5")
     try:
         overrides = {"policy.trust.enabled": not options.undefended} | parse_overrides(options.set)
-        tuning = with_overrides(SHIPPED, overrides)
+        tuning = with_overrides(DEFAULT_TUNING, overrides)
     except GossipError as error:
         parser.error(str(error))
     common = {key: getattr(options, key) for key in ("nodes", "steps", "churn", "step_s", "new_keys", "own", "model")}

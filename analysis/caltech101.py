@@ -22,7 +22,7 @@ import gossip
 from gossip.data.sources.preparing import ImageOptions
 from gossip.models.portable import read
 from gossip.runs.trained_model import model_file
-from gossip.spec.own_data import Prepared, like, preparation_of, suggested
+from gossip.spec.own_data import Prepared, image_options_for_model, plan_preparation, suggest_settings
 from harness.cli import ArgumentParser, Option, report, run_script, subset_option
 from harness.grid import Row, grid, temporary_folder
 
@@ -33,8 +33,8 @@ TRAINABLE_LAYERS = ("conv", "dense", "batchnorm", "groupnorm")  # layers with pa
 
 
 def prepare_images(source: Path, options: ImageOptions) -> Prepared:
-    preparation = preparation_of(source, options=options)
-    return preparation.finished() or preparation.run()
+    preparation = plan_preparation(source, options=options)
+    return preparation.cached_result() or preparation.run()
 
 
 def experiment(name: str, source: Path, init: Path | None) -> dict[str, Any]:
@@ -42,11 +42,11 @@ def experiment(name: str, source: Path, init: Path | None) -> dict[str, Any]:
     if name == "retrained":
         if init is None:
             raise SystemExit("retrained needs --init: a run of gossip train cifar10, or its model")
-        spec = suggested(prepare_images(source, like(read(init))), "caltech101", NODES, init)
+        spec = suggest_settings(prepare_images(source, image_options_for_model(read(init))), "caltech101", NODES, init)
         layers = spec["model"]["layers"][:-1]
         spec["model"]["freeze"] = [f"{n}.*" for n, text in enumerate(layers) if text.split()[0] in TRAINABLE_LAYERS]
         return spec
-    spec = suggested(prepare_images(source, ImageOptions(size=(IMAGE_SIZE, IMAGE_SIZE))), "caltech101", NODES)
+    spec = suggest_settings(prepare_images(source, ImageOptions(size=(IMAGE_SIZE, IMAGE_SIZE))), "caltech101", NODES)
     if name == "autograd":
         spec["model"] = {"preset": "autograd-convnet"}
         spec["train"]["learning_rate"] = 0.003  # this model has no normalisation: at 0.02 the loss overflows

@@ -16,7 +16,7 @@ from pathlib import Path
 import gossip
 from gossip.observe import strict_json
 from gossip.sim.conditions import PRESETS
-from gossip.spec.units import seconds_of
+from gossip.spec.units import parse_duration
 from harness.cli import Argument, ArgumentParser, Option, run_script
 from harness.rivals.methods import METHODS, PERIODIC, find_method
 from harness.rivals.runner import run
@@ -39,7 +39,7 @@ def main() -> None:
         find_method(name)  # refuses an unknown name before any method runs
     task = load_task(gossip.experiment(options.spec))
     if options.step:
-        task = replace(task, step_s=seconds_of(options.step))
+        task = replace(task, step_s=parse_duration(options.step))
     results = []
     conditions = PRESETS[options.preset]
     print(f"{'method':18} {'accuracy: least':>15} {'mean':>7} {'MB sent':>9} {'virtual s':>10}")

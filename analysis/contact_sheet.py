@@ -9,7 +9,7 @@ import click
 
 from gossip.data.recipes import find_recipe
 from gossip.data.store import load_dataset
-from gossip.ui.contact_sheet import contact_sheet, legible
+from gossip.ui.contact_sheet import contact_sheet, drawable_class_names
 from harness.cli import run_script
 
 
@@ -22,7 +22,7 @@ def main(out: Path, recipe: str, columns: int, data_dir: str) -> None:
     """Write the first training images of every class to OUT."""
     data_recipe = find_recipe(recipe)
     dataset = load_dataset(data_recipe, data_dir)
-    names, legend = legible(data_recipe.classes)
+    names, legend = drawable_class_names(data_recipe.classes)
     contact_sheet(dataset.train_images, dataset.train_labels, names, columns).save(out)
     if legend:
         print(legend)

@@ -17,7 +17,7 @@ from gossip.codec.fragment import Fragment, encode_fragment
 from gossip.data.store import load_dataset
 from gossip.mixing.replica import exchange
 from gossip.protocol.interface.events import DonorsCompared
-from gossip.protocol.newcomers.donor_check import WORSE_FACTOR, WORSE_LOSS, liars
+from gossip.protocol.newcomers.donor_check import WORSE_FACTOR, WORSE_LOSS, distrusted_donors
 from harness.cli import Argument, ArgumentParser, Option, report, run_script
 from harness.grid import Row
 from harness.workloads import shard_trainer
@@ -61,10 +61,10 @@ class Swarm:
         for number, node in enumerate(self.nodes):
             node.progress = self.progress
             node.step()
-            if (node.steps + 2 * number) % self.experiment.exchange.every_steps_first == 0:
+            if (node.steps + 2 * number) % self.experiment.exchange.initial_every_steps == 0:
                 peer = self.rng.choice([other for other in range(len(self.nodes)) if other != number])
                 keys = b"%d" % number, b"%d" % peer
-                exchange(node.replica, self.nodes[peer].replica, self.experiment.exchange.blocks_first, keys)
+                exchange(node.replica, self.nodes[peer].replica, self.experiment.exchange.initial_blocks, keys)
 
     def join(self, lie: str = "") -> tuple[dict[str, DonorsCompared], bytes]:
         """Let both newcomers download the model from two random donors, one of which lies if `lie` is given.
@@ -114,7 +114,7 @@ def measure_joins(swarm: Swarm, joins: int) -> Iterator[Row]:
         honest_joins.append(swarm.join()[0])
         for lie in LIES if number % 2 else ():
             comparisons, liar = swarm.join(lie)
-            rejected_donors = liars(comparisons["held-out samples"])
+            rejected_donors = distrusted_donors(comparisons["held-out samples"])
             if rejected_donors == [liar]:
                 verdict = "caught"
             elif liar in rejected_donors:
@@ -126,7 +126,7 @@ def measure_joins(swarm: Swarm, joins: int) -> Iterator[Row]:
             verdicts[lie][verdict] += 1
     for name in swarm.newcomers:
         ratios = [rejection_ratio(by_newcomer[name]) for by_newcomer in honest_joins]
-        refused = sum(bool(liars(by_newcomer[name])) for by_newcomer in honest_joins)
+        refused = sum(bool(distrusted_donors(by_newcomer[name])) for by_newcomer in honest_joins)
         yield {"judged on": name, "refused": refused, "strain_max": max(ratios), "strain_median": np.median(ratios)}
     yield from ({"lie": lie, **counts} for lie, counts in verdicts.items())
 

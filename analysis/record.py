@@ -48,7 +48,7 @@ class Frame(NamedTuple):
 
 def format_metrics(node: NodeHistory) -> str:
     """Format a node's metrics to align with HEADER. Unknown values, such as an ended node's rates, stay blank."""
-    metrics = dict(node.figures)
+    metrics = dict(node.metrics)
     if node.status and not node.end:
         metrics |= {"up": node.per_s("bytes_sent") / 1000, "down": node.per_s("bytes_received") / 1000}
     widths = {

@@ -62,8 +62,8 @@ def partner_rule(name: str, regions: Mapping[bytes, int], how_often: float) -> A
             self._near = {key for key, region in regions.items() if region == regions[settings.key]}
             self._far_weight = far_weight(how_often, len(self._near) - 1, len(regions) - len(self._near))
 
-        def weight_of(self, peer: bytes) -> float:
-            return super().weight_of(peer) * (1.0 if peer in self._near else self._far_weight)
+        def partner_weight(self, peer: bytes) -> float:
+            return super().partner_weight(peer) * (1.0 if peer in self._near else self._far_weight)
 
     return patch.object(node, "Pacing", NearPacing if name == "near" else Pacing)
 

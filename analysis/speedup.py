@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Any
 
 from gossip.observe import strict_json
 from gossip.sim.conditions import PRESETS
-from gossip.spec.units import seconds_of
+from gossip.spec.units import parse_duration
 from harness.cli import Argument, ArgumentParser, Option, run_script, text_table
 from harness.plots import PLOT_OPTION, new_figure, save_figure
 from harness.tasks.time_to_accuracy import GOSSIP, RunSearch, Swarm, check_method
@@ -236,7 +236,7 @@ def main() -> None:
     for method in options.compare:
         check_method(method)
     default_step_s = None if options.spec else DIGITS_STEP_S
-    step_s = seconds_of(options.step) if options.step else default_step_s
+    step_s = parse_duration(options.step) if options.step else default_step_s
     runs = RunSearch(
         options.spec or DIGITS,
         PRESETS[options.preset],

@@ -58,7 +58,7 @@ class VolunteerSwarm:
         self._workload = workload = WORKLOADS["real"](self._experiment)
         self._swarm = SimSwarm(args.seed, run_settings(self._experiment, workload.fragments), HOME.network())
         self._swarm.events_kept = 0
-        self._swarm.is_checked = False
+        self._swarm.checks_invariants = False
         self._trainers: dict[str, Trainer] = {}
         self._join(OWNER)
         for number in range(1, machines):
@@ -92,12 +92,15 @@ class VolunteerSwarm:
         swarm = self._swarm
         if previous_node := swarm.nodes.get(name):
             swarm.restart(
-                name, pace=previous_node.machine.pace, make_workers=self._workers, spent=previous_node.ledger.notes()
+                name,
+                timing=previous_node.machine.timing,
+                make_workers=self._workers,
+                ledger_state=previous_node.ledger.state_dict(),
             )
         else:
             swarm.network.places[swarm.key_of(name)] = HOME.place(self._rng)
             if name != OWNER and self._rng.random() < HOME.unreachable:
-                swarm.network.shut(swarm.key_of(name), swarm.address_of(name))
+                swarm.network.block_address(swarm.key_of(name), swarm.address_of(name))
             step_s = self._args.hour_s / self._args.steps * HOME.slowness(self._rng)
             offer, answer = (round(size * self._workload.parameters) for size in (OFFER_BYTES, ANSWER_BYTES))
             pace = Timing(step_s, offer_bytes=offer, answer_bytes=answer)
@@ -113,7 +116,7 @@ class VolunteerSwarm:
         number = int(machine.name)
         workload = self._workload
         trainer = self._trainers[machine.name] = workload.new_trainer(machine, number, number, workload.dataset)
-        return InlineWorkers(self._swarm.world, machine, trainer, self._experiment.exchange.every_steps_first)
+        return InlineWorkers(self._swarm.world, machine, trainer, self._experiment.exchange.initial_every_steps)
 
 
 def draw(curves: Mapping[str, Sequence[Row]], path: Path) -> None:

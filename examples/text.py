@@ -34,12 +34,12 @@ class TextWindows(torch.utils.data.Dataset):
         return window[:-1], window[1:]
 
 
-class Writer(nn.Module):
+class CharTransformer(nn.Module):
     def __init__(self, width: int = 96, layers: int = 2):
         super().__init__()
         self.token_embedding = nn.Embedding(LETTERS, width)
         self.position_embedding = nn.Embedding(LENGTH, width)
-        layer = nn.TransformerEncoderLayer(width, 4, 4 * width, dropout=0.0, batch_first=True, norm_first=True)
+        layer = nn.TransformerEncoderLayer(width, 4, 4 * width, dropout=0.0, initial_batch=True, norm_first=True)
         self.layers = nn.TransformerEncoder(layer, layers, enable_nested_tensor=False)
         self.head = nn.Linear(width, LETTERS)
 
@@ -56,7 +56,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=4_000, help="total steps of all machines")
     args = parser.parse_args()
     data = TextWindows(args.text)
-    model = Writer()
+    model = CharTransformer()
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     with gossip.join(model, optimizer, args.join, steps=args.steps, name="text") as swarm:
         print(f"python examples/text.py YOUR.txt --join {swarm.ticket}", flush=True)

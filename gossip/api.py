@@ -26,8 +26,15 @@ from gossip.errors import GossipError, NetworkError, SpecError
 from gossip.live.find_swarm import find_swarm
 from gossip.live.node import run_node
 from gossip.live.node_folder import NodeOptions, router_options
-from gossip.live.owner_client import Told, client_of, give_command, key_to_ban, owner_key_of, point_to_go_back_to
-from gossip.live.status import names_in, report_now
+from gossip.live.owner_client import (
+    CommandResult,
+    connect_client,
+    find_owner_key,
+    key_to_ban,
+    resolve_rollback_time,
+    send_owner_command,
+)
+from gossip.live.status import read_node_names, report_now
 from gossip.mixing.config import PolicyConfig
 from gossip.net.client import SwarmClient
 from gossip.observe import read_events
@@ -40,7 +47,7 @@ from gossip.runs.trained_model import TrainedModel, open_model
 from gossip.sim.bad_members import bad_members
 from gossip.sim.conditions import PRESETS, Conditions
 from gossip.sim.simulation import Plan, Simulation
-from gossip.sim.tuning import SHIPPED, Tuning
+from gossip.sim.tuning import DEFAULT_TUNING, Tuning
 from gossip.sim.user_loops import UserLoops
 from gossip.spec import Experiment, from_table, is_known, load
 from gossip.spec.changed_data import with_current_data
@@ -238,7 +245,7 @@ def train(
     run_dir = Path(folder) if folder is not None else None
     listener = Listener(spec.name, on_progress)
     launcher = Launcher(spec, nodes=_checked_count(nodes), run_dir=run_dir, console=listener)
-    result = launcher.play(alone_steps)
+    result = launcher.run_swarm(alone_steps)
     listener.show()
     return Run(launcher.run_folder.path, result)
 
@@ -287,7 +294,9 @@ def begin(
         GossipError: If the data or an option cannot be used, or the node fails.
     """
     options = NodeOptions(share=share, listen=listen, **router_options(meet, open_port))
-    options = replace(options, classes=tuple(classes), time=time, anew="call gossip.begin with another folder")
+    options = replace(
+        options, classes=tuple(classes), time=time, new_run_command="call gossip.begin with another folder"
+    )
     local_data = replace(_local_data(data, labels), backbone=backbone, reading=ReadOptions.from_user(schema, group))
     options = replace(options, reading=local_data.reading)
     if folder is not None and read_swarm_file(Path(folder)) is not None:
@@ -522,7 +531,7 @@ class Swarm:
         self._owner_key = owner_key
         if self._location.permit is None:
             raise SpecError(f"{where}: no swarm.json there, so nobody can be reached; give a ticket")
-        self._client: SwarmClient | None = client_of(self._location)
+        self._client: SwarmClient | None = connect_client(self._location)
 
     def __enter__(self) -> Swarm:
         return self
@@ -539,7 +548,7 @@ class Swarm:
             raise NetworkError("this connection is closed; gossip.connect opens another")
         self._client.listen(0.01)
         if not self._client.is_linked:  # a ban disconnects all clients that are not members
-            new_client = client_of(self._location.again())
+            new_client = connect_client(self._location.reloaded())
             self._client.__exit__()
             self._client = new_client
         return self._client
@@ -548,13 +557,13 @@ class Swarm:
         """Return the current state, as `gossip status --json` prints it: "swarm" as a whole, and "nodes"."""
         self._connected.refresh()
         self._connected.collect_names()
-        return report_now(self._connected, names_in(self._location.run))
+        return report_now(self._connected, read_node_names(self._location.run))
 
     def members(self) -> list[dict[str, Any]]:
         """Return a record for each node: name, state, phase, step, samples, accuracy, bytes_sent ..."""
         return self.status()["nodes"]
 
-    def pause(self) -> Told:
+    def pause(self) -> CommandResult:
         """Pause training on all nodes. They stay connected.
 
         Returns:
@@ -565,7 +574,7 @@ class Swarm:
         """
         return self._send_command("pause")
 
-    def resume(self) -> Told:
+    def resume(self) -> CommandResult:
         """Resume training after a pause.
 
         Returns:
@@ -576,7 +585,7 @@ class Swarm:
         """
         return self._send_command("resume")
 
-    def stop(self) -> Told:
+    def stop(self) -> CommandResult:
         """End the run permanently: all nodes average their models, save and leave.
 
         Returns:
@@ -587,7 +596,7 @@ class Swarm:
         """
         return self._send_command("stop")
 
-    def set_learning_rate(self, peak: float) -> Told:
+    def set_learning_rate(self, peak: float) -> CommandResult:
         """Change the learning rate for the rest of the run.
 
         Args:
@@ -601,7 +610,7 @@ class Swarm:
         """
         return self._send_command("set lr", str(peak))
 
-    def set_samples(self, samples: int) -> Told:
+    def set_samples(self, samples: int) -> CommandResult:
         """Change the length of the run.
 
         Args:
@@ -615,7 +624,7 @@ class Swarm:
         """
         return self._send_command("set samples", str(samples))
 
-    def ban(self, member: str) -> Told:
+    def ban(self, member: str) -> CommandResult:
         """Ban a member. All earlier tickets become invalid.
 
         Args:
@@ -628,10 +637,10 @@ class Swarm:
             GossipError: If the argument is invalid, the owner's key is missing or no member answers.
         """
         return self._send_command(
-            "ban", key_to_ban(self._connected, self._location, member, names_in(self._location.run))
+            "ban", key_to_ban(self._connected, self._location, member, read_node_names(self._location.run))
         )
 
-    def roll_back(self, to: str) -> Told:
+    def roll_back(self, to: str) -> CommandResult:
         """Restore every node's newest checkpoint from before a point in time.
 
         Args:
@@ -643,12 +652,12 @@ class Swarm:
         Raises:
             GossipError: If the argument is invalid, the owner's key is missing or no member answers.
         """
-        point, _ = point_to_go_back_to(self._location.run, to, clock.time())
+        point, _ = resolve_rollback_time(self._location.run, to, clock.time())
         return self._send_command("rollback", str(point))
 
-    def _send_command(self, name: str, value: str = "") -> Told:
-        return give_command(
-            self._connected, owner_key_of(self._location, self._owner_key), name, value, run=self._location.run
+    def _send_command(self, name: str, value: str = "") -> CommandResult:
+        return send_owner_command(
+            self._connected, find_owner_key(self._location, self._owner_key), name, value, run=self._location.run
         )
 
 
@@ -697,10 +706,10 @@ def _checked_seconds(name: str, value: Any) -> float:
 
 def _tuning(rule: Rule | None) -> Tuning:
     if rule is None:
-        return SHIPPED
+        return DEFAULT_TUNING
     if not isinstance(rule, Rule):
         raise SpecError(f"rule={rule!r}: expected a gossip.rule.Rule, such as Rule() or Rule(codec=my_codec)")
-    return replace(SHIPPED, policy=replace(SHIPPED.policy, rule=rule))
+    return replace(DEFAULT_TUNING, policy=replace(DEFAULT_TUNING.policy, rule=rule))
 
 
 def _conditions(preset: str | Conditions, figures: Mapping[str, Any]) -> Conditions:

@@ -136,7 +136,7 @@ def node(
     Example, for days on an unattended machine: gossip node experiment.toml --detach
     """
     from gossip.spec import is_known
-    from gossip.spec.private_data import budget_of, no_private_method
+    from gossip.spec.private_data import budget_from_options, privacy_unsupported_error
     from gossip.ui.console import NodeConsole
     from gossip.ui.launcher_pipe import FollowedConsole
 
@@ -169,9 +169,9 @@ def node(
     read_options = data.read_options(schema, group)
     if spec and not (spec.exists() or spec.suffix or is_known(spec)) and len(spec.parts) > 1:
         raise SpecError(f"{spec}: no such file or folder; expected an experiment file, or your own pictures or table")
-    budget = budget_of(epsilon, delta, total_epsilon, share)
+    budget = budget_from_options(epsilon, delta, total_epsilon, share)
     if budget and not data_path and (spec or not is_resuming):
-        raise no_private_method(SHARED_DATA_DESCRIPTION)
+        raise privacy_unsupported_error(SHARED_DATA_DESCRIPTION)
     if backbone and not spec:
         raise click.UsageError("--backbone goes with DATA or SPEC; a node without photos of its own needs none")
     experiment = experiments.read(spec, backbone) if spec and not data_path else None
@@ -180,18 +180,18 @@ def node(
         data_dir = ""
     context = click.get_current_context()
     if detach:
-        background.start(background.words_of(context), ticket)
+        background.start(background.rebuild_arguments(context), ticket)
         return
     from gossip.live.node import NodeOptions, run_node
     from gossip.live.stop_signals import wait_to_be_stopped
 
     member_data = None
     if data_path and (ticket or is_resuming):
-        member_data = own.bring(
+        member_data = own.data_for_joining(
             data_path, same_as, label, backbone, read_options, may_ask=not follow and detached is None
         )
     elif data_path:
-        experiment = own.begin(data_path, classes, time, label, backbone, budget, read_options)
+        experiment = own.experiment_for_new_swarm(data_path, classes, time, label, backbone, budget, read_options)
     console: Any = background.console(detached) if detached is not None else NodeConsole()
     console = FollowedConsole() if follow else console
     node_options = NodeOptions(
@@ -202,7 +202,7 @@ def node(
         name=name or "",
         fresh=fresh,
         follow=follow,
-        on_home=getattr(console, "move_in", lambda run: None),
+        on_run_folder=getattr(console, "redirect_to_run_log", lambda run: None),
         on_notice=getattr(console, "on_notice", lambda line: None),
         own=member_data,
         brought=str(data_path.expanduser().resolve()) if data_path else "",
@@ -212,8 +212,8 @@ def node(
         time=time,
         label=label,
         reading=read_options,
-        cleared=background.cleared(context),
-        anew=background.command_for_new_run(context),
+        cleared=background.cleared_parameters(context),
+        new_run_command=background.command_for_new_run(context),
         **other_options,
     )
     try:
@@ -283,15 +283,15 @@ def train(
     train.target_accuracy, or after train.time. With train.plateau = 5, it also ends after five evaluations in a row
     without progress on the held-out samples.
     """
-    from gossip.data.sources.account import account_in
+    from gossip.data.sources.account import load_file_summary
     from gossip.deploy.local import Launcher
     from gossip.spec.own_data import is_prepared
-    from gossip.spec.private_data import budget_of, no_private_method
+    from gossip.spec.private_data import budget_from_options, privacy_unsupported_error
 
-    budget = budget_of(epsilon, delta, total_epsilon)
+    budget = budget_from_options(epsilon, delta, total_epsilon)
     is_data = experiments.is_data(spec)
     if budget and (init or not is_data):
-        raise no_private_method("a model from --init" if is_data else SHARED_DATA_DESCRIPTION)
+        raise privacy_unsupported_error("a model from --init" if is_data else SHARED_DATA_DESCRIPTION)
     if is_data:
         if data_dir and not is_prepared(spec):
             raise click.UsageError(DATA_DIR_CONFLICT.format("train"))
@@ -309,7 +309,7 @@ def train(
         experiment = experiments.read(spec, backbone, changes)
     experiment = experiments.ready(experiment.on_this_machine(data_dir=data_dir, upload=upload))
     launcher = Launcher(experiment, nodes=nodes, host=host, run_dir=run_dir)
-    _report(launcher.run(alone_steps=alone_steps) | account_in(Path(experiment.data.recipe).parent).as_json())
+    _report(launcher.run(alone_steps=alone_steps) | load_file_summary(Path(experiment.data.recipe).parent).as_json())
 
 
 @cli.command()
@@ -370,9 +370,9 @@ def predict(run: str, image: Path, more: tuple[Path, ...], out: Path | None, inv
     words, unreadable cells or numbers in another unit are counted and marked.
     """
     from gossip.commands.evaluate import predict_image
-    from gossip.commands.predict_many import are_many, predict_many
+    from gossip.commands.predict_many import is_batch_input, predict_many
 
-    if out is not None or more or are_many(image):
+    if out is not None or more or is_batch_input(image):
         print_json(predict_many(run, image, out, invert, more))
     else:
         print_json(predict_image(run, image, invert))

@@ -131,7 +131,7 @@ class Engine:
             ev.Send: self._send,
             ev.SendPayload: self._send_payload,
             ev.Vouch: lambda e: self._send(ev.Send(e.peer, sign(e.thanks))),
-            ev.SaveCheckpoint: lambda e: workers.submit(ev.SaveCheckpoint(self.notes(e.notes))),
+            ev.SaveCheckpoint: lambda e: workers.submit(ev.SaveCheckpoint(self.state_dict(e.protocol_state))),
             ev.MeasureTraffic: self._measure_traffic,
             ev.Emit: lambda e: observe(e.name, e.fields),
             ev.Finish: self._finish,
@@ -139,11 +139,11 @@ class Engine:
 
     def start(self) -> None:
         self._deadline = None
-        self._do(self.node.start(self._clock.now()))
+        self._execute_effects(self.node.start(self._clock.now()))
 
     def handle(self, event: ev.Input) -> None:
         self._deadline = None
-        self._do(self.node.handle(event, self._clock.now()))
+        self._execute_effects(self.node.handle(event, self._clock.now()))
 
     def on_transport(self, event: WireEvent) -> None:
         """Pass an event of the transport on to the node; frames are parsed first."""
@@ -174,13 +174,13 @@ class Engine:
             self._deadline = self.node.next_deadline()
         return self._deadline
 
-    def notes(self, node_state: dict[str, Any] | None = None) -> dict[str, Any]:
+    def state_dict(self, node_state: dict[str, Any] | None = None) -> dict[str, Any]:
         """Return the node's and the ledger's state for a checkpoint. Pass `node_state` if the node has provided it."""
         if node_state is None:
-            node_state = self.node.notes(self._clock.now())
-        return {**node_state, "ledger": self._ledger.notes()}
+            node_state = self.node.state_dict(self._clock.now())
+        return {**node_state, "ledger": self._ledger.state_dict()}
 
-    def _do(self, effects: list[ev.Effect]) -> None:
+    def _execute_effects(self, effects: list[ev.Effect]) -> None:
         for effect in effects:
             self._effect_handlers[type(effect)](effect)
 
@@ -198,7 +198,7 @@ class Engine:
         effects = self.node.handle(event, self._clock.now())
         if isinstance(event, ev.PayloadReceived) and all(map(_is_rejection, effects)):
             self._on_useless(peer, "UNWANTED", message_bytes(frames))
-        self._do(effects)
+        self._execute_effects(effects)
 
     def _on_unknown(self, peer: bytes, wire_bytes: int) -> None:
         """Ignore a message of a later version. Only the first one on a link is logged."""

@@ -25,7 +25,7 @@ ENDS = (*COMPLETED, *GONE)
 LATE_PROGRESS = 0.02  # a node that starts to train after this share of the run joined late; plots mark it
 RATE_WINDOW = 4  # number of recent statuses from which rates are computed
 NUMBERS = (int, float)
-REAL_S = 1e9  # events with earlier times are simulated: that clock begins at 0
+REAL_TIME_MIN_S = 1e9  # events with earlier times are simulated: that clock begins at 0
 SAMPLES_TOLERANCE = 0.05  # relative precision to which nodes agree on the swarm's sample count
 NAMES_SHOWN = 12  # class or node names listed in one line
 OWN_COPIES = "each member's own copy on its own samples, not the common model"
@@ -80,7 +80,7 @@ class NodeHistory:
     address: str = ""
     phase: str = "started"
     heard_at: float = 0.0
-    figures: Event = field(default_factory=dict)  # the latest value of each metric
+    metrics: Event = field(default_factory=dict)  # the latest value of each metric
     status: Event = field(default_factory=dict)  # the last one
     statuses: list[Event] = field(default_factory=list)  # reduced to CURVE_FIELDS
     points: list[Event] = field(default_factory=list)  # evaluations, and metrics that a job has printed
@@ -123,7 +123,7 @@ class NodeHistory:
                 if at > self.began_at:  # otherwise it is the copy with which a rotated file begins
                     self._begin(at)
             case "status":
-                self._on_status(measured(event))
+                self._on_status(drop_unmeasured(event))
             case "training" | "resumed":
                 self.phase = "training"
                 if self.joined_at is None:
@@ -132,9 +132,9 @@ class NodeHistory:
             case "ready" | "paused" | "settling":
                 self.phase = name
             case "evaluated" | "metrics":
-                self._on_point(measured(event))
+                self._on_point(drop_unmeasured(event))
             case "restored":
-                self.figures |= event
+                self.metrics |= event
             case "link_up":
                 peer = event.get("peer", "")
                 self.links.add(peer)
@@ -148,7 +148,7 @@ class NodeHistory:
             case "killed" | "failed":
                 self._on_end(name, at, event.get("why"))
             case "finished":
-                self._on_result(measured(event))
+                self._on_result(drop_unmeasured(event))
 
     def _begin(self, at: float) -> None:
         self.began_at = at
@@ -166,21 +166,21 @@ class NodeHistory:
             del status["loss"]
         self.phase = status.get("phase", self.phase)
         self.status = status
-        self.figures |= status
+        self.metrics |= status
         _append(self.statuses, {key: status[key] for key in CURVE_FIELDS if key in status}, self.curve_max)
 
     def _on_point(self, point: Event) -> None:
-        self.figures |= point
+        self.metrics |= point
         _append(self.points, point, POINTS_MAX)
 
     def _on_result(self, result: Event) -> None:
         self.result = result
-        self.figures |= result | {"step": result.get("steps", self.figures.get("step", 0))}
-        if accuracy_of(result) is None:
-            self.figures.pop("accuracy", None)  # it belongs to an earlier model
+        self.metrics |= result | {"step": result.get("steps", self.metrics.get("step", 0))}
+        if result_accuracy(result) is None:
+            self.metrics.pop("accuracy", None)  # it belongs to an earlier model
         loss = {"held_out_loss": result["held_out_loss"]} if "held_out_loss" in result else {}
-        if loss or accuracy_of(result) is not None:
-            self._on_point({key: self.figures[key] for key in FINAL_POINT_FIELDS if key in self.figures} | loss)
+        if loss or result_accuracy(result) is not None:
+            self._on_point({key: self.metrics[key] for key in FINAL_POINT_FIELDS if key in self.metrics} | loss)
         end = result.get("outcome", "finished")
         self._on_end(end, result["t"], result.get("why") if end == "failed" else "")
 
@@ -191,7 +191,7 @@ class NodeHistory:
         self.links.clear()
         self.relayed.clear()
         for name in ("samples_per_s", "links", "relayed_links"):
-            self.figures.pop(name, None)
+            self.metrics.pop(name, None)
 
 
 def has_model(result: Event) -> bool:
@@ -199,10 +199,12 @@ def has_model(result: Event) -> bool:
     return bool(result.get("has_model") or result.get("steps"))
 
 
-def accuracy_of(result: Event) -> float | None:
+def result_accuracy(result: Event) -> float | None:
     """Return a node's accuracy or a swarm's mean accuracy; None if it was not measured or the model is untrained."""
     is_untrained = result.get("steps") == 0 and not has_model(result)
-    return None if is_untrained else measured(result).get("accuracy_mean", measured(result).get("accuracy"))
+    return (
+        None if is_untrained else drop_unmeasured(result).get("accuracy_mean", drop_unmeasured(result).get("accuracy"))
+    )
 
 
 def accuracy_note(figures: Event) -> str:
@@ -214,7 +216,7 @@ def cut_off_note(figures: Event) -> str:
     """Return a caveat if a result or status belongs to a model trained while cut off from the swarm, or else ""."""
     names = figures.get("cut_off")
     if isinstance(names, list) and names:
-        return f"{some_of([str(name) for name in names])} ended cut off from the other members"
+        return f"{abbreviate_names([str(name) for name in names])} ended cut off from the other members"
     members = figures.get("cut_off_from")
     if not members:
         return ""
@@ -239,19 +241,19 @@ def _own_data_note(figures: Event) -> str:
     partly_tested = [name for name, entry in classes.items() if entry.get("in_part")]
     parts = (
         "only this member's copy, on its own samples" if kind == "own_copy" else "",
-        f"not tested: {some_of(fully_untested)}" if fully_untested else "",
-        f"tested in part: {some_of(partly_tested)}" if partly_tested and kind != "own_copy" else "",
+        f"not tested: {abbreviate_names(fully_untested)}" if fully_untested else "",
+        f"tested in part: {abbreviate_names(partly_tested)}" if partly_tested and kind != "own_copy" else "",
     )
     return "; ".join(part for part in parts if part)
 
 
-def some_of(names: list[str]) -> str:
+def abbreviate_names(names: list[str]) -> str:
     """Join the first NAMES_SHOWN names with commas, and append how many more there are."""
     more = len(names) - NAMES_SHOWN
     return ", ".join(names[:NAMES_SHOWN]) + (f" and {more:,} more" if more > 0 else "")
 
 
-def measured(event: Event) -> Event:
+def drop_unmeasured(event: Event) -> Event:
     """Return a copy of the event without unmeasured metrics, which are null, or -1 for an accuracy."""
     cleaned = dict(event)
     for name in ("accuracy", "accuracy_mean", "loss", "held_out_loss"):
@@ -304,10 +306,10 @@ class RunHistory:
     # -- Queries -------------------------------------------------------------------------------------
 
     @property
-    def figures(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, float]:
         """The swarm's latest metrics, or those that a job printed. Departed nodes count only if all have departed."""
-        nodes = [node.figures for node in self.nodes.values() if node.end not in GONE]
-        nodes = nodes or [node.figures for node in self.nodes.values()]
+        nodes = [node.metrics for node in self.nodes.values() if node.end not in GONE]
+        nodes = nodes or [node.metrics for node in self.nodes.values()]
         metrics = {}
         for name, combine in FIGURES.items():
             values = [node[name] for node in nodes if isinstance(node.get(name), NUMBERS)]
@@ -320,13 +322,15 @@ class RunHistory:
         """The caveats to show beside the swarm's accuracy, or "" if there are none."""
         nodes = sorted(self.nodes.values(), key=lambda node: node.end in GONE)
         if len(nodes) <= 1:
-            return accuracy_note(nodes[0].figures) if nodes else ""
-        cut_off_nodes = [node for node in nodes if node.end not in GONE and node.figures.get("cut_off_from")]
+            return accuracy_note(nodes[0].metrics) if nodes else ""
+        cut_off_nodes = [node for node in nodes if node.end not in GONE and node.metrics.get("cut_off_from")]
         state = "ended cut off" if all(node.end for node in cut_off_nodes) else "cut off"
         note = (
-            f"{some_of([node.name for node in cut_off_nodes])} {state} from the other members" if cut_off_nodes else ""
+            f"{abbreviate_names([node.name for node in cut_off_nodes])} {state} from the other members"
+            if cut_off_nodes
+            else ""
         )
-        return "; ".join(filter(None, (note, _own_data_note(nodes[0].figures))))
+        return "; ".join(filter(None, (note, _own_data_note(nodes[0].metrics))))
 
     def progress(self, samples: float, planned_samples: float | None) -> float | None:
         """Return the progress, from 0 to 1, of a run that has ended or is silent; None if it is unknown.

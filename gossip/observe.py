@@ -186,7 +186,7 @@ def read_events(path: Path, *, with_older: bool = True, names: Collection[str] =
         try:
             lines = file.open(encoding="utf-8", errors="replace")
         except OSError as error:
-            raise unreadable(file, error) from error
+            raise unreadable_log_error(file, error) from error
         with lines:
             for line in lines:
                 if names and not any(name in line for name in quoted):
@@ -196,7 +196,7 @@ def read_events(path: Path, *, with_older: bool = True, names: Collection[str] =
                     yield event
 
 
-def unreadable(events: Path, error: OSError) -> GossipError:
+def unreadable_log_error(events: Path, error: OSError) -> GossipError:
     """Return the error to raise for an event log that cannot be read."""
     return GossipError(f"{events}: cannot be read ({error.strerror}); it is the run's event log")
 

@@ -81,7 +81,7 @@ def runs_stay_alive(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def patient_loops(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_loop_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend the timeouts with which a training loop waits for its node's thread, in case the machine stalls."""
-    for name in ("member.LAST_COUNT_S", "node.CLOSE_S"):
+    for name in ("member.STEP_COUNT_TIMEOUT_S", "node.CLOSE_TIMEOUT_S"):
         monkeypatch.setattr(f"gossip.loop.{name}", 30.0)

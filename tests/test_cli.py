@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 
 from gossip import cli
 from gossip.__main__ import main
-from gossip.commands.background import words_of
+from gossip.commands.background import rebuild_arguments
 from gossip.commands.evaluate import _print_confusion
 from gossip.commands.options import as_json
 from gossip.commands.output import print_json
@@ -117,7 +117,7 @@ def test_detached_node_receives_all_arguments() -> None:
     """`--shard 0` must be passed on, although 0 is falsy."""
     arguments = ["a.toml", "--shard", "0", "--fresh", "--upload", "1 mbit/s"]
     context = cli.node.make_context("node", [*arguments, "--detach"])
-    assert sorted(words_of(context)) == sorted(arguments)
+    assert sorted(rebuild_arguments(context)) == sorted(arguments)
 
 
 @pytest.mark.parametrize(

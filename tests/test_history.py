@@ -54,7 +54,7 @@ def values_by_view(folder: Path, metric: str, *events: Event) -> dict[str, Any]:
         view.on_event(entry)
     row = view.rows["n0"]
     return {
-        "console": row.state if metric == "state" else row.figures.get(metric),
+        "console": row.state if metric == "state" else row.metrics.get(metric),
         "status": report_past(run)["nodes"][0][metric],
         "board": OpenRuns().refresh(run.path)["nodes"][0][metric],
         "list": Listing(run.path.parent).rows()[0].get(metric),
@@ -165,7 +165,7 @@ def test_invalid_utf8_does_not_drop_event(tmp_path: Path) -> None:
     """A full disk can truncate a multi-byte character."""
     run = write_run(tmp_path, status(1))
     run.events.write_bytes(run.events.read_bytes().replace(b"training", b"training\xc3"))
-    assert run.history().nodes["n0"].figures["step"] == 10
+    assert run.history().nodes["n0"].metrics["step"] == 10
 
 
 @pytest.mark.slow
@@ -176,7 +176,7 @@ def test_sampled_long_log_has_last_status_of_every_node(tmp_path: Path) -> None:
     run = write_run(tmp_path, *events[: 2 * killed_at], event(killed_at, "killed", "n1"), *events[2 * killed_at :])
     assert run.events.stat().st_size > WHOLE_BYTES
     nodes = run.history().nodes
-    assert (nodes["n0"].figures["step"], nodes["n1"].figures["step"]) == (449_990, 99_990)
+    assert (nodes["n0"].metrics["step"], nodes["n1"].metrics["step"]) == (449_990, 99_990)
     assert nodes["n1"].state == "killed" and len(nodes["n0"].statuses) < 4_000
 
 
@@ -204,7 +204,7 @@ def test_only_present_parses_few_lines_of_long_log(tmp_path: Path, monkeypatch: 
         "n0": "training", "n1": "killed", "n2": "left", "n3": "paused",
     }  # fmt: skip
     for name, node in full.nodes.items():
-        assert brief.nodes[name].figures == node.figures, name
+        assert brief.nodes[name].metrics == node.metrics, name
 
 
 def test_a_link_is_relayed_until_it_ends_or_comes_back_direct() -> None:

@@ -10,7 +10,7 @@ import pytest
 from gossip.data.store import load_dataset
 from gossip.errors import DataError, GossipError
 from gossip.spec import Experiment, from_canonical
-from gossip.spec.members_data import Own, begin_with, in_form, parcel
+from gossip.spec.members_data import Own, begin_with, in_form, serialise_shared_samples
 
 
 @pytest.fixture(autouse=True)
@@ -49,7 +49,7 @@ def test_other_sizes_and_colours_are_converted(swarm: Experiment) -> None:
     assert dataset.train_images.shape[1:] == (8, 8, 3) and dataset.is_own
     assert len(dataset.train_labels) + len(dataset.test_labels) == 10
     assert {*dataset.train_labels.tolist(), *dataset.test_labels.tolist()} == {2}
-    assert prepared.odd == ("left out, since the swarm does not have their class: 10 (wolf)",)
+    assert prepared.warning_lines == ("left out, since the swarm does not have their class: 10 (wolf)",)
 
 
 def test_prepared_folder_is_not_prepared_again(swarm: Experiment, tmp_path: Path) -> None:
@@ -121,7 +121,7 @@ def test_column_in_another_unit_is_reported(tmp_path: Path) -> None:
         rows = "".join(f"{n % 9 * factor + 2 * factor},{'ab'[n % 2]}\n" for n in range(60))
         (tmp_path / f"{name}.csv").write_text(f"cholesterol,kind\n{rows}")
     swarm = begin_with(Own(data=tmp_path / "a.csv", label="kind"))
-    warnings = in_form(Own(data=tmp_path / "b.csv"), swarm.recipe).odd
+    warnings = in_form(Own(data=tmp_path / "b.csv"), swarm.recipe).warning_lines
     assert warnings == (
         "columns unlike the swarm's; in another unit, or in other words?: 1 (cholesterol: the swarm's are 2 to 10)",
     )
@@ -130,9 +130,9 @@ def test_column_in_another_unit_is_reported(tmp_path: Path) -> None:
 def test_shared_samples_include_every_class(swarm: Experiment) -> None:
     """The count is rounded up, since 1 % of ten pictures would be none."""
     dataset = load_dataset(swarm.recipe, swarm.node.data_dir)
-    payload, count = parcel(dataset, 0.01)
+    payload, count = serialise_shared_samples(dataset, 0.01)
     assert count == 2 and len(payload) == 2 * (8 * 8 * 3 + 2)
-    assert parcel(dataset, 0.0) == (b"", 0)
+    assert serialise_shared_samples(dataset, 0.0) == (b"", 0)
 
 
 def test_founding_a_swarm_with_one_class_raises() -> None:

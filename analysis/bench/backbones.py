@@ -41,7 +41,7 @@ def random_pictures(backbone: Backbone, cores: int) -> np.ndarray:
 
 
 def memory_mb(name: str) -> float:
-    Extractor(BACKBONES[name]).features_of_all(random_pictures(BACKBONES[name], available_cores()))
+    Extractor(BACKBONES[name]).batch_features(random_pictures(BACKBONES[name], available_cores()))
     return peak_mb()
 
 

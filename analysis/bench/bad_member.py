@@ -35,7 +35,7 @@ def measure(attack: str, samples: int) -> dict[str, Any]:
         )
         for node in honest_nodes:
             if node.wait(TIMEOUT_S):
-                raise SystemExit(f"{attack}: an honest node has failed\n{node.story()}")
+                raise SystemExit(f"{attack}: an honest node has failed\n{node.diagnostics()}")
         live_accuracy = statistics.fmean(node.all("finished")[-1]["accuracy"] for node in honest_nodes)
         spec = lab.folder / "spec.toml"
         bad = "" if attack == "none" else f"1:{attack}"

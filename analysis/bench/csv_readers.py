@@ -40,7 +40,7 @@ def measure_reader(reader: str, path: str, is_cold: bool) -> tuple[float, float]
 
         flush_denormals()  # any kernel starts Numba
     opening.read_columns = READERS[reader]
-    opening.BYTES_LEAST = 0
+    opening.FAST_READER_BYTES_MIN = 0
     start_time = time.process_time()
     opening.open_source(Path(path))
     return time.process_time() - start_time, peak_mb()

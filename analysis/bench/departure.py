@@ -60,8 +60,8 @@ def measure(config: RetentionConfig, task: str, leaves_at: float, retained: bool
     pixels = datasets[0].train_images / 255
     model = build_model(resolve_layers(layers, pixels.shape[1:], 10), pixels.mean((0, 1, 2)), pixels.std((0, 1, 2)))
     spec = TrainSpec(learning_rate=0.02, weight_decay=0.003)
-    swarm = SimSwarm(seed, SwarmSettings(time_s=TIME_S, holds_out_own=True, every_steps=3, blocks=1.0, last_bits=8))
-    swarm.is_checked = False
+    swarm = SimSwarm(seed, SwarmSettings(time_s=TIME_S, has_local_holdout=True, every_steps=3, blocks=1.0, last_bits=8))
+    swarm.checks_invariants = False
     trainers: dict[str, Trainer] = {}
 
     def workers(machine: Machine) -> InlineWorkers:

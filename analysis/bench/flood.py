@@ -66,7 +66,7 @@ def measure_floods(lab: Lab, kinds: list[str], seconds: float) -> Iterator[dict[
         link_events, cut_off_events = (
             events_since(node, name, flooder.began_at) for name in ("link_up", "peer_cut_off")
         )
-        assert link_events, flooder.story()
+        assert link_events, flooder.diagnostics()
         after = measure_speed(node)
         steps, core = np.round(2 * flooded / (before + after), 3)
         cut_off_s = round(cut_off_events[0]["t"] - link_events[0]["t"], 1) if cut_off_events else None

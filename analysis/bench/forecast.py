@@ -41,16 +41,16 @@ def error_ratios(run: Path, progress: float) -> list[float]:
     The list holds that one ratio, or is empty if no errors were recorded near `progress`.
     """
     nodes = RunFolder(run).history().nodes.values()
-    finished_nodes = [node for node in nodes if node.result and node.figures.get("accuracy", 0.0) < 1]
+    finished_nodes = [node for node in nodes if node.result and node.metrics.get("accuracy", 0.0) < 1]
     error_rates = [
         1 - event["accuracy"]
         for node in finished_nodes
         for event in node.points
-        if abs(event["swarm_samples"] / node.figures["swarm_samples"] - progress) < PROGRESS_TOLERANCE
+        if abs(event["swarm_samples"] / node.metrics["swarm_samples"] - progress) < PROGRESS_TOLERANCE
     ]
     if not error_rates or not sum(error_rates):
         return []
-    return [statistics.mean(1 - node.figures["accuracy"] for node in finished_nodes) / statistics.mean(error_rates)]
+    return [statistics.mean(1 - node.metrics["accuracy"] for node in finished_nodes) / statistics.mean(error_rates)]
 
 
 def summarise_runs(runs: list[Path]) -> Iterator[Row]:

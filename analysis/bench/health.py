@@ -146,7 +146,7 @@ def run_case(case: Case, steps: int) -> Row:
             case.inject(trainer)
         loss = trainer.step()
         if case.evaluate_every and (step + 1) % case.evaluate_every == 0:
-            evaluation = trainer.look()
+            evaluation = trainer.evaluate_probe()
             fields = {
                 "held_out_loss": evaluation.loss,
                 "accuracy": evaluation.accuracy,
@@ -179,7 +179,7 @@ def health_check_cost(steps: int = 20_000) -> float:
         before = trainer.health.before(step, trainer.x)
         if before is not None:
             trainer.health.on_step(before, trainer.x, trainer.gradient)
-            trainer.health.on_dead(trainer.model.dead_shares())
+            trainer.health.on_dead(trainer.model.dead_relu_fractions())
     return round((time.process_time() - start_time) / steps / step_s, 4)
 
 

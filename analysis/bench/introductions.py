@@ -36,7 +36,7 @@ def measure(args: Namespace, case: str, killed: bool, seed: int, reachable: str)
     plan = {"nodes": nodes, "seed": seed, "conditions": CONDITIONS, "step_s": step_s, "evaluates_nodes": False}
     with open_simulation(experiment, **plan) as simulation:
         swarm = simulation.swarm
-        swarm.is_checked = False
+        swarm.checks_invariants = False
         for number in range(1, nodes) if reachable == "one" else ():
             is_random = case == "large" and number % 5 == 0
             simulation.put_behind(f"n{number}", Router.RANDOM_PORTS if is_random else Router.KEEPS_PORTS)

@@ -117,7 +117,9 @@ class BurstEngine(Engine):
 
     def _begin_exchanges(self) -> None:
         exchanges = self.node.exchanges
-        self._open = {number: size for number, size in self._open.items() if exchanges.share_of(number) is not None}
+        self._open = {
+            number: size for number, size in self._open.items() if exchanges.offered_fraction(number) is not None
+        }
         while (unoffered_blocks := self._blocks_left - sum(self._open.values())) > 0:
             blocks = min(OFFERED_MAX, unoffered_blocks)
             share = blocks * BLOCK / self.node.settings.parameters
@@ -127,7 +129,7 @@ class BurstEngine(Engine):
             if not picks:
                 return  # all slots are taken
             self._open = self._open | {pick.exchange_id: blocks for pick in picks}
-            self._do(effects)
+            self._execute_effects(effects)
 
     @property
     def _now(self) -> float:
@@ -138,7 +140,7 @@ def gossip_with_large_model(parameters: int) -> None:
     """Run the `gossip` command with `NoiseModel` in place of the experiment's model."""
     # The timeout adapts to the earlier, small exchanges, so it would be too short for exchanges of 0.9 MB.
     object.__setattr__(DEFAULTS.deadlines, "min_s", 5.0)  # a live node has no option for this
-    node.model_of = lambda experiment, threads=1: NoiseModel(parameters)
+    node.build_experiment_model = lambda experiment, threads=1: NoiseModel(parameters)
     main_loop.Engine = BurstEngine
     gossip_main()
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import _paths  # noqa: F401
 
 from gossip.apps.directory.client import trainings
-from gossip.apps.directory.entry import Entry, signed
+from gossip.apps.directory.entry import Entry, signed_entry_json
 from gossip.identity.owner import OwnerKey
 from gossip.spec import load
 from harness.cli import ArgumentParser, run_script
@@ -42,7 +42,7 @@ def write_entries(folder: Path, count: int, rng: random.Random) -> None:
             expires=now + 3600,
             curve=tuple((60.0 * point, round(rng.random(), 4)) for point in range(60)),
         )
-        (folder / f"{number}.json").write_bytes(signed(entry, experiment, OwnerKey(rng.randbytes(32))))
+        (folder / f"{number}.json").write_bytes(signed_entry_json(entry, experiment, OwnerKey(rng.randbytes(32))))
 
 
 def response_ms(url: str) -> float:

@@ -29,7 +29,7 @@ from gossip.data.store import Dataset
 from gossip.kernels.denormals import flush_denormals
 from gossip.models.model import build_model
 from gossip.spec import Experiment
-from gossip.training.building import all_of_the_sample, model_of
+from gossip.training.building import build_experiment_model, selected_sample_indices
 from gossip.training.trainer import Trainer, learning_rate_at
 from harness.cli import ArgumentParser, format_row, log_progress, report, run_script, subset_option
 from harness.grid import Row
@@ -46,7 +46,7 @@ def run_built_in(winograd: int, experiment: Experiment, data: Dataset) -> float:
     train = experiment.train
     seed = experiment.seed
     model = build_model(experiment.layers, recipe.mean, recipe.std, batch=train.batch, winograd=winograd)
-    trainer = Trainer(train, seed, model, data, all_of_the_sample(experiment, data), order_seed=seed)
+    trainer = Trainer(train, seed, model, data, selected_sample_indices(experiment, data), order_seed=seed)
     train_alone(trainer, train.samples)
     return trainer.evaluate(full=True).accuracy
 
@@ -55,11 +55,11 @@ def run_torch(layout: torch.memory_format, experiment: Experiment, data: Dataset
     recipe = experiment.recipe
     train = experiment.train
     model = TorchReference(experiment.layers).to(memory_format=layout)
-    model.load(model_of(experiment).init(experiment.seed))
+    model.load(build_experiment_model(experiment).init(experiment.seed))
     optimizer = torch.optim.SGD(
         model.parameters(), train.learning_rate, train.momentum, weight_decay=train.weight_decay
     )
-    sampler = Sampler(all_of_the_sample(experiment, data), train.batch, experiment.seed)
+    sampler = Sampler(selected_sample_indices(experiment, data), train.batch, experiment.seed)
 
     def logits(images: np.ndarray) -> torch.Tensor:
         return model(normalise_images(images, recipe.mean, recipe.std).float().contiguous(memory_format=layout))

@@ -19,13 +19,13 @@ BYTES = 4_000_000  # the default of `gossip deploy measure`
 
 
 def receive() -> None:
-    listener = measuring.listener_at(7700, 1)
+    listener = measuring.open_listener(7700, 1)
     print("listening", flush=True)
     measuring.serve(listener, b"token", BYTES, FLOW_S)
 
 
 def send(ip: str) -> dict[str, float]:
-    return measuring.measure_line(None, {"address": f"{ip}:7700", "token": "token", "bytes": BYTES, "seconds": FLOW_S})
+    return measuring.measure_link(None, {"address": f"{ip}:7700", "token": "token", "bytes": BYTES, "seconds": FLOW_S})
 
 
 def main() -> None:

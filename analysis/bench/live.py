@@ -41,10 +41,10 @@ import numpy as np
 
 import gossip
 from gossip.data.store import load_dataset
-from gossip.models.layout import layout_of, named_parameters
+from gossip.models.layout import named_parameters, parameter_layout
 from gossip.runs.result import train_alone
-from gossip.spec.units import bytes_per_s_of
-from gossip.training.building import model_of
+from gossip.spec.units import parse_data_rate
+from gossip.training.building import build_experiment_model
 from gossip.training.warmup import warm_up
 from harness.cli import ArgumentParser, Option, format_row, log_progress, run_script
 from harness.live.lab import TIMEOUT_S, Lab
@@ -81,8 +81,8 @@ def start_torch(lab: Lab, hosts: Machines, setting: Setting, recipe: str) -> lis
     """Start PyTorch workers with gossip's shards and initial parameters, and return them once all are training."""
     experiment = gossip.experiment(lab.spec(setting.spec(recipe)))
     data = load_dataset(experiment.recipe)
-    x = model_of(experiment).init(experiment.seed)
-    initial_parameters = named_parameters(x, layout_of(experiment.layers)).values()
+    x = build_experiment_model(experiment).init(experiment.seed)
+    initial_parameters = named_parameters(x, parameter_layout(experiment.layers)).values()
     shared: dict[str, Any] = {f"start{number:02}": value for number, value in enumerate(initial_parameters)}
     shared |= {"test_images": data.test_images, "test_labels": data.test_labels}
     shared |= {"mean": experiment.recipe.mean[0], "std": experiment.recipe.std[0]}
@@ -102,7 +102,7 @@ def start_torch(lab: Lab, hosts: Machines, setting: Setting, recipe: str) -> lis
 def run_once(setting: Setting, args: Namespace, target: float, undisturbed_s: float = math.inf) -> TimedRun:
     """Run one setting. If its duration `undisturbed_s` is given, kill the last worker after a third of that time."""
     with machines(WORKERS) as hosts, record_traffic(hosts) as sent, Lab() as lab:
-        hosts.slow_down(setting.line, f"{max(bytes_per_s_of(f'{setting.line}/s') / BURSTS_PER_S, 5000):.0f}b")
+        hosts.slow_down(setting.line, f"{max(parse_data_rate(f'{setting.line}/s') / BURSTS_PER_S, 5000):.0f}b")
         if setting.method.startswith("gossip"):
             workers = lab.swarm(setting.spec(args.data), hosts, together=True)
         else:

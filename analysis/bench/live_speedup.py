@@ -21,7 +21,7 @@ from unittest import mock
 import _paths  # noqa: F401
 
 import gossip
-from gossip.spec.units import seconds_of
+from gossip.spec.units import parse_duration
 from gossip.training import trainer
 from harness.cli import Argument, ArgumentParser, Option, log_progress, run_script
 from harness.tasks.time_to_accuracy import GOSSIP, RunSearch, Swarm
@@ -71,7 +71,7 @@ def main() -> None:
         seeds=[1, 2, 3],
         keep=Option(None, "a file of finished runs, as for speedup.py", type=Path),
     ).parse_args()
-    step_s = seconds_of(args.step)
+    step_s = parse_duration(args.step)
     rows = {}
     search = RunSearch(args.spec, gossip.Conditions(), step_s=step_s, seeds=args.seeds, cache_file=args.keep)
     for kind in ("live", "simulated"):

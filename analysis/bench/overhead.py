@@ -27,7 +27,7 @@ from gossip.commands.demo import SPEC
 from gossip.deploy.local import Launcher
 from gossip.live.status import report_past
 from gossip.observe import strict_json
-from gossip.process.processes import mark_of
+from gossip.process.processes import process_identity
 from gossip.runs import RunFolder
 from gossip.runs.listing import Listing
 from gossip.spec import from_table, load
@@ -104,7 +104,7 @@ def measure_queue(folder: Path, jobs: int) -> Row:
     with Store(folder / "queue.sqlite") as store:
 
         def start(job: Job) -> int:
-            store.begin(job.id, os.getpid(), mark_of(os.getpid()), "")
+            store.begin(job.id, os.getpid(), process_identity(os.getpid()), "")
             return os.getpid()
 
         for _ in range(jobs):

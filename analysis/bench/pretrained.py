@@ -40,7 +40,7 @@ from gossip.sim.machine import Machine, Timing
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 from gossip.sim.workers import InlineWorkers
 from gossip.spec.head import OWN_STEPS_PER_S, OWN_TIMING, suggested_head
-from gossip.spec.own_data import preparation_of
+from gossip.spec.own_data import plan_preparation
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 from harness.cli import ArgumentParser, Option, log_progress, run_script, subset_option
@@ -58,8 +58,8 @@ MEMBERS = {
 }
 DEPARTURE_RUN_S = 120.0
 PREPARE = (
-    "import pathlib, sys; from gossip.spec.own_data import preparation_of; "
-    "preparation_of(pathlib.Path(sys.argv[1]), backbone=sys.argv[2]).run(); "
+    "import pathlib, sys; from gossip.spec.own_data import plan_preparation; "
+    "plan_preparation(pathlib.Path(sys.argv[1]), backbone=sys.argv[2]).run(); "
     "print(open('/proc/self/status').read().split('VmHWM:')[1].split()[0])"
 )
 
@@ -89,7 +89,7 @@ def measure_accuracy(data: Path, backbone: str, seed: int, folder: Path) -> dict
     dataset = folder / "caltech"
     copy_photos(classes, slice(24), dataset / "train")
     copy_photos(classes, slice(24, None), dataset / "test")
-    preparation = preparation_of(dataset, backbone=backbone)
+    preparation = plan_preparation(dataset, backbone=backbone)
     prepared = preparation.run(lambda done, total: print(f"features: {done} of {total}", end="\r", file=sys.stderr))
     features = load_dataset(prepared.recipe, str(prepared.folder))
     metrics = {"logistic regression, %": 100 * max(logistic_regression(features, penalty) for penalty in PENALTIES)}
@@ -106,7 +106,7 @@ def measure_accuracy(data: Path, backbone: str, seed: int, folder: Path) -> dict
 def measure_departure(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, float]:
     """Return the accuracy on each member's classes, both when one member stays and when it leaves early."""
     classes = [sorted((data / name).iterdir()) for names in MEMBERS.values() for name in names]
-    prepared = preparation_of(copy_photos(classes, slice(30), folder / "photos"), backbone=backbone).run()
+    prepared = plan_preparation(copy_photos(classes, slice(30), folder / "photos"), backbone=backbone).run()
     recipe = prepared.recipe
     features = load_dataset(prepared.recipe, str(prepared.folder))
     rows = np.concatenate([features.train_images, features.test_images])
@@ -128,7 +128,7 @@ def measure_departure(data: Path, backbone: str, seed: int, folder: Path) -> dic
 
     def simulate(leaves: bool) -> np.ndarray:
         """Simulate the swarm, and return the first member's final parameters."""
-        settings = SwarmSettings(time_s=DEPARTURE_RUN_S, holds_out_own=True, every_steps=every_steps, blocks=1.0)
+        settings = SwarmSettings(time_s=DEPARTURE_RUN_S, has_local_holdout=True, every_steps=every_steps, blocks=1.0)
         trainers = {}
         for number, name in enumerate(MEMBERS):
             dataset = Dataset(*samples(slice(14), name), *samples(slice(14, 16), name), is_own=True)
@@ -138,7 +138,7 @@ def measure_departure(data: Path, backbone: str, seed: int, folder: Path) -> dic
         swarm = SimSwarm(
             seed, replace(settings, fragments=trainers["first"].replica.fragments, average_momentum="auto")
         )
-        swarm.is_checked = False
+        swarm.checks_invariants = False
 
         def workers(machine: Machine) -> InlineWorkers:
             return InlineWorkers(swarm.world, machine, trainers[machine.name], every_steps)
@@ -185,7 +185,7 @@ def measure_live(data: Path, seed: int, folder: Path) -> dict[str, float]:
         second = start(1, "--join", first.wait_for_text("gossip node --join ", TIMEOUT_S).split()[0])
         for member in (second, first):
             if member.wait(math.inf):
-                raise SystemExit(member.story())
+                raise SystemExit(member.diagnostics())
             log_progress(member.out.read_text()[-1500:])
     seconds = time.time() - first.began_at
     model = gossip.load_model(second.run)

@@ -49,7 +49,7 @@ def serve(point: str) -> None:
     """
     transport = new_transport()
     if point:
-        transport.wait_at([point])
+        transport.register_at([point])
         if problem := transport.meeting_problem(10.0):
             raise SystemExit(problem)
     else:

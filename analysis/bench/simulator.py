@@ -34,7 +34,7 @@ def counts(swarm: SimSwarm) -> np.ndarray:
 def measure_protocol(nodes: int, virtual_s: float, *, is_checked: bool, with_profile: bool) -> Row:
     """Time `virtual_s` simulated seconds of a connected swarm that does not train. The JSON key for this is "talk"."""
     swarm = connected_swarm(nodes)
-    swarm.is_checked = is_checked
+    swarm.checks_invariants = is_checked
     before = counts(swarm)
     gc.collect()
     gc.disable()

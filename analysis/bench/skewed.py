@@ -85,7 +85,7 @@ def simulate_swarm(swarm: str, class_weights: str, seed: int) -> Row:
         trainer.batches.on_swarm_classes(dict(enumerate(np.sum(members, axis=0).tolist())))  # as a live node does
         return trainer
 
-    with patch.object(Training, "_trainer", make_trainer):
+    with patch.object(Training, "_build_trainer", make_trainer):
         result = simulate(experiment, nodes=3, seed=seed, conditions=PRESETS["lan"], together=True, step_s=0.002)
     return {"accuracy": result["balanced_accuracy"]}
 

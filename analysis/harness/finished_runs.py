@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip.errors import GossipError
-from gossip.history import accuracy_of
+from gossip.history import result_accuracy
 from gossip.observe import Event, read_events
 from gossip.runs import RunFolder
 from gossip.runs.timeline import Moment, moments_of
@@ -76,7 +76,7 @@ def read_runs(paths: Sequence[str]) -> list[Run]:
 
 def _to_swarm_result(result: dict[str, Any], events: Iterable[Event]) -> dict[str, Any]:
     """Convert the single-node result of `gossip node` to the format of a whole swarm's result."""
-    accuracy = accuracy_of(result)
+    accuracy = result_accuracy(result)
     moments = moments_of(events)
     accuracies = {"accuracy_min": accuracy, "accuracy_mean": accuracy, "accuracy_of_mean_model": None}
     return result | accuracies | {"nodes": [result], "seconds": moments[-1].seconds if moments else 0.0}

@@ -15,7 +15,7 @@ from gossip.mixing.array_store import ArrayStore, PlainMoments
 from gossip.mixing.config import PolicyConfig, TrustConfig
 from gossip.mixing.replica import Replica
 from gossip.spec import Experiment, from_table
-from gossip.training.building import all_of_the_sample, lone_trainer, model_of
+from gossip.training.building import build_experiment_model, lone_trainer, selected_sample_indices
 from gossip.training.trainer import Trainer
 
 MNIST_STD = 0.30811  # the pixels' measured standard deviation; the built-in recipe assumes 1
@@ -56,13 +56,15 @@ def single_trainer(experiment: Experiment, dataset: Dataset | None = None) -> Tr
     """Build one trainer that has all shards, and flush denormals on this thread as a real node does."""
     flush_denormals()
     dataset = dataset or cached_dataset(experiment.data.recipe)
-    return lone_trainer(experiment, dataset, all_of_the_sample(experiment, dataset))
+    return lone_trainer(experiment, dataset, selected_sample_indices(experiment, dataset))
 
 
 def shard_trainer(experiment: Experiment, dataset: Dataset, shard: int, order_seed: int) -> Trainer:
     """Build the trainer of one shard. `order_seed` determines the order of its samples."""
     indices = experiment.indices_of(shard, dataset.train_labels)
-    return Trainer(experiment.train, experiment.seed, model_of(experiment), dataset, indices, order_seed=order_seed)
+    return Trainer(
+        experiment.train, experiment.seed, build_experiment_model(experiment), dataset, indices, order_seed=order_seed
+    )
 
 
 def random_trainer(preset: str, batch: int = 32, freeze: Sequence[str] = ()) -> Trainer:

@@ -14,7 +14,7 @@ import gossip
 from gossip.data.store import load_dataset
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.replica import exchange
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 from gossip.training.trainer import Trainer
 
 pyplot.style.use("gossip.plots")
@@ -31,7 +31,7 @@ experiment = gossip.experiment(
     }
 )
 dataset = load_dataset(experiment.recipe)
-model = model_of(experiment)
+model = build_experiment_model(experiment)
 
 
 def node(shard: int) -> Trainer:

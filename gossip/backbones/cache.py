@@ -16,7 +16,7 @@ from gossip.backbones.catalog import Backbone
 from gossip.data.store import cache_folder
 from gossip.util.atomic_files import write_atomically
 
-READING = 1  # the cache's version: increase it when pixels or features are computed differently
+CACHE_VERSION = 1  # the cache's version: increase it when pixels or features are computed differently
 NORM_TOLERANCE = 1e-3
 
 
@@ -24,7 +24,7 @@ class FeatureCache:
     """The features that one backbone has computed on this machine."""
 
     def __init__(self, backbone: Backbone) -> None:
-        self._folder = cache_folder() / "features" / f"{backbone.name}-{backbone.sha256[:8]}-{READING}"
+        self._folder = cache_folder() / "features" / f"{backbone.name}-{backbone.sha256[:8]}-{CACHE_VERSION}"
         self._bytes = 4 * backbone.features
 
     def get(self, content: bytes) -> NDArray[np.float32] | None:

@@ -31,7 +31,7 @@ def add_network(graph: Graph, tensors: Tensors) -> None:
 
 
 def _attention(graph: Graph, block: Block, tokens: int, width: int) -> None:
-    residual = graph.newest
+    residual = graph.last_output
     normalised = _norm(graph, block.norm1)
 
     def heads(layer: Layer, order: list[int]) -> str:
@@ -52,7 +52,7 @@ def _attention(graph: Graph, block: Block, tokens: int, width: int) -> None:
 
 def _mlp(graph: Graph, block: Block) -> None:
     """Append a block's MLP. GELU is written as five nodes that runtimes fuse, because the operator needs opset 20."""
-    residual = graph.newest
+    residual = graph.last_output
     _norm(graph, block.norm2)
     hidden = _dense(graph, block.fc1)
     graph.add("Div", graph.scalar(math.sqrt(2)))

@@ -56,7 +56,7 @@ class Extractor:
         norm = max(float(np.linalg.norm(features)), 1e-12)
         return (features / np.float32(norm)).reshape(1, -1, 1)
 
-    def features_of_all(self, photos: Iterable[Photo]) -> NDArray[np.float32]:
+    def batch_features(self, photos: Iterable[Photo]) -> NDArray[np.float32]:
         """Return the features of n photos, float32[n, 1, features, 1], using all cores. Raises DataError."""
         self.load()
         pool = ThreadPoolExecutor(available_cores())

@@ -23,7 +23,7 @@ def add_network(graph: Graph, tensors: Tensors) -> None:
 
 
 def _block(graph: Graph, block: Block) -> None:
-    residual = graph.newest
+    residual = graph.last_output
     activation = "HardSwish" if block.hard_swish else "Relu"
     if block.expand:
         _convolution(graph, block.expand)

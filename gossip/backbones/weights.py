@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from gossip.backbones import hub
 from gossip.backbones.catalog import BACKBONES, NONE, Backbone, find_backbone
 from gossip.backbones.hub import FILE
-from gossip.data.store import CHOOSE_CACHE, NOWHERE, cache_folder, spare_folder
+from gossip.data.store import CHOOSE_CACHE, NOWHERE, cache_folder, fallback_cache_folder
 from gossip.errors import DataError, SpecError, cause
 from gossip.platforms.files import replace_file
 from gossip.platforms.locks import lock_file, open_folder_lock
@@ -48,7 +48,7 @@ class _VerifiedFile(NamedTuple):
     content: bytes  # verified
 
 
-def named(text: str) -> Backbone | None:
+def resolve_backbone(text: str) -> Backbone | None:
     """Resolve the user's choice of backbone.
 
     Args:
@@ -80,7 +80,7 @@ def named(text: str) -> Backbone | None:
     return backbone
 
 
-def is_here(backbone: Backbone) -> bool:
+def is_available_locally(backbone: Backbone) -> bool:
     """Return whether a local file has the weights' size, so that `fetch` probably needs no network."""
     return any(_size(path) == backbone.bytes for path in _local_files(backbone))
 
@@ -120,7 +120,7 @@ def cache_file(backbone: Backbone) -> Path:
 
 def _cache_paths(backbone: Backbone) -> tuple[Path, Path]:
     """Return the weights' path in the cache, and the fallback path in the temporary folder."""
-    return cache_file(backbone), spare_folder() / "backbones" / cache_file(backbone).name
+    return cache_file(backbone), fallback_cache_folder() / "backbones" / cache_file(backbone).name
 
 
 def _local_files(backbone: Backbone) -> Iterator[Path]:

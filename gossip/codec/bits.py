@@ -59,7 +59,7 @@ def take_symbols(reader: Reader, kind: str, count: int, bits: int) -> np.ndarray
     if bits == 4:
         bit_packing.unpack_nibbles(packed, symbols)
     else:
-        bit_packing.unite(packed.reshape(bits, -1), symbols)
+        bit_packing.merge_planes(packed.reshape(bits, -1), symbols)
     return symbols
 
 

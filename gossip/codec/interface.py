@@ -65,7 +65,7 @@ class Applied(NamedTuple):
     """The update that a coder has added to n blocks of x. The replica zeroes the levels that it reverts."""
 
     levels: NDArray[Any]  # int8 or float32[n, BLOCK]
-    by: Vector  # float32[n], the value of one level in each block
+    scales: Vector  # float32[n], the value of one level in each block
     failed: Mask  # bool[n]: not mixed
     context: Any  # private data for the coder's later calls in this exchange
     failures: int

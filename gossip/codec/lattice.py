@@ -21,7 +21,7 @@ from gossip.codec.offer import MODEL_BLOCKS_MAX, Offer, Offered, decode_offer, e
 from gossip.codec.unreadable_blocks import ASKS_FOR_VALUES, UnreadableBlocks
 from gossip.kernels import exchange, syndromes
 from gossip.kernels.blocks import BLOCK
-from gossip.kernels.ranges import DRIFT_MULTIPLE, RANGE_FIRST, RANGE_MAX, RANGES, range_codes
+from gossip.kernels.ranges import DRIFT_MULTIPLE, INITIAL_RANGE, RANGE_MAX, RANGES, range_codes
 from gossip.protocol.interface.messages import COMPACT_BITS, DEFAULT_CODEC
 
 # Widens the ranges of a compact offer that sends 3 bits, which can be decoded only within about 0.7 of its range.
@@ -77,7 +77,7 @@ class LatticeCoder(Coder):
         nonzero_ranges = sampled_ranges[sampled_ranges > 0.0]
         middle = nonzero_ranges.size // 2
         nonzero_ranges.partition(middle)
-        self.median = float(nonzero_ranges[middle]) if nonzero_ranges.size else RANGE_FIRST
+        self.median = float(nonzero_ranges[middle]) if nonzero_ranges.size else INITIAL_RANGE
         self.needs_survey = False
 
     def lost_blocks(self) -> NDArray[np.int64]:
@@ -134,7 +134,7 @@ class LatticeCoder(Coder):
         ranges_before = self.ranges.take(offered.blocks)
         levels = answer.levels.copy()
         sums = exchange.apply(
-            x, self._ref, self._rows_of(offered.blocks), self.ranges, self.median or RANGE_FIRST, offered.bits,
+            x, self._ref, self._rows_of(offered.blocks), self.ranges, self.median or INITIAL_RANGE, offered.bits,
             offered.blocks, offered.range_codes, levels, answer.range_codes, answer.failed,
         )  # fmt: skip
         scales = displacement(offered.range_codes, offered.bits, -1)

@@ -16,7 +16,7 @@ from gossip.ui.streams import printable
 
 if TYPE_CHECKING:
     from gossip.live.auditor import Auditor
-    from gossip.net.client import Seen
+    from gossip.net.client import MemberRecord
     from gossip.spec import Experiment
     from gossip.training.audit import Judge
 
@@ -49,13 +49,13 @@ def audit(where: str, member: str, data_dir: str) -> None:
     """
     from gossip.live.auditor import Auditor
     from gossip.live.find_swarm import find_swarm
-    from gossip.live.status import names_in
+    from gossip.live.status import read_node_names
     from gossip.thanks.audits import note_audits
 
     swarm = find_swarm(where)
     if swarm.permit is None:
         raise SpecError(f"{where}: no swarm.json there, so nobody can be reached; give a ticket")
-    names = names_in(swarm.run)
+    names = read_node_names(swarm.run)
     data_dir = data_dir or (swarm.run.notes().get("data_dir", "") if swarm.run is not None else "")
     results = []
     client = Auditor(swarm.permit, swarm.endpoints)
@@ -82,14 +82,14 @@ def audit(where: str, member: str, data_dir: str) -> None:
         sys.exit(1)
 
 
-def _select_members(client: Auditor, member: str, names: dict[str, str]) -> list[Seen]:
+def _select_members(client: Auditor, member: str, names: dict[str, str]) -> list[MemberRecord]:
     """Return the member with this name or key, or all live members if it is "". Raises SpecError."""
-    from gossip.live.owner_client import one_of
+    from gossip.live.owner_client import resolve_member
 
-    live_members = {peer.update.key.hex(): peer for peer in client.living()}
+    live_members = {peer.update.key.hex(): peer for peer in client.alive_members()}
     if not member:
         return list(live_members.values())
-    return [live_members[one_of(list(live_members), [], member, names, "")]]
+    return [live_members[resolve_member(list(live_members), [], member, names, "")]]
 
 
 def _unauditable_reason(experiment: Experiment) -> str:
@@ -107,30 +107,34 @@ def _build_judge(client: Auditor, data_dir: str) -> Judge:
     """Build the judge that replays members' steps. Raises GossipError if this machine lacks the data."""
     from gossip.data.store import load_dataset
     from gossip.training.audit import Judge
-    from gossip.training.building import model_of
+    from gossip.training.building import build_experiment_model
 
     experiment = client.experiment.on_this_machine(data_dir=data_dir)
-    judge = Judge(experiment, model_of(experiment), load_dataset(experiment.recipe, experiment.node.data_dir))
+    judge = Judge(
+        experiment, build_experiment_model(experiment), load_dataset(experiment.recipe, experiment.node.data_dir)
+    )
     if "lr" in client.registers:
         judge.learning_rate = float(client.registers["lr"].value)
     return judge
 
 
-def _audit_member(client: Auditor, judge: Judge, peer: Seen) -> dict[str, Any]:
+def _audit_member(client: Auditor, judge: Judge, peer: MemberRecord) -> dict[str, Any]:
     """Audit one member, and return the verdict with its measurements."""
     from gossip.live.status import report_now
     from gossip.training.audit import Claims
 
-    evidence = client.work_of(peer, judge.parameters)
+    evidence = client.fetch_work(peer, judge.parameters)
     if evidence.work is None:
-        return {"verdict": "unchecked", "why": evidence.why}
+        return {"verdict": "unchecked", "why": evidence.failure_reason}
     progress = report_now(client, {})["swarm"]["progress"]
-    peer_losses = [other.update.status.loss for other in client.living() if other.update.key != peer.update.key]
+    peer_losses = [other.update.status.loss for other in client.alive_members() if other.update.key != peer.update.key]
     others_loss = statistics.median(peer_losses) if len(peer_losses) >= COMPARED_PEERS_MIN else math.inf
-    claims = Claims(evidence.told.samples, evidence.told.samples_per_s, evidence.seconds, progress, others_loss)
-    verdict = judge.judge(peer.update.key, evidence.work, evidence.number, claims)
+    claims = Claims(
+        evidence.claimed_status.samples, evidence.claimed_status.samples_per_s, evidence.seconds, progress, others_loss
+    )
+    verdict = judge.judge(peer.update.key, evidence.work, evidence.challenge, claims)
     sizes = {"bytes": evidence.bytes, "seconds": round(evidence.seconds, 2)}
-    return {"verdict": verdict.found, "why": verdict.why, **verdict.figures, **sizes}
+    return {"verdict": verdict.outcome, "why": verdict.why, **verdict.figures, **sizes}
 
 
 def _print_result(result: dict[str, Any], width: int) -> None:

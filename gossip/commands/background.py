@@ -21,14 +21,14 @@ STOP_TIMEOUT_S = 60.0  # default of --patience: how long a node may take to leav
 NOT_PASSED_ON = ("detach", "detached", "follow", "ticket")  # parameters that --detach handles itself
 
 
-def words_of(context: click.Context, without: tuple[str, ...] = ()) -> list[str]:
+def rebuild_arguments(context: click.Context, without: tuple[str, ...] = ()) -> list[str]:
     """Rebuild the current command's arguments for a new node, except for NOT_PASSED_ON and `without`."""
     argv = []
     for parameter in context.command.params:
         value = context.params.get(parameter.name or "")
         # Compared with `is`, because 0 == False and --shard 0 is valid.
         is_given = value not in (None, "") and value is not False
-        is_given |= parameter.name in cleared(context)
+        is_given |= parameter.name in cleared_parameters(context)
         if value is False and parameter.secondary_opts:
             argv.append(parameter.secondary_opts[0])
         if parameter.name in (*NOT_PASSED_ON, *without) or not is_given:
@@ -41,7 +41,7 @@ def words_of(context: click.Context, without: tuple[str, ...] = ()) -> list[str]
     return argv
 
 
-def cleared(context: click.Context) -> tuple[str, ...]:
+def cleared_parameters(context: click.Context) -> tuple[str, ...]:
     """Return the names of the parameters that were explicitly set to ""."""
     empty = (name for name, value in context.params.items() if value == "")
     return tuple(name for name in empty if context.get_parameter_source(name) == ParameterSource.COMMANDLINE)
@@ -51,9 +51,9 @@ def command_for_new_run(context: click.Context) -> str:
     """Return this `gossip node` command rewritten to start a fresh run, or "" if it only resumes one."""
     if context.params["ticket"]:
         argv = ["--join", context.params["ticket"] if context.params["secret_file"] else "TICKET"]
-        argv += words_of(context, ("run_dir", "fresh"))
+        argv += rebuild_arguments(context, ("run_dir", "fresh"))
     elif context.params["spec"]:
-        argv = words_of(context, ("run_dir", "fresh", "same_as"))
+        argv = rebuild_arguments(context, ("run_dir", "fresh", "same_as"))
     else:
         return ""
     return shell.join(["gossip", "node", *argv, "--fresh"])
@@ -86,17 +86,17 @@ def stop_here(target: str, timeout_s: float, kill: bool) -> None:
     """Stop a node on this machine, and print how it ended.
 
     Args:
-        target: Identifies the node, in any form that `the_running_node` accepts.
+        target: Identifies the node, in any form that `find_running_node` accepts.
         timeout_s: How long to wait for it to save and leave.
         kill: Whether to kill it after the timeout.
 
     Raises:
         GossipError: If the node cannot be stopped, or exits without saving.
     """
-    from gossip.deploy.background import LOG_NAME, stop_node, the_running_node
+    from gossip.deploy.background import LOG_NAME, find_running_node, stop_node
     from gossip.runs.node_result import accuracy_note, has_model
 
-    run = the_running_node(target)
+    run = find_running_node(target)
     run_path = shell.quote(_display_path(run.path))
     outcome = stop_node(run, timeout_s, kill, lambda pid: click.echo(f"{run_path}: asked process {pid} to leave"))
     result = outcome["result"] or {}

@@ -17,7 +17,7 @@ from gossip.platforms import shell
 from gossip.ui.streams import printable
 
 if TYPE_CHECKING:
-    from gossip.data.sources.account import Account
+    from gossip.data.sources.account import FileSummary
     from gossip.data.sources.preparing import ImageOptions
     from gossip.data.sources.schema import ReadOptions
     from gossip.models.portable import PortableModel
@@ -102,9 +102,9 @@ def look(source: Path, sheet: Path | None, label: str, schema: Path | None, grou
     images of each class, and saves how the data were read as NAME.schema.toml, which you can edit and give to --schema.
     """
     from gossip.data.chunks import MANIFEST, chunk_name, parse_manifest, samples_in
-    from gossip.data.sources.features import described
+    from gossip.data.sources.features import describe_columns
     from gossip.spec.experiment import name_of
-    from gossip.ui.contact_sheet import contact_sheet, few_of_each, legible
+    from gossip.ui.contact_sheet import contact_sheet, drawable_class_names, first_images_per_class
 
     data_set = open_or_prepare(source, label, reading=read_options(schema, group))
     recipe = data_set.recipe
@@ -118,13 +118,13 @@ def look(source: Path, sheet: Path | None, label: str, schema: Path | None, grou
         plural = "s" if len(manifest.columns) > 1 else ""
         click.echo(f"{summary}; {len(manifest.columns):,} number{plural} a row")
         label_rows = [(data_set.label, "the class; --label chooses another column")] if data_set.label else []
-        columns = [*label_rows, *described(manifest.columns).items()]
+        columns = [*label_rows, *describe_columns(manifest.columns).items()]
         _print_table(("column", "read as"), columns, len(label_rows) + COLUMNS_SHOWN, "columns")
     elif recipe.backbone:
         click.echo(f"{summary}; {width:,} features of each photo, by {recipe.backbone}")
     else:
         click.echo(f"{summary}; images of {height}x{width} in {'colour' if channels == 3 else 'grey'}")
-    for line in _sample_report(data_set).lines(data_set.odd):
+    for line in _sample_report(data_set).lines(data_set.warning_lines):
         say(f"  {line}")
     picture = ""
     if not (data_set.is_table or recipe.backbone):
@@ -135,15 +135,21 @@ def look(source: Path, sheet: Path | None, label: str, schema: Path | None, grou
             if chunk.part == "train"
         )
         try:
-            images, labels = few_of_each(chunks, len(recipe.classes))
+            images, labels = first_images_per_class(chunks, len(recipe.classes))
         except OSError as error:
             raise DataError(f"{data_set.folder}: a chunk cannot be read ({cause(error)}); prepare it again") from error
-        names, legend = legible(recipe.classes)
+        names, legend = drawable_class_names(recipe.classes)
         contact_sheet(images, labels, names, counts=manifest.counts["train"]).save(picture)
         click.echo(f"picture  {picture}")
         if legend:
             say(f"  {legend}")
-    result = {"classes": counts, "held_out": held_out, "shape": recipe.shape, "odd": data_set.odd, "picture": picture}
+    result = {
+        "classes": counts,
+        "held_out": held_out,
+        "shape": recipe.shape,
+        "odd": data_set.warning_lines,
+        "picture": picture,
+    }
     saved_schema = schema or _save_schema(data_set, source)
     print_json(result | {"schema": str(saved_schema or "")} | _sample_report(data_set).as_json())
 
@@ -215,13 +221,15 @@ def prepare(source: Path, out: Path, label: str, schema: Path | None, group: str
     options = ImageOptions(**{name: value for name, value in image_options.items() if value != ""})
     data_set = open_or_prepare(source, label, options, out, reading=read_options(schema, group))
     recipe = data_set.recipe
-    say(*_sample_report(data_set).lines(data_set.odd))
+    say(*_sample_report(data_set).lines(data_set.warning_lines))
     sample_noun = "rows" if data_set.is_table else "images"
     click.echo(f"{recipe.train_samples:,} {sample_noun} to train on and {recipe.test_samples:,} held out, in {out}")
     click.echo(f"train on them with\n  gossip train {shell.quote(out)}")
     result = {"out": str(out), "train_samples": recipe.train_samples, "test_samples": recipe.test_samples}
     result |= _sample_report(data_set).as_json()
-    print_json(result | {"manifest_sha256": recipe.files[0].sha256, "shape": recipe.shape, "odd": data_set.odd})
+    print_json(
+        result | {"manifest_sha256": recipe.files[0].sha256, "shape": recipe.shape, "odd": data_set.warning_lines}
+    )
 
 
 @data.command()
@@ -254,7 +262,7 @@ def open_or_prepare(
 ) -> Prepared:
     """Return the prepared data set of a source. If there is none yet, prepare it, with progress on standard error."""
     from gossip.data.sources.preparing import ImageOptions
-    from gossip.spec.own_data import is_prepared, open_prepared, preparation_of, refuse_options_for_prepared
+    from gossip.spec.own_data import is_prepared, open_prepared, plan_preparation, refuse_options_for_prepared
 
     reading = reading or read_options(None, "")
     if is_prepared(source):
@@ -265,9 +273,9 @@ def open_or_prepare(
                 "gossip data prepare SOURCE --out FOLDER"
             )
         return open_prepared(source)
-    preparation = preparation_of(source, label, image_options or ImageOptions(), out, backbone, reading)
+    preparation = plan_preparation(source, label, image_options or ImageOptions(), out, backbone, reading)
     say(preparation.choice.note)
-    if (data_set := preparation.finished()) is not None:
+    if (data_set := preparation.cached_result()) is not None:
         return data_set
     click.echo(preparation.forecast(), err=True)
     with progress() as report:
@@ -299,24 +307,24 @@ def suggest_experiment(
     from gossip.runs.trained_model import model_file
     from gossip.spec import from_table
     from gossip.spec.experiment import name_of, with_suggested_head
-    from gossip.spec.own_data import as_file, is_prepared, like, suggested
+    from gossip.spec.own_data import format_experiment_file, image_options_for_model, is_prepared, suggest_settings
 
     model = model_file(init) if init else None
     options = ImageOptions()
     if model:
         initial_model = read(model)
-        options = like(initial_model)
+        options = image_options_for_model(initial_model)
         backbone = _initial_model_backbone(initial_model, backbone, init)
     if backbone and is_prepared(source):  # the experiment's backbone is checked against it, or applied to it
         changes = {**changes, "model.backbone": backbone}
     data_set = open_or_prepare(source, label, options, backbone=backbone, reading=reading)
-    say(*_sample_report(data_set).lines(data_set.odd))
+    say(*_sample_report(data_set).lines(data_set.warning_lines))
     name = name_of(source.expanduser().resolve())
-    settings = suggested(data_set, name, nodes, model)
+    settings = suggest_settings(data_set, name, nodes, model)
     path = Path(f"{name}.toml")
     settings = with_suggested_head(settings, changes, str(path)) or settings
     editable_part = "anything but the backbone" if data_set.recipe.backbone else "what you like"
-    text = as_file(
+    text = format_experiment_file(
         settings, f"Made for {source}. Change {editable_part}, and train it with: gossip train {shell.quote(path)}"
     )
     click.echo(text)
@@ -332,21 +340,21 @@ def suggest_experiment(
     return from_table(settings, changes, str(path))
 
 
-def _sample_report(data_set: Prepared) -> Account:
+def _sample_report(data_set: Prepared) -> FileSummary:
     """Return the record of which samples were used and which were left out."""
-    from gossip.data.sources.account import account_in
+    from gossip.data.sources.account import load_file_summary
 
-    return account_in(data_set.folder)
+    return load_file_summary(data_set.folder)
 
 
 def _initial_model_backbone(trained: PortableModel, backbone_option: str, name: str) -> str:
     """Return the backbone of the initial model, or "none". Raises SpecError if the user asks for another."""
-    from gossip.spec.photos import wished_backbone
+    from gossip.spec.photos import requested_backbone
 
     model_backbone = trained.backbone or "none"
     if not backbone_option:
         return model_backbone
-    backbone = wished_backbone(backbone_option)
+    backbone = requested_backbone(backbone_option)
     requested_name = backbone.name if backbone else "none"
     if requested_name != model_backbone:
         raise SpecError(

@@ -58,7 +58,7 @@ def run_demo(run_dir: Path | None) -> dict[str, Any]:
     def remove_nodes() -> None:
         launcher.kill("n0")
         note("n0, the very first node, is killed (SIGKILL)")
-        launcher.say_goodbye("n1")
+        launcher.ask_to_leave("n1")
         note("n1 says goodbye")
 
     launcher.schedule = [(lambda: launcher.progress >= 1 / 3, join), (can_remove_nodes, remove_nodes)]

@@ -19,7 +19,7 @@ import click
 from gossip.commands import data, experiments, own
 from gossip.commands.options import FOLDER, PATH, as_json, flag, option, text_option
 from gossip.commands.output import print_json
-from gossip.commands.owner import key_file, parse_setting, tell_swarm
+from gossip.commands.owner import key_file, parse_setting, send_owner_command
 from gossip.errors import GossipError, SpecError
 from gossip.ui.streams import printable
 
@@ -118,7 +118,7 @@ def up(
 
     if experiments.is_data(spec):
         # Reset the node section, because this machine's data path does not apply to the hosts.
-        experiment = replace(own.begin(spec, classes, time, "", backbone), node=NodeSpec())
+        experiment = replace(own.experiment_for_new_swarm(spec, classes, time, "", backbone), node=NodeSpec())
     elif classes or time:
         raise click.UsageError("--classes and --time go with DATA; in an experiment file, set train.time instead")
     else:
@@ -128,9 +128,9 @@ def up(
     hosts = read_hostfile(hostfile)
     if not dry_run or state.exists():  # a deployment's experiment is compared with this one
         experiment = experiments.ready(experiment)
-    with state.alone():
+    with state.exclusive_lock():
         if dry_run:
-            print_rent_commands(state, state.planned(state.owned(experiment), options, hosts))
+            print_rent_commands(state, state.build_plan(state.with_owner_key(experiment), options, hosts))
             return
         state.plan(experiment, options, hosts)
         _bring_up(state, yes)
@@ -151,7 +151,7 @@ def add(host: tuple[str, ...], name: str, yes: bool) -> None:
     from gossip.spec import load
 
     state = _state(name)
-    with state.alone():
+    with state.exclusive_lock():
         deployment = state.load()
         new_hosts = parse_line(list(host), "add", deployment.hosts)
         for new_host in new_hosts:
@@ -163,7 +163,7 @@ def add(host: tuple[str, ...], name: str, yes: bool) -> None:
         finally:
             deployment = state.load()
             if set(labels) & set(deployment.unreached):
-                deployment.forget_unreached(but=set(deployment.unreached) - set(labels))
+                deployment.forget_unreached(except_for=set(deployment.unreached) - set(labels))
                 state.save(deployment)
 
 
@@ -206,7 +206,7 @@ def logs(what: str, follow: bool, lines: int, name: str) -> None:
         click.echo(f"{message['node']:>{width}} | {printable(message['line'])}")
 
     request = {"nodes": nodes, "lines": lines, "follow": follow}
-    outcome = operations.on_hosts(hosts, lambda host: operations.call(host, "logs", request, on_piece=show))
+    outcome = operations.on_hosts(hosts, lambda host: operations.call(host, "logs", request, on_data=show))
     operations.raise_failures(outcome, "read", with_reasons=True)
 
 
@@ -277,13 +277,13 @@ def measure(name: str, megabytes: float) -> None:
     from gossip.deploy.planning.verdict import verdict
     from gossip.deploy.ssh.measuring import Measuring, traffic
     from gossip.observe import strict_json, write_atomically
-    from gossip.ui.console import counted
+    from gossip.ui.console import format_count
 
     state = _state(name)
     operations = _open_operations(state)
     console = operations.console
     measuring = Measuring(operations)
-    with state.alone():
+    with state.exclusive_lock():
         console.print(traffic(len(measuring.hosts), megabytes), soft_wrap=True)
         measurements = measuring.measure(int(1e6 * megabytes))
         measurements = msgspec.structs.replace(measurements, verdict=verdict(measurements))
@@ -296,7 +296,7 @@ def measure(name: str, megabytes: float) -> None:
     print_json(msgspec.to_builtins(measurements))
     if failed := [host.host for host in measurements.hosts if host.error]:
         raise GossipError(
-            f"{len(failed)} of {counted(len(measurements.hosts), 'host')} not measured: {', '.join(failed)}"
+            f"{len(failed)} of {format_count(len(measurements.hosts), 'host')} not measured: {', '.join(failed)}"
         )
 
 
@@ -310,13 +310,13 @@ def collect(folder: Path, name: str, checkpoints: bool) -> None:
 
     Saves them in DIR/NODE/, and prints which model is the most accurate. Run it again to fetch only what is new.
     """
-    from gossip.deploy.ssh.collecting import has_gone_on, result_of
+    from gossip.deploy.ssh.collecting import fetched_result, has_restarted
     from gossip.runs.class_report import class_lines, score_to_rank
     from gossip.runs.node_result import accuracy_note
 
     operations = _open_operations(_state(name))
     outcome = operations.collect(folder, checkpoints)
-    all_results = {node.name: result_of(folder / node.name) for node in operations.deployment.nodes}
+    all_results = {node.name: fetched_result(folder / node.name) for node in operations.deployment.nodes}
     results = {node: result for node, result in all_results.items() if result.get("accuracy") is not None}
     accuracies = {node: result["accuracy"] for node, result in results.items()}
     # A member that left early was tested only on its own samples, which often inflates its accuracy.
@@ -338,7 +338,7 @@ def collect(folder: Path, name: str, checkpoints: bool) -> None:
             click.echo(f"         {note}")
         for line in class_lines(results[best]):
             click.echo(printable(line))
-        if outdated_nodes := [node for node in accuracies if has_gone_on(folder / node)]:
+        if outdated_nodes := [node for node in accuracies if has_restarted(folder / node)]:
             click.echo(
                 f"older    {', '.join(outdated_nodes)}: has trained further since this model was saved; it saves "
                 "the next one when it finishes, or on down"
@@ -364,7 +364,7 @@ def down(name: str, purge: bool) -> None:
     from gossip.commands.renting import release_machines
 
     state = _state(name)
-    with state.going_down(), state.alone(LOCK_TIMEOUT_S):
+    with state.going_down(), state.exclusive_lock(LOCK_TIMEOUT_S):
         operations = _open_operations(state)
         advice = (
             f"; when they are back, run down --purge again; to give up on them: rm -r {state.path}" if purge else ""
@@ -395,20 +395,20 @@ def script(system: str, spec: Path, words: tuple[str, ...], backbone: str, data_
 
     Example: gossip deploy script slurm mnist-mlp count=8 hours=4 > job.sh; sbatch job.sh
     """
-    from gossip.deploy.ssh.features import features_here
+    from gossip.deploy.ssh.features import local_features_folder
     from gossip.deploy.ssh.remote.job_script import job_script
 
     if experiments.is_data(spec):
         raise SpecError(f"{spec}: data, but a job script needs an experiment file; gossip plan {spec} writes one")
     experiment = experiments.ready(experiments.read(spec, backbone))
-    folder = features_here(experiment)  # named in the script, because a job may have another cache
+    folder = local_features_folder(experiment)  # named in the script, because a job may have another cache
     swarm = _new_swarm(system, experiment, words, data_dir or str(folder.absolute() if folder else ""))
     if folder:
         location = data_dir or "the cluster, and name the copy with --data-dir"
         click.echo(
             f"the jobs need the features in {folder}; unless they see that folder, copy it to {location}", err=True
         )
-    click.echo(job_script(swarm.told(), list(swarm.nodes), output="", is_by_hand=True), nl=False)
+    click.echo(job_script(swarm.to_job_config(), list(swarm.nodes), output="", is_by_hand=True), nl=False)
 
 
 def _new_swarm(system: str, experiment: Experiment, host_options: tuple[str, ...], data_dir: str) -> QueuedSwarm:
@@ -417,7 +417,7 @@ def _new_swarm(system: str, experiment: Experiment, host_options: tuple[str, ...
 
     from gossip.deploy.queued_swarm import JobPlace, QueuedSwarm
     from gossip.deploy.ssh.connection import shell_word
-    from gossip.deploy.ssh.deployment import files_of
+    from gossip.deploy.ssh.deployment import experiment_file_texts
     from gossip.deploy.ssh.hostfile import LISTEN_PORT, parse_line
 
     if experiment.model.init:
@@ -441,7 +441,7 @@ def _new_swarm(system: str, experiment: Experiment, host_options: tuple[str, ...
         data_dir=data_dir,
     )
     owned_experiment = experiment if experiment.owner else experiment.owned_by(swarm.owner_key.public)
-    swarm.files.update(files_of(owned_experiment))
+    swarm.files.update(experiment_file_texts(owned_experiment))
     return swarm
 
 
@@ -470,7 +470,7 @@ def _open_operations(state: StateFolder) -> Operations:
 def _bring_up(state: StateFolder, is_confirmed: bool, only: tuple[str, ...] = ()) -> None:
     from gossip.commands.renting import rent_missing
     from gossip.deploy.ssh.operations import Operations
-    from gossip.ui.console import counted
+    from gossip.ui.console import format_count
 
     operations = Operations(state, is_cancellable=True)
     operations.absent = rent_missing(operations, is_confirmed, only)
@@ -479,8 +479,8 @@ def _bring_up(state: StateFolder, is_confirmed: bool, only: tuple[str, ...] = ()
     advice = "; fix that and run the same command again (the other nodes keep training)"
     operations.raise_failures(outcome, "brought up", advice)
     click.echo(
-        f"{deployment.name} is up: {counted(len(deployment.nodes), 'node')} on "
-        f"{counted(len(deployment.hosts), 'host')}\n  gossip deploy status --name {deployment.name} --watch"
+        f"{deployment.name} is up: {format_count(len(deployment.nodes), 'node')} on "
+        f"{format_count(len(deployment.hosts), 'host')}\n  gossip deploy status --name {deployment.name} --watch"
     )
 
 
@@ -492,7 +492,7 @@ def _send_command(command: str, value: str, name: str, key_file: Path | None) ->
         raise SpecError(
             f"{key_file}: no such key; the experiment names its own owner: give that owner's key with --owner-key FILE"
         )
-    tell_swarm(command, value, _open_operations(state).ticket(), key_file)
+    send_owner_command(command, value, _open_operations(state).ticket(), key_file)
 
 
 def _select_nodes(deployment: Deployment, target: str) -> tuple[list[Host], list[str]]:

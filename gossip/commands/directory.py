@@ -74,11 +74,11 @@ def directory(
     rescan()
     if out is not None:
         from gossip.apps.directory.static import write
-        from gossip.ui.console import counted
+        from gossip.ui.console import format_count
 
         if key_file is not None:
             raise click.UsageError("--key works only while gossip serves the directory; leave out --out or --key")
-        click.echo(f"{counted(write(store.entries, out, time.time()), 'run')} in {out}")
+        click.echo(f"{format_count(write(store.entries, out, time.time()), 'run')} in {out}")
         return
     try:
         import uvicorn
@@ -104,7 +104,7 @@ def directory(
         threading.Thread(target=watch, name="rescan", daemon=True).start()
         click.echo(page_url(host, port, key))
         if point is not None:
-            click.echo(meet.introduction(point))
+            click.echo(meet.startup_message(point))
             threading.Thread(
                 target=meet.report_changes, args=(point, stop_event.wait), name="report", daemon=True
             ).start()

@@ -39,7 +39,7 @@ def doctor(
     Example: gossip doctor --join TICKET --listen 7700
     """
     from gossip.deploy.doctor import check_firewall, check_machine
-    from gossip.live.node_start import NodeOptions, machine_of
+    from gossip.live.node_start import NodeOptions, machine_settings
     from gossip.net.findings import BAD
     from gossip.net.network_check import check_network
     from gossip.net.tickets import parse_ticket
@@ -52,7 +52,7 @@ def doctor(
     if ticket:
         parsed_ticket = parse_ticket(sys.stdin.read(8192) if ticket == "-" else ticket)
     options = NodeOptions(listen=listen, advertise=advertise)
-    machine = machine_of(options, experiment, joins=parsed_ticket is not None)
+    machine = machine_settings(options, experiment, joins=parsed_ticket is not None)
     checkup = check_network(machine, parsed_ticket, meet)
     parent = Path("runs") if Path("runs").is_dir() else Path()
     findings = [*check_machine(experiment or checkup.experiment, parent), *checkup.findings]

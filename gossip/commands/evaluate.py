@@ -24,7 +24,7 @@ from gossip.runs.held_out_photos import NO_PHOTOS, Previews
 from gossip.runs.mistakes import MISTAKES_MAX, Mistake, examine
 from gossip.runs.trained_model import TrainedModel, is_dark_on_light, open_model
 from gossip.ui.console import printable
-from gossip.ui.contact_sheet import CAPTIONED_TILE, captioned, legible
+from gossip.ui.contact_sheet import CAPTIONED_TILE, captioned_sheet, drawable_class_names
 
 # Mean brightness of the training images, 0 to 1, from the recipe. Below the first they are probably light on dark,
 # above the second dark on light.
@@ -65,7 +65,7 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
     held_out = held_out_for(trained, name, data_dir, recipe_name)
     say(*held_out.notes)
     dataset, labels, classes = held_out.dataset, held_out.dataset.test_labels, trained.classes
-    evaluation = examine(trained, dataset, labels, most=len(labels) if is_list else MISTAKES_MAX)
+    evaluation = examine(trained, dataset, labels, max_mistakes=len(labels) if is_list else MISTAKES_MAX)
     _print_confusion(evaluation.confusion, classes)
     _print_mistakes(evaluation.mistakes, classes)
     if mistakes is not None:
@@ -85,7 +85,7 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
         "samples": len(dataset.test_labels),
         "classes": list(classes),
         "confusion": evaluation.confusion.tolist(),
-        "mistakes": [mistake.told(classes) for mistake in evaluation.mistakes[:MISTAKES_MAX]],
+        "mistakes": [mistake.to_json_dict(classes) for mistake in evaluation.mistakes[:MISTAKES_MAX]],
         **report,
     }
 
@@ -211,7 +211,7 @@ def _list_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, .
 def _draw_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, ...], held_out: HeldOut) -> None:
     """Save a grid of the most confident mistakes with their true and predicted classes. Raises SpecError."""
     shown = mistakes[:PICTURES_SHOWN]
-    names, legend = legible(classes)
+    names, legend = drawable_class_names(classes)
     say(legend)
     captions = [
         (names[mistake.label], f"taken for {names[mistake.answer]}", f"{mistake.probability:.1%} sure", mistake.title)
@@ -220,7 +220,7 @@ def _draw_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, .
     samples = [mistake.sample for mistake in shown]
     images = _photos(samples, held_out.previews) if held_out.previews else held_out.dataset.test_images[samples]
     with writing_to(out, "choose another file"):
-        captioned(images, captions).save(out)
+        captioned_sheet(images, captions).save(out)
 
 
 def _photos(samples: Sequence[int], previews: Previews) -> NDArray[np.uint8]:

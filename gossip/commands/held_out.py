@@ -93,7 +93,7 @@ def _held_out_member_data(model: TrainedModel, recipe: Recipe, data_path: Path) 
         with suppress(DataError):  # a failure here loses only the warnings
             notes += held_out_table(data_path, model, recipe)[1] if is_table(data_path) else []
         return HeldOut(dataset, notes)
-    return HeldOut(dataset, [*notes, *prepared.odd], previews_of(recipe, folder, dataset))
+    return HeldOut(dataset, [*notes, *prepared.warning_lines], previews_of(recipe, folder, dataset))
 
 
 def _saved_read_options(model: TrainedModel, data: Path) -> ReadOptions:

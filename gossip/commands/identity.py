@@ -35,7 +35,7 @@ def identity(name: str | None, restores: bool) -> None:
     existing = read_person()
     person = _restore_identity(existing) if restores else existing or Person.new()
     if name is not None:
-        person = person.called(name)
+        person = person.with_display_name(name)
     if person != existing:
         person.save()
     if restores:

@@ -55,7 +55,7 @@ def lr_find(
     """
     from gossip.data.store import load_dataset
     from gossip.observe import write_atomically
-    from gossip.training.building import all_of_the_sample, lone_trainer
+    from gossip.training.building import lone_trainer, selected_sample_indices
     from gossip.training.range_test import growing_rates, range_test, suggest
     from gossip.ui.learning_rate_plot import rate_picture
 
@@ -65,8 +65,8 @@ def lr_find(
     experiment = experiments.ready(experiment)
     picture = picture or Path("runs") / f"{experiment.name}-lr-find.svg"
     dataset = load_dataset(experiment.recipe, experiment.node.data_dir)
-    indices = all_of_the_sample(experiment, dataset)
-    click.echo(f"{experiment.name}: {len(indices):,} training samples, batches of {experiment.train.batch_first}")
+    indices = selected_sample_indices(experiment, dataset)
+    click.echo(f"{experiment.name}: {len(indices):,} training samples, batches of {experiment.train.initial_batch}")
     warm_up("lr-find")
     trainer = lone_trainer(experiment, dataset, indices)
     with progress("steps") as report:

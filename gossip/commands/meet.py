@@ -21,10 +21,10 @@ REPORT_EVERY_S = 60.0  # counters are printed this often, if they have changed
 
 
 def _daily_bytes(text: str) -> float:
-    from gossip.spec.units import bytes_of
+    from gossip.spec.units import parse_byte_size
 
     try:
-        return 0.0 if text.strip() == "0" else bytes_of(text)
+        return 0.0 if text.strip() == "0" else parse_byte_size(text)
     except SpecError as error:
         raise SpecError(f"{error}; or 0 for no relay") from error
 
@@ -71,7 +71,7 @@ def meet(port: int, host: str, relay_rate: float | None, relay_per_day: float | 
         try:
             for number in (signal.SIGINT, signal.SIGTERM):
                 signal.signal(number, signal.default_int_handler)
-            click.echo(introduction(point))
+            click.echo(startup_message(point))
             report_changes(point, time.sleep)
         finally:
             click.echo(counters_line(point.counters()))
@@ -88,7 +88,7 @@ def meeting_point(port: int, host: str, relay_rate: float | None, relay_per_day:
     return MeetingPoint(port, host, limits)
 
 
-def introduction(point: MeetingPoint) -> str:
+def startup_message(point: MeetingPoint) -> str:
     """Return the start-up message: where the meeting point listens, how to use it, and its limits."""
     from gossip.net.virtual_networks import virtual_network
 

@@ -73,21 +73,21 @@ def is_given(name: str) -> bool:
 
 
 def seconds(text: str) -> float:
-    from gossip.spec.units import seconds_of
+    from gossip.spec.units import parse_duration
 
-    return seconds_of(text)
+    return parse_duration(text)
 
 
 def bytes_per_s(text: str) -> float:
-    from gossip.spec.units import bytes_per_s_of
+    from gossip.spec.units import parse_data_rate
 
-    return bytes_per_s_of(text)
+    return parse_data_rate(text)
 
 
 def fraction(text: str) -> float:
-    from gossip.spec.units import share_of
+    from gossip.spec.units import parse_percentage
 
-    return share_of(text)
+    return parse_percentage(text)
 
 
 def checked_by(reader: Callable[[str], object]) -> Callable[[str], str]:
@@ -106,9 +106,9 @@ def part(text: str) -> str | int:
 
 
 def _meeting_points(texts: tuple[str, ...]) -> tuple[str, ...]:
-    from gossip.spec.addresses import typed_meeting_points
+    from gossip.spec.addresses import normalise_meeting_points
 
-    if not (points := typed_meeting_points(texts)):
+    if not (points := normalise_meeting_points(texts)):
         raise click.BadParameter("it is empty; expected HOST or HOST:PORT of a machine that runs gossip meet")
     return points
 

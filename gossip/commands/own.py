@@ -88,7 +88,7 @@ def parse_class_names(classes: str) -> tuple[str, ...]:
     return tuple(name.strip() for name in classes.split(",") if name.strip())
 
 
-def begin(
+def experiment_for_new_swarm(
     data: Path,
     classes: str,
     time: str,
@@ -116,23 +116,23 @@ def begin(
 
 def release_synthetic_data(data: Path, label_column: str, backbone: str, budget: Budget, reading: ReadOptions) -> Path:
     """Release the data for `gossip train`, and return the folder of their synthetic samples. Raises GossipError."""
-    from gossip.data.sources.account import account_in
-    from gossip.spec.members_data import Own, first_data
-    from gossip.spec.private_data import guarantee_of
+    from gossip.data.sources.account import load_file_summary
+    from gossip.spec.members_data import Own, prepare_founder_data
+    from gossip.spec.private_data import read_guarantee
 
     with progress() as report:
-        prepared = first_data(
+        prepared = prepare_founder_data(
             Own(
                 data=data, label=label_column, report=report, backbone=backbone, say=say, budget=budget, reading=reading
             )
         )
-    guarantee = guarantee_of(prepared.recipe, prepared.folder)
+    guarantee = read_guarantee(prepared.recipe, prepared.folder)
     assert guarantee is not None
-    say(*account_in(guarantee.prepared.folder).lines(guarantee.prepared.odd), *guarantee.lines())
+    say(*load_file_summary(guarantee.prepared.folder).lines(guarantee.prepared.warning_lines), *guarantee.lines())
     return prepared.folder
 
 
-def bring(
+def data_for_joining(
     data: Path, same_as: Sequence[str], label_column: str, backbone: str, reading: ReadOptions, *, may_ask: bool
 ) -> Own:
     """Describe the data of a joining member. `may_ask` allows prompts about ambiguous classes, at a terminal."""

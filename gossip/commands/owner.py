@@ -43,7 +43,7 @@ def pause(where: str, key_file: Path | None) -> None:
 
     Paused nodes still answer each other and let others join.
     """
-    tell_swarm("pause", "", where, key_file)
+    send_owner_command("pause", "", where, key_file)
 
 
 @click.command()
@@ -52,7 +52,7 @@ def pause(where: str, key_file: Path | None) -> None:
 @as_json
 def resume(where: str, key_file: Path | None) -> None:
     """Resume training on every node."""
-    tell_swarm("resume", "", where, key_file)
+    send_owner_command("resume", "", where, key_file)
 
 
 @click.command()
@@ -81,7 +81,7 @@ def stop(here: str, where: str | None, yes: bool, key_file: Path | None, kill: b
             "expected either RUN, to stop this machine's node, or --run, to end the run on the whole swarm"
         )
     else:
-        tell_swarm("stop", "", where, key_file, confirm=not yes and is_terminal())
+        send_owner_command("stop", "", where, key_file, confirm=not yes and is_terminal())
 
 
 @click.command(name="set")
@@ -96,7 +96,7 @@ def set_(setting: str, where: str, key_file: Path | None) -> None:
 
     Example: gossip set lr=0.01 --run runs/mnist-mlp
     """
-    tell_swarm(*parse_setting(setting), where, key_file)
+    send_owner_command(*parse_setting(setting), where, key_file)
 
 
 def parse_setting(setting: str) -> tuple[str, str]:
@@ -130,7 +130,7 @@ def ban(where: str, member: str, key_file: Path | None) -> None:
 
     Example: gossip ban runs/mnist-mlp 3f9a01c2
     """
-    tell_swarm("ban", "", where, key_file, member=member)
+    send_owner_command("ban", "", where, key_file, member=member)
 
 
 @click.command(name="owner-key")
@@ -147,7 +147,7 @@ def owner_key(file: Path) -> None:
     click.echo(f'owner = "{key.public}"')
 
 
-def tell_swarm(
+def send_owner_command(
     name: str,
     value: str,
     where: str,
@@ -173,23 +173,23 @@ def tell_swarm(
         click.Abort: If the user declines.
     """
     from gossip.live.find_swarm import find_swarm
-    from gossip.live.owner_client import check_command, client_of, give_command, key_to_ban, owner_key_of
-    from gossip.live.status import names_in
+    from gossip.live.owner_client import check_command, connect_client, find_owner_key, key_to_ban, send_owner_command
+    from gossip.live.status import read_node_names
 
     if not member:
         check_command(name, value)
     swarm = find_swarm(where)
-    key = owner_key_of(swarm, key_file)
+    key = find_owner_key(swarm, key_file)
     if swarm.permit is None:
         raise SpecError(f"{where}: no swarm.json there, so nobody can be reached; give a ticket: --run TICKET")
     if confirm:
         _ask_whether_to_end(swarm)
     started_at = time.perf_counter()
-    with client_of(swarm) as client:
-        names = names_in(swarm.run)
+    with connect_client(swarm) as client:
+        names = read_node_names(swarm.run)
         if member:
             value = key_to_ban(client, swarm, member, names)
-        delivery = give_command(client, key, name, value, run=swarm.run)
+        delivery = send_owner_command(client, key, name, value, run=swarm.run)
     result: dict[str, Any] = {
         "command": name,
         "value": value,
@@ -232,9 +232,9 @@ def _ask_whether_to_end(swarm: FoundSwarm) -> None:
 
 def _delivery_summary(description: str, result: dict[str, Any], unconfirmed: list[str]) -> str:
     """Return the line that reports how many members have received a command."""
-    from gossip.ui.console import counted
+    from gossip.ui.console import format_count
 
-    members_text = counted(result["members"], "living member")
+    members_text = format_count(result["members"], "living member")
     if not result["members"]:
         return f"{description}: every member that is still alive knows it, after {result['seconds']} s"
     if not unconfirmed:

@@ -18,9 +18,9 @@ from gossip.data.chunks import Inputs
 from gossip.data.images import picture_content
 from gossip.data.sources.account import UNREADABLE
 from gossip.data.sources.numerals import is_number
-from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, MISSED
+from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, UNREADABLE_PHOTO_REASONS
 from gossip.data.sources.recognising import is_table
-from gossip.data.sources.source import Oddities, Pictures
+from gossip.data.sources.source import DataDiagnostics, Pictures
 from gossip.data.sources.trees import open_tree
 from gossip.errors import DataError, SpecError, writing_to
 from gossip.platforms import IS_WINDOWS
@@ -30,13 +30,13 @@ from gossip.runs.trained_model import TrainedModel, open_model
 from gossip.util.atomic_files import write_atomically
 
 SHOWN = 20  # lines; --out and --json give all
-AT_ONCE = 256  # pictures in memory
+PICTURES_PER_BATCH = 256  # pictures in memory
 
 Files = dict[str, Callable[[], bytes]]  # file name -> function that reads the file
 Answers = tuple[list[str], Prediction, dict[str, str]]  # names, their answers, and the error of each unreadable picture
 
 
-def are_many(path: Path) -> bool:
+def is_batch_input(path: Path) -> bool:
     """Return whether a path is a folder or an archive of pictures, or a table."""
     return _is_collection(path) or is_table(path)
 
@@ -67,7 +67,7 @@ def predict_many(
     if out is not None and not out.parent.is_dir():  # fail early, because many photos take minutes
         raise SpecError(f"{out}: cannot be written (there is no folder {out.parent}); choose another file")
     paths = [path, *more]
-    data_issues = Oddities()
+    data_issues = DataDiagnostics()
     names, prediction, unreadable = (
         _predict_rows(trained, paths) if trained.columns else _predict_pictures(trained, paths, invert, data_issues)
     )
@@ -83,7 +83,7 @@ def predict_many(
         say(f"{probability:6.1%}  {label}  {sample_name}{mark}")
     if len(names) > SHOWN:
         print(f"and {len(names) - SHOWN:,} more" + ("" if out else "; --out FILE.csv writes them all"))
-    account = data_issues.account(len(names))
+    account = data_issues.file_summary(len(names))
     say(*prediction.report(), *account.lines(data_issues.lines()))
     if out is not None:
         print(f"wrote    {out}")
@@ -126,7 +126,7 @@ def _predict_rows(trained: TrainedModel, paths: Sequence[Path]) -> Answers:
 
 
 def _predict_pictures(
-    trained: TrainedModel, paths: Sequence[Path], invert: bool | None, data_issues: Oddities
+    trained: TrainedModel, paths: Sequence[Path], invert: bool | None, data_issues: DataDiagnostics
 ) -> Answers:
     if trained.is_of_table:
         raise DataError(
@@ -140,7 +140,7 @@ def _predict_pictures(
     parts = []
     with progress("classifying") as report, closing(read_all(read, len(names), report)) as results:
         named_results = zip(names, results, strict=True)
-        while batch := [*islice(named_results, AT_ONCE)]:
+        while batch := [*islice(named_results, PICTURES_PER_BATCH)]:
             unreadable |= {name: sample for name, sample in batch if isinstance(sample, str)}
             if samples := [sample for _, sample in batch if not isinstance(sample, str)]:
                 parts.append(trained.predict(np.stack(samples)))
@@ -151,11 +151,15 @@ def _predict_pictures(
         ([label for part in parts for label in part[0]], np.concatenate([part[1] for part in parts]))
     )
     data_issues.leave_out(UNREADABLE, *unreadable.values())
-    unreadable |= {name: f"{name}: {reason}" for reason in MISSED for name in data_issues.left_out.get(reason, ())}
+    unreadable |= {
+        name: f"{name}: {reason}"
+        for reason in UNREADABLE_PHOTO_REASONS
+        for name in data_issues.left_out.get(reason, ())
+    }
     return [name for name in names if name not in unreadable], prediction, unreadable
 
 
-def _pictures_in(paths: Sequence[Path], data_issues: Oddities) -> Files:
+def _pictures_in(paths: Sequence[Path], data_issues: DataDiagnostics) -> Files:
     """Collect the pictures in `paths`, and record skipped files in `data_issues`. Raises DataError if there are none.
 
     For a single folder, names are relative to it. Otherwise they include the path.
@@ -170,10 +174,10 @@ def _pictures_in(paths: Sequence[Path], data_issues: Oddities) -> Files:
             prefix = f"{path}/" if len(paths) > 1 else ""
             pictures |= {prefix + name: partial(tree.read, name) for name in tree.pictures}
             skipped |= {prefix + name: reason for name, reason in tree.survey().take_left_out().items()}
-            data_issues.extend(tree.odd)
+            data_issues.extend(tree.diagnostics)
         elif len(paths) > 1 or not is_table(path):  # a shell glob may match files of any type
             pictures[str(path) if len(paths) > 1 else path.name] = partial(picture_content, path)
-    data_issues.found = len(pictures) + len(skipped)
+    data_issues.file_count = len(pictures) + len(skipped)
     for name, reason in skipped.items():
         data_issues.leave_out(reason, name)
     if not pictures:

@@ -136,15 +136,15 @@ def _format_directories(places: tuple[str, ...]) -> str:
 def _print_published(entry: Entry, places: tuple[str, ...]) -> None:
     from gossip.apps.directory.publishing import is_local
     from gossip.net.tickets import parse_ticket
-    from gossip.protocol.interface.routes import described
-    from gossip.spec.addresses import WAYS_IN, are_for_one_network, unless_ipv6
+    from gossip.protocol.interface.routes import describe_addresses
+    from gossip.spec.addresses import REACHABILITY_ADVICE, are_lan_only, ipv6_caveat
 
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(entry.expires))
     seeds = [address for address, _ in parse_ticket(entry.ticket).seeds]
     click.echo(f"published in {_format_directories(places)}")
-    click.echo(f"valid until {until}; newcomers connect to {', '.join(map(described, seeds))}", err=True)
-    is_lan_only = are_for_one_network(seeds)
+    click.echo(f"valid until {until}; newcomers connect to {', '.join(map(describe_addresses, seeds))}", err=True)
+    is_lan_only = are_lan_only(seeds)
     if is_lan_only or all(map(is_local, ",".join(seeds).split(","))):
-        ipv6_note = unless_ipv6(seeds) if is_lan_only else ""
+        ipv6_note = ipv6_caveat(seeds) if is_lan_only else ""
         warning = f"nobody outside your network can connect there{ipv6_note}"
-        click.echo(f"{warning}; for them, start a node with {WAYS_IN}", err=True)
+        click.echo(f"{warning}; for them, start a node with {REACHABILITY_ADVICE}", err=True)

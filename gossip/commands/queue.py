@@ -135,11 +135,11 @@ def add(command: tuple[str, ...], name: str, cores: int | None, place: str, fold
 @click.argument("job", type=int)
 def cancel(job: int) -> None:
     """Cancel a waiting or running job."""
-    from gossip.apps.queue.store import OVER, Store
+    from gossip.apps.queue.store import FINAL_STATES, Store
 
     with Store() as store:
         previous_state = store.cancel(job)
-    click.echo(f"job {job} is {previous_state} already" if previous_state in OVER else f"job {job}: cancelled")
+    click.echo(f"job {job} is {previous_state} already" if previous_state in FINAL_STATES else f"job {job}: cancelled")
 
 
 @queue.command()

@@ -54,10 +54,12 @@ def rent_missing(calls: Calls, is_confirmed: bool, only: tuple[str, ...]) -> dic
     fleet = Fleet(state, deployment)
     if not fleet.hosts():
         return {}
-    inaccessible = fleet.closed_to_us()
+    inaccessible = fleet.inaccessible_hosts()
     unavailable = fleet.refresh() | inaccessible
     hosts_to_rent = [host for host in missing(fleet, unavailable) if host.label in (only or unavailable)]
-    if hosts_to_rent and any(RunFolder(file.parent).is_finished for file in state.kept.glob("*/nodes/*/run/run.json")):
+    if hosts_to_rent and any(
+        RunFolder(file.parent).is_finished for file in state.backups.glob("*/nodes/*/run/run.json")
+    ):
         raise GossipError("the run is over, so no machine is rented for it; collect fetches the models")
     if hosts_to_rent:
         for reason in sorted({str(error) for label, error in inaccessible.items() if label in (only or inaccessible)}):
@@ -80,6 +82,6 @@ def release_machines(calls: Calls) -> None:
     console = calls.console
     if deployment.rented_at:
         with console.status("deleting the rented machines; done once none has been listed for 30 s"):
-            Fleet(state, deployment).end_all(console.print)
+            Fleet(state, deployment).delete_all(console.print)
         state.save(deployment)
         console.print("nothing rented is left")

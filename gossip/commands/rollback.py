@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from gossip.commands.options import as_json, flag, option
-from gossip.commands.owner import is_terminal, key_file, tell_swarm
+from gossip.commands.owner import is_terminal, key_file, send_owner_command
 
 
 @click.command()
@@ -31,13 +31,13 @@ def rollback(run: str, to: str, yes: bool, key_file: Path | None) -> None:
     Example: gossip rollback runs/mnist-mlp --to "20 min ago"
     """
     from gossip.live.find_swarm import find_swarm
-    from gossip.live.owner_client import point_to_go_back_to
+    from gossip.live.owner_client import resolve_rollback_time
     from gossip.spec.points_in_time import clock_text
 
     now = time.time()
-    rollback_point, checkpoint_time = point_to_go_back_to(find_swarm(run).run, to, now)
+    rollback_point, checkpoint_time = resolve_rollback_time(find_swarm(run).run, to, now)
     time_text = clock_text(checkpoint_time, now)
     if not yes and is_terminal():
         question = f"Take every node of the swarm back to about {time_text}, and lose the training since?"
         click.confirm(question, abort=True, err=True)
-    tell_swarm("rollback", str(rollback_point), run, key_file, description=f"back to about {time_text}")
+    send_owner_command("rollback", str(rollback_point), run, key_file, description=f"back to about {time_text}")

@@ -37,9 +37,9 @@ def _parse_rates(text: str) -> tuple[float, float]:
 
 
 def _parse_factor(text: str) -> float:
-    from gossip.spec.units import factor_of
+    from gossip.spec.units import parse_factor
 
-    return factor_of(text)
+    return parse_factor(text)
 
 
 def _parse_churn(text: str) -> float:
@@ -214,15 +214,15 @@ def _run_trials(first_seed: int, count: int) -> None:
     from rich.progress import track
 
     from gossip.platforms.limits import available_cores
-    from gossip.sim.trial import TrialFailed, play
+    from gossip.sim.trial import TrialFailed, run_trial
     from gossip.training.warmup import warm_up
-    from gossip.ui.console import counted
+    from gossip.ui.console import format_count
 
     warm_up()  # once here, or every process of the pool would compile
     signal.signal(signal.SIGINT, signal.default_int_handler)  # raises KeyboardInterrupt, which ends the pool as well
     try:
         with get_context("spawn").Pool(available_cores()) as pool:
-            report_stream = pool.imap(play, range(first_seed, first_seed + count), chunksize=4)
+            report_stream = pool.imap(run_trial, range(first_seed, first_seed + count), chunksize=4)
             reports = list(track(report_stream, "trials", total=count, transient=True, disable=not sys.stdout.isatty()))
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
@@ -240,7 +240,7 @@ def _run_trials(first_seed: int, count: int) -> None:
         print_json(totals | {"kept_apart": isolating_seeds, "kinds": kinds})
     else:
         click.echo(
-            f"{counted(count, 'trial')} passed: {exchanges:,} exchanges, "
+            f"{format_count(count, 'trial')} passed: {exchanges:,} exchanges, "
             f"of which {half_finished:,} reached one side only "
             f"(that moved the mean model by at most {drift:.1%}), "
             f"{sum(report.virtual_s for report in reports) / 3600:.1f} h of virtual time"

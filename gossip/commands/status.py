@@ -35,7 +35,7 @@ def status(where: str, watch: bool) -> None:
     from rich.live import Live
 
     from gossip.live.find_swarm import find_swarm
-    from gossip.live.status import current_report, is_over, names_in
+    from gossip.live.status import current_report, is_over, read_node_names
     from gossip.ui.status_table import StatusTable
 
     swarm = find_swarm(where)
@@ -48,7 +48,7 @@ def status(where: str, watch: bool) -> None:
             if watch and console.is_interactive and not wants_json():
                 live = stack.enter_context(Live(console=console, auto_refresh=False))
         while True:
-            report = current_report(client, swarm.run, names_in(swarm.run) if client is not None else {})
+            report = current_report(client, swarm.run, read_node_names(swarm.run) if client is not None else {})
             if wants_json():
                 print_json(report)
             elif live is not None:
@@ -60,7 +60,7 @@ def status(where: str, watch: bool) -> None:
             client.listen(WATCH_EVERY_S)
             if not client.is_linked:  # after a ban, members disconnect every client that is not a member
                 with contextlib.suppress(GossipError):
-                    client = stack.enter_context(_connect(swarm.again())[0] or client)
+                    client = stack.enter_context(_connect(swarm.reloaded())[0] or client)
 
 
 def _connect(swarm: FoundSwarm) -> tuple[SwarmClient | None, str]:

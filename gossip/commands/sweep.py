@@ -117,7 +117,7 @@ def run(
     from gossip.apps.sweep.trials import list_trials
     from gossip.commands.sweep_console import SweepConsole
     from gossip.data.store import load_dataset
-    from gossip.ui.console import counted
+    from gossip.ui.console import format_count
 
     request = read_sweep(
         spec, grid_words, {key: value for key, value in overrides.items() if value is not None}, backbone
@@ -149,7 +149,7 @@ def run(
         console.show(runner.standings(), f"{experiment.name}, best first")
         console.show_best(runner)
         print_json(runner.result())
-    remaining = counted(runner.unsaved, "trial")
+    remaining = format_count(runner.unsaved, "trial")
     if runner.stopped_by:
         click.echo(f"gossip: stopped; {remaining} to go; run the same command again to continue", err=True)
         sys.exit(128 + runner.stopped_by)

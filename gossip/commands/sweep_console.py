@@ -16,7 +16,7 @@ from gossip.apps.sweep.ranking import Progress, Row
 from gossip.apps.sweep.sweep import Sweep
 from gossip.apps.sweep.trial import training_set_size, validation_size
 from gossip.platforms import shell
-from gossip.ui.console import Cell, counted, printable, table_that_fits
+from gossip.ui.console import Cell, format_count, printable, table_that_fits
 
 COLOURS = {"finished": "", "stopped": "yellow", "running": "green", "waiting": "dim"}
 LINE_EVERY_S = 10.0  # interval between progress lines when there is no terminal
@@ -54,7 +54,7 @@ class SweepConsole:
         resume_note = f": {sweep.ended} of {trials} trials are done already" if sweep.ended else ""
         self.say(f"folder {sweep.folder.path}{resume_note}")
         self.say(
-            f"{counted(trials, 'trial')}, {sweep.pool.size} at a time: each trains on {train_size:,} of "
+            f"{format_count(trials, 'trial')}, {sweep.pool.size} at a time: each trains on {train_size:,} of "
             f"{experiment.recipe.train_samples:,} training samples, "
             f"until it has seen {base.sample_budget(experiment):,}"
         )

@@ -14,7 +14,7 @@ from gossip.errors import SpecError, writing_to
 
 if TYPE_CHECKING:
     from gossip.runs import RunFolder
-    from gossip.thanks.weighting import Helped
+    from gossip.thanks.weighting import Contributor
 
 # Names that are safe in Markdown. Others are formatted as code, so that they cannot become markup, links or mentions.
 PLAIN_NAME = re.compile(r"(?:[^\W_]|[ '’-]|\. )+")
@@ -56,7 +56,7 @@ def thanks(run: str, out: Path | None) -> None:
     print_json({"run": str(folder.path), "helpers": [_as_json(contributor) for contributor in contributors]})
 
 
-def run_contributors(run: RunFolder) -> list[Helped]:
+def run_contributors(run: RunFolder) -> list[Contributor]:
     """Return a run's contributors, from the records in its folder and its nodes' folders.
 
     Raises:
@@ -66,7 +66,7 @@ def run_contributors(run: RunFolder) -> list[Helped]:
     from gossip.runs.swarmfile import read_swarm_file
     from gossip.thanks.audits import read_audits
     from gossip.thanks.record import NAME, read_record
-    from gossip.thanks.weighting import who_helped
+    from gossip.thanks.weighting import rank_contributors
 
     folders = [run.path, *sorted(path.parent for path in run.path.glob(f"nodes/*/{NAME}"))]
     records = [record for folder in folders if (record := read_record(folder / NAME))]
@@ -77,10 +77,10 @@ def run_contributors(run: RunFolder) -> list[Helped]:
     audits = read_audits(folders)
     swarms = [swarm for folder in folders if (swarm := read_swarm_file(folder))]
     banned = {bytes.fromhex(value) for swarm in swarms for _, name, value, _ in swarm.history.commands if name == BAN}
-    return who_helped(records, audits.unsound | banned, audits.sound)
+    return rank_contributors(records, audits.unsound | banned, audits.sound)
 
 
-def _as_json(contributor: Helped) -> dict[str, Any]:
+def _as_json(contributor: Contributor) -> dict[str, Any]:
     return {
         "key": contributor.key.hex(),
         "name": contributor.name,
@@ -89,7 +89,7 @@ def _as_json(contributor: Helped) -> dict[str, Any]:
     }
 
 
-def _page(run: str, contributors: list[Helped]) -> str:
+def _page(run: str, contributors: list[Contributor]) -> str:
     """Return the list of contributors as a Markdown page."""
     lines = [f"# Thanks\n\nThese people's machines have trained {_escape_markdown(run)}:\n"]
     for contributor in contributors:

@@ -32,12 +32,12 @@ def ticket(run: str, valid_s: float) -> None:
 
     Example: gossip ticket runs/mnist-mlp --valid "3 days"
     """
-    from gossip.live.find_swarm import newest_run, swarm_of_run, ticket_of
+    from gossip.live.find_swarm import mint_run_ticket, newest_run, swarm_of_run
     from gossip.net.address_notes import ticket_note
     from gossip.net.tickets import SEEDS_MAX
-    from gossip.protocol.interface.routes import described
+    from gossip.protocol.interface.routes import describe_addresses
     from gossip.runs import RunFolder
-    from gossip.spec.addresses import are_for_one_network
+    from gossip.spec.addresses import are_lan_only
 
     folder = RunFolder.open(Path(run)) if run else newest_run()
     endpoints = swarm_of_run(folder).endpoints[:SEEDS_MAX]
@@ -46,19 +46,19 @@ def ticket(run: str, valid_s: float) -> None:
             f"{folder.path}: knows no member that accepts connections, so a ticket would have no "
             "address; start a node that listens (--listen)"
         )
-    new_ticket = ticket_of(folder, endpoints, valid_s, time.time())
+    new_ticket = mint_run_ticket(folder, endpoints, valid_s, time.time())
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(new_ticket.expiry))
     click.echo(f"gossip node --join {new_ticket.text()}")
     addresses = [address for address, _ in endpoints]
     descriptions = dict.fromkeys(
-        described(address) for address_list in addresses for address in address_list.split(",")
+        describe_addresses(address) for address_list in addresses for address in address_list.split(",")
     )
     click.echo(f"valid until {until}; connects to {', '.join(descriptions)}", err=True)
     if note := ticket_note(addresses):
         click.echo(note, err=True)
-    elif are_for_one_network(addresses[:1]):
+    elif are_lan_only(addresses[:1]):
         public_addresses = ", ".join(
-            described(endpoint) for endpoint in addresses if not are_for_one_network([endpoint])
+            describe_addresses(endpoint) for endpoint in addresses if not are_lan_only([endpoint])
         )
         click.echo(f"from outside the local network, it works only while a member runs at {public_addresses}", err=True)
     result = folder.notes().get("result") or {}

@@ -149,7 +149,7 @@ def _install(settings: Settings, folder: Path) -> None:
 
     systemd.require_linux("leave --install out, and keep the command running in a terminal")
     settings.limits()  # validate now, so that errors reach the user instead of a log
-    settings.keep(folder)
+    settings.save(folder)
     unit = systemd.volunteer_unit_text(folder, has_lowest_priority=settings.priority != "normal")
     path = systemd.install(systemd.VOLUNTEER_UNIT, unit)
     systemd.enable(path)
@@ -174,7 +174,7 @@ def _add_startup_app(settings: Settings, folder: Path) -> None:
     from gossip.platforms.desktop import add_startup_app
 
     settings.limits()
-    settings.keep(folder)
+    settings.save(folder)
     try:
         add_startup_app(STARTUP_APP, ["-P", "-m", "gossip", "volunteer"])
     except OSError as error:

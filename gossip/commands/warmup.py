@@ -21,14 +21,14 @@ def warmup(is_helper: bool) -> None:
     import time
 
     from gossip.kernels import step
-    from gossip.kernels.compiling import kept_in
-    from gossip.training.warmup import compile_kernels, help_compiling
+    from gossip.kernels.compiling import kernel_cache_path
+    from gossip.training.warmup import compile_kernels, run_compile_helper
     from gossip.ui.console import SwarmConsole
 
     if is_helper:
-        help_compiling()
+        run_compile_helper()
         return
     console = SwarmConsole("warmup")
     started_at = time.perf_counter()
     compile_kernels(console.on_warm_up)
-    console.say(f"kernels ready ({time.perf_counter() - started_at:.1f} s) in {kept_in(step.loss_and_grad)}")
+    console.say(f"kernels ready ({time.perf_counter() - started_at:.1f} s) in {kernel_cache_path(step.loss_and_grad)}")

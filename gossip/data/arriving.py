@@ -42,10 +42,10 @@ class ArrivingData:
         self.rows = max(chunks)  # samples per slot
         self.round = max(ROUND, -(-ROUND_SAMPLES // self.rows))
         size = self.rows * sample_bytes(manifest.shape, manifest.dtype)
-        self.places = min(len(chunks), max(2 * self.round, int(min(memory_bytes, 2**62) // size)))
+        self.slot_count = min(len(chunks), max(2 * self.round, int(min(memory_bytes, 2**62) // size)))
         # The operating system commits pages on the first write, so unused slots cost no memory.
-        self.train_images = np.empty((self.places * self.rows, *manifest.shape), manifest.dtype)
-        self.train_labels = np.zeros(self.places * self.rows, np.uint16)
+        self.train_images = np.empty((self.slot_count * self.rows, *manifest.shape), manifest.dtype)
+        self.train_labels = np.zeros(self.slot_count * self.rows, np.uint16)
         self._test_images = np.empty((manifest.samples("test"), *manifest.shape), manifest.dtype)
         self._test_labels = np.empty(manifest.samples("test"), np.uint16)
         self._test_count = 0
@@ -104,12 +104,12 @@ class ChunkSampler(BatchSampler):
         self._available = set(available)
         self._assigned = sorted(self._available)
         self._done: set[int] = set()  # chunks of this epoch that were trained on, are now, or are planned
-        self._places: dict[int, tuple[int, int]] = {}  # chunk in memory -> its slot, and number of samples
+        self._slots: dict[int, tuple[int, int]] = {}  # chunk in memory -> its slot, and number of samples
         self._round: list[int] = []
         self._planned = self._plan()
-        while self._planned and not self._places:
+        while self._planned and not self._slots:
             self.load()
-        if not self._places:
+        if not self._slots:
             raise DataError("none of the data that is here can be read")
         self._next_order()
 
@@ -124,7 +124,7 @@ class ChunkSampler(BatchSampler):
         self._draw = draw
         self._order = self._shuffled_indices(self._round)
 
-    def here(self) -> NDArray[np.int64]:
+    def round_indices(self) -> NDArray[np.int64]:
         """Return the sample indices of the current round."""
         return self._order
 
@@ -162,7 +162,7 @@ class ChunkSampler(BatchSampler):
         if self._planned != current or not current:
             return
         self.load()
-        if all(chunk in self._places for chunk in current):
+        if all(chunk in self._slots for chunk in current):
             self._round = current
             self._order = self._shuffled_indices(current)
             self.position = min(position, len(self._order))
@@ -173,15 +173,15 @@ class ChunkSampler(BatchSampler):
     def _next_order(self) -> None:
         """Advance to the planned round if it is loaded. Otherwise repeat the current round."""
         with self._lock:
-            if self._planned and all(chunk in self._places for chunk in self._planned):
+            if self._planned and all(chunk in self._slots for chunk in self._planned):
                 self._round = self._planned
                 self._planned = []
             elif not self._round:  # the first round starts with the chunks that are loaded
-                self._round = [chunk for chunk in self._planned if chunk in self._places]
-                self._planned = [chunk for chunk in self._planned if chunk not in self._places]
+                self._round = [chunk for chunk in self._planned if chunk in self._slots]
+                self._planned = [chunk for chunk in self._planned if chunk not in self._slots]
             self.rounds += 1
             self._planned = self._planned or self._plan()
-            is_loaded = all(chunk in self._places for chunk in self._planned)
+            is_loaded = all(chunk in self._slots for chunk in self._planned)
         self._order = self._shuffled_indices(self._round)
         self.position = 0
         if not is_loaded:
@@ -204,7 +204,7 @@ class ChunkSampler(BatchSampler):
 
     def _shuffled_indices(self, chunks: Iterable[int]) -> NDArray[np.int64]:
         rows = self._data.rows
-        slots = [self._places[chunk] for chunk in chunks]
+        slots = [self._slots[chunk] for chunk in chunks]
         indices = np.concatenate([np.arange(slot * rows, slot * rows + count) for slot, count in slots])
         return self._draw(indices, np.random.RandomState([self._seed, self.rounds % 2**32]))
 
@@ -226,7 +226,7 @@ class ChunkSampler(BatchSampler):
         lost: list[int] = []
         while True:
             with self._lock:
-                chunk = next((chunk for chunk in self._planned if chunk not in self._places), None)
+                chunk = next((chunk for chunk in self._planned if chunk not in self._slots), None)
                 slot = None if chunk is None else self._free_slot()
             if chunk is None or slot is None:
                 return lost
@@ -234,18 +234,18 @@ class ChunkSampler(BatchSampler):
             count = self._data.put(slot, chunk, content) if content is not None else 0
             with self._lock:
                 if count:
-                    self._places[chunk] = slot, count
+                    self._slots[chunk] = slot, count
                     continue
                 lost.append(chunk)
                 self._available.discard(chunk)
                 self._planned = [other for other in self._planned if other != chunk]
 
     def _free_slot(self) -> int | None:
-        occupied = {slot for slot, _ in self._places.values()}
-        free = next((slot for slot in range(self._data.places) if slot not in occupied), None)
+        occupied = {slot for slot, _ in self._slots.values()}
+        free = next((slot for slot in range(self._data.slot_count) if slot not in occupied), None)
         if free is not None:
             return free
-        for chunk in self._places:
+        for chunk in self._slots:
             if chunk not in self._round and chunk not in self._planned:
-                return self._places.pop(chunk)[0]
+                return self._slots.pop(chunk)[0]
         return None

@@ -40,17 +40,17 @@ class ChunkFiles:
     def have_urls(self) -> bool:
         return bool(self._files[0].urls)
 
-    def here(self) -> list[int]:
+    def available_chunks(self) -> list[int]:
         """Return the chunks whose file is on this machine and has the right size."""
         for folder in reversed(self._folders):
             for number, path in self._files_in(folder, r"(\d{5,6})\.bin"):
                 self._add(number, path)
         return sorted(self._paths)
 
-    def begun(self) -> dict[int, int]:
+    def partial_downloads(self) -> dict[int, int]:
         """Return the bytes received so far for each chunk whose download an earlier process left unfinished."""
         parts = self._files_in(self._folders[0], r"\.(\d{5,6})\.bin\.part")
-        sizes = {number: self.kept(number) for number, _ in parts if number not in self._paths}
+        sizes = {number: self.received_bytes(number) for number, _ in parts if number not in self._paths}
         return {number: size for number, size in sizes.items() if 0 < size < self._files[number].bytes}
 
     def read(self, number: int) -> bytes | None:
@@ -67,7 +67,7 @@ class ChunkFiles:
         self._checked.add(number)
         return content or None
 
-    def piece(self, number: int, offset: int, size: int) -> bytes | None:
+    def read_range(self, number: int, offset: int, size: int) -> bytes | None:
         """Read up to `size` bytes of a chunk at `offset`. Return None if the chunk is missing or damaged."""
         if number not in self._checked and self.read(number) is None:
             return None
@@ -117,7 +117,7 @@ class ChunkFiles:
                 number, download(self._files[number], self._partial_path(number), lambda name, done, total: None)
             )
 
-    def kept(self, number: int) -> int:
+    def received_bytes(self, number: int) -> int:
         """Return how many bytes of an incomplete chunk have been received."""
         if number in self._parts:
             return len(self._parts[number].content)

@@ -148,7 +148,7 @@ def are_bounded(images: Inputs) -> bool:
     return images.dtype == np.uint8 or bool((np.abs(images) <= FEATURE_MAX).all())
 
 
-def joined(
+def concatenate_chunks(
     manifest: Manifest, part: Part, read: Callable[[int], bytes | None] | None
 ) -> tuple[Inputs, NDArray[np.uint16]]:
     """Concatenate the chunks of the train or test split into (images, labels).

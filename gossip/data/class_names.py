@@ -16,7 +16,7 @@ from functools import lru_cache
 from itertools import groupby
 
 from gossip.errors import DataError
-from gossip.util.text import first_of, normalised
+from gossip.util.text import join_first_names, normalised
 
 SIMILARITY_MIN = 0.8  # minimum difflib ratio for names to count as similar, such as cow and crow
 WORD_LENGTH_MIN = 3  # shorter words are not checked for plurals or typos: "type A" is not "type AS"
@@ -74,7 +74,7 @@ class LabelMatches:
     unsure: Mapping[str, str]
 
 
-def meant(labels: Collection[str], classes: Sequence[str], answers: Mapping[str, str]) -> LabelMatches:
+def match_labels(labels: Collection[str], classes: Sequence[str], answers: Mapping[str, str]) -> LabelMatches:
     """Match local labels to the swarm's classes.
 
     Numeric codes such as 0 and 1 always need confirmation, because other members may use them the other way round. So
@@ -142,7 +142,7 @@ def further_classes(named: Sequence[str], present: Sequence[str]) -> list[str]:
     ]
 
 
-def in_one_spelling(parts: Iterable[Collection[str]]) -> dict[str, str]:
+def canonical_spellings(parts: Iterable[Collection[str]]) -> dict[str, str]:
     """Map each label to the first spelling of its class. `parts` has the labels of each split, such as train.
 
     Labels of one part are the same class only if they differ in case or spaces: glass and glasses may be two.
@@ -162,7 +162,7 @@ def in_one_spelling(parts: Iterable[Collection[str]]) -> dict[str, str]:
 def _require_class(label: str, labels: Collection[str], error_prefix: str) -> str:
     match = same_class(label, [*labels])
     if not match:
-        raise DataError(f"no class {label!r}: {error_prefix} {first_of([*labels], 10)}")
+        raise DataError(f"no class {label!r}: {error_prefix} {join_first_names([*labels], 10)}")
     return match
 
 

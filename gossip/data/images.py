@@ -28,7 +28,7 @@ GREY_MODES = {"1", "L", "LA", "La", "I", "F"}
 # Modes that Pillow cannot convert to L and RGBA directly -> a mode in between.
 INTERMEDIATE_MODES = {"LAB": "RGB", "La": "LA"}
 # Exceptions that Pillow raises for damaged files, depending on where the damage is.
-DAMAGE = (
+DECODE_ERRORS = (
     OSError,
     ValueError,
     TypeError,
@@ -106,7 +106,7 @@ def read_image(
         raise DataError(f"{name}: more than {PIXELS_MAX:,} pixels; expected a smaller picture") from error
     except UnidentifiedImageError as error:
         raise DataError(f"{name}: not a readable picture; expected one of {', '.join(_formats())}") from error
-    except DAMAGE as error:
+    except DECODE_ERRORS as error:
         raise DataError(
             f"{name}: not a readable picture: damaged, cut short or in an unsupported format; expected"
             " an intact one, such as a PNG"
@@ -124,7 +124,7 @@ def picture_shape(content: bytes, name: str) -> Shape:
             is_rotated = file.getexif().get(ORIENTATION, 1) >= 5
             width, height = file.size[::-1] if is_rotated else file.size
             return height, width, 1 if is_grey else 3
-    except (*DAMAGE, Image.DecompressionBombError) as error:
+    except (*DECODE_ERRORS, Image.DecompressionBombError) as error:
         raise DataError(f"{name}: not a readable picture") from error
 
 
@@ -133,7 +133,7 @@ def has_more_frames(content: bytes) -> bool:
     try:
         with warnings.catch_warnings(action="ignore"), Image.open(io.BytesIO(content), formats=_formats()) as file:
             return bool(getattr(file, "is_animated", False))
-    except (*DAMAGE, Image.DecompressionBombError):
+    except (*DECODE_ERRORS, Image.DecompressionBombError):
         return False
 
 
@@ -229,7 +229,7 @@ def _upright(picture: Image.Image, file: Image.Image) -> Image.Image:
     file.load()  # Pillow turns TIFF files itself when it loads them, and then removes the tag
     try:
         turn = UPRIGHT.get(file.getexif().get(ORIENTATION, 1))
-    except DAMAGE:
+    except DECODE_ERRORS:
         return picture
     return picture if turn is None else picture.transpose(turn)
 

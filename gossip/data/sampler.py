@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from gossip.errors import DataError
 
-SAMPLES_MOST = 10_000_000  # the largest data set that recipes.py allows
+DATASET_SAMPLES_MAX = 10_000_000  # the largest data set that recipes.py allows
 
 Draw = Callable[[NDArray[np.int64], np.random.RandomState], NDArray[np.int64]]
 """Called with the samples of an epoch, int64[m]. Returns m of them in the order to train on; some may be repeated."""
@@ -81,7 +81,7 @@ class Sampler(BatchSampler):
         end begins the next epoch. Raises DataError, and changes nothing, if the state is invalid.
         """
         epoch, position = state.get("epoch", -1), state.get("position", -1)
-        if not (0 <= epoch < 2**32 and 0 <= position <= SAMPLES_MOST):
+        if not (0 <= epoch < 2**32 and 0 <= position <= DATASET_SAMPLES_MAX):
             raise DataError(f"{dict(state)} is no position in a shard's samples")
         self._seek(epoch, min(position, len(self._indices)))
 

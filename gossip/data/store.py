@@ -27,7 +27,16 @@ import PIL
 from numpy.typing import NDArray
 
 from gossip.data.chunk_files import ChunkFiles
-from gossip.data.chunks import PARTS, RECIPE, Inputs, Manifest, chunk_files, joined, names_beside, parse_manifest
+from gossip.data.chunks import (
+    PARTS,
+    RECIPE,
+    Inputs,
+    Manifest,
+    chunk_files,
+    concatenate_chunks,
+    names_beside,
+    parse_manifest,
+)
 from gossip.data.download import Progress, download, progress_bar
 from gossip.data.finding import recognise, search
 from gossip.data.glyphs import GENERATOR, draw_glyphs
@@ -145,8 +154,8 @@ def _load_chunks(
     manifest = parse_manifest(content, path)
     if (manifest.shape, manifest.classes, manifest.dtype) != (recipe.shape, recipe.classes, recipe.dtype):
         raise DataError(f"{path}: its images are not those of the recipe {recipe.name}")
-    files = ChunkFiles(recipe, manifest, content, [cache_of(recipe), path.parent])
-    available = set(files.here())
+    files = ChunkFiles(recipe, manifest, content, [recipe_cache_folder(recipe), path.parent])
+    available = set(files.available_chunks())
     recipe_files = chunk_files(recipe, manifest)
 
     def read(number: int) -> bytes | None:
@@ -155,16 +164,18 @@ def _load_chunks(
             return chunk
         return obtain(recipe, recipe_files[number], data_dir, progress)[0]
 
-    (train, labels), (test, test_labels) = (joined(manifest, part, read if part in parts else None) for part in PARTS)
+    (train, labels), (test, test_labels) = (
+        concatenate_chunks(manifest, part, read if part in parts else None) for part in PARTS
+    )
     names = names_beside(path, content) if len(test) else ()
     return Dataset(train, labels, test, test_labels, recipe.mean, names if len(names) == len(test) else ())
 
 
-def cache_of(recipe: Recipe) -> Path:
+def recipe_cache_folder(recipe: Recipe) -> Path:
     """Return the recipe's folder in the cache, or in the temporary folder if the cache is not writable."""
     folder = cache_folder() / local_name(recipe.name)
     existing_parent = next(candidate for candidate in (folder, *folder.parents) if candidate.exists())
-    return folder if os.access(existing_parent, os.W_OK) else spare_folder() / local_name(recipe.name)
+    return folder if os.access(existing_parent, os.W_OK) else fallback_cache_folder() / local_name(recipe.name)
 
 
 def cache_folder() -> Path:
@@ -185,7 +196,7 @@ def _expanded(text: str) -> Path:
 # -- Files ----------------------------------------------------------------------------------------------
 
 
-def find_here(recipe: Recipe, file: RecipeFile, data_dir: str = "") -> tuple[bytes, Path] | None:
+def find_local_file(recipe: Recipe, file: RecipeFile, data_dir: str = "") -> tuple[bytes, Path] | None:
     """Return a file's verified content and path, or None if this machine does not have it."""
     results = (search(folder, file.contents) for folder in _folders(data_dir))
     return _find_by_name(recipe, file, data_dir) or next(filter(None, results), None)
@@ -212,7 +223,7 @@ def obtain(recipe: Recipe, file: RecipeFile, data_dir: str, progress: Progress |
     """Return a file's verified content and path, downloading it if necessary. Raises DataError on failure."""
     if data_dir and not _expanded(data_dir).exists():
         _warn_once(f"{data_dir}: no such folder, so data files are looked for elsewhere")
-    local_file = find_here(recipe, file, data_dir)
+    local_file = find_local_file(recipe, file, data_dir)
     is_from_elsewhere = not local_file[1].is_relative_to(_expanded(data_dir)) if local_file else bool(file.urls)
     if data_dir and is_from_elsewhere and any(_rejection_reasons(_expanded(data_dir), recipe, file)):
         _warn_once(
@@ -243,11 +254,11 @@ def obtain(recipe: Recipe, file: RecipeFile, data_dir: str, progress: Progress |
 
 def _folders(data_dir: str) -> list[Path]:
     configured = [_expanded(text) for text in (data_dir, os.environ.get("GOSSIP_DATA")) if text]
-    fallback = spare_folder()
+    fallback = fallback_cache_folder()
     return [*configured, cache_folder(), *([fallback] if fallback.is_dir() else [])]
 
 
-def spare_folder() -> Path:
+def fallback_cache_folder() -> Path:
     """Return the folder for downloads where the cache cannot be written.
 
     Other users may be able to write there too; this is safe, because every file is verified by its hash.
@@ -286,7 +297,7 @@ def _save_download(content: bytes, recipe: Recipe, file: RecipeFile) -> Path:
     Returns its path.
     """
     name = file.name if len(content) == file.bytes else file.name.removesuffix(".gz")
-    path, fallback = (folder / local_name(recipe.name) / name for folder in (cache_folder(), spare_folder()))
+    path, fallback = (folder / local_name(recipe.name) / name for folder in (cache_folder(), fallback_cache_folder()))
     try:
         write_atomically(path, content, durable=False)
         return path
@@ -294,7 +305,7 @@ def _save_download(content: bytes, recipe: Recipe, file: RecipeFile) -> Path:
         reason = f"{cache_folder()} cannot be written ({error.strerror})"
     try:
         write_atomically(fallback, content, durable=False)
-        consequence = f"so downloads are kept in {spare_folder()}, until that is emptied"
+        consequence = f"so downloads are kept in {fallback_cache_folder()}, until that is emptied"
     except OSError:
         consequence = "so the next start downloads again"
     _warn_once(f"{recipe.name}: {reason}, {consequence}; to keep them elsewhere: {CHOOSE_CACHE}")

@@ -27,8 +27,8 @@ from gossip.platforms.files import open_descriptor, read_at
 from gossip.platforms.pipes import PipeReader, pass_to_child
 from gossip.platforms.processes import terminate
 from gossip.platforms.signals import on_signals
-from gossip.process.logout import outliving
-from gossip.process.processes import end_processes, error_in, last_lines, start_in_background
+from gossip.process.logout import survive_logout_prefix_or_warn
+from gossip.process.processes import end_processes, last_gossip_error, last_lines, start_in_background
 from gossip.runs import RunFolder
 from gossip.runs.pidfile import running_pid
 from gossip.ui.console import JOIN_LINE, NodeConsole
@@ -60,13 +60,16 @@ class DetachedConsole(NodeConsole):
     line_every_s = LOG_LINE_EVERY_S
 
     def __init__(self, report_fd: int) -> None:
-        """Report the start to the pipe `report_fd` (-1 for none). Standard output must be a file until `move_in`."""
+        """Report the start to the pipe `report_fd` (-1 for none).
+
+        Standard output must be a file until `redirect_to_run_log`.
+        """
         super().__init__()
         self._report_fd = report_fd
         self._log: Path | None = None
         self._notices: list[str] = []
 
-    def move_in(self, run: Path) -> None:
+    def redirect_to_run_log(self, run: Path) -> None:
         """Redirect standard output and error to node.log in the run folder.
 
         What was printed before is copied into it.
@@ -158,7 +161,16 @@ def start_detached(args: Sequence[str], ticket: str = "") -> DetachedNode:
     """
     reader, writer = os.pipe()
     number, popen_options = pass_to_child(writer)
-    command = [*outliving("this node"), sys.executable, "-m", "gossip", "node", *args, "--detached", str(number)]
+    command = [
+        *survive_logout_prefix_or_warn("this node"),
+        sys.executable,
+        "-m",
+        "gossip",
+        "node",
+        *args,
+        "--detached",
+        str(number),
+    ]
     if ticket:
         command += ["--join", "-"]
     with tempfile.TemporaryFile() as log, contextlib.closing(PipeReader(reader)) as pipe:
@@ -205,13 +217,13 @@ def _exit_message(output: bytes, reports: dict[str, Any], status: int) -> str:
     lines = output.decode(errors="replace").strip().splitlines()
     if "run" in reports:
         lines = last_lines(Path(reports["run"], LOG_NAME), reports["log_bytes"]) or lines
-    return error_in(lines) or (lines or [f"the node ended with exit status {status}"])[-1]
+    return last_gossip_error(lines) or (lines or [f"the node ended with exit status {status}"])[-1]
 
 
 # -- Stopping a node ------------------------------------------------------------------------------------
 
 
-def the_running_node(name: str, under: Path = Path("runs")) -> RunFolder:
+def find_running_node(name: str, under: Path = Path("runs")) -> RunFolder:
     """Return the run folder of a node that runs on this machine.
 
     Args:

@@ -138,7 +138,7 @@ def memory_needed(experiment: Experiment | None) -> float:
     """Estimate one node's memory in bytes, by the formula of `gossip plan`; BARE_BYTES without an experiment."""
     if experiment is None:
         return BARE_BYTES
-    from gossip.training.building import model_of
+    from gossip.training.building import build_experiment_model
 
     recipe = experiment.recipe
     data = (recipe.train_samples + recipe.test_samples) * (recipe.image_bytes + 1)
@@ -150,7 +150,7 @@ def memory_needed(experiment: Experiment | None) -> float:
     bytes_per_parameter = (
         36.2 if experiment.train.optimizer == "adamw" else 28.2
     )  # AdamW: one more vector, and its checkpoint copy
-    return BARE_BYTES + data + bytes_per_parameter * model_of(experiment).dim
+    return BARE_BYTES + data + bytes_per_parameter * build_experiment_model(experiment).dim
 
 
 def backbone_to_run(experiment: Experiment) -> Backbone | None:
@@ -159,12 +159,12 @@ def backbone_to_run(experiment: Experiment) -> Backbone | None:
 
 
 def _backbone(experiment: Experiment) -> Finding:
-    from gossip.backbones.weights import is_here
+    from gossip.backbones.weights import is_available_locally
 
     backbone = backbone_to_run(experiment)
     if backbone is None or backbone.sha256 != experiment.model.backbone_sha256:
         return Finding("backbone", BAD, f"this version of gossip lacks {experiment.model.backbone}", "upgrade gossip")
-    if is_here(backbone):
+    if is_available_locally(backbone):
         return Finding("backbone", OK, f"the weights of {backbone.name} are here")
     return Finding(
         "backbone",
@@ -223,11 +223,11 @@ def _data(experiment: Experiment | None) -> Finding:
         return Finding("data", UNKNOWN, "no experiment: give one, or a ticket", "gossip doctor experiment.toml")
     if experiment.recipe.is_own:
         return Finding("data", UNKNOWN, "each member of this swarm brings its own", "gossip data look FOLDER")
-    from gossip.data.store import find_here, load_dataset
+    from gossip.data.store import find_local_file, load_dataset
     from gossip.errors import DataError
 
     name = experiment.recipe.name
-    if all(find_here(experiment.recipe, file, experiment.node.data_dir) for file in experiment.recipe.files):
+    if all(find_local_file(experiment.recipe, file, experiment.node.data_dir) for file in experiment.recipe.files):
         try:
             load_dataset(experiment.recipe, experiment.node.data_dir)
         except DataError as error:

@@ -27,12 +27,12 @@ from gossip.observe import Event, EventFile, parse_event, strict_json
 from gossip.platforms.limits import available_cores
 from gossip.platforms.processes import terminate
 from gossip.platforms.signals import on_signals
-from gossip.process.attached import AttachedProcesses, tell
+from gossip.process.attached import AttachedProcesses, send_line
 from gossip.process.processes import last_lines
 from gossip.runs import RunFolder
 from gossip.runs.node_result import has_model
 from gossip.spec import Experiment
-from gossip.ui.console import TROUBLES, SwarmConsole, command_note
+from gossip.ui.console import PROBLEM_NOTES, SwarmConsole, command_note
 
 # Grace period before stopping nodes are killed. It exceeds their own timeouts for finishing a step, writing to a slow
 # disk and the last evaluation. The second value is added if they also make a final backup.
@@ -122,18 +122,18 @@ class Launcher:
     # -- The whole run -------------------------------------------------------------------------------
 
     def run(self, alone_steps: int) -> dict[str, Any]:
-        """Run the swarm as `play` does, print a summary, and return the result.
+        """Run the swarm as `run_swarm` does, print a summary, and return the result.
 
         While nodes run, SIGINT or SIGTERM makes them leave gracefully, and their results are combined. Before and after
         that, the signal ends the process at once, because nothing is lost.
         """
         from gossip.ui.summary import print_summary
 
-        result = self.play(alone_steps, (signal.SIGINT, signal.SIGTERM))
+        result = self.run_swarm(alone_steps, (signal.SIGINT, signal.SIGTERM))
         print_summary(result, self.console)
         return result
 
-    def play(self, alone_steps: int, stops_on: Sequence[int] = ()) -> dict[str, Any]:
+    def run_swarm(self, alone_steps: int, stops_on: Sequence[int] = ()) -> dict[str, Any]:
         """Run the swarm and return the result.
 
         Args:
@@ -218,7 +218,7 @@ class Launcher:
             self._read(1.0)
         self._has_training_begun = True
         for child in initial_nodes:
-            tell(child.process, b"all are ready")
+            send_line(child.process, b"all are ready")
 
     def _is_start_limit_reached(self) -> bool:
         starting = sum(not child.is_ready and not child.end for child in self.children.values())
@@ -271,7 +271,7 @@ class Launcher:
         if is_late:
             self._unadmitted.append(name)
         elif self.ticket:
-            tell(process, self.ticket.encode())
+            send_line(process, self.ticket.encode())
         if self.was_stopped:  # the signal may have come before this process was among the children
             terminate(process)
         return name
@@ -280,7 +280,7 @@ class Launcher:
         """Give the latecomers a ticket, and return their names."""
         names, self._unadmitted = self._unadmitted, []
         for name in names:
-            tell(self.children[name].process, self.ticket.encode())
+            send_line(self.children[name].process, self.ticket.encode())
         return names
 
     def kill(self, name: str) -> None:
@@ -289,7 +289,7 @@ class Launcher:
         self.children[name].end = "killed"
         self.children[name].process.kill()
 
-    def say_goodbye(self, name: str) -> None:
+    def ask_to_leave(self, name: str) -> None:
         """Ask one node to leave gracefully."""
         terminate(self.children[name].process)
 
@@ -334,8 +334,8 @@ class Launcher:
             case "command" if event["sequence"] > self._last_command_sequence:
                 self._last_command_sequence = event["sequence"]
                 self.console.note(command_note(event))
-            case name if name in TROUBLES:
-                self.console.note(f"{child.name}: {TROUBLES[name](event)}")
+            case name if name in PROBLEM_NOTES:
+                self.console.note(f"{child.name}: {PROBLEM_NOTES[name](event)}")
             case "finished" if event["outcome"] == "failed":
                 self._on_failure(child, event["why"])
         child.on_event(event)

@@ -33,8 +33,8 @@ def add_up(
     """
     from gossip.data.store import load_dataset
     from gossip.runs import result as results
-    from gossip.spec.private_data import guarantee_of
-    from gossip.training.building import model_of
+    from gossip.spec.private_data import read_guarantee
+    from gossip.training.building import build_experiment_model
     from gossip.ui.summary import save
 
     recipe = experiment.recipe
@@ -44,10 +44,11 @@ def add_up(
     dataset = load_dataset(recipe, experiment.node.data_dir, parts=parts, only_here=True)
     if len(dataset.train_labels) < recipe.train_samples:
         alone_steps = 0
-    model = model_of(experiment)
-    result = results.add_up(experiment, run, nodes, survivors)
+    model = build_experiment_model(experiment)
+    result = results.aggregate_results(experiment, run, nodes, survivors)
     models = {node.name: RunFolder(run.path / "nodes" / node.name).load_model(model) for node in survivors}
-    if guarantee := guarantee_of(recipe, experiment.node.data_dir):  # the nodes had only synthetic samples to test with
+    # The nodes had only synthetic samples to test with.
+    if guarantee := read_guarantee(recipe, experiment.node.data_dir):
         dataset = guarantee.held_out()
         alone_steps = 0
         real_accuracies = {
@@ -62,7 +63,7 @@ def add_up(
         }
     result |= results.mean_model(experiment, run, list(models.values()), model, dataset)
     if not guarantee:  # real samples must not choose a private model
-        result |= results.keep_best_if_apart(result, experiment, run, models, model, dataset)
+        result |= results.save_best_if_diverged(result, experiment, run, models, model, dataset)
     result |= results.accuracy_alone(experiment, dataset, survivors, alone_steps)
-    save(run, experiment, nodes, result, results.when_it_began(nodes))
+    save(run, experiment, nodes, result, results.format_start_time(nodes))
     return result

@@ -30,7 +30,7 @@ from gossip.history import COMPLETED
 from gossip.identity.key_files import create_secret
 from gossip.live.node import NodeOptions, run_node
 from gossip.net.security import KEY_FILE_HEAD
-from gossip.process.batch_systems import SYSTEMS, BatchJob, ask, list_batch_jobs
+from gossip.process.batch_systems import SYSTEMS, BatchJob, list_batch_jobs, run_batch_command
 from gossip.process.errors import MachineError
 from gossip.process.processes import process_record
 from gossip.spec import Experiment
@@ -66,7 +66,7 @@ class QueuedNode:
         self.swarm = swarm
         self.number = number
         self.place = swarm.nodes[number]
-        self.run_folder = swarm.run(number)
+        self.run_folder = swarm.run_folder(number)
         self.folder = NodeFolder(self.run_folder.parent)
         self._started_at = time.perf_counter()
         self._is_out_of_time = self._is_leaving = False
@@ -135,7 +135,7 @@ class QueuedNode:
             data_dir=self.swarm.data_dir,
             run_dir=self.run_folder,
             name=self.folder.name,
-            on_home=console.move_in,
+            on_run_folder=console.redirect_to_run_log,
             swarm_key=self.swarm.swarm_key,
             join_within_s=JOIN_WITHIN_S,
             detour=self.detour,
@@ -238,7 +238,7 @@ class QueuedNode:
         """Return whether Slurm has taken this job's machine for a more urgent one."""
         if self.swarm.queue.system != "slurm":
             return False
-        output = ask("slurm", ["scontrol", "--oneliner", "show", "job", _slurm_job_id()], is_strict=False)
+        output = run_batch_command("slurm", ["scontrol", "--oneliner", "show", "job", _slurm_job_id()], is_strict=False)
         return "PreemptTime=" in output and "PreemptTime=None" not in output
 
     def _requeue(self) -> None:
@@ -246,10 +246,10 @@ class QueuedNode:
         system = SYSTEMS[self.swarm.queue.system]
         if system.requeue:
             with contextlib.suppress(MachineError):
-                ask(self.swarm.queue.system, [*system.requeue, _slurm_job_id()])
+                run_batch_command(self.swarm.queue.system, [*system.requeue, _slurm_job_id()])
                 return
-        script = job_script(self.swarm.told(), [self.number], os.path.relpath(self.folder.path / "job.log"))
-        ask(self.swarm.queue.system, system.submit, script)
+        script = job_script(self.swarm.to_job_config(), [self.number], os.path.relpath(self.folder.path / "job.log"))
+        run_batch_command(self.swarm.queue.system, system.submit, script)
 
 
 def _slurm_job_id() -> str:

@@ -22,13 +22,13 @@ from gossip.deploy.ssh.remote.forwarder import FORWARDER_FILE, ProxyClient, prox
 from gossip.deploy.ssh.rental import Queue
 from gossip.errors import GossipError
 from gossip.identity.owner import OwnerKey
-from gossip.live.find_swarm import latest_of
+from gossip.live.find_swarm import latest_swarm_file
 from gossip.net.dialing import Detour
 from gossip.net.security import KeyPair
 from gossip.net.tickets import SEEDS_MAX, Ticket, mint, parse_ticket
 from gossip.process.batch_systems import BatchJob, compute_node_address
 from gossip.runs.swarmfile import SwarmFile, read_swarm_file
-from gossip.spec.addresses import joined
+from gossip.spec.addresses import join_addresses
 
 PROXY_WITHIN_S = 2.0  # timeout for connecting to the proxy on the login node
 
@@ -54,7 +54,7 @@ class QueuedSwarm(msgspec.Struct, frozen=True, kw_only=True):
     data_dir: str = ""
     ticket: str = ""  # a ticket to join with, if the swarm was founded outside the cluster
 
-    def told(self) -> dict[str, Any]:
+    def to_job_config(self) -> dict[str, Any]:
         """Return this configuration as JSON data for the job script."""
         return msgspec.to_builtins(self, str_keys=True)
 
@@ -75,7 +75,7 @@ class QueuedSwarm(msgspec.Struct, frozen=True, kw_only=True):
         """Return a node's key pair."""
         return KeyPair.from_secret(self.derive_key(f"node {number}"))
 
-    def run(self, number: int) -> Path:
+    def run_folder(self, number: int) -> Path:
         """Return a node's run folder."""
         return Path(self.folder, "nodes", f"n{number}", "run")
 
@@ -97,7 +97,9 @@ def ticket_for_job(swarm: QueuedSwarm, node_number: int, jobs: Mapping[int, Batc
     for job in sorted(others, key=lambda job: job.began)[:SEEDS_MAX]:
         advertised = files[job.number].address.split(",") if job.number in files else []
         queue_address = f"{compute_node_address(swarm.queue.system, job.host)}:{swarm.nodes[job.number].port}"
-        addresses[swarm.keys(job.number).public] = joined(dict.fromkeys([queue_address, *filter(None, advertised)]))
+        addresses[swarm.keys(job.number).public] = join_addresses(
+            dict.fromkeys([queue_address, *filter(None, advertised)])
+        )
     for address, key in external_ticket.seeds if external_ticket else ():
         addresses.setdefault(key, address)
     for file in files.values():
@@ -109,7 +111,7 @@ def ticket_for_job(swarm: QueuedSwarm, node_number: int, jobs: Mapping[int, Batc
         return None
     if not files:
         return mint(swarm.swarm_key, seeds, now=time.time())
-    latest = latest_of(files.values())
+    latest = latest_swarm_file(files.values())
     return mint(latest.swarm_key_bytes, seeds, now=time.time(), swarm=bytes.fromhex(latest.swarm_id))
 
 
@@ -146,5 +148,5 @@ def _swarm_files(swarm: QueuedSwarm) -> Iterator[tuple[int, SwarmFile]]:
     """Yield the node number and the swarm.json of each node that shares this job's folder."""
     for number in swarm.nodes:
         with contextlib.suppress(GossipError):
-            if swarm_file := read_swarm_file(swarm.run(number)):
+            if swarm_file := read_swarm_file(swarm.run_folder(number)):
                 yield number, swarm_file

@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from gossip.errors import SpecError, cause, writing_to
-from gossip.identity.phrase import SECRET_BYTES, phrase_of
+from gossip.identity.phrase import SECRET_BYTES, encode_phrase
 from gossip.observe import write_atomically
 from gossip.platforms.files import open_descriptor
 from gossip.platforms.folders import user_config
@@ -42,9 +42,9 @@ class Person(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def phrase(self) -> str:
-        return phrase_of(bytes.fromhex(self.secret))
+        return encode_phrase(bytes.fromhex(self.secret))
 
-    def called(self, name: str) -> Person:
+    def with_display_name(self, name: str) -> Person:
         """Return a copy with a new display name, or with none for "".
 
         Raises:

@@ -23,7 +23,7 @@ _INDEX_BY_WORD = {word: number for number, word in enumerate(WORDS)} | {
 }
 
 
-def phrase_of(secret: bytes) -> str:
+def encode_phrase(secret: bytes) -> str:
     """Return the recovery phrase for a secret of SECRET_BYTES bytes."""
     number = int.from_bytes(secret, "big") << _CHECKSUM_BITS | _checksum(secret)
     shifts = range(_WORD_BITS * (WORD_COUNT - 1), -1, -_WORD_BITS)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from gossip.kernels.compiling import kernel
-from gossip.kernels.momentum import key_of, splitmix64
+from gossip.kernels.momentum import derive_dither_key, splitmix64
 
 GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
@@ -76,4 +76,4 @@ def mirror(row, start, width, channels):
 @kernel
 def sample_random_bits(key, step, i):
     """Return 64 random bits for sample `i` of a step."""
-    return splitmix64(key_of(key, step) + GOLDEN * np.uint64(i + 1))
+    return splitmix64(derive_dither_key(key, step) + GOLDEN * np.uint64(i + 1))

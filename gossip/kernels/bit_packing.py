@@ -155,7 +155,7 @@ def split(symbols, planes):
 
 
 @kernel
-def unite(planes, symbols):
+def merge_planes(planes, symbols):
     """Invert `split` and write the result to `symbols`."""
     words = symbols.view(np.uint64)
     for byte in range(words.size):

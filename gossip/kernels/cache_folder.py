@@ -68,7 +68,7 @@ def is_temporary() -> bool:
 
 
 @cache
-def say_what_it_costs() -> None:
+def warn_if_cache_is_temporary() -> None:
     """Warn once per process if the cache folder is temporary. Call this after compiling a kernel."""
     if is_temporary():
         print(

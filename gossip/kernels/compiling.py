@@ -29,9 +29,11 @@ from numba.core.caching import IndexDataCacheFile
 from numba.core.ccallback import CFunc
 from numba.core.runtime import rtsys
 
-from gossip.kernels.cache_folder import find_folder, say_what_it_costs, shared_folder
+from gossip.kernels.cache_folder import find_folder, shared_folder, warn_if_cache_is_temporary
 
-SOURCES = hashlib.sha256(b"".join(path.read_bytes() for path in sorted(Path(__file__).parent.glob("*.py")))).hexdigest()
+KERNEL_SOURCES_HASH = hashlib.sha256(
+    b"".join(path.read_bytes() for path in sorted(Path(__file__).parent.glob("*.py")))
+).hexdigest()
 PREBUILT_CACHE = Path(__file__).parent / "__pycache__"
 # Cache files may belong to another user, fail on a full disk, or be truncated by a power failure.
 CACHE_ERRORS = (OSError, EOFError, pickle.UnpicklingError)
@@ -61,7 +63,7 @@ def shared(*arguments):
         compiled = CFunc(function, (tuple(arguments), types.void), locals={}, options={})
         compiled.enable_caching()
         _stamp(compiled)
-        name = f"gossip_{function.__name__}_{SOURCES[:16]}"
+        name = f"gossip_{function.__name__}_{KERNEL_SOURCES_HASH[:16]}"
         _declared[name] = compiled
         return types.ExternalFunction(name, types.void(*arguments))
 
@@ -87,12 +89,12 @@ def steps_to_link() -> dict[str, Callable[[], None]]:
     }
 
 
-def is_kept() -> bool:
+def is_fully_cached() -> bool:
     """Return whether all `shared` functions are cached for this processor. If not, compiling will take long."""
-    return not steps_missing()
+    return not uncached_functions()
 
 
-def steps_missing() -> list[str]:
+def uncached_functions() -> list[str]:
     """Return the names of the `shared` functions that the disk cache lacks for this processor."""
     return [compiled._pyfunc.__name__ for compiled in _declared.values() if not _is_cached(compiled)]
 
@@ -102,7 +104,7 @@ def has_machine_code(compiled) -> bool:
     return compiled._cache._cache_file.has_any(compiled._cache._index_key((), compiled.targetctx.codegen()))
 
 
-def kept_in(compiled) -> Path:
+def kernel_cache_path(compiled) -> Path:
     """Return the folder in which a kernel's machine code is kept."""
     return Path(compiled._cache._cache_file._cache_path)
 
@@ -151,7 +153,7 @@ class CacheFile(IndexDataCacheFile):
         return False
 
     def save(self, key, data) -> None:
-        say_what_it_costs()
+        warn_if_cache_is_temporary()
         name = self._data_name_pattern.format(number=int(hashlib.sha256(repr(key).encode()).hexdigest()[:12], 16))
         self._save_data(name, data)
         self._save_index({**self._load_index(), key: name})
@@ -166,8 +168,8 @@ def _stamp(compiled) -> None:
     """Give a compiled function our cache file, which is invalidated when any kernel's source changes."""
     # Numba has no public interface for this. tests/kernels/test_compiling.py fails if these names change.
     cache = compiled._cache
-    folder = shared_folder(SOURCES) or cache.cache_path
-    cache._cache_file = CacheFile(folder, cache._impl.filename_base, SOURCES)
+    folder = shared_folder(KERNEL_SOURCES_HASH) or cache.cache_path
+    cache._cache_file = CacheFile(folder, cache._impl.filename_base, KERNEL_SOURCES_HASH)
     cache._guard_against_spurious_io_errors = partial(contextlib.suppress, *CACHE_ERRORS)
     cache.load_overload = partial(_load, cache)
 

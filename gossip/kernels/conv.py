@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from gossip.kernels.compiling import kernel, shared
 from gossip.kernels.dense import add_gradient, balanced_tile_rows
-from gossip.kernels.lanes import LANES, POINTER, add, ahead, load, store, sum_lanes, transpose, where_positive, zeros
+from gossip.kernels.lanes import LANES, POINTER, add, load, ptr_add, store, sum_lanes, transpose, where_positive, zeros
 from gossip.kernels.table import LAYER, fields
 from gossip.kernels.tile import ADD, BIASES, PLAIN, SIZE, VECTORS, ZEROS, multiply
 
@@ -60,14 +60,14 @@ def convolve(
                 left = x * stride - padding
                 column_first, column_end = clip_to_image(left, kernel_size, width)
                 corner = ((top + row_first) * width + left + column_first) * channels
-                patch = ahead(inputs, group * group_stride + corner * LANES)
+                patch = ptr_add(inputs, group * group_stride + corner * LANES)
                 tap = (row_first * kernel_size + column_first) * channels
                 for first in range(0, out_channels, tile_height):
                     pixel = group * group_stride + ((y * out_width + x) * out_channels + first) * LANES
                     multiply(
                         min(tile_height, out_channels - first), vectors, start, finish,
-                        ahead(outputs, pixel), LANES, group_stride, ahead(biases, first), ahead(mask, pixel),
-                        ahead(weights, first * filter_size + tap), filter_size, 1, kernel_size * channels,
+                        ptr_add(outputs, pixel), LANES, group_stride, ptr_add(biases, first), ptr_add(mask, pixel),
+                        ptr_add(weights, first * filter_size + tap), filter_size, 1, kernel_size * channels,
                         patch, group_stride, LANES, width * channels * LANES,
                         row_end - row_first, (column_end - column_first) * channels,
                     )  # fmt: skip
@@ -90,11 +90,11 @@ def _finish_pixel(rows, vectors, group_stride, init_mode, finish, target, mask):
     """Zero a pixel's gradients if no kernel tap covered it, and otherwise apply the ReLU mask if requested."""
     for vector in range(vectors):
         for row in range(rows):
-            grads = ahead(target, vector * group_stride)
+            grads = ptr_add(target, vector * group_stride)
             if init_mode == ZEROS:
                 store(grads, row, zeros())
             elif finish != PLAIN:
-                store(grads, row, where_positive(load(ahead(mask, vector * group_stride), row), load(grads, row)))
+                store(grads, row, where_positive(load(ptr_add(mask, vector * group_stride), row), load(grads, row)))
 
 
 @kernel
@@ -108,7 +108,7 @@ def _strided_backward(layer, start, finish, groups, group_stride, flipped, outpu
             for x in range(layer.width):
                 for first in range(0, layer.channels, tile_height):
                     pixel = group * group_stride + ((y * layer.width + x) * layer.channels + first) * LANES
-                    target = ahead(input_grads, pixel)
+                    target = ptr_add(input_grads, pixel)
                     rows = min(tile_height, layer.channels - first)
                     init_mode = start
                     for tap in range(taps):
@@ -122,14 +122,14 @@ def _strided_backward(layer, start, finish, groups, group_stride, flipped, outpu
                         multiply(
                             rows, vectors, init_mode, PLAIN,
                             target, LANES, group_stride, flipped, target,
-                            ahead(flipped, (first * taps + taps - 1 - tap) * layer.out_channels),
+                            ptr_add(flipped, (first * taps + taps - 1 - tap) * layer.out_channels),
                             taps * layer.out_channels, 1, 0,
-                            ahead(output_grads, group * group_stride + (out_y * layer.out_width + out_x)
+                            ptr_add(output_grads, group * group_stride + (out_y * layer.out_width + out_x)
                                   * layer.out_channels * LANES), group_stride, LANES, 0,
                             1, layer.out_channels,
                         )  # fmt: skip
                         init_mode = ADD
-                    _finish_pixel(rows, vectors, group_stride, init_mode, finish, target, ahead(inputs, pixel))
+                    _finish_pixel(rows, vectors, group_stride, init_mode, finish, target, ptr_add(inputs, pixel))
 
 
 @shared(LAYER, *(SIZE,) * 4, *(POINTER,) * 4)
@@ -150,7 +150,7 @@ def conv_backward(row, start, finish, groups, group_stride, flipped, output_grad
 def transpose_row(row_size, overhang, length, inputs, transposed):
     """Transpose one image row: transposed[sample][overhang + i] = inputs[i][sample], with zeros at both ends."""
     for first in range(0, row_size, LANES):
-        transpose(ahead(inputs, first * LANES), LANES, ahead(transposed, overhang + first), length)
+        transpose(ptr_add(inputs, first * LANES), LANES, ptr_add(transposed, overhang + first), length)
     for sample in range(LANES):
         for i in range(overhang):
             transposed[sample * length + i] = 0
@@ -183,13 +183,13 @@ def conv_gradient(layer_row, groups, group_stride, inputs, output_grads, weight_
     overhang = layer.padding * layer.channels
     row_size = layer.width * layer.channels
     length = 2 * overhang + -(-row_size // LANES) * LANES
-    edge_buffer = ahead(scratch, length * LANES)
+    edge_buffer = ptr_add(scratch, length * LANES)
     tile_height = balanced_tile_rows(layer.out_channels)
     out_row = layer.out_width * layer.out_channels * LANES
     for group in range(groups):
         for y in range(layer.height):
             transpose_row(
-                row_size, overhang, length, ahead(inputs, group * group_stride + y * row_size * LANES), scratch
+                row_size, overhang, length, ptr_add(inputs, group * group_stride + y * row_size * LANES), scratch
             )
             for row in range(layer.kernel):
                 offset_y = y + layer.padding - row
@@ -197,16 +197,16 @@ def conv_gradient(layer_row, groups, group_stride, inputs, output_grads, weight_
                 if offset_y < 0 or offset_y % layer.stride or out_y >= layer.out_height:
                     continue
                 for first in range(0, layer.out_channels, tile_height):
-                    grads = ahead(output_grads, group * group_stride + out_y * out_row + first * LANES)
+                    grads = ptr_add(output_grads, group * group_stride + out_y * out_row + first * LANES)
                     for column in range(0, kernel_row_size, VECTORS * LANES):
                         add_gradient(
                             min(tile_height, layer.out_channels - first),
                             min(VECTORS * LANES, kernel_row_size - column), ADD,
-                            ahead(weight_gradient, (first * layer.kernel + row) * kernel_row_size + column),
+                            ptr_add(weight_gradient, (first * layer.kernel + row) * kernel_row_size + column),
                             layer.kernel * kernel_row_size, edge_buffer,
                             grads, LANES, 1, layer.out_channels * LANES,
-                            ahead(scratch, column), length, layer.stride * layer.channels,
+                            ptr_add(scratch, column), length, layer.stride * layer.channels,
                             layer.out_width, LANES,
                         )  # fmt: skip
         if layer.biases_at >= 0:
-            add_bias_gradient(layer, ahead(output_grads, group * group_stride), bias_gradient)
+            add_bias_gradient(layer, ptr_add(output_grads, group * group_stride), bias_gradient)

@@ -8,7 +8,7 @@ a row of table.py's table, in which `channels` is the number of inputs, and `out
 from __future__ import annotations
 
 from gossip.kernels.compiling import kernel, shared
-from gossip.kernels.lanes import LANES, POINTER, add, ahead, load, sum_lanes, transpose, zeros
+from gossip.kernels.lanes import LANES, POINTER, add, load, ptr_add, sum_lanes, transpose, zeros
 from gossip.kernels.table import LAYER, fields
 from gossip.kernels.tile import ADD, BIASES, PLAIN, ROWS, SIZE, VECTORS, ZEROS, multiply
 
@@ -67,9 +67,10 @@ def dense_forward(row, finish, groups, group_stride, weights, biases, inputs, ou
         for group in range(0, groups, VECTORS):
             multiply(
                 rows, min(VECTORS, groups - group), BIASES, finish,
-                ahead(outputs, group * group_stride + first * LANES), LANES, group_stride, ahead(biases, first), biases,
-                ahead(weights, first * layer.channels), layer.channels, 1, 0,
-                ahead(inputs, group * group_stride), group_stride, LANES, 0,
+                ptr_add(outputs, group * group_stride + first * LANES), LANES, group_stride,
+                ptr_add(biases, first), biases,
+                ptr_add(weights, first * layer.channels), layer.channels, 1, 0,
+                ptr_add(inputs, group * group_stride), group_stride, LANES, 0,
                 1, layer.channels,
             )  # fmt: skip
 
@@ -88,9 +89,9 @@ def dense_backward(row, start, finish, groups, group_stride, weights, output_gra
             offset = group * group_stride + first * LANES
             multiply(
                 rows, min(VECTORS, groups - group), start, finish,
-                ahead(input_grads, offset), LANES, group_stride, weights, ahead(inputs, offset),
-                ahead(weights, first), 1, layer.channels, 0,
-                ahead(output_grads, group * group_stride), group_stride, LANES, 0,
+                ptr_add(input_grads, offset), LANES, group_stride, weights, ptr_add(inputs, offset),
+                ptr_add(weights, first), 1, layer.channels, 0,
+                ptr_add(output_grads, group * group_stride), group_stride, LANES, 0,
                 1, layer.out_channels,
             )  # fmt: skip
 
@@ -106,26 +107,26 @@ def dense_gradient(row, is_first, groups, group_stride, inputs, output_grads, we
     width = -(-layer.channels // LANES) * LANES
     for group in range(groups):
         for first in range(0, layer.channels, LANES):
-            source = ahead(inputs, group * group_stride + first * LANES)
-            transpose(source, LANES, ahead(scratch, group * LANES * width + first), width)
-    edge_buffer = ahead(scratch, groups * LANES * width)
+            source = ptr_add(inputs, group * group_stride + first * LANES)
+            transpose(source, LANES, ptr_add(scratch, group * LANES * width + first), width)
+    edge_buffer = ptr_add(scratch, groups * LANES * width)
     start = ZEROS if is_first else ADD
     height = balanced_tile_rows(layer.out_channels)
     for first in range(0, layer.out_channels, height):
         rows = min(height, layer.out_channels - first)
-        grads = ahead(output_grads, first * LANES)
+        grads = ptr_add(output_grads, first * LANES)
         for column in range(0, layer.channels, VECTORS * LANES):
             add_gradient(
                 rows, min(VECTORS * LANES, layer.channels - column), start,
-                ahead(weight_gradient, first * layer.channels + column), layer.channels, edge_buffer,
+                ptr_add(weight_gradient, first * layer.channels + column), layer.channels, edge_buffer,
                 grads, LANES, 1, group_stride,
-                ahead(scratch, column), width, LANES * width,
+                ptr_add(scratch, column), width, LANES * width,
                 groups, LANES,
             )  # fmt: skip
     for o in range(layer.out_channels):
         total = zeros()
         for group in range(groups):
-            total = add(total, load(ahead(output_grads, group * group_stride), o))
+            total = add(total, load(ptr_add(output_grads, group * group_stride), o))
         if is_first:
             bias_gradient[o] = 0
         bias_gradient[o] += sum_lanes(total)

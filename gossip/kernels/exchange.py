@@ -24,9 +24,9 @@ import numpy as np
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX, in_blocks, is_readable, squared_distance, squared_norm
 from gossip.kernels.compiling import kernel
 from gossip.kernels.ranges import (
+    ACCEPTED_RMS_FRACTION,
     RANGES,
     REFUSE_CODES,
-    STRAY_SHARE,
     bounded_range,
     next_range,
     range_after_failure,
@@ -117,7 +117,7 @@ def encode(x, rows, ranges, bits, blocks, codes, checks, symbols):
     Args:
         x: float32[dim].
         rows, blocks: int32[n], the blocks to encode. They must be readable.
-        ranges: float32[all blocks]. 0 means RANGE_FIRST.
+        ranges: float32[all blocks]. 0 means INITIAL_RANGE.
         bits: Bits per coordinate.
         codes: Output, uint8[n]: the range codes, which define s.
         checks: Output, uint16[n]: the checksum of k >> bits.
@@ -261,7 +261,7 @@ def answer(
         local_range = range_in_use(ranges[block], floor)
         ceiling = range_ceiling(median, block_squares)
         # The first comparison below is enough for most blocks, and saves them a logarithm.
-        widest = max(local_range, median, STRAY_SHARE * math.sqrt(block_squares / BLOCK))
+        widest = max(local_range, median, ACCEPTED_RMS_FRACTION * math.sqrt(block_squares / BLOCK))
         refused = offer_range > 4.0 * widest and codes[n] > range_code(widest) + REFUSE_CODES
         if readable and not refused:
             decode_block(y, row, symbols, n, 1.0 / step, modulus, wraps, gaps)

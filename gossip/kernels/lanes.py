@@ -59,7 +59,7 @@ def at(typing_context, array, number):
 
 
 @intrinsic
-def ahead(typing_context, pointer, count):
+def ptr_add(typing_context, pointer, count):
     """Return the pointer advanced by `count` elements."""
 
     def emit(context, builder, signature, args):

@@ -118,7 +118,7 @@ def mix(momentum, blocks, key, codes, signs, outer):
 
 
 @kernel
-def key_of(seed, draw):
+def derive_dither_key(seed, draw):
     """Derive a distinct uint64 key from a seed and a counter `draw`, both uint64."""
     return splitmix64(splitmix64(seed) + draw * _GOLDEN)
 

@@ -29,10 +29,10 @@ from gossip.kernels.lanes import (
     POINTER,
     add,
     add_product,
-    ahead,
     load,
     maximum,
     multiply,
+    ptr_add,
     splat,
     store,
     subtract,
@@ -63,7 +63,7 @@ def batch_statistics(row, groups, group_stride, lane_mask, inputs, sums):
     for group in range(groups):
         mask = load(lane_mask, group)
         for y in range(layer.height):
-            image_row = ahead(inputs, group * group_stride + y * width * channels * LANES)
+            image_row = ptr_add(inputs, group * group_stride + y * width * channels * LANES)
             for c in range(channels):
                 total = squares = zeros()
                 for x in range(width):
@@ -119,7 +119,7 @@ def batchnorm_forward(row, finish, groups, group_stride, scales, biases, cache, 
     """
     layer = fields(row)
     channels = layer.channels
-    factors, constants = ahead(cache, 2 * channels), ahead(cache, 3 * channels)
+    factors, constants = ptr_add(cache, 2 * channels), ptr_add(cache, 3 * channels)
     for c in range(channels):
         factors[c] = scales[c] * cache[R * channels + c] * cache[channels + c]
         constants[c] = biases[c] + scales[c] * cache[D * channels + c] - cache[c] * factors[c]
@@ -127,12 +127,12 @@ def batchnorm_forward(row, finish, groups, group_stride, scales, biases, cache, 
         for pixel in range(layer.height * layer.width):
             pixel_offset = group * group_stride + pixel * channels * LANES
             for c in range(channels):
-                value = add_product(splat(constants[c]), load(ahead(inputs, pixel_offset), c), splat(factors[c]))
+                value = add_product(splat(constants[c]), load(ptr_add(inputs, pixel_offset), c), splat(factors[c]))
                 if layer.adds:
-                    value = add(value, load(ahead(shortcut, pixel_offset), c))
+                    value = add(value, load(ptr_add(shortcut, pixel_offset), c))
                 if finish == RELU:
                     value = maximum(value, zeros())
-                store(ahead(outputs, pixel_offset), c, value)
+                store(ptr_add(outputs, pixel_offset), c, value)
 
 
 @shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 3, SUMS)
@@ -149,9 +149,9 @@ def batchnorm_grads(row, groups, group_stride, cache, inputs, output_grads, sums
                 total = products = zeros()
                 mean = splat(cache[c])
                 for x in range(width):
-                    grad = load(ahead(output_grads, row_offset), x * channels + c)
+                    grad = load(ptr_add(output_grads, row_offset), x * channels + c)
                     total = add(total, grad)
-                    deviation = subtract(load(ahead(inputs, row_offset), x * channels + c), mean)
+                    deviation = subtract(load(ptr_add(inputs, row_offset), x * channels + c), mean)
                     products = add_product(products, grad, deviation)
                 sums[c] += sum_lanes(total)
                 sums[channels + c] += sum_lanes(products) * np.float64(cache[channels + c])
@@ -168,9 +168,9 @@ def batchnorm_backward(
     layer = fields(row)
     channels = layer.channels
     count = samples * layer.height * layer.width
-    grad_factors = ahead(cache, 2 * channels)
-    value_factors = ahead(cache, 3 * channels)
-    constants = ahead(cache, 4 * channels)
+    grad_factors = ptr_add(cache, 2 * channels)
+    value_factors = ptr_add(cache, 3 * channels)
+    constants = ptr_add(cache, 4 * channels)
     for c in range(channels):
         inverse_std = np.float64(cache[channels + c])
         factor = scales[c] * cache[R * channels + c] * inverse_std
@@ -182,16 +182,16 @@ def batchnorm_backward(
         for pixel in range(layer.height * layer.width):
             pixel_offset = group * group_stride + pixel * channels * LANES
             for c in range(channels):
-                value = load(ahead(inputs, pixel_offset), c)
+                value = load(ptr_add(inputs, pixel_offset), c)
                 grad = add_product(
-                    splat(constants[c]), load(ahead(output_grads, pixel_offset), c), splat(grad_factors[c])
+                    splat(constants[c]), load(ptr_add(output_grads, pixel_offset), c), splat(grad_factors[c])
                 )
                 grad = multiply(add_product(grad, value, splat(value_factors[c])), mask)
                 if start == ADD:
-                    grad = add(grad, load(ahead(input_grads, pixel_offset), c))
+                    grad = add(grad, load(ptr_add(input_grads, pixel_offset), c))
                 if finish == MASKED:
                     grad = where_positive(value, grad)
-                store(ahead(input_grads, pixel_offset), c, grad)
+                store(ptr_add(input_grads, pixel_offset), c, grad)
 
 
 # -- Group normalisation ---------------------------------------------------------------------------------
@@ -219,7 +219,7 @@ def groupnorm_forward(row, finish, scales, biases, cache, inputs, shortcut, outp
                 deviation = subtract(load(inputs, pixel * layer.channels + c), mean)
                 squares = add_product(squares, deviation, deviation)
         store(cache, part, mean)
-        inverse_stds = ahead(cache, (layer.parts + part) * LANES)
+        inverse_stds = ptr_add(cache, (layer.parts + part) * LANES)
         store(inverse_stds, 0, multiply(squares, mean_factor))
         for lane in range(LANES):
             inverse_stds[lane] = 1 / math.sqrt(inverse_stds[lane] + EPSILON)

@@ -21,7 +21,7 @@ CODES_PER_OCTAVE = 4
 CODE_OF_ONE = 120
 RANGE_MIN = 2.0**-29.75
 RANGE_MAX = 2.0**20
-RANGE_FIRST = 2.0**-20  # initial range of a block that is exchanged before it has ever moved
+INITIAL_RANGE = 2.0**-20  # initial range of a block that is exchanged before it has ever moved
 
 DRIFT_MULTIPLE = 8.0  # see `range_floor`
 CEILING_MULTIPLE = 16.0  # see `range_ceiling`
@@ -29,7 +29,8 @@ LARGE_SHARE_WANTED = 0.001  # tau in `next_range`
 GROWTH_MAX = 1.1  # largest factor by which a range grows in one exchange
 FAILURE_GROWTH = 1.5  # see `range_after_failure`
 REFUSE_CODES = 12  # a range that exceeds ours by more than this many codes (a factor of 8) is refused
-STRAY_SHARE = 0.25  # a range up to 8 times this fraction of a block's rms, so twice the rms, is always accepted
+# A range up to 8 times this fraction of a block's rms, so twice the rms, is always accepted.
+ACCEPTED_RMS_FRACTION = 0.25
 
 
 def _ranges() -> np.ndarray:
@@ -124,6 +125,6 @@ def range_ceiling(median, squared_norm):
 
 @kernel
 def range_in_use(stored_range, floor):
-    """Return the range to use: at least the floor, and RANGE_FIRST for a block that never moved."""
+    """Return the range to use: at least the floor, and INITIAL_RANGE for a block that never moved."""
     size = max(stored_range, floor)
-    return bounded_range(size if size > 0.0 else RANGE_FIRST)
+    return bounded_range(size if size > 0.0 else INITIAL_RANGE)

@@ -17,7 +17,7 @@ import numpy as np
 
 from gossip.kernels import conv, dense, norm, pool, residual, team
 from gossip.kernels.compiling import kernel
-from gossip.kernels.lanes import LANES, ahead, at, transpose
+from gossip.kernels.lanes import LANES, at, ptr_add, transpose
 from gossip.kernels.loss import argmax_class, softmax_loss
 from gossip.kernels.table import (
     BATCHNORM,
@@ -184,10 +184,10 @@ def prepare(table, x, prepared):
             if layer.winograd:
                 m = layer.winograd
                 count = layer.out_channels * layer.channels
-                forward_weights = ahead(flipped, layer.kernel**2 * count)
+                forward_weights = ptr_add(flipped, layer.kernel**2 * count)
                 transform_weights(m, layer.kernel, layer.out_channels, layer.channels, weights, forward_weights)
                 if layer.needs_input_grads:
-                    backward_weights = ahead(forward_weights, (m + layer.kernel - 1) ** 2 * count)
+                    backward_weights = ptr_add(forward_weights, (m + layer.kernel - 1) ** 2 * count)
                     transform_weights(m, layer.kernel, layer.channels, layer.out_channels, flipped, backward_weights)
 
 
@@ -352,7 +352,7 @@ def backward_conv(row, gradient, groups, workspace):
         return
     if m:
         skipped_taps = layer.kernel**2 + (m + layer.kernel - 1) ** 2  # skip the flipped and the forward weights
-        transformed = ahead(flipped, skipped_taps * layer.channels * layer.out_channels)
+        transformed = ptr_add(flipped, skipped_taps * layer.channels * layer.out_channels)
         winograd_backward(
             row,
             layer.start,

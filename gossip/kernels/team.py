@@ -148,7 +148,7 @@ def gather_gradients(total, helper_gradients, workspace):
 
 
 @kernel
-def started(flags, last_step):
+def spin_until_started(flags, last_step):
     """Spin until a step after `last_step` begins, and return True. Return False after SPINS_BEFORE_SLEEP spins."""
     for _ in range(SPINS_BEFORE_SLEEP):
         if atomic_load(flags, STARTED) != last_step:

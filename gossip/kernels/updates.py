@@ -11,7 +11,7 @@ import numpy as np
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.compiling import kernel
 
-WATCHED_EVERY = 8  # a peer's mean update is tracked on every eighth coordinate of a block
+TRACKED_STRIDE = 8  # a peer's mean update is tracked on every eighth coordinate of a block
 
 
 @kernel(fastmath={"reassoc"})
@@ -37,16 +37,16 @@ def products(vector, blocks, levels, scales):
 def follow_direction(direction, stride, weight, blocks, levels, scales):
     """Return `products` of an update with the peer's mean update `direction`, and then update that moving average.
 
-    `direction` is float32[ceil(all blocks / stride), BLOCK / WATCHED_EVERY], and covers every `stride`-th block. It
+    `direction` is float32[ceil(all blocks / stride), BLOCK / TRACKED_STRIDE], and covers every `stride`-th block. It
     moves towards the update by the fraction `weight`, in place.
     """
     dot = vector_squares = update_squares = 0.0
     for n in range(blocks.size):
         if blocks[n] % stride == 0:
             row = blocks[n] // stride
-            for c in range(BLOCK // WATCHED_EVERY):
+            for c in range(BLOCK // TRACKED_STRIDE):
                 mean = np.float64(direction[row, c])
-                update = np.float64(scales[n]) * levels[n, c * WATCHED_EVERY]
+                update = np.float64(scales[n]) * levels[n, c * TRACKED_STRIDE]
                 dot += mean * update
                 vector_squares += mean * mean
                 update_squares += update * update
@@ -55,7 +55,7 @@ def follow_direction(direction, stride, weight, blocks, levels, scales):
 
 
 @kernel
-def judge(gradient, direction, stride, weight, blocks, levels, scales):
+def update_products(gradient, direction, stride, weight, blocks, levels, scales):
     """Return the results of `products` with `gradient` and of `follow_direction`, in one call to save overhead."""
     return products(gradient, blocks, levels, scales) + follow_direction(
         direction, stride, weight, blocks, levels, scales
@@ -63,7 +63,7 @@ def judge(gradient, direction, stride, weight, blocks, levels, scales):
 
 
 @kernel
-def approach(mean, vector, scale, weight):
+def update_moving_average(mean, vector, scale, weight):
     """Update a moving average in place: mean += weight * (scale * vector - mean). Both arrays are float32[dim]."""
     scale, weight = np.float32(scale), np.float32(weight)
     for i in range(mean.size):

@@ -37,10 +37,10 @@ from gossip.kernels.lanes import (
     LANES,
     POINTER,
     add,
-    ahead,
     load,
     maximum,
     prefetch,
+    ptr_add,
     splat,
     store,
     transpose,
@@ -61,14 +61,14 @@ def transform_patches(
     if patch_side == 6:
         for c in range(channels):
             winograd_transforms.patch4(
-                ahead(source, c * LANES), row, column, row_first, row_end, column_first, column_end,
-                ahead(target, c * step), 6 * stride, stride,
+                ptr_add(source, c * LANES), row, column, row_first, row_end, column_first, column_end,
+                ptr_add(target, c * step), 6 * stride, stride,
             )  # fmt: skip
     else:
         for c in range(channels):
             winograd_transforms.patch2(
-                ahead(source, c * LANES), row, column, row_first, row_end, column_first, column_end,
-                ahead(target, c * step), 4 * stride, stride,
+                ptr_add(source, c * LANES), row, column, row_first, row_end, column_first, column_end,
+                ptr_add(target, c * step), 4 * stride, stride,
             )  # fmt: skip
 
 
@@ -78,20 +78,20 @@ def transform_grads(m, taps, channels, source, row, column, row_end, column_end,
     if m == 4:
         for c in range(channels):
             winograd_transforms.grads4(
-                ahead(source, c * LANES), row, column, 0, row_end, 0, column_end,
-                ahead(target, c * step), 6 * stride, stride,
+                ptr_add(source, c * LANES), row, column, 0, row_end, 0, column_end,
+                ptr_add(target, c * step), 6 * stride, stride,
             )  # fmt: skip
     elif taps == 5:
         for c in range(channels):
             winograd_transforms.grads5(
-                ahead(source, c * LANES), row, column, 0, row_end, 0, column_end,
-                ahead(target, c * step), 6 * stride, stride,
+                ptr_add(source, c * LANES), row, column, 0, row_end, 0, column_end,
+                ptr_add(target, c * step), 6 * stride, stride,
             )  # fmt: skip
     else:
         for c in range(channels):
             winograd_transforms.grads2(
-                ahead(source, c * LANES), row, column, 0, row_end, 0, column_end,
-                ahead(target, c * step), 4 * stride, stride,
+                ptr_add(source, c * LANES), row, column, 0, row_end, 0, column_end,
+                ptr_add(target, c * step), 4 * stride, stride,
             )  # fmt: skip
 
 
@@ -101,7 +101,7 @@ def transform_weights(m, taps, filters, channels, weights, transformed):
     stride = filters * channels
     for o in range(filters):
         for c in range(0, channels, LANES):
-            source, target = ahead(weights, o * taps * taps * channels + c), ahead(transformed, o * channels + c)
+            source, target = ptr_add(weights, o * taps * taps * channels + c), ptr_add(transformed, o * channels + c)
             if m == 4:
                 winograd_transforms.weights4(source, 3 * channels, channels, 0, 3, 0, 3, target, 6 * stride, stride)
             elif taps == 5:
@@ -111,7 +111,7 @@ def transform_weights(m, taps, filters, channels, weights, transformed):
 
 
 @shared(*(SIZE,) * 4, POINTER)
-def fetch(element, m, width, channels, corner):
+def prefetch_pixel(element, m, width, channels, corner):
     """Prefetch pixel number `element` of the m by m pixels at `corner`. Do nothing if there is no such pixel.
 
     A tensor for 16 samples does not fit into a core's cache. So each element-wise product of a patch is overlapped with
@@ -141,15 +141,15 @@ def store_pixels(
     for o in range(filters):
         if m == 4:
             winograd_transforms.pixels4(
-                ahead(products, o * step), 6 * stride, stride, 0, 6, 0, 6, buffer, 4 * LANES, LANES
+                ptr_add(products, o * step), 6 * stride, stride, 0, 6, 0, 6, buffer, 4 * LANES, LANES
             )
         elif taps == 5:
             winograd_transforms.pixels5(
-                ahead(products, o * step), 6 * stride, stride, 0, 6, 0, 6, buffer, 2 * LANES, LANES
+                ptr_add(products, o * step), 6 * stride, stride, 0, 6, 0, 6, buffer, 2 * LANES, LANES
             )
         else:
             winograd_transforms.pixels2(
-                ahead(products, o * step), 4 * stride, stride, 0, 4, 0, 4, buffer, 2 * LANES, LANES
+                ptr_add(products, o * step), 4 * stride, stride, 0, 4, 0, 4, buffer, 2 * LANES, LANES
             )
         bias = splat(biases[o]) if start == BIASES else zeros()
         for row in range(rows):
@@ -181,17 +181,17 @@ def winograd(
                 patch_stride = channels * count * LANES + LANES  # an odd number of cache lines
                 pixel_stride = filters * count * LANES + LANES
                 patches = scratch
-                pixels = ahead(scratch, elements * patch_stride)
-                buffer = ahead(pixels, elements * pixel_stride)
+                pixels = ptr_add(scratch, elements * patch_stride)
+                buffer = ptr_add(pixels, elements * pixel_stride)
                 row_first, row_end = clip_to_image(y - padding, patch_side, height)
                 for n in range(count):
                     left = x + n * m - padding
                     column_first, column_end = clip_to_image(left, patch_side, width)
                     source = group * group_stride + ((y - padding) * width + left) * channels * LANES
                     transform_patches(
-                        patch_side, channels, ahead(inputs, source), width * channels * LANES, channels * LANES,
+                        patch_side, channels, ptr_add(inputs, source), width * channels * LANES, channels * LANES,
                         row_first, row_end, column_first, column_end,
-                        ahead(patches, n * LANES), count * LANES, patch_stride,
+                        ptr_add(patches, n * LANES), count * LANES, patch_stride,
                     )  # fmt: skip
                 for element in range(elements):
                     for n in range(count):
@@ -199,17 +199,17 @@ def winograd(
                         pixel = (y - padding + taps - 1) * width + column + m * VECTORS + taps - 3
                         source = group * group_stride + pixel * channels * LANES
                         target = group * group_stride + (y * out_width + column) * filters * LANES
-                        fetch(element, m, width, channels, ahead(inputs, source))
-                        fetch(element, m, out_width, filters, ahead(outputs, target))
+                        prefetch_pixel(element, m, width, channels, ptr_add(inputs, source))
+                        prefetch_pixel(element, m, out_width, filters, ptr_add(outputs, target))
                         if finish == MASKED:
-                            fetch(element, m, out_width, filters, ahead(mask, target))
+                            prefetch_pixel(element, m, out_width, filters, ptr_add(mask, target))
                     for first in range(0, filters, tile_height):
                         multiply(
                             min(tile_height, filters - first), count, ZEROS, PLAIN,
-                            ahead(pixels, element * pixel_stride + first * count * LANES), count * LANES, LANES,
+                            ptr_add(pixels, element * pixel_stride + first * count * LANES), count * LANES, LANES,
                             biases, mask,
-                            ahead(transformed, (element * filters + first) * channels), channels, 1, 0,
-                            ahead(patches, element * patch_stride), LANES, count * LANES, 0,
+                            ptr_add(transformed, (element * filters + first) * channels), channels, 1, 0,
+                            ptr_add(patches, element * patch_stride), LANES, count * LANES, 0,
                             1, channels,
                         )  # fmt: skip
                 for n in range(count):
@@ -217,8 +217,8 @@ def winograd(
                     target = group * group_stride + (y * out_width + column) * filters * LANES
                     store_pixels(
                         m, taps, min(m, out_height - y), min(m, out_width - column), filters, out_width, start, finish,
-                        ahead(pixels, n * LANES), count * LANES, pixel_stride, biases, ahead(mask, target),
-                        ahead(outputs, target), buffer,
+                        ptr_add(pixels, n * LANES), count * LANES, pixel_stride, biases, ptr_add(mask, target),
+                        ptr_add(outputs, target), buffer,
                     )  # fmt: skip
 
 
@@ -261,20 +261,20 @@ def winograd_gradient(row, groups, group_stride, inputs, output_grads, weight_gr
     elements = patch_side * patch_side
     channels, filters = layer.channels, layer.out_channels
     tile_height = balanced_tile_rows(filters)
-    total = ahead(scratch, 0)
+    total = ptr_add(scratch, 0)
     for i in range(elements * channels * filters):
         total[i] = 0
-    staging = ahead(scratch, elements * channels * filters)  # one tile's patches of 16 channels, not transposed yet
-    patches = ahead(staging, elements * LANES * LANES)
+    staging = ptr_add(scratch, elements * channels * filters)  # one tile's patches of 16 channels, not transposed yet
+    patches = ptr_add(staging, elements * LANES * LANES)
     for group in range(groups):
-        group_grads = ahead(output_grads, group * group_stride)
+        group_grads = ptr_add(output_grads, group * group_stride)
         for y in range(0, layer.out_height, m):
             for x in range(0, layer.out_width, m * TILES):
                 count = min(TILES, -(-(layer.out_width - x) // m))
                 patch_stride = count * LANES * channels + LANES
                 grad_stride = count * LANES * filters + LANES
-                grads = ahead(patches, elements * patch_stride)
-                edge_buffer = ahead(grads, elements * grad_stride)
+                grads = ptr_add(patches, elements * patch_stride)
+                edge_buffer = ptr_add(grads, elements * grad_stride)
                 row_first, row_end = clip_to_image(y - layer.padding, patch_side, layer.height)
                 for n in range(count):
                     left = x + n * m - layer.padding
@@ -282,37 +282,37 @@ def winograd_gradient(row, groups, group_stride, inputs, output_grads, weight_gr
                     source = group * group_stride + ((y - layer.padding) * layer.width + left) * channels * LANES
                     for c in range(0, channels, LANES):
                         transform_patches(
-                            patch_side, LANES, ahead(inputs, source + c * LANES), layer.width * channels * LANES,
+                            patch_side, LANES, ptr_add(inputs, source + c * LANES), layer.width * channels * LANES,
                             channels * LANES, row_first, row_end, column_first, column_end,
                             staging, LANES, LANES * LANES,
                         )  # fmt: skip
                         for element in range(elements):
                             transpose(
-                                ahead(staging, element * LANES * LANES), LANES,
-                                ahead(patches, element * patch_stride + n * LANES * channels + c), channels,
+                                ptr_add(staging, element * LANES * LANES), LANES,
+                                ptr_add(patches, element * patch_stride + n * LANES * channels + c), channels,
                             )  # fmt: skip
                     column = x + n * m
                     transform_grads(
-                        m, taps, filters, ahead(group_grads, (y * layer.out_width + column) * filters * LANES),
+                        m, taps, filters, ptr_add(group_grads, (y * layer.out_width + column) * filters * LANES),
                         layer.out_width * filters * LANES, filters * LANES,
                         min(m, layer.out_height - y), min(m, layer.out_width - column),
-                        ahead(grads, n * LANES), count * LANES, grad_stride,
+                        ptr_add(grads, n * LANES), count * LANES, grad_stride,
                     )  # fmt: skip
                 for element in range(elements):
                     for n in range(count):
                         column = x + (n + TILES) * m
                         pixel = (y - layer.padding + taps - 1) * layer.width + column + taps - 3
                         source = group * group_stride + pixel * channels * LANES
-                        fetch(element, m, layer.width, channels, ahead(inputs, source))
+                        prefetch_pixel(element, m, layer.width, channels, ptr_add(inputs, source))
                         source = (y * layer.out_width + column) * filters * LANES
-                        fetch(element, m, layer.out_width, filters, ahead(group_grads, source))
+                        prefetch_pixel(element, m, layer.out_width, filters, ptr_add(group_grads, source))
                     for first in range(0, filters, tile_height):
                         for c in range(0, channels, VECTORS * LANES):
                             add_gradient(
                                 min(tile_height, filters - first), min(VECTORS * LANES, channels - c), ADD,
-                                ahead(total, (element * filters + first) * channels + c), channels, edge_buffer,
-                                ahead(grads, element * grad_stride + first * count * LANES), count * LANES, 1, 0,
-                                ahead(patches, element * patch_stride + c), channels, 0,
+                                ptr_add(total, (element * filters + first) * channels + c), channels, edge_buffer,
+                                ptr_add(grads, element * grad_stride + first * count * LANES), count * LANES, 1, 0,
+                                ptr_add(patches, element * patch_stride + c), channels, 0,
                                 1, count * LANES,
                             )  # fmt: skip
         if layer.biases_at >= 0:
@@ -320,14 +320,14 @@ def winograd_gradient(row, groups, group_stride, inputs, output_grads, weight_gr
     stride = filters * channels
     for o in range(filters):
         for c in range(0, channels, LANES):
-            source = ahead(total, o * channels + c)
+            source = ptr_add(total, o * channels + c)
             if m == 4:
                 winograd_transforms.gradient4(source, 6 * stride, stride, 0, 6, 0, 6, staging, 3 * LANES, LANES)
             elif taps == 5:
                 winograd_transforms.gradient5(source, 6 * stride, stride, 0, 6, 0, 6, staging, 5 * LANES, LANES)
             else:
                 winograd_transforms.gradient2(source, 4 * stride, stride, 0, 4, 0, 4, staging, 3 * LANES, LANES)
-            target = ahead(weight_gradient, o * taps * taps * channels + c)
+            target = ptr_add(weight_gradient, o * taps * taps * channels + c)
             for tap in range(taps * taps):
-                tap_gradient = ahead(target, tap * channels)
+                tap_gradient = ptr_add(target, tap * channels)
                 store(tap_gradient, 0, add(load(tap_gradient, 0), load(staging, tap)))

@@ -11,7 +11,7 @@ from gossip.codec.work import WORK_BYTES_MAX, Work, decode_work
 from gossip.errors import PeerError
 from gossip.live.fetcher import Fetcher, Timeouts
 from gossip.net.address_turns import meeting_points_timeout_s
-from gossip.net.client import ANSWER_TIMEOUT_S, Endpoint, Seen, SwarmClient
+from gossip.net.client import ANSWER_TIMEOUT_S, Endpoint, MemberRecord, SwarmClient
 from gossip.net.security import Permit
 from gossip.protocol.connections.targets import is_forbidden, is_numeric
 from gossip.protocol.interface.messages import (
@@ -26,9 +26,9 @@ from gossip.protocol.interface.messages import (
     Status,
     WorkRequest,
 )
-from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, PUNCH_S, LinkRefused, LinkUp, WireEvent
+from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, PUNCH_S, LinkRefused, LinkUp, WireEvent
 
-DIAL_TIMEOUT_S = 5.0  # timeout for opening a link to a member
+LINK_TIMEOUT_S = 5.0  # timeout for opening a link to a member
 INTRODUCERS_MAX = 8  # members that are asked to introduce us to one that cannot be dialed
 PUNCHES_MAX = 2  # hole punching attempts per member; more would fail at the same routers
 # Timeouts for the first part of the evidence, and for each later part. An honest member only has to finish its current
@@ -58,18 +58,18 @@ class AuditResponse:
     """The evidence that a member has sent for an audit, or the reason why it sent none.
 
     Attributes:
-        number: The random challenge of this audit.
+        challenge: The random challenge of this audit.
         work: The decoded evidence; None on failure.
-        why: The reason for the failure, or "".
-        told: The status that the member reported just before the audit.
+        failure_reason: The reason for the failure, or "".
+        claimed_status: The status that the member reported just before the audit.
         seconds: The time from the first request until the first part arrived.
         bytes: The size of the evidence.
     """
 
-    number: int
+    challenge: int
     work: Work | None = None
-    why: str = ""
-    told: Status = field(default_factory=Status)
+    failure_reason: str = ""
+    claimed_status: Status = field(default_factory=Status)
     seconds: float = 0.0
     bytes: int = 0
 
@@ -84,7 +84,7 @@ class Auditor(SwarmClient):
         super().__init__(permit, endpoints)
         self._fetcher = Fetcher(self._transport, self.experiment.hash, PayloadKind.WORK, self._on_event)
 
-    def work_of(self, member: Seen, dim: int) -> AuditResponse:
+    def fetch_work(self, member: MemberRecord, dim: int) -> AuditResponse:
         """Request and download a member's evidence of its training work.
 
         Args:
@@ -101,10 +101,10 @@ class Auditor(SwarmClient):
         is_lost = was_linked and member.update.key not in self._linked
         return self._fetch_work_once(member, dim) if response.work is None and is_lost else response
 
-    def _fetch_work_once(self, member: Seen, dim: int) -> AuditResponse:
+    def _fetch_work_once(self, member: MemberRecord, dim: int) -> AuditResponse:
         challenge = secrets.randbits(32)
         if reason := self._open_link(member):
-            return AuditResponse(challenge, why=reason)
+            return AuditResponse(challenge, failure_reason=reason)
         status = self._request_status(member.update.key)
         step_s = status.samples / max(1, status.step) / status.samples_per_s if status.samples_per_s else 0.0
         start_time = time.perf_counter()
@@ -112,17 +112,17 @@ class Auditor(SwarmClient):
             member.update.key, challenge, min(max(FIRST_PART_TIMEOUT_S, FIRST_PART_STEPS * step_s), BUSY_TIMEOUT_S)
         )
         if isinstance(first_part, str):
-            return AuditResponse(challenge, why=REASONS.get(first_part, first_part))
+            return AuditResponse(challenge, failure_reason=REASONS.get(first_part, first_part))
         seconds = time.perf_counter() - start_time
         body = self._fetch_remaining_parts(member.update.key, challenge, first_part)
         if isinstance(body, str):
-            return AuditResponse(challenge, why=body)
+            return AuditResponse(challenge, failure_reason=body)
         try:
             return AuditResponse(challenge, decode_work(body, dim, challenge), "", status, seconds, len(body))
         except PeerError as error:
-            return AuditResponse(challenge, why=f"its audit data cannot be decoded: {error}")
+            return AuditResponse(challenge, failure_reason=f"its audit data cannot be decoded: {error}")
 
-    def _open_link(self, member: Seen) -> str:
+    def _open_link(self, member: MemberRecord) -> str:
         """Open a link to a member. Return "" on success, else the reason for the failure."""
         key = member.update.key
         self._unreachable.pop(key, None)
@@ -131,20 +131,20 @@ class Auditor(SwarmClient):
             self._get_introduced(key)
         return "" if key in self._linked else f"it cannot be reached from here{self._unreachable.get(key, '')}"
 
-    def _dial(self, member: Seen) -> None:
+    def _dial(self, member: MemberRecord) -> None:
         key = member.update.key
         addresses = member.update.address
         self._dials.dial(key, addresses)
-        self._wait(lambda: key not in self._dials, DIAL_TIMEOUT_S + meeting_points_timeout_s(addresses))
+        self._wait(lambda: key not in self._dials, LINK_TIMEOUT_S + meeting_points_timeout_s(addresses))
 
     def _get_introduced(self, key: bytes) -> None:
         """Reach a member that cannot be dialed by hole punching.
 
         Other members are asked to introduce us, linked ones first.
         """
-        candidates = [member for member in self.living() if member.update.key in self._linked]
+        candidates = [member for member in self.alive_members() if member.update.key in self._linked]
         candidates += [
-            member for member in self.living() if member.update.key not in self._linked and member.update.address
+            member for member in self.alive_members() if member.update.key not in self._linked and member.update.address
         ]
         punches = 0
         for introducer in [member for member in candidates if member.update.key != key][:INTRODUCERS_MAX]:
@@ -175,7 +175,7 @@ class Auditor(SwarmClient):
         key = introduction.peer
         self._unreachable.pop(key, None)
         self._transport.punch(key, introduction.address, introduction.dials)
-        self._wait(lambda: key in self._linked or key in self._unreachable, PUNCH_S + DIAL_PATIENCE_S)
+        self._wait(lambda: key in self._linked or key in self._unreachable, PUNCH_S + DIAL_TIMEOUT_S)
         self._unreachable[key] = ": the routers let no direct link through; try from a machine with a public address"
 
     def _request_status(self, key: bytes) -> Status:
@@ -188,7 +188,7 @@ class Auditor(SwarmClient):
 
         def has_answered() -> bool:
             member = self.members.get(key)
-            return member is not None and member.is_first_hand and member.at >= asked_at
+            return member is not None and member.is_first_hand and member.received_at >= asked_at
 
         self._send((key,), MembersRequest())
         self._wait(lambda: has_answered() or key not in self._linked, ANSWER_TIMEOUT_S)
@@ -226,8 +226,8 @@ class Auditor(SwarmClient):
     def _on_event(self, event: WireEvent) -> None:
         if isinstance(event, LinkRefused):
             self._unreachable[event.peer] = f": {event.code}, {event.reason}"
-        if isinstance(event, LinkUp) and event.seen and event.greeting.supports(Feature.INTRODUCES):
-            self._introducers[event.peer] = event.seen
+        if isinstance(event, LinkUp) and event.observed_address and event.greeting.supports(Feature.INTRODUCES):
+            self._introducers[event.peer] = event.observed_address
         super()._on_event(event)
 
     def _on_message(self, peer: bytes, message: Message) -> None:

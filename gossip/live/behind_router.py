@@ -60,10 +60,10 @@ class BehindRouter:
             *(meeting_points_in(",".join(member_addresses)) if uses_member_points else ()),
         ]
         if points:
-            transport.wait_at(points)
+            transport.register_at(points)
         if options.open_port:
             self._open_port(notify, is_needed=begins and not points)
-            transport.wait_at(points)  # adds the mapped address to the advertised address at once
+            transport.register_at(points)  # adds the mapped address to the advertised address at once
         if begins and self._configured_points and (problem := transport.meeting_problem(REGISTER_TIMEOUT_S)):
             raise NetworkError(
                 f"--meet: {problem}; expected a machine that runs `gossip meet`, with that port open in its firewall"

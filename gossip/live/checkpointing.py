@@ -18,7 +18,7 @@ from gossip.models.model import Model
 from gossip.protocol.interface.messages import Command
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.run_state.commands import is_undone
-from gossip.runs.backup import AskedAt, Backup
+from gossip.runs.backup import Backup, StopRequestTime
 from gossip.runs.checkpoint import OLDER_MAX, Checkpoint, Checkpoints, read_notes, saved_at
 from gossip.training.trainer import Trainer, TrainerState
 
@@ -35,7 +35,7 @@ class Checkpointing:
         self._trainer = trainer
         self._shard = shard
         self._checkpoints = Checkpoints(run.checkpoints.folder, older_max=OLDER_MAX)
-        self._checkpoints.sweep()
+        self._checkpoints.remove_temporary_files()
         run.sweep()
         self._spec_hash = experiment.hash.hex()
         self._outcomes: queue.SimpleQueue[str] = queue.SimpleQueue()  # one per backup: "", or why it failed
@@ -87,9 +87,9 @@ class Checkpointing:
         self._live.ledger.restore(node_state["ledger"])
         fields = {"step": trainer.steps, "samples": trainer.samples, "file": checkpoint.path.name}
         self._observe("restored", fields)
-        return Resumed(steps=trainer.steps, samples=trainer.samples, notes=node_state)
+        return Resumed(steps=trainer.steps, samples=trainer.samples, protocol_state=node_state)
 
-    def go_back(self, commands: Sequence[Command]) -> None:
+    def roll_back_checkpoints(self, commands: Sequence[Command]) -> None:
         """Set aside the checkpoints that these commands have rolled back.
 
         If none would remain, leave that to `restore`.
@@ -143,16 +143,16 @@ class Checkpointing:
         """Delete the older checkpoints that were kept for rollbacks, once the run is over."""
         self._checkpoints.forget_older()
 
-    def back_up_last(self, asked_at: AskedAt) -> None:
+    def back_up_last(self, asked_at: StopRequestTime) -> None:
         """Make a final backup, which includes the run's result, and wait for it. See `Backup.last` for `asked_at`."""
         paths = self._checkpoints.paths()
         if self._backup is not None and paths:
             reason = self._backup.last(paths[0], asked_at)
-            self.say()
+            self.report_backups()
             if reason:
                 self._observe("backup_given_up", {"why": reason, "run": str(self._live.folder.path)})
 
-    def say(self) -> None:
+    def report_backups(self) -> None:
         """Log an event for each finished backup. Of consecutive failures, only the first is logged."""
         while not self._outcomes.empty():
             reason = self._outcomes.get()
@@ -165,4 +165,4 @@ class Checkpointing:
     def _on_backup(self, reason: str) -> None:
         """Queue a backup's outcome for the main loop. Called on the backup's thread."""
         self._outcomes.put(reason)
-        self._live.transport.wake()  # the main loop then calls `say`
+        self._live.transport.wake()  # the main loop then calls `report_backups`

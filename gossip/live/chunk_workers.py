@@ -64,7 +64,7 @@ class ChunkWorkers:
         if chunk == MANIFEST:
             body: bytes | None = self._files.manifest_content[offset : offset + PIECE_BYTES]
         else:
-            body = self._files.piece(chunk, offset, PIECE_BYTES)
+            body = self._files.read_range(chunk, offset, PIECE_BYTES)
         self._deliver(chunks.PieceRead(peer, request_id, chunk, body))
 
     def _store(self, chunk: int, offset: int, body: bytes) -> None:
@@ -80,7 +80,7 @@ class ChunkWorkers:
         try:
             self._files.download(chunk)
         except (DataError, OSError) as error:
-            self._deliver(chunks.ChunkChecked(chunk, cause(error), kept=self._files.kept(chunk)))
+            self._deliver(chunks.ChunkChecked(chunk, cause(error), stored_bytes=self._files.received_bytes(chunk)))
             return
         self._jobs.put(partial(self._on_arrived, chunk))
 

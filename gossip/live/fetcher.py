@@ -92,7 +92,7 @@ class Fetcher:
                 self._linked.add(event.peer)
             elif isinstance(event, LinkDown):
                 self._linked.discard(event.peer)
-            reply = reply_in(self._spec_hash, self._kind, event)
+            reply = reply_from_event(self._spec_hash, self._kind, event)
             if reply is not None:
                 replies.append(reply)
             else:
@@ -160,7 +160,7 @@ class Fetcher:
         return bytes(content)
 
 
-def reply_in(spec_hash: bytes, kind: PayloadKind, event: WireEvent) -> Reply | None:
+def reply_from_event(spec_hash: bytes, kind: PayloadKind, event: WireEvent) -> Reply | None:
     """Return the payload of this kind that the event carries, or its refusal; None for any other event."""
     match event, message_from_event(event):
         case FramesReceived(peer=peer), Refusal() as refusal if refusal.kind == kind:

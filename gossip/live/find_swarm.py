@@ -13,10 +13,10 @@ from pathlib import Path
 from gossip.errors import GossipError, NetworkError, SpecError
 from gossip.net.security import Permit, mint_permit
 from gossip.net.tickets import SEEDS_MAX, Ticket, mint, parse_ticket
-from gossip.protocol.interface.routes import meeting_point_of
+from gossip.protocol.interface.routes import parse_meeting_point
 from gossip.runs import RunFolder
 from gossip.runs.swarmfile import ENDPOINTS_MAX, Endpoint, SwarmFile, read_swarm_file
-from gossip.spec.addresses import are_for_one_network, is_address, typed_addresses
+from gossip.spec.addresses import are_lan_only, is_address, normalise_addresses
 
 RUNS = Path("runs")
 PERMIT_S = 600.0  # validity of a permit made with a run folder's swarm key
@@ -34,7 +34,7 @@ class FoundSwarm:
     run: RunFolder | None
     swarm_id: bytes = b""  # b"" if it can be derived from the swarm key
 
-    def again(self) -> FoundSwarm:
+    def reloaded(self) -> FoundSwarm:
         """Return a copy reloaded from the run folder, if there is one. A ban invalidates earlier permits."""
         return self if self.run is None else swarm_of_run(self.run)
 
@@ -53,7 +53,7 @@ def find_swarm(target: str) -> FoundSwarm:
     is_folder = any(
         map(os.path.isdir, (target, str(RUNS / target)))
     )  # Path.is_dir raises for a text as long as a ticket
-    if is_address(address := typed_addresses(target)) and not is_folder:
+    if is_address(address := normalise_addresses(target)) and not is_folder:
         return _find_by_address(address)
     if _LOOKS_LIKE_A_TICKET.search(target) and not is_folder:
         ticket = parse_ticket(target)
@@ -73,12 +73,12 @@ def swarm_of_run(run: RunFolder) -> FoundSwarm:
     # This machine's own nodes first: they are the likeliest to be reached.
     local_nodes = [(file.address, bytes.fromhex(file.key)) for file in files]
     known_members = [(endpoint.address, endpoint.key_bytes) for file in files for endpoint in file.endpoints()]
-    known_members.sort(key=lambda member: are_for_one_network([member[0]]))  # a ticket has room for only a few
+    known_members.sort(key=lambda member: are_lan_only([member[0]]))  # a ticket has room for only a few
     endpoints: dict[bytes, str] = {}
     for address, key in (*local_nodes, *known_members):
         if address:
             endpoints.setdefault(key, address)
-    latest = latest_of(files)
+    latest = latest_swarm_file(files)
     return FoundSwarm(
         mint_permit(latest.swarm_key_bytes, valid_for_s=PERMIT_S, now=time.time()),
         tuple((address, key) for key, address in endpoints.items()),
@@ -87,7 +87,7 @@ def swarm_of_run(run: RunFolder) -> FoundSwarm:
     )
 
 
-def ticket_of(run: RunFolder, endpoints: Sequence[tuple[str, bytes]], valid_s: float, now: float) -> Ticket:
+def mint_run_ticket(run: RunFolder, endpoints: Sequence[tuple[str, bytes]], valid_s: float, now: float) -> Ticket:
     """Create a ticket with the latest swarm key in a run's folder.
 
     Args:
@@ -96,11 +96,11 @@ def ticket_of(run: RunFolder, endpoints: Sequence[tuple[str, bytes]], valid_s: f
         valid_s: The ticket's lifetime in seconds.
         now: The current Unix time.
     """
-    latest = latest_of(swarm_files(run))
+    latest = latest_swarm_file(swarm_files(run))
     return mint(latest.swarm_key_bytes, endpoints[:SEEDS_MAX], valid_s, now=now, swarm=bytes.fromhex(latest.swarm_id))
 
 
-def latest_of(files: Iterable[SwarmFile]) -> SwarmFile:
+def latest_swarm_file(files: Iterable[SwarmFile]) -> SwarmFile:
     """Return the file with the newest swarm key. A node that stopped before a ban has only an earlier key."""
     return max(files, key=lambda file: file.history.began)
 
@@ -170,4 +170,4 @@ def _find_by_address(address: str) -> FoundSwarm:
 
 def _has_port(addresses: str, port: str) -> bool:
     """Return whether one of these addresses has `port`, not counting addresses of meeting points."""
-    return any(address.endswith(f":{port}") and not meeting_point_of(address) for address in addresses.split(","))
+    return any(address.endswith(f":{port}") and not parse_meeting_point(address) for address in addresses.split(","))

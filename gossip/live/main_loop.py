@@ -70,7 +70,7 @@ class MainLoop:
         replica = trainer.replica
         is_user_loop = bool(experiment.model.torch)
         step_s_min = 0.0 if is_user_loop else experiment.train.step_s_min
-        every_steps = experiment.exchange.every_steps_first
+        every_steps = experiment.exchange.initial_every_steps
         self.workers = LiveWorkers(
             trainer, stages, every_steps, self._inbox.put, transport.wake, step_s_min, post_to_loop
         )
@@ -80,9 +80,9 @@ class MainLoop:
         if is_user_loop:  # the experiment does not know its members' optimizers
             settings = replace(settings, has_second_moments=replica.store.has_second_moments)
         person = read_person()
-        node = settings.of_node(
+        node = settings.for_node(
             key=transport.key,
-            told_name=person.name if person else "",
+            display_name=person.name if person else "",
             address=transport.address,
             seeds=tuple((key, address) for address, key in entry.seeds),
             incarnation=entry.incarnation,
@@ -140,7 +140,7 @@ class MainLoop:
     def _check_rule(self, refusal: LinkRefused) -> None:
         """Raise NetworkError if this node has restarted with a different update rule, since it would train alone."""
         node = self.engine.node
-        if refusal.code == "BAD_RULE" and refusal.dialed and not (node.life.is_trained or node.links.up):
+        if refusal.code == "BAD_RULE" and refusal.dialed and not (node.lifecycle.is_trained or node.links.up):
             raise NetworkError(f"could not join: {refusal.code}, {refusal.reason}")
 
     def result(self, name: str, outcome: str, accuracy: float, looked_at: int) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from gossip.data.recipes import RecipeFile
 from gossip.errors import NetworkError
 from gossip.live.fetcher import Fetcher, Timeouts, message_from_event
 from gossip.net.transport import ZmqTransport
-from gossip.protocol.chunks.sets import pick, set_of
+from gossip.protocol.chunks.sets import random_chunk, to_bitset
 from gossip.protocol.interface.messages import MANIFEST, Holdings, PayloadKind, PieceRequest
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkUp, WireEvent
 
@@ -54,10 +54,12 @@ class MemberFiles:
 
     def any_of(self, chunks: Mapping[int, RecipeFile]) -> tuple[int, bytes]:
         """Download any one of these chunks, and return (number, content). Raises NetworkError on a timeout."""
-        wanted_mask = set_of(chunks)
+        wanted_mask = to_bitset(chunks)
 
         def choose(available_mask: int) -> tuple[int, RecipeFile] | None:
-            chunk = pick(available_mask & wanted_mask, random.Random()) if available_mask & wanted_mask else None
+            chunk = (
+                random_chunk(available_mask & wanted_mask, random.Random()) if available_mask & wanted_mask else None
+            )
             return None if chunk is None else (chunk, chunks[chunk])
 
         return self._download_first(choose)

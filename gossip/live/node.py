@@ -15,20 +15,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.download import DOWNLOADED
-from gossip.data.sources.account import account_in
+from gossip.data.sources.account import load_file_summary
 from gossip.errors import GossipError, SpecError
 from gossip.history import COMPLETED
 from gossip.live.checkpointing import Checkpointing
 from gossip.live.main_loop import MainLoop
 from gossip.live.node_data import ChunkedData, InMemoryData, OwnData, PeerSharedData, PrivateData, open_data
-from gossip.live.node_folder import NewKeys, find_home
+from gossip.live.node_folder import NewKeys, claim_run_folder
 from gossip.live.node_start import (
     LiveNode,
     NodeOptions,
-    invitation,
-    machine_of,
+    machine_settings,
+    options_to_save,
+    read_secret_and_ticket,
     shard_for,
-    to_remember,
 )
 from gossip.live.restart import (
     check_port,
@@ -53,11 +53,11 @@ from gossip.protocol.interface import events as ev
 from gossip.protocol.lifecycle import ROLLED_BACK
 from gossip.runs.class_report import class_report, counts_of
 from gossip.runs.early_traffic import EarlyTraffic
-from gossip.runs.node_result import over_everybodys, with_own_data
+from gossip.runs.node_result import pooled_accuracy_fields, with_own_data
 from gossip.runs.pidfile import PidFile
 from gossip.spec import Experiment, initial_model
 from gossip.spec.members_data import check_before_joining
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 from gossip.training.effect_stages import EffectStages
 from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
@@ -91,7 +91,7 @@ def run_node(experiment: Experiment | None, options: NodeOptions, console: Conso
             fresh=False,
             budget=None,  # use the saved budget, since --total-epsilon would make another release
             waits_for_others=False,
-            on_home=lambda run: None,
+            on_run_folder=lambda run: None,
         )
         result = _run_once(experiment, options, console)
     return result
@@ -99,12 +99,12 @@ def run_node(experiment: Experiment | None, options: NodeOptions, console: Conso
 
 def _run_once(experiment: Experiment | None, options: NodeOptions, console: Console) -> dict[str, Any] | Path:
     """Run the node and return its result, or its run folder if it must restart after a rollback."""
-    secret, ticket = invitation(options, begins=experiment is not None or options.own is not None)
+    secret, ticket = read_secret_and_ticket(options, begins=experiment is not None or options.own is not None)
     with contextlib.ExitStack() as stack:
         stop = stack.enter_context(StopButton())
-        folder_claim = find_home(options, experiment, ticket, secret)
-        stack.callback(folder_claim.leave)
-        previous_run = folder_claim.past
+        folder_claim = claim_run_folder(options, experiment, ticket, secret)
+        stack.callback(folder_claim.release)
+        previous_run = folder_claim.previous_run
         notify = partial(_notify, options, console)
         if folder_claim.skipped_run_notice:
             notify(folder_claim.skipped_run_notice)
@@ -113,7 +113,7 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
             experiment = previous_run.experiment
             options = options_for_restart(options, previous_run, notify)
             keys = previous_run.keys
-            console.say(previous_run.story())
+            console.say(previous_run.summary())
         elif secret is not None and ticket is None:
             keys = secret.first_node
         else:
@@ -121,9 +121,9 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
             new_keys = NewKeys(options, ticket.swarm_id if ticket else swarm_id(options.swarm_key))
             stack.callback(new_keys.release)
             keys = new_keys.pair
-        machine = machine_of(options, experiment, joins=previous_run is None and ticket is not None)
-        if folder_claim.running is not None and ticket is None:
-            _warn_of_second_swarm(folder_claim.running, console, has_secret=secret is not None)
+        machine = machine_settings(options, experiment, joins=previous_run is None and ticket is not None)
+        if folder_claim.active_folder is not None and ticket is None:
+            _warn_of_second_swarm(folder_claim.active_folder, console, has_secret=secret is not None)
 
         if options.own is not None:
             check_before_joining(replace(options.own, budget=options.budget, say=notify))
@@ -163,20 +163,20 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
         if isinstance(data, OwnData):
             if previous_run is not None and (note := unsupported_data_notice(options, data.prepared)):
                 notify(note)
-            machine = machine.settled(data_dir=str(data.prepared.folder))
+            machine = machine.with_overrides(data_dir=str(data.prepared.folder))
             options = replace(options, data_dir=machine.data_dir)
         shard = shard_for(live_node.entry.experiment, options, keys.public)  # validate before creating the run folder
 
-        live_node.open_folder(on_created=folder_claim.move_in)
+        live_node.open_folder(on_created=folder_claim.lock_new_folder)
         run = live_node.folder
         if new_keys is not None:
             new_keys.keep_for(run)
         if previous_run is None and not options.follow:  # a launcher keeps its nodes' folders inside its own run folder
             console.say(f"begins in {run.path}")
         stack.enter_context(PidFile(run.path))
-        options.on_home(run.path)
+        options.on_run_folder(run.path)
         options = replace(options, name=options.name or "node")
-        run.note(node=to_remember(options, machine, live_node.transport.endpoint), data_dir=machine.data_folder)
+        run.note(node=options_to_save(options, machine, live_node.transport.endpoint), data_dir=machine.data_folder)
         if isinstance(data, OwnData) and (options.own or previous_run is None):
             run.note(own=data_options_to_save(options, data.prepared))
         cores = stack.enter_context(Cores(machine.threads))
@@ -188,9 +188,9 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
             if node.loop.engine.finished == ROLLED_BACK:
                 core = node.loop.engine.node
                 live_node.addresses.write_now(core)  # saves the rollback command, which selects the checkpoint
-                node.checkpointing.go_back(core.commands.all)
+                node.checkpointing.roll_back_checkpoints(core.commands.all)
                 return run.path
-        result = node.result() | (account_in(data.real.folder).as_json() if isinstance(data, OwnData) else {})
+        result = node.result() | (load_file_summary(data.real.folder).as_json() if isinstance(data, OwnData) else {})
     if result["outcome"] == "failed":
         raise GossipError(f"{result['why']}; what happened is in {run.events}")
     return result
@@ -234,11 +234,11 @@ class _TrainingNode:
         transport = self.live.transport
         self.model, self.trainer = self._prepare(shard)
         self.checkpointing = Checkpointing(self.live, self.options.name, self.trainer, self.model, shard)
-        restored_state = self.checkpointing.restore() if entry.was_here else None
+        restored_state = self.checkpointing.restore() if entry.is_resuming else None
         self.loop = MainLoop(
             self.live,
             self.trainer,
-            EffectStages(self.trainer, self.live.ledger.record_gain, self.checkpointing.save),
+            EffectStages(self.trainer, self.live.ledger.record_compression, self.checkpointing.save),
             self._observe_health,
             data=self.data.workers,
             chunks=self.data.chunks,
@@ -268,14 +268,16 @@ class _TrainingNode:
         experiment = self.live.entry.experiment
         dataset = self.data.dataset
         warm_up(self.console.on_warm_up)
-        model = model_of(experiment, self.cores.most())
+        model = build_experiment_model(experiment, self.cores.max_threads())
         order_seed = int.from_bytes(self.live.transport.key[:4], "big")
         samples = self.data.samples(shard, order_seed)
         trainer = Trainer(
             experiment.train, experiment.seed, model, dataset, samples, order_seed=order_seed, shard_number=shard
         )
         if experiment.model.init_sha256 or experiment.model.freeze:
-            self.live.observe("started_from", initial_model.story(experiment.model, experiment.recipe, model))
+            self.live.observe(
+                "started_from", initial_model.started_from_fields(experiment.model, experiment.recipe, model)
+            )
         self.live.observe(
             "prepared",
             {"parameters": model.dim, "train_samples": len(samples)}
@@ -292,7 +294,7 @@ class _TrainingNode:
             classes = self.live.entry.experiment.recipe.classes
             fields = fields | {"classes": [classes[label] for label in fields["labels"] if label < len(classes)]}
         if name == "status":  # for gossip volunteer, which pauses when the connection is congested
-            queue_s = self.loop.engine.node.pacing.windows.queues.ours_s(time.perf_counter())
+            queue_s = self.loop.engine.node.pacing.windows.queues.local_delay_s(time.perf_counter())
             fields = fields | _traffic_bytes(self.live.ledger) | {"queue_s": round(queue_s, 3)}
         self.live.observe(name, fields)
 
@@ -300,13 +302,13 @@ class _TrainingNode:
         """Handle stop requests, pending reports and the thread count, once per iteration of the main loop."""
         if self.stop.reason is not None:
             self.loop.engine.handle(ev.StopRequested(self.stop.reason))
-        self.checkpointing.say()
+        self.checkpointing.report_backups()
         self._report_findings()
         self.model.use_threads(self.cores.threads())
 
     def _report_findings(self) -> None:
         while not self.trainer.health.findings.empty():
-            self.live.observe("finding", self.trainer.health.findings.get().told())
+            self.live.observe("finding", self.trainer.health.findings.get().event_fields())
 
     def _on_standard_input(self) -> None:
         """Read from the launcher's pipe. Any input means that all of its nodes are ready to train."""
@@ -319,10 +321,10 @@ class _TrainingNode:
         """Save the last checkpoint and the model, evaluate on all held-out samples, and return the node's result."""
         engine = self.loop.engine
         trainer = self.trainer
-        has_state = engine.node.life.has_state
-        has_learnt = trainer.steps > 0 or engine.node.life.holds_the_swarms
+        has_state = engine.node.lifecycle.has_state
+        has_learnt = trainer.steps > 0 or engine.node.lifecycle.has_swarm_model
         if has_learnt and not self.loop.workers.has_diverged:
-            self.checkpointing.save_last(engine.notes(), self._why_not_saved())
+            self.checkpointing.save_last(engine.state_dict(), self._why_not_saved())
         # While a step is running, the parameters are partly updated: they can be saved, but not evaluated. The
         # result then has the accuracy that this node last reported to the swarm.
         reported_accuracy = engine.node.membership.status.accuracy
@@ -379,7 +381,7 @@ class _TrainingNode:
         classes = self.live.entry.experiment.recipe.classes
         counts_by_name = counts_of(dataset.test_labels, evaluation.predictions, classes)
         counts = {label: counts_by_name[name] for label, name in enumerate(classes) if counts_by_name[name][1]}
-        local_metrics = over_everybodys(counts, classes, evaluation.accuracy)
+        local_metrics = pooled_accuracy_fields(counts, classes, evaluation.accuracy)
         swarm_metrics = with_own_data(self.loop.engine.node.scores, classes, evaluation.accuracy, counts, counts)
         if is_trained:
             return local_metrics | swarm_metrics
@@ -414,7 +416,7 @@ class _TrainingNode:
 
     def _why_not_saved(self) -> str:
         """Return the reason why the final checkpoint cannot be saved, or "" if it can."""
-        if not self.loop.engine.node.life.has_state:
+        if not self.loop.engine.node.lifecycle.has_state:
             return "the swarm's model has not fully arrived, and this node's model is already saved"
         if not self.has_stopped_stepping:
             return "a training step is still running"
@@ -425,7 +427,7 @@ class _TrainingNode:
         if self.loop.workers.has_diverged:
             return "failed"
         engine = self.loop.engine
-        is_over = engine.node.life.settling.has_begun and engine.finished != self.stop.reason
+        is_over = engine.node.lifecycle.final_averaging.has_begun and engine.finished != self.stop.reason
         return "finished" if is_over else "left"
 
 
@@ -437,4 +439,4 @@ def _last_evaluation(trainer: Trainer, stop: StopButton) -> Evaluation | None:
         parts.append(part)
         if stop.reason is not None and time.perf_counter() > started_at + LAST_EVALUATION_S:
             break
-    return Evaluation.of_all(parts) if parts else None
+    return Evaluation.combine_parts(parts) if parts else None

@@ -18,24 +18,24 @@ from gossip.data.arriving import ArrivingData, ChunkSampler
 from gossip.data.chunk_files import ChunkFiles
 from gossip.data.chunks import MANIFEST, PARTS, Manifest, are_bounded, chunk_files, parse_manifest, samples_in
 from gossip.data.recipes import Recipe, RecipeFile
-from gossip.data.sources.account import account_in
-from gossip.data.sources.features import is_word, source_of
+from gossip.data.sources.account import load_file_summary
+from gossip.data.sources.features import is_category_feature, source_title
 from gossip.data.sources.picture_files import is_picture
-from gossip.data.store import CHOOSE_CACHE, Dataset, cache_of, find_here, load_dataset, obtain
+from gossip.data.store import CHOOSE_CACHE, Dataset, find_local_file, load_dataset, obtain, recipe_cache_folder
 from gossip.errors import DataError, SpecError, cause
 from gossip.live.chunk_workers import ChunkWorkers
 from gossip.live.member_files import MemberFiles
-from gossip.live.shared_data import shared_by_members
+from gossip.live.shared_data import fetch_shared_samples
 from gossip.net.transport import ZmqTransport
 from gossip.platforms.limits import available_memory
 from gossip.protocol.chunks.transfer import NO_CHUNKS, ChunkSettings
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import SHARED_BYTES_MAX
 from gossip.spec import Experiment
-from gossip.spec.members_data import Own, counted, in_form, parcel
+from gossip.spec.members_data import Own, count_samples_by_class, in_form, serialise_shared_samples
 from gossip.spec.own_data import Prepared
-from gossip.spec.private_data import Guarantee, guarantee_of
-from gossip.spec.units import bytes_of, share_of
+from gossip.spec.private_data import Guarantee, read_guarantee
+from gossip.spec.units import parse_byte_size, parse_percentage
 from gossip.util.atomic_files import write_atomically
 
 SUGGESTED_SHARE = 0.01  # the suggested value of --share; analysis/common_sample.py measures its benefit
@@ -69,24 +69,24 @@ class ChunkedData:
     def __init__(self, experiment: Experiment, manifest: Manifest, files: ChunkFiles) -> None:
         node = experiment.node
         is_training_chunk = [chunk.part == "train" for chunk in manifest.chunks]
-        memory = bytes_of(node.data_memory) if node.data_memory else available_memory() / MEMORY_DIVISOR
+        memory = parse_byte_size(node.data_memory) if node.data_memory else available_memory() / MEMORY_DIVISOR
         self.dataset = ArrivingData(manifest, experiment.recipe.mean, memory)
         self._files = files
         self._batch_max = experiment.train.batch_max
-        local_chunks = files.here()
+        local_chunks = files.available_chunks()
         for number in (number for number in local_chunks if not is_training_chunk[number]):
             if (content := files.read(number)) is not None:
                 self.dataset.add_tests(number, content)
-        local_chunks = files.here()  # reading has dropped any damaged chunks
+        local_chunks = files.available_chunks()  # reading has dropped any damaged chunks
         self._local_training_chunks = [number for number in local_chunks if is_training_chunk[number]]
         self.chunks = ChunkSettings(
             sizes=tuple(chunk.bytes for chunk in manifest.chunks),
-            to_train_on=sum(is_training_chunk),
+            train_chunk_count=sum(is_training_chunk),
             are_divided=experiment.data.shards > 1,
             has_urls=files.have_urls,
             held=local_chunks,
-            begun=files.begun(),
-            disk_bytes=bytes_of(node.data_disk) if node.data_disk else math.inf,
+            partial_bytes=files.partial_downloads(),
+            disk_bytes=parse_byte_size(node.data_disk) if node.data_disk else math.inf,
         )
 
     def samples(self, shard: int, order_seed: int) -> ChunkSampler:
@@ -107,14 +107,14 @@ class OwnData(InMemoryData):
     def __init__(self, experiment: Experiment, prepared: Prepared, share: float) -> None:
         super().__init__(experiment, load_dataset(experiment.recipe, str(prepared.folder)))
         self.prepared = self.real = prepared
-        content, self._shared_count = parcel(self.dataset, share)
+        content, self._shared_count = serialise_shared_samples(self.dataset, share)
         self.shared = (content,) if content else ()
 
     def summary_lines(self, *, is_founder: bool) -> list[str]:
         """Describe to the user what the node trains on, and what the other members receive."""
-        counts = ", ".join(f"{name} ({count:,})" for name, count in counted(self.real).items())
+        counts = ", ".join(f"{name} ({count:,})" for name, count in count_samples_by_class(self.real).items())
         lines = [
-            *account_in(self.real.folder).lines(self.real.odd),
+            *load_file_summary(self.real.folder).lines(self.real.warning_lines),
             f"yours: {counts}; {self.real.recipe.test_samples:,} of them only test the model",
         ]
         if is_founder and (words := _public_categories(self._experiment.recipe)):
@@ -130,7 +130,7 @@ class OwnData(InMemoryData):
             ]
         lines = ["they stay on this machine"]
         if is_founder:
-            example_payload, count = parcel(self.dataset, SUGGESTED_SHARE)
+            example_payload, count = serialise_shared_samples(self.dataset, SUGGESTED_SHARE)
             lines.append(
                 "if members will have different classes, the model gets much better where each shares a little: "
                 f"--share {SUGGESTED_SHARE:.0%} would send {features}{count:,} of yours to all members, "
@@ -149,7 +149,7 @@ class PrivateData(OwnData):
         self.real = guarantee.prepared
         if experiment.recipe.backbone:
             share = min(1.0, SHARED_BYTES_MAX / 2 / self.dataset.train_images.nbytes)
-            self.shared = (parcel(self.dataset, share)[0],)
+            self.shared = (serialise_shared_samples(self.dataset, share)[0],)
 
     def _describe_sharing(self, *, is_founder: bool) -> list[str]:
         return self.guarantee.lines()
@@ -180,8 +180,8 @@ def _public_categories(recipe: Recipe) -> str:
     names = [name for name, _, _ in recipe.columns or ()]
     values_by_title: dict[str, list[str]] = {}
     for name in names:
-        if is_word(name, names):
-            values_by_title.setdefault(source_of(name, names), []).append(name.partition(" = ")[2])
+        if is_category_feature(name, names):
+            values_by_title.setdefault(source_title(name, names), []).append(name.partition(" = ")[2])
     return "; ".join(f"{title}: {', '.join(words)}" for title, words in values_by_title.items())
 
 
@@ -219,7 +219,7 @@ def open_data(
     if recipe.is_own:
         own = own or (Own(data=Path(data_dir)) if data_dir else None)
         if own is None:
-            payloads = shared_by_members(transport, experiment.hash, seeds) if seeds else ()
+            payloads = fetch_shared_samples(transport, experiment.hash, seeds) if seeds else ()
             if payloads:
                 return PeerSharedData(experiment, payloads)
             raise DataError(
@@ -227,35 +227,35 @@ def open_data(
                 "--join TICKET FOLDER"
             )
         prepared = in_form(own, recipe)
-        if guarantee := guarantee_of(recipe, prepared.folder):
+        if guarantee := read_guarantee(recipe, prepared.folder):
             return PrivateData(experiment, prepared, guarantee)
-        return OwnData(experiment, prepared, share_of(share) if share else 0.0)
+        return OwnData(experiment, prepared, parse_percentage(share) if share else 0.0)
     if own is not None:
         raise DataError(
             f"{own.name}: not used, since this swarm trains on data that all members share, {recipe.name}; to train on "
             "those, leave it out; a swarm whose members bring their own begins with: gossip node FOLDER"
         )
-    _say_what_is_not_used(recipe, data_dir)
+    _warn_of_unused_pictures(recipe, data_dir)
     if not recipe.is_chunked:
         return InMemoryData(experiment, load_dataset(recipe, data_dir))
     try:
         with MemberFiles(transport, experiment.hash, seeds) as members:
             content, manifest_folder = _manifest(recipe, data_dir, members if seeds else None)
             manifest = parse_manifest(content, manifest_folder / MANIFEST)
-            files = ChunkFiles(recipe, manifest, content, [cache_of(recipe), manifest_folder])
+            files = ChunkFiles(recipe, manifest, content, [recipe_cache_folder(recipe), manifest_folder])
             fetch = _fetch_first_chunks if experiment.trains_while_data_arrives else _fetch_all_chunks
             fetch(files, recipe, manifest, members if seeds else None)
     except OSError as error:
         raise DataError(
-            f"{cache_of(recipe)}: the data cannot be written there ({cause(error)}); make room, or name another "
-            f"folder: {CHOOSE_CACHE}"
+            f"{recipe_cache_folder(recipe)}: the data cannot be written there ({cause(error)}); "
+            f"make room, or name another folder: {CHOOSE_CACHE}"
         ) from error
     if experiment.trains_while_data_arrives:
         return ChunkedData(experiment, manifest, files)
     return InMemoryData(experiment, load_dataset(recipe, data_dir))
 
 
-def _say_what_is_not_used(recipe: Recipe, data_dir: str) -> None:
+def _warn_of_unused_pictures(recipe: Recipe, data_dir: str) -> None:
     """Warn if `data_dir` holds pictures that are not the swarm's data, since the user may expect to train on them."""
     folder = Path(data_dir).expanduser()
     if not data_dir or not folder.is_dir():
@@ -273,19 +273,19 @@ def _say_what_is_not_used(recipe: Recipe, data_dir: str) -> None:
 
 
 def _is_in(folder: Path, recipe: Recipe, file: RecipeFile) -> bool:
-    location = find_here(recipe, file, str(folder))
+    location = find_local_file(recipe, file, str(folder))
     return location is not None and location[1].is_relative_to(folder)
 
 
 def _manifest(recipe: Recipe, data_dir: str, members: MemberFiles | None) -> tuple[bytes, Path]:
     """Return the manifest's content and folder. It comes from this machine, the web or a member."""
     (file,) = recipe.files
-    if members is None or file.urls or find_here(recipe, file, data_dir):
+    if members is None or file.urls or find_local_file(recipe, file, data_dir):
         content, path = obtain(recipe, file, data_dir)
         return content, path.parent
     content = members.manifest(file)
-    write_atomically(cache_of(recipe) / file.name, content, durable=False)
-    return content, cache_of(recipe)
+    write_atomically(recipe_cache_folder(recipe) / file.name, content, durable=False)
+    return content, recipe_cache_folder(recipe)
 
 
 def _fetch_first_chunks(files: ChunkFiles, recipe: Recipe, manifest: Manifest, members: MemberFiles | None) -> None:
@@ -293,7 +293,7 @@ def _fetch_first_chunks(files: ChunkFiles, recipe: Recipe, manifest: Manifest, m
     files_by_number = dict(enumerate(chunk_files(recipe, manifest)))
     for part in PARTS:
         candidates = {number: file for number, file in files_by_number.items() if manifest.chunks[number].part == part}
-        if any(files.read(number) is not None for number in files.here() if number in candidates):
+        if any(files.read(number) is not None for number in files.available_chunks() if number in candidates):
             continue
         if members is not None and not files.have_urls:
             number, content = members.any_of(candidates)
@@ -311,7 +311,7 @@ def _fetch_all_chunks(files: ChunkFiles, recipe: Recipe, manifest: Manifest, mem
     """Download all missing chunks from members. Chunks that have a URL are left to `load_dataset`."""
     files_by_number = dict(enumerate(chunk_files(recipe, manifest)))
     while members is not None and not files.have_urls:
-        missing = {number: file for number, file in files_by_number.items() if number not in files.here()}
+        missing = {number: file for number, file in files_by_number.items() if number not in files.available_chunks()}
         if not missing:
             return
         number, content = members.any_of(missing)

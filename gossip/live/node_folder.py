@@ -35,7 +35,7 @@ from gossip.runs.checkpoint import step_of
 from gossip.runs.pidfile import running_pid
 from gossip.runs.swarmfile import ENDPOINTS_MAX, Endpoint, KeyHistory, SwarmFile, read_swarm_file, write_swarm_file
 from gossip.spec import Experiment
-from gossip.spec.addresses import typed_meeting_points
+from gossip.spec.addresses import normalise_meeting_points
 from gossip.spec.experiment import by_dotted_key
 from gossip.spec.members_data import Own
 
@@ -62,7 +62,7 @@ class NodeOptions:
     fresh: bool = False  # begin a new run, even where there is one to resume
     follow: bool = False  # the end of standard input ends the node
     waits_for_others: bool = False  # trains only once a line comes through standard input
-    on_home: Callable[[Path], object] = lambda run: None  # is called with the run folder once the node has it
+    on_run_folder: Callable[[Path], object] = lambda run: None  # is called with the run folder once the node has it
     on_notice: Callable[[str], object] = lambda line: None  # is called with each line on how others reach the node
     swarm_key: bytes = field(default=b"", repr=False)  # 32 bytes agreed in advance for a new swarm; b"" for random
     join_within_s: float = JOIN_TIMEOUT_S  # how long to keep dialing members that do not answer yet
@@ -77,12 +77,16 @@ class NodeOptions:
     label: str = ""
     reading: ReadOptions = INFER
     cleared: tuple[str, ...] = ()  # options given as "": a restart does not keep their earlier values
-    anew: str = ""  # the command that begins a new run with these options, for errors
+    new_run_command: str = ""  # the command that begins a new run with these options, for errors
 
     @property
     def remedy(self) -> str:
         """Advice to append to an error about an option that cannot change during a run."""
-        return f"for a new run: {self.anew}" if self.anew else "for a new run, choose another --run-dir"
+        return (
+            f"for a new run: {self.new_run_command}"
+            if self.new_run_command
+            else "for a new run, choose another --run-dir"
+        )
 
 
 def router_options(meet: str | Sequence[str] | None, open_port: bool | None) -> dict[str, Any]:
@@ -90,14 +94,14 @@ def router_options(meet: str | Sequence[str] | None, open_port: bool | None) -> 
     if open_port is not None and not isinstance(open_port, bool):
         raise SpecError(f"open_port={open_port!r}: expected True or False; `listen` chooses the port")
     return {
-        "meet": typed_meeting_points(meet or (), "meet"),
+        "meet": normalise_meeting_points(meet or (), "meet"),
         "open_port": open_port,
         "on_notice": lambda line: print(f"gossip: {line}", file=sys.stderr),
     }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Past:
+class PreviousRun:
     """The state that an earlier start of this node saved in its run folder."""
 
     run: RunFolder
@@ -106,7 +110,7 @@ class Past:
     swarm: SwarmFile
     options: dict[str, Any]  # the command-line options of that start
 
-    def swarm_now(self, ticket: Ticket | None) -> SwarmFile:
+    def next_swarm_file(self, ticket: Ticket | None) -> SwarmFile:
         """Return swarm.json for this start, with the next incarnation number and a new ticket's seeds first.
 
         This node's address is cleared, since another process may have taken the old port. If the ticket names a known
@@ -128,46 +132,48 @@ class Past:
             members=members,
         )
 
-    def story(self) -> str:
+    def summary(self) -> str:
         """Return a line that tells the user which run is resumed, and at which step."""
         paths = self.run.checkpoints.paths()
         return f"resuming {self.run.path} at step {step_of(paths[0]) if paths else 0:,}; --fresh starts a new one"
 
 
 @dataclass(slots=True)
-class Home:
-    """The run folder that this process has locked. `past` is None where there is no run in it yet."""
+class FolderClaim:
+    """The run folder that this process has locked. `previous_run` is None where there is no run in it yet."""
 
     lock: RunLock | None = None  # None: no folder is chosen yet
-    past: Past | None = None
-    made: Path | None = None  # the folder, if we have created it
-    running: Path | None = None  # the folder of another process that trains the same experiment
+    previous_run: PreviousRun | None = None
+    created_folder: Path | None = None  # the folder, if we have created it
+    active_folder: Path | None = None  # the folder of another process that trains the same experiment
     skipped_run_notice: str = ""  # tells the user why an unfinished run of this name or swarm is not resumed
 
-    def move_in(self, run: RunFolder) -> None:
+    def lock_new_folder(self, run: RunFolder) -> None:
         """Lock a newly created folder, unless a folder is locked already."""
         if self.lock is None:
             self.lock = _lock_folder(run.path)
 
-    def leave(self) -> None:
+    def release(self) -> None:
         """Unlock the folder, and remove it if it was created for a run that never started."""
-        is_unused = self.made is not None and [file.name for file in self.made.glob("*")] == [RunLock.NAME]
-        if self.made and is_unused:
-            (self.made / RunLock.NAME).unlink()
+        is_unused = self.created_folder is not None and [file.name for file in self.created_folder.glob("*")] == [
+            RunLock.NAME
+        ]
+        if self.created_folder and is_unused:
+            (self.created_folder / RunLock.NAME).unlink()
         if self.lock is not None:
             self.lock.release()
-        if self.made and is_unused:  # only now, since Windows keeps a deleted file until it is closed
+        if self.created_folder and is_unused:  # only now, since Windows keeps a deleted file until it is closed
             with contextlib.suppress(OSError):  # another process has taken the folder
-                self.made.rmdir()
+                self.created_folder.rmdir()
 
 
-def find_home(
+def claim_run_folder(
     options: NodeOptions,
     experiment: Experiment | None,
     ticket: Ticket | None = None,
     secret: SharedSecret | None = None,
     under: Path = Path("runs"),
-) -> Home:
+) -> FolderClaim:
     """Find and lock the folder in which the node will run.
 
     Args:
@@ -214,10 +220,10 @@ def find_home(
                 active_folder = active_folder or run.path
             else:
                 on_failure.callback(lock.release)
-                folder_claim = Home(lock, read_previous_run(run))
+                folder_claim = FolderClaim(lock, read_previous_run(run))
                 on_failure.pop_all()
                 return folder_claim
-    return Home(running=active_folder, skipped_run_notice=skipped_run_notice)
+    return FolderClaim(active_folder=active_folder, skipped_run_notice=skipped_run_notice)
 
 
 def _explain_skipped_run(
@@ -265,13 +271,13 @@ class NewKeys:
             self._number.release()
 
 
-def keep_keys(run: RunFolder, keys: KeyPair) -> None:
+def save_node_keys(run: RunFolder, keys: KeyPair) -> None:
     """Save a key pair in the run's folder, readable by its owner only. Raises NetworkError."""
     with contextlib.suppress(FileExistsError):
         create_secret(run.node_key, KEY_FILE_HEAD, keys.secret)
 
 
-class Addresses:
+class SwarmFileWriter:
     """Keeps swarm.json up to date: our incarnation number, and the members we know."""
 
     def __init__(self, run: RunFolder, content: SwarmFile) -> None:
@@ -324,7 +330,7 @@ class Addresses:
         return msgspec.structs.replace(
             self._content,
             swarm_key=node.keys.key.hex(),
-            history=KeyHistory.of(node.keys.kept()),
+            history=KeyHistory.of(node.keys.saved_keys()),
             address=node.links.reachability.addresses,
             # Never leave the seeds empty, because that marks the node that founded the swarm.
             seeds=tuple(endpoint for endpoint in self._content.seeds if endpoint.key not in banned)
@@ -338,25 +344,25 @@ class Addresses:
 
 
 def _claim_folder(
-    path: Path, read_previous_run: Callable[[RunFolder], Past], *, must_resume: bool, fresh: bool
-) -> Home:
+    path: Path, read_previous_run: Callable[[RunFolder], PreviousRun], *, must_resume: bool, fresh: bool
+) -> FolderClaim:
     created_folder = None if path.exists() else path
     try:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise SpecError(f"{path}: cannot make the run's folder ({cause(error)}); choose another") from error
     run = RunFolder(path)
-    folder_claim = Home(_lock_folder(path), made=created_folder)
+    folder_claim = FolderClaim(_lock_folder(path), created_folder=created_folder)
     try:
         run.clear_if_half_made()
         if (path / "run.json").exists():
             if fresh:
                 raise SpecError(f"{path}: holds a run already; choose another --run-dir or remove it")
-            folder_claim.past = read_previous_run(run)
+            folder_claim.previous_run = read_previous_run(run)
         elif must_resume:
             raise SpecError(f"{path}: no run there to go on with; expected an experiment file or --join TICKET")
     except GossipError:
-        folder_claim.leave()
+        folder_claim.release()
         raise
     return folder_claim
 
@@ -399,7 +405,7 @@ def _read_previous_run(
     experiment: Experiment | None,
     ticket: Ticket | None,
     secret: SharedSecret | None,
-) -> Past:
+) -> PreviousRun:
     """Read a run's saved state. Raises GossipError unless it is unfinished and belongs to this node and swarm."""
     if run.is_finished:
         raise RunIsFinishedError(f"{run.path}: this run is finished (gossip eval shows it); choose another --run-dir")
@@ -420,7 +426,7 @@ def _read_previous_run(
             hint = "that of the secret's first node; leave out --join to resume it"
         raise SpecError(f"{run.path}: holds a run, but {hint}")
     keys = _load_run_keys(run, swarm, options)
-    return Past(
+    return PreviousRun(
         run=run,
         experiment=_load_run_experiment(run, experiment, options.remedy),
         keys=keys,

@@ -22,18 +22,18 @@ from gossip.errors import NetworkError, SpecError
 from gossip.identity.owner import OwnerKey, SwarmName
 from gossip.identity.person import chosen_name
 from gossip.live.behind_router import BehindRouter
-from gossip.live.node_folder import Addresses, NodeOptions, Past, first_swarm_file, keep_keys
+from gossip.live.node_folder import NodeOptions, PreviousRun, SwarmFileWriter, first_swarm_file, save_node_keys
 from gossip.net import wire
 from gossip.net.join import JOIN_TIMEOUT_S, join_swarm
 from gossip.net.ledger import Ledger
 from gossip.net.security import KeyPair, Welcome
-from gossip.net.shared_secret import PATIENCE_S, SharedSecret, read_shared_secret
+from gossip.net.shared_secret import FIRST_NODE_TIMEOUT_S, SharedSecret, read_shared_secret
 from gossip.net.tickets import SEEDS_MAX, VALID_FOR_S, Ticket, mint, parse_ticket, swarm_id
 from gossip.net.transport import ZmqTransport
 from gossip.observe import Console, EventFile, EventLog
 from gossip.privacy.gaussian import Budget
 from gossip.protocol.interface.messages import DEFAULT_CODEC, DEFAULT_RULE, RULE_NAME_FORM, is_rule_name
-from gossip.protocol.run_state.swarm_keys import NO_KEYS, EarlierKey, KeptKeys
+from gossip.protocol.run_state.swarm_keys import NO_KEYS, EarlierKey, SavedSwarmKeys
 from gossip.runs import RunFolder
 from gossip.runs.swarmfile import Endpoint
 from gossip.spec import Experiment
@@ -44,7 +44,7 @@ from gossip.spec.sections import NodeSpec
 if TYPE_CHECKING:
     from gossip.rule import Rule  # it loads Numba, without which `gossip doctor` must run
 
-ANYWHERE = "tcp://*:0"
+ANY_FREE_PORT = "tcp://*:0"
 # Options that a restart keeps, as it does the shard. The [node] section is read again, since it may have been edited.
 SAVED_OPTIONS = ("name", "data_dir", "upload", "advertise", "listen", "share", "brought")
 
@@ -59,8 +59,8 @@ class Entry:
     seeds: tuple[tuple[str, bytes], ...]  # (address, public key) of members to dial; empty for the founder
     owner_key: OwnerKey | None = None  # set if this node founded a swarm whose experiment names no owner
     incarnation: int = 0
-    keys: KeptKeys = NO_KEYS  # from before a restart
-    was_here: bool = False  # whether the node resumes, from its checkpoint or the initial model
+    keys: SavedSwarmKeys = NO_KEYS  # from before a restart
+    is_resuming: bool = False  # whether the node resumes, from its checkpoint or the initial model
 
     @property
     def swarm(self) -> SwarmName:
@@ -95,7 +95,7 @@ def open_transport(
         keys,
         ledger,
         advertise=advertise,
-        kind_of=wire.kind_of_frames,
+        traffic_kind=wire.kind_of_frames,
         detour=options.detour,
         name=chosen_name(options.name),
         rule=rule,
@@ -103,7 +103,7 @@ def open_transport(
     )
 
 
-def _names_of(rule: Rule | None) -> tuple[str, str]:
+def _rule_and_codec_names(rule: Rule | None) -> tuple[str, str]:
     """Return the names of the update rule and its codec. Raises SpecError if one is invalid."""
     names = (DEFAULT_RULE, DEFAULT_CODEC) if rule is None else (rule.name, rule.codec.name)
     if not all(map(is_rule_name, names)):
@@ -120,7 +120,7 @@ class LiveNode:
 
     entry: Entry  # after `enter`
     folder: RunFolder  # after `open_folder`
-    addresses: Addresses  # after `open_folder`
+    addresses: SwarmFileWriter  # after `open_folder`
     observe: EventLog  # after `open_log`
 
     def __init__(
@@ -128,7 +128,7 @@ class LiveNode:
         keys: KeyPair,
         options: NodeOptions,
         machine: NodeSpec,
-        previous_run: Past | None,
+        previous_run: PreviousRun | None,
         rule: Rule | None = None,
     ) -> None:
         """Open the transport and listen for peers.
@@ -150,10 +150,10 @@ class LiveNode:
         self._previous_run = previous_run
         self._events: EventFile | None = None
         self.ledger = Ledger()
-        self.transport = open_transport(keys, options, self.ledger, machine.announced, _names_of(rule))
+        self.transport = open_transport(keys, options, self.ledger, machine.announced, _rule_and_codec_names(rule))
         self._router = BehindRouter(self.transport, options, machine)
         try:
-            listen(self.transport, machine.endpoint, was_here=previous_run is not None)
+            listen(self.transport, machine.endpoint, is_resuming=previous_run is not None)
         except BaseException:
             self.transport.close()
             raise
@@ -191,7 +191,7 @@ class LiveNode:
             SpecError: If the experiment is missing or unusable.
         """
         previous_run = self._previous_run
-        timeout_s = PATIENCE_S if secret else self._options.join_within_s
+        timeout_s = FIRST_NODE_TIMEOUT_S if secret else self._options.join_within_s
         known_addresses = [address for address, _ in ticket.seeds] if ticket else []
         known_addresses += [seed.address for seed in previous_run.swarm.seeds] if previous_run else []
         self._router.open(known_addresses, say, begins=previous_run is None and ticket is None)
@@ -199,8 +199,8 @@ class LiveNode:
             entry = enter(self.transport, experiment, ticket, secret, self._options.swarm_key, timeout_s)
         else:
             # Save the new incarnation number before any peer sees it.
-            self.addresses = Addresses(previous_run.run, previous_run.swarm_now(ticket))
-            entry = enter_again(self.transport, previous_run, ticket, timeout_s, has_state)
+            self.addresses = SwarmFileWriter(previous_run.run, previous_run.next_swarm_file(ticket))
+            entry = rejoin_swarm(self.transport, previous_run, ticket, timeout_s, has_state)
         # The run's spec.toml must not record this start's options.
         self._original_experiment = entry.experiment
         # A swarm sends no [node] section with its experiment.
@@ -223,10 +223,10 @@ class LiveNode:
         if entry.owner_key is not None:
             entry.owner_key.save(self.folder.owner_key)
         if self._options.key_file is None:
-            keep_keys(self.folder, self._keys)
+            save_node_keys(self.folder, self._keys)
         seeds = tuple(Endpoint(address, key.hex()) for address, key in entry.seeds)
         swarm = first_swarm_file(entry.experiment, entry.swarm_key, self._keys, seeds, entry.swarm_id)
-        self.addresses = Addresses(self.folder, swarm)
+        self.addresses = SwarmFileWriter(self.folder, swarm)
 
     def open_log(self, name: str, console: Console, **fields: Any) -> None:
         """Open events.jsonl and write the event `started`, with `fields` in addition to the node's key and address."""
@@ -236,7 +236,7 @@ class LiveNode:
         self.observe("started", node | fields | {"incarnation": self.entry.incarnation})
 
 
-def invitation(options: NodeOptions, *, begins: bool) -> tuple[SharedSecret | None, Ticket | None]:
+def read_secret_and_ticket(options: NodeOptions, *, begins: bool) -> tuple[SharedSecret | None, Ticket | None]:
     """Return the shared secret and the ticket that the options name. Either may be None.
 
     Args:
@@ -308,13 +308,13 @@ def enter(
         swarm_id=swarm_id(swarm_key),
         seeds=(),
         owner_key=owner_key,
-        was_here=secret is not None,
+        is_resuming=secret is not None,
     )
 
 
-def enter_again(
+def rejoin_swarm(
     transport: ZmqTransport,
-    previous_run: Past,
+    previous_run: PreviousRun,
     ticket: Ticket | None,
     within_s: float = JOIN_TIMEOUT_S,
     has_state: bool = False,
@@ -334,7 +334,7 @@ def enter_again(
     Raises:
         NetworkError: If the node has no model and cannot join.
     """
-    swarm = previous_run.swarm_now(ticket)
+    swarm = previous_run.next_swarm_file(ticket)
     experiment = previous_run.experiment
     endpoints = tuple((endpoint.address, endpoint.key_bytes) for endpoint in swarm.endpoints())
     can_resume = has_state or bool(previous_run.run.checkpoints.paths()) or not swarm.seeds
@@ -350,7 +350,7 @@ def enter_again(
                 raise
             key = keys.key  # the members that we know may let us in without the ticket
         if key not in known_keys:
-            keys = replace(keys, key=key, told=None, earlier=(EarlierKey(keys.key, keys.began), *keys.earlier))
+            keys = replace(keys, key=key, announcement=None, earlier=(EarlierKey(keys.key, keys.began), *keys.earlier))
     transport.become_member(keys.key, experiment.canonical())
     return Entry(
         experiment=experiment,
@@ -359,11 +359,11 @@ def enter_again(
         seeds=endpoints,
         incarnation=swarm.incarnation,
         keys=keys,
-        was_here=can_resume,
+        is_resuming=can_resume,
     )
 
 
-def as_before(options: NodeOptions, previous_run: Past) -> NodeOptions:
+def with_saved_options(options: NodeOptions, previous_run: PreviousRun) -> NodeOptions:
     """Fill in the unset options from the previous start. Raises SpecError if the options ask for another shard."""
     saved_options = previous_run.options
     experiment = previous_run.experiment
@@ -372,7 +372,7 @@ def as_before(options: NodeOptions, previous_run: Past) -> NodeOptions:
         shard_of_key(previous_run.keys.public, experiment.seed, experiment.data.shards) if shard is None else shard
     )
     if options.shard not in (None, previous_shard):
-        command = f": {options.anew}" if options.anew else ""
+        command = f": {options.new_run_command}" if options.new_run_command else ""
         raise SpecError(
             f"{previous_run.run.path}: this node trains on shard {previous_shard}; --shard {options.shard} needs "
             f"--fresh{command}"
@@ -401,7 +401,7 @@ def shard_for(experiment: Experiment, options: NodeOptions, key: bytes) -> int:
     return options.shard
 
 
-def to_remember(options: NodeOptions, machine: NodeSpec, endpoint: str) -> dict[str, Any]:
+def options_to_save(options: NodeOptions, machine: NodeSpec, endpoint: str) -> dict[str, Any]:
     """Return the options to save in run.json for a restart, with the listening `endpoint` that the peers know."""
     is_from_file = not options.listen and not machine.endpoint.endswith(":0")
     listen = "" if is_from_file else endpoint.replace("[::]", "*") or NONE  # "*" also works without IPv6
@@ -411,25 +411,25 @@ def to_remember(options: NodeOptions, machine: NodeSpec, endpoint: str) -> dict[
     return {key: getattr(options, key) for key in SAVED_OPTIONS} | router | placement | budget
 
 
-def machine_of(options: NodeOptions, experiment: Experiment | None, *, joins: bool) -> NodeSpec:
+def machine_settings(options: NodeOptions, experiment: Experiment | None, *, joins: bool) -> NodeSpec:
     """Merge the options into the [node] section. By default, a joining node listens at any free port."""
     section = experiment.node if experiment else NodeSpec()
-    return section.settled(
-        listen=options.listen or (ANYWHERE if joins else ""),
+    return section.with_overrides(
+        listen=options.listen or (ANY_FREE_PORT if joins else ""),
         advertise=options.advertise,
         data_dir=options.data_dir,
         upload=options.upload,
     )
 
 
-def listen(transport: ZmqTransport, endpoint: str, *, was_here: bool) -> None:
+def listen(transport: ZmqTransport, endpoint: str, *, is_resuming: bool) -> None:
     """Accept links at `endpoint`. If its port is taken, a restarted node picks another; others raise NetworkError."""
     if endpoint == NONE:
         return
     try:
         transport.listen(endpoint)
     except NetworkError:
-        if not was_here:
+        if not is_resuming:
             raise
         transport.listen(f"{endpoint.rpartition(':')[0]}:0")
 

@@ -14,7 +14,7 @@ from gossip.errors import NetworkError, SpecError
 from gossip.history import COMPLETED
 from gossip.identity.owner import OwnerKey, load_owner_key
 from gossip.live.find_swarm import FoundSwarm
-from gossip.net.client import ANSWER_TIMEOUT_S, Seen, SwarmClient
+from gossip.net.client import ANSWER_TIMEOUT_S, MemberRecord, SwarmClient
 from gossip.net.member_names import MemberNames
 from gossip.net.tickets import SEEDS_MAX, mint
 from gossip.protocol.interface.messages import KEY_BYTES, NAME_CHARS_MAX, Command, SwarmKey
@@ -23,7 +23,7 @@ from gossip.runs import RunFolder, RunLock
 from gossip.runs.checkpoint import read_notes, saved_at
 from gossip.runs.swarmfile import read_swarm_file, write_swarm_file
 from gossip.spec.points_in_time import clock_text, time_of
-from gossip.util.text import first_of
+from gossip.util.text import join_first_names
 
 CONFIRM_TIMEOUT_S = 10.0  # timeout for all members to confirm; longer than it takes to detect a dead member
 KEY_DIGITS_MIN = 8  # shortest prefix that identifies a member's key, as `gossip status` shows it
@@ -31,16 +31,16 @@ SHOWN_MAX = 20  # members that an error lists
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class CommandResult:
     """The result of a command."""
 
     sequence: int
     members: int  # number of live members
-    missing: list[Seen]  # members that have not confirmed in time; their neighbours will forward the command
+    missing: list[MemberRecord]  # members that have not confirmed in time; their neighbours will forward the command
     ticket: str = field(default="", repr=False)  # a new ticket after a ban, which invalidates all earlier tickets
 
 
-def client_of(swarm: FoundSwarm) -> SwarmClient:
+def connect_client(swarm: FoundSwarm) -> SwarmClient:
     """Connect to a swarm, which must have a permit.
 
     Raises:
@@ -74,7 +74,7 @@ def check_command(name: str, value: str) -> None:
         raise SpecError(str(error)) from error
 
 
-def owner_key_of(swarm: FoundSwarm, key_file: Path | None) -> OwnerKey:
+def find_owner_key(swarm: FoundSwarm, key_file: Path | None) -> OwnerKey:
     """Load the owner's key from `key_file`, or else from the run folder.
 
     Raises:
@@ -87,14 +87,14 @@ def owner_key_of(swarm: FoundSwarm, key_file: Path | None) -> OwnerKey:
     return load_owner_key(key_file)
 
 
-def give_command(
+def send_owner_command(
     client: SwarmClient,
     key: OwnerKey,
     name: str,
     value: str = "",
     within_s: float = CONFIRM_TIMEOUT_S,
     run: RunFolder | None = None,
-) -> Told:
+) -> CommandResult:
     """Sign and send a command, and wait for the members to confirm it.
 
     Args:
@@ -118,20 +118,20 @@ def give_command(
     client.refresh()
     if name == "set samples":
         _check_sample_target(int(value), client)
-    latest_sequence = max((member.update.status.command for member in client.living()), default=0)
+    latest_sequence = max((member.update.status.command for member in client.alive_members()), default=0)
     # The sequence number follows the wall clock, so that two terminals never use the same one, and none is used again.
     command = key.command(client.swarm, max(latest_sequence + 1, int(time.time() * 1000)), name, value)
     if name == ROLLBACK:
-        members = len(client.living())
-        return Told(command.sequence, members, client.say(command, within_s))
+        members = len(client.alive_members())
+        return CommandResult(command.sequence, members, client.broadcast_command(command, within_s))
     if name != BAN:
-        missing = client.say(command, within_s)
-        return Told(command.sequence, len(client.living()), missing)
+        missing = client.broadcast_command(command, within_s)
+        return CommandResult(command.sequence, len(client.alive_members()), missing)
     new_key = key.swarm_key(client.swarm, command.sequence, secrets.token_bytes(KEY_BYTES))
-    missing = client.say(command, within_s, new_key)
+    missing = client.broadcast_command(command, within_s, new_key)
     if run is not None:
         _store_swarm_key(run, command, new_key)
-    return Told(command.sequence, len(client.living()), missing, _mint_ticket(client, new_key))
+    return CommandResult(command.sequence, len(client.alive_members()), missing, _mint_ticket(client, new_key))
 
 
 def _mint_ticket(client: SwarmClient, key: SwarmKey) -> str:
@@ -139,7 +139,7 @@ def _mint_ticket(client: SwarmClient, key: SwarmKey) -> str:
 
     Members that have confirmed the ban are listed first.
     """
-    members = sorted(client.living(), key=lambda member: member.update.status.command < key.sequence)
+    members = sorted(client.alive_members(), key=lambda member: member.update.status.command < key.sequence)
     endpoints = [(member.update.address, member.update.key) for member in members if member.update.address]
     return (
         mint(key.key, endpoints[:SEEDS_MAX], now=time.time(), swarm=client.swarm.swarm_id).text() if endpoints else ""
@@ -184,7 +184,7 @@ def key_to_ban(client: SwarmClient, swarm: FoundSwarm, query: str, names: dict[s
         client.collect_names()
         if claimants := [key for key in client.members if client.names.may_be_called(key, query)]:
             client.collect_names(ANSWER_TIMEOUT_S, also=[*claimants[:SHOWN_MAX], bytes.fromhex(own_key)])
-    alive_keys = [member.update.key.hex() for member in client.living()]
+    alive_keys = [member.update.key.hex() for member in client.alive_members()]
     known_keys = [key.hex() for key in client.members]
     return member_to_ban(alive_keys, known_keys, query, names, own_key, client.names, client.banned)
 
@@ -198,7 +198,7 @@ def member_to_ban(
     member_names: MemberNames,
     banned: Collection[str] = (),
 ) -> str:
-    """Return the key of the member to ban. Like `one_of`, but also accepts a display name that a member chose.
+    """Return the key of the member to ban. Like `resolve_member`, but also accepts a display name that a member chose.
 
     Anybody can choose any name, and a ban cannot be undone. So a display name is accepted only if it cannot refer to
     any other member, present or past, and if the member itself sent it to us or to the owner's node. Other members
@@ -241,7 +241,7 @@ def member_to_ban(
     raise SpecError(f"{query}: {problem}; if you mean {_format_members([key], display_names)}, give its key")
 
 
-def point_to_go_back_to(run: RunFolder | None, time_text: str, now: float) -> tuple[int, float]:
+def resolve_rollback_time(run: RunFolder | None, time_text: str, now: float) -> tuple[int, float]:
     """Resolve the target time of a rollback.
 
     The local checkpoints stand in for those of all members, which are saved at about the same times.
@@ -286,7 +286,7 @@ def point_to_go_back_to(run: RunFolder | None, time_text: str, now: float) -> tu
     return target_time, math.ceil(max(earlier_times))
 
 
-def one_of(alive_keys: list[str], known_keys: list[str], query: str, names: dict[str, str], own: str) -> str:
+def resolve_member(alive_keys: list[str], known_keys: list[str], query: str, names: dict[str, str], own: str) -> str:
     """Return the key of the single member that `query` identifies. Live members take precedence.
 
     Args:
@@ -329,12 +329,12 @@ def _single_match(
 
 def _format_members(keys: list[str], names: dict[str, str]) -> str:
     labels = sorted(f"{names[key[:8]]} ({key[:8]})" if key[:8] in names else key[:8] for key in keys)
-    return first_of(labels, SHOWN_MAX)
+    return join_first_names(labels, SHOWN_MAX)
 
 
 def _check_sample_target(samples: int, client: SwarmClient) -> None:
     """Raise SpecError if the run has already reached `samples`, since a typo would otherwise end it permanently."""
-    trained_samples = max((member.update.status.swarm_samples for member in client.living()), default=0)
+    trained_samples = max((member.update.status.swarm_samples for member in client.alive_members()), default=0)
     if samples <= trained_samples:
         raise SpecError(
             f"samples={samples}: the swarm has trained on {trained_samples:,} already; "

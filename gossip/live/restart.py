@@ -14,19 +14,21 @@ from typing import Any
 from gossip.data.class_names import further_classes
 from gossip.data.sources.schema import ReadOptions
 from gossip.errors import NetworkError, SpecError
-from gossip.live.node_folder import NodeOptions, Past
-from gossip.live.node_start import as_before
+from gossip.live.node_folder import NodeOptions, PreviousRun
+from gossip.live.node_start import with_saved_options
 from gossip.platforms import shell
-from gossip.spec.changed_data import note_on_kept_data
+from gossip.spec.changed_data import changed_data_notice
 from gossip.spec.members_data import Own
 from gossip.spec.own_data import Prepared, is_prepared
-from gossip.spec.units import seconds_of
+from gossip.spec.units import parse_duration
 
 # The user is told when these options are kept, because leaving one out may have been meant to remove it.
 ANNOUNCED_OPTIONS = ("share", "upload", "advertise")
 
 
-def options_for_restart(new_options: NodeOptions, previous_run: Past, notify: Callable[[str], object]) -> NodeOptions:
+def options_for_restart(
+    new_options: NodeOptions, previous_run: PreviousRun, notify: Callable[[str], object]
+) -> NodeOptions:
     """Return the options of a resuming node: those of this start, completed from the previous start.
 
     Args:
@@ -38,7 +40,7 @@ def options_for_restart(new_options: NodeOptions, previous_run: Past, notify: Ca
         SpecError: If an option contradicts the run, or the member's data are gone.
         DataError: If the member's data cannot be read.
     """
-    options = as_before(new_options, previous_run)
+    options = with_saved_options(new_options, previous_run)
     recipe = previous_run.experiment.recipe
     for key in ANNOUNCED_OPTIONS:
         value = getattr(options, key)
@@ -47,7 +49,7 @@ def options_for_restart(new_options: NodeOptions, previous_run: Past, notify: Ca
     if not recipe.is_own:
         if new_options.budget:
             raise SpecError(f"--epsilon: {previous_run.run.path} trains on data that all members get; leave it out")
-        if note := note_on_kept_data(recipe):
+        if note := changed_data_notice(recipe):
             notify(note)
         return options
     saved_options = previous_run.run.notes().get("own", {})
@@ -70,8 +72,8 @@ def options_for_restart(new_options: NodeOptions, previous_run: Past, notify: Ca
     if member_data is not None and (previous_run.run.owner_key.exists() or not previous_run.swarm.seeds):
         member_data = replace(
             member_data,
-            anew=new_run_command,
-            known={**{name: name for name in recipe.classes}, **member_data.known},
+            new_run_command=new_run_command,
+            earlier_answers={**{name: name for name in recipe.classes}, **member_data.earlier_answers},
         )
     if conflicts := _conflicts(new_options, previous_run, saved_options):
         raise SpecError(
@@ -103,7 +105,7 @@ def data_options_to_save(options: NodeOptions, prepared: Prepared) -> dict[str, 
     """Return the entry "own" of run.json, with which a restart without DATA reads the data in the same way."""
     label = options.own.label if options.own else options.label
     read_options = {"schema": options.reading.schema_file, "group": options.reading.group}
-    return {"classes": options.classes, "label": label, "same_as": prepared.same_as, **read_options}
+    return {"classes": options.classes, "label": label, "same_as": prepared.class_by_label, **read_options}
 
 
 def unsupported_data_notice(options: NodeOptions, prepared: Prepared) -> str:
@@ -111,14 +113,14 @@ def unsupported_data_notice(options: NodeOptions, prepared: Prepared) -> str:
     if not prepared.unsupported_by_swarm or options.own is None:
         return ""
     names = ", ".join(prepared.unsupported_by_swarm[:10]) + (" ..." if len(prepared.unsupported_by_swarm) > 10 else "")
-    new_run_command = options.own.anew or "on the first machine, gossip node DATA --classes NAME,... --fresh"
+    new_run_command = options.own.new_run_command or "on the first machine, gossip node DATA --classes NAME,... --fresh"
     return f"not learnt, because the swarm began without them: {names}. For a new run with them: {new_run_command}"
 
 
 def check_port(
     requested_endpoint: str,
     actual_endpoint: str,
-    previous_run: Past,
+    previous_run: PreviousRun,
     options: NodeOptions,
     notify: Callable[[str], object],
 ) -> None:
@@ -140,9 +142,9 @@ def check_port(
     )
 
 
-def _command_for_new_run(new_options: NodeOptions, options: NodeOptions, previous_run: Past) -> str:
+def _command_for_new_run(new_options: NodeOptions, options: NodeOptions, previous_run: PreviousRun) -> str:
     """Return the command that starts a new run, including earlier options such as --classes that were not repeated."""
-    command = new_options.anew or shell.join(["gossip", "node", options.brought or "DATA", "--fresh"])
+    command = new_options.new_run_command or shell.join(["gossip", "node", options.brought or "DATA", "--fresh"])
     if not command.endswith(" --fresh") or " --join " in command:
         return command
     train = previous_run.experiment.train
@@ -168,7 +170,7 @@ def _previous_data(options: NodeOptions, saved_options: dict[str, Any], notify: 
         return Own(
             data=Path(options.brought),
             label=saved_options["label"],
-            known=saved_options["same_as"],
+            earlier_answers=saved_options["same_as"],
             say=notify,
             reading=options.reading,
         )
@@ -184,7 +186,7 @@ def _previous_data(options: NodeOptions, saved_options: dict[str, Any], notify: 
     return None
 
 
-def _conflicts(new_options: NodeOptions, previous_run: Past, saved_options: dict[str, Any]) -> list[str]:
+def _conflicts(new_options: NodeOptions, previous_run: PreviousRun, saved_options: dict[str, Any]) -> list[str]:
     """Describe each new option that contradicts the run."""
     train = previous_run.experiment.train
     classes = previous_run.experiment.recipe.classes
@@ -205,7 +207,7 @@ def _conflicts(new_options: NodeOptions, previous_run: Past, saved_options: dict
         if missing_classes := further_classes(dropped_classes, source.classes):
             conflicts.append(f"--classes leaves out {', '.join(missing_classes)}")
     if new_options.time and (
-        train.early_stop_after or not train.time or seconds_of(new_options.time) != seconds_of(train.time)
+        train.early_stop_after or not train.time or parse_duration(new_options.time) != parse_duration(train.time)
     ):
         duration = "until it stops improving" if train.early_stop_after or not train.time else f"for {train.time}"
         conflicts.append(f"--time is {new_options.time}, but this run trains {duration}")

@@ -16,7 +16,7 @@ FIRST_PARCEL_TIMEOUT_S = 15.0  # timeout until the first parcel (an encoded set 
 IDLE_TIMEOUT_S = 1.0  # once a parcel is complete, stop after this long without a message
 
 
-def shared_by_members(
+def fetch_shared_samples(
     transport: ZmqTransport, spec_hash: bytes, seeds: Sequence[tuple[str, bytes]]
 ) -> tuple[bytes, ...]:
     """Download the parcels of samples that the seeds currently share.
@@ -56,6 +56,6 @@ def shared_by_members(
         apply_effects(shared_samples.on_tick(now))
         for reply in fetcher.poll(IDLE_TIMEOUT_S / 4):
             last_message_at = time.perf_counter()
-            apply_effects(shared_samples.on_piece(reply.peer, reply.number, reply.body, last_message_at, ()))
+            apply_effects(shared_samples.on_data(reply.peer, reply.number, reply.body, last_message_at, ()))
     transport.put_back(deferred_events)
     return tuple(parcels)

@@ -8,15 +8,15 @@ from collections.abc import Iterable
 from typing import Any
 
 from gossip.errors import GossipError
-from gossip.history import REAL_S, NodeHistory, RunHistory
-from gossip.net.client import Seen, SwarmClient
+from gossip.history import REAL_TIME_MIN_S, NodeHistory, RunHistory
+from gossip.net.client import MemberRecord, SwarmClient
 from gossip.net.member_names import Claim
 from gossip.observe import read_events
 from gossip.protocol.interface.messages import SCORES_MAX, Phase, State
 from gossip.protocol.run_state.commands import BAN, ROLLBACK, checked_value
 from gossip.runs import RunFolder
 from gossip.spec import Experiment
-from gossip.spec.units import seconds_of
+from gossip.spec.units import parse_duration
 
 OLDER = "<0.4.0"  # the "version" of a member that is too old to report its version
 UNHEARD = "unheard"  # the "state" of a member that is reported only by a node that has lost contact with it
@@ -31,14 +31,14 @@ def report_now(client: SwarmClient, names: dict[str, str]) -> Report:
             where they are unknown.
         names: Node names known on this machine, by the first 8 hex digits of their keys.
     """
-    latest_s = max((member.update.status.run_s for member in client.living()), default=0.0)
+    latest_s = max((member.update.status.run_s for member in client.alive_members()), default=0.0)
     nodes = [
         _node_report(member, names, latest_s) | _claim_fields(client.names.lookup(key))
         for key, member in client.members.items()
     ]
     unreachable_keys = _unreachable_members(client)
     nodes = [node | {"state": UNHEARD} if bytes.fromhex(node["key"]) in unreachable_keys else node for node in nodes]
-    alive_members = [member for member in client.living() if member.update.key not in unreachable_keys]
+    alive_members = [member for member in client.alive_members() if member.update.key not in unreachable_keys]
     nodes.sort(key=lambda node: (node["state"] in ("dead", "left", UNHEARD), node["name"], node["key"]))
     banned = [{"key": key, "name": names.get(key[:8], key[:8])} for key in client.banned]
     owner_settings = {
@@ -46,7 +46,7 @@ def report_now(client: SwarmClient, names: dict[str, str]) -> Report:
         for name, command in client.registers.items()
         if command.name not in (BAN, ROLLBACK)
     }
-    swarm = _swarm(alive_members, client.experiment, owner_settings) | {"banned": banned}
+    swarm = _swarm_summary(alive_members, client.experiment, owner_settings) | {"banned": banned}
     if client.experiment.recipe.is_own:
         swarm |= {"accuracy_of": "own_copies", "absent_classes": _absent_classes(alive_members, client.experiment)}
     return {"when": "now", "swarm": swarm, "nodes": nodes}
@@ -54,7 +54,11 @@ def report_now(client: SwarmClient, names: dict[str, str]) -> Report:
 
 def _unreachable_members(client: SwarmClient) -> set[bytes]:
     cut_off = {key for key, member in client.members.items() if member.update.status.cut_off_from}
-    return {member.update.key for member in client.living() if member.told_by in cut_off and not member.is_first_hand}
+    return {
+        member.update.key
+        for member in client.alive_members()
+        if member.reported_by in cut_off and not member.is_first_hand
+    }
 
 
 def report_past(run: RunFolder) -> Report:
@@ -66,8 +70,8 @@ def report_past(run: RunFolder) -> Report:
     history = run.history(only_present=True) if run.events.exists() else RunHistory(run.events)
     experiment = run.experiment()
     last_event_at = history.last
-    samples = history.figures.get("swarm_samples", 0)
-    if 0.0 < last_event_at < REAL_S:  # a simulated run has virtual times, so use the file's modification time
+    samples = history.metrics.get("swarm_samples", 0)
+    if 0.0 < last_event_at < REAL_TIME_MIN_S:  # a simulated run has virtual times, so use the file's modification time
         last_event_at = run.events.stat().st_mtime
     nodes = [
         _past_node_report(node, time.time() - last_event_at + history.last - node.heard_at)
@@ -96,7 +100,7 @@ def _past_node_report(node: NodeHistory, heard_s: float) -> Report:
         "bytes_received": 0, "heard_s": round(max(0.0, heard_s), 1), "progress": 0.0, "relayed_links": 0,
         "cut_off_from": 0, "ignores": [], "is_ignored": False,
     }  # fmt: skip
-    logged_values = {name: node.figures[name] for name in defaults if name in node.figures and name != "key"}
+    logged_values = {name: node.metrics[name] for name in defaults if name in node.metrics and name != "key"}
     return defaults | logged_values | _claim_fields(None)
 
 
@@ -113,7 +117,7 @@ def _latest_result(result: Report | None, history: RunHistory) -> Report | None:
     )
 
 
-def names_in(run: RunFolder | None) -> dict[str, str]:
+def read_node_names(run: RunFolder | None) -> dict[str, str]:
     """Return the names of a run's nodes, by the first 8 hex digits of their keys."""
     if run is None or not run.events.exists():
         return {}
@@ -121,7 +125,9 @@ def names_in(run: RunFolder | None) -> dict[str, str]:
     return {event["key"]: event["node"] for event in events if "key" in event}
 
 
-def _swarm(alive_members: Iterable[Seen], experiment: Experiment, owner_settings: dict[str, str]) -> Report:
+def _swarm_summary(
+    alive_members: Iterable[MemberRecord], experiment: Experiment, owner_settings: dict[str, str]
+) -> Report:
     """Return the swarm's totals and progress, and an estimate of when the run ends."""
     statuses = [member.update.status for member in alive_members]
     sample_counts = [status.swarm_samples for status in statuses if status.swarm_samples]
@@ -133,7 +139,7 @@ def _swarm(alive_members: Iterable[Seen], experiment: Experiment, owner_settings
         if "samples" in owner_settings
         else experiment.train.samples
     )
-    limit_s = seconds_of(experiment.train.time) if experiment.train.time else None
+    limit_s = parse_duration(experiment.train.time) if experiment.train.time else None
     progress_fractions = [samples / total, *([run_s / limit_s] if limit_s else [])]
     remaining_times_s = [(total - samples) / rate] if rate > 0 else []
     if limit_s is not None and rate > 0:
@@ -155,7 +161,7 @@ def _swarm(alive_members: Iterable[Seen], experiment: Experiment, owner_settings
     }
 
 
-def _absent_classes(alive_members: Iterable[Seen], experiment: Experiment) -> list[str]:
+def _absent_classes(alive_members: Iterable[MemberRecord], experiment: Experiment) -> list[str]:
     """Return the classes for which no live member has held-out samples; [] if the statuses are incomplete."""
     statuses = [member.update.status for member in alive_members]
     if not statuses or any(status.accuracy < 0 or len(status.scores) == SCORES_MAX for status in statuses):
@@ -164,7 +170,7 @@ def _absent_classes(alive_members: Iterable[Seen], experiment: Experiment) -> li
     return [name for label, name in enumerate(experiment.recipe.classes) if label not in present_labels]
 
 
-def _node_report(member: Seen, names: dict[str, str], latest_s: float) -> Report:
+def _node_report(member: MemberRecord, names: dict[str, str], latest_s: float) -> Report:
     update = member.update
     status = member.update.status
     key = update.key.hex()
@@ -190,7 +196,7 @@ def _node_report(member: Seen, names: dict[str, str], latest_s: float) -> Report
         "command": status.command,
         # The age of this status. A second-hand status is older by as much as its run time lags behind the latest.
         "heard_s": round(
-            time.perf_counter() - member.at + (0.0 if member.is_first_hand else latest_s - status.run_s), 1
+            time.perf_counter() - member.received_at + (0.0 if member.is_first_hand else latest_s - status.run_s), 1
         ),
     }
 

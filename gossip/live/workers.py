@@ -25,8 +25,8 @@ from gossip.kernels.denormals import flush_denormals
 from gossip.platforms.limits import thread_time
 from gossip.protocol.exchanging.pacing import first_period
 from gossip.protocol.interface import events as ev
-from gossip.training.effect_stages import EffectStages, Stage, ends_here
-from gossip.training.interface import NodeTrainer, Where
+from gossip.training.effect_stages import EffectStages, Stage, is_effect_result
+from gossip.training.interface import NodeTrainer, WorkerThread
 
 SAVE_TIMEOUT_S = 10.0  # how long an exiting node waits for a checkpoint that is being written
 SMALL_MODEL_MAX = 1 << 19  # parameters; exchanges of a larger model are encoded and decoded on the codec thread
@@ -35,7 +35,7 @@ SMALL_MODEL_MAX = 1 << 19  # parameters; exchanges of a larger model are encoded
 SLOWDOWN_MAX = 20.0
 
 _Job = Callable[[], None]
-_WORKER_THREADS = Where.TRAINER, Where.CODEC, Where.SAVER
+_WORKER_THREADS = WorkerThread.TRAINER, WorkerThread.CODEC, WorkerThread.SAVER
 _EXCHANGES = ev.PickBlocks | ev.Respond | ev.Apply
 
 
@@ -71,8 +71,10 @@ class LiveWorkers:
         self._deliver = deliver
         self._wake = wake
         self._is_wake_due = False  # only the trainer's thread uses this
-        self._is_small = trainer.replica.store.exchanged <= SMALL_MODEL_MAX and trainer.store_thread is Where.TRAINER
-        self._mailboxes: dict[Where, queue.SimpleQueue[_Job | None]] = {
+        self._is_small = (
+            trainer.replica.store.exchanged <= SMALL_MODEL_MAX and trainer.store_thread is WorkerThread.TRAINER
+        )
+        self._mailboxes: dict[WorkerThread, queue.SimpleQueue[_Job | None]] = {
             worker: queue.SimpleQueue() for worker in _WORKER_THREADS
         }
         self._post_to_loop = post_to_loop
@@ -92,21 +94,21 @@ class LiveWorkers:
     def submit(self, effect: ev.Effect) -> None:
         """Start the work that `effect` describes. Its result is passed to `deliver`."""
         if isinstance(effect, ev.StartTraining):
-            self._post(Where.TRAINER, lambda: self._start(effect.ramp_steps))
+            self._post(WorkerThread.TRAINER, lambda: self._start(effect.ramp_steps))
         elif isinstance(effect, ev.StopTraining):
-            self._post(Where.TRAINER, self._stop)
+            self._post(WorkerThread.TRAINER, self._stop)
         elif isinstance(effect, ev.Evaluate):
             self._advance([_timed(stage) for stage in self._work.chain(effect)], None, self._post)
         elif not isinstance(effect, _EXCHANGES):
             self._advance(self._work.chain(effect), None, self._post)
         elif self._is_small:
-            self._post_exchange(Where.TRAINER, partial(self._run_exchange_inline, self._work.chain(effect)))
+            self._post_exchange(WorkerThread.TRAINER, partial(self._run_exchange_inline, self._work.chain(effect)))
         else:
             self._advance([self._metered(stage) for stage in self._work.chain(effect)], None, self._post_exchange)
 
     def on_saver(self, job: _Job) -> None:
         """Run a job on the thread that writes to the disk. It must not raise."""
-        self._post(Where.SAVER, job)
+        self._post(WorkerThread.SAVER, job)
 
     def close(self, timeout_s: float | None = None) -> bool:
         """Stop the threads once their queued jobs are done.
@@ -127,10 +129,10 @@ class LiveWorkers:
         self.is_still_saving = saver.is_alive()
         return not any(thread.is_alive() for thread in compute_threads)
 
-    def _run(self, worker: Where) -> None:
+    def _run(self, worker: WorkerThread) -> None:
         """The body of each of the three threads."""
         try:
-            if worker is Where.TRAINER:
+            if worker is WorkerThread.TRAINER:
                 self._run_trainer()
             else:
                 while (job := self._mailboxes[worker].get()) is not None:
@@ -150,9 +152,9 @@ class LiveWorkers:
 
     # -- Chains --------------------------------------------------------------------------------------
 
-    def _advance(self, stages: list[Stage], value: Any, post: Callable[[Where, _Job], None]) -> None:
+    def _advance(self, stages: list[Stage], value: Any, post: Callable[[WorkerThread, _Job], None]) -> None:
         """Post the next stage of a chain to its thread, or deliver the chain's result."""
-        if ends_here(value):
+        if is_effect_result(value):
             self._deliver_now(value)
         elif stages:
             stage, *rest = stages
@@ -172,25 +174,25 @@ class LiveWorkers:
             finally:
                 spent_s = thread_time() - start_time
                 exchange_cpu = self._trainer.exchange_cpu
-                if stage.where is Where.CODEC:
+                if stage.where is WorkerThread.CODEC:
                     exchange_cpu.codec_s += spent_s
                 else:
                     exchange_cpu.trainer_s += spent_s
 
         return Stage(stage.where, work)
 
-    def _post(self, worker: Where, job: _Job) -> None:
-        if worker is Where.LOOP:
+    def _post(self, worker: WorkerThread, job: _Job) -> None:
+        if worker is WorkerThread.LOOP:
             assert self._post_to_loop is not None, "only a user's loop has such stages"
             self._post_to_loop(partial(self._run_in_loop, job))
             return
         self._mailboxes[worker].put(job)
-        if worker is Where.TRAINER:
+        if worker is WorkerThread.TRAINER:
             self._trainer.wake()
 
-    def _post_exchange(self, worker: Where, job: _Job) -> None:
+    def _post_exchange(self, worker: WorkerThread, job: _Job) -> None:
         """Post a job of an exchange. A job for the trainer runs from its mailbox, or earlier within a long step."""
-        if worker is Where.TRAINER:
+        if worker is WorkerThread.TRAINER:
             job = _Once(job)
             self._exchange_jobs.append(job)
         self._post(worker, job)
@@ -205,7 +207,7 @@ class LiveWorkers:
 
     def _run_trainer(self) -> None:
         flush_denormals()
-        mailbox = self._mailboxes[Where.TRAINER]
+        mailbox = self._mailboxes[WorkerThread.TRAINER]
         trainer = self._trainer
         while True:
             wait_s = None
@@ -244,7 +246,7 @@ class LiveWorkers:
         value: Any = None
         for stage in stages:
             value = stage.work(value)
-            if ends_here(value):
+            if is_effect_result(value):
                 break
         self._trainer.exchange_cpu.trainer_s += thread_time() - start_time
         self._deliver_batched(value)

@@ -17,7 +17,7 @@ from gossip.mixing.config import PolicyConfig
 from gossip.mixing.device_model import DeviceModel
 from gossip.mixing.device_store import DeviceStore
 from gossip.mixing.replica import Replica
-from gossip.training.interface import Where
+from gossip.training.interface import WorkerThread
 
 SAMPLE_EVERY_S = 2.0  # without an exchange, the model is sampled this often, so that invalid numbers are noticed
 
@@ -25,7 +25,7 @@ SAMPLE_EVERY_S = 2.0  # without an exchange, the model is sampled this often, so
 class DeviceSync(LoopSteps):
     """Syncs a streamed model, which is too large to copy, through a `DeviceStore`."""
 
-    store_thread = Where.LOOP
+    store_thread = WorkerThread.LOOP
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class DeviceSync(LoopSteps):
             self.period_ended_at = self.steps
             self.report_due.set()
 
-    def sync_now(self, *, takes_x: bool = False) -> None:
+    def sync_now(self, *, has_final_mean: bool = False) -> None:
         self._device.check()  # a mean may follow, which must read the tensors that the model has now
         self.do_jobs()
         self._sample_if_due()

@@ -30,7 +30,7 @@ NOTICE_EVERY_S = 10.0
 
 Endpoint = tuple[str, bytes]  # (comma-separated HOST:PORT addresses, which may be empty; public key)
 # Callback for a fragment: (member's key, fragment index, body). It may raise PeerError.
-Take = Callable[[bytes, int, bytes], None]
+FragmentCallback = Callable[[bytes, int, bytes], None]
 
 
 class Routes(Protocol):
@@ -100,7 +100,11 @@ class Download:
     """
 
     def __init__(
-        self, routes: Routes, requests: Sequence[FragmentRequest], on_fragment: Take, clock: Callable[[], float]
+        self,
+        routes: Routes,
+        requests: Sequence[FragmentRequest],
+        on_fragment: FragmentCallback,
+        clock: Callable[[], float],
     ) -> None:
         self._routes = routes
         self._on_fragment = on_fragment

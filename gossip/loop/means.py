@@ -19,13 +19,13 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from gossip.codec.body import malformed
 from gossip.codec.difference import is_difference
-from gossip.loop.downloads import Progress, Take
+from gossip.loop.downloads import FragmentCallback, Progress
 from gossip.loop.steps import LoopSteps
 from gossip.protocol.exchanging.ignored_members import is_outvoted
 from gossip.protocol.interface.messages import START_DIGEST_BYTES, FragmentRequest, Phase, Purpose, Status
 from gossip.protocol.members.member import is_trained
 from gossip.protocol.node import Node
-from gossip.transfer.files import Bodies
+from gossip.transfer.files import FragmentBuffer
 from gossip.transfer.transfer import ModelTransfer
 
 MEAN_MODELS_MAX = 8  # models downloaded for a mean; more would hardly change it
@@ -55,7 +55,7 @@ class Peers(Protocol):
     def ends_by_download(self) -> bool: ...
     @property
     def notify(self) -> Callable[[str], object]: ...
-    def statuses(self, *, or_gone: bool = False) -> dict[bytes, Status]: ...
+    def statuses(self, *, include_departed: bool = False) -> dict[bytes, Status]: ...
     def own_status(self) -> Status: ...
     def set_status(self, **fields: Any) -> None: ...
     def end_run(self) -> Waits[bool]: ...
@@ -63,20 +63,20 @@ class Peers(Protocol):
         self,
         members: Sequence[bytes],
         requests: Sequence[FragmentRequest],
-        on_fragment: Take,
+        on_fragment: FragmentCallback,
         should_continue: Callable[[], bool],
     ) -> Waits[None]: ...
 
 
-def statuses_of(node: Node, or_gone: bool) -> dict[bytes, Status]:
+def peer_statuses(node: Node, include_departed: bool) -> dict[bytes, Status]:
     """Return the status of each peer that has a model, by key, neighbours first.
 
     Args:
         node: The local node.
-        or_gone: Include all known peers, even those that have left.
+        include_departed: Include all known peers, even those that have left.
     """
     members = sorted(node.membership.members.values(), key=lambda member: member.key not in node.links.up)
-    return {member.key: member.status for member in members if or_gone or is_trained(member)}
+    return {member.key: member.status for member in members if include_departed or is_trained(member)}
 
 
 def ignored_members(statuses: dict[bytes, Status]) -> set[bytes]:
@@ -113,7 +113,7 @@ def holding_mean(transfer: ModelTransfer, sync: LoopSteps, peers: Peers, within_
         bodies.put(member, index, body)
 
     # Our model is set aside first, so that members who ask for it meanwhile get it from the copy.
-    with closing(transfer.new_bodies()) as bodies, sync.whole.set_aside() as read_local:
+    with closing(transfer.new_fragment_buffer()) as bodies, sync.whole.set_aside() as read_local:
         wait_for(peers.download(members, requests, on_fragment, lambda: sync.clock() < deadline))
         complete = [key for key in members if bodies.count(key) == len(requests)]
         ignored.update(transfer.outliers_among(bodies, complete, {peers.key: read_local}))
@@ -122,7 +122,7 @@ def holding_mean(transfer: ModelTransfer, sync: LoopSteps, peers: Peers, within_
             ignored.discard(peers.key)
         includes_local = peers.key not in ignored
         members = [key for key in members if key not in ignored]
-        sync.whole.write(transfer.mean_of(bodies, members, read_local if includes_local else None))
+        sync.whole.write(transfer.mean_fragments(bodies, members, read_local if includes_local else None))
         yield MeanCounts(len(complete) + int(includes_local), len(ignored))
 
 
@@ -142,7 +142,7 @@ class FinalMean:
         peers = self._peers
         sync = self._sync
         sync.sync_now()
-        with closing(transfer.new_bodies()) as bodies:
+        with closing(transfer.new_fragment_buffer()) as bodies:
             with sync.whole.constant():
                 transfer.on_final_model()
                 yield from self._wait("to stop training", lambda status: status.phase == Phase.SETTLING)
@@ -162,7 +162,7 @@ class FinalMean:
                 digest = hashlib.sha256(b"".join(complete)).digest()[:START_DIGEST_BYTES]
                 peers.set_status(final_mean=digest)
                 yield from self._wait("to get the mean", lambda status: bool(status.final_mean))
-                final_statuses = peers.statuses(or_gone=True)
+                final_statuses = peers.statuses(include_departed=True)
                 yield from peers.end_run()  # before writing the mean, so that no peer downloads it as our own model
             # Include peers that have finished without waiting for us.
             others |= {key: status for key, status in final_statuses.items() if status.final_mean}
@@ -170,7 +170,7 @@ class FinalMean:
                 not complete or key not in final_statuses or final_statuses[key].final_mean != digest for key in others
             )
             if has_mean := bool(complete) and not (differing and complete == [peers.key]):
-                sync.whole.write(transfer.mean_of(bodies, complete))
+                sync.whole.write(transfer.mean_fragments(bodies, complete))
             else:
                 sync.sync_now()  # members of version 0.4.0 end with exchanges
         if not differing and others and len(complete) < len(sources):
@@ -184,7 +184,7 @@ class FinalMean:
                 stacklevel=6,
             )
 
-    def _gather(self, bodies: Bodies, sources: list[bytes]) -> Waits[None]:
+    def _gather(self, bodies: FragmentBuffer, sources: list[bytes]) -> Waits[None]:
         local_key = self._peers.key
         others = [key for key in sources if key != self._peers.key]
         received = 0

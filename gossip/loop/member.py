@@ -37,7 +37,7 @@ FRAGMENT_TIMEOUT_S = 600.0  # joining fails if no fragment of the swarm's model 
 MEAN_WITHIN_S = 30.0  # default timeout for downloading peers' models in `mean`
 FINGERPRINT_TIMEOUT_S = 60.0  # long, because a fingerprint may be queued behind fragments
 FINGERPRINTS_ASKED = 3  # members asked for their fingerprints
-LAST_COUNT_S = 1.0  # timeout for the node to count the loop's last steps
+STEP_COUNT_TIMEOUT_S = 1.0  # timeout for the node to count the loop's last steps
 COUNT_SHARE = 0.04  # fraction of a long step's duration that the loop may wait for the node to count it
 LOSS_EVERY_S = 1.0  # reading a loss may wait for a GPU
 IDLE_POLLS_MAX = 1_000  # reads of `is_over` without a step, after which the loop counts as stuck
@@ -545,7 +545,8 @@ class LoopMember:
             and progress.should_continue(self.progress, "")
         ):
             self._sync.sync_now()
-            self._node.set_spent(self._node.unfrozen == self._model.frozen.unfrozen)  # a paused node cannot unfreeze
+            # A paused node cannot unfreeze.
+            self._node.set_out_of_steps(self._node.unfrozen == self._model.frozen.unfrozen)
             self._follow_unfreezing()
             if not self._sync.is_alone:
                 linked_at = time.perf_counter()
@@ -558,12 +559,12 @@ class LoopMember:
                 break
             yield 0.0
         if not (ignore_idle or self._node.is_over):
-            self._node.set_spent(False)  # else another step would wait forever
+            self._node.set_out_of_steps(False)  # else another step would wait forever
 
     def _flush_step_count(self) -> None:
         """Have the node count all steps, so that a loop that made exactly the run's steps does not leave early."""
         if not self._node.has_ended.is_set():
-            self._node.wait_until_counted(LAST_COUNT_S)
+            self._node.wait_until_counted(STEP_COUNT_TIMEOUT_S)
             self._node.recount()
 
     def _after_step(self) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Protocol
 
-from gossip.live.fetcher import Fetcher, Reply, reply_in
+from gossip.live.fetcher import Fetcher, Reply, reply_from_event
 from gossip.loop.downloads import BUSY_S
 from gossip.net import wire
 from gossip.net.transport import ZmqTransport
@@ -33,7 +33,7 @@ class MemberLinks:
 
     def __init__(self, transport: Sending, spec_hash: bytes) -> None:
         self._transport = transport
-        self._reply_in = partial(reply_in, spec_hash, PayloadKind.FRAGMENT)
+        self._reply_in = partial(reply_from_event, spec_hash, PayloadKind.FRAGMENT)
         self._requests: queue.SimpleQueue[tuple[bytes, FragmentRequest, Deliver]] = queue.SimpleQueue()
         self._awaited: dict[bytes, dict[int, Deliver]] = {}  # by peer and fragment
 
@@ -53,7 +53,7 @@ class MemberLinks:
             else:
                 deliver(LinkDown(peer, "the link was closed"))
 
-    def takes(self, event: WireEvent) -> bool:
+    def consume_event(self, event: WireEvent) -> bool:
         """Deliver a transport event to the request that awaits it. Return True if the event was consumed."""
         if not isinstance(event, FramesReceived | LinkDown) or not (awaited := self._awaited.get(event.peer)):
             return False

@@ -27,7 +27,7 @@ class FlatTensors(Protocol):
     """
 
     size: int
-    pieces: list[slice]  # the buckets, which cover 0 to size
+    buckets: list[slice]  # the buckets, which cover 0 to size
 
     def check(self) -> None:
         """Look the tensors up again at the start of a sync. Raise SpecError if the user has replaced them."""
@@ -63,7 +63,7 @@ class Mirror:
         self.synced = np.zeros(size, np.float32)
         self.is_finite = True  # whether all values copied so far were finite
         self._tensors = tensors
-        bucket_size_max = max(bucket.stop - bucket.start for bucket in tensors.pieces)
+        bucket_size_max = max(bucket.stop - bucket.start for bucket in tensors.buckets)
         self._exact, self._rounded = np.empty((2, bucket_size_max), np.float32)
         self._next = 0  # the bucket to begin next
         self._in_flight: deque[int] = deque()
@@ -87,7 +87,7 @@ class Mirror:
         while self._is_unfinished:
             if self._in_flight and (blocking or self._tensors.is_ready(self._in_flight[0])):
                 self._end(self._in_flight.popleft())
-            elif self._next < len(self._tensors.pieces) and len(self._in_flight) < IN_FLIGHT_MAX:
+            elif self._next < len(self._tensors.buckets) and len(self._in_flight) < IN_FLIGHT_MAX:
                 self._begin(self._next)
                 self._next += 1
             else:
@@ -105,26 +105,26 @@ class Mirror:
     def overwrite(self) -> None:
         """Replace the tensors' values by the copy. Until then, `synced` may serve as scratch memory."""
         self._cancel()
-        for index, bucket in enumerate(self._tensors.pieces):
+        for index, bucket in enumerate(self._tensors.buckets):
             self._tensors.write(index, self.copy[bucket], self.synced[bucket])
 
     def read(self) -> Vector:
         """Return the tensors' current values as a new vector, without changing the copy."""
         self._cancel()
         values = np.zeros_like(self.copy)
-        for index, bucket in enumerate(self._tensors.pieces):
+        for index, bucket in enumerate(self._tensors.buckets):
             self._tensors.begin(index, values[bucket])
             self._tensors.end(index, values[bucket], np.empty_like(values[bucket]))
         return values
 
     def write(self, values: Vector) -> None:
         """Put values into the tensors, after `read`. The copy stays as it is, so this needs no lock."""
-        for index, bucket in enumerate(self._tensors.pieces):
+        for index, bucket in enumerate(self._tensors.buckets):
             self._tensors.write(index, values[bucket], np.empty_like(values[bucket]))
 
     @property
     def _is_unfinished(self) -> bool:
-        return self._next < len(self._tensors.pieces) or bool(self._in_flight)
+        return self._next < len(self._tensors.buckets) or bool(self._in_flight)
 
     def _cancel(self) -> None:
         while self._in_flight:
@@ -132,14 +132,14 @@ class Mirror:
         self._next = 0
 
     def _begin(self, index: int) -> None:
-        bucket = self._tensors.pieces[index]
+        bucket = self._tensors.buckets[index]
         change = np.subtract(self.copy[bucket], self.synced[bucket], out=self._exact[: bucket.stop - bucket.start])
         self.synced[bucket] = self.copy[bucket]
         self._in_flight.append(index)
         self._tensors.begin(index, change)
 
     def _end(self, index: int, keep_result: bool = True) -> None:
-        bucket = self._tensors.pieces[index]
+        bucket = self._tensors.buckets[index]
         exact, rounded = (array[: bucket.stop - bucket.start] for array in (self._exact, self._rounded))
         self._tensors.end(index, exact, rounded)
         if keep_result:

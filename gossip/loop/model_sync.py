@@ -26,7 +26,7 @@ from gossip.mixing.config import PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.replica import Replica
 from gossip.protocol.exchanging.pacing import REPORT_S
-from gossip.training.interface import Where
+from gossip.training.interface import WorkerThread
 
 # This many syncs with a peer get the largest budget, which then decays over as many more. The rule cannot measure
 # heterogeneity until the whole model has been mixed three times.
@@ -44,7 +44,7 @@ class ModelSync(LoopSteps):
     """Syncs a small or medium model through an `ArrayStore`. `lock` also guards the mirrors."""
 
     whole: CopiedModel
-    store_thread = Where.TRAINER
+    store_thread = WorkerThread.TRAINER
 
     def __init__(
         self, model: UserModel, seed: int, steps: int, policy: PolicyConfig, clock: Callable[[], float]
@@ -120,10 +120,10 @@ class ModelSync(LoopSteps):
         super().count()
         self._credit_s = min(self._credit_s + self.budget * (self._stepped_at_s - before_s), STALL_MAX * self.step_s)
 
-    def sync_now(self, *, takes_x: bool = False) -> None:
+    def sync_now(self, *, has_final_mean: bool = False) -> None:
         self.do_jobs()
         with self.lock:
-            self._must_overwrite |= takes_x and self.replica.counts.exchanges > self._exchanges_synced
+            self._must_overwrite |= has_final_mean and self.replica.counts.exchanges > self._exchanges_synced
             self._sync_all()
 
     def after_last_step(self) -> None:

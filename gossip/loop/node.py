@@ -20,11 +20,11 @@ from gossip.errors import NetworkError, SpecError
 from gossip.identity.owner import OwnerKey
 from gossip.live.find_swarm import PERMIT_S, RUNS, with_known_members
 from gossip.live.main_loop import MainLoop
-from gossip.live.node_folder import Past, keep_keys
+from gossip.live.node_folder import PreviousRun, save_node_keys
 from gossip.live.node_start import Entry, LiveNode, NodeOptions, open_transport
-from gossip.loop.downloads import Download, Progress, Take
+from gossip.loop.downloads import Download, FragmentCallback, Progress
 from gossip.loop.fingerprint import Fingerprint
-from gossip.loop.means import Waits, statuses_of
+from gossip.loop.means import Waits, peer_statuses
 from gossip.loop.member_links import LiveRoutes, MemberLinks
 from gossip.loop.notices import Notices
 from gossip.loop.records import member_records
@@ -50,7 +50,7 @@ from gossip.spec import Experiment, from_canonical
 from gossip.spec.sections import NodeSpec
 from gossip.training.effect_stages import EffectStages
 
-CLOSE_S = 5.0  # wait for the node's thread at the end
+CLOSE_TIMEOUT_S = 5.0  # wait for the node's thread at the end
 FINAL_AVERAGING_TIMEOUT_S = 120.0  # timeout for one exchange of the final averaging; the node itself gives up sooner
 CALL_TIMEOUT_S = 5.0  # timeout for a call on the node's thread
 # People pass a loop's ticket on, and expect it to admit others as long as anybody trains. No run takes a year.
@@ -150,12 +150,12 @@ class BackgroundNode:
         """Leave the swarm gracefully, and wait for the node's thread to end."""
         self._is_stopped = True
         self._call(lambda engine: engine.handle(ev.StopRequested(reason)), timeout_s=0.0)
-        self._thread.join(CLOSE_S)
+        self._thread.join(CLOSE_TIMEOUT_S)
 
     def stop_to_restart(self) -> None:
         """Stop without notifying peers, which would wait for minutes before dialing a member that has left."""
         self._call(lambda engine: setattr(engine, "finished", RESTART_REASON))
-        self._thread.join(2 * CLOSE_S)
+        self._thread.join(2 * CLOSE_TIMEOUT_S)
 
     def fail(self, step: int, loss: float) -> None:
         """Leave the swarm without sending any more of the model, because it is not finite."""
@@ -173,9 +173,9 @@ class BackgroundNode:
         """Return the status that this member publishes, or an empty status once it has left."""
         return self._call(lambda engine: engine.node.membership.status) or Status()
 
-    def set_spent(self, is_spent: bool) -> None:
+    def set_out_of_steps(self, is_spent: bool) -> None:
         """Record whether this member has made its last step."""
-        self._call(lambda engine: engine.node.life.set_spent(is_spent))
+        self._call(lambda engine: engine.node.lifecycle.set_out_of_steps(is_spent))
 
     def wait_until_counted(self, timeout_s: float) -> None:
         """Wait until `progress` includes this member's last step."""
@@ -186,7 +186,7 @@ class BackgroundNode:
         """Update the swarm's progress now, which may end the run. It otherwise updates a few times a second."""
 
         def count(engine: Engine) -> None:
-            engine.notes()
+            engine.state_dict()
             engine.handle(ev.Tick())
             self._publish(engine.node)
 
@@ -194,7 +194,7 @@ class BackgroundNode:
 
     def end_run(self) -> Waits[bool]:
         """Wait until the final averaging is over and the node has left. Return False if it had to be stopped."""
-        self._call(lambda engine: engine.node.life.settling.release())
+        self._call(lambda engine: engine.node.lifecycle.final_averaging.release())
         progress = Progress(self.notify, FINAL_AVERAGING_TIMEOUT_S)
         while not (has_ended := self.has_ended.wait(1.0)):
             if not progress.should_continue(
@@ -207,11 +207,14 @@ class BackgroundNode:
             self.notify("the final averaging is incomplete, so the members' models differ; connections may be slow")
         return has_ended
 
-    def statuses(self, *, or_gone: bool = False) -> dict[bytes, Status]:
-        """Return the status of each peer with our layout, by key, neighbours first. `or_gone` adds departed peers."""
+    def statuses(self, *, include_departed: bool = False) -> dict[bytes, Status]:
+        """Return the status of each peer with our layout, by key, neighbours first.
+
+        `include_departed` adds departed peers.
+        """
 
         def find(engine: Engine) -> dict[bytes, Status]:
-            all_statuses = statuses_of(engine.node, or_gone)
+            all_statuses = peer_statuses(engine.node, include_departed)
             return {key: status for key, status in all_statuses.items() if self._frozen.has_same_layout(status)}
 
         while (statuses := self._call(find)) is None and not self.has_ended.is_set():
@@ -222,7 +225,7 @@ class BackgroundNode:
         self,
         members: Sequence[bytes],
         requests: Sequence[FragmentRequest],
-        on_fragment: Take,
+        on_fragment: FragmentCallback,
         should_continue: Callable[[], bool],
     ) -> Waits[None]:
         """Ask each of these members for these fragments: see downloads.py."""
@@ -243,7 +246,7 @@ class BackgroundNode:
 
     def saved(self) -> SavedMember | None:
         """Return the state needed to rejoin, or None if the node has left or its thread does not respond."""
-        notes = self._call(lambda engine: engine.notes())
+        notes = self._call(lambda engine: engine.state_dict())
         folder = self.folder
         if notes is None or folder is None or read_swarm_file(folder) is None:
             return None
@@ -278,18 +281,18 @@ class BackgroundNode:
             live = self._start(stack)
             if not self._open_trainer(live.folder.path):
                 return
-            stages = EffectStages(self._trainer, live.ledger.record_gain)
+            stages = EffectStages(self._trainer, live.ledger.record_compression)
             stages.fingerprint = self._options.fingerprint.encode(self._frozen.names)
             settings = self._trainer.settings | self._resume_settings(live.ledger)
             main = MainLoop(live, self._trainer, stages, live.observe, post_to_loop=self._trainer.sync.post, **settings)
-            stack.callback(main.workers.close, CLOSE_S)
+            stack.callback(main.workers.close, CLOSE_TIMEOUT_S)
             engine = main.engine
             engine.layout = self._frozen.layout
             engine.node.membership.set_status(**self._frozen.status_fields())
             spec_hash = (int.from_bytes(live.entry.experiment.hash) ^ engine.layout).to_bytes(8)
             links = MemberLinks(live.transport, spec_hash)
             self._swarm = spec_hash, engine.node.keys, links
-            main.run(lambda: self._each_round(engine, live.entry, links), links.takes)
+            main.run(lambda: self._each_round(engine, live.entry, links), links.consume_event)
             live.addresses.write_now(engine.node)
             if self.is_over:
                 outcome = "finished"
@@ -336,11 +339,11 @@ class BackgroundNode:
         self.progress = node.progress.fraction_with(self._trainer.steps)
         self.rate_scale = node.rate_scale.value
         self.received = node.joiner.share
-        self._final_exchanges = node.life.settling.averaged
-        self._is_cut_short = node.life.settling.is_cut_short
+        self._final_exchanges = node.lifecycle.final_averaging.averaged
+        self._is_cut_short = node.lifecycle.final_averaging.is_cut_short
         self.total_steps = node.progress.samples_total
-        self.ends_by_download = node.life.settling.by_download
-        self.is_over = self.is_over or node.life.settling.has_begun
+        self.ends_by_download = node.lifecycle.final_averaging.by_download
+        self.is_over = self.is_over or node.lifecycle.final_averaging.has_begun
         alive = node.membership.alive()
         members = tuple(sorted([self.key, *(member.key for member in alive if member.has_trained)]))
         self.others = tuple(member.status for member in alive if member.has_trained)
@@ -359,13 +362,13 @@ class BackgroundNode:
         self._trainer.policy.outliers.still_faulty = [
             member.key
             for member in alive
-            if member.key in node.life.ignored.keys
+            if member.key in node.lifecycle.ignored.keys
             and is_rate_too_high(member.status.scales, node.membership.status.scales)
         ]
         self._trainer.sync.is_alone = not node.links.up
-        if node.life.done.steps != self._counted_steps:
+        if node.lifecycle.last_report.steps != self._counted_steps:
             with self._count_changed:
-                self._counted_steps = node.life.done.steps
+                self._counted_steps = node.lifecycle.last_report.steps
                 self._count_changed.notify()
 
     def _notify_if_cut_off(self, members: int) -> None:
@@ -441,19 +444,19 @@ class BackgroundNode:
         past = self._options.past
         if past is None or not machine.endpoint.endswith(":0"):
             return machine
-        return machine.settled(listen=f"{machine.endpoint[:-1]}{past.port}")
+        return machine.with_overrides(listen=f"{machine.endpoint[:-1]}{past.port}")
 
-    def _restore_run_folder(self, saved: SavedMember) -> Past:
+    def _restore_run_folder(self, saved: SavedMember) -> PreviousRun:
         """Open a saved member's run folder, and recreate it if it is gone. Raises GossipError."""
         experiment = from_canonical(saved.experiment.encode())
         self._check_same_model(experiment)
         folder = self._options.run_dir or Path(saved.folder)
         swarm = saved.current_swarm_file(folder)
         run = RunFolder(folder) if swarm is not None else RunFolder.create(experiment, self._options.run_dir)
-        keep_keys(run, self._keys)
+        save_node_keys(run, self._keys)
         if saved.owner_key and not run.owner_key.exists():
             OwnerKey(bytes.fromhex(saved.owner_key)).save(run.owner_key)
-        return Past(run=run, experiment=experiment, keys=self._keys, swarm=swarm or saved.swarm, options={})
+        return PreviousRun(run=run, experiment=experiment, keys=self._keys, swarm=swarm or saved.swarm, options={})
 
     def _resume_settings(self, ledger: Ledger) -> dict[str, Any]:
         """Return the node settings that restore a resumed member's counters; empty for a new member."""
@@ -464,7 +467,7 @@ class BackgroundNode:
         notes = saved.notes
         if notes:
             ledger.restore(notes["ledger"])
-        return {"resumed": Resumed(steps=steps, samples=steps, notes=notes, has_state=bool(notes))}
+        return {"resumed": Resumed(steps=steps, samples=steps, protocol_state=notes, has_state=bool(notes))}
 
     def _invitation(self) -> Ticket | None:
         """Return the user's ticket, extended by the members known to this machine, or None if it names no peer."""

@@ -58,7 +58,7 @@ def find_resumable_member(
         folders = [file.parent for file in newest_first]
     for folder in folders:
         try:
-            if not _fits(folder, experiment, swarm_id, matches_model):
+            if not _is_resumable(folder, experiment, swarm_id, matches_model):
                 continue
             lock = RunLock.take(folder)
         except BlockingIOError:
@@ -89,7 +89,7 @@ def find_resumable_member(
     return None
 
 
-def _fits(folder: Path, experiment: Experiment, swarm_id: str, matches_model: ModelMatcher) -> bool:
+def _is_resumable(folder: Path, experiment: Experiment, swarm_id: str, matches_model: ModelMatcher) -> bool:
     """Return whether `folder` holds an unfinished run of this experiment, or of the swarm `swarm_id` if given."""
     swarm = read_swarm_file(folder)
     run = RunFolder(folder)

@@ -17,7 +17,7 @@ from gossip.loop.whole_model import WholeModel
 from gossip.mixing.replica import Replica
 from gossip.platforms.signals import ctrl_c_deferred
 from gossip.protocol.exchanging.pacing import LONG_STEP_S, REPORT_S
-from gossip.training.interface import Where
+from gossip.training.interface import WorkerThread
 
 PAUSE_POLL_S = 0.2  # how often a waiting loop checks whether the run is over
 SYNC_SHARE, SYNC_SHARE_MAX = 0.02, 0.15  # fraction of the loop's time for syncs, with IID and with fully non-IID data
@@ -33,7 +33,7 @@ class LoopSteps(ABC):
 
     replica: Replica
     whole: WholeModel
-    store_thread: Where  # the thread on which exchanges access the parameter store
+    store_thread: WorkerThread  # the thread on which exchanges access the parameter store
 
     def __init__(self, steps: int, clock: Callable[[], float]) -> None:
         self.lock = threading.RLock()
@@ -83,8 +83,11 @@ class LoopSteps(ABC):
         """Count an optimizer step, and sync within the time budget. Blocks while the run is paused."""
 
     @abstractmethod
-    def sync_now(self, *, takes_x: bool = False) -> None:
-        """Apply all pending updates, regardless of the budget. `takes_x` says that the store holds the final mean."""
+    def sync_now(self, *, has_final_mean: bool = False) -> None:
+        """Apply all pending updates, regardless of the budget.
+
+        `has_final_mean` says that the store holds the final mean.
+        """
 
     @abstractmethod
     def after_last_step(self) -> None:

@@ -25,7 +25,7 @@ from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.models.interface import Evaluation
 from gossip.protocol.exchanging.pacing import REPORT_S
 from gossip.protocol.interface import events as ev
-from gossip.training.interface import ExchangeCpu, TrainerState, Where, steps_done
+from gossip.training.interface import ExchangeCpu, TrainerState, WorkerThread, steps_done
 from gossip.transfer.differences import Differences, starting_weights
 from gossip.transfer.transfer import Fragments, ModelTransfer
 
@@ -45,7 +45,7 @@ class LoopTrainer:
         clock: Monotonic seconds.
     """
 
-    loss_thread = Where.LOOP
+    loss_thread = WorkerThread.LOOP
 
     def __init__(
         self,
@@ -127,7 +127,7 @@ class LoopTrainer:
         if peers.ends_by_download:
             yield from FinalMean(self.transfer, self.sync, peers).run()
         else:  # the exchanges' mean lacks the steps that were made after the run's end
-            self.sync.sync_now(takes_x=(yield from peers.end_run()))
+            self.sync.sync_now(has_final_mean=(yield from peers.end_run()))
         if self.transfer.differences is not None:
             self.transfer.differences.start.path.unlink(missing_ok=True)
 

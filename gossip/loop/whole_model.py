@@ -23,7 +23,7 @@ from gossip.loop.mirror import Mirror
 from gossip.loop.user_model import UserModel
 from gossip.mixing.device_model import DeviceModel
 from gossip.transfer.files import Read, Snapshot
-from gossip.transfer.transfer import Fragments, assembled, rows_reader
+from gossip.transfer.transfer import Fragments, assemble_into, rows_reader
 
 SNAPSHOT_SHARE = 0.02  # fraction of the loop's time that writing snapshots for downloads may take
 # A stale snapshot is deleted after this long without a request; a refused newcomer retries within 10 s.
@@ -119,7 +119,7 @@ class CopiedModel(WholeModel):
         return rows_reader(self._mirror.copy)(blocks)
 
     def write(self, fragments: Fragments) -> None:
-        values = assembled(fragments, np.empty_like(self._mirror.copy))
+        values = assemble_into(fragments, np.empty_like(self._mirror.copy))
         if self.is_set_aside and self._local_values is not None:
             self.keep_statistics(values, self._local_values)
         self._mirror.write(values)

@@ -46,7 +46,7 @@ class OptimizerState(Protocol):
     def second_moments(self) -> SecondMoments | None:
         """Adam's second moments, or None before the first step. Exchanges may average them; downloads omit them."""
 
-    def on_foreign_x(self) -> None:
+    def on_model_loaded(self) -> None:
         """Reset the state that downloads omit, after part of x was loaded from another node."""
 
 
@@ -59,7 +59,7 @@ class PlainMoments:
         self.second_moments = None if squares is None else SecondMoments(squares)
         self.arrays: dict[str, Vector] = {} if momentum is None else {"momentum": momentum}
 
-    def on_foreign_x(self) -> None:
+    def on_model_loaded(self) -> None:
         """Do nothing: an external optimizer keeps its state."""
 
 
@@ -147,7 +147,7 @@ class ArrayStore(ParameterStore):
 
     def load(self, blocks: Blocks, values: Vector, momentum: Vector | None) -> None:
         if blocks[0] == 0:
-            self._optimizer.on_foreign_x()
+            self._optimizer.on_model_loaded()
         span = slice(int(blocks[0]) * BLOCK, (int(blocks[-1]) + 1) * BLOCK)
         self.x[span] = self.ref[span] = values.ravel()
         if (own_momentum := self.momentum) is not None:

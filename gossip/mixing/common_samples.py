@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.models.interface import FlatModel, variances_of
+from gossip.models.interface import FlatModel, running_statistic_slices
 
 SAMPLES_MAX = 256
 FAIR_MIN = 128  # minimum number of shared samples for judging peers
@@ -39,7 +39,7 @@ class CommonSamples:
 
     def loss(self, x: NDArray[np.float32], batch: int, samples: int) -> float:
         """Return the loss on the first `samples` samples. `batch` is the batch size of a training step."""
-        if not variances_of(self._model):
+        if not running_statistic_slices(self._model):
             return float(self._model.evaluate(x, self._images[:samples], self._labels[:samples]).loss)
         # Use batch statistics, as in training. Running statistics are stale right after an update: with them, the mean
         # of two good models may be no better than chance, and honest nodes would reject each other forever.
@@ -54,7 +54,7 @@ class CommonSamples:
         return self._model.loss_and_grad(x, self._images[part], self._labels[part], gradient)
 
 
-def spread(images: NDArray[np.uint8], labels: NDArray[np.uint16], rows: NDArray[np.int64]) -> Samples:
+def evenly_spaced_samples(images: NDArray[np.uint8], labels: NDArray[np.uint16], rows: NDArray[np.int64]) -> Samples:
     """Return copies of up to SAMPLES_MAX evenly spaced samples from `rows`."""
     selected = rows[:: max(1, len(rows) // SAMPLES_MAX)][:SAMPLES_MAX]
     return images[selected], labels[selected]

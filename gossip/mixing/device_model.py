@@ -24,7 +24,7 @@ SIGNS = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), (SKETCH, 
 SIGNS[:, 0] = 1
 
 
-def sketch_of(rows: Vector) -> Vector:
+def count_sketch(rows: Vector) -> Vector:
     """Return the count sketch (Charikar et al. 2002) of each block: float32[n, BLOCK] -> float32[n, SKETCH].
 
     The squared distance between two sketches is an unbiased estimate of that between their blocks.
@@ -51,7 +51,7 @@ class DeviceModel(Protocol):
         """Wait for the loop's queued work on the device, so that it does not count as the cost of an exchange."""
 
     def sketch(self, first: int, end: int, with_squares: bool = False) -> Vector:
-        """Compute `sketch_of` on the device for the blocks in [first, end), with one blocking transfer.
+        """Compute `count_sketch` on the device for the blocks in [first, end), with one blocking transfer.
 
         If `with_squares` is true, an extra column holds the sum of each block's second moments.
         """

@@ -19,7 +19,7 @@ from gossip.codec.lattice import Lattice, LatticeCoder
 from gossip.codec.offer import BITS, offer_blocks_max
 from gossip.errors import InvariantError
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.device_model import SKETCH, SUMMED, DeviceModel, sketch_of
+from gossip.mixing.device_model import SKETCH, SUMMED, DeviceModel, count_sketch
 from gossip.mixing.regions import Regions
 from gossip.mixing.running_variances import RunningVariances
 from gossip.mixing.second_moments import SecondMoments
@@ -106,14 +106,14 @@ class DeviceStore(ParameterStore):
         x[:] = ref[:] = before
         with np.errstate(over="ignore", invalid="ignore"):
             # Now ref has the sketch that the block had when it was last mixed, and |x - ref| estimates the drift.
-            ref[:, ::SUMMED] -= sketch_of(before) - self._sketches[blocks]
+            ref[:, ::SUMMED] -= count_sketch(before) - self._sketches[blocks]
             # In a low-precision dtype, rounding alone makes members differ in the last digit.
             block_rms = np.sqrt(np.einsum("ij,ij->i", before, before) / BLOCK)
             self._coder.allow(blocks, _zero_non_finite(block_rms * np.float32(self.model.resolution / 2)))
         moments = SecondMoments(squares[0].flatten(), sample=squares[1]) if squares else None
         yield moments
         with np.errstate(over="ignore", invalid="ignore"):
-            sketches = sketch_of(ref)
+            sketches = count_sketch(ref)
             self._sketches[blocks] = np.where(np.isfinite(sketches), sketches, self._sketches[blocks])
             _add_change(self.model.add, blocks, before, x)
             if moments is not None:

@@ -62,10 +62,12 @@ class Distance(NamedTuple):
         failed = np.count_nonzero(has_failed)
         squares = applied.moved_squares
         if not is_judged.all():
-            squares = float(np.square(applied.levels[has_moved] * applied.by[has_moved, None], dtype=np.float64).sum())
+            squares = float(
+                np.square(applied.levels[has_moved] * applied.scales[has_moved, None], dtype=np.float64).sum()
+            )
         measured = 2 * math.sqrt(squares / (BLOCK * moved)) if moved else 0.0  # an update goes half of the way
         if failed and applied.failure_levels:
-            return cls(measured, failed / (moved + failed), applied.failure_levels * rms(applied.by[has_failed]))
+            return cls(measured, failed / (moved + failed), applied.failure_levels * rms(applied.scales[has_failed]))
         return cls(measured) if measured else None
 
     def estimate(self, previous: float) -> float:

@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.kernels.updates import WATCHED_EVERY, judge
+from gossip.kernels.updates import TRACKED_STRIDE, update_products
 from gossip.mixing.config import TrustConfig
 from gossip.mixing.update import Update
 
@@ -59,13 +59,13 @@ class PeerStats:
         """
         stride = -(-len(gradient) // WATCHED_MAX)
         if self.direction is None:
-            self.direction = np.zeros_like(gradient[::stride, ::WATCHED_EVERY])
-        effect, squares, direction_product, direction_squares = judge(
-            gradient, self.direction, stride, 1 / config.known_from, update.blocks, update.levels, update.by
+            self.direction = np.zeros_like(gradient[::stride, ::TRACKED_STRIDE])
+        effect, squares, direction_product, direction_squares = update_products(
+            gradient, self.direction, stride, 1 / config.known_from, update.blocks, update.levels, update.scales
         )
         self.updates += 1
         weight = 1 / min(config.memory, self.updates)
-        self.effect, self.variance = smoothed(self.effect, self.variance, effect, weight)
+        self.effect, self.variance = update_mean_and_variance(self.effect, self.variance, effect, weight)
         self.share += weight * (len(update.blocks) / len(gradient) - self.share)
         self.uphill.add(effect, squares, config.memory)
         self.persistence.add(direction_product, direction_squares, config.memory)
@@ -106,7 +106,7 @@ class PeerBaseline:
         return cls(norm, persistence, effect, variance, uphill)
 
 
-def smoothed(mean: float, variance: float, value: float, weight: float) -> tuple[float, float]:
+def update_mean_and_variance(mean: float, variance: float, value: float, weight: float) -> tuple[float, float]:
     """Return an exponential moving mean and variance, updated with a value of the given weight."""
     deviation = value - mean
     return mean + weight * deviation, (1 - weight) * (variance + weight * deviation * deviation)

@@ -90,7 +90,7 @@ class ExchangePolicy:
 
     @property
     def judges_by_distance(self) -> bool:
-        """Whether `is_near` decides about updates, for lack of common samples. Otherwise `share_of` does."""
+        """Whether `is_near` decides about updates, for lack of common samples. Otherwise `accepted_share` does."""
         return self.config.trust.enabled and not self._has_samples
 
     def forget_distances(self) -> None:
@@ -121,9 +121,9 @@ class ExchangePolicy:
             self.outliers.on_steps(peer, steps, own_steps)
             self._low_rank_outliers.on_steps(peer, steps, own_steps)
 
-    def share_of(self, update: Update) -> float:
+    def accepted_share(self, update: Update) -> float:
         """Return the share of an update to keep, 0 to 1. Call it once per update, after adding it to x."""
-        return self.trust.share_of(update) if self.config.trust.enabled else 1.0
+        return self.trust.accepted_share(update) if self.config.trust.enabled else 1.0
 
     def accepts(self, update: Update, *vectors: Vector) -> bool:
         """Return whether the remaining part of an update is accepted. If not, subtract it from `vectors`."""
@@ -135,9 +135,9 @@ class ExchangePolicy:
 
     def accepts_low_rank(self, update: Update, x: Vector) -> bool:
         """Return whether a low-rank update is accepted in full. If not, subtract it from x."""
-        if self._low_rank_trust.share_of(update) == 1.0:
+        if self._low_rank_trust.accepted_share(update) == 1.0:
             return self._low_rank_trust.accepts(update, x)
-        update.take_from(x)
+        update.subtract_from(x)
         return False
 
     def learn(self, update: Update, failed: NDArray[np.bool_]) -> None:
@@ -201,14 +201,14 @@ class ExchangePolicy:
         """Whether the members' data appear to be non-IID. Only for reporting: the rule does not use it."""
         return self.controls.heterogeneity >= NON_IID_FROM
 
-    def is_worse(self, peer: bytes) -> bool:
+    def gives_full_update(self, peer: bytes) -> bool:
         """Return whether this peer gets its full half of an update even if we drop ours."""
         return self.judges_by_distance or self.trust.is_worse(peer)
 
-    def judge_by(self, loss: Callable[[int], float], gradient: Callable[[], Vector]) -> None:
-        """Judge updates on common samples from now on. See `Trust.judge_by`."""
-        self.trust.judge_by(loss, gradient)
-        self._low_rank_trust.judge_by(loss, gradient)
+    def use_common_samples(self, loss: Callable[[int], float], gradient: Callable[[], Vector]) -> None:
+        """Judge updates on common samples from now on. See `Trust.use_common_samples`."""
+        self.trust.use_common_samples(loss, gradient)
+        self._low_rank_trust.use_common_samples(loss, gradient)
         self._has_samples = True
         self.forget_distances()  # otherwise the verdicts so far would never be revised
 

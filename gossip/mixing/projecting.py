@@ -86,7 +86,7 @@ class Projecting:
         Call it after mixing the offer's blocks. `before` holds our projections from before that.
         """
         max_norm = self._max_norm(block_stats)
-        if not max_norm or not self._policy.are_projections_near(peer, offer.of_x, before):
+        if not max_norm or not self._policy.are_projections_near(peer, offer.x_part, before):
             return b""
         data = self.low_rank.answer(self._x, self._momentum, offer, before, max_norm, partial(self._apply_update, peer))
         if data and offer.factors:
@@ -114,7 +114,7 @@ class Projecting:
         if sent_offer is not None:
             projections, weight = sent_offer
             movement = answer.subspace.project(self._x) - projections
-            answer = answer._replace(of_x=answer.of_x + np.float32(weight) * movement)
+            answer = answer._replace(x_part=answer.x_part + np.float32(weight) * movement)
         max_norm = self._max_norm(block_stats)
         momentum = None if is_late else self._momentum
         if max_norm and self.low_rank.apply(momentum, answer, max_norm, partial(self._apply_update, peer)):
@@ -140,7 +140,7 @@ class Projecting:
             self._policy.judges_by_distance and 2 * block_stats.failed > block_stats.blocks
         ):  # the peer may be at any distance
             return 0.0
-        if not block_stats.is_followed:
+        if not block_stats.is_fully_accepted:
             return 0.0
         return block_stats.displacement_rms * math.sqrt(self._store.exchanged)
 

@@ -43,7 +43,7 @@ from gossip.mixing.statistics import ExchangeCounts, MixStatistics
 from gossip.mixing.store import Moments, ParameterStore
 from gossip.mixing.update import Update
 from gossip.protocol.interface.events import Turn
-from gossip.rule.candidates import Candidates, tag_of
+from gossip.rule.candidates import Candidates, peer_tag
 from gossip.rule.low_rank import Projections
 from gossip.rule.outer_momentum import OuterMomentum
 
@@ -270,12 +270,12 @@ class Replica:
             applied = self.coder.respond(x, offer, unmoved)
             # A distrusted peer gets its whole update even if we drop ours, or it could never recover.
             peer_update = applied
-            if self.policy.is_worse(peer):
+            if self.policy.gives_full_update(peer):
                 peer_update = applied._replace(levels=applied.levels.copy())
-            update, is_followed = self._follow(blocks, applied, peer)
+            update, is_followed = self._apply_defence(blocks, applied, peer)
             if is_coarse is not None:  # we go the other half of the way too, and the peer stays as it is
                 rows = self.store.rows_of(blocks[is_coarse])
-                Update(peer, rows, update.levels[is_coarse], update.by[is_coarse], 0.0).add_to(x, self.store.ref)
+                Update(peer, rows, update.levels[is_coarse], update.scales[is_coarse], 0.0).add_to(x, self.store.ref)
                 peer_update.levels[is_coarse] = 0
                 self.outer.forget(blocks[is_coarse])
         mixed = _successful_blocks(blocks, applied.failed)
@@ -325,8 +325,8 @@ class Replica:
         with self.store.open(offered.blocks, answer.part.momentum is not None and not is_late) as moments:
             stats = self._apply_blocks(offered, answer.part, moments, peer)
         self.projecting.apply(exchange_id, answer.projections, stats, peer, is_late)
-        if stats.taken:
-            self.store.reset_optimizer(stats.taken)
+        if stats.replaced_blocks:
+            self.store.reset_optimizer(stats.replaced_blocks)
         return stats
 
     def _apply_blocks(self, offered: AnyOffered, answer: AnyAnswer, moments: Moments, peer: bytes) -> MixStatistics:
@@ -334,9 +334,9 @@ class Replica:
         blocks = offered.blocks
         with self.store.variances.widened(x):
             applied = self.coder.apply(x, offered, answer)
-            update, is_followed = self._follow(blocks, applied, peer)
+            update, is_followed = self._apply_defence(blocks, applied, peer)
         replaced_blocks = self.coder.finish(x, offered, answer, peer, is_followed)  # repair: codec/unreadable_blocks.py
-        if not is_followed and update.length > 0.0:
+        if not is_followed and update.norm > 0.0:
             self.applied_in_part += 1
         mixed = _successful_blocks(blocks, applied.failed)
         averaged = 0
@@ -368,20 +368,20 @@ class Replica:
 
     # -- Both sides: the defence, moments and bookkeeping --------------------------------------------
 
-    def _follow(self, blocks: Blocks, applied: Applied, peer: bytes) -> tuple[Update, bool]:
+    def _apply_defence(self, blocks: Blocks, applied: Applied, peer: bytes) -> tuple[Update, bool]:
         """Revert the part of an update that the defence rejects. Return the rest, and whether all was accepted."""
         x = self.store.x
         ref = self.store.ref
         levels = applied.levels
-        update = Update(peer, blocks, levels, applied.by, (applied.moved_squares / levels.size) ** 0.5)
+        update = Update(peer, blocks, levels, applied.scales, (applied.moved_squares / levels.size) ** 0.5)
         store_update = update._replace(blocks=self.store.rows_of(blocks))
         if self.policy.judges_by_distance:
             share = 1.0 if self._is_near(blocks, applied, store_update) else 0.0
         else:
-            share = self.policy.share_of(update)
-        has_changed = update.length > 0.0
+            share = self.policy.accepted_share(update)
+        has_changed = update.norm > 0.0
         if share < 1.0:
-            store_update.take_from(x, ref)
+            store_update.subtract_from(x, ref)
             levels *= (
                 self._defence_rng.random(levels.shape, np.float32) < share * share
             )  # keep a random subset of the values
@@ -418,8 +418,8 @@ class Replica:
     def _on_mixed(self, mixed: Blocks, update: Update, failed: Mask) -> None:
         self._mixed_at[mixed] = self.counts.exchanges
         self._drift[mixed] = 0.0
-        self._mixed_with[mixed] = tag_of(update.peer)
-        self.outer.on_update(update.blocks, update.levels, update.by, self.policy.controls.repeated_share)
+        self._mixed_with[mixed] = peer_tag(update.peer)
+        self.outer.on_update(update.blocks, update.levels, update.scales, self.policy.controls.repeated_share)
         if self._download_error is not None:
             self._download_error[mixed] = 0.0
         self.policy.learn(*self.store.seen_by_rule(update, failed))
@@ -449,7 +449,7 @@ class Replica:
             means = moments.means_of(rows)
             return means if reads_means or means is None else means.to_older()
         self.counts.draws += 1
-        key = momentum_kernels.key_of(self._seed, np.uint64(self.counts.draws))
+        key = momentum_kernels.derive_dither_key(self._seed, np.uint64(self.counts.draws))
         codes = np.empty(blocks.size, np.uint8)
         signs, outer = np.empty((2, blocks.size * momentum_kernels.BLOCK_BYTES), np.uint8)
         momentum_kernels.quantise(moments, rows, np.uint64(key), codes, signs, outer)

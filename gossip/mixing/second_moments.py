@@ -8,8 +8,8 @@ scaled differently and its optimizer may have made fewer steps. The receiver res
 of both means.
 
 A peer that reports tiny moments could make our steps arbitrarily large. So v has a lower bound that depends on the
-first moment m (see `least`), which limits each step to STEP_MAX learning rates. The built-in trainer applies the bound
-immediately. A user's loop applies it when it copies the moments back (torch/parameters.py).
+first moment m (see `lower_bound_factor`), which limits each step to STEP_MAX learning rates. The built-in trainer
+applies the bound immediately. A user's loop applies it when it copies the moments back (torch/parameters.py).
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class SecondMoments(NamedTuple):
 
     squares: Vector  # the second moments, float32[n * BLOCK], changed in place
     means: Vector | None = None  # the first moments; None if the caller applies the lower bound itself
-    least: float = 0.0  # lower bound on `squares`, as a multiple of means ** 2
+    lower_bound_factor: float = 0.0  # lower bound on `squares`, as a multiple of means ** 2
     sample: Vector | None = None  # float32[n, BLOCK], spread over the model, where `squares` is only a part of it
 
     def means_of(self, blocks: NDArray[np.int32]) -> SquareMeans | None:
@@ -69,7 +69,7 @@ class SecondMoments(NamedTuple):
         groups *= (target_means / own_means).astype(np.float32)[:, :, None]
         np.minimum(groups, ceiling, out=groups)
         if self.means is not None:
-            groups = np.maximum(groups, self.least * self.means.reshape(self._groups().shape)[blocks] ** 2)
+            groups = np.maximum(groups, self.lower_bound_factor * self.means.reshape(self._groups().shape)[blocks] ** 2)
         self._groups()[blocks] = groups
         return blocks.size
 
@@ -79,7 +79,7 @@ class SecondMoments(NamedTuple):
     def bound_steps(self, span: slice) -> None:
         """Raise the second moments in `span` to their lower bound, if the first moments are available."""
         if self.means is not None:
-            np.maximum(self.squares[span], self.least * self.means[span] ** 2, out=self.squares[span])
+            np.maximum(self.squares[span], self.lower_bound_factor * self.means[span] ** 2, out=self.squares[span])
 
     def _mean_and_max(self) -> tuple[float, float]:
         """Estimate the mean and the maximum of the second moments. Return zeros if they are unset or not finite."""
@@ -95,7 +95,7 @@ def _means(groups: Vector) -> NDArray[np.float64]:
     return sums.astype(np.float64) / groups.shape[2]
 
 
-def least(betas: tuple[Any, Any], steps: Any) -> Any:
+def lower_bound_factor(betas: tuple[Any, Any], steps: Any) -> Any:
     """Return the factor c for which v >= c m^2 limits each step m' / sqrt(v') to STEP_MAX learning rates.
 
     m' = m / (1 - beta1^steps) and v' = v / (1 - beta2^steps) are Adam's bias-corrected moments. `steps` is at least 1.

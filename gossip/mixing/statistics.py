@@ -21,17 +21,29 @@ class MixStatistics:
     displacement_rms: float  # over the coordinates of mixed blocks
     relative_distance: float  # |peer - own| / |own| on mixed blocks; the offerer estimates it from the answer
     momentum_mixed: int = 0  # blocks whose momentum or second moments were averaged too
-    taken: tuple[int, ...] = ()  # blocks that were replaced by this peer's values because no peer could decode them
-    is_followed: bool = True  # false where the defence dropped some or all of the update
+    # Blocks that were replaced by this peer's values because no peer could decode them.
+    replaced_blocks: tuple[int, ...] = ()
+    is_fully_accepted: bool = True  # false where the defence dropped some or all of the update
 
     @classmethod
-    def of(cls, applied: Applied, momentum_mixed: int, is_followed: bool, taken: tuple[int, ...] = ()) -> Self:
+    def of(
+        cls, applied: Applied, momentum_mixed: int, is_fully_accepted: bool, replaced_blocks: tuple[int, ...] = ()
+    ) -> Self:
         """Compute the statistics from the update that the coder has applied."""
         blocks = applied.failed.size
-        failed = applied.failures - len(taken)
+        failed = applied.failures - len(replaced_blocks)
         displacement_rms = (applied.moved_squares / (max(1, blocks - failed) * BLOCK)) ** 0.5
         distance = (applied.gap_squares / applied.squares) ** 0.5 if applied.squares > 0.0 else 0.0
-        return cls(blocks, failed, applied.refusals, displacement_rms, distance, momentum_mixed, taken, is_followed)
+        return cls(
+            blocks,
+            failed,
+            applied.refusals,
+            displacement_rms,
+            distance,
+            momentum_mixed,
+            replaced_blocks,
+            is_fully_accepted,
+        )
 
 
 @dataclass(slots=True)
@@ -58,7 +70,7 @@ class ExchangeCounts:
         """Count an exchange in which we answered a peer's offer."""
         self.answers += 1
         self._add(stats)
-        if stats.failed < stats.blocks and stats.is_followed:
+        if stats.failed < stats.blocks and stats.is_fully_accepted:
             self.relative_distance += _average_weight(self.answers) * (stats.relative_distance - self.relative_distance)
 
     def on_applied(self, stats: MixStatistics) -> None:

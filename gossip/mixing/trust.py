@@ -18,7 +18,7 @@ The baseline is the median over the peers that we have known longest. So new key
 a bad minority cannot shift it. Without common samples (common_samples.py) outliers.py judges instead.
 
 To add a rule, put its thresholds into `TrustConfig` and what it remembers into `PeerStats`. Then have it mark updates
-as suspect in `share_of`, or lower the share in `_share_by_record`. Give it a row in analysis/ablation.py.
+as suspect in `accepted_share`, or lower the share in `_share_by_record`. Give it a row in analysis/ablation.py.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ import msgspec
 import numpy as np
 
 from gossip.kernels.blocks import BLOCK
-from gossip.kernels.updates import approach, products
+from gossip.kernels.updates import products, update_moving_average
 from gossip.mixing.config import PEERS_MAX, Band, TrustConfig
-from gossip.mixing.peer_stats import PeerBaseline, PeerStats, smoothed
+from gossip.mixing.peer_stats import PeerBaseline, PeerStats, update_mean_and_variance
 from gossip.mixing.update import Update, Vector
 
 REVERTIBLE_MAX = 8  # updates since our last step that can be reverted: after the last step of a run there are many
@@ -66,7 +66,7 @@ class Trust:
         self._steps = 0
         self._own_loss = self._own_variance = 0.0  # moving mean and variance of our training loss
 
-    def judge_by(self, loss: Callable[[int], float], gradient: Callable[[], Vector] | None = None) -> None:
+    def use_common_samples(self, loss: Callable[[int], float], gradient: Callable[[], Vector] | None = None) -> None:
         """Use common samples from now on. Both functions evaluate the current x; `loss` takes a number of samples."""
         self._common_loss = loss
         self._common_gradient = gradient
@@ -122,7 +122,7 @@ class Trust:
             return
         if self.gradient is None:
             self.gradient = np.zeros_like(gradient).reshape(-1, BLOCK)
-        approach(self.gradient.ravel(), gradient, 1 / max(loss, 1e-6), 1 / self._config.known_from)
+        update_moving_average(self.gradient.ravel(), gradient, 1 / max(loss, 1e-6), 1 / self._config.known_from)
 
     def on_own_loss(self, loss: float, *vectors: Vector) -> bool:
         """Record a training loss. If it has jumped, test recent updates, and return whether any were reverted."""
@@ -136,7 +136,7 @@ class Trust:
             return True
         self._steps += 1
         weight = 1 / min(config.memory, self._steps)
-        self._own_loss, self._own_variance = smoothed(self._own_loss, self._own_variance, loss, weight)
+        self._own_loss, self._own_variance = update_mean_and_variance(self._own_loss, self._own_variance, loss, weight)
         return False
 
     def forget_updates(self) -> None:
@@ -145,10 +145,10 @@ class Trust:
 
     # -- Updates of peers ----------------------------------------------------------------------------
 
-    def share_of(self, update: Update) -> float:
+    def accepted_share(self, update: Update) -> float:
         """Record an update that has been added to x, and return the share of it to keep, 0 to 1."""
         config = self._config
-        if not (norm := update.length):  # nothing could be read
+        if not (norm := update.norm):  # nothing could be read
             # Trust still matters here: a failure widens our ranges, and may lead to blocks being replaced.
             stats = self._peers.get(update.peer, PeerStats())
             return 0.0 if stats.ignored else self._trust_score(stats)
@@ -167,7 +167,10 @@ class Trust:
         return self._share_by_record(peer, update)
 
     def accepts(self, update: Update, *vectors: Vector) -> bool:
-        """Return whether the part of an update that `share_of` kept is accepted. If not, subtract it from `vectors`."""
+        """Return whether the part of an update that `accepted_share` kept is accepted.
+
+        If not, subtract it from `vectors`.
+        """
         peer = self._peers.get(update.peer)
         if peer is None or self._common_loss is None:
             return True
@@ -204,7 +207,7 @@ class Trust:
         if self._relative_loss_increase(update, vectors[0]) <= 1.0:
             peer.strikes = max(0, peer.strikes - 1)
             return False
-        update.take_from(*vectors)
+        update.subtract_from(*vectors)
         self.reverted += 1
         peer.ignored = config.probation * min(1 << peer.strikes, self._updates)
         peer.strikes += 1
@@ -239,7 +242,7 @@ class Trust:
         if is_due and self._common_gradient is not None:
             self.checks += 1
             gradient = self._common_gradient().reshape(-1, BLOCK)
-            product, squares = products(gradient, update.blocks, update.levels, update.by)
+            product, squares = products(gradient, update.blocks, update.levels, update.scales)
             peer.checked.add(product, squares, config.memory)
         return self._trust_score(peer)
 

@@ -18,26 +18,26 @@ class Update(NamedTuple):
     peer: bytes
     blocks: NDArray[np.int32]
     levels: NDArray[Any]  # [n, BLOCK], int8 or float32 depending on the codec
-    by: NDArray[np.float32]  # [n], the value of one level in each block
-    length: float  # root mean square over the coordinates, before any of it was dropped
+    scales: NDArray[np.float32]  # [n], the value of one level in each block
+    norm: float  # root mean square over the coordinates, before any of it was dropped
 
     @property
     def change(self) -> NDArray[np.float32]:
         """The dequantised update, float32[n, BLOCK]."""
-        return self.levels * self.by[:, None]
+        return self.levels * self.scales[:, None]
 
     def without(self, blocks: NDArray[np.int64]) -> Update:
         """Return the update with these blocks removed."""
         is_kept = ~np.isin(self.blocks, blocks)
-        remainder = self._replace(blocks=self.blocks[is_kept], levels=self.levels[is_kept], by=self.by[is_kept])
+        remainder = self._replace(blocks=self.blocks[is_kept], levels=self.levels[is_kept], scales=self.scales[is_kept])
         if is_kept.all():
             return remainder
-        return remainder._replace(length=float(np.sqrt(np.mean(np.square(remainder.change)))) if is_kept.any() else 0.0)
+        return remainder._replace(norm=float(np.sqrt(np.mean(np.square(remainder.change)))) if is_kept.any() else 0.0)
 
     def add_to(self, *vectors: Vector) -> None:
         for vector in vectors:
             vector.reshape(-1, BLOCK)[self.blocks] += self.change
 
-    def take_from(self, *vectors: Vector) -> None:
+    def subtract_from(self, *vectors: Vector) -> None:
         for vector in vectors:
             vector.reshape(-1, BLOCK)[self.blocks] -= self.change

@@ -25,7 +25,9 @@ def warm_up() -> None:
     outer.step(block, ones[None], 0.5)
     for dtype in (np.int8, np.float32):
         outer.on_update(block, np.ones((1, BLOCK), dtype), np.ones(1, np.float32))
-        trust.share_of(Update(b"", np.zeros(1, np.int32), np.ones((1, BLOCK), dtype), np.ones(1, np.float32), 1.0))
+        trust.accepted_share(
+            Update(b"", np.zeros(1, np.int32), np.ones((1, BLOCK), dtype), np.ones(1, np.float32), 1.0)
+        )
     first, second = (Replica(ArrayStore(np.ones(BLOCK, np.float32), PlainMoments(ones))) for _ in range(2))
     exchange(first, second, 1.0, with_moments=True)
     exchange(first, second, 1.0, is_compact=True)

@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 
 from gossip.errors import SpecError
 from gossip.models.layers import Layer
-from gossip.models.layout import layout_of
+from gossip.models.layout import parameter_layout
 
 NAMES_SHOWN = 12
 
@@ -26,7 +26,7 @@ def frozen_parameters(layers: Sequence[Layer], patterns: Sequence[str]) -> tuple
     Raises:
         SpecError: If a pattern matches nothing, or if all trainable parameters would be frozen.
     """
-    layout = layout_of(layers)
+    layout = parameter_layout(layers)
     for pattern in patterns:
         if not any(_matches(name, pattern) for name in layout):
             raise SpecError(f"{pattern!r} matches no parameter; there are {_format_names(list(layout))}")

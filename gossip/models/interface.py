@@ -29,7 +29,7 @@ class Evaluation:
     balanced: float | None = None  # the balanced accuracy, where it was computed and the classes are skewed
 
     @staticmethod
-    def of_all(parts: Sequence[Evaluation]) -> Evaluation:
+    def combine_parts(parts: Sequence[Evaluation]) -> Evaluation:
         """Combine the evaluations of disjoint sets of samples, weighted by their sizes."""
         sizes = [len(part.predictions) for part in parts]
         loss = float(np.average([part.loss for part in parts], weights=sizes))
@@ -129,7 +129,7 @@ class Classifying(Protocol):
 class Diagnosing(Protocol):
     """A model that can tell why its loss is not finite."""
 
-    def where_it_broke(self, x: NDArray[np.float32], images: NDArray[Any], labels: NDArray[np.uint16]) -> str:
+    def diagnose_non_finite(self, x: NDArray[np.float32], images: NDArray[Any], labels: NDArray[np.uint16]) -> str:
         """Describe the first layer whose output on these samples is not finite, for an error message."""
 
 
@@ -144,7 +144,7 @@ class Layered(Protocol):
     def weights(self) -> Mapping[str, slice]:
         """The slice of each trainable layer's weights, by layer name."""
 
-    def dead_shares(self) -> Mapping[str, float]:
+    def dead_relu_fractions(self) -> Mapping[str, float]:
         """Return, for each ReLU layer, the fraction of channels that were 0 on all of the latest samples."""
 
 
@@ -153,30 +153,30 @@ class MayLackInitialWeights(Protocol):
     """A model that may not know the swarm's initial parameters: they may be in a file that this machine lacks."""
 
     @property
-    def knows_start(self) -> bool:
+    def has_initial_weights(self) -> bool:
         """Whether `init` returns the swarm's initial parameters."""
 
 
-def knows_start(model: FlatModel) -> bool:
+def has_initial_weights(model: FlatModel) -> bool:
     """Return whether `model.init` gives the swarm's initial parameters. The default is True."""
-    return model.knows_start if isinstance(model, MayLackInitialWeights) else True
+    return model.has_initial_weights if isinstance(model, MayLackInitialWeights) else True
 
 
-def variances_of(model: FlatModel) -> Sequence[tuple[slice, slice]]:
+def running_statistic_slices(model: FlatModel) -> Sequence[tuple[slice, slice]]:
     """Return the slices of the running mean and the running variance of each batch normalisation."""
     return model.running_variances if isinstance(model, HasRunningStatistics) else ()
 
 
-def slots_of(model: FlatModel) -> Sequence[Slot]:
+def parameter_slots(model: FlatModel) -> Sequence[Slot]:
     """Return the position and shape of each parameter, or nothing if the model exposes no layout."""
     return list(model.layout.values()) if isinstance(model, HasHiddenLayers) else ()
 
 
-def hidden_weights_of(model: FlatModel) -> Sequence[Slot]:
+def hidden_weight_slots(model: FlatModel) -> Sequence[Slot]:
     """Return the trainable weight matrices of hidden layers, or nothing if the model exposes no layout."""
     return model.hidden_weights if isinstance(model, HasHiddenLayers) else ()
 
 
-def segments_of(model: FlatModel) -> NDArray[np.void]:
+def model_segments(model: FlatModel) -> NDArray[np.void]:
     """Return the model's SEGMENT records. By default, the whole vector is one trainable segment."""
     return model.segments if isinstance(model, Segmented) else np.array([(0, model.dim, TRAINED)], SEGMENT)

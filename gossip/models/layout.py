@@ -30,7 +30,7 @@ class Slot:
         return self.start + math.prod(self.shape)
 
 
-def layout_of(layers: Sequence[Layer]) -> dict[str, Slot]:
+def parameter_layout(layers: Sequence[Layer]) -> dict[str, Slot]:
     """Return the position of every parameter, in order. The last one ends at the model's `dim`.
 
     The trainable parameters of all layers come first, and then all running statistics. Statistics vary from batch to

@@ -25,7 +25,7 @@ from gossip.models.diagnosis import describe_faulty_layer
 from gossip.models.execution_plan import plan
 from gossip.models.interface import Evaluation
 from gossip.models.layers import Layer
-from gossip.models.layout import Slot, layout_of, named_parameters
+from gossip.models.layout import Slot, named_parameters, parameter_layout
 from gossip.models.team import Team
 from gossip.models.winograd_accuracy import winograd_up_to
 from gossip.models.workspace import workspaces
@@ -74,7 +74,7 @@ class Model:
         return x
 
     @property
-    def knows_start(self) -> bool:
+    def has_initial_weights(self) -> bool:
         """Whether `init` returns the swarm's initial parameters: not if they are in a file that this machine lacks."""
         return self.start is not None
 
@@ -160,7 +160,7 @@ class Model:
         spans = {name: slice(slot.start, slot.end) for name, slot in self.layout.items() if slot.is_statistic}
         return [(span, spans[f"{name[:-5]}.variance"]) for name, span in spans.items() if name.endswith(".mean")]
 
-    def dead_shares(self) -> Mapping[str, float]:
+    def dead_relu_fractions(self) -> Mapping[str, float]:
         """Return, for each ReLU layer, the fraction of channels that were 0 on up to 16 of the latest samples."""
         values = self._workspaces[0].values[0]
         dead_fractions = {}
@@ -176,7 +176,7 @@ class Model:
     def _name(self, index: int) -> str:
         return f'layer {index + 1} "{self.layers[index].text}"'
 
-    def where_it_broke(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray) -> str:
+    def diagnose_non_finite(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray) -> str:
         """Describe the first layer that makes the loss of these samples non-finite, or return "" if it is finite."""
         gradient = np.zeros_like(x)
         workspace = self._single_workspace
@@ -255,7 +255,7 @@ def build_model(
     link()
     height, width, _ = layers[0].input
     mean_by_channel, std_by_channel = np.asarray(mean, np.float64), np.asarray(std, np.float64)
-    layout = layout_of(layers)
+    layout = parameter_layout(layers)
     threads = max(1, min(threads, -(-batch // LANES), team.TEAM_MAX))
     table, full_sizes = plan(layers, layout, batch, winograd_up_to(winograd), frozen)
     # Only the first thread may have to compute a whole batch, alone. The others get half of it at most.

@@ -145,7 +145,7 @@ class _ModelGraph(Graph):
             case "relu":
                 self.add("Relu")
             case "mark":
-                self._marked[layer.name] = self.newest
+                self._marked[layer.name] = self.last_output
             case "add":
                 self.add("Add", self._shortcut(layer))
 
@@ -165,7 +165,7 @@ class _ModelGraph(Graph):
         """Add nodes that scale and reshape a table's rows as gossip.data.sources.scaling does."""
         height, width, _ = portable.shape
         lows, highs = np.array([column[1:] for column in portable.columns]).T
-        rows = self.newest
+        rows = self.last_output
         is_missing = self.add("IsNaN")
         self.add("Sub", self.constant(lows.astype(np.float32)), read=rows)
         scaled = self.add("Div", self.constant((highs - lows).astype(np.float32)))
@@ -212,7 +212,7 @@ class _ModelGraph(Graph):
     def _shortcut(self, layer: Layer) -> str:
         """Return the marked tensor, reduced to every `stride`-th row and column, and padded with channels of zeros."""
         shortcut = self._marked[layer.name]
-        newest = self.newest
+        newest = self.last_output
         if layer.stride > 1:
             ends = np.iinfo(np.int64).max
             numbers = ([0, 0], [ends, ends], [2, 3], [layer.stride, layer.stride])
@@ -220,7 +220,7 @@ class _ModelGraph(Graph):
         if padding := layer.output[2] - layer.other[2]:
             pads = [0, layer.padding, 0, 0, 0, padding - layer.padding, 0, 0]
             shortcut = self.add("Pad", self.integers(*pads), read=shortcut)
-        self.newest = newest
+        self.last_output = newest
         return shortcut
 
     def _reshape(self, shape: Shape) -> None:

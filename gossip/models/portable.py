@@ -25,7 +25,7 @@ from msgspec import Meta
 
 from gossip.errors import SpecError
 from gossip.models.layers import Layer, Shape, resolve_layers
-from gossip.models.layout import Slot, layout_of, named_parameters
+from gossip.models.layout import Slot, named_parameters, parameter_layout
 from gossip.util.column_format import ColumnFormat, ColumnFormats
 
 if TYPE_CHECKING:
@@ -122,7 +122,7 @@ class PortableModel:
     @property
     def parameters(self) -> dict[str, np.ndarray]:
         """Views into x, by name."""
-        return named_parameters(self.x, layout_of(self.layers))
+        return named_parameters(self.x, parameter_layout(self.layers))
 
     def build(self) -> Model:
         """Return the model, to be called with x."""
@@ -164,7 +164,7 @@ def pack(
         formats=tuple(formats),
         privacy=privacy,
     )
-    layout = layout_of(layers)
+    layout = parameter_layout(layers)
     end = list(layout.values())[-1].end
     content = np.ascontiguousarray(x[:end], "<f4").tobytes()
     texts = {"model": msgspec.json.encode(description).decode(), "spec": spec.decode()}
@@ -231,7 +231,7 @@ def _model(header: dict[str, Any], path: Path, file: BinaryIO) -> PortableModel:
         layers = resolve_layers(description.layers, description.input, len(description.classes))
     except SpecError as error:
         raise SpecError(f"{path}: its layers do not fit together: {error}") from error
-    layout = layout_of(layers)
+    layout = parameter_layout(layers)
     if not layout:
         raise SpecError(f"{path}: its layers have no parameters")
     byte_ranges = _tensor_byte_ranges(header, layout, path)

@@ -13,7 +13,7 @@ import numpy as np
 
 from gossip.errors import SpecError
 from gossip.models.layers import Layer
-from gossip.models.layout import layout_of
+from gossip.models.layout import parameter_layout
 from gossip.models.portable import PortableModel
 
 
@@ -25,7 +25,7 @@ class Start:
     fresh: tuple[str, ...]
 
 
-def start_of(pretrained: PortableModel, layers: Sequence[Layer], classes: Sequence[str] = ()) -> Start:
+def pretrained_parameters(pretrained: PortableModel, layers: Sequence[Layer], classes: Sequence[str] = ()) -> Start:
     """Take a network's initial parameters from a pretrained model.
 
     Args:
@@ -36,7 +36,7 @@ def start_of(pretrained: PortableModel, layers: Sequence[Layer], classes: Sequen
     Raises:
         SpecError: If the layers or their shapes do not match. The message lists the differences.
     """
-    source_layout, target_layout = layout_of(pretrained.layers), layout_of(layers)
+    source_layout, target_layout = parameter_layout(pretrained.layers), parameter_layout(layers)
     texts, expected_texts = ([layer.text for layer in chain[:-1]] for chain in (pretrained.layers, layers))
     if texts != expected_texts:
         raise SpecError(f"has different layers: {_first_difference(texts, expected_texts)}")

@@ -30,7 +30,7 @@ class _Shared:
         flush_denormals()
         last_step = 0
         while True:
-            if not team.started(self.flags, last_step) and team.park(self.flags, rank, last_step):
+            if not team.spin_until_started(self.flags, last_step) and team.park(self.flags, rank, last_step):
                 self.wakers[rank].acquire()
             if not team.has_started(self.flags, last_step):
                 continue

@@ -17,7 +17,7 @@ from gossip.kernels import step
 from gossip.kernels.lanes import LANES
 from gossip.models.execution_plan import Winograd, plan
 from gossip.models.layers import Layer, resolve_layers, size
-from gossip.models.layout import layout_of, named_parameters
+from gossip.models.layout import named_parameters, parameter_layout
 from gossip.models.workspace import workspaces
 
 # Largest relative error by m. It is far above rounding: F(4x4) is 1e-6 off for 16 channels, 2e-6 for 128, and F(2x2)
@@ -46,7 +46,7 @@ def error(m: int, channels: int, filters: int, taps: int = 3) -> float:
     layers = resolve_layers(
         (f"conv {channels} 1x1", f"conv {filters} {taps}x{taps}", "dense 10"), (taps + 3, taps + 3, 3), 10
     )
-    winograd, direct = (named_parameters(_gradient(layers, variant), layout_of(layers)) for variant in (m, 0))
+    winograd, direct = (named_parameters(_gradient(layers, variant), parameter_layout(layers)) for variant in (m, 0))
     weights = [name for name in direct if name.endswith("weight")]
     return float(
         np.max([np.linalg.norm(winograd[name] - direct[name]) / np.linalg.norm(direct[name]) for name in weights])
@@ -55,7 +55,7 @@ def error(m: int, channels: int, filters: int, taps: int = 3) -> float:
 
 def _gradient(layers: Sequence[Layer], m: int) -> np.ndarray:
     """Return the gradient, float32[dim], for seeded weights and samples."""
-    layout = layout_of(layers)
+    layout = parameter_layout(layers)
     dim = max(slot.end for slot in layout.values())
     rng = np.random.default_rng(1)
     x, gradient = np.zeros(dim, np.float32), np.zeros(dim, np.float32)

@@ -115,11 +115,11 @@ class Acceptor:
         self._unreachable_peers.clear()
         for link in self._by_fd.values():
             if link.meter is not None:
-                link.meter.settle(now)
+                link.meter.count_heartbeats(now)
             if link.close_at is not None and now >= link.close_at:
                 link.close_at = None
                 if link.backlog_guard.connection is not None:
-                    tcp.cut(link.backlog_guard.connection)
+                    tcp.close_connection(link.backlog_guard.connection)
             if link.backlog_guard.close_if_overflowing(now, has_hello=bool(link.routing_id)):
                 if link.peer:
                     self._context.guard.on_backlog_overflow(link.peer)
@@ -204,7 +204,7 @@ class Acceptor:
             address=verdict.address,
             greeting=peer_greeting,
             route=self.route,
-            seen=observed_address,
+            observed_address=observed_address,
         )
 
     def _reply(self, link: _AcceptedConnection, frame: bytes) -> bool:
@@ -236,7 +236,7 @@ class Acceptor:
         del self._by_fd[link.fd]
         self._by_routing_id.pop(link.routing_id, None)
         if link.meter is not None:
-            link.meter.settle(now)
+            link.meter.count_heartbeats(now)
         if not link.routing_id:  # noise, a failed handshake, or silence
             yield FramesDropped(None, "NO_HELLO", 1)
         if link.is_up:

@@ -6,17 +6,18 @@ from collections.abc import Sequence
 
 from gossip.net.interfaces import hidden_by_vpn, vpn_interface
 from gossip.net.virtual_networks import virtual_network
-from gossip.spec.addresses import WAYS_IN, are_for_one_network, unless_ipv6
+from gossip.spec.addresses import REACHABILITY_ADVICE, are_lan_only, ipv6_caveat
 
 
 def ticket_note(addresses: Sequence[str]) -> str:
     """Return a warning with a remedy if a ticket with these addresses works only in the local network, else ""."""
-    if not are_for_one_network(addresses):
+    if not are_lan_only(addresses):
         return ""
     if obstacle := virtual_network():
         return f"{obstacle}; to let others join as it is, start the node with --meet HOST"
     return (
-        f"the ticket works in the local network only{unless_ipv6(addresses)}; for others, start the node with {WAYS_IN}"
+        f"the ticket works in the local network only{ipv6_caveat(addresses)}; "
+        f"for others, start the node with {REACHABILITY_ADVICE}"
     )
 
 

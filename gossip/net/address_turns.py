@@ -6,8 +6,8 @@ A member behind a router lists private addresses first, which fail from outside,
 from __future__ import annotations
 
 from gossip.net.transport import ZmqTransport
-from gossip.protocol.interface.routes import meeting_point_of, meeting_points_in
-from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, LinkRefused, LinkUp, WireEvent
+from gossip.protocol.interface.routes import meeting_points_in, parse_meeting_point
+from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, LinkRefused, LinkUp, WireEvent
 
 MEETING_POINT_TIMEOUT_S = 8.0  # for a dial through a meeting point: the call, hole punching, then the relay
 
@@ -30,7 +30,7 @@ class MultiAddressDialer:
     def __len__(self) -> int:
         return len(self._untried)
 
-    def dial(self, key: bytes, addresses: str, connect_s: float = DIAL_PATIENCE_S) -> None:
+    def dial(self, key: bytes, addresses: str, connect_s: float = DIAL_TIMEOUT_S) -> None:
         """Start dialing a member, unless it is linked, is being dialed, or has no address.
 
         Args:
@@ -42,7 +42,7 @@ class MultiAddressDialer:
             return
         candidates = addresses.split(",")
         self._untried[key] = [
-            (address, DIAL_PATIENCE_S if meeting_point_of(address) else connect_s / len(candidates))
+            (address, DIAL_TIMEOUT_S if parse_meeting_point(address) else connect_s / len(candidates))
             for address in candidates
         ]
         self._dial_next(key)

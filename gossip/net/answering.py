@@ -16,7 +16,7 @@ from gossip.net.admission import Admission
 from gossip.net.sockets import LinkContext
 from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.routes import Route
-from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, PUNCH_S, WireEvent
+from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, PUNCH_S, WireEvent
 
 
 class ConnectingAcceptor(Acceptor):
@@ -46,7 +46,7 @@ class ConnectingAcceptor(Acceptor):
         self.is_connected = False
         self._has_ended = False
         self._deadline = now + (
-            PUNCH_S if plan.route is Route.PUNCHED else DIAL_PATIENCE_S
+            PUNCH_S if plan.route is Route.PUNCHED else DIAL_TIMEOUT_S
         )  # ignored once the link is up
         try:
             plan.connect(self.socket)

@@ -27,7 +27,7 @@ from gossip.net.meeting_session import (
 )
 from gossip.net.security import KeyPair
 from gossip.net.ways import ConnectPlan
-from gossip.protocol.interface.routes import Route, meeting_point_of
+from gossip.protocol.interface.routes import Route, parse_meeting_point
 from gossip.protocol.interface.wire_events import AddressTried, LinkRefused
 
 POINT_FAILED = "POINT_FAILED"  # the code of a dial that fails because the point is down, busy or has no relay
@@ -120,7 +120,7 @@ class Calls:
         self._calls: list[_Call] = []
         self._callers: dict[tuple[str, str], Introduced] = {}  # by point and token
 
-    def wait_at(self, points: Sequence[str]) -> None:
+    def register_at(self, points: Sequence[str]) -> None:
         """Register at these meeting points (HOST:PORT each), and register again after every disconnect."""
         for point in points:
             self._problems.setdefault(point, f"the meeting point {point} does not answer")
@@ -140,7 +140,7 @@ class Calls:
         Raises:
             NetworkError: If the address is invalid, or too many meeting points are in use.
         """
-        point = tcp.checked_address(meeting_point_of(tcp.checked_address(address)))
+        point = tcp.checked_address(parse_meeting_point(tcp.checked_address(address)))
         if point not in self._sessions and len(self._sessions) >= SESSIONS_MAX:
             self._close_idle_session()
         session = self._session(point)

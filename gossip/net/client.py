@@ -32,9 +32,9 @@ from gossip.protocol.interface.messages import (
     SwarmKey,
     Update,
 )
-from gossip.protocol.interface.routes import described
+from gossip.protocol.interface.routes import describe_addresses
 from gossip.protocol.interface.wire_events import (
-    DIAL_PATIENCE_S,
+    DIAL_TIMEOUT_S,
     FramesReceived,
     LinkDown,
     LinkRefused,
@@ -42,8 +42,8 @@ from gossip.protocol.interface.wire_events import (
     WireEvent,
 )
 from gossip.protocol.run_state.commands import BAN, ROLLBACK, register_of
-from gossip.spec.addresses import are_for_one_network, unless_ipv6
-from gossip.util.text import first_of
+from gossip.spec.addresses import are_lan_only, ipv6_caveat
+from gossip.util.text import join_first_names
 
 WELCOME_TIMEOUT_S = 4.0  # timeout from a dial to the member's welcome; meeting points take longer
 ANSWER_TIMEOUT_S = 3.0
@@ -61,12 +61,12 @@ Endpoint = tuple[str, bytes]  # a member to dial: HOST:PORT or several with comm
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class MemberRecord:
     """A member's latest known state, and the peer that reported it."""
 
     update: Update
-    told_by: bytes  # the peer's public key
-    at: float  # when it arrived: seconds, monotonic
+    reported_by: bytes  # the peer's public key
+    received_at: float  # when it arrived: seconds, monotonic
 
     @property
     def is_alive(self) -> bool:
@@ -74,7 +74,7 @@ class Seen:
 
     @property
     def is_first_hand(self) -> bool:
-        return self.told_by == self.update.key
+        return self.reported_by == self.update.key
 
 
 class SwarmClient:
@@ -91,7 +91,7 @@ class SwarmClient:
         Raises:
             NetworkError: If no member admits the client.
         """
-        self.members: dict[bytes, Seen] = {}
+        self.members: dict[bytes, MemberRecord] = {}
         self.registers: dict[str, Command] = {}  # the owner's latest verified command for each setting
         self.names = MemberNames()  # complete only after `collect_names`
         self._name_providers: set[bytes] = set()  # peers that answer a GreetingsRequest
@@ -136,7 +136,7 @@ class SwarmClient:
         """Keys that the owner has banned, in hex."""
         return [command.value for command in self.registers.values() if command.name == BAN]
 
-    def living(self) -> list[Seen]:
+    def alive_members(self) -> list[MemberRecord]:
         """Return the members that are alive.
 
         Banned members are excluded, even if they or older nodes report them alive.
@@ -180,7 +180,7 @@ class SwarmClient:
                 self._send((peer,), GreetingsRequest())
             if any(not has_answered and peer in self._linked for peer, has_answered in self._names_received.items()):
                 return False
-            alive_keys = [record.update.key for record in self.living()]
+            alive_keys = [record.update.key for record in self.alive_members()]
             missing = [key for key in alive_keys if self.names.lookup(key) is None]
             for key in (*missing, *alive_keys) if missing else ():  # a member behind NAT is known to its peers only
                 if (
@@ -200,7 +200,7 @@ class SwarmClient:
         """Process messages for `seconds`, or until the last link closes."""
         self._wait(lambda: not self._linked, seconds)
 
-    def say(self, command: Command, within_s: float, key: SwarmKey | None = None) -> list[Seen]:
+    def broadcast_command(self, command: Command, within_s: float, key: SwarmKey | None = None) -> list[MemberRecord]:
         """Send a command to the swarm, and wait for the members to confirm it.
 
         Args:
@@ -219,17 +219,17 @@ class SwarmClient:
             self._transport.use_keys(FixedKeys(key.key, spare=(self._key,)))  # some members still use the old key
             self._new_key = key
             self._key = key.key
-            self._new_key_recipients = [record.update.key for record in self.living()]
+            self._new_key_recipients = [record.update.key for record in self.alive_members()]
         start_time = time.perf_counter()
         self._send_command(self._linked)
 
-        members_before_rollback = self.living() if command.name == ROLLBACK else []
+        members_before_rollback = self.alive_members() if command.name == ROLLBACK else []
 
-        def unconfirmed_members() -> list[Seen]:
+        def unconfirmed_members() -> list[MemberRecord]:
             if members_before_rollback:  # members confirm a rollback and then restart, so they may not be alive now
                 current_records = [self.members[record.update.key] for record in members_before_rollback]
                 return [record for record in current_records if record.update.status.command < command.sequence]
-            return [record for record in self.living() if record.update.status.command < command.sequence]
+            return [record for record in self.alive_members() if record.update.status.command < command.sequence]
 
         def is_done() -> bool:
             if may_lose_links or time.perf_counter() > start_time + ASK_EVERY_S:
@@ -274,7 +274,7 @@ class SwarmClient:
             self._dialed_for_names.add(key)
             self._name_dials.add(key)
             has_several = "," in record.update.address
-            self._dials.dial(key, record.update.address, NAMES_TIMEOUT_S if has_several else DIAL_PATIENCE_S)
+            self._dials.dial(key, record.update.address, NAMES_TIMEOUT_S if has_several else DIAL_TIMEOUT_S)
 
     def _on_welcome(self, peer: bytes) -> None:
         """Learn the experiment and the owner's public key from the member's welcome. Raises NetworkError."""
@@ -346,8 +346,8 @@ class SwarmClient:
         previous = self.members.get(update.key)
         if previous is None and len(self.members) >= MEMBERS_MAX:
             return
-        if previous is None or previous.told_by == peer or _version(update) >= _version(previous.update):
-            self.members[update.key] = Seen(update, peer, time.perf_counter())
+        if previous is None or previous.reported_by == peer or _version(update) >= _version(previous.update):
+            self.members[update.key] = MemberRecord(update, peer, time.perf_counter())
 
     def _on_command(self, command: Command) -> None:
         register = register_of(command)
@@ -369,7 +369,7 @@ class SwarmClient:
     def _request_members(self) -> None:
         self._send(self._linked, MembersRequest())
 
-    def _dial_unconfirmed(self, unconfirmed: Iterable[Seen]) -> None:
+    def _dial_unconfirmed(self, unconfirmed: Iterable[MemberRecord]) -> None:
         """Dial some of the members that have not confirmed a command: the news may not have reached our links yet."""
         for record in unconfirmed:
             if len(self._dials) >= DIALS_AT_ONCE or len(self._linked) >= LINKS_DIALED_MAX // 2:
@@ -397,12 +397,13 @@ def _failure_message(endpoints: Sequence[Endpoint], refusals: dict[bytes, LinkRe
     for address, key in endpoints:
         refusal = refusals.get(key)
         reason = f"{refusal.code}, {refusal.reason}" if refusal else "no answer"
-        addresses.setdefault(reason, []).append(described(address))
+        addresses.setdefault(reason, []).append(describe_addresses(address))
     reasons = "; ".join(
-        f"{first_of(failed_addresses, ADDRESSES_SHOWN)}: {reason}" for reason, failed_addresses in addresses.items()
+        f"{join_first_names(failed_addresses, ADDRESSES_SHOWN)}: {reason}"
+        for reason, failed_addresses in addresses.items()
     )
     dialed_addresses = [address for address, _ in endpoints]
-    network_note = f" at these addresses, which work in one network only{unless_ipv6(dialed_addresses)}"
-    if not are_for_one_network(dialed_addresses):
+    network_note = f" at these addresses, which work in one network only{ipv6_caveat(dialed_addresses)}"
+    if not are_lan_only(dialed_addresses):
         network_note = ""
     return f"no member answers{network_note}: {reasons}"

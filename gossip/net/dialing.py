@@ -22,7 +22,7 @@ from gossip.net.source_port import SourcePort
 from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import (
-    DIAL_PATIENCE_S,
+    DIAL_TIMEOUT_S,
     PUNCH_S,
     AddressTried,
     FramesDropped,
@@ -31,9 +31,6 @@ from gossip.protocol.interface.wire_events import (
     LinkUp,
     WireEvent,
 )
-
-# From the dial to the welcome. Short enough to report a wrong ticket or a dead seed within 5 s, end to end.
-DIAL_TIMEOUT_S = DIAL_PATIENCE_S
 
 # The stages that a dial goes through, in order, each with the error message for a dial that fails there.
 _FAILURES = {
@@ -149,7 +146,7 @@ class DialedLink(Attempts):
         self._opening_bytes = len(make_routing_id(context.greeting)) + message_bytes([hello])
         self._is_member = is_member
         self._meter: LinkMeter | None = None
-        self._inflow = tcp.BacklogGuard(None, now)
+        self._backlog_guard = tcp.BacklogGuard(None, now)
         try:
             if isinstance(target, ConnectPlan):
                 self._dial_with_plan(target, now)
@@ -192,9 +189,9 @@ class DialedLink(Attempts):
             self._context.ledger.record("sent", "handshake", self._opening_bytes)
         for event, fd in events:
             if connection := self.on_monitor_event(event, fd):
-                self._inflow = tcp.BacklogGuard(connection, now)
+                self._backlog_guard = tcp.BacklogGuard(connection, now)
         for message in messages(self.socket):
-            self._inflow.on_message(message.wire_bytes)
+            self._backlog_guard.on_message(message.wire_bytes)
             yield self._context.receive(self.peer, message) if self.is_up else self._on_reply(message)
             if self.is_over:
                 return
@@ -205,12 +202,12 @@ class DialedLink(Attempts):
 
     def on_time(self, now: float) -> Iterator[WireEvent]:
         if self._meter is not None:
-            self._meter.settle(now)
+            self._meter.count_heartbeats(now)
         if self._lookup is not None and self._lookup.done():
             yield from self._on_lookup_done(self._lookup, now)
         if not self.is_up and not self.is_over and now >= self.deadline:
             yield from self._give_up(now)
-        if self._inflow.close_if_overflowing(now, has_hello=True):
+        if self._backlog_guard.close_if_overflowing(now, has_hello=True):
             self._context.guard.on_backlog_overflow(self.peer)
             yield FramesDropped(self.peer, "ENDLESS", 1)
 
@@ -219,7 +216,7 @@ class DialedLink(Attempts):
         self.is_up = False
         self.is_over = True
         if self._meter is not None:
-            self._meter.settle(now)
+            self._meter.count_heartbeats(now)
         self.close(linger_s)
 
     def _open(self, plan: ConnectPlan) -> tuple[zmq.Socket, zmq.Socket]:
@@ -285,10 +282,15 @@ class DialedLink(Attempts):
         self.welcome = reply
         route = self.plan.route
         observed_address = (
-            "" if route is Route.RELAYED or self.is_detour else tcp.remote_address(self._inflow.connection)
+            "" if route is Route.RELAYED or self.is_detour else tcp.remote_address(self._backlog_guard.connection)
         )
         return LinkUp(
-            self.peer, dialed=True, address=self.address, greeting=reply.greeting, route=route, seen=observed_address
+            self.peer,
+            dialed=True,
+            address=self.address,
+            greeting=reply.greeting,
+            route=route,
+            observed_address=observed_address,
         )
 
     def _reason(self, refusal: HelloRefusal) -> str:

@@ -15,9 +15,9 @@ from gossip.net.calls import NO_NETWORK, POINT_FAILED
 from gossip.net.security import CLOCK_SKEW_S, Welcome
 from gossip.net.tickets import Ticket
 from gossip.net.transport import ZmqTransport
-from gossip.protocol.interface.routes import described, meeting_point_of
-from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, LinkRefused, LinkUp, WireEvent
-from gossip.spec.addresses import WAYS_IN, are_for_one_network, is_loopback, unless_ipv6
+from gossip.protocol.interface.routes import describe_addresses, parse_meeting_point
+from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, LinkRefused, LinkUp, WireEvent
+from gossip.spec.addresses import REACHABILITY_ADVICE, are_lan_only, ipv6_caveat, is_loopback
 
 JOIN_TIMEOUT_S = 4.0  # dead seeds must be reported within 5 s, and starting Python and ending it take 0.5 s
 REDIAL_S = 0.25  # delay before a seed is dialed again after all its addresses have failed
@@ -41,11 +41,12 @@ NETWORK_ADVICE = "check this machine's connection and firewall"
 
 def _connect_timeout_s(address: str, addresses: Sequence[str]) -> float:
     """Return how long to wait for a TCP connection to one of a member's addresses, which are tried in turn."""
-    if meeting_point_of(address):
-        return DIAL_PATIENCE_S
-    if any(map(meeting_point_of, addresses)):  # direct addresses then rarely work, and the meeting point is a fallback
+    if parse_meeting_point(address):
+        return DIAL_TIMEOUT_S
+    # Direct addresses then rarely work, and the meeting point is a fallback.
+    if any(map(parse_meeting_point, addresses)):
         return CONNECT_S_MIN
-    return max(CONNECT_S_MIN, DIAL_PATIENCE_S / len(addresses))
+    return max(CONNECT_S_MIN, DIAL_TIMEOUT_S / len(addresses))
 
 
 class _Seed:
@@ -58,7 +59,7 @@ class _Seed:
         self.refusals: dict[str, LinkRefused] = {}  # the latest refusal at each address
         self.is_final = False  # the seed has refused us permanently
         self._address_index = 0
-        self._meeting_addresses = [address for address in self.addresses if meeting_point_of(address)]
+        self._meeting_addresses = [address for address in self.addresses if parse_meeting_point(address)]
 
     @property
     def required_timeout_s(self) -> float:
@@ -66,7 +67,7 @@ class _Seed:
         if self.is_final or all(address in self.refusals for address in self._meeting_addresses):
             return 0.0
         return sum(
-            MEETING_POINT_TIMEOUT_S if meeting_point_of(address) else DIAL_PATIENCE_S for address in self.addresses
+            MEETING_POINT_TIMEOUT_S if parse_meeting_point(address) else DIAL_TIMEOUT_S for address in self.addresses
         )
 
     def dial(self, transport: ZmqTransport) -> None:
@@ -96,13 +97,14 @@ class _Seed:
 
     def reasons(self, timeout_s: float) -> list[str]:
         """Return an error message for each address. Meeting points come first, as they are the likeliest to work."""
-        refusals = sorted(self.refusals.items(), key=lambda item: not meeting_point_of(item[0]))
-        messages = [f"{described(address)}: {refusal.code}, {refusal.reason}" for address, refusal in refusals]
+        refusals = sorted(self.refusals.items(), key=lambda item: not parse_meeting_point(item[0]))
+        messages = [f"{describe_addresses(address)}: {refusal.code}, {refusal.reason}" for address, refusal in refusals]
         unanswered_addresses = [
             address for address in self.addresses if address not in self.refusals and not self.is_final
         ]
         return messages + [
-            f"{described(address)}: NO_WELCOME, no answer within {timeout_s:g} s" for address in unanswered_addresses
+            f"{describe_addresses(address)}: NO_WELCOME, no answer within {timeout_s:g} s"
+            for address in unanswered_addresses
         ]
 
 
@@ -176,14 +178,14 @@ def join_swarm(
 def advice_for(seeds: Sequence[str]) -> str:
     """Return the advice to append to the error when no member at these addresses has answered."""
     addresses = [address for seed in seeds for address in seed.split(",")]
-    if are_for_one_network(seeds):
+    if are_lan_only(seeds):
         return (
-            f". This ticket works in one network only{unless_ipv6(seeds)}. From the same network, check that its "
-            f"node still runs. From another, a router is in the way: start that node with {WAYS_IN}"
+            f". This ticket works in one network only{ipv6_caveat(seeds)}. From the same network, check that its "
+            f"node still runs. From another, a router is in the way: start that node with {REACHABILITY_ADVICE}"
         )
-    if any(map(meeting_point_of, addresses)) or all(map(is_loopback, addresses)):
+    if any(map(parse_meeting_point, addresses)) or all(map(is_loopback, addresses)):
         return ADVICE
-    return f"{ADVICE}. If they run behind a router or firewall, start one with {WAYS_IN}"
+    return f"{ADVICE}. If they run behind a router or firewall, start one with {REACHABILITY_ADVICE}"
 
 
 def _should_give_up(seeds: dict[bytes, _Seed]) -> bool:

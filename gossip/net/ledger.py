@@ -56,7 +56,7 @@ class Traffic(NamedTuple):
     messages: int
 
 
-class Gain(NamedTuple):
+class CompressionSizes(NamedTuple):
     """The bytes of one kind of payload section, before and after compression."""
 
     raw: int
@@ -101,12 +101,12 @@ class Ledger:
         has_room = peer in self._sent_to or len(self._sent_to) < PEERS_MAX
         self._sent_to[peer if has_room else OTHERS][category] += wire_bytes
 
-    def record_gain(self, part: str, raw: int, stored: int) -> None:
+    def record_compression(self, part: str, raw: int, stored: int) -> None:
         """Count a payload section of `raw` bytes that lz4 compressed to `stored` bytes (equal if it did not shrink)."""
         self._raw[part] += raw
         self._stored[part] += stored
 
-    def notes(self) -> dict[str, dict[str, list[int]]]:
+    def state_dict(self) -> dict[str, dict[str, list[int]]]:
         """Return the totals, as plain JSON for a checkpoint."""
         return {
             direction: {kind: list(traffic) for kind, traffic in kinds.items()}
@@ -154,8 +154,8 @@ class Ledger:
         """Return the bytes sent to each peer by category, without handshakes and heartbeats."""
         return {peer: dict(sorted(sent.items())) for peer, sent in sorted(self._sent_to.items())}
 
-    def gains(self) -> dict[str, Gain]:
-        return {part: Gain(self._raw[part], self._stored[part]) for part in sorted(self._raw)}
+    def compression_sizes(self) -> dict[str, CompressionSizes]:
+        return {part: CompressionSizes(self._raw[part], self._stored[part]) for part in sorted(self._raw)}
 
 
 class LinkMeter:
@@ -170,7 +170,7 @@ class LinkMeter:
         ledger.record("sent", "handshake", dialer_bytes if dialed else listener_bytes)
         ledger.record("received", "handshake", listener_bytes if dialed else dialer_bytes)
 
-    def settle(self, now: float) -> None:
+    def count_heartbeats(self, now: float) -> None:
         """Count the heartbeats since the last call."""
         beats = int((now - self._opened_at) / HEARTBEAT_INTERVAL_S)
         new_beats = beats - self._beats_recorded

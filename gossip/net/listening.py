@@ -87,7 +87,7 @@ class Listener(Acceptor):
         if connection is not None and connection.local[1] != self.port:
             connection = None  # closed already, and its descriptor reused
         if connection is not None and not self._context.guard.allows_link(connection.remote[0], now):
-            tcp.cut(connection)
+            tcp.close_connection(connection)
             yield FramesDropped(None, "TOO_MANY_LINKS", 1)
         else:
             self._add(fd, connection, now)

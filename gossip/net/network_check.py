@@ -29,10 +29,10 @@ from gossip.net.tickets import Ticket
 from gossip.net.transport import ZmqTransport
 from gossip.platforms import shell
 from gossip.protocol.interface.messages import Ack, DialBack, DialBackRequest, FragmentRequest, Message, Ping, Refusal
-from gossip.protocol.interface.routes import Route, described, meeting_point_of, meeting_points_in
+from gossip.protocol.interface.routes import Route, describe_addresses, meeting_points_in, parse_meeting_point
 from gossip.protocol.interface.wire_events import FramesReceived, LinkRefused, LinkUp, WireEvent
 from gossip.spec import Experiment
-from gossip.spec.addresses import NONE, WAYS_IN, are_for_one_network, is_loopback, unless_ipv6, with_meeting_points
+from gossip.spec.addresses import NONE, REACHABILITY_ADVICE, are_lan_only, ipv6_caveat, is_loopback, with_meeting_points
 from gossip.spec.sections import NodeSpec
 
 TCP_TIMEOUT_S = 3.0
@@ -106,7 +106,7 @@ def _check_meeting_point(point: str) -> Finding:
     """
     with contextlib.closing(ZmqTransport(KeyPair.new(), Ledger())) as transport:
         transport.listen("tcp://127.0.0.1:0")
-        transport.wait_at([point])
+        transport.register_at([point])
         problem = transport.meeting_problem(REGISTER_TIMEOUT_S)
     if problem:
         fix = f"on that machine: gossip meet --port {point.rpartition(':')[2]}, and open that port in its firewall"
@@ -169,7 +169,7 @@ def _try_member(transport: ZmqTransport, key: bytes, addresses: str, checkup: Ch
     for address in addresses.split(","):
         findings = list(_attempt(transport, key, address))
         if transport.is_up(key):
-            checkup.findings += findings if meeting_point_of(address) else failures + findings
+            checkup.findings += findings if parse_meeting_point(address) else failures + findings
             return True
         failures += findings
     checkup.findings += failures
@@ -177,7 +177,7 @@ def _try_member(transport: ZmqTransport, key: bytes, addresses: str, checkup: Ch
 
 
 def _attempt(transport: ZmqTransport, key: bytes, address: str) -> Iterator[Finding]:
-    point = meeting_point_of(address)
+    point = parse_meeting_point(address)
     if not point:
         tcp_finding = _check_tcp(address)
         yield tcp_finding
@@ -186,7 +186,7 @@ def _attempt(transport: ZmqTransport, key: bytes, address: str) -> Iterator[Find
     transport.dial(key, address)
     events = _events(transport, MEETING_POINT_TIMEOUT_S if point else LINK_TIMEOUT_S)
     verdict = next((event for event in events if isinstance(event, LinkUp | LinkRefused) and event.peer == key), None)
-    name = f"hello {described(address)}"
+    name = f"hello {describe_addresses(address)}"
     if isinstance(verdict, LinkUp):
         route = ""
         if verdict.route == Route.RELAYED:
@@ -204,14 +204,14 @@ def _attempt(transport: ZmqTransport, key: bytes, address: str) -> Iterator[Find
 def _no_member_finding(ticket: Ticket) -> Finding:
     description = f"none of the {len(ticket.seeds)} members that this ticket names lets us in"
     addresses = ",".join(address for address, _ in ticket.seeds)
-    if are_for_one_network(address for address, _ in ticket.seeds):
-        description += f"; its addresses cannot be reached from another network{unless_ipv6([addresses])}"
-        return Finding("members", BAD, description, f"start its node with {WAYS_IN}")
+    if are_lan_only(address for address, _ in ticket.seeds):
+        description += f"; its addresses cannot be reached from another network{ipv6_caveat([addresses])}"
+        return Finding("members", BAD, description, f"start its node with {REACHABILITY_ADVICE}")
     fix = "a new ticket, from a member that runs: gossip ticket RUN"
     if meeting_points_in(addresses):
         fix = f"if a line above says {POINT_FAILED}, {POINT_ADVICE}; else {fix}"
     elif not all(map(is_loopback, addresses.split(","))):
-        fix += f"; if it is behind a router, start it with {WAYS_IN}"
+        fix += f"; if it is behind a router, start it with {REACHABILITY_ADVICE}"
     return Finding("members", BAD, description, fix)
 
 
@@ -225,7 +225,7 @@ def _check_tcp(address: str) -> Finding:
     except OSError as error:
         reason = "no answer" if isinstance(error, TimeoutError) else error.strerror or str(error)
         fix = f"on that machine: gossip status; then, here: nc -vz {host} {port}"
-        cause = "it is in another network" if are_for_one_network([address]) else "its router or firewall"
+        cause = "it is in another network" if are_lan_only([address]) else "its router or firewall"
         return Finding(f"dial {address}", WARN, f"{reason}; {cause}, or it is not running", fix)
 
 
@@ -312,7 +312,7 @@ class _MemberCheck:
         if answer.code in ("BUSY", "NOT_YOURS", "CANNOT_DIAL"):
             return Finding("dial back", UNKNOWN, f"not measured: the member says {answer.code}", "")
         port = address.rpartition(":")[2]
-        fix = f"{shell.allow_port(port)}; behind a router, start the node with {WAYS_IN}"
+        fix = f"{shell.allow_port(port)}; behind a router, start the node with {REACHABILITY_ADVICE}"
         return Finding("dial back", WARN, f"{answer.code}: nobody can dial {address}; links we dial still work", fix)
 
     def _ask(self, request: Message, is_answer: Callable[[Any], bool], timeout_s: float) -> Message | int | None:

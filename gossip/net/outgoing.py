@@ -28,8 +28,8 @@ from gossip.net.security import OTHER_KEY_CODES, Welcome
 from gossip.net.sockets import LinkContext
 from gossip.net.source_port import SourcePort
 from gossip.net.ways import ConnectPlan
-from gossip.protocol.interface.routes import Route, meeting_point_of
-from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, AddressTried, LinkRefused, LinkUp, WireEvent
+from gossip.protocol.interface.routes import Route, parse_meeting_point
+from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, AddressTried, LinkRefused, LinkUp, WireEvent
 
 LINKS_DIALED_MAX = 64  # each takes three sockets, and an inbound queue of 32 MiB at worst
 ADDRESS_PROBES_MAX = 8  # most concurrent probes of other members' addresses
@@ -72,12 +72,12 @@ class Outgoing:
         self._probes: list[AddressProbe] = []
         self._resolver = NameLookup(wake)
 
-    def dial(self, peer: bytes, address: str, now: float, connect_s: float = DIAL_PATIENCE_S) -> list[WireEvent]:
+    def dial(self, peer: bytes, address: str, now: float, connect_s: float = DIAL_TIMEOUT_S) -> list[WireEvent]:
         """Start dialing `peer`, unless it is linked or already being dialed."""
         is_dialed = any(link.peer == peer and not _is_introduced(link) for link in self.links)
         if is_dialed or self._is_up(peer) or self.calls.is_calling(peer):
             return []
-        if not meeting_point_of(address):
+        if not parse_meeting_point(address):
             return self._connect(peer, address, None, now, connect_s)
         try:
             self._check_may_dial(peer, now)
@@ -103,7 +103,7 @@ class Outgoing:
     def try_address(self, peer: bytes, address: str, now: float) -> list[WireEvent]:
         if len(self._probes) + self.calls.count(is_probe=True) >= ADDRESS_PROBES_MAX:
             return [AddressTried(peer, address, "CANNOT_DIAL")]
-        if not meeting_point_of(address):
+        if not parse_meeting_point(address):
             return self._start_probe(peer, address, None, now)
         try:  # an existing link may occupy the only pair of ports that hole punching can use
             self.calls.call(peer, address, now, is_probe=True, may_punch=not self._is_up(peer))
@@ -203,7 +203,7 @@ class Outgoing:
         return [action]
 
     def _connect(
-        self, peer: bytes, address: str, plan: ConnectPlan | None, now: float, connect_s: float = DIAL_PATIENCE_S
+        self, peer: bytes, address: str, plan: ConnectPlan | None, now: float, connect_s: float = DIAL_TIMEOUT_S
     ) -> list[WireEvent]:
         """Open a link as `plan` describes, or by a direct dial of `address` if it is None."""
         if plan is not None and self._incoming.is_punching(plan.address):

@@ -18,12 +18,12 @@ from gossip.identity.owner import OwnerKey
 from gossip.net.security import KeyPair
 from gossip.net.tcp import checked_addresses
 from gossip.net.tickets import Ticket, mint, swarm_id
-from gossip.spec.addresses import typed_addresses
+from gossip.spec.addresses import normalise_addresses
 from gossip.util.text import decode
 
 CHARS_MIN = 32  # a shorter text could be guessed: everybody who reaches a node can try
 # How long a node keeps dialing the first node. All start together, and the first may have to download its data.
-PATIENCE_S = 300.0
+FIRST_NODE_TIMEOUT_S = 300.0
 
 
 class SharedSecret:
@@ -47,7 +47,7 @@ class SharedSecret:
         Raises:
             NetworkError: If `address` is invalid.
         """
-        addresses = checked_addresses(typed_addresses(address))
+        addresses = checked_addresses(normalise_addresses(address))
         return mint(self.swarm_key, [(addresses, self.first_node.public)], now=now)
 
     def _derive(self, purpose: str) -> bytes:

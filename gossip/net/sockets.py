@@ -129,16 +129,16 @@ def monitor_events(monitor: zmq.Socket) -> Iterator[tuple[int, int]]:
 class LinkContext:
     """The state that all links of a node share: its identity, the socket poller, and the traffic counters.
 
-    `kind_of` maps a received message's frames to the kind of traffic under which the ledger counts them.
+    `traffic_kind` maps a received message's frames to the kind of traffic under which the ledger counts them.
     """
 
     def __init__(
-        self, keys: KeyPair, greeting: Greeting, ledger: Ledger, kind_of: Callable[[Sequence[bytes]], str]
+        self, keys: KeyPair, greeting: Greeting, ledger: Ledger, traffic_kind: Callable[[Sequence[bytes]], str]
     ) -> None:
         self.keys = keys
         self.greeting = greeting
         self.ledger = ledger
-        self._kind_of = kind_of
+        self._traffic_kind = traffic_kind
         self.guard = FloodGuard()
         self.poller = zmq.Poller()
         # not shared, since a context has one ZAP address, and `term` ends all of its sockets
@@ -180,7 +180,7 @@ class LinkContext:
         if any(size > limit for size, limit in zip(sizes, limits, strict=True)):
             return self.drop(peer, message, "TOO_LARGE")
         frames = message.bodies()
-        self.ledger.record("received", self._kind_of(frames), message.wire_bytes)
+        self.ledger.record("received", self._traffic_kind(frames), message.wire_bytes)
         return FramesReceived(peer, frames)
 
     def drop(self, peer: bytes | None, message: Message, code: str) -> FramesDropped:

@@ -135,7 +135,7 @@ def write(connection: Connection, data: bytes) -> None:
             sock.send(data)
 
 
-def cut(connection: Connection) -> None:
+def close_connection(connection: Connection) -> None:
     """Close a connection that libzmq owns; libzmq sees it close like any other.
 
     The duplicate is made first and checked second: a connection that reuses the number in between is never closed.
@@ -200,5 +200,5 @@ class BacklogGuard:
         self._received = received
         if self._unread <= (UNFINISHED_BYTES_MAX if has_hello else CONTROL_BYTES_MAX):
             return False
-        cut(self.connection)
+        close_connection(self.connection)
         return True

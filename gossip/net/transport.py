@@ -40,7 +40,7 @@ from gossip.net.security import (
 from gossip.net.sockets import LinkContext
 from gossip.protocol.interface.messages import DEFAULT_CODEC, Greeting
 from gossip.protocol.interface.wire_events import (
-    DIAL_PATIENCE_S,
+    DIAL_TIMEOUT_S,
     AddressChanged,
     FramesDropped,
     LinkDown,
@@ -48,7 +48,7 @@ from gossip.protocol.interface.wire_events import (
     WireEvent,
 )
 from gossip.spec import without_owner
-from gossip.spec.addresses import MEETING_POINTS_MAX, NONE, joined, typed_addresses, with_meeting_points
+from gossip.spec.addresses import MEETING_POINTS_MAX, NONE, join_addresses, normalise_addresses, with_meeting_points
 from gossip.spec.experiment import backbone_in
 
 ADDRESSES_EVERY_S = 10.0  # interval between checks whether this machine's addresses have changed
@@ -69,7 +69,7 @@ class ZmqTransport:
         ledger: Ledger,
         *,
         advertise: str = "",
-        kind_of: Callable[[Sequence[bytes]], str] = wire.kind_of_frames,
+        traffic_kind: Callable[[Sequence[bytes]], str] = wire.kind_of_frames,
         clock: Callable[[], float] = time.perf_counter,
         wall_clock: Callable[[], float] = time.time,
         detour: Detour | None = None,
@@ -83,7 +83,7 @@ class ZmqTransport:
             keys: The node's key pair.
             ledger: Counts the traffic.
             advertise: The address to advertise instead of the listening address; "none" to advertise neither.
-            kind_of: Maps received frames to their kind in the ledger.
+            traffic_kind: Maps received frames to their kind in the ledger.
             clock: Returns monotonic seconds.
             wall_clock: Returns the Unix time, for the expiry of permits.
             detour: A fallback route to peers that cannot be reached directly.
@@ -93,7 +93,7 @@ class ZmqTransport:
             codec: The codec's name, which must match like the rule's.
         """
         self.key = keys.public
-        advertise = typed_addresses(advertise)
+        advertise = normalise_addresses(advertise)
         self.address = self._local_address = tcp.checked_addresses(advertise) if advertise not in ("", NONE) else ""
         self._mapped_address = ""
         self._points: list[str] = []  # meeting points at which we register
@@ -107,7 +107,7 @@ class ZmqTransport:
         self._spec = b""
 
         greeting = Greeting(version=__version__, name=name, rule=rule, codec=codec)
-        self._context = LinkContext(keys, greeting, ledger, kind_of)
+        self._context = LinkContext(keys, greeting, ledger, traffic_kind)
         self._incoming = Incoming(self._context)
         self._outgoing = Outgoing(
             self._context,
@@ -162,12 +162,12 @@ class ZmqTransport:
             self._next_address_check_at = self._clock() + ADDRESSES_EVERY_S
         self.endpoint = f"tcp://{listener.host}:{listener.port}"
 
-    def wait_at(self, points: Sequence[str]) -> None:
+    def register_at(self, points: Sequence[str]) -> None:
         """Register at these meeting points, HOST:PORT each, until `close`, and advertise them. Does not wait."""
         self._points = list(dict.fromkeys([*self._points, *points]))[:MEETING_POINTS_MAX]
         self._next_address_check_at = -math.inf
         self.address = self._advertised_address()
-        self._outgoing.calls.wait_at(self._points)
+        self._outgoing.calls.register_at(self._points)
 
     def meeting_problem(self, timeout_s: float) -> str:
         """Wait until a meeting point has registered us. Return "", or an error message after `timeout_s`.
@@ -188,7 +188,7 @@ class ZmqTransport:
     def set_mapped_address(self, address: str) -> None:
         """Advertise first the HOST:PORT that the router forwards to us; "" for none. Any thread may call this.
 
-        `self.address` includes it after the next `poll`, which returns AddressChanged, or after `wait_at`.
+        `self.address` includes it after the next `poll`, which returns AddressChanged, or after `register_at`.
         """
         self._mapped_address = address
         self._next_address_check_at = -math.inf
@@ -196,7 +196,7 @@ class ZmqTransport:
 
     # Methods for the engine
 
-    def dial(self, peer: bytes, address: str, connect_s: float = DIAL_PATIENCE_S) -> None:
+    def dial(self, peer: bytes, address: str, connect_s: float = DIAL_TIMEOUT_S) -> None:
         """Open a link. LinkUp or LinkRefused follows within 3 s, including any name lookup.
 
         A member that does not know the latest swarm key is dialed again with an earlier key, which takes up to 3 s
@@ -348,7 +348,7 @@ class ZmqTransport:
 
     @staticmethod
     def _listener_addresses(listener: Listener) -> str:
-        return joined(f"{host}:{listener.port}" for host in reachable_hosts(listener.host))
+        return join_addresses(f"{host}:{listener.port}" for host in reachable_hosts(listener.host))
 
     def _wait_ms(self, timeout_s: float) -> int:
         if self._inputs:

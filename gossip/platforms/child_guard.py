@@ -71,7 +71,7 @@ class ChildGuard:
             ask_to_stop(process.pid, with_group=True)
 
     @staticmethod
-    def end_rest(process: subprocess.Popen[bytes]) -> None:
+    def kill_leftovers(process: subprocess.Popen[bytes]) -> None:
         """Kill the processes that a command has left running.
 
         Call this right after the command has ended, before its process group id can be reused.

@@ -128,7 +128,7 @@ class Cores:
         with contextlib.suppress(OSError):
             self._registration.close()
 
-    def most(self) -> int:
+    def max_threads(self) -> int:
         """Return the largest value that `threads` can return."""
         return available_cores() if self._wanted == "auto" else self._wanted
 

@@ -47,7 +47,7 @@ def lower_own_priority() -> None:
     os.nice(10)
 
 
-def give_time_to_leave(pid: int) -> None:
+def restore_session_priority(pid: int) -> None:
     """Restore the session priority of a stopping process, so that it exits and frees its memory soon.
 
     Of all that `set_lowest_priority` does, only this can be undone on Linux without privileges.

@@ -13,7 +13,7 @@ from statistics import median_high
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.privacy.gaussian import Floats, Mechanism, class_counts, clip_rows, sums_by
+from gossip.privacy.gaussian import Floats, Mechanism, class_counts, clip_rows, sum_rows_by_group
 
 COUNTS_SHARE = 0.2  # share of the budget spent on class counts
 # A class with more photos gets more pairs of synthetic samples, and so more weight in training.
@@ -39,9 +39,11 @@ def synthetic_features(real: Samples, classes: int, mechanism: Mechanism) -> Sam
         mechanism: Adds the noise. Its whole budget is spent.
     """
     features, labels = real
-    counts = class_counts(labels, classes, mechanism.part(COUNTS_SHARE))
+    counts = class_counts(labels, classes, mechanism.split_off(COUNTS_SHARE))
     noise_squared_norm = features.shape[1] * mechanism.deviation(1.0, mechanism.remaining_share) ** 2
-    sums = mechanism.noised(sums_by(labels, clip_rows(features, 1.0), classes), 1.0, mechanism.remaining_share)
+    sums = mechanism.noised(
+        sum_rows_by_group(labels, clip_rows(features, 1.0), classes), 1.0, mechanism.remaining_share
+    )
     pair_counts = np.maximum(1, np.rint(counts / PHOTOS_PER_PAIR)).astype(np.intp)
     synthetic_labels = np.repeat(np.arange(classes), 2 * np.minimum(pair_counts, PAIRS_MAX) * (counts > 0))
     scales = 1 + np.resize([-1, 1], len(synthetic_labels)) * noise_squared_norm / (
@@ -72,7 +74,7 @@ def pool_class_means(releases: Sequence[Samples], classes: int) -> Samples:
     Returns:
         The unit vectors and labels of the classes that at least one member holds.
     """
-    sums = [sums_by(labels, features, classes) for features, labels in releases]
+    sums = [sum_rows_by_group(labels, features, classes) for features, labels in releases]
     total_norms = [float(np.linalg.norm(member_sums, axis=1).sum()) or 1.0 for member_sums in sums]
     median_norm = median_high(total_norms)
     # All sums have about the same noise, so a sum of far fewer photos than usual for its class counts less.

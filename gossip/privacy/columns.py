@@ -15,10 +15,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.recipes import COLUMN_CHARS_MAX
-from gossip.data.sources.column import TableColumn, plain_word
+from gossip.data.sources.column import TableColumn, normalise_category
 from gossip.data.sources.features import (
+    CATEGORIES_MAX,
     MISSING_SHARE,
-    WORDS_MOST,
     date_names,
 )
 from gossip.data.sources.scaling import Column
@@ -48,7 +48,7 @@ def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple
     cells = {title: texts for title, texts in source.cells().items() if source.fields[title].role == "feature"}
     features: list[Column] = []
     for title, texts in cells.items():
-        column_mechanism = mechanism.part(1 / len(cells))
+        column_mechanism = mechanism.split_off(1 / len(cells))
         field = source.fields[title]
         column = TableColumn(texts)
         if field.type == "number":
@@ -65,8 +65,8 @@ def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple
 
 def _categorical_features(title: str, cells: Sequence[str], mechanism: Mechanism, delta: float) -> list[Column]:
     """Return one-hot features for the frequent words, in lower case because a spelling could identify a row."""
-    counts = mechanism.frequent_counts(Counter(plain_word(cell) or "nothing" for cell in cells), delta)
-    words = sorted(sorted(counts, key=lambda word: (-counts[word], word))[:WORDS_MOST])
+    counts = mechanism.frequent_counts(Counter(normalise_category(cell) or "nothing" for cell in cells), delta)
+    words = sorted(sorted(counts, key=lambda word: (-counts[word], word))[:CATEGORIES_MAX])
     return [] if words == ["nothing"] else [(f"{title} = {word}", 0.0, 1.0) for word in words]
 
 
@@ -92,7 +92,9 @@ def _numeric_features(title: str, values: Floats, mechanism: Mechanism) -> list[
         return [(title, *UNKNOWN_RANGE), *missing_indicator]
     low, high = float(EDGES[filled_bins[0]]), float(EDGES[filled_bins[-1] + 1])
     for _ in range(NARROWINGS):
-        low, high = _narrow_range(values[values != 0], low, high, mechanism.part((1 - MAGNITUDE_SHARE) / NARROWINGS))
+        low, high = _narrow_range(
+            values[values != 0], low, high, mechanism.split_off((1 - MAGNITUDE_SHARE) / NARROWINGS)
+        )
     if has_zeros:
         low, high = min(low, 0.0), max(high, 0.0)
     features = [(title, low, high)]

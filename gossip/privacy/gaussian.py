@@ -103,7 +103,7 @@ class Mechanism:
         """Return the standard deviation of the noise for a query that spends `share` of the budget."""
         return sensitivity / (self.mu * math.sqrt(share))
 
-    def part(self, share: float) -> Mechanism:
+    def split_off(self, share: float) -> Mechanism:
         """Move `share` of the budget into a new mechanism. Raises InvariantError if less remains."""
         self.remaining_share -= share
         if self.remaining_share < -1e-9:
@@ -118,7 +118,7 @@ class Mechanism:
             sensitivity: The largest L2 distance by which one sample can move all values together.
             share: The fraction of the budget to spend.
         """
-        deviation = self.part(share).deviation(sensitivity)
+        deviation = self.split_off(share).deviation(sensitivity)
         exact_values = np.asarray(values, np.float64)
         return np.rint((exact_values / deviation + standard_normal(exact_values.shape)) * GRID) * (deviation / GRID)
 
@@ -138,7 +138,7 @@ def clip_rows(rows: Floats, radius: float) -> Floats:
     return rows / np.maximum(1.0, np.linalg.norm(rows, axis=1, keepdims=True) / radius)
 
 
-def sums_by(groups: NDArray[np.intp], rows: Floats, count: int) -> Floats:
+def sum_rows_by_group(groups: NDArray[np.intp], rows: Floats, count: int) -> Floats:
     """Sum `rows` (float64[n, d]) by their indices in `groups` (int[n]), and return float64[count, d]."""
     sums = np.zeros((count, rows.shape[1]))
     np.add.at(sums, groups, rows)

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from gossip.data.chunks import are_bounded, samples_in
 from gossip.data.recipes import Recipe
-from gossip.models.interface import slots_of
+from gossip.models.interface import parameter_slots
 from gossip.models.model import Model
 from gossip.privacy.class_sums import SPREAD, Samples, pool_class_means
 from gossip.privacy.gaussian import Floats
@@ -56,7 +56,7 @@ def head_from_sums(
     weights[present_classes] = LOGIT_SCALE * directions
     biases[present_classes] = 0.0
     parameters = np.zeros_like(trained_parameters)
-    weight_slot, bias_slot = slots_of(model)
+    weight_slot, bias_slot = parameter_slots(model)
     parameters[weight_slot.start : weight_slot.end] = (weights * recipe.std[0]).ravel()
     parameters[bias_slot.start : bias_slot.end] = biases + recipe.mean[0] * weights.sum(axis=1)
     if len(releases) >= member_count:
@@ -70,7 +70,7 @@ def head_from_sums(
 def _margins(model: Model, parameters: NDArray[np.float32], samples: Samples) -> Floats:
     """Return each sample's distance to the nearest decision boundary of its class, negative if it is misclassified."""
     weights, biases = (
-        parameters[slot.start : slot.end].reshape(slot.shape).astype(np.float64) for slot in slots_of(model)
+        parameters[slot.start : slot.end].reshape(slot.shape).astype(np.float64) for slot in parameter_slots(model)
     )
     margins = []
     for inputs, label in zip(*samples, strict=True):

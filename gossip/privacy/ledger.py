@@ -17,9 +17,9 @@ from typing import Literal
 
 import msgspec
 
-from gossip.data.sources.column import plain_word
+from gossip.data.sources.column import normalise_category
 from gossip.data.sources.groups import ID_WORDS, INDIVIDUALS, group_ids
-from gossip.data.sources.numerals import numbers_of
+from gossip.data.sources.numerals import parse_numeric_column
 from gossip.data.sources.scaling import Column
 from gossip.data.sources.source import Source
 from gossip.data.sources.table import title_words
@@ -112,7 +112,7 @@ def compute_fingerprint(source: Source, path: str) -> Fingerprint:
         labels = _normalise_cells([item.label for item in source.items])
         rows = zip(*cells.values(), labels, strict=True)
         samples = [_hash(sorted(row)) for row in rows]  # sorted, so the choice of label column does not matter
-        titles = [plain_word(title) for title in (*cells, source.label)]
+        titles = [normalise_category(title) for title in (*cells, source.label)]
         named_rows = [_hash(sorted(zip(titles, row, strict=True))) for row in zip(*cells.values(), labels, strict=True)]
         varied_columns = sorted(
             (column for column in cells.values() if _count_distinct(column) >= DISTINCT_VALUES_MIN), key=_count_distinct
@@ -169,15 +169,15 @@ def _hash_photo(source: Source, number: int) -> bytes:
 
 def _normalise_cells(cells: Sequence[str]) -> list[str]:
     """Normalise the cells, so that different spellings of a word or number get the same hash."""
-    numbers = numbers_of(cells)
-    return [*map(plain_word, cells)] if numbers is None else [f"{number:.10g}" for number in numbers.tolist()]
+    numbers = parse_numeric_column(cells)
+    return [*map(normalise_category, cells)] if numbers is None else [f"{number:.10g}" for number in numbers.tolist()]
 
 
 def _hash(value: object) -> bytes:
     return hashlib.sha256(ascii(value).encode()).digest()[:8]
 
 
-def total_of(budgets: Sequence[Budget]) -> tuple[float, float]:
+def compose_budgets(budgets: Sequence[Budget]) -> tuple[float, float]:
     """Return the (epsilon, delta) for a sample that is in all these releases. Epsilon is rounded up to three digits."""
     if len(budgets) == 1:
         return budgets[0].epsilon, budgets[0].delta

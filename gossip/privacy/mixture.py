@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.privacy.class_sums import Samples
-from gossip.privacy.gaussian import Floats, Mechanism, clip_rows, sums_by
+from gossip.privacy.gaussian import Floats, Mechanism, clip_rows, sum_rows_by_group
 
 # Shares of the budget for each round that estimates class means or cluster centres. The covariances get the rest.
 MEAN_SHARES = (0.04, 0.08)
@@ -43,7 +43,7 @@ def sample_private_mixture(
     feature_count = rows.shape[1]
     centres = np.full((len(counts), feature_count), 0.5)
     for share in MEAN_SHARES:
-        centres, sizes = _update_centres(centres, rows, labels, mechanism.part(share))
+        centres, sizes = _update_centres(centres, rows, labels, mechanism.split_off(share))
     clusters_per_class = np.clip(
         counts / (ROWS_PER_NOISE * mechanism.deviation() * math.sqrt(feature_count)), 1, CLUSTERS_MAX
     ).astype(int)
@@ -52,9 +52,9 @@ def sample_private_mixture(
     round_shares = CLUSTER_SHARES if clusters_per_class.max() > 1 else [sum(CLUSTER_SHARES)]
     for share in round_shares:
         clusters = _assign_clusters(real, centres, cluster_labels)
-        centres, sizes = _update_centres(centres, rows, clusters, mechanism.part(share))
+        centres, sizes = _update_centres(centres, rows, clusters, mechanism.split_off(share))
     offsets, radius = _clip_adaptively(
-        rows - centres[clusters], mechanism.part(RADIUS_SHARE * mechanism.remaining_share)
+        rows - centres[clusters], mechanism.split_off(RADIUS_SHARE * mechanism.remaining_share)
     )
     offsets_by_cluster = (offsets[clusters == cluster] for cluster in range(len(centres)))
     products = [cluster_offsets.T @ cluster_offsets for cluster_offsets in offsets_by_cluster]
@@ -88,9 +88,9 @@ def _update_centres(
     centres: Floats, rows: Floats, clusters: NDArray[np.intp], mechanism: Mechanism
 ) -> tuple[Floats, Floats]:
     """Return the noised means and sizes of the clusters. The update is damped if noise dominates a small cluster."""
-    offsets, radius = _clip_adaptively(rows - centres[clusters], mechanism.part(RADIUS_SHARE))
+    offsets, radius = _clip_adaptively(rows - centres[clusters], mechanism.split_off(RADIUS_SHARE))
     sizes = np.maximum(1.0, mechanism.noised(np.bincount(clusters, minlength=len(centres)), 1.0, COUNTS_SHARE))
-    sums = mechanism.noised(sums_by(clusters, offsets, len(centres)), radius, mechanism.remaining_share)
+    sums = mechanism.noised(sum_rows_by_group(clusters, offsets, len(centres)), radius, mechanism.remaining_share)
     return centres + sums / np.maximum(sizes, mechanism.deviation() * math.sqrt(rows.shape[1]))[:, None], sizes
 
 

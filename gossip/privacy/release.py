@@ -170,10 +170,10 @@ def _warn_of_new_classes(release: Release, request: Request, notify: Callable[[s
 def _compose_releases(releases: Sequence[Release | Request]) -> TotalGuarantee:
     """Compose releases. Unless all protect the same groups, the total holds only for single samples."""
     if len({release.group for release in releases}) == 1:
-        return TotalGuarantee(*ledger.total_of([release.budget for release in releases]), releases[0].group)
+        return TotalGuarantee(*ledger.compose_budgets([release.budget for release in releases]), releases[0].group)
     # An added sample may replace the sample that represents its group. That doubles mu, as four releases do.
     budgets = [release.budget for release in releases for _ in range(4 if release.group else 1)]
-    return TotalGuarantee(*ledger.total_of(budgets), "")
+    return TotalGuarantee(*ledger.compose_budgets(budgets), "")
 
 
 def _make_release(request: Request, fingerprint: ledger.Fingerprint) -> Release:
@@ -226,7 +226,7 @@ def _warn_before_release(request: Request, notify: Callable[[str], object]) -> N
             f"roughly {cost:.0f} points of accuracy. More {unit}, other members with the same classes, or a larger "
             "epsilon lower the cost"
         )
-    losses = source.odd.large_losses(UNREADABLE_SHARE_WARNING)
+    losses = source.diagnostics.large_losses(UNREADABLE_SHARE_WARNING)
     for line in losses:
         notify(f"warning: {line}")
     if (losses or cost >= ACCURACY_LOSS_WARNING) and sys.stdout.isatty():

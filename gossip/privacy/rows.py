@@ -14,7 +14,7 @@ from statistics import median_low
 import numpy as np
 
 from gossip.privacy.class_sums import Samples
-from gossip.privacy.gaussian import Floats, Mechanism, class_counts, sums_by
+from gossip.privacy.gaussian import Floats, Mechanism, class_counts, sum_rows_by_group
 from gossip.privacy.mixture import sample_private_mixture
 from gossip.protocol.interface.class_balance import needs_weights
 from gossip.util.table_scale import REACH
@@ -46,14 +46,16 @@ def synthetic_rows(real: Samples, classes: int, mechanism: Mechanism, random: np
         random: Makes the draws on which privacy does not depend.
     """
     real_rows, real_labels = real
-    counts = class_counts(real_labels, classes, mechanism.part(COUNTS_SHARE))
+    counts = class_counts(real_labels, classes, mechanism.split_off(COUNTS_SHARE))
     present_classes = np.flatnonzero(counts)
     is_kept = counts[real_labels] > 0
     rows = real_rows[is_kept]
     labels = np.searchsorted(present_classes, real_labels[is_kept])
     counts = counts[present_classes]
     share = MIXTURE_SHARE if len(present_classes) > 1 else mechanism.remaining_share
-    mixture_rows, mixture_labels = sample_private_mixture((rows, labels), counts, ROWS, mechanism.part(share), random)
+    mixture_rows, mixture_labels = sample_private_mixture(
+        (rows, labels), counts, ROWS, mechanism.split_off(share), random
+    )
     order = random.permutation(len(mixture_rows))
     mixture_rows = np.clip(mixture_rows[order], -REACH, 1 + REACH)
     mixture_labels = mixture_labels[order]
@@ -61,7 +63,7 @@ def synthetic_rows(real: Samples, classes: int, mechanism: Mechanism, random: np
         whiten = _whitening((mixture_rows, mixture_labels), len(present_classes))
         network = Network(rows.shape[1], counts, random)
         network.pretrain((whiten(mixture_rows[:PRETRAINING_ROWS]), mixture_labels[:PRETRAINING_ROWS]))
-        network.train((whiten(rows), labels), mechanism.part(mechanism.remaining_share))
+        network.train((whiten(rows), labels), mechanism.split_off(mechanism.remaining_share))
         mixture_labels = network.forward(whiten(mixture_rows))[1].argmax(axis=1)
     return mixture_rows, present_classes[mixture_labels]
 
@@ -137,7 +139,7 @@ def _whitening(synthetic: Samples, classes: int) -> Callable[[Floats], Floats]:
     """Return a function that partly whitens rows, since noise drowns the directions of low within-class variance."""
     rows, labels = synthetic
     mean = rows.mean(axis=0)
-    class_means = sums_by(labels, rows, classes) / np.bincount(labels)[:, None]
+    class_means = sum_rows_by_group(labels, rows, classes) / np.bincount(labels)[:, None]
     residuals = rows - class_means[labels]
     values, vectors = np.linalg.eigh(residuals.T @ residuals)
     matrix = vectors / np.cbrt(values + values.mean() / 10 + 1e-9)

@@ -14,10 +14,10 @@ from dataclasses import replace
 
 import numpy as np
 
-from gossip.data.sources.features import of_new_rows
+from gossip.data.sources.features import compute_named_features
 from gossip.data.sources.groups import is_held_out
 from gossip.data.sources.preparing import HELD_OUT
-from gossip.data.sources.scaling import Column, scaled
+from gossip.data.sources.scaling import Column, scale_rows
 from gossip.data.sources.source import Pixels, Selection, Source
 from gossip.errors import DataError
 from gossip.privacy import class_sums, rows
@@ -73,13 +73,15 @@ def synthesize(
     if source.photos:
         return (), class_sums.synthetic_features(_training_samples(source, classes), len(classes), mechanism)
     if words_delta:
-        source = encode_with_columns(source, private_columns(source, mechanism.part(COLUMNS_SHARE), words_delta))
+        source = encode_with_columns(source, private_columns(source, mechanism.split_off(COLUMNS_SHARE), words_delta))
     features_max = min(FEATURES_MAX, math.isqrt(COVARIANCES_MAX // len(classes)))
     if len(source.columns) > features_max:
         raise DataError(f"--epsilon: the table has {len(source.columns):,} features; expected at most {features_max:,}")
     real = _training_samples(source, classes)
     random = np.random.default_rng(0)  # a fixed seed is safe: it only draws from statistics that are already noised
-    return source.columns, rows.synthetic_rows(real, len(classes), mechanism.part(mechanism.remaining_share), random)
+    return source.columns, rows.synthetic_rows(
+        real, len(classes), mechanism.split_off(mechanism.remaining_share), random
+    )
 
 
 def encode_with_columns(source: Source, columns: tuple[Column, ...]) -> Source:
@@ -87,8 +89,10 @@ def encode_with_columns(source: Source, columns: tuple[Column, ...]) -> Source:
     assert source.cells is not None
     if not columns:
         raise DataError("--epsilon: no word of the table is frequent enough to be released; bring more rows")
-    table = of_new_rows([name for name, _, _ in columns], source.cells(), "the table", source.fields, row_by_row=True)
-    return replace(source, columns=columns, reader=Pixels(scaled(table, columns)))
+    table = compute_named_features(
+        [name for name, _, _ in columns], source.cells(), "the table", source.fields, row_by_row=True
+    )
+    return replace(source, columns=columns, reader=Pixels(scale_rows(table, columns)))
 
 
 def with_split(source: Source) -> Source:

@@ -92,7 +92,7 @@ class AttachedProcesses:
         self._selector.close()
 
 
-def tell(process: subprocess.Popen[bytes], line: bytes) -> None:
+def send_line(process: subprocess.Popen[bytes], line: bytes) -> None:
     """Write a line to a process's standard input. If it has ended, the next `AttachedProcesses.read` reports that."""
     assert process.stdin is not None
     with contextlib.suppress(OSError):

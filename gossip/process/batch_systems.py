@@ -66,7 +66,7 @@ def list_batch_jobs(system: str, name: str) -> dict[int, BatchJob]:
 def compute_node_address(system: str, host: str) -> str:
     """Return the network address of a compute node. Slurm may have an address besides the host name."""
     if system == "slurm":
-        output = ask("slurm", ["scontrol", "--oneliner", "show", "node", host], is_strict=False)
+        output = run_batch_command("slurm", ["scontrol", "--oneliner", "show", "node", host], is_strict=False)
         if match := re.search(r"\bNodeAddr=(\S+)", output):
             return match[1]
     return host
@@ -75,10 +75,10 @@ def compute_node_address(system: str, host: str) -> str:
 def run_for_jobs(system: str, argv: Sequence[str], jobs: Sequence[BatchJob]) -> None:
     """Call one of the system's commands for these jobs. Some may have ended meanwhile: that is no error."""
     for start in range(0, len(jobs), IDS_MAX):
-        ask(system, [*argv, *(job.id for job in jobs[start : start + IDS_MAX])], is_strict=False)
+        run_batch_command(system, [*argv, *(job.id for job in jobs[start : start + IDS_MAX])], is_strict=False)
 
 
-def ask(
+def run_batch_command(
     system: str, argv: Sequence[str], stdin_text: str = "", folder: Path | None = None, is_strict: bool = True
 ) -> str:
     """Run a command of the batch system and return its standard output.
@@ -153,7 +153,7 @@ def resolve_batch_command(system: str, name: str) -> list[str]:
 # -- The job in which this process runs -------------------------------------------------------------------
 
 
-def without_lost_ones(variables: Mapping[str, str], is_elsewhere: bool = False) -> dict[str, str]:
+def without_stale_job_variables(variables: Mapping[str, str], is_elsewhere: bool = False) -> dict[str, str]:
     """Return a command's environment without the variables of a batch job that the command will not run in.
 
     Otherwise a later srun or mpirun would try to attach to that job, which has ended by then.
@@ -175,7 +175,7 @@ def _is_enclosing_job(name: str, job: str) -> bool:
     if os.environ.get(system.own_id) != job:
         return False
     with contextlib.suppress(MachineError):
-        return system.is_running.search(ask(name, [*system.state, job], is_strict=False)) is not None
+        return system.is_running.search(run_batch_command(name, [*system.state, job], is_strict=False)) is not None
     return False
 
 
@@ -199,7 +199,7 @@ SLURM_REASONS = {
 def _slurm_jobs(name: str) -> list[BatchJob]:
     argv = ["squeue", "--noheader", "--array", f"--user={os.getuid()}", f"--name={name}", "--format=%i|%K|%t|%S|%N|%r"]
     jobs = []
-    for line in ask("slurm", argv).splitlines():
+    for line in run_batch_command("slurm", argv).splitlines():
         fields = [part.strip() for part in line.split("|", 5)]
         job, number, state, began, host, reason = fields + [""] * (6 - len(fields))
         if number.isdigit():
@@ -228,10 +228,12 @@ SLURM_ERRORS = (
 
 
 def _pbs_jobs(name: str) -> list[BatchJob]:
-    ids = ask("pbs", ["qselect", "-u", current_account().pw_name]).split()
+    ids = run_batch_command("pbs", ["qselect", "-u", current_account().pw_name]).split()
     jobs = []
     for start in range(0, len(ids), IDS_MAX):  # -t: the jobs of an array one by one
-        jobs += parse_pbs_jobs(ask("pbs", ["qstat", "-t", "-f", *ids[start : start + IDS_MAX]], is_strict=False), name)
+        jobs += parse_pbs_jobs(
+            run_batch_command("pbs", ["qstat", "-t", "-f", *ids[start : start + IDS_MAX]], is_strict=False), name
+        )
     return jobs
 
 

@@ -71,7 +71,7 @@ def survive_logout_prefix() -> list:
     return list(USER_SCOPE_PREFIX)
 
 
-def outliving(description: str) -> list:
+def survive_logout_prefix_or_warn(description: str) -> list:
     """Return the arguments to put before a command so that it survives logout, or warn that it will not.
 
     Args:

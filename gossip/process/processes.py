@@ -53,7 +53,7 @@ def env_with_thread_limit(count: int) -> dict[str, str]:
 # -- Identifying a process ----------------------------------------------------------------------------
 
 
-def mark_of(pid: int) -> str:
+def process_identity(pid: int) -> str:
     """Return a string that identifies a running process even across reboots, or "" if it has ended.
 
     It does not depend on the wall clock. Clocks are adjusted, often just after a reboot, and a running process would
@@ -64,8 +64,8 @@ def mark_of(pid: int) -> str:
 
 
 def is_alive(pid: int, identity: str) -> bool:
-    """Return whether `pid` is still the process for which `mark_of` returned `identity`."""
-    return pid > 0 and identity != "" and mark_of(pid) == identity
+    """Return whether `pid` is still the process for which `process_identity` returned `identity`."""
+    return pid > 0 and identity != "" and process_identity(pid) == identity
 
 
 def process_record(pid: int) -> dict[str, Any]:
@@ -127,7 +127,7 @@ def end_processes(
     Raises:
         PermissionError: If a process belongs to another user.
     """
-    identities = {pid: mark_of(pid) for pid in pids}
+    identities = {pid: process_identity(pid) for pid in pids}
 
     def running() -> list[int]:
         return [pid for pid, identity in identities.items() if is_alive(pid, identity)]
@@ -176,7 +176,7 @@ def last_lines(log: Path, begin: int = 0) -> list[str]:
     return []
 
 
-def error_in(lines: Sequence[str]) -> str:
+def last_gossip_error(lines: Sequence[str]) -> str:
     """Return the last "gossip: ..." error message among these lines, or "" if there is none."""
     errors = [line.removeprefix("gossip: ") for line in lines if line.startswith("gossip: ")]
     return errors[-1] if errors else ""

@@ -51,12 +51,12 @@ _SUPERVISOR_SCRIPT = (
 _CHOOSE_SHELL = 'command -v bash >/dev/null && exec bash -c "$@"; exec sh -c "$@"'
 
 
-def words_above(command: Sequence[str]) -> list[str]:
+def supervised_command(command: Sequence[str]) -> list[str]:
     """Wrap a command in the supervisor shell, without heartbeats and in the current folder."""
     return ["sh", "-c", _CHOOSE_SHELL, "sh", _SUPERVISOR_SCRIPT, "gossip", "", "", *command]
 
 
-def line_above(folder: str, command: str) -> str:
+def supervised_shell_line(folder: str, command: str) -> str:
     """Return a line for a host's login shell that runs a supervised command until heartbeats stop.
 
     Args:
@@ -70,8 +70,8 @@ def line_above(folder: str, command: str) -> str:
 # -- The local wrapper around ssh -----------------------------------------------------------------------
 
 
-def words_around(ssh: Sequence[str]) -> list[str]:
-    """Wrap an ssh command so that it sends the heartbeats that `line_above` expects."""
+def ssh_with_heartbeats(ssh: Sequence[str]) -> list[str]:
+    """Wrap an ssh command so that it sends the heartbeats that `supervised_shell_line` expects."""
     return [sys.executable, "-I", "-S", __file__, *ssh]
 
 

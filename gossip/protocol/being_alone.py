@@ -27,7 +27,7 @@ class SoloTrainingGuard:
     def __init__(self, settings: NodeSettings, membership: Membership) -> None:
         self._membership = membership
         self._members = membership.members
-        self._has_own_data = settings.holds_out_own
+        self._has_own_data = settings.has_local_holdout
         self._owns_model = not settings.has_own_optimizer
         self._is_non_iid = False
         # Track whether our model includes other members' training. A node with a shard may have been started to train

@@ -42,7 +42,7 @@ class Lifecycle:
     """The phase of one node, JOINING until it holds a state. Call `start` first, then a method for each input."""
 
     settings: NodeSettings
-    done: ev.StepsDone  # the trainer's last report; at first the steps and samples from before a restart
+    last_report: ev.StepsDone  # the trainer's last report; at first the steps and samples from before a restart
     membership: Membership
     links: Links
     progress: RunProgress
@@ -62,11 +62,11 @@ class Lifecycle:
         # Users restart their training loops one by one, from checkpoints of any age.
         self.resuming = Resuming(self.progress, waits_for_report=settings.has_own_optimizer)
         exchanges = exchanges_for(settings.parameters, settings.last_bits)
-        self.settling = FinalAveraging(membership, exchanges, settings.is_streamed)
+        self.final_averaging = FinalAveraging(membership, exchanges, settings.is_streamed)
         self.final_evaluation = FinalEvaluation(membership)
         self.ignored = IgnoredMembers(membership, is_restarted=settings.resumed is not None)
         self.alone = SoloTrainingGuard(settings, membership)
-        saved_state = settings.resumed.notes if settings.resumed else None
+        saved_state = settings.resumed.protocol_state if settings.resumed else None
         self.isolation = Isolation(membership, saved_state or {}, is_founder=not settings.seeds)
         self._waits_alone_since: float | None = None  # after training with others
         self.evaluation_budget = EvaluationBudget()
@@ -83,11 +83,11 @@ class Lifecycle:
         return self.source != Source.SWARM or self.joiner.is_done
 
     @property
-    def holds_the_swarms(self) -> bool:
+    def has_swarm_model(self) -> bool:
         """Whether the swarm's model was fully received, now or before a restart. It is saved even without a step."""
         if self.source == Source.SWARM:
             return self.joiner.is_done
-        return self.settings.resumed is not None and bool(self.settings.resumed.notes)
+        return self.settings.resumed is not None and bool(self.settings.resumed.protocol_state)
 
     @property
     def is_trained(self) -> bool:
@@ -99,7 +99,7 @@ class Lifecycle:
             self.joiner.next_deadline(),
             self.resuming.next_deadline(),
             self.isolation.next_deadline(),
-            (self.final_evaluation if self.final_evaluation.has_begun else self.settling).next_deadline(),
+            (self.final_evaluation if self.final_evaluation.has_begun else self.final_averaging).next_deadline(),
         )
 
     # -- Choice of the state to train from -----------------------------------------------------------
@@ -151,7 +151,7 @@ class Lifecycle:
         self.source = Source.SWARM
         self.joiner = self._new_joiner()
         reading = self.progress.clock.median_peer_reading() or self.progress.reading
-        log_event = ev.Emit(event, {"step": self.done.steps, "progress": round(self.progress.share(reading), 4)})
+        log_event = ev.Emit(event, {"step": self.last_report.steps, "progress": round(self.progress.share(reading), 4)})
         return [log_event, *self._leave_training(now), ev.TakeFragments(), *self.joiner.on_tick(now, self.links.up)]
 
     def _leave_training(self, now: float) -> list[ev.Effect]:
@@ -210,8 +210,8 @@ class Lifecycle:
         return self.apply_commands(now)
 
     def on_steps_done(self, event: ev.StepsDone, now: float) -> list[ev.Effect]:
-        before = self.done
-        self.done = event
+        before = self.last_report
+        self.last_report = event
         self.alone.on_steps(event)
         steps = max(1, event.steps - before.steps)
         self.progress.on_steps(event.samples, now, (event.samples - before.samples) / steps)
@@ -234,7 +234,7 @@ class Lifecycle:
         """The node holds a state: train, unless it waits for others or the owner has paused or stopped the run."""
         self._ramp_steps = ramp_steps
         self.checkpoint_timing.begin(now)
-        self.progress.begin(self.done.samples, now)
+        self.progress.begin(self.last_report.samples, now)
         self.progress.pause(now)
         self._enter(Phase.PAUSED)
         effects = self.apply_commands(now)
@@ -261,7 +261,7 @@ class Lifecycle:
             return self._pause(now) if self.phase == Phase.TRAINING else []
         return self._train(now) if self.phase == Phase.PAUSED else []
 
-    def set_spent(self, is_spent: bool) -> None:
+    def set_out_of_steps(self, is_spent: bool) -> None:
         """Set whether the step budget is used up. If so, the node pauses at its next tick and only answers offers."""
         self._is_out_of_steps = is_spent
         self.membership.set_status(is_spent=is_spent)
@@ -300,7 +300,7 @@ class Lifecycle:
         return [ev.StopTraining(), *self._report_pause()]
 
     def _report_pause(self) -> list[ev.Effect]:
-        log_event = ev.Emit("paused", {"step": self.done.steps, "samples": self.done.samples})
+        log_event = ev.Emit("paused", {"step": self.last_report.steps, "samples": self.last_report.samples})
         return [log_event, *self.membership.broadcast_updates(self.links.up)]
 
     # -- The end -------------------------------------------------------------------------------------
@@ -334,10 +334,10 @@ class Lifecycle:
 
     def on_settled(self, now: float) -> list[ev.Effect]:
         """Finish after the final averaging. A node with its own held-out samples evaluates the result first."""
-        if self.alone.guards_model and self.alone.averaged_at < self.settling.began_at:
+        if self.alone.guards_model and self.alone.averaged_at < self.final_averaging.began_at:
             why = f"{self._end_reason()}; {OTHERS_LEFT} before the final averaging, so {LAST_COMMON}"
             return self.alone.keep_common_model() + self.finish(why, now)
-        if self.settings.holds_out_own and not self.final_evaluation.has_begun:
+        if self.settings.has_local_holdout and not self.final_evaluation.has_begun:
             self.final_evaluation.begin(now)
             return [ev.Evaluate(full=False)]
         return self.finish(self._end_reason(), now)
@@ -352,7 +352,7 @@ class Lifecycle:
         self.progress.stop(now)
         self._enter(Phase.DONE)
         effects += self.membership.leave(self.links.up)
-        return [*effects, ev.Emit("leaving", {"why": reason, "step": self.done.steps}), ev.Finish(reason)]
+        return [*effects, ev.Emit("leaving", {"why": reason, "step": self.last_report.steps}), ev.Finish(reason)]
 
     @property
     def must_roll_back(self) -> bool:
@@ -369,16 +369,20 @@ class Lifecycle:
         )
         effects += self.membership.broadcast_updates(self.links.up)
         self.phase = Phase.DONE
-        return [*effects, ev.Emit("rolled_back", {"step": self.done.steps}), ev.Finish(ROLLED_BACK)]
+        return [*effects, ev.Emit("rolled_back", {"step": self.last_report.steps}), ev.Finish(ROLLED_BACK)]
 
     def _begin_final_averaging(self, now: float) -> list[ev.Effect]:
-        if self.ignored.is_ignored and not self.settling.would_download() and self.ignored.begins_download(1.0, True):
+        if (
+            self.ignored.is_ignored
+            and not self.final_averaging.would_download()
+            and self.ignored.begins_download(1.0, True)
+        ):
             return self._download_state(now, "replacing_model")
         self.progress.stop(now)
         self._enter(Phase.SETTLING)
-        self.settling.begin(now, self.done.step_s)
+        self.final_averaging.begin(now, self.last_report.step_s)
         log_event = ev.Emit(
-            "settling", {"step": self.done.steps, "samples": self.done.samples, "why": self._end_reason()}
+            "settling", {"step": self.last_report.steps, "samples": self.last_report.samples, "why": self._end_reason()}
         )
         return [ev.StopTraining(), log_event, *self.membership.broadcast_updates(self.links.up)]
 
@@ -388,4 +392,4 @@ class Lifecycle:
     def _enter(self, phase: Phase) -> None:
         """Change the phase, and publish it with the exact counts: the swarm's clock relies on them."""
         self.phase = phase
-        self.membership.set_status(phase=phase, step=self.done.steps)
+        self.membership.set_status(phase=phase, step=self.last_report.steps)

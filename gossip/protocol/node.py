@@ -16,7 +16,7 @@ from typing import Any
 from gossip.protocol.chunks.shared_samples import SharedSamples
 from gossip.protocol.chunks.transfer import ChunkTransfer
 from gossip.protocol.connections.links import LINKS_MAX, Links
-from gossip.protocol.ending.early_stopping import Measured
+from gossip.protocol.ending.early_stopping import CommonEvaluation
 from gossip.protocol.ending.final_averaging import FINE_BITS, exchanges_for, is_link_slow
 from gossip.protocol.exchanging.batch_size import BatchSize
 from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
@@ -81,10 +81,10 @@ class Node:
         )
         # Scaling is suggested only to the founder, whose user wrote the experiment, and needs an automatic pace.
         is_founder = not (settings.seeds or settings.has_own_optimizer)
-        self._may_suggest_scaling = is_founder and settings.is_every_free and not settings.scales_rate
+        self._may_suggest_scaling = is_founder and settings.is_interval_auto and not settings.scales_rate
         self.pacing = Pacing(self.exchanges, settings, self.rate_scale)
         self.slow_link = SlowLinkWatch(settings.parameters)
-        self.batching = BatchSize(self.membership, settings.batch, thresholds.batch) if settings.is_batch_free else None
+        self.batching = BatchSize(self.membership, settings.batch, thresholds.batch) if settings.is_batch_auto else None
         self.donor = Donor(settings.fragments, settings.incarnation, self.membership, rng)
         self.progress = RunProgress(
             self.membership,
@@ -101,9 +101,9 @@ class Node:
         self.checkpoint_timing = CheckpointTiming(settings.checkpoint_every_s)
         self.scores = Scores(self.membership)
         self.absent = AbsentClasses(self.membership, self.scores)
-        self._must_announce_classes = settings.holds_out_own  # until our first evaluation tells the others
+        self._must_announce_classes = settings.has_local_holdout  # until our first evaluation tells the others
         self.work = AuditResponder(settings.incarnation)
-        self.vouching = Vouching(settings.told_name)
+        self.vouching = Vouching(settings.display_name)
         self.reports = Reports(
             self.membership,
             self.links,
@@ -111,7 +111,7 @@ class Node:
             self.progress,
             self.scores,
             self.rate_scale,
-            settings.holds_out_own,
+            settings.has_local_holdout,
         )
         self._resume_state = ResumeState(
             self.membership, self.progress, self.exchanges, self.commands, self.vouching, self.batching, self.scores
@@ -122,7 +122,7 @@ class Node:
         if banned := self.membership.banned:
             settings = replace(settings, seeds=tuple(seed for seed in settings.seeds if seed[0] not in banned))
             self.settings = settings
-        self.life = Lifecycle(
+        self.lifecycle = Lifecycle(
             settings,
             initial_report,
             self.membership,
@@ -145,40 +145,42 @@ class Node:
             ev.Tick: self._on_tick,
             ev.StepsDone: self._on_steps_done,
             ev.OfferReady: lambda e, now: self.exchanges.on_offer_ready(
-                e.exchange_id, e.body, self.life.done.steps, now
+                e.exchange_id, e.body, self.lifecycle.last_report.steps, now
             ),
             ev.AnswerReady: self._on_answer_ready,
             ev.Mixed: self._on_mixed,
-            ev.FragmentReady: lambda e, now: self.donor.on_ready(e.peer, e.index, e.body, self.life.done.steps),
+            ev.FragmentReady: lambda e, now: self.donor.on_ready(
+                e.peer, e.index, e.body, self.lifecycle.last_report.steps
+            ),
             ev.FragmentLoaded: lambda e, now: self.joiner.on_loaded(e.peer, e.index, now, self.links.up),
-            ev.DonorsCompared: self.life.on_donors_compared,
+            ev.DonorsCompared: self.lifecycle.on_donors_compared,
             ev.Evaluated: self._on_evaluated,
-            ev.WorkReady: lambda e, now: self.work.on_ready(e),
-            ev.TrainingFailed: self.life.on_training_failed,
-            ev.Traffic: lambda e, now: self.reports.on_traffic(e, self.phase, self.life.done, now),
+            ev.AuditEvidenceReady: lambda e, now: self.work.on_ready(e),
+            ev.TrainingFailed: self.lifecycle.on_training_failed,
+            ev.Traffic: lambda e, now: self.reports.on_traffic(e, self.phase, self.lifecycle.last_report, now),
             ev.CheckpointSaved: lambda e, now: self.checkpoint_timing.on_saved(e),
             ev.CheckpointFailed: lambda e, now: self.checkpoint_timing.on_failed(e),
-            PieceRead: lambda e, now: self.chunks.on_read(e, settings.incarnation, self.life.done.steps),
+            PieceRead: lambda e, now: self.chunks.on_read(e, settings.incarnation, self.lifecycle.last_report.steps),
             ChunkChecked: lambda e, now: self.chunks.on_checked(e, now, self.links.up),
-            ev.StopRequested: lambda e, now: self.life.finish(e.reason, now),
-            ev.AllAreReady: lambda e, now: self.life.on_all_ready(now),
+            ev.StopRequested: lambda e, now: self.lifecycle.finish(e.reason, now),
+            ev.AllAreReady: lambda e, now: self.lifecycle.on_all_ready(now),
         }
 
     @property
     def phase(self) -> Phase:
-        return self.life.phase
+        return self.lifecycle.phase
 
     @property
     def joiner(self) -> Joiner:
-        return self.life.joiner
+        return self.lifecycle.joiner
 
     def handle(self, event: ev.Input, now: float) -> list[ev.Effect]:
         """Returns the effects of an input; none after Finish."""
-        if self.life.phase == Phase.DONE:
+        if self.lifecycle.phase == Phase.DONE:
             return []
         self.handled += 1
         if now - self._handled_at > STALL_S:
-            self.life.on_stall(now - self._handled_at)
+            self.lifecycle.on_stall(now - self._handled_at)
         self._handled_at = now
         kind = type(event)
         if kind in PACING_INPUTS:
@@ -190,20 +192,20 @@ class Node:
     def start(self, now: float) -> list[ev.Effect]:
         """Returns the first effects: to train at once, or to dial the seeds."""
         if self.settings.key in self.membership.banned:
-            return self.life.finish(BANNED, now)
-        effects = self.life.start(now)
+            return self.lifecycle.finish(BANNED, now)
+        effects = self.lifecycle.start(now)
         return effects + [e for key, address in self.settings.seeds for e in self.links.dial_seed(key, address)]
 
     def next_deadline(self) -> float:
         """Returns when the next Tick is due, at the latest."""
-        phase = self.life.phase
+        phase = self.lifecycle.phase
         if phase == Phase.DONE:
             return math.inf
         return min(
             self.membership.next_deadline(),
             self.links.next_deadline(),
             self.exchanges.next_deadline(),
-            self.life.next_deadline(),
+            self.lifecycle.next_deadline(),
             self.reports.next_deadline(),
             self.checkpoint_timing.next_deadline(),
             self.keys.next_deadline(),
@@ -212,10 +214,10 @@ class Node:
             self.pacing.next_deadline() if phase == Phase.TRAINING else math.inf,
         )
 
-    def notes(self, now: float) -> dict[str, Any]:
+    def state_dict(self, now: float) -> dict[str, Any]:
         """Returns what this node needs after a restart, as plain JSON for its checkpoints."""
         self.progress.advance(now, at_once=True)  # a restart would lose what the swarm's clock has not counted yet
-        return self._resume_state.state_dict() | self.life.isolation.state_dict()
+        return self._resume_state.state_dict() | self.lifecycle.isolation.state_dict()
 
     # -- Network -------------------------------------------------------------------------------------
 
@@ -227,10 +229,10 @@ class Node:
         if self.settings.has_own_optimizer:  # a newcomer's schedule reads the progress before its first step
             self.progress.advance(now, at_once=True)
         effects = self.membership.on_link_up(event.peer)
-        if len(self.links.up) >= LINKS_MAX and self.life.is_trained:
+        if len(self.links.up) >= LINKS_MAX and self.lifecycle.is_trained:
             effects += self.donor.suggest_other_donors(event.peer)
         effects += self.links.on_link_up(event, now)
-        effects += self.life.on_link_up(event.peer, now) + self.chunks.on_link_up(event.peer)
+        effects += self.lifecycle.on_link_up(event.peer, now) + self.chunks.on_link_up(event.peer)
         effects += self.shared.on_link_up(event.peer)
         effects += self.commands.on_link_up(event.peer, now)
         # After the bans, so that the peer does not forward the key to a banned member.
@@ -238,7 +240,7 @@ class Node:
 
     def _on_link_refused(self, event: LinkRefused, now: float) -> list[ev.Effect]:
         effects = self.links.on_link_refused(event.peer, event.address, event.code, event.reason, now)
-        return effects + self.life.on_link_refused(event.peer, event.address, event.code, now)
+        return effects + self.lifecycle.on_link_refused(event.peer, event.address, event.code, now)
 
     def _on_link_down(self, event: LinkDown, now: float) -> list[ev.Effect]:
         effects: list[ev.Effect] = []
@@ -246,7 +248,7 @@ class Node:
             effects += self.membership.on_link_broken(event.peer, now, event.reason)
         self.membership.on_link_closed(event.peer)
         effects += self.links.on_link_down(event.peer, now, event.reason)
-        effects += self.exchanges.on_link_down(event.peer) + self.life.check_links(now)
+        effects += self.exchanges.on_link_down(event.peer) + self.lifecycle.check_links(now)
         self.greetings.on_link_down(event.peer)
         self.progress.early.on_link_down(event.peer)
         self.commands.on_link_down(event.peer)
@@ -266,7 +268,7 @@ class Node:
         effects = self.membership.on_heard(event.peer, now)
         effects += self._on_message(event.peer, event.message, now)
         self.keys.on_heard(event.peer, now)
-        effects += self.life.on_news(reading, now)
+        effects += self.lifecycle.on_news(reading, now)
         if self.membership.incarnation != old_incarnation:  # others suspect us: tell them at once that we are alive
             effects += self.membership.broadcast_updates(self.links.up)
         missing_commands = self.commands.on_contact(event.peer, now) if event.peer in self.links.up else []
@@ -289,14 +291,14 @@ class Node:
                 self.links.on_parting(peer)
             case msg.Members(updates):
                 self.links.on_members(peer, updates, now)
-                return self._on_updates(peer, updates, now) + self.life.on_members(peer, now)
+                return self._on_updates(peer, updates, now) + self.lifecycle.on_members(peer, now)
             case msg.DialBackRequest() | msg.DialBack():
                 return self.links.reachability.on_message(peer, message, now)
             case msg.NeighboursRequest() | msg.Neighbours() | msg.IntroductionRequest() | msg.Introduction():
                 return self.links.on_introduction(peer, message, now)
             case msg.FragmentRequest() as request:
                 in_debt = self.pacing.bucket.is_in_debt(now)
-                return self.donor.on_request(peer, request, self.life.is_trained, now, in_debt)
+                return self.donor.on_request(peer, request, self.lifecycle.is_trained, now, in_debt)
             case msg.Command() as command:
                 return self._on_command(peer, command, now)
             case msg.SwarmKey() as key:
@@ -306,15 +308,15 @@ class Node:
             case msg.PieceRequest() as request:
                 return self.chunks.on_request(peer, request, self.pacing.is_link_busy(now), now)
             case msg.SharedList() as shared:
-                return self.shared.on_list(peer, shared, now) if self.settings.holds_out_own else []
+                return self.shared.on_list(peer, shared, now) if self.settings.has_local_holdout else []
             case msg.SharedRequest() as request:
                 return self.shared.on_request(peer, request, self.pacing.is_link_busy(now))
             case msg.WorkRequest() as request:
-                step_s = self.life.done.step_s
+                step_s = self.lifecycle.last_report.step_s
                 is_busy = self.pacing.is_link_busy(now)
                 return self.work.on_request(peer, request, step_s, is_busy, now)
             case msg.GreetingsRequest():
-                return [ev.Send(peer, self.greetings.listed(self.vouching.heard))]
+                return [ev.Send(peer, self.greetings.listed(self.vouching.peer_records))]
             case msg.ThanksRequest():
                 return self.vouching.on_request(peer, now)
             case msg.Thanks() as thanks:
@@ -351,15 +353,15 @@ class Node:
             has_priority = self.phase == Phase.SETTLING and self.settings.key < peer
             is_busy = in_debt or (has_priority and peer in self.exchanges.open_partners())
             is_busy |= self.phase == Phase.TRAINING and not self.credit.admit_offer(peer)
-            is_ready = self.life.is_trained
+            is_ready = self.lifecycle.is_trained
             has_same_optimizer = self._has_same_optimizer(peer)
             return effects + self.exchanges.on_offer(peer, header, body, now, is_ready, is_busy, has_same_optimizer)
         if header.kind == msg.PayloadKind.ANSWER:
             return effects + self.exchanges.on_answer(peer, header, body)
         if header.kind == msg.PayloadKind.PIECE:
-            return effects + self.chunks.on_piece(peer, header.number, body, now)
+            return effects + self.chunks.on_data(peer, header.number, body, now)
         if header.kind == msg.PayloadKind.SHARED:
-            return effects + self.shared.on_piece(peer, header.number, body, now, self.links.up)
+            return effects + self.shared.on_data(peer, header.number, body, now, self.links.up)
         return effects + self.joiner.on_fragment(peer, header, body, now)
 
     def _on_unreadable(self, event: ev.PayloadUnreadable, now: float) -> list[ev.Effect]:
@@ -383,18 +385,18 @@ class Node:
             return effects
         self.checkpoint_timing.soon(now)
         if self.settings.key in self.membership.banned:
-            return [*effects, *self.life.finish(BANNED, now)]
-        if command.name == ROLLBACK and self.life.must_roll_back:
-            return effects + self.life.start_over(now)
+            return [*effects, *self.lifecycle.finish(BANNED, now)]
+        if command.name == ROLLBACK and self.lifecycle.must_roll_back:
+            return effects + self.lifecycle.start_over(now)
         if command.name == BAN:
             effects += self.links.shut_out(bytes.fromhex(command.value))
-        return [*effects, *self.life.apply_commands(now), *self.membership.broadcast_updates(self.links.up)]
+        return [*effects, *self.lifecycle.apply_commands(now), *self.membership.broadcast_updates(self.links.up)]
 
     def _on_steps_done(self, event: ev.StepsDone, now: float) -> list[ev.Effect]:
-        effects = self.life.on_steps_done(event, now)
+        effects = self.lifecycle.on_steps_done(event, now)
         if self.phase != Phase.TRAINING:
             return effects
-        if self.settings.holds_out_own:
+        if self.settings.has_local_holdout:
             effects += self.absent.on_steps(now)
         if self._must_announce_classes:  # evaluate at once: if we crash, the others must know which classes are missing
             self._must_announce_classes = False
@@ -420,14 +422,14 @@ class Node:
             return []
         open_partners = self.exchanges.open_partners() if self.pacing.is_measuring_link else []
         peer = self._choose_partner(now, only=open_partners[0] if open_partners else None)
-        return self.pacing.on_tried(self._offer(peer, now) if peer else [], self.life.done.steps)
+        return self.pacing.on_tried(self._offer(peer, now) if peer else [], self.lifecycle.last_report.steps)
 
     def _choose_partner(self, now: float, only: bytes | None = None) -> bytes | None:
         """Returns a random eligible partner, or None. With `only`, no other peer is considered."""
         candidates = [
             peer for peer in self.links.up if only in (None, peer) and not self.exchanges.is_backing_off(peer, now)
         ]
-        return self.partners.choose(candidates, self.exchanges.open_partners(), self.pacing.weight_of)
+        return self.partners.choose(candidates, self.exchanges.open_partners(), self.pacing.partner_weight)
 
     def _offer(self, peer: bytes, now: float) -> list[ev.Effect]:
         pacing = self.pacing
@@ -444,7 +446,7 @@ class Node:
             share,
             pacing.every_s,
             now,
-            with_momentum=has_same_optimizer and pacing.sends_moments(self.life.done),
+            with_momentum=has_same_optimizer and pacing.sends_moments(self.lifecycle.last_report),
             slots=pacing.slots,
             with_projections=sends_projections and not pacing.is_measuring_link,
             projects_momentum=projects_momentum,
@@ -455,7 +457,7 @@ class Node:
         )
 
     def _offer_for_final_mean(self, now: float) -> list[ev.Effect]:
-        settling = self.life.settling
+        settling = self.lifecycle.final_averaging
         exchanges = self.exchanges
         peer = self._choose_partner(now, only=settling.partner)
         if peer is None:
@@ -489,7 +491,7 @@ class Node:
         whose learning rate need not decay.
         """
         is_small = exchanges_for(self.settings.parameters, FINE_BITS) == 1
-        has_wide_ranges = self.life.done.is_non_iid or self.settings.has_own_optimizer
+        has_wide_ranges = self.lifecycle.last_report.is_non_iid or self.settings.has_own_optimizer
         return FINE_BITS if has_wide_ranges and is_small else self.settings.last_bits
 
     def _has_same_optimizer(self, peer: bytes) -> bool:
@@ -501,24 +503,28 @@ class Node:
 
     def _on_answer_ready(self, event: ev.AnswerReady, now: float) -> list[ev.Effect]:
         self.credit.on_answered(event.peer, event.blocks)
-        self.life.settling.on_exchanged(event.peer, event, now)
+        self.lifecycle.final_averaging.on_exchanged(event.peer, event, now)
         # An offer from a departed peer was queued before it left, so it does not show that we have a partner.
         if event.failed < event.blocks and self.membership.is_alive(event.peer):
-            self.life.alone.on_averaged(now)
+            self.lifecycle.alone.on_averaged(now)
         if event.share and self.phase == Phase.TRAINING:
             self.rate_scale.on_answered(event.share, event.distance)
-        return self.exchanges.on_answer_ready(event, self.life.done.steps, now)
+        return self.exchanges.on_answer_ready(event, self.lifecycle.last_report.steps, now)
 
     def _on_mixed(self, event: ev.Mixed, now: float) -> list[ev.Effect]:
-        if share := self.exchanges.share_of(event.exchange_id):
+        if share := self.exchanges.offered_fraction(event.exchange_id):
             self.credit.on_own_offer(event.blocks / share * self.pacing.decision.blocks)
         if event.distance > 0.0:  # else the peer has refused to move
             self.rate_scale.on_mixed()
         if event.failed < event.blocks:
-            self.life.alone.on_averaged(now)
+            self.lifecycle.alone.on_averaged(now)
         peer = self.exchanges.peer_of(event.exchange_id)
-        if peer is not None and self.phase == Phase.SETTLING and (share == 1.0 or self.life.settling.is_in_pieces):
-            self.life.settling.on_exchanged(peer, event, now)
+        if (
+            peer is not None
+            and self.phase == Phase.SETTLING
+            and (share == 1.0 or self.lifecycle.final_averaging.is_in_pieces)
+        ):
+            self.lifecycle.final_averaging.on_exchanged(peer, event, now)
         effects = self.exchanges.on_mixed(event, now)
         return effects + self._credit_partner(peer, now) if event.failed < event.blocks else effects
 
@@ -532,14 +538,14 @@ class Node:
         return self.vouching.on_exchanged(member.key, member.status.samples, per_s, now, is_last)
 
     def _on_evaluated(self, event: ev.Evaluated, now: float) -> list[ev.Effect]:
-        self.life.evaluation_budget.on_evaluated(event.seconds)
-        is_last = self.life.final_evaluation.has_begun
+        self.lifecycle.evaluation_budget.on_evaluated(event.seconds)
+        is_last = self.lifecycle.final_evaluation.has_begun
         is_first = not self.membership.status.scores
         if event.scores or is_last:
             self.scores.on_evaluated(event.scores, is_last=is_last)
         accuracy = self.scores.accuracy()
         if event.common is not None:
-            self.progress.early.on_evaluation(Measured(*event.common, self.life.done.steps))
+            self.progress.early.on_evaluation(CommonEvaluation(*event.common, self.lifecycle.last_report.steps))
         balanced = event.balanced if accuracy is None else balanced_if_skewed(self.scores.by_class().values())
         self.progress.on_evaluation(event.accuracy if accuracy is None else accuracy, now, balanced)
         effects = self.reports.on_evaluated(event)
@@ -561,24 +567,26 @@ class Node:
         effects += self.chunks.on_tick(now, self.links.up)
         effects += self.links.seek(self.chunks.peers_to_dial(now), now)
         effects += self.shared.on_tick(now)
-        effects += self.life.on_tick(now)
+        effects += self.lifecycle.on_tick(now)
         if self.phase == Phase.DONE:
             return effects
-        if self.life.final_evaluation.has_begun:
+        if self.lifecycle.final_evaluation.has_begun:
             effects += self.scores.send_remaining(self.links.up)
-            if self.life.final_evaluation.is_over(now) and self.scores.has_sent_all:
-                return effects + self.life.on_settled(now)
-        elif self.life.settling.exchange_is_due(now):
+            if self.lifecycle.final_evaluation.is_over(now) and self.scores.has_sent_all:
+                return effects + self.lifecycle.on_settled(now)
+        elif self.lifecycle.final_averaging.exchange_is_due(now):
             supports_pieces = partial(self.greetings.supports, feature=msg.Feature.ENDS_IN_PIECES)
-            self.life.settling.choose_form(all(map(supports_pieces, self.links.up)))
-            if self.life.settling.is_over(self.links.up, now):
-                effects += self.life.on_settled(now)
-                return effects + (self._save_and_report(now) if self.life.final_evaluation.has_begun else [])
+            self.lifecycle.final_averaging.choose_form(all(map(supports_pieces, self.links.up)))
+            if self.lifecycle.final_averaging.is_over(self.links.up, now):
+                effects += self.lifecycle.on_settled(now)
+                return effects + (self._save_and_report(now) if self.lifecycle.final_evaluation.has_begun else [])
             jitter = self._rng.random()
             round_trip_s = self.exchanges.round_trip_s
-            if self.pacing.bucket.balance(now) >= 0 and self.life.settling.should_exchange(round_trip_s, jitter, now):
+            if self.pacing.bucket.balance(now) >= 0 and self.lifecycle.final_averaging.should_exchange(
+                round_trip_s, jitter, now
+            ):
                 effects += self._offer_for_final_mean(now)
         return effects + self._save_and_report(now)
 
     def _save_and_report(self, now: float) -> list[ev.Effect]:
-        return self.checkpoint_timing.on_tick(now, lambda: self.notes(now)) + self.reports.on_tick(now)
+        return self.checkpoint_timing.on_tick(now, lambda: self.state_dict(now)) + self.reports.on_tick(now)

@@ -27,10 +27,11 @@ class Reports:
     progress: RunProgress
     scores: Scores
     scale: RateScale
-    holds_out_own: bool = False
+    has_local_holdout: bool = False
 
     def __post_init__(self) -> None:
-        self._accuracy_label = {"accuracy_of": "own_copies"} if self.holds_out_own else {}  # see history.accuracy_note
+        # See history.accuracy_note.
+        self._accuracy_label = {"accuracy_of": "own_copies"} if self.has_local_holdout else {}
         self._next_at = 0.0
         self._evaluation: Evaluated | None = None  # not logged yet: it waits for a new count of bytes
 

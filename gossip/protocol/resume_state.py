@@ -36,13 +36,13 @@ class ResumeState:
             "progress": self.progress.state_dict(),
             "exchanges": self.exchanges.state_dict(),
             "commands": self.commands.state_dict(),
-            "vouched": self.vouching.notes(),  # the partners' contributions
+            "vouched": self.vouching.state_dict(),  # the partners' contributions
             "scores": self.scores.state_dict(),
         }
 
     def restore(self, resumed: Resumed) -> StepsDone:
         """Restore all components. Return a trainer report with the step and sample counts from which to continue."""
-        if state := resumed.notes:
+        if state := resumed.protocol_state:
             self.progress.restore(state["progress"])
             self.exchanges.restore(state["exchanges"])
             self.commands.restore(state["commands"])

@@ -9,7 +9,7 @@ from typing import Any
 from gossip.protocol.chunks.transfer import NO_CHUNKS, ChunkSettings
 from gossip.protocol.exchanging.config import DEFAULTS, ExchangeConfig
 from gossip.protocol.newcomers.resuming import Resumed
-from gossip.protocol.run_state.swarm_keys import NO_KEYS, KeptKeys
+from gossip.protocol.run_state.swarm_keys import NO_KEYS, SavedSwarmKeys
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,16 +28,16 @@ class RunSettings:
     average_momentum: str = "off"  # exchange.momentum: auto | on | off
     momentum: float = 0.0  # the optimizer's coefficient
     has_second_moments: bool = False  # the optimizer is Adam: exchanges average these instead of momentum
-    is_every_free: bool = False  # "auto": every_steps is only the initial value
-    are_blocks_free: bool = False  # "auto": blocks is only the initial value
-    is_batch_free: bool = False  # "auto": batch is only the initial value
+    is_interval_auto: bool = False  # "auto": every_steps is only the initial value
+    are_blocks_auto: bool = False  # "auto": blocks is only the initial value
+    is_batch_auto: bool = False  # "auto": batch is only the initial value
     batch: int = 32
     scales_rate: bool = False  # the learning rate is that of one node, and grows with the swarm
     warmup: float = 0.0  # the fraction of the run in which the learning rate rises to its peak
     has_batch_norm: bool = False  # a scaled learning rate tolerates more distance between such models
     fragments: int  # the number of fragments in which a newcomer receives the model
     checkpoint_every_s: float = 60.0
-    holds_out_own: bool = False  # each node tests the model on samples that only it has
+    has_local_holdout: bool = False  # each node tests the model on samples that only it has
     thresholds: ExchangeConfig = DEFAULTS  # only simulations override the defaults
 
     def for_codec(self, bits: float) -> RunSettings:
@@ -47,7 +47,7 @@ class RunSettings:
         """
         return replace(self, bits=math.ceil(bits), last_bits=math.ceil(bits) + 1) if bits else self
 
-    def of_node(self, **node_fields: Any) -> NodeSettings:
+    def for_node(self, **node_fields: Any) -> NodeSettings:
         """Returns the settings of one node: the run's settings plus `node_fields`."""
         return NodeSettings(**{field.name: getattr(self, field.name) for field in fields(RunSettings)}, **node_fields)
 
@@ -59,10 +59,10 @@ class NodeSettings(RunSettings):
     key: bytes  # public key, 32 bytes
     address: str  # the address that others dial; "" for a node that only dials out
     seeds: tuple[tuple[bytes, str], ...]  # (key, address) of members to join through; empty for the first node
-    told_name: str = ""  # the user's display name, under which other members credit this node
+    display_name: str = ""  # the user's display name, under which other members credit this node
     incarnation: int = 0  # higher than any that this key has used before
     waits_for_others: bool = False  # do not train before `AllAreReady`
-    keys: KeptKeys = NO_KEYS  # the swarm's secret keys that this node knows
+    keys: SavedSwarmKeys = NO_KEYS  # the swarm's secret keys that this node knows
     resumed: Resumed | None = None  # from a checkpoint, which the trainer has already loaded
     has_own_optimizer: bool = False  # a user's own loop; optimizer state is averaged only between matching optimizers
     start_digests: tuple[bytes, ...] = ()  # digests of our initial weights, by fragment, to download only differences

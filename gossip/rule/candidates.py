@@ -29,7 +29,7 @@ STATISTICS_WEIGHT = 0.01  # weight of blocks with running statistics
 WEIGHT_MIN = 0.03  # lowest gradient weight, relative to the mean, so that every block is offered eventually
 
 
-def tag_of(peer: bytes) -> int:
+def peer_tag(peer: bytes) -> int:
     """Return a non-negative int32 hash of a peer's key."""
     return zlib.crc32(peer) >> 1
 
@@ -63,13 +63,13 @@ class Candidates(NamedTuple):
             peer: The partner's key.
             turn: The partner's position in the cycle of partners; None if there is no cycle.
         """
-        is_same_peer = last_partners == tag_of(peer)
+        is_same_peer = last_partners == peer_tag(peer)
         if turn is None:
             return cls(squares, is_same_peer, np.ones(last_partners.size, np.bool_))
         pair, side = np.divmod(np.arange(span.start, span.stop, dtype=np.int32), 2)
         next_positions = pair % len(turn.cycle)  # for blocks whose last partner is not in the cycle
         for position, key in enumerate(turn.cycle):
-            next_positions[last_partners == tag_of(key)] = (position + 1) % len(turn.cycle)
+            next_positions[last_partners == peer_tag(key)] = (position + 1) % len(turn.cycle)
         # Each side offers every second block. Otherwise both would often send the same one at the same time.
         is_turn = (next_positions == turn.place) & (side == turn.is_first)
         # If the offer needs most of the blocks that are due, it cannot choose by drift, so other blocks weigh more.

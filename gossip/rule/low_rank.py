@@ -58,8 +58,8 @@ class Projections(NamedTuple):
     """A decoded offer, with P, N, w and w_m; or an answer, with D and E."""
 
     subspace: Subspace
-    of_x: Floats
-    of_momentum: Floats | None
+    x_part: Floats
+    momentum_part: Floats | None
     factors: bytes  # for factored_moments.py; may be empty
     weights: tuple[float, float] = (0.0, 0.0)
 
@@ -131,16 +131,16 @@ class LowRank:
         subspace = offer.subspace
         group = offer.subspace.group
         # The blocks have moved us by (now - before), and will move the peer back by as much.
-        update = np.float32(offer.weights[0]) * (offer.of_x + before - 2 * subspace.project(x))
+        update = np.float32(offer.weights[0]) * (offer.x_part + before - 2 * subspace.project(x))
         if not is_bounded(update):
             return b""
         answer = group.encode_rounded(_clip_norm(update, max_norm))
         if not move(subspace, group.decode_rounded(answer)):
             return b""
-        if momentum is None or offer.of_momentum is None:
+        if momentum is None or offer.momentum_part is None:
             return answer
         own_projections = subspace.project(momentum)
-        update = np.float32(offer.weights[1]) * (offer.of_momentum - own_projections)
+        update = np.float32(offer.weights[1]) * (offer.momentum_part - own_projections)
         if not is_bounded(update):
             return answer
         rounded = group.encode_rounded(self._limit_momentum_update(momentum, own_projections, update))
@@ -150,11 +150,11 @@ class LowRank:
     def apply(self, momentum: Floats | None, answer: Projections, max_norm: float, move: Move) -> bool:
         """Subtract the peer's update from x and the momentum. Return whether x has moved."""
         subspace = answer.subspace
-        if not move(subspace, -_clip_norm(answer.of_x, ROUNDING * max_norm)):
+        if not move(subspace, -_clip_norm(answer.x_part, ROUNDING * max_norm)):
             return False
-        if momentum is not None and answer.of_momentum is not None:
+        if momentum is not None and answer.momentum_part is not None:
             own_projections = subspace.project(momentum)
-            subspace.add(momentum, self._limit_momentum_update(momentum, own_projections, -answer.of_momentum))
+            subspace.add(momentum, self._limit_momentum_update(momentum, own_projections, -answer.momentum_part))
         return True
 
     def fits_all(self, rank: int) -> bool:

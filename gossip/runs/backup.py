@@ -42,7 +42,7 @@ ERROR_CHARS_MAX = 300  # characters of a command's error that are reported
 # Called after each backup with "", or why it failed.
 DoneCallback = Callable[[str], None]
 # Returns when the node was told to stop (seconds, monotonic); None while it was not.
-AskedAt = Callable[[], float | None]
+StopRequestTime = Callable[[], float | None]
 
 
 class Backup:
@@ -75,7 +75,7 @@ class Backup:
             self._due_at = now + EVERY_S
             self._post(path)
 
-    def last(self, path: Path, asked_at: AskedAt = lambda: None) -> str:
+    def last(self, path: Path, asked_at: StopRequestTime = lambda: None) -> str:
         """Make the last backup, when the node ends, and wait for it. Returns "", or why the backup was given up.
 
         It may take COMMAND_TIMEOUT_S; once the node was told to stop, only `SHUTDOWN_TIMEOUT_S` from then on.

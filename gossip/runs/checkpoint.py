@@ -95,7 +95,7 @@ class Checkpoints:
         with contextlib.suppress(OSError):  # what is left does no harm; the next save tries again
             files = [(path, path.stat()) for path in reversed(older)]
             ages = [time.time() - status.st_mtime for _, status in files]
-            retained = sparse(ages, self._older_max)
+            retained = select_retained(ages, self._older_max)
             budget_bytes = OLDER_DISK_SHARE * shutil.disk_usage(self.folder).free if retained else 0.0
             for index, (path, status) in reversed(list(enumerate(files))):
                 budget_bytes -= status.st_size if index in retained else 0
@@ -143,7 +143,7 @@ class Checkpoints:
                 with contextlib.suppress(OSError):
                     path.replace(path.with_suffix(".damaged"))
 
-    def sweep(self) -> None:
+    def remove_temporary_files(self) -> None:
         """Delete the temporary files of processes that were killed while they wrote. Call it with the run's lock held.
 
         Files that were set aside are deleted too, as soon as there are KEPT others again.
@@ -160,7 +160,7 @@ class Checkpoints:
             return []
 
 
-def sparse(ages: Sequence[float], count: int) -> list[int]:
+def select_retained(ages: Sequence[float], count: int) -> list[int]:
     """Return the indices of checkpoints to keep, at most `count`. ages: in seconds, falling.
 
     The gaps between them grow with their age. Applied after every save, it always leaves some of each age.

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.protocol.interface.class_balance import balanced_accuracy, is_skewed
-from gossip.util.text import first_of
+from gossip.util.text import join_first_names
 
 CLASS_SAMPLES_MIN = 3  # needed to report a class as never predicted; fewer may all be missed by chance
 SIGMAS = 2.0  # standard errors by which a model has to beat the majority class
@@ -114,7 +114,9 @@ def _notes(tested: Counts, balanced: float, report: Mapping[str, Any]) -> list[s
             f"accuracy of {1 / len(tested):.1%}"
         )
     if missed := report["never_predicted"]:
-        notes.append(f"never predicted correctly: {first_of([describe(name) for name in missed], NAMES_SHOWN)}")
+        notes.append(f"never predicted correctly: {join_first_names([describe(name) for name in missed], NAMES_SHOWN)}")
     if report["untested"]:
-        notes.append(f"not tested, since no held-out sample has the class: {first_of(report['untested'], NAMES_SHOWN)}")
+        notes.append(
+            f"not tested, since no held-out sample has the class: {join_first_names(report['untested'], NAMES_SHOWN)}"
+        )
     return notes

@@ -20,7 +20,7 @@ from gossip import __version__
 from gossip.data.recipes import find_recipe
 from gossip.errors import SpecError, cause, writing_to
 from gossip.history import COMPLETED, RunHistory
-from gossip.observe import EventFile, strict_json, unreadable
+from gossip.observe import EventFile, strict_json, unreadable_log_error
 from gossip.platforms.files import open_descriptor, portable_name, read_file
 from gossip.platforms.locks import Lock
 from gossip.runs.checkpoint import Checkpoints
@@ -109,7 +109,7 @@ class RunFolder:
         try:
             history.update()
         except OSError as error:
-            raise unreadable(self.events, error) from error
+            raise unreadable_log_error(self.events, error) from error
         return history
 
     @property
@@ -193,14 +193,14 @@ class RunFolder:
     def save_model(self, model: Model, x: np.ndarray, experiment: Experiment) -> None:
         """Write model.safetensors. x: the parameters, float32, at least model.dim long."""
         from gossip.models import portable
-        from gossip.runs.table_columns import columns_here, local_column_formats
-        from gossip.spec.private_data import guarantee_of
+        from gossip.runs.table_columns import local_column_formats, local_table_columns
+        from gossip.spec.private_data import read_guarantee
 
         recipe = experiment.recipe
-        columns, label = columns_here(recipe, experiment.node.data_dir)
+        columns, label = local_table_columns(recipe, experiment.node.data_dir)
         inputs = columns, label, recipe.dtype, recipe.backbone or "", recipe.backbone_sha256 or ""
         formats = local_column_formats(recipe, experiment.node.data_dir)
-        guarantee = guarantee_of(recipe, experiment.node.data_dir)
+        guarantee = read_guarantee(recipe, experiment.node.data_dir)
         privacy = guarantee.for_model() if guarantee else None
         data = portable.pack(
             model.layers, recipe.classes, recipe.mean, recipe.std, x, experiment.canonical(), *inputs, formats, privacy

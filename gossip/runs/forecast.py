@@ -46,7 +46,7 @@ def forecast(log: RunHistory, is_iid: bool = True) -> dict[str, Any] | None:
         "ends_in_s", "accuracy" as [low, likely, high], and "sent", the final bytes of all nodes. A value that cannot be
         estimated is None. The whole result is None if the run has ended or has only just begun.
     """
-    running = [node.figures for node in log.nodes.values() if node.status and not node.end]
+    running = [node.metrics for node in log.nodes.values() if node.status and not node.end]
     if not running:
         return None
     progress = max(node.get("progress", 0.0) for node in running)

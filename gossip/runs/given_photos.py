@@ -24,7 +24,7 @@ def as_features(inputs: Any, extractor: Extractor) -> NDArray[np.float32]:
         inputs = np.asarray(inputs)
         if _are_features(inputs, extractor.backbone.features):
             return np.ascontiguousarray(inputs, np.float32).reshape(len(np.atleast_2d(inputs)), 1, -1, 1)
-    return extractor.features_of_all(_photos(inputs))
+    return extractor.batch_features(_photos(inputs))
 
 
 def _are_features(values: NDArray[Any], count: int) -> bool:

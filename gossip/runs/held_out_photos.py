@@ -17,7 +17,7 @@ from gossip.data.sources.account import UNREADABLE
 from gossip.data.sources.opening import is_own_data, open_source
 from gossip.data.sources.preparing import Report
 from gossip.data.sources.source import Pixels, Reader
-from gossip.data.store import Dataset, find_here
+from gossip.data.store import Dataset, find_local_file
 from gossip.errors import DataError
 from gossip.runs.many_photos import cached_features, read_all
 from gossip.runs.trained_model import TrainedModel
@@ -32,7 +32,7 @@ Previews = Callable[[int, Shape], NDArray[np.uint8] | None]
 
 def previews_of(recipe: Recipe, data_dir: str, dataset: Dataset) -> Previews:
     """Return a reader for the thumbnails of `dataset`, which was loaded with this `recipe` and `data_dir`."""
-    manifest_file = find_here(recipe, recipe.files[0], data_dir) if recipe.files else None
+    manifest_file = find_local_file(recipe, recipe.files[0], data_dir) if recipe.files else None
     # Sample names are absent if chunks are missing or held-out.json is outdated. The indices would then not match.
     read_jpeg = (
         previews_beside(manifest_file[1].parent if manifest_file else Path(data_dir).expanduser())
@@ -53,7 +53,9 @@ def are_new_photos(path: Path, recipe: Recipe | None) -> bool:
     """Return whether a path may hold labelled photos, and is not just the place of the recipe's prepared files."""
     if is_prepared(path) or not is_own_data(path):
         return False
-    manifest_file = find_here(recipe, recipe.files[0], str(path)) if recipe and recipe.files and path.is_dir() else None
+    manifest_file = (
+        find_local_file(recipe, recipe.files[0], str(path)) if recipe and recipe.files and path.is_dir() else None
+    )
     return manifest_file is None or not manifest_file[1].is_relative_to(path)
 
 
@@ -77,7 +79,7 @@ def held_out_photos(path: Path, trained: TrainedModel, report: Report) -> tuple[
         actual, expected = (", ".join(value[:CLASSES_SHOWN]) for value in (source.classes, trained.classes))
         raise DataError(f"{path}: has the classes {actual}; expected some of {expected}")
     unknown_labels = (source.items[number].label for number in candidates if not names[source.items[number].label])
-    source.odd.leave_out("photos of classes that the model does not know", *unknown_labels)
+    source.diagnostics.leave_out("photos of classes that the model does not know", *unknown_labels)
     features = cached_features(source.reader, trained.extractor)
     results = dict(
         zip(indices, read_all(lambda position: features(indices[position]), len(indices), report), strict=True)
@@ -85,13 +87,13 @@ def held_out_photos(path: Path, trained: TrainedModel, report: Report) -> tuple[
     samples = {number: value for number, value in results.items() if not isinstance(value, str)}
     if not samples:
         raise DataError(f"{path}: none of its photos can be read; {results[indices[0]]}")
-    source.odd.leave_out(UNREADABLE, *(source.items[n].name for n in indices if n not in samples))
+    source.diagnostics.leave_out(UNREADABLE, *(source.items[n].name for n in indices if n not in samples))
     items = [source.items[number] for number in samples]
     images = np.stack([*samples.values()])
     labels = np.array([trained.classes.index(names[item.label]) for item in items], np.uint16)
     dataset = Dataset(images[:0], labels[:0], images, labels, test_names=tuple(item.name for item in items))
     scope = f"the photos in the test part of {path}" if test_indices else f"all photos in {path}"
-    lines = [f"{scope} count, also any that the model was trained on", *source.odd.lines()]
+    lines = [f"{scope} count, also any that the model was trained on", *source.diagnostics.lines()]
     return dataset, _previews_from(source.reader, [*samples]), lines
 
 

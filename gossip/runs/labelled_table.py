@@ -14,9 +14,9 @@ from gossip.data.sources.opening import open_source
 from gossip.data.sources.schema import NO_GROUP, ReadOptions
 from gossip.data.store import Dataset
 from gossip.errors import DataError
-from gossip.runs.table_columns import columns_here
+from gossip.runs.table_columns import local_table_columns
 from gossip.runs.trained_model import TrainedModel
-from gossip.spec.members_tables import rows_in_form
+from gossip.spec.members_tables import encode_rows_for_swarm
 
 
 def held_out_table(path: Path, trained: TrainedModel, recipe: Recipe) -> tuple[Dataset, list[str]]:
@@ -29,7 +29,7 @@ def held_out_table(path: Path, trained: TrainedModel, recipe: Recipe) -> tuple[D
         DataError: If the table's columns or classes do not match the model.
     """
     options = ReadOptions(group=NO_GROUP, known_columns=tuple(source_titles(trained.columns)))
-    source = open_source(path, columns_here(recipe, trained.data_dir)[1], recipe.classes, options)
+    source = open_source(path, local_table_columns(recipe, trained.data_dir)[1], recipe.classes, options)
     if not source.columns or not trained.columns:
         raise DataError(f"{path}: only a model of a table of numbers and words can be evaluated on one; give a folder")
     names = {label: same_class(label, recipe.classes) for label in source.classes}
@@ -39,14 +39,14 @@ def held_out_table(path: Path, trained: TrainedModel, recipe: Recipe) -> tuple[D
             f"{path}: has the classes {', '.join(source.classes[:20])}; expected {', '.join(recipe.classes[:20])}"
         )
     unknown_labels = (item.label for item in source.items if not names[item.label])
-    source.odd.add("rows of classes that the model does not know, left out", *unknown_labels)
+    source.diagnostics.add("rows of classes that the model does not know, left out", *unknown_labels)
     kind = "float-own" if recipe.dtype == "float32" else "own"
     target_recipe = replace(recipe, format=kind, files=(), columns=trained.columns, formats=trained.found.formats)
-    rows = rows_in_form(source, row_indices, target_recipe, path.name, options)
+    rows = encode_rows_for_swarm(source, row_indices, target_recipe, path.name, options)
     items, class_indices = (
         [source.items[number] for number in row_indices],
         {name: n for n, name in enumerate(recipe.classes)},
     )
     labels = np.array([class_indices[names[item.label]] for item in items], np.uint16)
     dataset = Dataset(rows[:0], labels[:0], rows, labels, test_names=tuple(item.name for item in items))
-    return dataset, source.odd.lines()
+    return dataset, source.diagnostics.lines()

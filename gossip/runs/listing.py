@@ -141,7 +141,7 @@ def marks(run: Path) -> dict[str, Any]:
     return {"tags": [], "note": ""} | read_object(run / MARKS)
 
 
-def has_like_shards(run: Path) -> bool:
+def has_iid_shards(run: Path) -> bool:
     """Return whether the run's experiment has IID shards. Defaults to True if that is unknown."""
     try:
         return read_object(run / "run.json")["spec"]["data"]["partition"] == "iid"

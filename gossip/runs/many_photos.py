@@ -18,7 +18,7 @@ from gossip.data.sources.source import Reader
 from gossip.errors import DataError
 from gossip.platforms.limits import available_cores
 
-AHEAD = 8  # photos queued per core, so that one large file does not leave other cores idle
+PREFETCH_PER_CORE = 8  # photos queued per core, so that one large file does not leave other cores idle
 
 
 def read_all(read: Callable[[int], Inputs], count: int, report: Report) -> Generator[Inputs | str, None, None]:
@@ -35,7 +35,7 @@ def read_all(read: Callable[[int], Inputs], count: int, report: Report) -> Gener
     pending = deque[Future[Inputs | str]]()
     try:
         for done in range(count):
-            while len(pending) < min(AHEAD * cores, count - done):
+            while len(pending) < min(PREFETCH_PER_CORE * cores, count - done):
                 pending.append(pool.submit(attempt, done + len(pending)))
             sample = pending.popleft().result()
             report(done + 1, count)

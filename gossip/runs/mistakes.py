@@ -14,9 +14,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.chunks import Inputs
-from gossip.data.sources.features import source_of
-from gossip.data.sources.scaling import Column, share_of
-from gossip.data.sources.table import DATED
+from gossip.data.sources.features import source_title
+from gossip.data.sources.scaling import Column, position_in_range
+from gossip.data.sources.table import DATE_FEATURE_NAME
 from gossip.data.store import Dataset
 from gossip.runs.trained_model import TrainedModel
 
@@ -52,7 +52,7 @@ class Mistake:
     def title(self) -> str:
         return self.name or f"sample {self.sample}"
 
-    def told(self, classes: Sequence[str]) -> dict[str, Any]:
+    def to_json_dict(self, classes: Sequence[str]) -> dict[str, Any]:
         """Return the mistake as JSON-compatible data, with class names."""
         return {
             "sample": self.sample,
@@ -74,8 +74,8 @@ class Examination:
     mistakes: tuple[Mistake, ...]
 
 
-def examine(trained: TrainedModel, dataset: Dataset, labels: NDArray[np.uint16], most: int) -> Examination:
-    """Evaluate a model on the held-out samples, and describe up to `most` mistakes.
+def examine(trained: TrainedModel, dataset: Dataset, labels: NDArray[np.uint16], max_mistakes: int) -> Examination:
+    """Evaluate a model on the held-out samples, and describe up to `max_mistakes` mistakes.
 
     `labels` holds the samples' true classes as indices into the model's classes.
     """
@@ -87,7 +87,7 @@ def examine(trained: TrainedModel, dataset: Dataset, labels: NDArray[np.uint16],
     confidence = np.empty(0, np.float32)
     if wrong.size:
         confidence = trained.predict(images[wrong])[1][np.arange(len(wrong)), evaluation.predictions[wrong]]
-    order = np.argsort(-confidence, kind="stable")[:most]
+    order = np.argsort(-confidence, kind="stable")[:max_mistakes]
     features = _features_by_column(trained.columns)
     mistakes: list[Mistake] = []
     for sample, probability in zip(wrong[order].tolist(), confidence[order].tolist(), strict=True):
@@ -107,7 +107,7 @@ def _features_by_column(columns: Sequence[Column]) -> dict[str, list[int]]:
     names = [name for name, _, _ in columns]
     indices_by_column: dict[str, list[int]] = {}
     for index, name in enumerate(names):
-        indices_by_column.setdefault(source_of(name, names), []).append(index)
+        indices_by_column.setdefault(source_title(name, names), []).append(index)
     return indices_by_column
 
 
@@ -140,8 +140,8 @@ def _decode_cell(title: str, columns: Sequence[Column], row: Inputs, indices: Se
     if any(columns[index][0] == f"{title} is missing" and row[index] for index in indices):
         return "missing"
     name, low, high = columns[indices[0]]
-    if name != title and full_scale == 1 and (dated := DATED.fullmatch(name)):
-        scaled = min(max(share_of(float(row[indices[0]]) / full_scale), -SCALED_MAX), SCALED_MAX)
+    if name != title and full_scale == 1 and (dated := DATE_FEATURE_NAME.fullmatch(name)):
+        scaled = min(max(position_in_range(float(row[indices[0]]) / full_scale), -SCALED_MAX), SCALED_MAX)
         value = low + scaled * (high - low)
         return f"about {np.datetime64(round(value), 'D')}" if dated[1] == "days" else f"{dated[1]} {value:.3g}"
     if name != title:  # a categorical column is one-hot encoded
@@ -150,7 +150,7 @@ def _decode_cell(title: str, columns: Sequence[Column], row: Inputs, indices: Se
             return "another word"
         return "missing" if categories[0] == "nothing" else categories[0]
     lower, upper = (0, 1) if full_scale == 255 else (-SCALED_MAX, SCALED_MAX)
-    scaled = min(max(share_of(float(row[indices[0]]) / full_scale), lower), upper)
+    scaled = min(max(position_in_range(float(row[indices[0]]) / full_scale), lower), upper)
     step = 1 / 255 / 2 if full_scale == 255 else 1e-5 * max(1, abs(scaled)) ** 2  # no more digits than are stored
     text = f"{round(low + scaled * (high - low), -ceil(log10((high - low) * step))) + 0.0:.15g}"
     if scaled == lower:

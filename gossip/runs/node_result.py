@@ -12,7 +12,7 @@ from gossip.protocol.run_state.scores import Counts, Scores
 from gossip.runs.class_report import class_report
 from gossip.runs.own_errors import worse_notes, worse_on_own
 
-__all__ = ["accuracy_note", "has_model", "node_result", "over_everybodys", "with_own_data"]
+__all__ = ["accuracy_note", "has_model", "node_result", "pooled_accuracy_fields", "with_own_data"]
 
 
 def node_result(
@@ -36,7 +36,7 @@ def node_result(
     failed_share: share of the recently exchanged blocks that failed.
     """
     traffic = ledger.totals()
-    is_trained = steps > 0 or node.life.holds_the_swarms
+    is_trained = steps > 0 or node.lifecycle.has_swarm_model
     return {
         "id": name,
         "key": node.settings.key.hex()[:8],  # the name that peers use for it
@@ -58,7 +58,9 @@ def node_result(
             for kind in sorted({*traffic["sent"], *traffic["received"]})
         },
         "bytes_sent_by_peer": {peer.hex()[:8]: sent for peer, sent in ledger.sent_to().items()},
-        "lz4_gain_by_kind": {kind: {"raw": g.raw, "stored": g.stored} for kind, g in ledger.gains().items()},
+        "lz4_gain_by_kind": {
+            kind: {"raw": g.raw, "stored": g.stored} for kind, g in ledger.compression_sizes().items()
+        },
         "exchanges": node.exchanges.completed,
         "blocks_offered": node.exchanges.blocks_offered,
         "exchanges_failed": node.exchanges.failed,
@@ -67,7 +69,7 @@ def node_result(
     }
 
 
-def over_everybodys(
+def pooled_accuracy_fields(
     counts: Mapping[int, tuple[int, int]], classes: Sequence[str], own_accuracy: float
 ) -> dict[str, Any]:
     """Return the accuracy fields of a result, pooled over the held-out samples of all members.
@@ -102,7 +104,7 @@ def with_own_data(
         unsent: This member's counts, if it withheld them for privacy.
 
     Returns:
-        The fields of `over_everybodys` if the averaged model was evaluated, and always these:
+        The fields of `pooled_accuracy_fields` if the averaged model was evaluated, and always these:
 
         - "accuracy_of": "common_model", or "own_copy" if this member missed the final evaluation.
         - "untested": For each class that was not fully evaluated, the number of missing samples, how many of them their
@@ -117,7 +119,7 @@ def with_own_data(
         correct, samples = missing.get(label, (0, 0))
         if samples or label not in tested:
             untested[name] = {"samples": samples, "last_right": correct, "in_part": label in tested}
-    fields = over_everybodys(counts, classes, own_accuracy) if counts else {}
+    fields = pooled_accuracy_fields(counts, classes, own_accuracy) if counts else {}
     worse = worse_on_own(unsent or scores.own_counts(), counts, classes) if counts else {}
     if worse:
         fields["class_report"]["notes"] += worse_notes(worse)

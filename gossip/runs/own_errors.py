@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from gossip.protocol.run_state.scores import Counts
 from gossip.runs.class_report import NAMES_SHOWN
-from gossip.util.text import first_of
+from gossip.util.text import join_first_names
 
 GAP = 0.3  # minimum accuracy gap to report; smaller gaps are normal, because members' data differ
 FALSE_ALARMS = 0.001  # false-positive rate per member, over all of its classes
@@ -51,7 +51,8 @@ def worse_notes(worse: Worse) -> list[str]:
         for name, counts in worse.items()
     ]
     return [
-        f"the model does far worse on your samples than on the other members': {first_of(descriptions, NAMES_SHOWN)}",
+        "the model does far worse on your samples than on the other members': "
+        f"{join_first_names(descriptions, NAMES_SHOWN)}",
         "  check whether your labels are swapped or mean something else, and whether your data have other units or "
         "come from another kind of source",
     ]

@@ -21,7 +21,7 @@ from gossip.protocol.interface.class_balance import balanced_accuracy
 from gossip.runs.class_report import Counts, class_report, counts_of
 from gossip.runs.folder import RunFolder
 from gossip.spec import Experiment
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 from gossip.training.trainer import Trainer
 
 UNSORTED = "unsorted"  # kind of the bytes of nodes that ended without reporting their traffic by kind
@@ -36,12 +36,12 @@ def began_training(histories: Sequence[NodeHistory]) -> float:
     return min((s.joined_at for s in histories if s.joined_at is not None), default=min(s.began_at for s in histories))
 
 
-def when_it_began(histories: Sequence[NodeHistory]) -> str:
+def format_start_time(histories: Sequence[NodeHistory]) -> str:
     """Format the start of training as local time."""
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(began_training(histories)))
 
 
-def add_up(
+def aggregate_results(
     experiment: Experiment, run: RunFolder, histories: Sequence[NodeHistory], survivors: Sequence[NodeHistory]
 ) -> dict[str, Any]:
     """Aggregate the nodes' metrics, and write each node's to run.json. Raises GossipError if none finished."""
@@ -53,7 +53,7 @@ def add_up(
             f"{history.name} {history.end}{f': {history.why}' if history.why else ''}" for history in histories
         )
         raise GossipError(f"no node finished the run ({ends}); more in {run.path}")
-    accuracies = [history.figures["accuracy"] for history in survivors if "accuracy" in history.figures]
+    accuracies = [history.metrics["accuracy"] for history in survivors if "accuracy" in history.metrics]
     return {
         "name": experiment.name,
         "run": str(run.path),
@@ -64,7 +64,7 @@ def add_up(
         "samples": sum(node["samples"] for node in nodes),
         "survivors": [history.name for history in survivors],
         "failed": [history.name for history in histories if history.end == "failed"],  # not those killed on purpose
-        "cut_off": [history.name for history in survivors if history.figures.get("cut_off_from")],
+        "cut_off": [history.name for history in survivors if history.metrics.get("cut_off_from")],
         "nodes": nodes,
         "bytes_by_kind": _bytes_by_kind(histories),
         "lz4_gain_by_kind": _compression_by_kind(histories),
@@ -83,7 +83,7 @@ def mean_model(
     return {"accuracy_of_mean_model": evaluation.accuracy, **class_report(counts)}
 
 
-def keep_best_if_apart(
+def save_best_if_diverged(
     result: dict[str, Any],
     experiment: Experiment,
     run: RunFolder,
@@ -131,7 +131,7 @@ def _mean(models: Sequence[np.ndarray]) -> np.ndarray:
 
 def _node_result(history: NodeHistory, began_at: float) -> dict[str, Any]:
     """Return one node's entry in the result. Times are seconds since the first node began to train."""
-    figures = history.figures
+    figures = history.metrics
     ended_early = history.end not in COMPLETED and history.ended_at is not None
     return {
         "id": history.name,
@@ -156,7 +156,7 @@ def _bytes_by_kind(histories: Sequence[NodeHistory]) -> dict[str, dict[str, int]
     """Sum the traffic by message kind. Killed nodes report no kinds, so their bytes count as UNSORTED."""
     totals: dict[str, Counter[str]] = {}
     for history in histories:
-        unsorted = {direction: history.figures.get(f"bytes_{direction}", 0) for direction in ("sent", "received")}
+        unsorted = {direction: history.metrics.get(f"bytes_{direction}", 0) for direction in ("sent", "received")}
         by_kind = history.result["bytes_by_kind"] if history.result else {UNSORTED: unsorted}
         for kind, by_direction in by_kind.items():
             totals.setdefault(kind, Counter()).update(by_direction)
@@ -205,7 +205,7 @@ def accuracy_alone(
 def train_alone(experiment: Experiment, dataset: Dataset, shard: int, steps: int) -> float:
     """Train on one shard for `steps` steps with a full learning rate schedule, and return the held-out accuracy."""
     indices = experiment.indices_of(shard, dataset.train_labels)
-    model = model_of(experiment)
+    model = build_experiment_model(experiment)
     trainer = Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=shard)
     for step in range(steps):
         trainer.progress = step / steps

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from gossip.history import GONE, REAL_S, RunHistory, accuracy_note, accuracy_of
+from gossip.history import GONE, REAL_TIME_MIN_S, RunHistory, accuracy_note, result_accuracy
 from gossip.platforms.files import read_file
 
 RESULT_DELAY_MAX_S = 3.0  # maximum time between a node's last event and the result in run.json
@@ -41,7 +41,7 @@ def read_row(path: Path, name: str) -> Row:
         "began": time_of(f"{path}/spec.toml") / 1e9 or job.get("began") or metadata_mtime,
         "state": "",
         "progress": None,
-        "accuracy": accuracy_of(result),
+        "accuracy": result_accuracy(result),
         "accuracy_note": accuracy_note(result) if result else log.accuracy_note,
         "loss": None,
         "samples": result.get("swarm_samples", result.get("samples")),
@@ -60,7 +60,7 @@ def read_row(path: Path, name: str) -> Row:
         "trains": _trained_by(path, job),
         "noted": metadata_mtime,
     }
-    figures = log.figures
+    figures = log.metrics
     logged_metrics = {name: figures.get(name) for name in ("progress", "accuracy", "loss")}
     logged_metrics["samples"] = figures.get("swarm_samples")
     row |= {key: value for key, value in logged_metrics.items() if value is not None and row.get(key) is None}
@@ -70,7 +70,7 @@ def read_row(path: Path, name: str) -> Row:
         if job and result:
             ended = metadata_mtime
         else:
-            ended = log.last if log.last > REAL_S else row["last"]
+            ended = log.last if log.last > REAL_TIME_MIN_S else row["last"]
         row["seconds"] = round(max(0.0, ended - row["began"]), 1)
     return row
 
@@ -130,7 +130,7 @@ def _read_log_tail(events: Path, max_bytes: int) -> RunHistory:
     """Read the last `max_bytes` bytes of an event log, or more if they contain no loss."""
     history = RunHistory(events)
     history.read_end(max_bytes)
-    nodes = [node.figures for node in history.nodes.values()]
+    nodes = [node.metrics for node in history.nodes.values()]
     if any(node.get("step") for node in nodes) and not any("loss" in node for node in nodes):
         history.read_end(LOSS_BYTES)
     return history

@@ -14,7 +14,7 @@ import msgspec
 from gossip.errors import SpecError
 from gossip.platforms.files import read_file
 from gossip.protocol.interface.messages import Command, SwarmKey
-from gossip.protocol.run_state.swarm_keys import EARLIER_MAX, EarlierKey, KeptKeys
+from gossip.protocol.run_state.swarm_keys import EARLIER_MAX, EarlierKey, SavedSwarmKeys
 from gossip.util.atomic_files import write_atomically
 from gossip.util.text import decode
 
@@ -47,10 +47,10 @@ class KeyHistory(msgspec.Struct, frozen=True, kw_only=True):
     met: dict[str, float] = {}  # a member's public key -> when this node first met it, as Unix time
 
     @classmethod
-    def of(cls, keys: KeptKeys) -> KeyHistory:
+    def of(cls, keys: SavedSwarmKeys) -> KeyHistory:
         return cls(
             began=keys.began,
-            signature=keys.told.signature.hex() if keys.told is not None else "",
+            signature=keys.announcement.signature.hex() if keys.announcement is not None else "",
             earlier=tuple((earlier.key.hex(), earlier.began) for earlier in keys.earlier),
             commands=tuple(
                 (command.sequence, command.name, command.value, command.signature.hex()) for command in keys.commands
@@ -77,13 +77,13 @@ class SwarmFile(msgspec.Struct, frozen=True, kw_only=True):
     def swarm_key_bytes(self) -> bytes:
         return bytes.fromhex(self.swarm_key)
 
-    def kept_keys(self, unix_s: float = 0.0) -> KeptKeys:
+    def kept_keys(self, unix_s: float = 0.0) -> SavedSwarmKeys:
         """Return the keys, for a node whose clock shows 0 at `unix_s`. Raises ValueError where they are malformed."""
         key, history = self.swarm_key_bytes, self.history
         signature = bytes.fromhex(history.signature)
-        return KeptKeys(
+        return SavedSwarmKeys(
             key=key,
-            told=SwarmKey(history.began, key, signature) if history.began else None,
+            announcement=SwarmKey(history.began, key, signature) if history.began else None,
             earlier=tuple(EarlierKey(bytes.fromhex(earlier), began) for earlier, began in history.earlier),
             commands=tuple(
                 Command(*command_fields[:3], bytes.fromhex(command_fields[3])) for command_fields in history.commands

@@ -6,14 +6,14 @@ from contextlib import suppress
 from pathlib import Path
 
 from gossip.data.recipes import Recipe
-from gossip.data.sources.scaling import Column, sides_of
-from gossip.data.store import cache_of, find_local_manifest
+from gossip.data.sources.scaling import Column, table_image_size
+from gossip.data.store import find_local_manifest, recipe_cache_folder
 from gossip.errors import GossipError
 from gossip.spec.own_data import is_prepared, open_prepared
 from gossip.util.column_format import ColumnFormat
 
 
-def columns_here(recipe: Recipe, data_dir: str = "") -> tuple[tuple[Column, ...], str]:
+def local_table_columns(recipe: Recipe, data_dir: str = "") -> tuple[tuple[Column, ...], str]:
     """Return the feature columns and the label column's name, or ((), "") for images and if they are unknown.
 
     The name is known only where the table was prepared, not where its chunks came from other machines.
@@ -23,9 +23,9 @@ def columns_here(recipe: Recipe, data_dir: str = "") -> tuple[tuple[Column, ...]
     if recipe.columns:  # of a swarm whose members each have their own table
         return recipe.columns, recipe.label or ""
     manifest = find_local_manifest(recipe, data_dir)
-    if manifest is None or recipe.shape != (*sides_of(len(manifest.columns)), 1):  # the samples were resized
+    if manifest is None or recipe.shape != (*table_image_size(len(manifest.columns)), 1):  # the samples were resized
         return (), ""
-    for folder in (Path(data_dir).expanduser(), cache_of(recipe)):
+    for folder in (Path(data_dir).expanduser(), recipe_cache_folder(recipe)):
         with suppress(GossipError):
             if is_prepared(folder) and (prepared := open_prepared(folder)).recipe.files == recipe.files:
                 return manifest.columns, prepared.label

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from gossip.history import COMPLETED, Event, measured
+from gossip.history import COMPLETED, Event, drop_unmeasured
 
 
 class Moment(NamedTuple):
@@ -50,11 +50,11 @@ def moments_of(events: Iterable[Event], figure: str = "accuracy") -> list[Moment
                 counts[node] = max(counts.get(node, 0), event[key])
         if name in ("killed", "failed") or (name == "finished" and event.get("outcome") not in COMPLETED):
             accuracy.pop(node, None)
-            if event.get("looked_at") and figure in measured(event):
+            if event.get("looked_at") and figure in drop_unmeasured(event):
                 now, left[node] = seconds, event[figure]
-        elif name == "finished" and figure in measured(event):
+        elif name == "finished" and figure in drop_unmeasured(event):
             now, finished[node] = seconds, event[figure]
-        elif name == "evaluated" and figure in measured(event):
+        elif name == "evaluated" and figure in drop_unmeasured(event):
             now, accuracy[node] = seconds, event[figure]
             evaluated.add(node)
             left.clear()

@@ -19,23 +19,23 @@ from gossip.data.chunks import Inputs
 from gossip.data.images import Fit, background_colour, read_image
 from gossip.data.recipes import Recipe, find_recipe
 from gossip.data.sources.differences import Difference
-from gossip.data.sources.features import source_of
-from gossip.data.sources.from_frame import columns_of
-from gossip.data.sources.new_rows import in_place_of, new_columns, new_rows
+from gossip.data.sources.features import source_title
+from gossip.data.sources.from_frame import extract_columns
+from gossip.data.sources.new_rows import new_columns, new_rows, resolve_titles
 from gossip.data.sources.picture_files import is_picture
-from gossip.data.sources.scaling import Column, as_levels
-from gossip.data.sources.source import Oddities
-from gossip.data.sources.table_files import rows_in
+from gossip.data.sources.scaling import Column, quantise_features
+from gossip.data.sources.source import DataDiagnostics
+from gossip.data.sources.table_files import read_table_rows
 from gossip.errors import DataError, DataWarning, SpecError
 from gossip.models.interface import Evaluation
-from gossip.models.layout import layout_of
+from gossip.models.layout import parameter_layout
 from gossip.models.model import Model
 from gossip.models.portable import PortableModel, read
 from gossip.runs.checkpoint import read_checkpoint
 from gossip.runs.folder import RunFolder
 from gossip.runs.given_photos import as_features
 from gossip.runs.prediction import Prediction
-from gossip.runs.table_columns import columns_here, local_column_formats
+from gossip.runs.table_columns import local_column_formats, local_table_columns
 from gossip.spec import from_canonical
 
 Images = Inputs | str | Path | bytes | Sequence[Photo]
@@ -92,7 +92,7 @@ class TrainedModel:
         """The name and typical range of each feature of a tabular model; () for images or if unknown."""
         if self.found.columns or self.recipe is None:
             return self.found.columns
-        return columns_here(self.recipe, self.data_dir)[0]  # a file of an earlier version does not have them
+        return local_table_columns(self.recipe, self.data_dir)[0]  # a file of an earlier version does not have them
 
     @property
     def is_of_table(self) -> bool:
@@ -196,15 +196,24 @@ class TrainedModel:
             if is_picture(str(inputs)):
                 self.read(inputs)  # raises
             return new_rows(
-                rows_in(Path(inputs), Oddities()), self.columns, str(inputs), self.found.dtype, self.found.formats
+                read_table_rows(Path(inputs), DataDiagnostics()),
+                self.columns,
+                str(inputs),
+                self.found.dtype,
+                self.found.formats,
             )
         names = [name for name, _, _ in self.columns]
-        titles = [*dict.fromkeys(source_of(name, names) for name in names)]
+        titles = [*dict.fromkeys(source_title(name, names) for name in names)]
         inputs = [*inputs] if isinstance(inputs, Iterator) else inputs
-        headers, column_values = columns_of(inputs)
+        headers, column_values = extract_columns(inputs)
         if headers:  # it may have other columns, too, in any order
             return new_columns(
-                in_place_of(headers, titles), column_values, self.columns, "rows", self.found.dtype, self.found.formats
+                resolve_titles(headers, titles),
+                column_values,
+                self.columns,
+                "rows",
+                self.found.dtype,
+                self.found.formats,
             )
         table = np.asarray(inputs, object)
         table = table[np.newaxis] if table.ndim == 1 else table
@@ -222,7 +231,7 @@ class TrainedModel:
             if (has_floats or self.columns) and images.dtype.kind == "f" and images.shape[1:] == self.shape:
                 if not len(images) or not np.isfinite(images).all():
                     raise DataError("features: expected one sample at least, and only finite numbers")
-                return images if has_floats else as_levels(images), []
+                return images if has_floats else quantise_features(images), []
             if images.dtype == np.uint8 and not (has_floats and images.ndim <= 2):
                 return self._as_pixels(images), []
         return self._as_rows(images) if self.columns else (self._as_pixels(images), [])
@@ -269,7 +278,7 @@ def open_checkpoint(path: Path, checkpoint: Path) -> TrainedModel:
     run = RunFolder(path)
     experiment = run.experiment()
     x = read_checkpoint(checkpoint).arrays["x"]
-    recipe, size = experiment.recipe, [*layout_of(experiment.layers).values()][-1].end
+    recipe, size = experiment.recipe, [*parameter_layout(experiment.layers).values()][-1].end
     model = PortableModel(experiment.layers, recipe.classes, recipe.mean, recipe.std, x[:size], experiment.canonical())
     model = replace(
         model, dtype=recipe.dtype, backbone=recipe.backbone or "", backbone_sha256=recipe.backbone_sha256 or ""

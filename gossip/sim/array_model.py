@@ -8,7 +8,7 @@ import numpy as np
 
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.device_model import sketch_of
+from gossip.mixing.device_model import count_sketch
 
 
 class ArrayModel:
@@ -38,7 +38,7 @@ class ArrayModel:
         """Return at once: NumPy operations are synchronous."""
 
     def sketch(self, first: int, end: int, with_squares: bool = False) -> Vector:
-        sketches = sketch_of(self._x[first:end])
+        sketches = count_sketch(self._x[first:end])
         return np.column_stack([sketches, self._squares[first:end].sum(1)]) if with_squares else sketches
 
     def read(self, values: Sequence[Blocks], squares: Sequence[Blocks] = ()) -> list[Vector]:
@@ -60,7 +60,7 @@ class ArrayTensors:
     def __init__(self, x: Vector) -> None:
         self._x = x
         self.size = x.size
-        self.pieces = [slice(0, x.size)]
+        self.buckets = [slice(0, x.size)]
 
     def check(self) -> None:
         """Do nothing: the vector cannot be replaced, so there is nothing to check."""
@@ -71,14 +71,14 @@ class ArrayTensors:
     def peek(self, first: int, end: int) -> Vector:
         return self._x[first:end].copy()
 
-    def begin(self, piece: int, change: Vector) -> None:
+    def begin(self, bucket: int, change: Vector) -> None:
         self._x += change
 
-    def is_ready(self, piece: int) -> bool:
+    def is_ready(self, bucket: int) -> bool:
         return True
 
-    def end(self, piece: int, exact: Vector, rounded: Vector) -> None:
+    def end(self, bucket: int, exact: Vector, rounded: Vector) -> None:
         exact[:] = rounded[:] = self._x
 
-    def write(self, piece: int, exact: Vector, rounded: Vector) -> None:
+    def write(self, bucket: int, exact: Vector, rounded: Vector) -> None:
         self._x[:] = rounded[:] = exact

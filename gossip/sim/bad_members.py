@@ -164,7 +164,7 @@ class _FloodingWorkers(InlineWorkers):
         incarnation = node.node.settings.incarnation
         for peer in list(node.node.links.up):
             header = Header(PayloadKind.OFFER, incarnation, self._next_id, self._trainer.steps, stamp(now))
-            node.engine._do([SendPayload(peer, header, body)])
+            node.engine._execute_effects([SendPayload(peer, header, body)])
             self._next_id += 1
 
 
@@ -184,7 +184,7 @@ ATTACKS: dict[str, type[Replica]] = {
     "donor": SignFlippingDonor,
 }
 # How each data-poisoning attack transforms the training set.
-SPOILED_DATA: dict[str, Callable[[Dataset], Dataset]] = {
+DATA_POISONING: dict[str, Callable[[Dataset], Dataset]] = {
     "labels": mislabelled,
     "flood": mislabelled,
     "backdoor": with_backdoor,
@@ -233,7 +233,7 @@ def bad_workers(
         )
         return replica
 
-    trainer = new_trainer(SPOILED_DATA.get(attack, lambda dataset: dataset), new_replica)
+    trainer = new_trainer(DATA_POISONING.get(attack, lambda dataset: dataset), new_replica)
     if attack == "flood":
         return _FloodingWorkers(world, machine, trainer, every_steps, node)
     return InlineWorkers(world, machine, trainer, every_steps)

@@ -11,7 +11,7 @@ import random
 from dataclasses import dataclass, fields
 
 from gossip.errors import SpecError
-from gossip.sim.network import NetworkModel, Place
+from gossip.sim.network import HostProfile, NetworkModel
 from gossip.sim.routers import Router
 
 MBIT = 125_000.0  # bytes per megabit
@@ -87,13 +87,13 @@ class Conditions:
             region_bytes_per_s=self.region_bytes_per_s,
         )
 
-    def place(self, rng: random.Random, number: int = 0) -> Place:
+    def place(self, rng: random.Random, number: int = 0) -> HostProfile:
         """Return the region of node `number` and a random delay for its host.
 
         At the median, each of a link's two hosts contributes a quarter of `delay_s`. The network adds the other half.
         """
         delay_s = self.delay_s / 4 * self.distance_spread ** (rng.random() - 0.5)
-        return Place(delay_s=delay_s, region=number % self.regions)
+        return HostProfile(delay_s=delay_s, region=number % self.regions)
 
     def router(self, rng: random.Random) -> Router:
         """Draw a new node's router."""

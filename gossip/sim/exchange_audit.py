@@ -25,7 +25,7 @@ from gossip.kernels.blocks import BLOCK
 from gossip.protocol.interface import events as ev
 from gossip.sim.machine import Machine
 from gossip.training.effect_stages import EffectStages, Stage
-from gossip.training.interface import NodeTrainer, Where
+from gossip.training.interface import NodeTrainer, WorkerThread
 
 RELATIVE_TOLERANCE = 1e-5  # tolerance, relative to the largest coordinate: two float32 additions
 # Allowed fraction of blocks that move the wrong way, since a 16-bit checksum misses one undecodable block in 65,536.
@@ -138,7 +138,7 @@ class AuditedStages(EffectStages):
 
     def __init__(self, trainer: NodeTrainer, machine: Machine, audit: ExchangeAudit, x: NDArray[np.float32]) -> None:
         """Audit `trainer`, whose exchanges modify the parameter vector `x`."""
-        super().__init__(trainer, machine.ledger.record_gain)
+        super().__init__(trainer, machine.ledger.record_compression)
         self._audit = audit
         self._name = machine.name
         self._x = x
@@ -150,7 +150,9 @@ class AuditedStages(EffectStages):
         if not isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
             return stages
         return [
-            stage if stage.where is Where.CODEC else stage._replace(work=partial(self._run_audited, effect, stage))
+            stage
+            if stage.where is WorkerThread.CODEC
+            else stage._replace(work=partial(self._run_audited, effect, stage))
             for stage in stages
         ]
 
@@ -180,7 +182,7 @@ class AuditedStages(EffectStages):
                 replica.applied_in_part > partial_before,
             )
             return value
-        if replica.policy.is_worse(effect.peer):
+        if replica.policy.gives_full_update(effect.peer):
             audit.one_sided.add((peer, exchange_id))
         audit.coarse_blocks_by_exchange[peer, exchange_id] = replica.coarse_blocks()
         value = stage.work(value)

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from gossip.live.fetcher import Reply
-from gossip.loop.downloads import Download, Take
-from gossip.loop.means import POLL_S, Waits, statuses_of
+from gossip.loop.downloads import Download, FragmentCallback
+from gossip.loop.means import POLL_S, Waits, peer_statuses
 from gossip.loop.member_links import MemberLinks
 from gossip.protocol.interface.messages import FragmentRequest, Status
 from gossip.protocol.interface.wire_events import LinkRefused, LinkUp, WireEvent
@@ -40,11 +40,11 @@ class SimPeers:
 
     @property
     def is_over(self) -> bool:
-        return self._node.node.life.settling.has_begun
+        return self._node.node.lifecycle.final_averaging.has_begun
 
     @property
     def ends_by_download(self) -> bool:
-        return self._node.node.life.settling.by_download
+        return self._node.node.lifecycle.final_averaging.by_download
 
     def progress_with(self, steps: int) -> float:
         return self._node.node.progress.fraction_with(steps)
@@ -52,8 +52,8 @@ class SimPeers:
     def notify(self, line: str) -> None:
         """Discard a message to the user, since a simulated node has none."""
 
-    def statuses(self, *, or_gone: bool = False) -> dict[bytes, Status]:
-        return statuses_of(self._node.node, or_gone) if self.is_alive else {}
+    def statuses(self, *, include_departed: bool = False) -> dict[bytes, Status]:
+        return peer_statuses(self._node.node, include_departed) if self.is_alive else {}
 
     def own_status(self) -> Status:
         return self._node.node.membership.status
@@ -62,7 +62,7 @@ class SimPeers:
         self._node.node.membership.set_status(**fields)
 
     def end_run(self) -> Waits[bool]:
-        self._node.node.life.settling.release()
+        self._node.node.lifecycle.final_averaging.release()
         while self.is_alive:
             yield POLL_S
         return True
@@ -71,7 +71,7 @@ class SimPeers:
         self,
         members: Sequence[bytes],
         requests: Sequence[FragmentRequest],
-        on_fragment: Take,
+        on_fragment: FragmentCallback,
         should_continue: Callable[[], bool],
     ) -> Waits[None]:
         node = self._node
@@ -105,4 +105,4 @@ class SimPeers:
             self._dialed_peers.remove(event.peer)
             self._inbox.append(event)
             return isinstance(event, LinkRefused)
-        return self._links is not None and self._links.takes(event)
+        return self._links is not None and self._links.consume_event(event)

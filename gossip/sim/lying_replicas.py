@@ -27,7 +27,7 @@ from gossip.codec.momentum import BlockMoments
 from gossip.codec.offer import Offer
 from gossip.kernels import exchange
 from gossip.kernels.blocks import BLOCK
-from gossip.kernels.ranges import RANGE_MAX, RANGE_MIN, STRAY_SHARE
+from gossip.kernels.ranges import ACCEPTED_RMS_FRACTION, RANGE_MAX, RANGE_MIN
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.replica import Replica
 from gossip.mixing.statistics import MixStatistics
@@ -131,7 +131,7 @@ class _Liar(Replica):
         """Return the widest ranges that a peer with a similar model accepts."""
         block_rms = np.sqrt(np.mean(np.square(x.reshape(-1, BLOCK)[offer.blocks]), 1))
         return RANGE_FACTOR_MAX * np.maximum(
-            np.maximum(self.coder.ranges[offer.blocks], self.coder.median), STRAY_SHARE * block_rms
+            np.maximum(self.coder.ranges[offer.blocks], self.coder.median), ACCEPTED_RMS_FRACTION * block_rms
         )
 
     def _falsify_offer(self, x: NDArray[np.float32], offer: Offer) -> Offer:

@@ -53,7 +53,7 @@ class Disk:
 
     steps: int = 0
     samples: int = 0
-    notes: dict[str, Any] = field(default_factory=dict)
+    protocol_state: dict[str, Any] = field(default_factory=dict)
     state: Any = None  # the trainer's state, if the node has a trainer
     belongs_to_founder: bool = False  # the node founded its swarm
     checkpoints: list[Disk] | None = None  # past checkpoints, oldest first; None if they are not kept
@@ -63,7 +63,7 @@ class Disk:
         """Write a checkpoint."""
         self.steps = steps
         self.samples = samples
-        self.notes = notes
+        self.protocol_state = notes
         self.saved_at = now
         if self.checkpoints is not None:
             self.checkpoints.append(replace(self, checkpoints=None))
@@ -73,12 +73,12 @@ class Disk:
         valid_checkpoints = [
             checkpoint
             for checkpoint in self.checkpoints or ()
-            if not is_undone(checkpoint.saved_at, checkpoint.notes["commands"], commands)
+            if not is_undone(checkpoint.saved_at, checkpoint.protocol_state["commands"], commands)
         ]
         newest = valid_checkpoints[-1] if valid_checkpoints else Disk()
         self.steps = newest.steps
         self.samples = newest.samples
-        self.notes = newest.notes
+        self.protocol_state = newest.protocol_state
         self.saved_at = newest.saved_at
         self.belongs_to_founder = self.belongs_to_founder and bool(valid_checkpoints)
         self.checkpoints = valid_checkpoints
@@ -89,7 +89,7 @@ class Machine:
     """The environment of a simulated node's workers. They pass their results to `deliver`."""
 
     name: str
-    pace: Timing
+    timing: Timing
     deliver: Deliver
     disk: Disk = field(default_factory=Disk)
     ledger: Ledger = field(default_factory=Ledger)
@@ -110,7 +110,7 @@ class IdleWorkers:
         self._world = world
         self._every_steps = first_period(every_steps)
         self._initial_batch = self._batch = batch
-        self._timing = machine.pace
+        self._timing = machine.timing
         self._deliver = machine.deliver
         self._generation = 0  # incremented on each start and stop, to cancel periods that are already scheduled
         self._steps = self._disk.steps

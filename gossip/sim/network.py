@@ -25,7 +25,7 @@ from gossip.net.ledger import (
 from gossip.protocol.interface.messages import QUEUE_MESSAGES
 from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import (
-    DIAL_PATIENCE_S,
+    DIAL_TIMEOUT_S,
     PUNCH_S,
     REPLACED,
     AddressTried,
@@ -61,7 +61,7 @@ class NetworkModel:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class HostProfile:
     """Per-host settings that add to or override the network model."""
 
     delay_s: float = 0.0  # added to the model's delay, on every link of this host
@@ -69,7 +69,7 @@ class Place:
     region: int = 0
 
 
-DEFAULT_PROFILE = Place()
+DEFAULT_PROFILE = HostProfile()
 
 
 @dataclass(slots=True, eq=False)
@@ -112,7 +112,7 @@ class Network:
 
     def __init__(self, world: World, model: NetworkModel) -> None:
         self.model = model  # may be replaced while the world runs
-        self.places: dict[bytes, Place] = {}
+        self.places: dict[bytes, HostProfile] = {}
         self.routers = Routers()
         self.tamper_hooks: dict[
             bytes, Callable[[Sequence[bytes]], Sequence[bytes]]
@@ -165,22 +165,22 @@ class Network:
         """End all cuts."""
         self._cut_pairs.clear()
 
-    def shut(self, key: bytes, address: str) -> None:
+    def block_address(self, key: bytes, address: str) -> None:
         """Put a firewall in front of one address of a host: whoever dials it gets no answer."""
         self._blocked_addresses[key, address] = None
 
-    def open(self, key: bytes, address: str) -> None:
-        """Undo `shut`."""
+    def unblock_address(self, key: bytes, address: str) -> None:
+        """Undo `block_address`."""
         del self._blocked_addresses[key, address]
 
-    def settle(self, key: bytes) -> None:
+    def record_heartbeats(self, key: bytes) -> None:
         """Record a host's heartbeats up to now in its ledger."""
         host = self._hosts.get(key)
         now = self._world.now()
         if host is not None and now >= host.next_heartbeat_at:
             host.next_heartbeat_at = now + HEARTBEAT_INTERVAL_S
             for meter in chain.from_iterable(host.meters.values()):
-                meter.settle(now)
+                meter.count_heartbeats(now)
 
     def bytes_sent(self, key: bytes) -> tuple[int, int]:
         """Return the bytes sent since `attach`, without heartbeats, as counted by (the ledger, the uplink)."""
@@ -197,7 +197,7 @@ class Network:
 
     # -- For SimTransport ----------------------------------------------------------------------------
 
-    def dial(self, key: bytes, peer: bytes, address: str, connect_s: float = DIAL_PATIENCE_S) -> None:
+    def dial(self, key: bytes, peer: bytes, address: str, connect_s: float = DIAL_TIMEOUT_S) -> None:
         def arrive() -> None:
             if key not in self._hosts:
                 return
@@ -240,7 +240,7 @@ class Network:
 
     def try_address(self, key: bytes, peer: bytes, address: str) -> None:
         def arrive() -> None:
-            failure_delay_s = self._dial_failure_s(key, peer, address, DIAL_PATIENCE_S)
+            failure_delay_s = self._dial_failure_s(key, peer, address, DIAL_TIMEOUT_S)
             result = AddressTried(peer, address, "" if failure_delay_s is None else "UNREACHABLE")
             self._world.after(failure_delay_s or 0.0, lambda: self._deliver(key, result))
 
@@ -370,8 +370,10 @@ class Network:
             LinkMeter(ledger, dialed=False, now=now) for ledger in (listener.ledger, *region_ledgers)
         ]
         remote_address = self.routers.listening_address if route == Route.DIALED else self.routers.source_address
-        listener_event = LinkUp(key, False, dialer.address, route=route, seen=self.routers.source_address(key, peer))
-        dialer_event = LinkUp(peer, True, listener.address, route=route, seen=remote_address(peer, key))
+        listener_event = LinkUp(
+            key, False, dialer.address, route=route, observed_address=self.routers.source_address(key, peer)
+        )
+        dialer_event = LinkUp(peer, True, listener.address, route=route, observed_address=remote_address(peer, key))
         self._transmit(link, key, peer, lambda: self._hosts[peer].deliver(listener_event), size=HANDSHAKE_DIALER_BYTES)
         self._transmit(link, peer, key, lambda: self._hosts[key].deliver(dialer_event), size=HANDSHAKE_LISTENER_BYTES)
         if self.model.link_life_s < math.inf:
@@ -460,7 +462,7 @@ class Network:
         if host is not None and host.links.get(peer) is link:
             del host.links[peer]
             for meter in host.meters.pop(peer):
-                meter.settle(self._world.now())
+                meter.count_heartbeats(self._world.now())
             self._world.after(0.0, lambda: self._deliver(key, LinkDown(peer, reason)))
 
     def _deliver(self, key: bytes, event: WireEvent) -> None:

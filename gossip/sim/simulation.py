@@ -33,13 +33,13 @@ from gossip.platforms.signals import on_signals
 from gossip.protocol.interface.messages import Phase
 from gossip.runs import RunFolder
 from gossip.runs.node_result import node_result
-from gossip.runs.result import add_up, keep_best_if_apart, mean_model
+from gossip.runs.result import aggregate_results, mean_model, save_best_if_diverged
 from gossip.sim.bad_members import BadMembers, backdoor_share, bad_workers, check_attack
 from gossip.sim.conditions import Conditions, Partition
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.routers import Router
 from gossip.sim.swarm import SimNode, SimSwarm
-from gossip.sim.tuning import SHIPPED, Tuning
+from gossip.sim.tuning import DEFAULT_TUNING, Tuning
 from gossip.sim.user_loops import UserLoops
 from gossip.sim.workloads import ANSWER_BYTES, OFFER_BYTES, WORKLOADS, Training
 from gossip.spec import Experiment
@@ -86,7 +86,7 @@ class Plan:
     together: bool = False  # all nodes begin at once and know each other; else they join within a second
     last_joins_at_s: float | None = None  # the last node is a latecomer, whether or not the others begin together
     bad: BadMembers | None = None
-    tuning: Tuning = SHIPPED
+    tuning: Tuning = DEFAULT_TUNING
     evaluates_nodes: bool = True  # False saves time where only the mean model counts: nodes test on a few samples
 
     def __post_init__(self) -> None:
@@ -101,7 +101,7 @@ class Plan:
 
 def modelled_step_s(experiment: Experiment, parameters: int) -> float:
     """Return the estimated duration of a step on the reference machine, in seconds."""
-    products = 3 * sum(layer.products for layer in experiment.layers) * experiment.train.batch_first
+    products = 3 * sum(layer.products for layer in experiment.layers) * experiment.train.initial_batch
     return STEP_OVERHEAD_S + products / MULTIPLY_ADDS_PER_S + parameters / PARAMETERS_PER_S
 
 
@@ -160,7 +160,7 @@ class Simulation:
         offer_bytes, answer_bytes = round(OFFER_BYTES * parameters), round(ANSWER_BYTES * parameters)
         if codec.bits:
             offer_bytes = answer_bytes = round(codec.bits / 8 * parameters)
-        self.pace = Timing(
+        self.timing = Timing(
             step_s,
             EXCHANGE_OVERHEAD_S,
             EXCHANGE_S_PER_PARAMETER * parameters,
@@ -221,8 +221,8 @@ class Simulation:
             else:
                 world.after(self._rng.uniform(0, ARRIVE_WITHIN_S), self._join)
         if plan.together:
-            self.swarm.acquaint()
-            world.after(SHARE_STATUS_AFTER_S, self.swarm.acquaint)
+            self.swarm.share_membership()
+            world.after(SHARE_STATUS_AFTER_S, self.swarm.share_membership)
         for partition in plan.conditions.partitions:
             world.after(partition.at_s, partial(self._start_partition, partition))
         self._schedule_crash()
@@ -242,12 +242,14 @@ class Simulation:
             self.swarm.stop(node.name)
         self._log.file.close()
         histories = list(self.histories.values())
-        result = add_up(self.experiment, self.run_folder, histories, [history for history, _ in self.survivors])
+        result = aggregate_results(
+            self.experiment, self.run_folder, histories, [history for history, _ in self.survivors]
+        )
         if isinstance(self.workload, Training):
             by_name = {history.name: x for history, x in self.survivors if x is not None}
             models = list(by_name.values())
             result |= mean_model(self.experiment, self.run_folder, models, self.workload.model, self.workload.dataset)
-            result |= keep_best_if_apart(
+            result |= save_best_if_diverged(
                 result, self.experiment, self.run_folder, by_name, self.workload.model, self.workload.dataset
             )
             if plan.bad is not None and plan.bad.attack == "backdoor":
@@ -262,7 +264,7 @@ class Simulation:
             "seed": plan.seed,
             "digest": self._log.hash.hexdigest(),
             "virtual_s": round(world.now(), 6),
-            "step_s": self.pace.step_s,
+            "step_s": self.timing.step_s,
             "conditions": asdict(plan.conditions),
             "bytes_between_regions": self.swarm.network.bytes_between_regions(),
         }
@@ -325,7 +327,7 @@ class Simulation:
         self.swarm.kill(name)
         self._alive_count -= 1
         ledger = self.swarm.nodes[name].ledger
-        self.histories[name].figures |= {
+        self.histories[name].metrics |= {
             f"bytes_{direction}": ledger.total_bytes(direction) for direction in ("sent", "received")
         }
         self._record(name, "killed", {"key": self.swarm.key_of(name).hex()[:8]})
@@ -353,7 +355,7 @@ class Simulation:
         router = conditions.router(rng)
         if router != Router.NONE and len(self.histories) > 1:
             self.put_behind(name, router)
-        timing = replace(self.pace, step_s=self.pace.step_s * conditions.slowness(rng))
+        timing = replace(self.timing, step_s=self.timing.step_s * conditions.slowness(rng))
         self.swarm.add(name, seeds, timing, self._workers, offset_s=rng.uniform(0, 1e4))
         self._join_partition(name)
 
@@ -372,7 +374,7 @@ class Simulation:
             lambda transform, replica: workload.new_trainer(
                 machine, shard, order_seed, transform(workload.dataset), replica
             ),
-            self.experiment.exchange.every_steps_first,
+            self.experiment.exchange.initial_every_steps,
             self.plan.bad.attack,
             lambda: self.swarm.nodes[machine.name],
         )
@@ -386,7 +388,7 @@ class Simulation:
         if self.plan.bad is None or key_changes == self.plan.bad.returns:
             return
         bad = [node for node in self.swarm.alive() if self._is_bad(node.name)]
-        samples = sum(node.node.life.done.samples for node in self.swarm.nodes.values())
+        samples = sum(node.node.lifecycle.last_report.samples for node in self.swarm.nodes.values())
         is_due = samples * (self.plan.bad.returns + 1) >= (key_changes + 1) * self.experiment.train.samples
         if is_due and len(self.histories) >= self.plan.nodes and all(node.node.phase == Phase.TRAINING for node in bad):
             for node in bad:
@@ -413,9 +415,10 @@ class Simulation:
 
     def _restart(self, name: str) -> None:
         self.histories[name].end, self.histories[name].ended_at = "", None
-        ledger_state = self.swarm.nodes[name].ledger.notes()  # the disk lacks the bytes sent since the last checkpoint
+        # The disk lacks the bytes sent since the last checkpoint.
+        ledger_state = self.swarm.nodes[name].ledger.state_dict()
         self.swarm.restart(
-            name, pace=self.swarm.nodes[name].machine.pace, make_workers=self._workers, spent=ledger_state
+            name, timing=self.swarm.nodes[name].machine.timing, make_workers=self._workers, ledger_state=ledger_state
         )
         self._join_partition(name)
 
@@ -444,15 +447,15 @@ class Simulation:
         log = self._logs[name]
         log(event, fields)
         for finding in self.workload.findings(name, event, fields):
-            log("finding", finding.told())
+            log("finding", finding.event_fields())
 
     def _on_end(self, node: SimNode) -> None:
         """Evaluate a node that has ended, record its result, and keep nothing of it but its parameters."""
         self._alive_count -= 1
-        lifecycle = node.node.life
+        lifecycle = node.node.lifecycle
         on_all_samples = self.plan.evaluates_nodes and self.plan.nodes <= FULLY_EVALUATED_MAX
         training_result = self.workload.end(
-            node.machine, has_swarm_model=lifecycle.holds_the_swarms, on_all_samples=on_all_samples
+            node.machine, has_swarm_model=lifecycle.has_swarm_model, on_all_samples=on_all_samples
         )
         has_failed = (
             training_result.steps > 0
@@ -462,13 +465,13 @@ class Simulation:
         )
         if has_failed:
             outcome = "failed"
-        elif lifecycle.settling.has_begun:
+        elif lifecycle.final_averaging.has_begun:
             outcome = "finished"
         else:
             outcome = "left"
-        self.swarm.network.settle(node.key)
-        steps = max(training_result.steps, lifecycle.done.steps)
-        samples = max(training_result.samples, lifecycle.done.samples)
+        self.swarm.network.record_heartbeats(node.key)
+        steps = max(training_result.steps, lifecycle.last_report.steps)
+        samples = max(training_result.samples, lifecycle.last_report.samples)
         result = node_result(
             node.name,
             node.node,

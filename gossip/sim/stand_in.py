@@ -50,7 +50,7 @@ class StandInWorkers(InlineWorkers):
         self.stages = EffectStages(trainer, self._record_gain)
 
     def _record_gain(self, part: str, raw: int, stored: int) -> None:
-        self._ledger.record_gain(part, round(raw * self._size_factor), round(stored * self._size_factor))
+        self._ledger.record_compression(part, round(raw * self._size_factor), round(stored * self._size_factor))
 
     def _execute(self, effect: ev.Effect) -> None:
         match effect:

@@ -29,7 +29,7 @@ from gossip.protocol.lifecycle import ROLLED_BACK
 from gossip.protocol.members.member import Member
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node
-from gossip.protocol.run_state.swarm_keys import KeptKeys
+from gossip.protocol.run_state.swarm_keys import SavedSwarmKeys
 from gossip.protocol.settings import RunSettings
 from gossip.sim import frames
 from gossip.sim.machine import Disk, IdleWorkers, Machine, Timing
@@ -72,7 +72,7 @@ class SimNode:
     def ledger(self) -> Ledger:
         return self.machine.ledger
 
-    def said(self, name: str) -> list[dict[str, Any]]:
+    def events_named(self, name: str) -> list[dict[str, Any]]:
         """Return the fields of every event called `name`, in order."""
         return [fields for _, event, fields in self.events if event == name]
 
@@ -113,20 +113,20 @@ class SimSwarm:
         self.network.refusal_reason = self._refusal
         self.nodes: dict[str, SimNode] = {}
         self._by_key: dict[bytes, SimNode] = {}
-        self.own_settings: dict[str, dict[str, Any]] = {}  # further fields of NodeSettings, by name
+        self.settings_by_node: dict[str, dict[str, Any]] = {}  # further fields of NodeSettings, by name
         self.addresses: dict[str, str] = {}  # by node name; overrides the default address NAME:7700
         self.on_event: Callable[[str, str, dict[str, Any]], None] = lambda name, event, fields: None
         self.on_end: Callable[[SimNode], None] = lambda node: None  # called once a node has said goodbye
         self.chunks = NO_CHUNKS  # the data set of the nodes that are started from now on
         self.events_kept: int | None = None  # number of events to keep for each node; None keeps all
-        self.is_checked = True  # whether invariants are checked after every event
+        self.checks_invariants = True  # whether invariants are checked after every event
         self.owner = OwnerKey(hashlib.sha256(f"{seed} owner".encode()).digest())
 
     def add(
         self,
         name: str,
         seeds: tuple[str, ...] = (),
-        pace: Timing | None = None,
+        timing: Timing | None = None,
         make_workers: MakeWorkers | None = None,
         *,
         offset_s: float = 0.0,
@@ -137,17 +137,17 @@ class SimSwarm:
         Args:
             name: The node's name, from which its key and address are derived.
             seeds: Names of nodes to join through. Without any, the node founds a swarm.
-            pace: The durations of its work.
+            timing: The durations of its work.
             make_workers: Creates its workers. The default workers compute nothing.
             offset_s: How far its clock is ahead of the simulation's.
             swarm_key: The key in its ticket. Defaults to the current swarm key of the first seed.
         """
         endpoints = tuple((self.nodes[seed].key, self.address_of(seed)) for seed in seeds)
-        keys = KeptKeys(key=swarm_key or (self.nodes[seeds[0]].node.keys.key if seeds else FIRST_KEY))
+        keys = SavedSwarmKeys(key=swarm_key or (self.nodes[seeds[0]].node.keys.key if seeds else FIRST_KEY))
         disk = Disk(belongs_to_founder=not seeds)
-        return self._start(name, endpoints, pace or Timing(), make_workers, disk, offset_s, keys)
+        return self._start(name, endpoints, timing or Timing(), make_workers, disk, offset_s, keys)
 
-    def acquaint(self) -> None:
+    def share_membership(self) -> None:
         """Fill every node's member table with all other nodes and their progress, as minutes of gossip would."""
         updates = [node.node.membership.own_update() for node in self.alive()]
         for node in self.alive():
@@ -155,29 +155,29 @@ class SimSwarm:
             now = self.world.now() + node.offset_s
             for update in updates:
                 if update.key in members:
-                    members.hear(members[update.key], update, now, first_hand=False)
+                    members.record_status(members[update.key], update, now, first_hand=False)
                 elif update.key != node.key:
                     identity = update.key, update.address, update.incarnation
-                    member = Member(*identity, State(update.state), update.status, now, since=now, told=update)
+                    member = Member(*identity, State(update.state), update.status, now, since=now, cached_update=update)
                     members[update.key] = member
 
     def restart(
         self,
         name: str,
         *,
-        pace: Timing | None = None,
+        timing: Timing | None = None,
         has_disk: bool = True,
         make_workers: MakeWorkers | None = None,
-        spent: Mapping[str, Any] | None = None,
+        ledger_state: Mapping[str, Any] | None = None,
     ) -> SimNode:
         """Restart a crashed or stopped node and return it. It remembers the members that it knew.
 
         Args:
             name: The node's name.
-            pace: The durations of its work.
+            timing: The durations of its work.
             has_disk: Whether its checkpoint has survived.
             make_workers: Creates its workers. The default workers compute nothing.
-            spent: Traffic counts to resume from, in place of those in the checkpoint.
+            ledger_state: Traffic counts to resume from, in place of those in the checkpoint.
         """
         old_node = self.nodes[name]
         self.network.crash(old_node.key)
@@ -185,22 +185,22 @@ class SimSwarm:
         endpoints = tuple((dict(old_node.node.settings.seeds) | member_addresses).items())
         incarnation = old_node.node.membership.incarnation + 1  # the last one it used is on its disk
         disk = old_node.disk if has_disk else Disk()
-        keys = old_node.node.keys.kept()
+        keys = old_node.node.keys.saved_keys()
         return self._start(
-            name, endpoints, pace or Timing(), make_workers, disk, old_node.offset_s, keys, incarnation, spent
+            name, endpoints, timing or Timing(), make_workers, disk, old_node.offset_s, keys, incarnation, ledger_state
         )
 
     def _start(
         self,
         name: str,
         seeds: tuple[tuple[bytes, str], ...],
-        pace: Timing,
+        timing: Timing,
         make_workers: MakeWorkers | None,
         disk: Disk,
         offset_s: float,
-        keys: KeptKeys,
+        keys: SavedSwarmKeys,
         incarnation: int = 0,
-        spent: Mapping[str, Any] | None = None,
+        ledger_state: Mapping[str, Any] | None = None,
     ) -> SimNode:
         key = self.key_of(name)
         address = self.address_of(name)
@@ -208,7 +208,7 @@ class SimSwarm:
         workers_factory = make_workers or self._idle_workers
         events: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=self.events_kept)
         ledger = Ledger()
-        ledger.restore(disk.notes.get("ledger", {}) if spent is None else spent)
+        ledger.restore(disk.protocol_state.get("ledger", {}) if ledger_state is None else ledger_state)
         node: SimNode
 
         def deliver(event: ev.Input) -> None:
@@ -219,21 +219,23 @@ class SimSwarm:
             events.append((self.world.now(), event, fields))
             self.on_event(name, event, fields)
 
-        machine = Machine(name, pace, deliver, disk, ledger)
-        workers = workers_factory(machine)  # created before the settings, because workers may add to `own_settings`
+        machine = Machine(name, timing, deliver, disk, ledger)
+        workers = workers_factory(machine)  # created before the settings, because workers may add to `settings_by_node`
         # A node without a checkpoint has no state to resume from, unless it founded the swarm.
-        is_resuming = incarnation > 0 and (bool(disk.notes) or disk.belongs_to_founder)
-        settings = self.settings.of_node(
+        is_resuming = incarnation > 0 and (bool(disk.protocol_state) or disk.belongs_to_founder)
+        settings = self.settings.for_node(
             key=key,
             address=address,
             seeds=seeds,
             incarnation=incarnation,
-            resumed=Resumed(steps=disk.steps, samples=disk.samples, notes=disk.notes) if is_resuming else None,
-            parameters=round(8 * pace.offer_bytes / pace.bits),
-            upload_bytes_per_s=pace.upload_bytes_per_s,
+            resumed=Resumed(steps=disk.steps, samples=disk.samples, protocol_state=disk.protocol_state)
+            if is_resuming
+            else None,
+            parameters=round(8 * timing.offer_bytes / timing.bits),
+            upload_bytes_per_s=timing.upload_bytes_per_s,
             chunks=self.chunks,
             keys=replace(keys, unix_s=-offset_s),
-            **self.own_settings.get(name, {}),
+            **self.settings_by_node.get(name, {}),
         )
         transport = self.network.attach(key, address, ledger, lambda event: self._on_transport(node, event))
         engine = Engine(
@@ -328,7 +330,7 @@ class SimSwarm:
             node.backlog.append(partial(callback, *args))
             return
         callback(*args)
-        if self.is_checked:
+        if self.checks_invariants:
             check(node.node)
         if node.engine.finished is not None:
             node.alive = False
@@ -360,7 +362,7 @@ class SimSwarm:
         self.network.crash(node.key)
         if node.engine.finished == ROLLED_BACK:
             node.disk.roll_back(node.node.commands.all)
-            self.restart(node.name, pace=node.machine.pace)
+            self.restart(node.name, timing=node.machine.timing)
 
     def _tick(self, node: SimNode) -> None:
         if self.world.now() < node.wakes_at:
@@ -369,7 +371,7 @@ class SimSwarm:
         self._dispatch(node, self._tick_if_due, node)
 
     def _tick_if_due(self, node: SimNode) -> None:
-        self.network.settle(node.key)
+        self.network.record_heartbeats(node.key)
         node.engine.tick_if_due()
         if node.engine.finished is None and node.engine.seconds_to_deadline() <= 0:
             raise InvariantError(f"broken: a tick leaves nothing due (node {node.name} would spin in a busy loop)")

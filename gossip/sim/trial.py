@@ -28,7 +28,7 @@ from gossip.protocol.interface.messages import Phase, State
 from gossip.sim.conditions import Conditions
 from gossip.sim.exchange_audit import AuditedStages, ExchangeAudit, require
 from gossip.sim.machine import Machine, Timing
-from gossip.sim.network import NetworkModel, Place
+from gossip.sim.network import HostProfile, NetworkModel
 from gossip.sim.routers import Router
 from gossip.sim.swarm import SWARM, SimNode, SimSwarm, SwarmSettings
 from gossip.sim.trial_members import BATCH, ArrayLoop, Kind, built_in_trainer
@@ -71,12 +71,12 @@ class Report:
     kept_apart: bool = False  # models came together only when the defence was switched off
 
 
-def kind_of(seed: int) -> Kind:
+def draw_member_kind(seed: int) -> Kind:
     """Return the kind of members that the trial with this seed uses."""
     return random.Random(f"kind {seed}").choice(list(Kind))
 
 
-def play(seed: int, kind: Kind | None = None) -> Report:
+def run_trial(seed: int, kind: Kind | None = None) -> Report:
     """Run one fault trial and return its statistics.
 
     Args:
@@ -86,7 +86,7 @@ def play(seed: int, kind: Kind | None = None) -> Report:
     Raises:
         TrialFailed: If an invariant is violated.
     """
-    trial = _Trial(seed, kind or kind_of(seed))
+    trial = _Trial(seed, kind or draw_member_kind(seed))
     try:
         with trial.loops_attached():
             return trial.run()
@@ -172,7 +172,7 @@ class _Trial:
         running_nodes = [node.name for node in swarm.alive() if not node.paused]
         key = swarm.key_of(name)
         self._names[key] = name
-        swarm.network.places[key] = Place(delay_s=rng.choice([0.0, 0.03]))
+        swarm.network.places[key] = HostProfile(delay_s=rng.choice([0.0, 0.03]))
         if running_nodes:
             router = ROUTERS.router(rng)
             if router != Router.NONE:
@@ -231,7 +231,7 @@ class _Trial:
             self._capped_nodes.pop(name, None)
             has_disk = rng.random() < 0.7
             self._align_exchange_ids(
-                swarm.restart(name, pace=Timing(0.1), has_disk=has_disk, make_workers=self._workers)
+                swarm.restart(name, timing=Timing(0.1), has_disk=has_disk, make_workers=self._workers)
             )
         elif kind in ("cut", "one way") and len(running) > 1:
             rng.shuffle(running)
@@ -323,7 +323,7 @@ class _Trial:
                 f"{STOP_TIMEOUT_S:.0f} s after the run is stopped all have left",
             )
         warned = any("final averaging" in str(warning.message) for warning in caught)
-        if all(node.node.life.settling.by_download for node in members):
+        if all(node.node.lifecycle.final_averaging.by_download for node in members):
             first, *others = (self._models[node.name] for node in members)
             require(warned or all(np.array_equal(first, x) for x in others), "all end with the same model")
             require(not (warned and are_linked), "members that are all linked complete the final mean")

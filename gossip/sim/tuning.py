@@ -19,4 +19,4 @@ class Tuning:
     exchange: ExchangeConfig = DEFAULTS
 
 
-SHIPPED = Tuning()
+DEFAULT_TUNING = Tuning()

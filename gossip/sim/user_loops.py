@@ -31,7 +31,7 @@ from gossip.sim.workloads import Workload, WorkloadResult
 from gossip.sim.world import World
 from gossip.spec.sections import ExchangeSpec
 from gossip.training.effect_stages import Stage
-from gossip.training.interface import Where
+from gossip.training.interface import WorkerThread
 
 # Consecutive calls of a loop's `step` that may skip optimizer.step(), because of gradient accumulation or overflow.
 IDLE_CALLS_MAX = 100
@@ -114,7 +114,7 @@ class UserLoops(Workload):
         folder = self._folder / machine.name
         folder.mkdir(exist_ok=True)
         trainer.open(folder)
-        self._swarm.own_settings[machine.name] = trainer.settings | {"has_own_optimizer": True}
+        self._swarm.settings_by_node[machine.name] = trainer.settings | {"has_own_optimizer": True}
         peers = SimPeers(self._swarm, machine.name)
         self.running[machine.name] = LoopWorkers(world, machine, trainer, loop, peers, self._draws_curves)
         return self.running[machine.name]
@@ -129,7 +129,7 @@ class LoopWorkers(StagedWorkers):
     def __init__(
         self, world: World, machine: Machine, trainer: LoopTrainer, loop: UserLoop, peers: SimPeers, draws_curves: bool
     ) -> None:
-        super().__init__(world, machine, trainer, ExchangeSpec().every_steps_first)
+        super().__init__(world, machine, trainer, ExchangeSpec().initial_every_steps)
         self.trainer = trainer
         self._loop = loop
         self._peers = peers
@@ -164,7 +164,7 @@ class LoopWorkers(StagedWorkers):
 
     def _continue(self, stages: list[Stage], value: Any, duration_s: float) -> None:
         """Run the remaining stages. A stage for the user's thread is deferred until the current step ends."""
-        if not stages or stages[0].where is not Where.LOOP:
+        if not stages or stages[0].where is not WorkerThread.LOOP:
             super()._continue(stages, value, duration_s)
             return
         sync = self.trainer.sync
@@ -220,7 +220,7 @@ class LoopWorkers(StagedWorkers):
             for _ in self._finish_task or ():  # the node has ended, so these waits can be skipped
                 pass
             if self._finish_task is None:
-                trainer.sync.sync_now(takes_x=True)
+                trainer.sync.sync_now(has_final_mean=True)
         self.close()
         if not is_finite:
             return WorkloadResult(steps, steps)

@@ -14,7 +14,7 @@ from gossip.protocol.exchanging.pacing import first_period
 from gossip.protocol.interface import events as ev
 from gossip.sim.machine import Machine
 from gossip.sim.world import World
-from gossip.training.effect_stages import EffectStages, Stage, ends_here
+from gossip.training.effect_stages import EffectStages, Stage, is_effect_result
 from gossip.training.interface import NodeTrainer
 from gossip.training.trainer import Trainer
 
@@ -24,9 +24,9 @@ class StagedWorkers:
 
     def __init__(self, world: World, machine: Machine, trainer: NodeTrainer, every_steps: int) -> None:
         self._world = world
-        self._timing = machine.pace
+        self._timing = machine.timing
         self._deliver = machine.deliver
-        self.stages = EffectStages(trainer, machine.ledger.record_gain)
+        self.stages = EffectStages(trainer, machine.ledger.record_compression)
         self._cpu = trainer.exchange_cpu
         trainer.period = first_period(every_steps)
         self._generation = 0  # incremented on each start and stop, to cancel steps that are already scheduled
@@ -45,7 +45,7 @@ class StagedWorkers:
         if not stages:
             return
         value = stages[0].work(value)
-        if ends_here(value):
+        if is_effect_result(value):
             if isinstance(value, ev.CheckpointSaved):  # its wall-clock durations would make the run irreproducible
                 value = replace(value, copy_s=0.0, seconds=duration_s)
             self._answer(value, duration_s)
@@ -100,7 +100,7 @@ class InlineWorkers(StagedWorkers):
 
     def _execute(self, effect: ev.Effect) -> None:
         if isinstance(effect, ev.SaveCheckpoint):
-            self._save(effect.notes, self._timing.exchange_s)
+            self._save(effect.protocol_state, self._timing.exchange_s)
         else:
             self._run_stages(effect, delays_step=self._is_stepping)
 
@@ -112,7 +112,7 @@ class InlineWorkers(StagedWorkers):
             return
         disk.steps = trainer.steps
         disk.samples = trainer.samples
-        disk.notes = notes
+        disk.protocol_state = notes
         disk.state = trainer.state()
         size = sum(array.nbytes for array in disk.state.arrays.values())
         self._answer(ev.CheckpointSaved(trainer.steps, size, 0.0, duration_s), duration_s)

@@ -26,7 +26,7 @@ from gossip.sim.stand_in import StandInWorkers
 from gossip.sim.workers import InlineWorkers
 from gossip.sim.world import World
 from gossip.spec import Experiment
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 from gossip.training.loss_watch import Finding
 from gossip.training.trainer import PROBE_SAMPLES, NewReplica, Trainer
 
@@ -96,7 +96,7 @@ class Training(Workload):
         # Totals over the nodes that have ended. `exchanges` counts those completed as the offerer. `one_sided` counts
         # updates that the defence dropped or reverted but the peer kept, which changes the sum of the two models.
         self.exchanges = self.one_sided = 0
-        probe = self._trainer(0, 0, dataset)
+        probe = self._build_trainer(0, 0, dataset)
         self.parameters = probe.store.exchanged
         self.fragments = probe.replica.fragments
         state = sum(array.nbytes for array in probe.state_in_place().arrays.values())
@@ -104,13 +104,13 @@ class Training(Workload):
 
     def workers(self, world: World, machine: Machine, shard: int, order_seed: int) -> Workers:
         trainer = self.new_trainer(machine, shard, order_seed, self.dataset)
-        return InlineWorkers(world, machine, trainer, self._experiment.exchange.every_steps_first)
+        return InlineWorkers(world, machine, trainer, self._experiment.exchange.initial_every_steps)
 
     def new_trainer(
         self, machine: Machine, shard: int, order_seed: int, dataset: Dataset, new_replica: NewReplica = Replica
     ) -> Trainer:
         """Create and register the trainer of one node. A bad member passes its own data set or replica."""
-        trainer = self._trainers[machine.name] = self._trainer(shard, order_seed, dataset, new_replica)
+        trainer = self._trainers[machine.name] = self._build_trainer(shard, order_seed, dataset, new_replica)
         trainer.evaluated_max = self.evaluated_max
         return trainer
 
@@ -134,7 +134,9 @@ class Training(Workload):
             while not trainer.health.findings.empty():
                 yield trainer.health.findings.get()
 
-    def _trainer(self, shard: int, order_seed: int, dataset: Dataset, new_replica: NewReplica = Replica) -> Trainer:
+    def _build_trainer(
+        self, shard: int, order_seed: int, dataset: Dataset, new_replica: NewReplica = Replica
+    ) -> Trainer:
         experiment = self._experiment
         indices = experiment.indices_of(shard, self.dataset.train_labels)
         return Trainer(
@@ -173,7 +175,7 @@ class StandIn(Training):
         if self._is_full_size:
             return super().workers(world, machine, shard, order_seed)
         trainer = self.new_trainer(machine, shard, order_seed, self.dataset)
-        return StandInWorkers(world, machine, trainer, self._experiment.exchange.every_steps_first, self._blocks)
+        return StandInWorkers(world, machine, trainer, self._experiment.exchange.initial_every_steps, self._blocks)
 
 
 class ProtocolOnly(Workload):
@@ -187,7 +189,7 @@ class ProtocolOnly(Workload):
 
     def workers(self, world: World, machine: Machine, shard: int, order_seed: int) -> Workers:
         train, exchange = self._experiment.train, self._experiment.exchange
-        return IdleWorkers(world, machine, exchange.every_steps_first, train.batch_first)
+        return IdleWorkers(world, machine, exchange.initial_every_steps, train.initial_batch)
 
     def end(self, machine: Machine, *, has_swarm_model: bool, on_all_samples: bool) -> WorkloadResult:
         return WorkloadResult(machine.disk.steps, machine.disk.samples)
@@ -195,7 +197,7 @@ class ProtocolOnly(Workload):
 
 def _real_training(experiment: Experiment, policy: PolicyConfig = DEFAULT_POLICY) -> Workload:
     dataset = load_dataset(experiment.recipe, experiment.node.data_dir)
-    return Training(experiment, model_of(experiment), dataset, policy)
+    return Training(experiment, build_experiment_model(experiment), dataset, policy)
 
 
 # Each takes an experiment and, optionally, the config of the exchange policy.

@@ -11,9 +11,9 @@ from collections.abc import Iterable
 
 from gossip.errors import SpecError
 from gossip.protocol.connections import targets
-from gossip.protocol.connections.targets import ip_of
+from gossip.protocol.connections.targets import parse_ip_address
 from gossip.protocol.interface.messages import ADDRESS_CHARS_MAX
-from gossip.protocol.interface.routes import meeting_point_of, through
+from gossip.protocol.interface.routes import meeting_point_address, parse_meeting_point
 
 ADDRESSES_MAX = 4  # per node; together they have ADDRESS_CHARS_MAX characters at most
 MEETING_POINTS_MAX = ADDRESSES_MAX - 1  # per node: each takes the place of an address
@@ -28,7 +28,7 @@ ADVERTISE_EXPECTED = (
 )
 ENDPOINT_EXPECTED = "tcp://HOST:PORT, like tcp://0.0.0.0:7700 or tcp://[::1]:7700, with a port from 0 to 65535"
 # The advice for a ticket that works in one network only.
-WAYS_IN = (
+REACHABILITY_ADVICE = (
     "--open-port or --meet HOST (a public machine that runs `gossip meet`), or forward a fixed port to it and add "
     "--listen PORT --advertise ROUTER:PORT; then use its new ticket"
 )
@@ -58,7 +58,7 @@ def are_addresses(text: str) -> bool:
     return len(text) <= ADDRESS_CHARS_MAX and len(parts) <= ADDRESSES_MAX and all(map(is_address, parts))
 
 
-def joined(addresses: Iterable[str]) -> str:
+def join_addresses(addresses: Iterable[str]) -> str:
     """Join addresses with commas, skipping any that would exceed a node's limits on count and length."""
     selected: list[str] = []
     for address in addresses:
@@ -69,14 +69,16 @@ def joined(addresses: Iterable[str]) -> str:
 
 def with_meeting_points(addresses: str, points: Iterable[str]) -> str:
     """Append relayed addresses for the meeting points. If space runs out, drop the last direct addresses."""
-    relayed = joined(map(through, points))
+    relayed = join_addresses(map(meeting_point_address, points))
     selected = (
-        joined(filter(None, [*relayed.split(","), *addresses.split(",")])).removeprefix(relayed).removeprefix(",")
+        join_addresses(filter(None, [*relayed.split(","), *addresses.split(",")]))
+        .removeprefix(relayed)
+        .removeprefix(",")
     )
     return ",".join(filter(None, (selected, relayed)))
 
 
-def typed_addresses(text: str) -> str:
+def normalise_addresses(text: str) -> str:
     """Normalise addresses that a user typed: "tcp://Host:7700/" becomes "host:7700".
 
     Text that is not a list of addresses is returned unchanged.
@@ -85,7 +87,7 @@ def typed_addresses(text: str) -> str:
     return normalised if normalised == NONE or are_addresses(normalised) else text
 
 
-def typed_meeting_points(values: str | Iterable[str], option: str = "--meet") -> tuple[str, ...]:
+def normalise_meeting_points(values: str | Iterable[str], option: str = "--meet") -> tuple[str, ...]:
     """Normalise a list or comma-separated text of meeting points to HOST:PORT, or ("none",). Raises SpecError.
 
     `option` is the option's name for error messages.
@@ -97,19 +99,19 @@ def typed_meeting_points(values: str | Iterable[str], option: str = "--meet") ->
     points = tuple(dict.fromkeys(_normalise_meeting_point(text, option) for text in typed))
     if len(points) > MEETING_POINTS_MAX:
         raise SpecError(f"{option}: {len(points)} meeting points; expected {MEETING_POINTS_MAX} at most")
-    if len(",".join(map(through, points))) > ADDRESS_CHARS_MAX:
+    if len(",".join(map(meeting_point_address, points))) > ADDRESS_CHARS_MAX:
         raise SpecError(f"{option}: these names are too long for a ticket; give fewer, or their IP addresses")
     return points
 
 
 def _normalise_meeting_point(text: str, option: str) -> str:
     host_port = _bare(text)
-    if ip_of(f"{host_port}:0") is not None and ":" in host_port:  # an IPv6 address without a port
+    if parse_ip_address(f"{host_port}:0") is not None and ":" in host_port:  # an IPv6 address without a port
         host_port = f"[{host_port.strip('[]')}]"
     point = _normalise_address(host_port if re.search(r":[^]]*$", host_port) else f"{host_port}:{MEETING_PORT}")
     host = point.rpartition(":")[0]
     is_number = host.startswith("[") or host.replace(".", "").isdigit()
-    ip = ip_of(point)
+    ip = parse_ip_address(point)
     if not is_address(point) or host == NONE or (is_number and (ip is None or ip.is_unspecified or ip.is_multicast)):
         raise SpecError(
             f"{option} {text[:80]!r}: expected HOST or HOST:PORT of a machine that runs `gossip meet`, like "
@@ -122,24 +124,24 @@ def _normalise_meeting_point(text: str, option: str) -> str:
 
 def is_loopback(address: str) -> bool:
     """Return whether HOST:PORT works on one machine only."""
-    ip = ip_of(address)
+    ip = parse_ip_address(address)
     return ip.is_loopback if ip is not None else f".{_host_of(address)}".endswith(".localhost")
 
 
 def is_private(address: str) -> bool:
     """Return whether HOST:PORT works only inside one network or machine. A relayed address is judged by its relay."""
-    address = meeting_point_of(address) or address
+    address = parse_meeting_point(address) or address
     return targets.is_local(address) or targets.is_private(address) or _host_of(address).endswith(_PRIVATE_DOMAINS)
 
 
-def are_for_one_network(addresses: Iterable[str]) -> bool:
+def are_lan_only(addresses: Iterable[str]) -> bool:
     """Return whether all members are reachable only from their LAN. False if all use loopback addresses.
 
     A global IPv6 address beside a private one does not count: home routers block connections to it (RFC 6092).
     """
     members = [address_list.split(",") for address_list in addresses if address_list]
     is_single_machine = all(
-        is_loopback(meeting_point_of(address) or address)
+        is_loopback(parse_meeting_point(address) or address)
         for member_addresses in members
         for address in member_addresses
     )
@@ -150,7 +152,7 @@ def are_for_one_network(addresses: Iterable[str]) -> bool:
     )
 
 
-def unless_ipv6(addresses: Iterable[str]) -> str:
+def ipv6_caveat(addresses: Iterable[str]) -> str:
     """Return a caveat for the LAN-only warning if a member has a global address, else ""."""
     has_global = not all(map(is_private, filter(None, ",".join(addresses).split(","))))
     return " (unless the router lets IPv6 connections in, which home routers rarely do)" if has_global else ""
@@ -160,7 +162,7 @@ def _host_of(address: str) -> str:
     return address.rpartition(":")[0].strip("[]").partition("%")[0].lower()
 
 
-def typed_endpoint(text: str) -> str:
+def normalise_endpoint(text: str) -> str:
     """Normalise an endpoint to tcp://HOST:PORT. A port alone means every address of the machine.
 
     Text that is not an endpoint is returned unchanged.
@@ -186,13 +188,13 @@ def _bare(text: str) -> str:
 
 def is_advertisable(text: str) -> bool:
     """Return whether `text` may stand after --advertise."""
-    normalised = typed_addresses(text)
+    normalised = normalise_addresses(text)
     return normalised == NONE or are_addresses(normalised)
 
 
 def is_listenable(text: str) -> bool:
     """Return whether `text` may stand after --listen."""
-    normalised = typed_endpoint(text)
+    normalised = normalise_endpoint(text)
     return normalised == NONE or is_endpoint(normalised)
 
 

@@ -146,7 +146,7 @@ def _lookup_backbone(text: str, base_dir: Path) -> Backbone:
         return find_backbone(text)
     from gossip.backbones import weights  # imports numpy
 
-    backbone = weights.named(str(base_dir / text) if os.path.exists(base_dir / text) else text)  # noqa: PTH110 - never raises
+    backbone = weights.resolve_backbone(str(base_dir / text) if os.path.exists(base_dir / text) else text)  # noqa: PTH110 - never raises
     if backbone is None:
         raise SpecError("expected a backbone")
     return backbone

@@ -16,15 +16,15 @@ import msgspec
 from gossip.backbones.catalog import NONE
 from gossip.data.chunks import RECIPE
 from gossip.data.recipes import Recipe
-from gossip.data.sources.account import account_in
-from gossip.data.sources.opening import stamp
+from gossip.data.sources.account import load_file_summary
+from gossip.data.sources.opening import source_fingerprint
 from gossip.data.sources.preparing import Report
 from gossip.data.sources.schema import ReadOptions
-from gossip.data.store import cache_folder, cache_of
+from gossip.data.store import cache_folder, recipe_cache_folder
 from gossip.errors import SpecError
 from gossip.platforms import shell
 from gossip.spec.experiment import Experiment, from_table
-from gossip.spec.own_data import ORIGIN, Origin, open_prepared, preparation_of
+from gossip.spec.own_data import ORIGIN, Origin, open_prepared, plan_preparation
 
 
 def with_current_data(
@@ -45,7 +45,7 @@ def with_current_data(
     recipe = experiment.recipe
     folder = Path(experiment.data.recipe).parent
     if (origin := _read_origin(folder)) is None:
-        if note := note_on_kept_data(recipe):
+        if note := changed_data_notice(recipe):
             say(note)
         return experiment
     path = Path(os.fsdecode(origin.path))
@@ -57,7 +57,7 @@ def with_current_data(
         return experiment
     old_data = open_prepared(folder)
     if old_data.is_table:
-        preparation = preparation_of(
+        preparation = plan_preparation(
             path,
             origin.label or ("" if read_options.schema else old_data.label),
             replace(origin.options, size=None),
@@ -65,11 +65,11 @@ def with_current_data(
         )
     else:  # the layers were chosen for this size
         options = replace(origin.options, size=recipe.shape[:2])
-        preparation = preparation_of(
+        preparation = plan_preparation(
             path, origin.label, options, backbone=recipe.backbone or NONE, reading=read_options
         )
     new_data = preparation.result(say, report)
-    for line in account_in(new_data.folder).lines(new_data.odd):
+    for line in load_file_summary(new_data.folder).lines(new_data.warning_lines):
         say(line)
     if new_data.recipe.files == recipe.files:
         return experiment
@@ -89,9 +89,9 @@ def lacks_origin(experiment: Experiment) -> bool:
     return folder.parent == cache_folder().resolve() and _read_origin(folder) is None
 
 
-def note_on_kept_data(recipe: Recipe) -> str:
+def changed_data_notice(recipe: Recipe) -> str:
     """Return a message for the user if a run's data have changed since they were prepared here, or else ""."""
-    origin = _read_origin(cache_of(recipe))
+    origin = _read_origin(recipe_cache_folder(recipe))
     if origin is None:
         return ""
     path = Path(os.fsdecode(origin.path))
@@ -108,7 +108,7 @@ def _is_unchanged(origin: Origin) -> bool:
         options_key = ReadOptions.from_user(origin.schema_file, origin.group).cache_key()
     except SpecError:  # the schema is gone or broken
         return False
-    return stamp(Path(os.fsdecode(origin.path))) + options_key == origin.stamp
+    return source_fingerprint(Path(os.fsdecode(origin.path))) + options_key == origin.stamp
 
 
 def _read_origin(folder: Path) -> Origin | None:

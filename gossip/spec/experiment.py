@@ -31,9 +31,9 @@ from gossip.platforms.files import local_name
 from gossip.protocol.exchanging.momentum import momentum_refusal
 from gossip.spec.addresses import ADVERTISE_EXPECTED, ENDPOINT_EXPECTED, is_advertisable, is_listenable
 from gossip.spec.backbone_keys import image_layer_of, recipe_of_features, with_backbone_of, with_head
-from gossip.spec.initial_model import checked
+from gossip.spec.initial_model import validate_initial_model
 from gossip.spec.sections import DataSpec, ExchangeSpec, ModelSpec, NodeSpec, TrainSpec
-from gossip.spec.units import bytes_of, bytes_per_s_of, seconds_of
+from gossip.spec.units import parse_byte_size, parse_data_rate, parse_duration
 from gossip.util.shipped import experiment_folder
 from gossip.util.text import TEXT_BYTES_MAX, decode, normalised, parse_json, parse_toml
 from gossip.util.toml_writing import toml_value
@@ -58,11 +58,11 @@ ADDED_KEYS = (
 )
 # Section, key and reader of the values that have a unit.
 QUANTITIES = (
-    ("train", "time", seconds_of),
-    ("train", "early_stop_after", seconds_of),
-    ("node", "upload", bytes_per_s_of),
-    ("node", "data_memory", bytes_of),
-    ("node", "data_disk", bytes_of),
+    ("train", "time", parse_duration),
+    ("train", "early_stop_after", parse_duration),
+    ("node", "upload", parse_data_rate),
+    ("node", "data_memory", parse_byte_size),
+    ("node", "data_disk", parse_byte_size),
 )
 
 
@@ -213,7 +213,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
 
     def on_this_machine(self, **options: str) -> Experiment:
         """Return a copy whose [node] settings are overridden by the non-empty `options`."""
-        return msgspec.structs.replace(self, node=self.node.settled(**options))
+        return msgspec.structs.replace(self, node=self.node.with_overrides(**options))
 
 
 def hash_of(canonical: bytes) -> bytes:
@@ -280,7 +280,7 @@ def _toml_lines(values: dict[str, Any]) -> list[str]:
 
 # Setting one of these keys removes the other one: a model has either a preset or layers, and a checksum is of one
 # backbone.
-INSTEAD_OF = {"model.preset": "layers", "model.layers": "preset", "model.backbone": "backbone_sha256"}
+CONFLICTING_KEYS = {"model.preset": "layers", "model.layers": "preset", "model.backbone": "backbone_sha256"}
 
 
 def load(path: str | Path, changes: Mapping[str, Any] | None = None) -> Experiment:
@@ -395,7 +395,7 @@ def _apply_changes(table: Mapping[str, Any], changes: Mapping[str, Any]) -> dict
         section, _, name = key.rpartition(".")
         values = table.setdefault(section, {}) if section else table
         if isinstance(values, dict):  # `_experiment` refuses anything else
-            values.pop(INSTEAD_OF.get(key, ""), None)
+            values.pop(CONFLICTING_KEYS.get(key, ""), None)
             values[name] = value
     return table
 
@@ -478,7 +478,7 @@ def _experiment(table: dict[str, Any], beside: Path | None = None, recipe: Recip
         f"model.preset = {model.preset!r}: " if model.preset else f"model.layers = {list(model.layers)}: "
     ):
         layers = experiment.layers
-    experiment = msgspec.structs.replace(experiment, model=checked(model, layers, beside))
+    experiment = msgspec.structs.replace(experiment, model=validate_initial_model(model, layers, beside))
     if len(experiment.canonical()) > CANONICAL_BYTES_MAX:
         raise SpecError(f"the spec and its recipe exceed {CANONICAL_BYTES_MAX} bytes; shorten them")
     return experiment

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from gossip.models.model import Model
 
 
-def checked(model: ModelSpec, layers: Sequence[Layer], beside: Path | None) -> ModelSpec:
+def validate_initial_model(model: ModelSpec, layers: Sequence[Layer], beside: Path | None) -> ModelSpec:
     """Return the section with init as an absolute path and its SHA-256 filled in.
 
     beside: the folder to which init is relative; None where the section came from a peer. Raises SpecError naming the
@@ -69,7 +69,7 @@ def start_parameters(
     if not model.init:
         return None if model.init_sha256 else {}
     from gossip.models.portable import read
-    from gossip.models.pretrained import start_of
+    from gossip.models.pretrained import pretrained_parameters
 
     path = Path(model.init)
     saved_model = read(path)
@@ -81,12 +81,12 @@ def start_parameters(
             f"{model.backbone or 'none'}; expected a model that was trained with the same one"
         )
     try:
-        return start_of(saved_model, layers, classes).parameters
+        return pretrained_parameters(saved_model, layers, classes).parameters
     except SpecError as error:
         raise SpecError(f"model.init = {model.init!r}: {error}") from error
 
 
-def story(section: ModelSpec, recipe: Recipe, model: Model) -> dict[str, Any]:
+def started_from_fields(section: ModelSpec, recipe: Recipe, model: Model) -> dict[str, Any]:
     """Return the fields of the `started_from` event, which describes the initial model.
 
     "frozen" counts the frozen parameters. "fresh" names the parameters that the file does not provide. "other" lists

@@ -22,18 +22,18 @@ from msgspec import UNSET
 
 from gossip.backbones.catalog import BACKBONES, NONE, find_backbone
 from gossip.data.chunks import LABEL_BYTES, manifest_in
-from gossip.data.class_names import further_classes, meant, same_class
+from gossip.data.class_names import further_classes, match_labels, same_class
 from gossip.data.recipes import Recipe
 from gossip.data.sources.arrays import from_arrays
 from gossip.data.sources.features import source_titles
 from gossip.data.sources.from_frame import from_frame, has_named_columns
 from gossip.data.sources.labels import declared_labels
-from gossip.data.sources.listed_photos import are_listed, from_listed
-from gossip.data.sources.opening import open_source, refuse_unused_options, stamp
+from gossip.data.sources.listed_photos import from_photo_list, is_photo_list
+from gossip.data.sources.opening import open_source, refuse_unused_options, source_fingerprint
 from gossip.data.sources.preparing import DEFAULTS, ImageOptions, Report
 from gossip.data.sources.scaling import Column
 from gossip.data.sources.schema import INFER, ReadOptions
-from gossip.data.sources.source import Pixels, Reader, Selection, Source, in_order
+from gossip.data.sources.source import Pixels, Reader, Selection, Source, natural_sorted
 from gossip.data.sources.stability import UnstableGuessError
 from gossip.data.store import Dataset
 from gossip.errors import DataError, SpecError
@@ -44,8 +44,8 @@ from gossip.protocol.interface.messages import SHARED_BYTES_MAX
 from gossip.spec.experiment import Experiment, from_table, name_of, recipe_to_toml
 from gossip.spec.head import timing_of_members
 from gossip.spec.members_tables import (
+    encode_rows_for_swarm,
     has_unknown_scale,
-    rows_in_form,
     select_cells,
     unsupported_by_swarm,
     without_rare_words,
@@ -57,12 +57,12 @@ from gossip.spec.own_data import (
     is_prepared,
     open_prepared,
     refuse_options_for_prepared,
-    suggested,
+    suggest_settings,
     write_file,
 )
-from gossip.spec.photos import are_photos, choose, wished_backbone, with_backbone
-from gossip.spec.private_data import check_public_names, no_private_method, prepare_synthetic_data
-from gossip.spec.units import seconds_of
+from gossip.spec.photos import are_photos, choose, requested_backbone, with_backbone
+from gossip.spec.private_data import check_public_names, prepare_synthetic_data, privacy_unsupported_error
+from gossip.spec.units import parse_duration
 
 FORM_FILE = "form.toml"  # the shared form, beside the first member's prepared data
 DEFAULT_TIME_LIMIT = "10 min"  # the longest that a run takes, unless the user sets a time
@@ -90,8 +90,10 @@ class Own:
     data: Path | tuple[Any, Any]
     label: str = ""  # the table's column with the classes; "" for the swarm's label column
     answers: Mapping[str, str] = field(default_factory=dict)  # the swarm's class for a label, "" for none of them
-    known: Mapping[str, str] = field(default_factory=dict)  # an earlier start's answers; may name absent labels
-    anew: str = ""  # for the first member after a restart: the command that begins a new swarm with these data
+    # An earlier start's answers; may name absent labels.
+    earlier_answers: Mapping[str, str] = field(default_factory=dict)
+    # For the first member after a restart: the command that begins a new swarm with these data.
+    new_run_command: str = ""
     ask: Ask | None = None  # None if the session is not interactive
     report: Report = _ignore
     backbone: str = ""  # the value of --backbone; when joining, it must match the swarm's
@@ -117,7 +119,7 @@ class Own:
     @property
     def remedy(self) -> str:
         """Advice to append to an error about mismatched data, or "" unless this member can found a new swarm."""
-        return self.anew and f". For a new run: {self.anew}"
+        return self.new_run_command and f". For a new run: {self.new_run_command}"
 
     @property
     def read_options(self) -> ReadOptions:
@@ -144,14 +146,14 @@ class Own:
         if isinstance(self.data, Path):
             path = self.data.expanduser()
             if self.budget and is_prepared(path):
-                raise no_private_method("data that are prepared already")
+                raise privacy_unsupported_error("data that are prepared already")
             source = open_source(path, self.label or ("" if options.schema else label), classes, options)
-            return source, stamp(path) + self.label.encode() + options.cache_key()
+            return source, source_fingerprint(path) + self.label.encode() + options.cache_key()
         images, labels = self.data
         if has_named_columns(images):
             return from_frame(images, labels, options)
-        if are_listed(images):
-            source, key = from_listed(images, labels, "images")
+        if is_photo_list(images):
+            source, key = from_photo_list(images, labels, "images")
         else:
             source = from_arrays([(images, labels, None)], "images")
             encoded_labels = msgspec.json.encode([item.label for item in source.items])
@@ -194,9 +196,9 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
         GossipError: If the data or the settings cannot be used.
     """
     if time and own.budget:
-        seconds_of(time)  # validate first, so that a typo does not spend privacy budget
+        parse_duration(time)  # validate first, so that a typo does not spend privacy budget
     backbone, changes = extract_backbone(changes, own.backbone)
-    prepared = first_data(replace(own, backbone=backbone), classes)
+    prepared = prepare_founder_data(replace(own, backbone=backbone), classes)
     name = prepared.kind if own.path else own.short_name  # members must not see the file's name
     recipe = prepared.recipe
     columns = manifest_in(prepared.folder).columns
@@ -216,7 +218,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
         backbone_sha256=recipe.backbone_sha256,
     )
     write_file(prepared.folder / FORM_FILE, recipe_to_toml(form).encode())
-    settings = suggested(prepared, name, nodes=1)
+    settings = suggest_settings(prepared, name, nodes=1)
     settings["data"] = {"recipe": str(prepared.folder / FORM_FILE), "shards": 1}
     settings["train"] |= {
         "samples": UNLIMITED_SAMPLES,
@@ -232,7 +234,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     return from_table(settings, changes, name)
 
 
-def first_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
+def prepare_founder_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
     """Prepare the data of a swarm's first member, which define its form.
 
     Args:
@@ -254,7 +256,7 @@ def first_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
             original_source, items=[item._replace(label=class_by_label[item.label]) for item in original_source.items]
         )
     extra_classes = classes if own.budget or schema else further_classes(classes, source.classes)
-    all_classes = in_order({*source.classes, *extra_classes})
+    all_classes = natural_sorted({*source.classes, *extra_classes})
     if len(all_classes) < 2:
         raise SpecError(
             f"{own.name}: only the class {all_classes[0]}; name those that others will bring: --classes "
@@ -313,12 +315,12 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     source, cache_key = own.open(recipe.label or "", recipe.classes, recipe.columns or ())
     labels = (own.reading.schema or source).classes
     _check_same_task(own, source, recipe)
-    earlier_answers = {label: own.known[label] for label in labels if label in own.known}
+    earlier_answers = {label: own.earlier_answers[label] for label in labels if label in own.earlier_answers}
     class_by_label = _match_classes(replace(own, answers={**earlier_answers, **own.answers}), labels, recipe)
     unsupported = [
         f"class {label}" for label, name in class_by_label.items() if not name and not same_class(label, [*own.answers])
     ]
-    if own.anew and recipe.columns and not own.budget:
+    if own.new_run_command and recipe.columns and not own.budget:
         unsupported += unsupported_by_swarm(source, recipe)
     converted_source = _convert_source(own, source, recipe, class_by_label)
     height, width, channels = recipe.shape
@@ -327,7 +329,7 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     prepared = _prepare_real_or_synthetic(
         own, converted_source, cache_key, options, recipe.classes, (source, class_by_label), is_founder=False
     )
-    return replace(prepared, same_as=class_by_label, unsupported_by_swarm=tuple(unsupported))
+    return replace(prepared, class_by_label=class_by_label, unsupported_by_swarm=tuple(unsupported))
 
 
 def _open_matching_prepared(folder: Path, recipe: Recipe) -> Prepared:
@@ -346,7 +348,7 @@ def _check_same_task(own: Own, source: Source, recipe: Recipe) -> None:
     if bool(source.columns) != bool(recipe.columns):
         local_kind, swarm_kind = ("a table", "pictures") if source.columns else ("pictures", "tables")
         raise DataError(f"{own.name}: {local_kind}, but this swarm trains on {swarm_kind}")
-    if own.anew and source.label != recipe.label and source.cells and recipe.label in source.cells():
+    if own.new_run_command and source.label != recipe.label and source.cells and recipe.label in source.cells():
         raise DataError(f"--label {own.label}: this swarm learns the column {recipe.label}{own.remedy}")
 
 
@@ -359,19 +361,19 @@ def _convert_source(own: Own, source: Source, recipe: Recipe, class_by_label: Ma
             f"{', '.join(recipe.classes[:20])}; say which are the same with --as YOURS=THEIRS" + own.remedy
         )
     unmatched_labels = [item.label for item in source.items if not class_by_label[item.label]]
-    source.odd.leave_out("left out, since the swarm does not have their class", *unmatched_labels)
+    source.diagnostics.leave_out("left out, since the swarm does not have their class", *unmatched_labels)
     items = [source.items[index]._replace(label=class_by_label[source.items[index].label]) for index in kept_indices]
     reader: Reader = Selection([source.reader] * len(kept_indices), kept_indices)
     if recipe.columns:
         try:
-            reader = Pixels(rows_in_form(source, kept_indices, recipe, own.name, own.read_options))
+            reader = Pixels(encode_rows_for_swarm(source, kept_indices, recipe, own.name, own.read_options))
         except DataError as error:
             raise DataError(str(error) + own.remedy) from error
     cells = partial(select_cells, source, kept_indices) if source.cells else None
     converted_source = Source(
         items,
         reader,
-        source.odd,
+        source.diagnostics,
         recipe.columns or (),
         source.label,
         cells,
@@ -388,7 +390,7 @@ def _refuse_other_backbone(own: Own, recipe: Recipe) -> None:
     """Raise SpecError if the member asks for another backbone than the swarm's, as their features are incompatible."""
     if not own.backbone:
         return
-    backbone = wished_backbone(own.backbone)
+    backbone = requested_backbone(own.backbone)
     requested_name = backbone.name if backbone else NONE
     swarm_backbone = recipe.backbone or NONE
     if requested_name != swarm_backbone:
@@ -398,7 +400,7 @@ def _refuse_other_backbone(own: Own, recipe: Recipe) -> None:
         )
 
 
-def parcel(dataset: Dataset, share: float) -> tuple[bytes, int]:
+def serialise_shared_samples(dataset: Dataset, share: float) -> tuple[bytes, int]:
     """Serialise the training samples that a member shares with the others. A restart selects the same samples.
 
     Args:
@@ -425,7 +427,7 @@ def parcel(dataset: Dataset, share: float) -> tuple[bytes, int]:
     return dataset.train_images[indices].tobytes() + labels[indices].astype("<u2").tobytes(), len(indices)
 
 
-def counted(prepared: Prepared) -> dict[str, int]:
+def count_samples_by_class(prepared: Prepared) -> dict[str, int]:
     """Return the number of samples, including held-out samples, of each class that occurs."""
     manifest = manifest_in(prepared.folder)
     counts = zip(manifest.classes, *manifest.counts.values(), strict=True)
@@ -434,12 +436,12 @@ def counted(prepared: Prepared) -> dict[str, int]:
 
 def _match_classes(own: Own, labels: Sequence[str], recipe: Recipe) -> Mapping[str, str]:
     """Map each label to the swarm's class, or to "" for none. Asks the user if in doubt, or raises DataError."""
-    matches = meant(labels, recipe.classes, own.answers)
+    matches = match_labels(labels, recipe.classes, own.answers)
     unmatched_labels = [label for label, name in matches.names.items() if not name and label not in own.answers]
     if own.ask is not None and (matches.unsure or len(unmatched_labels) <= QUESTIONS_MAX):
         suggestions = {**matches.unsure, **dict.fromkeys(unmatched_labels, "")}
         user_answers = {label: own.ask(label, suggestion, recipe.classes) for label, suggestion in suggestions.items()}
-        return meant(labels, recipe.classes, {**own.answers, **user_answers}).names
+        return match_labels(labels, recipe.classes, {**own.answers, **user_answers}).names
     if not matches.unsure:
         return matches.names
     (label, suggestion), *_ = matches.unsure.items()

@@ -18,21 +18,21 @@ from numpy.typing import NDArray
 from gossip.data.chunks import Inputs
 from gossip.data.recipes import COLUMN_CHARS_MAX, Recipe
 from gossip.data.sources.column import TableColumn, as_text
-from gossip.data.sources.dates import dates_of
-from gossip.data.sources.differences import Difference, differences, unused
+from gossip.data.sources.dates import parse_dates
+from gossip.data.sources.differences import Difference, differences, unused_titles
 from gossip.data.sources.features import (
-    is_word,
-    of_constant,
-    of_new_rows,
-    source_of,
+    compute_named_features,
+    constant_column_features,
+    is_category_feature,
+    source_title,
 )
-from gossip.data.sources.losses import report_numbers, report_words, unsettled_dates
+from gossip.data.sources.losses import ambiguous_dates_heading, report_numbers, report_words
 from gossip.data.sources.new_rows import number_fields, without_word_codes
 from gossip.data.sources.numerals import parse_numbers
-from gossip.data.sources.scaling import Column, constant_of, scaled
+from gossip.data.sources.scaling import Column, constant_from_range, scale_rows
 from gossip.data.sources.schema import Field, ReadOptions
-from gossip.data.sources.source import Oddities, Pixels, Source
-from gossip.data.sources.table import DATED, find_title
+from gossip.data.sources.source import DataDiagnostics, Pixels, Source
+from gossip.data.sources.table import DATE_FEATURE_NAME, find_title
 from gossip.data.sources.units import conversion_factor
 from gossip.errors import DataError
 from gossip.util.column_format import ColumnFormat
@@ -66,28 +66,28 @@ def without_rare_words(source: Source) -> Source:
     features = {title: texts for title, texts in cells.items() if source.fields[title].role == "feature"}
     candidates = [*map(_round_range, source.columns), *_constant_column_features(source.columns, features)]
     names = [name for name, _, _ in candidates]
-    table = of_new_rows(names, cells, "the table", source.fields, row_by_row=True)
+    table = compute_named_features(names, cells, "the table", source.fields, row_by_row=True)
     counts = dict(zip(names, np.count_nonzero(table == 1, axis=0).tolist(), strict=True))
-    words = [name for name in names if is_word(name, names)]
+    words = [name for name in names if is_category_feature(name, names)]
     rare_words = {name for name in words if counts[name] < PUBLIC_NAME_ROWS_MIN}
     coverage_by_title = defaultdict[str, float](float)
     for name in words:
-        coverage_by_title[source_of(name, names)] += 0 if name in rare_words else counts[name] / len(table)
+        coverage_by_title[source_title(name, names)] += 0 if name in rare_words else counts[name] / len(table)
     identifying_titles = {title for title, share in coverage_by_title.items() if share < CATEGORY_COVERAGE_MIN}
     kept_indices = [
         index
         for index, name in enumerate(names)
-        if name not in rare_words and source_of(name, names) not in identifying_titles
+        if name not in rare_words and source_title(name, names) not in identifying_titles
     ]
     if not kept_indices:
         raise DataError("no column to learn from: all could identify rows; expected numbers, or a few categories")
-    source.odd.add(
+    source.diagnostics.add(
         "columns whose values could identify rows, left out, since members would see them", *sorted(identifying_titles)
     )
     columns = tuple(candidates[index] for index in kept_indices)
-    source.odd.forget_left_out({source_of(names[index], names) for index in kept_indices})
+    source.diagnostics.forget_left_out({source_title(names[index], names) for index in kept_indices})
     report_rare_words(source, columns)
-    return replace(source, columns=columns, reader=Pixels(scaled(table[:, kept_indices], columns)))
+    return replace(source, columns=columns, reader=Pixels(scale_rows(table[:, kept_indices], columns)))
 
 
 def report_rare_words(source: Source, columns: Sequence[Column]) -> None:
@@ -95,13 +95,13 @@ def report_rare_words(source: Source, columns: Sequence[Column]) -> None:
     assert source.cells is not None
     names = [name for name, _, _ in columns]
     for title, texts in source.cells().items():
-        report_words(title, TableColumn(texts).words(source.fields[title]), names, source.odd)
+        report_words(title, TableColumn(texts).words(source.fields[title]), names, source.diagnostics)
 
 
 def _round_range(column: Column) -> Column:
     """Round a range outwards, in steps of up to a fifth of its width, so that its ends reveal no row's value."""
     name, low, high = column
-    if constant_of(low, high) is not None or not 1e-300 < high - low < 1e300:
+    if constant_from_range(low, high) is not None or not 1e-300 < high - low < 1e300:
         return column
     digits = math.floor(math.log10((high - low) / 5))
     step = 10.0**digits * max(
@@ -112,9 +112,11 @@ def _round_range(column: Column) -> Column:
 
 def _constant_column_features(columns: Sequence[Column], cells: Mapping[str, Sequence[str]]) -> list[Column]:
     """Return extra features for the constant columns, or none if they would make the recipe too large."""
-    numbers = {name: constant_of(low, high) for name, low, high in columns if name in cells}
-    titles = [title for title, number in numbers.items() if number is not None] + unused(columns, cells)
-    features = [feature for title in titles for feature in of_constant(title, cells[title], numbers.get(title))]
+    numbers = {name: constant_from_range(low, high) for name, low, high in columns if name in cells}
+    titles = [title for title, number in numbers.items() if number is not None] + unused_titles(columns, cells)
+    features = [
+        feature for title in titles for feature in constant_column_features(title, cells[title], numbers.get(title))
+    ]
     features = [feature for feature in features if len(feature[0]) <= COLUMN_CHARS_MAX]
     return features if len(msgspec.json.encode([*columns, *features])) <= COLUMNS_BYTES_MAX else []
 
@@ -122,26 +124,31 @@ def _constant_column_features(columns: Sequence[Column], cells: Mapping[str, Seq
 def has_unknown_scale(columns: Sequence[Column]) -> bool:
     """Return whether a numeric column is constant, so that other members' features may lie far outside 0 to 1."""
     names = [name for name, _, _ in columns]
-    return any(constant_of(low, high) is not None and not is_word(name, names) for name, low, high in columns)
+    return any(
+        constant_from_range(low, high) is not None and not is_category_feature(name, names)
+        for name, low, high in columns
+    )
 
 
 def unsupported_by_swarm(source: Source, recipe: Recipe) -> list[str]:
     """List the columns and words that the swarm lacks, but would use if it had been founded with this table."""
     try:
-        local_features = [name for name, _, _ in without_rare_words(replace(source, odd=Oddities())).columns]
+        local_features = [
+            name for name, _, _ in without_rare_words(replace(source, diagnostics=DataDiagnostics())).columns
+        ]
     except DataError:
         return []
     swarm_features = [name for name, _, _ in recipe.columns or ()]
-    titles = {source_of(name, swarm_features) for name in swarm_features}
+    titles = {source_title(name, swarm_features) for name in swarm_features}
     new_titles = [
         title
-        for title in dict.fromkeys(source_of(name, local_features) for name in local_features)
+        for title in dict.fromkeys(source_title(name, local_features) for name in local_features)
         if not find_title(title, titles)
     ]
     words = [
         name
         for name in local_features
-        if is_word(name, local_features) and source_of(name, local_features) not in new_titles
+        if is_category_feature(name, local_features) and source_title(name, local_features) not in new_titles
     ]
     return [f"column {title}" for title in new_titles] + [
         name for name in words if not find_title(name, swarm_features)
@@ -201,7 +208,9 @@ def _convert_units(cells: dict[str, Sequence[str]], fields: dict[str, Field], re
         fields[title] = Field(role=fields[title].role, type="number")
 
 
-def rows_in_form(source: Source, rows: Sequence[int], recipe: Recipe, name: str, options: ReadOptions) -> Inputs:
+def encode_rows_for_swarm(
+    source: Source, rows: Sequence[int], recipe: Recipe, name: str, options: ReadOptions
+) -> Inputs:
     """Encode a table for the swarm's model, and add warnings about lost values to the source.
 
     Args:
@@ -220,8 +229,8 @@ def rows_in_form(source: Source, rows: Sequence[int], recipe: Recipe, name: str,
     names = [feature for feature, _, _ in recipe.columns]
     fields = _merge_fields(source, cells, recipe, row_by_row=row_by_row)
     _convert_units(cells, fields, recipe, name)
-    table = of_new_rows(names, cells, name, fields, row_by_row=options.schema is not None)
-    warnings = source.odd
+    table = compute_named_features(names, cells, name, fields, row_by_row=options.schema is not None)
+    warnings = source.diagnostics
     warnings.forget_features()  # the swarm's recipe defines the features, not this table
     for difference in differences(recipe.columns, cells, table, fields):
         if difference.kind != "was constant":
@@ -232,18 +241,18 @@ def rows_in_form(source: Source, rows: Sequence[int], recipe: Recipe, name: str,
     _report_constant(recipe.columns, table, warnings)
     if not options.schema:
         # Report the date columns whose day/month order follows neither from the recipe nor from the cells.
-        unordered_columns = (match[2] for match in map(DATED.fullmatch, names) if match and not match[3])
+        unordered_columns = (match[2] for match in map(DATE_FEATURE_NAME.fullmatch, names) if match and not match[3])
         for title in filter(None, (find_title(column, cells) for column in dict.fromkeys(unordered_columns))):
-            dates = dates_of(cells[title])
-            if dates and not dates.is_settled:
-                warnings.add(unsettled_dates(name, dates), title)
+            dates = parse_dates(cells[title])
+            if dates and not dates.is_order_certain:
+                warnings.add(ambiguous_dates_heading(name, dates), title)
     if recipe.dtype == "uint8":
         _report_clipped(recipe.columns, table, warnings)
-    warnings.add("columns that the swarm does not use, left out", *unused(recipe.columns, cells))
-    return scaled(table, recipe.columns, recipe.dtype)
+    warnings.add("columns that the swarm does not use, left out", *unused_titles(recipe.columns, cells))
+    return scale_rows(table, recipe.columns, recipe.dtype)
 
 
-def _report_difference(difference: Difference, row_count: int, warnings: Oddities) -> None:
+def _report_difference(difference: Difference, row_count: int, warnings: DataDiagnostics) -> None:
     column = difference.column
     count = len(difference.rows)
     if difference.kind == "another unit":
@@ -272,21 +281,21 @@ def _report_difference(difference: Difference, row_count: int, warnings: Odditie
         warnings.add(f"cells of {column} far outside the swarm's usual range, {difference.expected}", *difference.cells)
 
 
-def _report_constant(columns: Sequence[Column], table: NDArray[np.float64], warnings: Oddities) -> None:
+def _report_constant(columns: Sequence[Column], table: NDArray[np.float64], warnings: DataDiagnostics) -> None:
     """Warn of columns that were constant in the first table, and whose features barely vary in this table.
 
     This happens if the values lie close together but far from that constant.
     """
     names = [name for name, _, _ in columns]
     for (name, low, high), values in zip(columns, table.T, strict=True):
-        constant = constant_of(low, high)
-        if constant is None or is_word(name, names):
+        constant = constant_from_range(low, high)
+        if constant is None or is_category_feature(name, names):
             continue
-        feature_indices = [index for index, feature in enumerate(names) if source_of(feature, names) == name]
+        feature_indices = [index for index, feature in enumerate(names) if source_title(feature, names) == name]
         rows = table[np.isfinite(values)][:, feature_indices]
         if not feature_indices or len(np.unique(rows[:, 0])) < 2:
             continue
-        if np.ptp(scaled(rows, [columns[index] for index in feature_indices]), axis=0).max() < LEARNABLE_SPREAD_MIN:
+        if np.ptp(scale_rows(rows, [columns[index] for index in feature_indices]), axis=0).max() < LEARNABLE_SPREAD_MIN:
             warnings.add(
                 "columns that were constant in the swarm's first table, so they have no scale and the model may learn "
                 "little from them; begin the swarm with a table in which they vary",
@@ -294,13 +303,15 @@ def _report_constant(columns: Sequence[Column], table: NDArray[np.float64], warn
             )
 
 
-def _report_clipped(columns: Sequence[Column], table: NDArray[np.float64], warnings: Oddities) -> None:
+def _report_clipped(columns: Sequence[Column], table: NDArray[np.float64], warnings: DataDiagnostics) -> None:
     """Warn of clipped values. A swarm founded by an earlier version clips numbers to its first member's range."""
     names = [name for name, _, _ in columns]
     for (name, low, high), values in zip(columns, table.T, strict=True):
         margin = CLIP_MARGIN * (high - low)
         clipped_values = values[(values < low - margin) | (values > high + margin)]
-        if not is_word(name, names) and len(clipped_values) >= max(OUTLIER_ROWS_MIN, CLIPPED_SHARE_MIN * len(values)):
+        if not is_category_feature(name, names) and len(clipped_values) >= max(
+            OUTLIER_ROWS_MIN, CLIPPED_SHARE_MIN * len(values)
+        ):
             warnings.add(
                 f"cells of {name} that are clipped to {low:.4g} to {high:.4g} (in a new swarm they would not be)",
                 *(f"{value:.6g}" for value in clipped_values.tolist()),

@@ -21,18 +21,18 @@ import numpy as np
 from gossip.backbones.catalog import NONE
 from gossip.data.chunks import MANIFEST, RECIPE, manifest_in
 from gossip.data.recipes import Recipe, read_recipe
-from gossip.data.sources.account import ROUTINE, account_in
+from gossip.data.sources.account import ROUTINE_REASONS, load_file_summary
 from gossip.data.sources.arrays import from_arrays
 from gossip.data.sources.from_frame import from_frame, has_named_columns, is_frame
-from gossip.data.sources.listed_photos import are_listed, from_listed
-from gossip.data.sources.opening import open_source, refuse_unused_options, stamp
+from gossip.data.sources.listed_photos import from_photo_list, is_photo_list
+from gossip.data.sources.opening import open_source, refuse_unused_options, source_fingerprint
 from gossip.data.sources.preparing import DEFAULTS, ImageOptions, Plan, Report, plan, prepare
 from gossip.data.sources.schema import INFER, ReadOptions
 from gossip.data.sources.source import Source
 from gossip.data.store import cache_folder
 from gossip.errors import DataError, DataWarning, cause
 from gossip.models.portable import PortableModel, read
-from gossip.protocol.interface.class_balance import WEIGHTED_FROM, needs_weights
+from gossip.protocol.interface.class_balance import WEIGHTED_SAMPLES_MIN, needs_weights
 from gossip.spec.experiment import Experiment, by_dotted_key, from_table, name_of, recipe_to_toml
 from gossip.spec.head import NORMALISATION, suggested_head
 from gossip.spec.photos import choose, forecast_of_features, with_backbone
@@ -73,10 +73,10 @@ class Prepared:
     folder: Path
     is_table: bool
     is_cached: bool
-    odd: tuple[str, ...] = ()  # warnings about the data, one line each
+    warning_lines: tuple[str, ...] = ()  # warnings about the data, one line each
     label: str = ""  # the label column, if the data are a table of features
     # Only for a member's data: the swarm's class for each label, and the classes, columns and categories that it lacks.
-    same_as: Mapping[str, str] = field(default_factory=dict)
+    class_by_label: Mapping[str, str] = field(default_factory=dict)
     unsupported_by_swarm: tuple[str, ...] = ()
 
     @property
@@ -170,7 +170,7 @@ class Preparation:
         self._is_cached = folder is None
         self.origin: Origin | None = None
 
-    def finished(self) -> Prepared | None:
+    def cached_result(self) -> Prepared | None:
         """Return the data set if it is already in the cache, or else None."""
         return open_prepared(self.folder) if self._is_cached and is_prepared(self.folder) else None
 
@@ -188,7 +188,7 @@ class Preparation:
         recipe = prepare(self.planned, self.folder, self.name, report)
         source = self.planned.source
         label_lines = [f"{LABEL_PREFIX}{source.label}"] if source.label else []
-        warning_lines = label_lines + source.odd.lines()
+        warning_lines = label_lines + source.diagnostics.lines()
         write_file(self.folder / WARNINGS_FILE, "".join(f"{line}\n" for line in warning_lines).encode(errors="replace"))
         if self.origin and source.schema and source.schema.is_complete:
             write_file(self.folder / SCHEMA, source.schema.to_toml().encode(errors="replace"))
@@ -199,14 +199,14 @@ class Preparation:
 
     def result(self, say: Callable[[str], object] | None, report: Report) -> Prepared:
         """Return the cached data set, or else pass the forecast to `say` and prepare it now. Raises GossipError."""
-        if cached_data := self.finished():
+        if cached_data := self.cached_result():
             return cached_data
         if say:
             say(self.forecast())
         return self.run(report)
 
 
-def preparation_of(
+def plan_preparation(
     path: Path,
     label: str = "",
     options: ImageOptions = DEFAULTS,
@@ -229,8 +229,8 @@ def preparation_of(
     """
     path = path.expanduser()
     source = open_source(path, label, (), reading)
-    source_stamp = stamp(path) + reading.cache_key()
-    source = source.as_published() if folder else source
+    source_stamp = source_fingerprint(path) + reading.cache_key()
+    source = source.quantised_if_small() if folder else source
     preparation = Preparation(
         source, name_of(path.resolve()), source_stamp + label.encode(), options, folder, (), backbone
     )
@@ -268,17 +268,19 @@ def experiment_for(
         if is_prepared(source):  # the experiment's backbone is checked against it, or applied to it
             refuse_options_for_prepared(source, reading)
             changes |= {"model.backbone": backbone} if backbone else {}
-            return from_table(suggested(open_prepared(source), name, nodes), changes, name)
-        preparation = preparation_of(source, labels or "", backbone=backbone, reading=reading)
+            return from_table(suggest_settings(open_prepared(source), name, nodes), changes, name)
+        preparation = plan_preparation(source, labels or "", backbone=backbone, reading=reading)
     else:
         name, opened_source, cache_key = _open_in_memory(source, labels, reading)
         refuse_unused_options(opened_source, reading, name)
         preparation = Preparation(opened_source, name, cache_key, backbone=backbone)
-    data = preparation.finished() or preparation.run()
-    account = account_in(data.folder)
-    if any(omission.reason not in ROUTINE for omission in account.left_out) or (data.is_table and data.odd):
-        warnings.warn("\n".join(account.lines(data.odd)), DataWarning, stacklevel=2)
-    return from_table(suggested(data, name, nodes), changes, name)
+    data = preparation.cached_result() or preparation.run()
+    account = load_file_summary(data.folder)
+    if any(omission.reason not in ROUTINE_REASONS for omission in account.left_out) or (
+        data.is_table and data.warning_lines
+    ):
+        warnings.warn("\n".join(account.lines(data.warning_lines)), DataWarning, stacklevel=2)
+    return from_table(suggest_settings(data, name, nodes), changes, name)
 
 
 def _open_in_memory(data: Any, labels: Any, reading: ReadOptions) -> tuple[str, Source, bytes]:
@@ -291,8 +293,8 @@ def _open_in_memory(data: Any, labels: Any, reading: ReadOptions) -> tuple[str, 
             table, key = from_frame(data, labels)
             if table.formats or any(item.group for item in table.items):
                 return "table", table, key
-    if are_listed(data):
-        return "images", *from_listed(data, labels, "images")
+    if is_photo_list(data):
+        return "images", *from_photo_list(data, labels, "images")
     arrays = from_arrays([(data, labels, None)], "images")
     cache_key = hashlib.sha256(np.ascontiguousarray(data).tobytes()).digest() + msgspec.json.encode(list(arrays.items))
     if is_like_array:  # a frame's column names are part of the key
@@ -312,12 +314,12 @@ def extract_backbone(changes: Mapping[str, Any] | None, backbone: str) -> tuple[
     return backbone or (NONE if is_for_pixels else ""), overrides
 
 
-def like(model: PortableModel) -> ImageOptions:
+def image_options_for_model(model: PortableModel) -> ImageOptions:
     """Return the image options that match a trained model. With a backbone, only the normalisation matters."""
     return ImageOptions(model.shape[:2], model.shape[2] == 1, normalisation=(model.mean, model.std))
 
 
-def suggested(data: Prepared, name: str, nodes: int = 4, init: Path | None = None) -> dict[str, Any]:
+def suggest_settings(data: Prepared, name: str, nodes: int = 4, init: Path | None = None) -> dict[str, Any]:
     """Return the suggested settings of an experiment, nested as in its file.
 
     Args:
@@ -369,7 +371,7 @@ def _class_imbalance_settings(data: Prepared) -> dict[str, Any]:
     samples = manifest_in(data.folder).counts["train"]
     if not needs_weights(samples):
         return {}
-    rarest = min(count for count in samples if count >= WEIGHTED_FROM)
+    rarest = min(count for count in samples if count >= WEIGHTED_SAMPLES_MIN)
     has_majority = 2 * max(samples) > sum(samples)
     if not has_majority and rarest < NO_MAJORITY_CLASS_SIZE_MIN:
         return {}
@@ -384,7 +386,7 @@ def _class_imbalance_settings(data: Prepared) -> dict[str, Any]:
     }
 
 
-def as_file(settings: dict[str, Any], heading: str) -> str:
+def format_experiment_file(settings: dict[str, Any], heading: str) -> str:
     """Format the settings as an experiment file that begins with the comment `heading`."""
     lines = [
         f"# {heading}",

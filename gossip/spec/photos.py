@@ -19,7 +19,7 @@ from gossip.data.sources.source import Photos, Reader, Source
 from gossip.errors import DataError, GossipError, SpecError
 from gossip.platforms.limits import available_cores
 
-SIDE_LEAST = 64  # images whose median shorter side has fewer pixels get no backbone by default
+PHOTO_SIDE_MIN = 64  # images whose median shorter side has fewer pixels get no backbone by default
 EXTRACTION_BUDGET_S = 600.0  # a backbone that needs longer for the photos is chosen only if none is faster
 SAMPLE_SIZE = 50  # photos sampled to estimate the image size and the cache hit rate
 CACHE_LOOKUPS_MAX = 500  # photos that a time estimate looks up in the cache
@@ -42,7 +42,7 @@ def choose(source: Source, requested: str = "") -> Choice:
     The choice never depends on whether a download succeeds.
     """
     if requested:
-        backbone = wished_backbone(requested)
+        backbone = requested_backbone(requested)
         if backbone is None:
             return Choice()
         if source.dtype != "uint8" or source.columns:
@@ -69,17 +69,17 @@ def choose(source: Source, requested: str = "") -> Choice:
         alternatives = [
             f"--backbone {candidate.name} is here already"
             for candidate in candidates
-            if candidate != backbone and weights.is_here(candidate)
+            if candidate != backbone and weights.is_available_locally(candidate)
         ]
         alternatives.append(f"--backbone {NONE} trains from nothing, which is far less accurate on photos")
         raise weights.WeightsError("; ".join([str(error), *alternatives])) from error
     return Choice(backbone, f"{_starts_from(backbone)}{reason}; --backbone {NONE} trains from nothing")
 
 
-def wished_backbone(requested: str) -> Backbone | None:
+def requested_backbone(requested: str) -> Backbone | None:
     """Return the backbone that the option --backbone names; None for "none". Raises GossipError."""
     try:
-        return weights.named(requested)
+        return weights.resolve_backbone(requested)
     except SpecError as error:
         raise SpecError(f"--backbone {requested}: {str(error).removeprefix(f'{requested}: ')}") from error
 
@@ -93,7 +93,7 @@ def are_photos(source: Source) -> bool:
     if source.columns or source.dtype != "uint8":
         return False
     sides = [min(shape[:2]) for shape in source.shapes(SAMPLE_SIZE)]
-    return bool(sides) and statistics.median(sides) >= SIDE_LEAST
+    return bool(sides) and statistics.median(sides) >= PHOTO_SIDE_MIN
 
 
 def expected_seconds(source: Source, backbone: Backbone) -> float:

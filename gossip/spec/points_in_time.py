@@ -7,7 +7,7 @@ import re
 import time
 
 from gossip.errors import SpecError
-from gossip.spec.units import seconds_of
+from gossip.spec.units import parse_duration
 
 EXPECTED = 'a time in the past, such as "14:30", "2026-12-24 14:30" or "20 min ago"'
 _CLOCK = re.compile(r"(?:([0-9]{4}-[0-9]{2}-[0-9]{2})[ T])?([0-9]{1,2}:[0-9]{2})(:[0-9]{2})?", re.ASCII)
@@ -49,4 +49,4 @@ def _parse_clock_time(day: str | None, minute: str, second: str | None, now: flo
 
 def _duration_s(text: str) -> float:
     amount = text.removesuffix("ago").rstrip()
-    return seconds_of(f"{amount}in" if re.fullmatch(r"[0-9. ]+m", amount) else amount)
+    return parse_duration(f"{amount}in" if re.fullmatch(r"[0-9. ]+m", amount) else amount)

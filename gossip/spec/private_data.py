@@ -17,8 +17,8 @@ import numpy as np
 
 from gossip.data.class_names import same_class
 from gossip.data.recipes import Recipe
-from gossip.data.sources.dates import dates_of
-from gossip.data.sources.differences import unused
+from gossip.data.sources.dates import parse_dates
+from gossip.data.sources.differences import unused_titles
 from gossip.data.sources.numerals import is_number
 from gossip.data.sources.source import Item, Pixels, Source
 from gossip.data.store import Dataset, cache_folder, load_dataset
@@ -88,7 +88,9 @@ class Guarantee:
         ]
 
 
-def budget_of(epsilon: float | None, delta: float | None, total: float | None, share: str = "") -> Budget | None:
+def budget_from_options(
+    epsilon: float | None, delta: float | None, total: float | None, share: str = ""
+) -> Budget | None:
     """Build the privacy budget from --epsilon, --delta and --total-epsilon. Return None without --epsilon.
 
     Raises:
@@ -103,7 +105,7 @@ def budget_of(epsilon: float | None, delta: float | None, total: float | None, s
     return Budget(epsilon, DELTA if delta is None else delta, total)
 
 
-def guarantee_of(recipe: Recipe, data_dir: str | Path) -> Guarantee | None:
+def read_guarantee(recipe: Recipe, data_dir: str | Path) -> Guarantee | None:
     """Read the guarantee of a data set, or return None unless it was synthesised on this machine. Raises DataError."""
     path = (Path(data_dir) if recipe.is_own else cache_folder() / local_name(recipe.name)) / GUARANTEE_FILE
     try:
@@ -116,11 +118,11 @@ def guarantee_of(recipe: Recipe, data_dir: str | Path) -> Guarantee | None:
 
 def real_data(recipe: Recipe, data_dir: str) -> tuple[Recipe, str]:
     """Return the recipe and folder to evaluate on: the real data behind synthetic samples, or else the arguments."""
-    guarantee = guarantee_of(recipe, data_dir)
+    guarantee = read_guarantee(recipe, data_dir)
     return (guarantee.prepared.recipe, str(guarantee.prepared.folder)) if guarantee else (recipe, data_dir)
 
 
-def no_private_method(subject: str) -> SpecError:
+def privacy_unsupported_error(subject: str) -> SpecError:
     """Return the error for a kind of data or model that --epsilon does not support."""
     return SpecError(
         f"--epsilon: there is no private method for {subject}; expected a table, or photos with a "
@@ -133,7 +135,7 @@ def check_public_names(source: Source, declared_classes: Sequence[str], name: st
     labels = Counter(item.label for item in source.items)
     columns = {**source.cells(), source.label: [*labels]} if source.cells else {}
     suspect_titles = [
-        title for title, cells in columns.items() if not is_number(title) and (title in cells or dates_of([title]))
+        title for title, cells in columns.items() if not is_number(title) and (title in cells or parse_dates([title]))
     ]
     if source.label and same_class(source.label, [*labels, *declared_classes]):
         suspect_titles = list(columns)
@@ -170,15 +172,19 @@ def prepare_synthetic_data(
     """
     source, classes = request.source, request.classes
     if not (source.photos or source.cells) or source.dtype != "float32":
-        raise no_private_method("a model that learns from pixels")
+        raise privacy_unsupported_error("a model that learns from pixels")
     real = prepare(with_split(source), b"private") if source.photos else None  # shows the backbone's progress
     release, total = make_or_reuse_release(request, notify)
     if lost_classes := sorted({*source.classes} - {*release.labels}):
         notify(f"warning: too rare for this budget, and not learnt from your data: {', '.join(lost_classes)}")
     if request.is_founder and source.cells:
-        source.odd.add(
+        source.diagnostics.add(
             "columns without values that are frequent enough to be released, left out",
-            *(title for title in unused(release.columns, source.cells()) if source.fields[title].role == "feature"),
+            *(
+                title
+                for title in unused_titles(release.columns, source.cells())
+                if source.fields[title].role == "feature"
+            ),
         )
         report_rare_words(source, release.columns)
         source = encode_with_columns(source, release.columns)
@@ -189,7 +195,7 @@ def prepare_synthetic_data(
     )
     name = "photos" if source.photos else "table"
     preparation = Preparation(_as_source(release, source, classes), name, cache_key, classes=classes)
-    prepared = preparation.finished() or preparation.run()
+    prepared = preparation.cached_result() or preparation.run()
     has_schema = request.options.schema is not None
     guarantee = Guarantee(total.epsilon, total.delta, real.folder.name, total.group, has_schema, request.budget.total)
     write_file(prepared.folder / GUARANTEE_FILE, msgspec.json.encode(guarantee), durable=True)

@@ -20,8 +20,8 @@ from msgspec import Meta
 from gossip.data.augmentation import AUGMENT_EXPECTED, Augmentation, parse_augment
 from gossip.data.sample import SAMPLE_EXPECTED
 from gossip.protocol.exchanging.batch_size import BATCH_MAX
-from gossip.spec.addresses import ADVERTISE_EXPECTED, ENDPOINT_EXPECTED, NONE, typed_endpoint
-from gossip.spec.units import bytes_per_s_of, seconds_of
+from gossip.spec.addresses import ADVERTISE_EXPECTED, ENDPOINT_EXPECTED, NONE, normalise_endpoint
+from gossip.spec.units import parse_data_rate, parse_duration
 
 
 class DataSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -164,12 +164,12 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     @property
     def time_s(self) -> float:
         """The time limit of the run; inf for none."""
-        return seconds_of(self.time) if self.time else math.inf
+        return parse_duration(self.time) if self.time else math.inf
 
     @property
     def early_stop_after_s(self) -> float:
         """The run time from which on the run ends once the common model stops improving; inf for never."""
-        return seconds_of(self.early_stop_after) if self.early_stop_after else math.inf
+        return parse_duration(self.early_stop_after) if self.early_stop_after else math.inf
 
     @property
     def step_s_min(self) -> float:
@@ -177,7 +177,7 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
         return 1 / self.steps_per_s if self.steps_per_s else 0.0
 
     @property
-    def batch_first(self) -> int:
+    def initial_batch(self) -> int:
         """The initial batch size. With "auto" it is also the batch size for which the learning rate is meant."""
         return 32 if self.batch == "auto" else self.batch
 
@@ -235,12 +235,12 @@ class ExchangeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         return 4 if self.method == "auto" else int(self.method[0])
 
     @property
-    def every_steps_first(self) -> int:
+    def initial_every_steps(self) -> int:
         """The initial number of local steps between exchanges, before the node has measured anything."""
         return 4 if self.every_steps == "auto" else self.every_steps
 
     @property
-    def blocks_first(self) -> float:
+    def initial_blocks(self) -> float:
         """The initial share of the model to offer, before the node has measured anything."""
         return 0.25 if self.blocks == "auto" else self.blocks
 
@@ -282,7 +282,7 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         float, Meta(ge=1, le=86_400, description="seconds between two checkpoints, 1 to 86400")
     ] = 60.0
 
-    def settled(self, **options: str) -> NodeSpec:
+    def with_overrides(self, **options: str) -> NodeSpec:
         """Return a copy overridden by command-line options. Empty options are ignored."""
         return msgspec.structs.replace(self, **{key: value for key, value in options.items() if value})
 
@@ -293,7 +293,7 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         0.0.0.0, which stored experiments and scripts name, becomes "*": every IPv4 and IPv6 address. libzmq falls back
         to IPv4 on a system without IPv6.
         """
-        return typed_endpoint(self.listen).replace("//0.0.0.0:", "//*:")
+        return normalise_endpoint(self.listen).replace("//0.0.0.0:", "//*:")
 
     @property
     def announced(self) -> str:
@@ -308,4 +308,4 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     @property
     def upload_bytes_per_s(self) -> float:
         """The upload limit; inf for none. Raises SpecError if `upload` is malformed."""
-        return bytes_per_s_of(self.upload) if self.upload else math.inf
+        return parse_data_rate(self.upload) if self.upload else math.inf

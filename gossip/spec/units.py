@@ -26,7 +26,7 @@ _SIZE = re.compile(r"([kmgt]?)i?b(?:ytes?)?", re.IGNORECASE)
 _RATE = re.compile(r"([kmgKMG]?)(bit|bits|Bit|b|B|byte|bytes|Byte)(/s|ps)")
 
 
-def seconds_of(text: str) -> float:
+def parse_duration(text: str) -> float:
     """Return a duration in seconds. Raises SpecError, which names `text` and what was expected."""
     match = _QUANTITY.fullmatch(text)
     unit = _SECONDS.get(match[2].lower()) if match else None
@@ -35,7 +35,7 @@ def seconds_of(text: str) -> float:
     return float(match[1]) * unit
 
 
-def bytes_per_s_of(text: str) -> float:
+def parse_data_rate(text: str) -> float:
     """Return a data rate in bytes per second. Raises SpecError, which names `text` and what was expected."""
     match = _QUANTITY.fullmatch(text)
     unit = _RATE.fullmatch(match[2]) if match else None
@@ -45,7 +45,7 @@ def bytes_per_s_of(text: str) -> float:
     return float(match[1]) * _PREFIXES[unit[1].lower()] / (1 if is_bytes else 8)
 
 
-def bytes_of(text: str) -> float:
+def parse_byte_size(text: str) -> float:
     """Return a size in bytes. Raises SpecError, which names `text` and what was expected."""
     match = _QUANTITY.fullmatch(text)
     unit = _SIZE.fullmatch(match[2]) if match else None
@@ -54,7 +54,7 @@ def bytes_of(text: str) -> float:
     return float(match[1]) * _PREFIXES[unit[1].lower()]
 
 
-def share_of(text: str) -> float:
+def parse_percentage(text: str) -> float:
     """Return a percentage as a fraction, 0 to 1. Raises SpecError, which names `text` and what was expected."""
     match = _SHARE.fullmatch(text)
     if match is None or float(match[1]) > 100:
@@ -62,7 +62,7 @@ def share_of(text: str) -> float:
     return float(match[1]) / 100
 
 
-def factor_of(text: str) -> float:
+def parse_factor(text: str) -> float:
     """Return a factor of at least 1. Raises SpecError, which names `text` and what was expected."""
     match = _FACTOR.fullmatch(text)
     if match is None or not 1 <= float(match[1]) < NUMBER_MAX:

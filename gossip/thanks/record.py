@@ -41,7 +41,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     # (member's key, report) pairs, the node's own first; "words" is the field's name in the file
     words: tuple[tuple[bytes, Thanks], ...]
 
-    def signed(self) -> dict[bytes, Thanks]:
+    def verified_reports(self) -> dict[bytes, Thanks]:
         """Return the reports with valid signatures, by member."""
         swarm = SwarmName(self.spec_hash, self.swarm_id)
         return {member: report for member, report in self.words if is_signed(report, member, swarm)}
@@ -93,7 +93,7 @@ class RecordWriter:
         self._restored_reports: dict[bytes, Thanks] = {}  # reports received before this node restarted
         with contextlib.suppress(SpecError):  # a damaged file is replaced
             if previous_record := read_record(self._path):
-                self._restored_reports = previous_record.signed()
+                self._restored_reports = previous_record.verified_reports()
 
     def job_if_due(self, node: Node, now: float) -> Callable[[], None] | None:
         """Return a job that writes the file, or None if no write is due. Any thread may run the job."""
@@ -105,7 +105,7 @@ class RecordWriter:
     def job(self, node: Node) -> Callable[[], None]:
         """Take a snapshot of the reports, and return a job that writes it."""
         own_report = node.vouching.thanks()
-        peer_reports = self._restored_reports | node.vouching.heard
+        peer_reports = self._restored_reports | node.vouching.peer_records
         peer_reports.pop(self._signer.member, None)
         latest_reports = list(peer_reports.items())[-HELPERS_MAX:]
         return lambda: self._write(own_report, latest_reports)

@@ -29,7 +29,7 @@ class Work(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Helped:
+class Contributor:
     """A contributor to a run, and the work that other members confirm."""
 
     key: bytes
@@ -38,9 +38,9 @@ class Helped:
     is_own: bool  # one of the nodes whose folders were read
 
 
-def who_helped(
+def rank_contributors(
     records: Iterable[Record], unsound: Collection[bytes] = (), audited: Mapping[bytes, int] | None = None
-) -> list[Helped]:
+) -> list[Contributor]:
     """Return the contributors to a run, those with the most samples first.
 
     Args:
@@ -80,7 +80,9 @@ def who_helped(
         exchanges = sum(min(weight, work.exchanges) for weight, work in claims)
         work = Work(exchanges, max(samples, audited.get(member, 0)), seconds)
         if work.samples:
-            contributors.append(Helped(member, _display_name(member, reports, observed_work), work, member in own_keys))
+            contributors.append(
+                Contributor(member, _display_name(member, reports, observed_work), work, member in own_keys)
+            )
     return sorted(contributors, key=lambda contributor: (-contributor.work.samples, contributor.key))
 
 
@@ -107,7 +109,7 @@ def _latest_reports(records: list[Record], unsound: Collection[bytes]) -> dict[b
     reports: dict[bytes, Thanks] = {}
     own_keys = {record.key for record in records}
     for record in records:
-        for member, report in record.signed().items():
+        for member, report in record.verified_reports().items():
             is_later = member not in reports or _total_exchanges(report) > _total_exchanges(reports[member])
             if member == record.key or (member not in own_keys and member not in unsound and is_later):
                 reports[member] = report

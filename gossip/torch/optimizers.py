@@ -13,7 +13,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from gossip.errors import SpecError
-from gossip.mixing.second_moments import least
+from gossip.mixing.second_moments import lower_bound_factor
 
 Optimizers: TypeAlias = Optimizer | Sequence[Optimizer]
 
@@ -123,11 +123,11 @@ def second_moment_bound(group: Mapping[str, Any], state: Mapping[str, Any]) -> f
     steps = state["step"]
     betas = [beta if _is_on_device(beta) else float(beta) for beta in group["betas"]]
     if not _is_on_device(steps):
-        return least((betas[0], betas[1]), max(1.0, float(steps)))
+        return lower_bound_factor((betas[0], betas[1]), max(1.0, float(steps)))
     steps = steps.clamp(min=1)
     # In some versions, `number ** tensor` uploads the number and waits for that.
     first, second = ((beta if _is_on_device(beta) else torch.full_like(steps, beta)) ** steps for beta in betas)
-    return least((first, second), 1)
+    return lower_bound_factor((first, second), 1)
 
 
 def _is_on_device(value: Any) -> bool:

@@ -21,7 +21,7 @@ from gossip.rule import Rule
 from gossip.sim.conditions import Conditions
 from gossip.sim.user_loops import Score, UserLoop, UserLoops
 from gossip.spec import Experiment
-from gossip.spec.units import bytes_per_s_of
+from gossip.spec.units import parse_data_rate
 from gossip.torch import side_effects
 from gossip.torch.joining import unwrapped
 from gossip.torch.optimizers import Optimizers, unwrap_optimizers
@@ -151,7 +151,7 @@ def simulate(
 
 def _bytes_per_s(link: Any) -> float:
     try:
-        return bytes_per_s_of(str(link))
+        return parse_data_rate(str(link))
     except SpecError as error:
         raise SpecError(f'link={link!r}: expected a number and a unit, such as "10 mbit/s"') from error
 

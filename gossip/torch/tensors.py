@@ -85,7 +85,7 @@ class Tensors:
         self._views: Sequence[_View] | None = _numpy_views(self._tensors, None)
         self._streams: dict[torch.device, Any] = {}
         self._parts: list[list[Rows]] = []  # the rows in each bucket
-        self.pieces: list[slice] = []
+        self.buckets: list[slice] = []
         self.size = 0
         self.starts: list[int] = []  # each tensor's offset in the vector
         bucket_type = None  # device and type of the last bucket
@@ -100,12 +100,12 @@ class Tensors:
             for first in range(0, rows if row_size else 0, rows_per_bucket):
                 part = Rows(index, first, min(rows, first + rows_per_bucket))
                 end = self.size + (part.end - part.first) * row_size
-                if bucket_type == (tensor.device, tensor.dtype) and end - self.pieces[-1].start <= BUCKET_SIZE:
+                if bucket_type == (tensor.device, tensor.dtype) and end - self.buckets[-1].start <= BUCKET_SIZE:
                     self._parts[-1].append(part)
-                    self.pieces[-1] = slice(self.pieces[-1].start, end)
+                    self.buckets[-1] = slice(self.buckets[-1].start, end)
                 else:
                     self._parts.append([part])
-                    self.pieces.append(slice(self.size, end))
+                    self.buckets.append(slice(self.size, end))
                 self.size = end
                 bucket_type = (tensor.device, tensor.dtype)
 

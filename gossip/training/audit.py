@@ -39,12 +39,12 @@ class Verdict:
     """The result of an audit.
 
     Attributes:
-        found: "sound" if the member did the work that it claims, "unsound" if not, "unclear" if evidence is lacking.
+        outcome: "sound" if the member did the work that it claims, "unsound" if not, "unclear" if evidence is lacking.
         why: An explanation for the user; empty if the work is sound.
         figures: The measurements, for --json.
     """
 
-    found: Outcome
+    outcome: Outcome
     why: str = ""
     figures: dict[str, Any] = field(default_factory=dict)
 

@@ -8,14 +8,14 @@ from numpy.typing import NDArray
 from gossip.data.store import Dataset
 from gossip.errors import SpecError
 from gossip.models.freezing import frozen_parameters
-from gossip.models.interface import knows_start
+from gossip.models.interface import has_initial_weights
 from gossip.models.model import Model, build_model
 from gossip.spec import Experiment
 from gossip.spec.initial_model import start_parameters
 from gossip.training.trainer import Trainer
 
 
-def model_of(experiment: Experiment, threads: int = 1) -> Model:
+def build_experiment_model(experiment: Experiment, threads: int = 1) -> Model:
     """Build the experiment's model, with memory for its largest batch.
 
     Args:
@@ -45,12 +45,12 @@ def lone_trainer(experiment: Experiment, dataset: Dataset, indices: NDArray[np.i
     All random numbers follow from the experiment's seed. Raises SpecError if this machine lacks the model file that the
     experiment starts from.
     """
-    model = model_of(experiment)
-    if not knows_start(model):
+    model = build_experiment_model(experiment)
+    if not has_initial_weights(model):
         raise SpecError("this experiment begins with a model file that is not here: put its path into model.init")
     return Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=experiment.seed)
 
 
-def all_of_the_sample(experiment: Experiment, dataset: Dataset) -> NDArray[np.int64]:
+def selected_sample_indices(experiment: Experiment, dataset: Dataset) -> NDArray[np.int64]:
     """Return the sorted indices, int64[m], of the samples that `data.sample` selects for all shards together."""
     return experiment.sample.take(dataset.train_labels, len(experiment.recipe.classes), experiment.seed)

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from gossip.data.arriving import ArrivingData
 from gossip.data.store import Dataset
-from gossip.protocol.interface.class_balance import WEIGHTED_FROM, is_skewed, needs_weights
+from gossip.protocol.interface.class_balance import WEIGHTED_SAMPLES_MIN, is_skewed, needs_weights
 
 USEFUL_WEIGHT_MIN = 2.0  # the smallest weight that is worth keeping, once the swarm's classes are known
 
@@ -36,7 +36,7 @@ def weights_for(choice: str, dataset: Dataset | ArrivingData) -> NDArray[np.floa
         class_counts = np.bincount(dataset.train_labels)
     if choice == "auto" and not needs_weights(class_counts.tolist()):
         return None
-    return np.where(class_counts >= WEIGHTED_FROM, class_counts.max() / np.maximum(class_counts, 1), 1.0)
+    return np.where(class_counts >= WEIGHTED_SAMPLES_MIN, class_counts.max() / np.maximum(class_counts, 1), 1.0)
 
 
 def limit_weights_by_swarm(

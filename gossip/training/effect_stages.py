@@ -27,7 +27,7 @@ from gossip.mixing.replica import Incoming, Outgoing
 from gossip.mixing.statistics import MixStatistics
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import FragmentRequest, Purpose, fingerprint_index
-from gossip.training.interface import NodeTrainer, Retaining, TrainerState, Where
+from gossip.training.interface import NodeTrainer, Retaining, TrainerState, WorkerThread
 
 # Largest state that is copied before it is written to disk. A larger one is written in place while training goes on:
 # its copy would take three more vectors of the model's size, and with 125 million parameters training stood still for a
@@ -37,12 +37,12 @@ COPIED_BYTES_MAX = 256 << 20
 WRITTEN_WITHIN_S = 60.0  # longest wait for a checkpoint that is written in place; beyond it the disk hangs
 _RESULT_EVENTS = (
     ev.OfferReady, ev.AnswerReady, ev.Mixed, ev.PayloadUnreadable, ev.FragmentReady, ev.FragmentLoaded,
-    ev.DonorsCompared, ev.Evaluated, ev.WorkReady, ev.CheckpointSaved, ev.CheckpointFailed,
+    ev.DonorsCompared, ev.Evaluated, ev.AuditEvidenceReady, ev.CheckpointSaved, ev.CheckpointFailed,
 )  # fmt: skip
 
 
 class Stage(NamedTuple):
-    where: Where
+    where: WorkerThread
     work: Callable[[Any], Any]  # the previous stage's value -> the next stage's
 
 
@@ -100,7 +100,7 @@ class EffectStages:
             ev.SetPeriod: lambda e: [self._on_trainer(lambda: setattr(trainer, "period", e.every_steps))],
             ev.Evaluate: self._evaluate,
             ev.TakeShared: lambda e: [self._on_trainer(lambda: trainer.take_shared(e.parcel))],
-            ev.ShowWork: self._show_work,
+            ev.PrepareAuditEvidence: self._show_work,
         }
         if isinstance(trainer, Retaining):
             self._chains[ev.TakeSnapshot] = lambda e: [self._on_trainer(trainer.take_snapshot)]
@@ -133,7 +133,7 @@ class EffectStages:
             body = None if offer is None else self._body(self._replica.encode_offer(offer))
             return ev.OfferReady(effect.exchange_id, body)
 
-        return [Stage(self._trainer.store_thread, pick), Stage(Where.CODEC, encode)]
+        return [Stage(self._trainer.store_thread, pick), Stage(WorkerThread.CODEC, encode)]
 
     def _respond(self, effect: ev.Respond) -> list[Stage]:
         replica = self._replica
@@ -144,16 +144,16 @@ class EffectStages:
 
         def encode(mixed: tuple[Outgoing[AnyAnswer], MixStatistics]) -> ev.AnswerReady:
             answer, stats = mixed
-            mixed_blocks = stats.blocks - stats.failed if stats.is_followed else 0
+            mixed_blocks = stats.blocks - stats.failed if stats.is_fully_accepted else 0
             measured = self._model_share(mixed_blocks), stats.relative_distance, self._model_share(stats.blocks)
             body = self._body(replica.encode_answer(answer))
             counts = (stats.blocks, stats.failed, stats.momentum_mixed)
             return ev.AnswerReady(effect.peer, effect.header.number, body, *counts, *measured)
 
         return [
-            _decoding_stage(effect, Where.CODEC, lambda _: replica.decode_offer(effect.body)),
+            _decoding_stage(effect, WorkerThread.CODEC, lambda _: replica.decode_offer(effect.body)),
             _decoding_stage(effect, self._trainer.store_thread, mix),  # a codec may need our values to read an offer
-            Stage(Where.CODEC, encode),
+            Stage(WorkerThread.CODEC, encode),
         ]
 
     def _apply(self, effect: ev.Apply) -> list[Stage]:
@@ -171,7 +171,9 @@ class EffectStages:
             counts = stats.blocks, stats.failed, stats.momentum_mixed
             return ev.Mixed(exchange_id, *counts, stats.relative_distance, self._model_share(stats.blocks))
 
-        decode = _decoding_stage(effect, Where.CODEC, lambda _: self._replica.decode_answer(exchange_id, effect.body))
+        decode = _decoding_stage(
+            effect, WorkerThread.CODEC, lambda _: self._replica.decode_answer(exchange_id, effect.body)
+        )
         return [decode, Stage(self._trainer.store_thread, mix)]
 
     def _count_steps_of_peer(self, effect: ev.Respond | ev.Apply) -> None:
@@ -191,7 +193,7 @@ class EffectStages:
             return ev.FragmentReady(effect.peer, effect.index, None if encoded is None else self._body(encoded))
 
         # Not on the trainer's thread: a newcomer would wait for steps to end, and not for the network.
-        return [Stage(Where.CODEC, read)]
+        return [Stage(WorkerThread.CODEC, read)]
 
     def _load_fragment(self, effect: ev.LoadFragment) -> list[Stage]:
         transfer = self._trainer.transfer
@@ -202,8 +204,8 @@ class EffectStages:
             return ev.FragmentLoaded(effect.peer, index)
 
         return [
-            _decoding_stage(effect, Where.CODEC, lambda _: transfer.decode(index, effect.body)),
-            Stage(Where.TRAINER, keep),
+            _decoding_stage(effect, WorkerThread.CODEC, lambda _: transfer.decode(index, effect.body)),
+            Stage(WorkerThread.TRAINER, keep),
         ]
 
     def _accept_fragments(self) -> None:
@@ -228,14 +230,14 @@ class EffectStages:
             state, copy_s = copied
             started_at = time.perf_counter()
             try:
-                size = self._save(state, effect.notes)
+                size = self._save(state, effect.protocol_state)
             except OSError as error:
                 return ev.CheckpointFailed(errno.errorcode.get(error.errno or 0, "UNKNOWN"), str(error))
             finally:
                 self._is_written.set()
             return ev.CheckpointSaved(state.counters["steps"], size, copy_s, time.perf_counter() - started_at)
 
-        return [Stage(Where.TRAINER, copy), Stage(Where.SAVER, write)]
+        return [Stage(WorkerThread.TRAINER, copy), Stage(WorkerThread.SAVER, write)]
 
     # -- The rest ------------------------------------------------------------------------------------
 
@@ -254,15 +256,18 @@ class EffectStages:
                 balanced=evaluation.balanced,
             )
 
-        return [Stage(Where.TRAINER, evaluate)]
+        return [Stage(WorkerThread.TRAINER, evaluate)]
 
-    def _show_work(self, effect: ev.ShowWork) -> list[Stage]:
-        def encode(work: Work | str) -> ev.WorkReady:
+    def _show_work(self, effect: ev.PrepareAuditEvidence) -> list[Stage]:
+        def encode(work: Work | str) -> ev.AuditEvidenceReady:
             if isinstance(work, str):
-                return ev.WorkReady(effect.peer, effect.number, None, work)
-            return ev.WorkReady(effect.peer, effect.number, encode_work(work))
+                return ev.AuditEvidenceReady(effect.peer, effect.number, None, work)
+            return ev.AuditEvidenceReady(effect.peer, effect.number, encode_work(work))
 
-        return [Stage(Where.TRAINER, lambda _: self._trainer.show_work(effect.number)), Stage(Where.CODEC, encode)]
+        return [
+            Stage(WorkerThread.TRAINER, lambda _: self._trainer.show_work(effect.number)),
+            Stage(WorkerThread.CODEC, encode),
+        ]
 
     def _body(self, encoded: Encoded) -> bytes:
         for part in encoded.parts:
@@ -271,13 +276,15 @@ class EffectStages:
 
     @staticmethod
     def _on_trainer(work: Callable[[], None]) -> Stage:
-        return Stage(Where.TRAINER, lambda _: work())
+        return Stage(WorkerThread.TRAINER, lambda _: work())
 
     def _on_store(self, work: Callable[[], None]) -> Stage:
         return Stage(self._trainer.store_thread, lambda _: work())
 
 
-def _decoding_stage(effect: ev.Respond | ev.Apply | ev.LoadFragment, where: Where, read: Callable[[Any], Any]) -> Stage:
+def _decoding_stage(
+    effect: ev.Respond | ev.Apply | ev.LoadFragment, where: WorkerThread, read: Callable[[Any], Any]
+) -> Stage:
     """Return a stage that decodes a peer's message. If that fails, the chain ends with PayloadUnreadable."""
 
     def work(value: Any) -> Any:
@@ -289,6 +296,6 @@ def _decoding_stage(effect: ev.Respond | ev.Apply | ev.LoadFragment, where: Wher
     return Stage(where, work)
 
 
-def ends_here(value: Any) -> bool:
+def is_effect_result(value: Any) -> bool:
     """Return whether a stage's value is the effect's result, which ends the chain even if stages remain."""
     return isinstance(value, _RESULT_EVENTS)

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import IO, Any, cast
 
 from gossip.kernels import absmax, augment, denormals, optimizer, step
-from gossip.kernels.compiling import has_machine_code, steps_missing
+from gossip.kernels.compiling import has_machine_code, uncached_functions
 from gossip.platforms.limits import available_cores, available_memory
 from gossip.platforms.processes import spawn
 
@@ -113,7 +113,7 @@ class Helpers:
 
 def missing() -> list[str]:
     """Return the warm-up steps whose kernels are not yet cached for this processor."""
-    return [*steps_missing(), *(name for name, kernel in LAST.items() if not has_machine_code(kernel))]
+    return [*uncached_functions(), *(name for name, kernel in LAST.items() if not has_machine_code(kernel))]
 
 
 def helper_count() -> int:
@@ -123,7 +123,7 @@ def helper_count() -> int:
 
 
 def start_helper() -> subprocess.Popen[bytes]:
-    """Start a process that runs `help_compiling`."""
+    """Start a process that runs `run_compile_helper`."""
     command = [sys.executable, "-m", "gossip", "warmup", "--helper"]
     pipe = subprocess.PIPE
     return spawn(command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0)

@@ -48,7 +48,7 @@ class ExchangeCpu:
     codec_s: float = 0.0
 
 
-class Where(enum.Enum):
+class WorkerThread(enum.Enum):
     """A thread of a live node. effect_stages.py says what each does."""
 
     TRAINER = "trainer"
@@ -65,8 +65,8 @@ class NodeTrainer(Protocol):
 
     replica: Replica  # this node's side of every exchange
     transfer: ModelTransfer  # this node's side of every model download
-    store_thread: Where  # the thread on which the replica and its store may be used
-    loss_thread: Where  # the thread on which `compare_donors` is called
+    store_thread: WorkerThread  # the thread on which the replica and its store may be used
+    loss_thread: WorkerThread  # the thread on which `compare_donors` is called
     exchange_cpu: ExchangeCpu  # the workers add to it
 
     # The core sets these.
@@ -118,7 +118,10 @@ class NodeTrainer(Protocol):
         """Judge the donors of the model that has arrived: `ModelTransfer.compare_donors`, on held-out samples."""
 
     def show_work(self, number: int) -> Work | str:
-        """Return the evidence for audit `number`, or a `WorkReady` refusal code. Takes about as long as a step."""
+        """Return the evidence for audit `number`, or an `AuditEvidenceReady` refusal code.
+
+        This takes about as long as a step.
+        """
 
     def accept_download(self) -> None:
         """Replace the model by the download that `compare_donors` has checked. Called on the store's thread."""

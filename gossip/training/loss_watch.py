@@ -36,7 +36,7 @@ class Finding:
     advice: str
     is_certain: bool = False
 
-    def told(self) -> dict[str, str | bool]:
+    def event_fields(self) -> dict[str, str | bool]:
         """Return the fields of a `finding` event."""
         fields: dict[str, str | bool] = {"kind": self.kind, "saw": self.saw, "means": self.means, "try": self.advice}
         return fields | ({"is_certain": True} if self.is_certain else {})

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from gossip.kernels import muon as muon_kernels
 from gossip.kernels import optimizer as kernels
-from gossip.mixing.second_moments import SecondMoments, least
+from gossip.mixing.second_moments import SecondMoments, lower_bound_factor
 from gossip.models.layout import Slot
 from gossip.spec.sections import TrainSpec
 from gossip.training.deflation import Deflation
@@ -269,9 +269,9 @@ class Optimizer:
         """Adam's second moments, for exchanges; None with another optimizer, or before the first step."""
         if not self.has_second_moments or not self.updates:
             return None
-        return SecondMoments(self.arrays["square"], self.arrays["mean"], least(BETAS, self.updates))
+        return SecondMoments(self.arrays["square"], self.arrays["mean"], lower_bound_factor(BETAS, self.updates))
 
-    def on_foreign_x(self) -> None:
+    def on_model_loaded(self) -> None:
         """Reset Adam's moments after part of x was loaded from another node, since downloads omit them."""
         if self.momentum is None and self.updates:
             self.updates = 0

@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.kernels.optimizer import STATISTIC
-from gossip.models.interface import Classifying, FlatModel, Layered, segments_of
+from gossip.models.interface import Classifying, FlatModel, Layered, model_segments
 from gossip.training.config import RETENTION, RetentionConfig
 
 Vector = NDArray[np.float32]
@@ -119,7 +119,7 @@ class Retention:
         x[bias_indices] -= MASK
         loss = compute(x, images, labels, gradient)
         x[bias_indices] = biases
-        for start, end, kind in segments_of(self._model).tolist():
+        for start, end, kind in model_segments(self._model).tolist():
             offset = x[start:end] - self._anchor.x[start:end]
             if kind == STATISTIC:  # keep the anchor's running statistics, since our batches lack the class
                 gradient[start:end] = offset

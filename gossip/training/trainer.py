@@ -27,7 +27,7 @@ from gossip.data.store import Dataset
 from gossip.errors import DataError
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.array_store import ArrayStore
-from gossip.mixing.common_samples import CommonSamples, Samples, SharedSamples, spread
+from gossip.mixing.common_samples import CommonSamples, Samples, SharedSamples, evenly_spaced_samples
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.replica import Replica
@@ -38,11 +38,11 @@ from gossip.models.interface import (
     FlatModel,
     Layered,
     Renormalising,
-    hidden_weights_of,
-    knows_start,
-    segments_of,
-    slots_of,
-    variances_of,
+    has_initial_weights,
+    hidden_weight_slots,
+    model_segments,
+    parameter_slots,
+    running_statistic_slices,
 )
 from gossip.platforms.limits import thread_time
 from gossip.protocol.exchanging.pacing import report_is_due
@@ -52,11 +52,11 @@ from gossip.spec.sections import TrainSpec
 from gossip.training.batches import Batches
 from gossip.training.class_weights import balance_if_skewed
 from gossip.training.health import Health
-from gossip.training.interface import ExchangeCpu, TrainerState, Where, steps_done
+from gossip.training.interface import ExchangeCpu, TrainerState, WorkerThread, steps_done
 from gossip.training.optimizer import Optimizer
 from gossip.training.retention import Retention
 from gossip.training.work_log import WorkLog
-from gossip.transfer.transfer import Fragments, ModelTransfer, assembled, rows_reader
+from gossip.transfer.transfer import Fragments, ModelTransfer, assemble_into, rows_reader
 
 # Size of the probe, the held-out subset that is evaluated during training: about 20 ms for the MNIST MLP.
 PROBE_SAMPLES = 1_000
@@ -79,7 +79,7 @@ class Trainer:
     `x`, `gradient` and the optimizer's arrays are float32 vectors, padded with zeros to a whole number of blocks.
     """
 
-    store_thread = loss_thread = Where.TRAINER
+    store_thread = loss_thread = WorkerThread.TRAINER
 
     def __init__(
         self,
@@ -112,20 +112,20 @@ class Trainer:
         self.x = np.zeros(padded, np.float32)  # shared with the replica, and changed in place
         self.x[: model.dim] = model.init(seed)
         self.gradient = np.zeros(padded, np.float32)
-        self.optimizer = Optimizer(spec, segments_of(model), padded, hidden_weights_of(model))
+        self.optimizer = Optimizer(spec, model_segments(model), padded, hidden_weight_slots(model))
         self.store = ArrayStore(
             self.x,
             self.optimizer,
-            Frozen(segments_of(model), model.dim),
+            Frozen(model_segments(model), model.dim),
             shares_momentum=spec.shared_momentum > 0.0,
-            running_variances=variances_of(model),
-            tensors=[Tensor.of(slot.start, slot.shape) for slot in slots_of(model)],
+            running_variances=running_statistic_slices(model),
+            tensors=[Tensor.of(slot.start, slot.shape) for slot in parameter_slots(model)],
         )
         self.replica = new_replica(self.store, order_seed, policy)
         self.policy = self.replica.policy
         self.transfer = ModelTransfer(self.replica)
-        self._renormalising = model if variances_of(model) and isinstance(model, Renormalising) else None
-        self.batch = spec.batch_first
+        self._renormalising = model if running_statistic_slices(model) and isinstance(model, Renormalising) else None
+        self.batch = spec.initial_batch
         self.batches = Batches(dataset, shard, spec.batch_max, order_seed, spec.augmentation, spec.class_weights)
         self.steps = 0
         self.samples = 0
@@ -159,24 +159,26 @@ class Trainer:
         is_weighted_table = self.batches.weights is not None and dataset.train_images.shape[1] == 1
         self._probe_size = PROBE_ROWS_WEIGHTED if is_weighted_table else PROBE_SAMPLES
         self._choose_probe()
-        self.evaluated_max = self._probe_size  # most probe samples that `look` evaluates
+        self.evaluated_max = self._probe_size  # most probe samples that `evaluate_probe` evaluates
         self.common: CommonSamples | None = None
         self._shared = SharedSamples(model.classes if isinstance(model, Layered) else 0)
         images = dataset.train_images
         labels = dataset.train_labels
         if isinstance(shard, ChunkSampler):  # the first chunks: each is a fair sample of the whole
-            self._use_common_samples(spread(images, labels, shard.here()))
+            self._use_common_samples(evenly_spaced_samples(images, labels, shard.round_indices()))
         elif dataset.is_own:
             self._shared.add(images, labels, self.batches.resample_by_weight(shard))
         else:
-            self._use_common_samples(spread(images, labels, self.batches.resample_by_weight(np.arange(len(labels)))))
+            self._use_common_samples(
+                evenly_spaced_samples(images, labels, self.batches.resample_by_weight(np.arange(len(labels))))
+            )
 
     def _new_health(self) -> Health:
         if not isinstance(self.model, Layered):
             return Health({})
         is_picture = self._dataset.train_images.shape[1] > 1
         can_augment = is_picture and self._spec.augmentation.is_none
-        return Health(self.model.weights, math.log(self.model.classes), self.look, can_augment=can_augment)
+        return Health(self.model.weights, math.log(self.model.classes), self.evaluate_probe, can_augment=can_augment)
 
     @property
     def peak_at(self) -> float:
@@ -191,7 +193,7 @@ class Trainer:
         Frozen parameters get their initial values, if the model knows those: donors round them to 8 bits, and no
         exchange would ever correct that.
         """
-        if self.store.frozen.any and knows_start(self.model):
+        if self.store.frozen.any and has_initial_weights(self.model):
             self.store.frozen.copy(self.model.init(self._seed), self.x, self.store.ref)
         if ramp_steps:  # the model was just downloaded, so our snapshots are stale
             self.retention.start_over(self.x)
@@ -264,7 +266,7 @@ class Trainer:
             self.optimizer.step(self.x, self.gradient, rate, self.meanwhile, loss, 1 / max(1.0, self.rate_scale))
             if before is not None and isinstance(self.model, Layered):
                 self.health.on_step(before, self.x, self.gradient)
-                self.health.on_dead(self.model.dead_shares())
+                self.health.on_dead(self.model.dead_relu_fractions())
         else:
             self._on_divergence(images, labels)
         self._log.on_step(loss, self.batch)
@@ -316,18 +318,18 @@ class Trainer:
             common.next_batch(self.x, self.batch, buffer)
             return buffer
 
-        self.policy.judge_by(lambda samples: common.loss(self.x, self.batch, samples), gradient)
+        self.policy.use_common_samples(lambda samples: common.loss(self.x, self.batch, samples), gradient)
 
     def _on_divergence(self, images: Inputs, labels: NDArray[np.uint16]) -> None:
         """Find the layer that went wrong, and fill x with NaN: no block of it can then be exchanged, given or saved."""
         if isinstance(self.model, Diagnosing):
-            self.broke_at = self.model.where_it_broke(self.x, images, labels)
+            self.broke_at = self.model.diagnose_non_finite(self.x, images, labels)
         self.x[: self.model.dim] = np.nan
 
     def _learning_rate(self) -> float:
         """Return the rate at the swarm's progress. After joining, it ramps up while the momentum builds up."""
         rate = learning_rate_at(self.progress, self.learning_rate, self._spec.warmup)
-        rate *= self.policy.rate_factor(self.rate_scale) * batch_rate_factor(self.batch, self._spec.batch_first)
+        rate *= self.policy.rate_factor(self.rate_scale) * batch_rate_factor(self.batch, self._spec.initial_batch)
         ramp_steps_done = self.steps - self._ramp_from
         return rate * min(1.0, (ramp_steps_done + 1) / self._ramp_steps) if self._ramp_steps else rate
 
@@ -340,7 +342,7 @@ class Trainer:
         own_labels = self._probe_labels if self._own_labels is None else self._own_labels
         self.health.on_labels(own_labels, self._probe_labels, knows_others=not self._dataset.is_own)
 
-    def look(self) -> Evaluation:
+    def evaluate_probe(self) -> Evaluation:
         """Evaluate on the probe, a small held-out subset that is fixed once enough samples have arrived."""
         if len(self._probe_labels) < min(self._probe_size, len(self._dataset.test_labels)):
             self._choose_probe()
@@ -360,11 +362,11 @@ class Trainer:
     def evaluate(self, *, full: bool) -> Evaluation:
         """Return the loss and accuracy on all held-out samples if `full`, otherwise on the probe."""
         if full:
-            evaluation = Evaluation.of_all(list(self.evaluate_in_slices()))
+            evaluation = Evaluation.combine_parts(list(self.evaluate_in_slices()))
             return replace(
                 _with_class_scores(evaluation, self._dataset.test_labels[: len(evaluation.predictions)]), scores=()
             )
-        evaluation = common = self.look()
+        evaluation = common = self.evaluate_probe()
         if not self._spec.early_stop_after:
             return evaluation
         if self._dataset.is_own or self.policy.is_non_iid:  # our steps since the last exchanges favour our own classes
@@ -382,12 +384,12 @@ class Trainer:
         initial[: self.model.dim] = self.model.init(self._seed)
 
         def evaluate(model: Fragments) -> Evaluation:
-            return self._evaluate_download(assembled(model, scratch))
+            return self._evaluate_download(assemble_into(model, scratch))
 
         untrained = rows_reader(initial)
         compared = self.transfer.compare_donors(donors, lambda model: float(evaluate(model).loss), untrained)
         if self._dataset.is_own or len(self._probe_labels) < ACCURACY_FROM:
-            return replace(compared, are_own=self._dataset.is_own)
+            return replace(compared, uses_local_data=self._dataset.is_own)
         return replace(compared, accuracy=float(evaluate(self.transfer.compared_model(untrained)).accuracy))
 
     def accept_download(self) -> None:
@@ -419,7 +421,10 @@ class Trainer:
                 self._use_common_samples(common_samples)
 
     def show_work(self, number: int) -> Work | str:
-        """Return the evidence for audit `number`, or a `WorkReady` refusal code. Takes about as long as a step."""
+        """Return the evidence for audit `number`, or an `AuditEvidenceReady` refusal code.
+
+        This takes about as long as a step.
+        """
         losses, batches = self._log.latest()
         if self._dataset.is_own:
             return "OWN_DATA"

@@ -15,8 +15,8 @@ import numpy as np
 
 from gossip.kernels import optimizer, team
 from gossip.kernels.augment import augment
-from gossip.kernels.cache_folder import say_what_it_costs
-from gossip.kernels.compiling import is_kept, link, steps_to_link
+from gossip.kernels.cache_folder import warn_if_cache_is_temporary
+from gossip.kernels.compiling import is_fully_cached, link, steps_to_link
 from gossip.kernels.denormals import flush_denormals
 from gossip.mixing import warmup as exchanges
 from gossip.models.layers import resolve_layers
@@ -26,7 +26,7 @@ from gossip.training.helper_pool import Helpers, OnStep, helper_count, missing
 # Warm-up steps that call `shared` kernels, which must be compiled first.
 LINKING = ("a step", "a shared step", "an evaluation")
 # `shared` kernels that other `shared` kernels call. LLVM aborts the process if they are missing.
-CALLED_BY_SHARED = ("fetch",)
+CALLED_BY_SHARED = ("prefetch_pixel",)
 
 
 def warm_up(on_step: OnStep = lambda done, total, name: None) -> None:
@@ -35,7 +35,7 @@ def warm_up(on_step: OnStep = lambda done, total, name: None) -> None:
     Args:
         on_step: Called before each warm-up step and at the end, with the steps done, their total, and the next name.
     """
-    if is_kept():
+    if is_fully_cached():
         _run_steps(on_step)
     else:
         compile_kernels(on_step)
@@ -48,14 +48,14 @@ def compile_kernels(on_step: OnStep, meanwhile: Callable[[], object] = lambda: N
         meanwhile()
         helpers.wait(on_step)
     if helpers.total:
-        say_what_it_costs()
+        warn_if_cache_is_temporary()
         _run_steps(lambda done, total, name: None)
         on_step(helpers.total, helpers.total, "")
     else:
         _run_steps(on_step)
 
 
-def help_compiling() -> None:
+def run_compile_helper() -> None:
     """Run as a helper process: compile the steps named on standard input, and print each name when it is done."""
     steps = dict(_steps())
     for name in CALLED_BY_SHARED:
@@ -123,7 +123,7 @@ class _TinyModel:
 
     def synchronise(self) -> None:
         flags = np.zeros(team.PARKED + team.TEAM_MAX, np.int64)
-        team.started(flags, 1)
+        team.spin_until_started(flags, 1)
         team.has_started(flags, 0)
         team.start(flags)
         team.park(flags, 0, 0)

@@ -74,7 +74,7 @@ class Snapshot:
             return file.read(blocks.size * BLOCK * self._item_bytes)
 
 
-class Bodies:
+class FragmentBuffer:
     """Stores received fragments, still encoded, in a temporary file in `folder`, or in memory if that is None."""
 
     def __init__(self, folder: Path | None) -> None:

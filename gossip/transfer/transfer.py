@@ -27,7 +27,7 @@ from gossip.mixing.replica import Replica
 from gossip.protocol.interface.events import DonorLoss, DonorsCompared
 from gossip.protocol.interface.messages import FragmentRequest, Purpose
 from gossip.transfer.differences import Differences
-from gossip.transfer.files import Bodies, Read
+from gossip.transfer.files import FragmentBuffer, Read
 
 # A whole model, one fragment after the other: its blocks, and their values, float32[n, BLOCK].
 Fragments = Iterable[tuple[Blocks, Vector]]
@@ -58,7 +58,7 @@ class ModelTransfer:
         self.is_final = False  # the model no longer changes, so it may be sent for the final mean
         self.served = 0  # number of fragments served
         self._expects_download = True  # every member starts as a newcomer
-        self._arrived: Bodies | None = None  # downloaded fragments, until they are accepted or dropped
+        self._arrived: FragmentBuffer | None = None  # downloaded fragments, until they are accepted or dropped
         self._donors: tuple[bytes, ...] = ()  # their donors after the comparison, best first
 
     @property
@@ -78,10 +78,10 @@ class ModelTransfer:
             self.differences.final_distance = state.distance
         self.is_final = True
 
-    def new_bodies(self) -> Bodies:
+    def new_fragment_buffer(self) -> FragmentBuffer:
         """Create a buffer for a download. The caller must close it."""
         folder: Path | None = self.differences.start.path.parent if self.differences else None
-        return Bodies(folder)
+        return FragmentBuffer(folder)
 
     # -- Fragments -----------------------------------------------------------------------------------
 
@@ -138,7 +138,7 @@ class ModelTransfer:
         """Store a fragment that `decode` has validated. Keep every donor's copy if `is_audited`, else the latest."""
         if not self._expects_download:  # the fragment arrived after the download ended
             return
-        self._arrived = self._arrived or self.new_bodies()
+        self._arrived = self._arrived or self.new_fragment_buffer()
         self._arrived.put(donor, index, body, replaces=not is_audited)
 
     def compare_donors(
@@ -220,7 +220,9 @@ class ModelTransfer:
 
     # -- Means ---------------------------------------------------------------------------------------
 
-    def outliers_among(self, bodies: Bodies, members: Sequence[bytes], local: Mapping[bytes, Read]) -> list[bytes]:
+    def outliers_among(
+        self, bodies: FragmentBuffer, members: Sequence[bytes], local: Mapping[bytes, Read]
+    ) -> list[bytes]:
         """Find the models that would spoil a mean, by their weights or their running statistics.
 
         Args:
@@ -244,7 +246,7 @@ class ModelTransfer:
         # Healthy members' statistics follow their own data, so their distance may be as large as their norm.
         return unrelated_models(weights, config, 1.0) or unrelated_models(statistics, config, config.outlier_ratio)
 
-    def mean_of(self, bodies: Bodies, members: Sequence[bytes], own: Read | None = None) -> Fragments:
+    def mean_fragments(self, bodies: FragmentBuffer, members: Sequence[bytes], own: Read | None = None) -> Fragments:
         """Yield the mean of these members' models and of `own`. Equal inputs give identical bits on every member."""
         for index in range(self.replica.fragments):
             blocks = self._blocks_in(index)
@@ -261,7 +263,7 @@ def rows_reader(vector: Vector) -> Read:
     return lambda blocks: vector.reshape(-1, BLOCK)[blocks]
 
 
-def assembled(fragments: Fragments, vector: Vector) -> Vector:
+def assemble_into(fragments: Fragments, vector: Vector) -> Vector:
     """Write a model to a flat float32 vector of whole blocks, and return the vector."""
     for blocks, values in fragments:
         vector.reshape(-1, BLOCK)[blocks] = values

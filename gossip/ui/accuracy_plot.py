@@ -94,12 +94,14 @@ def accuracy_picture(
             body += series.marks(x, y, column)
         if not points:
             body.append(
-                draw.text((x.start + x.stop) / 2, PANEL_TOP + 150, "nothing measured yet", draw.SOFT, anchor="middle")
+                draw.text(
+                    (x.start + x.stop) / 2, PANEL_TOP + 150, "nothing measured yet", draw.MUTED_COLOUR, anchor="middle"
+                )
             )
     return draw.document(WIDTH, height, title, subtitle, [*body, *legend])
 
 
-def gathered(curves: Sequence[Curve]) -> list[Curve]:
+def summary_curves(curves: Sequence[Curve]) -> list[Curve]:
     """Summarise many curves as three: the best, the median and the worst node at each moment.
 
     Every curve must have points.
@@ -146,8 +148,8 @@ def _reference(
 ) -> Iterator[str]:
     """Draw a horizontal reference line. Its label goes below its right end, clear of the curves."""
     if value is not None:
-        yield draw.rule(x.start, y(value), x.stop, y(value), draw.SOFT, dash)
-        yield draw.text(label_end, y(value) + 15, f"{name} {_percent(value)}", draw.SOFT, anchor="end")
+        yield draw.rule(x.start, y(value), x.stop, y(value), draw.MUTED_COLOUR, dash)
+        yield draw.text(label_end, y(value) + 15, f"{name} {_percent(value)}", draw.MUTED_COLOUR, anchor="end")
 
 
 def _legend(curves: Sequence[_Series]) -> tuple[list[str], int]:
@@ -160,7 +162,7 @@ def _legend(curves: Sequence[_Series]) -> tuple[list[str], int]:
     if len(curves) > LEGEND_ENTRIES_MAX:
         entries.append(("", f"and {len(curves) - LEGEND_ENTRIES_MAX} more"))
     used_marks = {series.curve.end for series in curves} | {"joined" for series in curves if series.curve.joined}
-    marks = [(_mark(kind, 11, -4, draw.SOFT), text) for kind, (_, text) in MARKS.items() if kind in used_marks]
+    marks = [(_mark(kind, 11, -4, draw.MUTED_COLOUR), text) for kind, (_, text) in MARKS.items() if kind in used_marks]
     parts: list[str] = []
     lines = 0
     for group in (entries, marks):
@@ -180,13 +182,13 @@ def _mark(kind: str, x: float, y: float, colour: str) -> str:
     outline, _ = MARKS[kind]
     transform = f'transform="translate({x:.1f} {y:.1f})"'
     if kind == "killed":
-        strokes = ((draw.PAPER, 6), (colour, 2.6))
+        strokes = ((draw.BACKGROUND_COLOUR, 6), (colour, 2.6))
         return "".join(
             f'<path d="{outline}" {transform} fill="none" stroke="{stroke}" stroke-width="{width}" '
             'stroke-linecap="round"/>'
             for stroke, width in strokes
         )
-    return f'<path d="{outline}" {transform} fill="{colour}" stroke="{draw.PAPER}" stroke-width="1.6"/>'
+    return f'<path d="{outline}" {transform} fill="{colour}" stroke="{draw.BACKGROUND_COLOUR}" stroke-width="1.6"/>'
 
 
 # -- Numbers -------------------------------------------------------------------------------------------------

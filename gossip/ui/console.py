@@ -21,13 +21,13 @@ from gossip.history import (
     OWN_COPIES,
     Event,
     NodeHistory,
+    abbreviate_names,
     accepted_again_line,
     accuracy_note,
     finding_line,
     has_model,
-    some_of,
 )
-from gossip.protocol.interface.routes import described
+from gossip.protocol.interface.routes import describe_addresses
 from gossip.ui.streams import printable
 
 JOIN_LINE = "gossip node --join "
@@ -91,18 +91,20 @@ class SwarmView:
     @property
     def accuracy_min(self) -> float | None:
         """The lowest accuracy of the nodes that train; None before the first evaluation."""
-        return min((row.figures["accuracy"] for row in self.training if "accuracy" in row.figures), default=None)
+        return min((row.metrics["accuracy"] for row in self.training if "accuracy" in row.metrics), default=None)
 
     @property
     def has_local_accuracies(self) -> bool:
         """Whether accuracies are local: each member's own model on its own samples, not yet the common model."""
-        return any(row.figures.get("accuracy_of") == "own_copies" for row in self.rows.values())
+        return any(row.metrics.get("accuracy_of") == "own_copies" for row in self.rows.values())
 
     def accuracy_text(self, accuracy: float | None) -> str:
         """Format an accuracy for the progress line."""
         is_local = self.has_local_accuracies and accuracy is not None
         return (
-            f"local accuracy {share(accuracy)} (own copies, own samples)" if is_local else f"accuracy {share(accuracy)}"
+            f"local accuracy {format_percent(accuracy)} (own copies, own samples)"
+            if is_local
+            else f"accuracy {format_percent(accuracy)}"
         )
 
     @property
@@ -117,25 +119,25 @@ class SwarmView:
     def line(self) -> str:
         """Format the state of the whole swarm as one line."""
         training_nodes = self.training
-        per_s = sum(row.figures.get("samples_per_s", 0.0) for row in training_nodes)
+        per_s = sum(row.metrics.get("samples_per_s", 0.0) for row in training_nodes)
         upload_rate = sum(row.per_s("bytes_sent") for row in training_nodes)
         return (
-            f"{self.progress:4.0%}  {counted(len(training_nodes), 'node')} training  {self.worst_text()}  "
-            f"{rate(per_s)} {self.unit}/s  {upload_rate / 1000:,.0f} kB/s sent"
+            f"{self.progress:4.0%}  {format_count(len(training_nodes), 'node')} training  {self.worst_text()}  "
+            f"{format_rate(per_s)} {self.unit}/s  {upload_rate / 1000:,.0f} kB/s sent"
         )
 
 
-def counted(number: int, noun: str) -> str:
+def format_count(number: int, noun: str) -> str:
     """Format a count with its noun: "1 node", "2 nodes"."""
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
-def rate(per_s: float) -> str:
+def format_rate(per_s: float) -> str:
     """Format a rate per second: "1,234", or "0.53" if it is small."""
     return f"{per_s:,.0f}" if per_s >= 10 or not per_s else f"{per_s:.2g}"
 
 
-def share(value: float | None) -> str:
+def format_percent(value: float | None) -> str:
     """Format a fraction as a percentage such as "97.1%", or None as "-"."""
     return "-" if value is None else f"{value:.1%}"
 
@@ -196,15 +198,15 @@ COLUMN_DROP_ORDER = ("loss", "kB/s\ndown", "kB/s\nup", "peers", "failed", "ex-\n
 
 def _cells(row: NodeHistory) -> list[Cell]:
     """Return a row's cells, one for each of COLUMNS."""
-    metrics = row.figures
+    metrics = row.metrics
     state = "cut off" if metrics.get("cut_off_from") and row.end not in GONE else row.state
     return [
         row.name,
         Text(state, style=COLOURS.get(state, "red")),
         f"{metrics.get('step', 0):,}",
         f"{metrics['loss']:.3f}" if "loss" in metrics else "-",
-        share(metrics.get("accuracy")),
-        rate(metrics.get("samples_per_s", 0.0)),
+        format_percent(metrics.get("accuracy")),
+        format_rate(metrics.get("samples_per_s", 0.0)),
         _kilobytes(row.per_s("bytes_sent")),
         _kilobytes(row.per_s("bytes_received")),
         str(metrics.get("links", 0)),
@@ -315,16 +317,17 @@ class NodeConsole(SwarmConsole):
 
     def line(self) -> str:
         (row,) = self.view.rows.values()
-        unreachable_count = row.figures.get("cut_off_from")
+        unreachable_count = row.metrics.get("cut_off_from")
         members_text = (
-            f"cut off from {counted(unreachable_count, 'member')}"
+            f"cut off from {format_count(unreachable_count, 'member')}"
             if unreachable_count
-            else f"of {counted(row.figures.get('members', 1), 'member')}"
+            else f"of {format_count(row.metrics.get('members', 1), 'member')}"
         )
         return (
             f"{self.view.progress:4.0%}  {members_text}  "
-            f"{self.view.accuracy_text(row.figures.get('accuracy'))}  "
-            f"{rate(row.figures.get('samples_per_s', 0.0))} samples/s  {row.per_s('bytes_sent') / 1000:,.0f} kB/s sent"
+            f"{self.view.accuracy_text(row.metrics.get('accuracy'))}  "
+            f"{format_rate(row.metrics.get('samples_per_s', 0.0))} samples/s  "
+            f"{row.per_s('bytes_sent') / 1000:,.0f} kB/s sent"
         )
 
 
@@ -338,7 +341,7 @@ def _peer(event: Event) -> str:
 
 
 def _address(event: Event) -> str:
-    return described(event.get("address") or "")
+    return describe_addresses(event.get("address") or "")
 
 
 def _by_class(event: Event) -> str:
@@ -364,10 +367,11 @@ def _accuracy_caveats(event: Event) -> str:
     untested = {} if event.get("from_class_sums") else untested
     lines = [f"; {note}" if note else ""]
     if lost_classes := [f"{name} ({count['samples']:,})" for name, count in untested.items() if count["samples"]]:
-        lines.append(f"held-out samples on members that left or did not answer: {some_of(lost_classes)}")
+        lines.append(f"held-out samples on members that left or did not answer: {abbreviate_names(lost_classes)}")
     if unreported_classes := [name for name, count in untested.items() if not count["samples"]]:
         lines.append(
-            f"no member reported held-out samples of {some_of(unreported_classes)}: the model may never have seen any"
+            f"no member reported held-out samples of {abbreviate_names(unreported_classes)}: "
+            "the model may never have seen any"
         )
         lines[-1] += ", unless a member with --epsilon has some"
     return "\n  ".join(lines)
@@ -380,15 +384,15 @@ def command_note(event: Event) -> str:
 
 
 # Event -> message. These problems are also shown for nodes that a launcher has started.
-TROUBLES: dict[str, Callable[[Event], str]] = {
+PROBLEM_NOTES: dict[str, Callable[[Event], str]] = {
     "alone": lambda e: (
         "nobody else is here any more: training waits for somebody to come, and the last common model is kept"
         if e.get("has_trained")
         else "training begins as soon as somebody joins, with the command above and their own folder or table"
     ),
     "cut_off": lambda e: (
-        f"no link to any other member: this node is cut off from {counted(e.get('members', 0), 'member')}, and keeps "
-        "trying to reach them"
+        f"no link to any other member: this node is cut off from {format_count(e.get('members', 0), 'member')}, "
+        "and keeps trying to reach them"
     ),
     "reconnected": lambda e: f"linked with another member again, after {e.get('after_s', 0.0):.0f} s alone",
     "meeting_point_lost": lambda e: _with_reason(
@@ -415,7 +419,7 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
         ),
     ),
     "prepared": lambda e: (
-        f"{e.get('parameters', 0):,} parameters, {counted(e.get('train_samples', 0), 'sample')} "
+        f"{e.get('parameters', 0):,} parameters, {format_count(e.get('train_samples', 0), 'sample')} "
         f"{'split among the members' if e.get('are_divided') else 'of its own'}"
     ),
     "cooldown": lambda e: (
@@ -423,7 +427,7 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
         f"{e.get('left_s', 0.0):.0f} s"
     ),
     "classes_absent": lambda e: (
-        f"no member with {some_of(e['classes'])} is here any more: training tries not to forget these classes"
+        f"no member with {abbreviate_names(e['classes'])} is here any more: training tries not to forget these classes"
         if e.get("classes")
         else "every class that had left is back"
     ),
@@ -442,15 +446,16 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "peer_cut_off": lambda e: _with_reason(e, f"{_peer(e)} is cut off for {e.get('refused_s', 0.0):.0f} s"),
     "command": command_note,
     "partition_suspected": lambda e: (
-        f"{counted(e.get('lost', 0), 'member')} lost at once, perhaps by a network split; looking for them"
+        f"{format_count(e.get('lost', 0), 'member')} lost at once, perhaps by a network split; looking for them"
     ),
     "partition_over": lambda e: (
-        f"no longer looking for {counted(e['given_up'], 'lost member')} after {e.get('after_s', 0.0):.0f} s"
+        f"no longer looking for {format_count(e['given_up'], 'lost member')} after {e.get('after_s', 0.0):.0f} s"
         if e.get("given_up")
         else f"the lost members are back after {e.get('after_s', 0.0):.0f} s"
     ),
     "views_differ": lambda e: (
-        f"{_peer(e)} sees {counted(e.get('theirs', 0), 'member')} and this node {e.get('mine', 0)}: asking it for them"
+        f"{_peer(e)} sees {format_count(e.get('theirs', 0), 'member')} and this node {e.get('mine', 0)}: "
+        "asking it for them"
     ),
     "reachability": lambda e: e.get("advice", "checking whether others can reach this node"),
     "address_changed": lambda e: (
@@ -458,13 +463,14 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     ),
     "same_key_elsewhere": lambda e: _with_reason(e, f"{_peer(e)} keeps connecting from two places", "advice"),
     "disk_limit": lambda e: (
-        f"data_disk is full with {counted(e.get('held', 0), 'chunk')} of the data; {e.get('missing', 0):,} are left out"
+        f"data_disk is full with {format_count(e.get('held', 0), 'chunk')} of the data; "
+        f"{e.get('missing', 0):,} are left out"
     ),
     "chunk_failed": lambda e: _with_reason(e, f"chunk {e.get('chunk', '-')} of the data is requested again"),
     "far_behind": lambda e: "the swarm is far ahead: taking its state",
     "replacing_model": lambda e: "the others ignore this member: taking their model",
     "accepted_again": accepted_again_line,
-    **TROUBLES,
+    **PROBLEM_NOTES,
     "leaving": lambda e: _with_reason(e, "leaving"),
     "shared_received": lambda e: f"{e.get('bytes', 0) / 1000:,.0f} kB of samples that another member shares",
     "finished": lambda e: (

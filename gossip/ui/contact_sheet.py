@@ -23,7 +23,7 @@ LINE_HEIGHT = 17  # pixels from one line of a caption to the next
 NAME_SIZE, CAPTION_SIZE = 16, 13  # font sizes in pixels
 
 
-def few_of_each(
+def first_images_per_class(
     parts: Iterable[tuple[NDArray[np.uint8], NDArray[np.uint16]]], classes: int, columns: int = COLUMNS
 ) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
     """Return the first `columns` images of each class and their labels, reading no more parts than needed."""
@@ -41,7 +41,7 @@ def few_of_each(
     return np.concatenate(images), np.concatenate(labels)
 
 
-def legible(classes: Sequence[str], writer: Writer | None = None) -> tuple[list[str], str]:
+def drawable_class_names(classes: Sequence[str], writer: Writer | None = None) -> tuple[list[str], str]:
     """Prefix a number to each class name that this machine's fonts cannot draw.
 
     Returns:
@@ -90,7 +90,7 @@ def contact_sheet(
     return sheet
 
 
-def captioned(images: NDArray[np.uint8], captions: Sequence[Sequence[str]]) -> Image.Image:
+def captioned_sheet(images: NDArray[np.uint8], captions: Sequence[Sequence[str]]) -> Image.Image:
     """Draw a grid of images with a caption below each.
 
     Args:

@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from gossip.spec.units import duration
-from gossip.ui.console import SwarmConsole, SwarmView, share
+from gossip.ui.console import SwarmConsole, SwarmView, format_percent
 
 ROWS_MAX = 16  # with more nodes than this, one summary line replaces the table
 
@@ -66,13 +66,13 @@ class LoopsView(SimulationView):
         accuracy = self.accuracy_min
         parts = [] if loss is None else [f"worst loss {loss:.4g}"]
         if accuracy is not None:
-            parts.append(f"worst accuracy {share(accuracy)}")
+            parts.append(f"worst accuracy {format_percent(accuracy)}")
         return "  ".join(parts) or "not evaluated yet"
 
     def _metric_values(self, metric: str) -> list[float]:
         """Return a metric's value for each node. Finished nodes count too, so the last line shows the result."""
         rows = [*self.training, *(row for row in self.rows.values() if row.end == "finished")]
-        return [row.figures[metric] for row in rows if metric in row.figures]
+        return [row.metrics[metric] for row in rows if metric in row.metrics]
 
 
 class SimulationConsole(SwarmConsole):

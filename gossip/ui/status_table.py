@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.text import Text
 
-from gossip.history import COMPLETED, ENDS, GONE, accuracy_note, accuracy_of, some_of
+from gossip.history import COMPLETED, ENDS, GONE, abbreviate_names, accuracy_note, result_accuracy
 from gossip.live.status import OLDER, UNHEARD, Report
-from gossip.protocol.interface.routes import meeting_point_of
+from gossip.protocol.interface.routes import parse_meeting_point
 from gossip.spec.units import duration
-from gossip.ui.console import COLOURS, Cell, counted, printable, rate, share, table_that_fits
+from gossip.ui.console import COLOURS, Cell, format_count, format_percent, format_rate, printable, table_that_fits
 
 # "life" is a node's incarnation number, and "heard" the time since the last news of it.
 COLUMNS = (
@@ -63,9 +63,9 @@ def headlines(report: Report) -> list[str]:
     length_text = f"of {duration(time_s)}" if is_timed else f"of {swarm['samples_total']:,} {unit}"
     remaining_text = "" if swarm["ends_in_s"] is None else f", about {duration(swarm['ends_in_s'])} left"
     return [
-        f"{swarm['experiment']}: {counted(swarm['members'], 'member')}, {swarm['training']} training, "
+        f"{swarm['experiment']}: {format_count(swarm['members'], 'member')}, {swarm['training']} training, "
         f"running for {duration(swarm['run_s'])}",
-        f"{swarm['progress']:.1%} {length_text}, {rate(swarm['samples_per_s'])} {unit}/s{remaining_text}",
+        f"{swarm['progress']:.1%} {length_text}, {format_rate(swarm['samples_per_s'])} {unit}/s{remaining_text}",
         *_swarm_notes(swarm),
         *_ignored_notes(report["nodes"]),
         *_link_notes(report["nodes"]),
@@ -81,7 +81,7 @@ def _swarm_notes(swarm: Report) -> Iterator[str]:
     if note := accuracy_note(swarm):
         yield f"accuracy: {note}"
     if absent := swarm.get("absent_classes"):
-        yield f"no member here holds out samples of {some_of(absent)}"
+        yield f"no member here holds out samples of {abbreviate_names(absent)}"
 
 
 def _ignored_notes(nodes: list[Report]) -> Iterator[str]:
@@ -89,14 +89,17 @@ def _ignored_notes(nodes: list[Report]) -> Iterator[str]:
     ignoring_nodes = [node for node in live_nodes if node.get("ignores")]
     for node in live_nodes:
         if names := [other["name"] for other in ignoring_nodes if node["key"][:8] in other["ignores"]]:
-            yield f"{node['name']} is ignored by {some_of(names)}: its model is far from theirs"
+            yield f"{node['name']} is ignored by {abbreviate_names(names)}: its model is far from theirs"
 
 
 def _link_notes(nodes: list[Report]) -> Iterator[str]:
     live_nodes = [node for node in nodes if node["state"] in ("alive", "suspect")]
     for node in live_nodes:
         if unreachable_count := node.get("cut_off_from"):
-            yield f"{node['name']} is cut off from {counted(unreachable_count, 'member')}: its model is not the swarm's"
+            yield (
+                f"{node['name']} is cut off from {format_count(unreachable_count, 'member')}: "
+                "its model is not the swarm's"
+            )
     if any(node["state"] == UNHEARD for node in nodes):
         yield f"{UNHEARD}: no news of these members arrives, so they are not counted"
     if relayed := [
@@ -104,7 +107,7 @@ def _link_notes(nodes: list[Report]) -> Iterator[str]:
     ]:
         has_direct_links = any(node["links"] > node.get("relayed_links", 0) for node in live_nodes)
         suffix = "; all others direct" if has_direct_links else ""
-        yield f"links: relayed by a meeting point: {some_of(relayed)}{suffix}"
+        yield f"links: relayed by a meeting point: {abbreviate_names(relayed)}{suffix}"
     elif any(node["links"] for node in live_nodes):
         yield "links: all direct"
 
@@ -139,7 +142,7 @@ def _past_lines(report: Report) -> list[str]:
         else "never"
     )
     result = swarm["result"] or {}
-    accuracy = accuracy_of(result)
+    accuracy = result_accuracy(result)
     outcome_text = f", {result['outcome']}: {result['why']}" if result.get("outcome") and result.get("why") else ""
     note = accuracy_note(result) or swarm.get("accuracy_note")
     return [
@@ -176,15 +179,15 @@ def _cells(node: Report, when: str, is_banned: bool) -> list[Cell]:
         last_heard = "now"
     else:
         last_heard = duration(heard_s)
-    meeting_point = meeting_point_of(address)
+    meeting_point = parse_meeting_point(address)
     return [
         node["name"],
         node.get("chosen_name") or ("-" if node.get("version") else "?"),
         Text(state, style=COLOURS.get(state, "dim" if when == "past" else "red")),
         f"{node['step']:,}",
         f"{loss:.3f}" if has_loss else "-",
-        share(accuracy),
-        rate(node["samples_per_s"]),
+        format_percent(accuracy),
+        format_rate(node["samples_per_s"]),
         str(node["links"]),
         str(node.get("relayed_links", 0)),
         f"{node['bytes_sent'] / 1e6:,.1f}",

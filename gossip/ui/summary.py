@@ -12,8 +12,8 @@ from gossip.runs import RunFolder
 from gossip.runs.class_report import class_lines
 from gossip.runs.result import UNSORTED
 from gossip.spec import Experiment
-from gossip.ui.accuracy_plot import Curve, accuracy_picture, gathered
-from gossip.ui.console import SwarmConsole, counted, share, table_that_fits
+from gossip.ui.accuracy_plot import Curve, accuracy_picture, summary_curves
+from gossip.ui.console import SwarmConsole, format_count, format_percent, table_that_fits
 
 COLUMNS = (
     "node", "end", "joined", "steps", "accu-\nracy", "MB up", "MB down", "ex-\nchanges", "failed", "longest\ngap",
@@ -32,7 +32,7 @@ def save(
     is_loop = bool(experiment.model.torch)  # a user's PyTorch loop counts steps, and partitions its own data
     parts = [f"{len(histories)} nodes", *([] if is_loop else [experiment.data.partition]), when]
     subtitle = ", ".join(parts) + (", on synthetic samples" if "epsilon" in result else "")
-    shown = curves if len(curves) <= CURVES_MAX else gathered(curves)
+    shown = curves if len(curves) <= CURVES_MAX else summary_curves(curves)
     baseline = result.get("accuracy_alone_max")
     run.save_picture(accuracy_picture(shown, experiment.name, subtitle, alone=baseline, counts_steps=is_loop))
     result["picture"] = str(run.picture)
@@ -83,7 +83,7 @@ def _cells(node: dict[str, Any]) -> list[str]:
         node["end"],
         joined,
         f"{node['steps']:,}",
-        share(node["accuracy"]),
+        format_percent(node["accuracy"]),
         f"{node['bytes_sent'] / 1e6:.2f}",
         f"{node['bytes_received'] / 1e6:.2f}",
         f"{node['exchanges']:,}",
@@ -97,7 +97,7 @@ def _format_outcomes(nodes: list[dict[str, Any]]) -> str:
     ends = Counter(node["end"] for node in nodes)
     finished = ends.pop("finished", 0)
     others = "".join(f", {count} {end}" for end, count in sorted(ends.items()))
-    return f"{finished} of {counted(len(nodes), 'node')} finished{others}"
+    return f"{finished} of {format_count(len(nodes), 'node')} finished{others}"
 
 
 def _traffic(bytes_by_kind: dict[str, dict[str, int]]) -> str:

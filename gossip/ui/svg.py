@@ -14,10 +14,10 @@ from typing import NamedTuple
 # Based on the palette of Okabe and Ito, which colour-blind readers can tell apart; without its yellow, which is hard to
 # see on white.
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#7b4fa3", "#6b7280")
-PAPER = "#fdfdfc"
-INK = "#1f2933"
-SOFT = "#66727f"
-RULE = "#e4e7ea"
+BACKGROUND_COLOUR = "#fdfdfc"
+TEXT_COLOUR = "#1f2933"
+MUTED_COLOUR = "#66727f"
+GRID_COLOUR = "#e4e7ea"
 FONTS = "system-ui, -apple-system, Segoe UI, Helvetica, Arial, DejaVu Sans, sans-serif"
 
 
@@ -39,20 +39,20 @@ def document(width: int, height: int, title: str, subtitle: str, body: Sequence[
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" '
         f'role="img" font-family="{FONTS}">'
     )
-    background = f'<rect width="{width}" height="{height}" rx="10" fill="{PAPER}"/>'
-    heading = text(28, 40, title, size=20, weight=600), text(28, 63, subtitle, SOFT, size=13)
+    background = f'<rect width="{width}" height="{height}" rx="10" fill="{BACKGROUND_COLOUR}"/>'
+    heading = text(28, 40, title, size=20, weight=600), text(28, 63, subtitle, MUTED_COLOUR, size=13)
     return "\n".join([head, f"<title>{escape_text(title)}</title>", background, *heading, *body, "</svg>"]) + "\n"
 
 
 def axes(x: Scale, y: Scale, x_ticks: Mapping[float, str], y_ticks: Mapping[float, str], x_name: str) -> Iterator[str]:
     """Draw the grid lines, the x axis and the ticks. `x_ticks` and `y_ticks` map values to labels."""
     for value, label in y_ticks.items():
-        yield rule(x.start, y(value), x.stop, y(value), RULE)
-        yield text(x.start - 10, y(value) + 4, label, SOFT, anchor="end")
+        yield rule(x.start, y(value), x.stop, y(value), GRID_COLOUR)
+        yield text(x.start - 10, y(value) + 4, label, MUTED_COLOUR, anchor="end")
     for value, label in x_ticks.items():
-        yield rule(x(value), y.start, x(value), y.start + 5, SOFT)
-        yield text(x(value), y.start + 20, label, SOFT, anchor="middle")
-    yield rule(x.start, y.start, x.stop, y.start, SOFT)
+        yield rule(x(value), y.start, x(value), y.start + 5, MUTED_COLOUR)
+        yield text(x(value), y.start + 20, label, MUTED_COLOUR, anchor="middle")
+    yield rule(x.start, y.start, x.stop, y.start, MUTED_COLOUR)
     yield text(x.stop, y.start + 42, x_name, anchor="end", weight=600)
 
 
@@ -80,12 +80,13 @@ def escape_text(text: str) -> str:
 
 
 def text(
-    x: float, y: float, text: str, colour: str = INK, size: int = 12, anchor: str = "start", weight: int = 400
+    x: float, y: float, text: str, colour: str = TEXT_COLOUR, size: int = 12, anchor: str = "start", weight: int = 400
 ) -> str:
     """Draw text, outlined in the background colour so that it is readable on top of a curve."""
     return (
         f'<text x="{x:.1f}" y="{y:.1f}" fill="{colour}" font-size="{size}" font-weight="{weight}" '
-        f'text-anchor="{anchor}" xml:space="preserve" paint-order="stroke" stroke="{PAPER}" stroke-width="3">'
+        f'text-anchor="{anchor}" xml:space="preserve" paint-order="stroke" '
+        f'stroke="{BACKGROUND_COLOUR}" stroke-width="3">'
         f"{escape_text(text)}</text>"
     )
 

@@ -177,7 +177,7 @@ def _hint(text: str, error: str) -> str:
     return next((f"; {hint}" for mistake, hint in _MISTAKES if mistake.match(line)), "")
 
 
-def first_of(names: Sequence[str], count: int) -> str:
+def join_first_names(names: Sequence[str], count: int) -> str:
     """Join the first `count` names with commas, and say how many more there are."""
     omitted = len(names) - count
     return ", ".join(names[:count]) + (f" and {omitted:,} more" if omitted > 0 else "")

@@ -5,13 +5,15 @@ from __future__ import annotations
 import ablation
 import pytest
 
-from gossip.sim.tuning import SHIPPED
+from gossip.sim.tuning import DEFAULT_TUNING
 from gossip.util.overrides import with_overrides
 
 
 def test_every_heuristic_changes_a_setting_that_exists() -> None:
     assert all(
-        with_overrides(SHIPPED, heuristic.off) != SHIPPED for heuristic in ablation.HEURISTICS.values() if heuristic
+        with_overrides(DEFAULT_TUNING, heuristic.off) != DEFAULT_TUNING
+        for heuristic in ablation.HEURISTICS.values()
+        if heuristic
     )
 
 

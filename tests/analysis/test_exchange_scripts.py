@@ -78,18 +78,18 @@ def test_far_weight_gives_the_requested_frequency_of_remote_partners(near: int, 
 def cross_region_fraction(rule: str) -> float:
     """Return the fraction of exchanges that cross regions, for eight nodes in two regions."""
     swarm = SimSwarm(1)
-    swarm.is_checked = False
+    swarm.checks_invariants = False
     region_by_key = {swarm.key_of(f"n{number}"): number % 2 for number in range(8)}
     region_by_short_key = {key.hex()[:8]: region for key, region in region_by_key.items()}
     with regions.partner_rule(rule, region_by_key, 0.25):
         for number in range(8):
             swarm.add(f"n{number}")
-    swarm.acquaint()
+    swarm.share_membership()
     swarm.run(6.0)
     is_remote = [
         region_by_short_key[fields["peer"]] != region_by_key[node.key]
         for node in swarm.alive()
-        for fields in node.said("exchange_mixed")
+        for fields in node.events_named("exchange_mixed")
     ]
     return sum(is_remote) / len(is_remote)
 

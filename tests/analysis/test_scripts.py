@@ -257,7 +257,12 @@ def test_matplotlib_style_matches_the_svg_colours() -> None:
     values = dict(line.split(": ") for line in style.splitlines() if line and not line.startswith("#"))
     assert re.findall(r"'(\w{6})'", values["axes.prop_cycle"]) == [colour[1:] for colour in svg.COLOURS]
     style_colours = [values[key] for key in ("figure.facecolor", "text.color", "axes.edgecolor", "grid.color")]
-    assert [f"#{colour}" for colour in style_colours] == [svg.PAPER, svg.INK, svg.SOFT, svg.RULE]
+    assert [f"#{colour}" for colour in style_colours] == [
+        svg.BACKGROUND_COLOUR,
+        svg.TEXT_COLOUR,
+        svg.MUTED_COLOUR,
+        svg.GRID_COLOUR,
+    ]
 
 
 def test_missing_matplotlib_prints_an_install_hint(run: finished_runs.Run, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,18 +11,18 @@ from gossip.backbones.extractor import Extractor
 from gossip.runs import RunFolder
 from gossip.spec import Experiment
 from gossip.spec.own_data import experiment_for
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 
 
-def run_of_photos(folder: Path, experiment: Experiment | None = None) -> RunFolder:
+def make_photo_run(folder: Path, experiment: Experiment | None = None) -> RunFolder:
     """Create folder/run, by default for folder/photos. Its model gets red and blue right, and green always wrong."""
     changes = {"model.layers": ["dense classes"]}
     spec = experiment or experiment_for(write_photos(folder / "photos"), nodes=1, changes=changes, backbone="tiny")
     solid_images = [np.full(TINY.shape, COLOURS[name], np.uint8) for name in spec.recipe.classes]
-    class_weights = (
-        Extractor(TINY).features_of_all(solid_images).reshape(len(solid_images), -1) * spec.recipe.std[0] * 3
-    )
+    class_weights = Extractor(TINY).batch_features(solid_images).reshape(len(solid_images), -1) * spec.recipe.std[0] * 3
     biases = [-100 if name == "green" else 0 for name in spec.recipe.classes]
     run = RunFolder.create(spec, folder / "run")
-    run.save_model(model_of(spec), np.concatenate([class_weights.ravel(), biases], dtype=np.float32), spec)
+    run.save_model(
+        build_experiment_model(spec), np.concatenate([class_weights.ravel(), biases], dtype=np.float32), spec
+    )
     return run

@@ -142,5 +142,5 @@ def test_scratch_arrays_are_thread_local() -> None:
 def test_kernel_cache_key_covers_both_source_folders() -> None:
     """With a key from gossip/kernels/ alone, stale machine code would survive an upgrade of these kernels."""
     file = transformer.attend._cache._cache_file
-    assert file._source_stamp == compiling.SOURCES != training_kernels.SOURCES
+    assert file._source_stamp == compiling.SOURCES != training_kernels.KERNEL_SOURCES_HASH
     assert Path(file._cache_path).is_dir()

@@ -20,7 +20,7 @@ from gossip.backbones.catalog import BACKBONES, Backbone
 from gossip.cli import cli
 from gossip.errors import GossipError
 from gossip.models.layers import resolve_layers
-from gossip.models.layout import layout_of
+from gossip.models.layout import parameter_layout
 from gossip.models.portable import pack
 
 CLASSES = ("red", "green", "blue")
@@ -34,7 +34,7 @@ def needs_onnx() -> None:
 def export(backbone: Backbone, folder: Path) -> Result:
     """Write model.safetensors with a random head, whose logits are of the order of 1, and export it to model.onnx."""
     layers = resolve_layers(("dense classes",), (1, backbone.features, 1), len(CLASSES))
-    x = np.random.default_rng(0).standard_normal(list(layout_of(layers).values())[-1].end, np.float32) / 4
+    x = np.random.default_rng(0).standard_normal(list(parameter_layout(layers).values())[-1].end, np.float32) / 4
     backbone_fields = {"backbone": backbone.name, "backbone_sha256": backbone.sha256}
     model = folder / "model.safetensors"
     model.write_bytes(pack(layers, CLASSES, (0.0,), (0.25,), x, dtype="float32", **backbone_fields))

@@ -25,8 +25,8 @@ from gossip.data.sources.opening import open_source
 from gossip.data.store import load_dataset
 from gossip.errors import DataError, GossipError, SpecError
 from gossip.spec import from_canonical, photos
-from gossip.spec.members_data import Own, begin_with, in_form, parcel
-from gossip.spec.own_data import preparation_of
+from gossip.spec.members_data import Own, begin_with, in_form, serialise_shared_samples
+from gossip.spec.own_data import plan_preparation
 
 
 @pytest.fixture(autouse=True)
@@ -85,12 +85,12 @@ def test_missing_weights_offline_do_not_fall_back_to_pixels(
 
 
 def test_only_new_and_damaged_features_are_computed_again(folder: Path, tmp_path: Path) -> None:
-    preparation_of(folder, backbone="tiny").run()
+    plan_preparation(folder, backbone="tiny").run()
     assert Network.calls == 30
     moved = write_photos(folder.rename(tmp_path / "moved"), count=2, seed=1)
     damaged = next(path for path in (tmp_path / "cache" / "features").rglob("*") if path.is_file())
     damaged.write_bytes(bytes(damaged.stat().st_size))
-    assert preparation_of(moved, backbone="tiny").run().recipe.train_samples == 30
+    assert plan_preparation(moved, backbone="tiny").run().recipe.train_samples == 30
     assert Network.calls == 30 + 6 + 1
 
 
@@ -108,17 +108,17 @@ def test_ctrl_c_and_a_full_disk_lose_no_finished_photo(
 
     with monkeypatch.context() as patch, pytest.raises(DataError if isinstance(error, OSError) else KeyboardInterrupt):
         patch.setattr(cache, "write_atomically", failing_write)
-        preparation_of(folder, backbone="tiny").run()
+        plan_preparation(folder, backbone="tiny").run()
     Network.calls = 0
-    assert preparation_of(folder, backbone="tiny").run().odd == ()
+    assert plan_preparation(folder, backbone="tiny").run().warning_lines == ()
     assert Network.calls == 30 - len(written)
 
 
 def test_previews_match_held_out_photos_and_unreadable_ones_are_reported(folder: Path) -> None:
     for number in range(6):
         (folder / "red" / f"cut{number}.jpg").write_bytes((folder / "red" / f"0-{number}.jpg").read_bytes()[:700])
-    prepared = preparation_of(folder, backbone="tiny").run()
-    assert "cannot be read, left out: 6" in prepared.odd[0]
+    prepared = plan_preparation(folder, backbone="tiny").run()
+    assert "cannot be read, left out: 6" in prepared.warning_lines[0]
     preview = previews_beside(prepared.folder)
     for number, label in enumerate(load_dataset(prepared.recipe, str(prepared.folder)).test_labels):
         colour = np.asarray(Image.open(io.BytesIO(preview(number)))).mean(axis=(0, 1))
@@ -153,7 +153,7 @@ def test_a_joiner_takes_the_swarms_backbone_and_shares_only_features(tmp_path: P
     joiner_photos = write_photos(tmp_path / "second", ("green", "blue"))
     prepared = in_form(Own(data=joiner_photos, say=notices.append), recipe)
     assert (prepared.recipe.backbone, prepared.recipe.std) == ("tiny", recipe.std) and "20 photos" in notices[0]
-    content, count = parcel(load_dataset(recipe, str(prepared.folder)), 0.5)
+    content, count = serialise_shared_samples(load_dataset(recipe, str(prepared.folder)), 0.5)
     assert len(content) == count * (4 * TINY.features + 2)
     with pytest.raises(SpecError, match="this swarm's backbone is tiny, not none"):
         in_form(Own(data=joiner_photos, backbone="none"), recipe)
@@ -164,7 +164,7 @@ def test_offline_joiner_needs_local_weights(folder: Path, tmp_path: Path, monkey
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "empty"))
     with pytest.raises(GossipError, match="weights of tiny"):
         in_form(Own(data=folder), recipe)
-    assert in_form(Own(data=folder, backbone=str(tmp_path / "tiny")), recipe).odd == ()
+    assert in_form(Own(data=folder, backbone=str(tmp_path / "tiny")), recipe).warning_lines == ()
 
 
 def test_held_out_split_is_independent_of_file_names(folder: Path, tmp_path: Path) -> None:
@@ -215,12 +215,12 @@ def test_invalid_photo_list_raises_data_error(folder: Path) -> None:
 
 
 def test_the_forecast_counts_only_photos_that_are_not_cached(folder: Path) -> None:
-    preparation = preparation_of(folder, backbone="tiny")
+    preparation = plan_preparation(folder, backbone="tiny")
     assert preparation.forecast().startswith("30 photos; computing their features with tiny")
     assert f"the features of {30 - Network.calls} of them" in preparation.forecast(), "as after Ctrl-C"
     preparation.run()
     assert "computing" not in preparation.forecast()
-    forecast = preparation_of(write_photos(folder, count=2, seed=1), backbone="tiny").forecast()
+    forecast = plan_preparation(write_photos(folder, count=2, seed=1), backbone="tiny").forecast()
     assert (
         forecast.startswith("36 photos; computing the features of 6 of them")
         and "Ctrl-C keeps what is done" in forecast

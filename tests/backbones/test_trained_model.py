@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from photo_runs import run_of_photos
+from photo_runs import make_photo_run
 from PIL import Image
 from starlette.testclient import TestClient
 from tiny_backbone import COLOURS, TINY, Network, install, write_photos
@@ -21,21 +21,21 @@ from gossip import load_model
 from gossip.apps.board import extractors
 from gossip.apps.board.access import HEADER
 from gossip.apps.board.app import application
-from gossip.apps.board.mistakes import examined
+from gossip.apps.board.mistakes import mistakes_report
 from gossip.backbones import weights
 from gossip.backbones.catalog import BACKBONES
 from gossip.data.chunks import NAMES, RECIPE
 from gossip.data.previews import PREVIEWS
-from gossip.data.store import cache_of
+from gossip.data.store import recipe_cache_folder
 from gossip.errors import DataError, SpecError
 from gossip.platforms.limits import available_cores
 from gossip.runs import RunFolder
-from gossip.runs.many_photos import AHEAD, read_all
+from gossip.runs.many_photos import PREFETCH_PER_CORE, read_all
 from gossip.runs.run_row import read_row
 from gossip.runs.trained_model import open_checkpoint
 from gossip.spec.members_data import Own, begin_with
-from gossip.spec.own_data import preparation_of
-from tests.commands.test_evaluate import gossip, result
+from gossip.spec.own_data import plan_preparation
+from tests.commands.test_evaluate import gossip, json_result
 
 RED, BLUE = (np.full((50, 70, 3), COLOURS[name], np.uint8) for name in ("red", "blue"))
 
@@ -43,7 +43,7 @@ RED, BLUE = (np.full((50, 70, 3), COLOURS[name], np.uint8) for name in ("red", "
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
     install(monkeypatch, tmp_path)
-    return run_of_photos(tmp_path)
+    return make_photo_run(tmp_path)
 
 
 def test_predict_accepts_all_photo_input_types(run: RunFolder, tmp_path: Path) -> None:
@@ -113,8 +113,8 @@ def test_model_file_needs_matching_weights_only_for_photos(
     for command in (("predict", run.model), ("eval", run.model, "--data-dir")):
         error = gossip(*command, tmp_path / "photos").exception
         assert isinstance(error, weights.WeightsError) and "can be read" not in str(error)
-    weights.named(str(tmp_path / "tiny"))
-    assert result("predict", run.model, tmp_path / "photos" / "blue" / "0-0.jpg")["class"] == "blue"
+    weights.resolve_backbone(str(tmp_path / "tiny"))
+    assert json_result("predict", run.model, tmp_path / "photos" / "blue" / "0-0.jpg")["class"] == "blue"
     monkeypatch.setitem(BACKBONES, "tiny", replace(TINY, sha256="0" * 64))
     with pytest.raises(SpecError, match=r"model\.safetensors: the backbone tiny with the checksum"):
         load_model(run.model).predict(RED)
@@ -132,16 +132,16 @@ def test_predict_skips_unreadable_photos_and_caches_features(run: RunFolder, tmp
     (new_photos / "blue" / "0.jpg").write_bytes((new_photos / "blue" / "1-0.jpg").read_bytes()[:700])
     (new_photos / "phone.heic").write_bytes(b"ftypheic")
     before = Network.calls
-    report = result("predict", run.path, new_photos, "--out", tmp_path / "a.csv")
+    report = json_result("predict", run.path, new_photos, "--out", tmp_path / "a.csv")
     assert {entry["name"] for entry in report["unreadable"]} == {"blue/0.jpg", "phone.heic"}
     assert (report["files"]["found"], report["files"]["read"], len(report["files"]["left_out"])) == (8, 6, 2)
     packed = shutil.make_archive(str(tmp_path / "packed"), "zip", new_photos)
     assert "8 files found, 6 read, 2 left out" in gossip("predict", run.path, packed).output
     rows = [*csv.DictReader((tmp_path / "a.csv").read_text().splitlines())]
     assert len(rows) == 6 and all(row["name"].startswith(row["class"]) for row in rows)
-    answers = result("predict", run.path, new_photos / "blue" / "1-1.jpg", new_photos / "red")["answers"]
+    answers = json_result("predict", run.path, new_photos / "blue" / "1-1.jpg", new_photos / "red")["answers"]
     assert [entry["class"] for entry in answers] == ["blue", "red", "red", "red"] and Network.calls == before + 6
-    assert result("predict", run.path, new_photos / "red", "--invert")["answers"][0]["class"] == "blue"
+    assert json_result("predict", run.path, new_photos / "red", "--invert")["answers"][0]["class"] == "blue"
     assert "none of the 2" in str(
         gossip("predict", run.path, new_photos / "blue" / "0.jpg", new_photos / "phone.heic").exception
     )
@@ -153,7 +153,7 @@ def test_only_a_few_photos_are_read_ahead() -> None:
     photos = read_all(lambda number: started.append(number) or RED, 100_000, lambda done, total: None)
     next(photos)
     photos.close()
-    assert len(started) <= AHEAD * available_cores()
+    assert len(started) <= PREFETCH_PER_CORE * available_cores()
 
 
 def first_tile(sheet: Path) -> str:
@@ -164,15 +164,15 @@ def first_tile(sheet: Path) -> str:
 
 def test_eval_mistakes_show_photos_or_explain_missing_previews(run: RunFolder, tmp_path: Path) -> None:
     sheet = tmp_path / "wrong.png"
-    report = result("eval", run.path, "--mistakes", sheet)
+    report = json_result("eval", run.path, "--mistakes", sheet)
     assert [entry["name"][:6] for entry in report["mistakes"]] == ["green/"] * 2 and first_tile(sheet) == "green"
-    page = examined(run.path)
+    page = mistakes_report(run.path)
     pixels = np.frombuffer(base64.b64decode(page["mistakes"][0]["pixels"]), np.uint8).reshape(page["shape"])
     assert pixels.mean(axis=(0, 1)).argmax() == 1 and not page["no_pictures"] and not page["is_of_table"]
     for name in (PREVIEWS, NAMES):  # as on a node that got the features from a peer
-        (cache_of(run.experiment().recipe) / name).unlink()
+        (recipe_cache_folder(run.experiment().recipe) / name).unlink()
     assert "only their features" in gossip("eval", run.path, "--mistakes", sheet).output and first_tile(sheet) == ""
-    page = examined(run.path)
+    page = mistakes_report(run.path)
     assert "only their features" in page["no_pictures"] and page["mistakes"][0]["name"].startswith("sample")
 
 
@@ -181,17 +181,17 @@ def test_eval_on_folder_skips_unknown_classes_and_unreadable_files(run: RunFolde
     shutil.move(write_photos(tmp_path / "more", ("red",), count=4, seed=2) / "red", new_photos / "pink")
     (new_photos / "red").rename(new_photos / "Red")
     (new_photos / "green" / "0.jpg").write_text("no picture")
-    report = result("eval", run.model, "--data-dir", new_photos, "--mistakes", tmp_path / "wrong.png")
+    report = json_result("eval", run.model, "--data-dir", new_photos, "--mistakes", tmp_path / "wrong.png")
     assert (report["samples"], report["accuracy"], first_tile(tmp_path / "wrong.png")) == (8, 0.5, "green")
     printed = gossip("eval", run.model, "--data-dir", new_photos).output
     assert "does not know, left out: 4 (pink)" in printed and "cannot be read, left out: 1 (green/0.jpg)" in printed
-    assert result("eval", run.model, "--data-dir", tmp_path / "cache")["samples"] == 6, "prepared data work too"
+    assert json_result("eval", run.model, "--data-dir", tmp_path / "cache")["samples"] == 6, "prepared data work too"
 
 
 def test_eval_extracts_features_from_pixel_dataset(run: RunFolder, tmp_path: Path) -> None:
     folder = tmp_path / "pixels"
-    preparation_of(write_photos(tmp_path / "new", seed=1), folder=folder).run()
-    report = result(
+    plan_preparation(write_photos(tmp_path / "new", seed=1), folder=folder).run()
+    report = json_result(
         "eval", run.path, "--recipe", folder / RECIPE, "--data-dir", folder, "--mistakes", tmp_path / "a.png"
     )
     assert report["accuracy"] == pytest.approx(2 / 3) and first_tile(tmp_path / "a.png") == "green"
@@ -201,10 +201,10 @@ def test_eval_extracts_features_from_pixel_dataset(run: RunFolder, tmp_path: Pat
 def test_eval_uses_all_photos_of_a_members_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     install(monkeypatch, tmp_path)
     local_data = Own(data=write_photos(tmp_path / "mine", ("green", "red")), backbone="tiny")
-    run = run_of_photos(tmp_path, begin_with(local_data, ["blue"], changes={"model.layers": ["dense classes"]}))
-    result("eval", run.path, "--mistakes", tmp_path / "a.png")
+    run = make_photo_run(tmp_path, begin_with(local_data, ["blue"], changes={"model.layers": ["dense classes"]}))
+    json_result("eval", run.path, "--mistakes", tmp_path / "a.png")
     peer_photos = write_photos(tmp_path / "theirs", ("blue", "green"), seed=1)
-    report = result("eval", run.model, "--data-dir", peer_photos, "--mistakes", tmp_path / "b.png")
+    report = json_result("eval", run.model, "--data-dir", peer_photos, "--mistakes", tmp_path / "b.png")
     assert (report["samples"], report["accuracy"]) == (20, 0.5), "all photos count, not only held-out ones"
     assert first_tile(tmp_path / "a.png") == first_tile(tmp_path / "b.png") == "green"
 

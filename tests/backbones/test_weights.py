@@ -158,9 +158,9 @@ def file_size_limit(size: int) -> Iterator[None]:
 
 def test_weights_are_downloaded_once(server: FakeHub, capsys: pytest.CaptureFixture) -> None:
     write_file(weights.cache_file(TINY).with_name(f"{weights.DOWNLOAD_PREFIX}killed") / "part", WEIGHTS[:100])
-    assert not weights.is_here(TINY)
+    assert not weights.is_available_locally(TINY)
     path = weights.fetch(TINY)
-    assert weights.is_here(TINY) and weights.fetch(TINY) == path and path.read_bytes() == WEIGHTS
+    assert weights.is_available_locally(TINY) and weights.fetch(TINY) == path and path.read_bytes() == WEIGHTS
     assert server.requests == [(PINNED, 0)] and [*path.parent.iterdir()] == [path]
     assert capsys.readouterr().err.startswith("downloading the weights of tiny")
 
@@ -312,7 +312,7 @@ def test_unreachable_hub_fails_quickly_and_manual_copy_works(
         assert "127.0.0.1 cannot be reached" in error
         assert not capsys.readouterr().err
         copy = write_file(Path(error.partition("copy it into ")[2].partition(" (gossip")[0], "model.safetensors"))
-        assert weights.is_here(TINY) and weights.fetch(TINY) == copy
+        assert weights.is_available_locally(TINY) and weights.fetch(TINY) == copy
 
 
 @pytest.mark.parametrize("name", ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"])
@@ -372,7 +372,7 @@ def test_a_hugging_face_cache_is_used(server: FakeHub, name: str, file: str, mon
     monkeypatch.setenv(name, "~/mine")
     path = write_file(file)
     write_file(f"mine/{REPOSITORY}/snapshots/older/model.safetensors", ALTERED)
-    assert weights.is_here(TINY) and weights.fetch(TINY) == path and not server.requests
+    assert weights.is_available_locally(TINY) and weights.fetch(TINY) == path and not server.requests
 
 
 def test_unwritable_cache_falls_back_to_temporary_folder(
@@ -412,7 +412,7 @@ def test_full_disk_during_download_is_reported(server: FakeHub, capsys: pytest.C
 )
 def test_a_local_copy_is_found_by_name_afterwards(server: FakeHub, file: str, text: str) -> None:
     path = write_file(file)
-    assert weights.named(text) == TINY
+    assert weights.resolve_backbone(text) == TINY
     path.unlink()
     assert weights.fetch(TINY).read_bytes() == WEIGHTS and not server.requests
 
@@ -420,14 +420,17 @@ def test_a_local_copy_is_found_by_name_afterwards(server: FakeHub, file: str, te
 def test_a_local_copy_works_on_a_full_disk(server: FakeHub) -> None:
     path = write_file("copy/model.safetensors")
     with file_size_limit(0):
-        backbone = weights.named("copy")
+        backbone = weights.resolve_backbone("copy")
     assert backbone == TINY and weights.fetch(TINY) == path and not server.requests
 
 
 def test_a_name_wins_over_an_unrelated_folder() -> None:
     write_file("tiny/model.safetensors", b"the result of a run")
     write_file("none/model.safetensors")
-    assert weights.named("tiny") == weights.named("Tests/Tiny") == TINY and weights.named("None") is None
+    assert (
+        weights.resolve_backbone("tiny") == weights.resolve_backbone("Tests/Tiny") == TINY
+        and weights.resolve_backbone("None") is None
+    )
 
 
 @pytest.mark.parametrize(
@@ -443,7 +446,7 @@ def test_a_name_wins_over_an_unrelated_folder() -> None:
 def test_a_folder_without_the_weights_is_explained(name: str, content: bytes, message: str) -> None:
     write_file(f"copy/{name}", content)
     with pytest.raises(SpecError, match=message):
-        weights.named("copy")
+        weights.resolve_backbone("copy")
 
 
 @pytest.mark.parametrize(
@@ -452,7 +455,7 @@ def test_a_folder_without_the_weights_is_explained(name: str, content: bytes, me
 def test_unknown_name_or_path_raises_spec_error(text: str) -> None:
     write_file("model.safetensors")
     with pytest.raises(SpecError, match="no such backbone or folder"):
-        weights.named(text)
+        weights.resolve_backbone(text)
 
 
 def test_a_huge_file_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -460,4 +463,4 @@ def test_a_huge_file_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(hashlib, "sha256")
     monkeypatch.delattr(Path, "read_bytes")
     with pytest.raises(SpecError, match="268,435,456 bytes"):
-        weights.named("copy")
+        weights.resolve_backbone("copy")

@@ -53,7 +53,7 @@ def install(monkeypatch: pytest.MonkeyPatch, folder: Path) -> Backbone:
     monkeypatch.setitem(BACKBONES, TINY.name, TINY)
     (folder / "tiny").mkdir()
     (folder / "tiny" / "model.safetensors").write_bytes(WEIGHTS)
-    weights.named(str(folder / "tiny"))
+    weights.resolve_backbone(str(folder / "tiny"))
     return TINY
 
 

@@ -28,7 +28,7 @@ from gossip.protocol.interface.messages import BODY_BYTES_MAX, Header, PayloadKi
 from gossip.protocol.settings import RunSettings
 from gossip.rule import Rule
 from gossip.training.effect_stages import EffectStages
-from gossip.training.interface import Where
+from gossip.training.interface import WorkerThread
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "compressor.py"
 example = runpy.run_path(str(EXAMPLE))
@@ -44,7 +44,7 @@ class RecordingPolicy(ExchangePolicy):
     share = 1.0
     judges_by_distance = False
 
-    def share_of(self, update: Update) -> float:
+    def accepted_share(self, update: Update) -> float:
         return self.share
 
     def learn(self, update: Update, failed: Any) -> None:
@@ -169,7 +169,7 @@ def test_damaged_body_is_refused_or_harmless() -> None:
 def test_offer_that_fails_in_respond_is_reported_as_unreadable() -> None:
     i, j = pair()
     i.offer()
-    trainer = SimpleNamespace(replica=j.replica, store_thread=Where.TRAINER, steps=1)
+    trainer = SimpleNamespace(replica=j.replica, store_thread=WorkerThread.TRAINER, steps=1)
     body = i.coder.encode_offer(i.last_offer._replace(payload=b"short")).body
     effect = ev.Respond(b"i", Header(PayloadKind.OFFER, 0, 1, 0), body)
     decode, mix, _ = EffectStages(trainer).chain(effect)  # type: ignore[arg-type]

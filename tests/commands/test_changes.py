@@ -27,9 +27,9 @@ from gossip.errors import GossipError
 from gossip.loop import resuming
 from gossip.net.tickets import mint
 from gossip.runs import RunFolder
-from gossip.runs.table_columns import columns_here
-from gossip.spec.members_data import counted
-from gossip.training.building import model_of
+from gossip.runs.table_columns import local_table_columns
+from gossip.spec.members_data import count_samples_by_class
+from gossip.training.building import build_experiment_model
 from tests.backbones import tiny_backbone
 from tests.system.own_pictures import draw
 
@@ -46,7 +46,7 @@ def workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
     def node(live: Any, options: Any, data: Any, *_: Any) -> None:
         facts = {"experiment": live.entry.experiment, "run": live.folder.name, "address": live.transport.address}
-        counts = counted(data.prepared) if hasattr(data, "prepared") else {}
+        counts = count_samples_by_class(data.prepared) if hasattr(data, "prepared") else {}
         raise TrainingStartedError(
             facts | {"options": options, "data": data, "counts": counts, "key": live.transport.key}
         )
@@ -55,7 +55,7 @@ def workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         def run(alone_steps: int) -> None:
             raise TrainingStartedError({"experiment": experiment, "alone_steps": alone_steps, **kwargs})
 
-        return SimpleNamespace(run=run, play=run)
+        return SimpleNamespace(run=run, run_swarm=run)
 
     def welcome(*_: Any) -> Any:
         return SimpleNamespace(swarm_key=b"k" * 32, spec=RunFolder(Path("first")).experiment().canonical())
@@ -191,7 +191,7 @@ CHANGES = [
         lambda started: started.experiment.recipe.backbone == "tiny",
         True,
     ),
-    Change("train t.csv", "--label ward", lambda started: columns_here(started.experiment.recipe)[1] == "ward"),
+    Change("train t.csv", "--label ward", lambda started: local_table_columns(started.experiment.recipe)[1] == "ward"),
     Change("node t.csv", "--group age", lambda started: "groups by age" in started.output, True),
     Change("train t.csv", "--group age", lambda started: "groups by age" in started.output),
     Change("node t.csv", "--schema schema.toml", lambda started: "codes for a missing value" in started.output),
@@ -226,7 +226,7 @@ def test_changed_option_is_applied_or_refused_with_advice(change: Change) -> Non
     experiment = start(change.first).experiment
     restart = f"{change.first} {change.added}"
     if "--init" in restart:
-        model = model_of(experiment)
+        model = build_experiment_model(experiment)
         RunFolder.create(experiment, Path("trained")).save_model(model, model.init(1), experiment)
     if change.is_refused:
         with pytest.raises(GossipError) as refusal:
@@ -401,4 +401,4 @@ def test_missing_data_error_suggests_a_command() -> None:
 
 def test_user_loop_does_not_resume_builtin_trainer_run() -> None:
     experiment = start(FOUNDER).experiment
-    assert not resuming._fits(Path("runs/garden"), experiment, "a swarm", lambda names: bool(names[-1]))
+    assert not resuming._is_resumable(Path("runs/garden"), experiment, "a swarm", lambda names: bool(names[-1]))

@@ -43,7 +43,7 @@ def gossip(*args: str | Path) -> Result:
     return CliRunner().invoke(cli, [str(arg) for arg in args])
 
 
-def result(*args: str | Path) -> dict[str, Any]:
+def json_result(*args: str | Path) -> dict[str, Any]:
     invocation = gossip(*args, "--json")
     assert invocation.exit_code == 0, invocation
     return json.loads(invocation.output.splitlines()[-1])
@@ -53,11 +53,11 @@ def test_standalone_model_file_gives_same_results_as_its_run(run: RunFolder, tmp
     """The model file may be all that was copied to this machine."""
     model_file = run.model.rename(tmp_path / "elsewhere.safetensors")
     run.model.write_bytes(model_file.read_bytes())
-    evaluation = result("eval", model_file)
-    prediction = result("predict", model_file, DIGIT)
+    evaluation = json_result("eval", model_file)
+    prediction = json_result("predict", model_file, DIGIT)
     assert evaluation["samples"] == RECIPE.test_samples and prediction["run"] == str(model_file)
-    assert evaluation | {"run": ""} == result("eval", run.path) | {"run": ""}
-    assert prediction | {"run": ""} == result("predict", run.path, DIGIT) | {"run": ""}
+    assert evaluation | {"run": ""} == json_result("eval", run.path) | {"run": ""}
+    assert prediction | {"run": ""} == json_result("predict", run.path, DIGIT) | {"run": ""}
     assert sum(prediction["probabilities"].values()) == pytest.approx(1, abs=1e-5)
 
 
@@ -67,8 +67,8 @@ def test_model_without_a_recipe_needs_the_recipe_option(tmp_path: Path) -> None:
     model_file = tmp_path / "bare.safetensors"
     model_file.write_bytes(pack(layers, RECIPE.classes, RECIPE.mean, RECIPE.std, x))
     assert "choose a data set with --recipe" in str(gossip("eval", model_file).exception)
-    assert 0 <= result("eval", model_file, "--recipe", "glyphs")["accuracy"] < 0.5
-    assert set(result("predict", model_file, DIGIT)["probabilities"]) == set(RECIPE.classes)
+    assert 0 <= json_result("eval", model_file, "--recipe", "glyphs")["accuracy"] < 0.5
+    assert set(json_result("predict", model_file, DIGIT)["probabilities"]) == set(RECIPE.classes)
 
 
 def test_eval_matches_classes_by_name(run: RunFolder, tmp_path: Path) -> None:
@@ -76,7 +76,9 @@ def test_eval_matches_classes_by_name(run: RunFolder, tmp_path: Path) -> None:
     glyphs = recipe_to_toml(RECIPE)
     assert '["0", "1", ' in glyphs
     (tmp_path / "turned.toml").write_text(glyphs.replace('["0", "1", ', '["1", "0", '))
-    original, reordered = (result("eval", run.path, "--recipe", name) for name in ("glyphs", tmp_path / "turned.toml"))
+    original, reordered = (
+        json_result("eval", run.path, "--recipe", name) for name in ("glyphs", tmp_path / "turned.toml")
+    )
     assert reordered["classes"] == original["classes"]
     rows = [reordered["confusion"][index] for index in (1, 0, *range(2, 10))]  # this recipe labels the zeros "1"
     assert rows == original["confusion"]
@@ -108,13 +110,13 @@ def test_predict_inverts_dark_digit_for_a_digit_model(run: RunFolder, tmp_path: 
     dark = save_stroke(tmp_path / "dark.png", 0, 255)
     assert "the picture was inverted" in gossip("predict", run.path, dark).output
     assert "inverted" not in gossip("predict", run.path, light).output
-    prediction = result("predict", run.path, light)
-    inverted = result("predict", run.path, dark)
+    prediction = json_result("predict", run.path, light)
+    inverted = json_result("predict", run.path, dark)
     assert (prediction["inverted"], inverted["inverted"]) == (False, True)
     assert prediction["probabilities"] == inverted["probabilities"]
-    not_inverted = result("predict", run.path, dark, "--no-invert")
+    not_inverted = json_result("predict", run.path, dark, "--no-invert")
     assert not not_inverted["inverted"] and not_inverted["probabilities"] != prediction["probabilities"]
-    assert result("predict", run.path, light, "--invert")["probabilities"] == not_inverted["probabilities"]
+    assert json_result("predict", run.path, light, "--invert")["probabilities"] == not_inverted["probabilities"]
 
 
 @pytest.mark.parametrize(("mean", "advice"), [(0.9, False), (0.1, True)])
@@ -127,14 +129,14 @@ def test_predict_does_not_invert_for_other_models(tmp_path: Path, mean: float, a
     model_file.write_bytes(pack(layers, ("bar", "ring"), (mean,), (1,), x))
     page = save_stroke(tmp_path / "page.png", 0, 255)
     loss = model.evaluate(x, read_image(page, RECIPE.shape)[np.newaxis], np.zeros(1, np.uint8)).loss
-    prediction = result("predict", model_file, page)
+    prediction = json_result("predict", model_file, page)
     assert not prediction["inverted"] and prediction["probabilities"]["bar"] == pytest.approx(np.exp(-loss))
     assert ("try --invert" in gossip("predict", model_file, page).output) == advice
 
 
 def test_eval_lists_the_most_confident_mistakes(run: RunFolder, tmp_path: Path) -> None:
     """The terminal shows ten, the JSON a hundred, the PNG a selection, and the CSV all of them."""
-    report = result("eval", run.path, "--mistakes", tmp_path / "wrong.csv")
+    report = json_result("eval", run.path, "--mistakes", tmp_path / "wrong.csv")
     confidences = [mistake["probability"] for mistake in report["mistakes"]]
     assert len(confidences) == 100 and confidences == sorted(confidences, reverse=True)
     first = report["mistakes"][0]
@@ -166,7 +168,7 @@ def test_eval_uses_the_given_table(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     run = RunFolder.create(experiment, tmp_path / "run")
     model = build_model(experiment.layers, experiment.recipe.mean, experiment.recipe.std)
     run.save_model(model, model.init(4), experiment)
-    evaluation = result("eval", run.path, "--data-dir", tmp_path / "t.test")
+    evaluation = json_result("eval", run.path, "--data-dir", tmp_path / "t.test")
     assert evaluation["classes"] == ["<5K", ">5K"] and [*map(sum, evaluation["confusion"])] == [5, 7]
     assert "does not know, left out: 1 (5K.)" in gossip("eval", run.path, "--data-dir", tmp_path / "t.test").output
 

@@ -78,7 +78,7 @@ def test_counters_are_printed_only_when_they_have_changed(capsys: pytest.Capture
     with meet.meeting_point(0, "127.0.0.1", None, 0.0) as point, registered_at(point.port):
         stop_flags = iter([False, False, True])
         meet.report_changes(point, lambda _: next(stop_flags))
-        assert "relays nothing" in meet.introduction(point)
+        assert "relays nothing" in meet.startup_message(point)
     [line] = capsys.readouterr().out.splitlines()
     assert "waiting 1" in line
 

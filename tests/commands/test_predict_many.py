@@ -16,8 +16,8 @@ from gossip.models.portable import pack, read
 from gossip.runs import RunFolder
 from gossip.runs.trained_model import open_model
 from gossip.spec.own_data import experiment_for
-from gossip.training.building import model_of
-from tests.commands.test_evaluate import DIGIT, gossip, result
+from gossip.training.building import build_experiment_model
+from tests.commands.test_evaluate import DIGIT, gossip, json_result
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def table_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
     (tmp_path / "t.csv").write_text("\n".join(["pressure,age,label", *rows]))
     experiment = experiment_for(tmp_path / "t.csv", nodes=1, changes={"model.layers": ["dense classes"]})
     run = RunFolder.create(experiment, tmp_path / "run")
-    model = model_of(experiment)
+    model = build_experiment_model(experiment)
     x = model.init(1)
     x[:] = 0
     x[:4] = [5, 0, -5, 0]  # weights of "high", then of "low"
@@ -40,7 +40,7 @@ def test_predict_classifies_new_table_rows(table_run: RunFolder, tmp_path: Path)
     """Columns are matched by name, extra columns are ignored, and missing cells are tolerated."""
     new_rows = tmp_path / "new.csv"
     new_rows.write_text("name,age,Pressure\n=1+1,3,2.5\nAnn,,38\n")
-    answers = result("predict", table_run.path, new_rows, "--out", tmp_path / "answers.csv")["answers"]
+    answers = json_result("predict", table_run.path, new_rows, "--out", tmp_path / "answers.csv")["answers"]
     assert [answer["class"] for answer in answers] == ["low", "high"]
     with (tmp_path / "answers.csv").open(newline="") as file:
         assert [row["class"] for row in csv.DictReader(file)] == ["low", "high"]
@@ -55,7 +55,7 @@ def test_rows_unlike_the_training_data_are_counted_and_marked(table_run: RunFold
     out = tmp_path / "answers.csv"
     new_rows.write_text("pressure,age\n3,20\nabout 30,20\n30000,20\n")
     marks = [[], ["pressure: not a number"], ["pressure: far out of range"]]
-    report = result("predict", table_run.path, new_rows, "--out", out)
+    report = json_result("predict", table_run.path, new_rows, "--out", out)
     assert [answer["problems"] for answer in report["answers"]] == marks
     assert [(problem["rows"], problem["examples"]) for problem in report["problems"]] == [
         (1, ["about 30"]),
@@ -68,7 +68,7 @@ def test_rows_unlike_the_training_data_are_counted_and_marked(table_run: RunFold
     with pytest.warns(DataWarning, match="2 of 3 rows"):
         assert open_model(table_run.path).predict(new_rows).problems == marks
     new_rows.write_text("pressure,age\n3,20\n45,0\n")
-    assert result("predict", table_run.path, new_rows, "--out", out)["problems"] == []
+    assert json_result("predict", table_run.path, new_rows, "--out", out)["problems"] == []
     assert out.read_text().startswith("name,class,high,low\n")
 
 
@@ -115,7 +115,7 @@ def test_standalone_model_file_predicts_new_rows(
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "elsewhere"))
     copied_model = shutil.copy(table_run.model, tmp_path / "sent.safetensors")
     (tmp_path / "new.csv").write_text("age,pressure\n3,2\n3,37\n")
-    answers = result("predict", copied_model, tmp_path / "new.csv")["answers"]
+    answers = json_result("predict", copied_model, tmp_path / "new.csv")["answers"]
     assert [answer["class"] for answer in answers] == ["low", "high"]
     model_file = read(Path(copied_model))
     assert [name for name, _, _ in model_file.columns] == ["pressure", "age"] and model_file.label == "label"
@@ -135,7 +135,7 @@ def test_legacy_model_takes_columns_from_prepared_data(
     """Model files of earlier versions do not store the column names."""
     without_columns(table_run)
     (tmp_path / "new.csv").write_text("age,pressure\n3,2\n")
-    assert result("predict", table_run.path, tmp_path / "new.csv")["answers"][0]["class"] == "low"
+    assert json_result("predict", table_run.path, tmp_path / "new.csv")["answers"][0]["class"] == "low"
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "elsewhere"))
     outcome = gossip("predict", table_run.path, tmp_path / "new.csv")
     assert "the names of its columns are not on this machine" in str(outcome.exception)
@@ -148,8 +148,8 @@ def test_predict_classifies_a_folder_of_pictures(tmp_path: Path) -> None:
     for number in range(3):
         (tmp_path / f"in/day {number}").mkdir(parents=True)
         shutil.copy(DIGIT, tmp_path / f"in/day {number}/=1.png")
-    single_prediction = result("predict", model_path, DIGIT)
-    answers = result("predict", model_path, tmp_path / "in")["answers"]
+    single_prediction = json_result("predict", model_path, DIGIT)
+    answers = json_result("predict", model_path, tmp_path / "in")["answers"]
     assert [answer["name"] for answer in answers] == [f"day {number}/=1.png" for number in range(3)]
     assert {answer["class"] for answer in answers} == {single_prediction["class"]}
     (tmp_path / "empty").mkdir()

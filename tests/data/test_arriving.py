@@ -79,7 +79,7 @@ def count_draws(data: ArrivingData, sampler: ChunkSampler, batches: int, batch: 
 def test_sampler_draws_every_sample_once_per_epoch(memory: float) -> None:
     """This holds both if all chunks fit into memory and if only two rounds do."""
     data = ArrivingData(make_manifest(30, 1), (0.5,), memory)
-    assert data.places == (30 if memory > 1 else 16)
+    assert data.slot_count == (30 if memory > 1 else 16)
     sampler = make_sampler(data, range(30))
     assert count_draws(data, sampler, 30 * ROWS // 100) == dict.fromkeys(range(30), ROWS)
     assert count_draws(data, sampler, 30 * ROWS // 100) == dict.fromkeys(range(30), ROWS)
@@ -156,15 +156,15 @@ def open_chunk_files(cache: Path, *urls: str) -> ChunkFiles:
 def test_partial_chunk_is_completed_after_a_restart(tmp_path: Path) -> None:
     content = chunk_content(3)
     files = open_chunk_files(tmp_path)
-    assert files.here() == [] and files.read(3) is None
+    assert files.available_chunks() == [] and files.read(3) is None
     assert not files.receive(3, 0, content[:1000])
     assert not files.receive(3, 2000, content[2000:]), "not the next one"
     restarted = open_chunk_files(tmp_path)  # `files` still has the partial file open
-    assert restarted.begun() == {3: 1000}
+    assert restarted.partial_downloads() == {3: 1000}
     del files
     assert restarted.receive(3, 1000, content[1000:])
-    assert restarted.read(3) == content and restarted.piece(3, 4000, 100) == content[4000:4100]
-    assert open_chunk_files(tmp_path).here() == [3] and open_chunk_files(tmp_path).begun() == {}
+    assert restarted.read(3) == content and restarted.read_range(3, 4000, 100) == content[4000:4100]
+    assert open_chunk_files(tmp_path).available_chunks() == [3] and open_chunk_files(tmp_path).partial_downloads() == {}
 
 
 def test_damaged_chunk_is_neither_stored_nor_served(tmp_path: Path) -> None:
@@ -172,12 +172,12 @@ def test_damaged_chunk_is_neither_stored_nor_served(tmp_path: Path) -> None:
     files = open_chunk_files(tmp_path)
     with pytest.raises(DamagedError):
         files.receive(2, 0, bytes(len(content)))
-    assert files.here() == [] and files.begun() == {}
+    assert files.available_chunks() == [] and files.partial_downloads() == {}
     assert files.receive(2, 0, content)
     path = tmp_path / chunk_name(2)
     path.write_bytes(bytes(len(content)))
     fresh = open_chunk_files(tmp_path)
-    assert fresh.here() == [2] and fresh.piece(2, 0, 10) is None and fresh.read(2) is None
+    assert fresh.available_chunks() == [2] and fresh.read_range(2, 0, 10) is None and fresh.read(2) is None
 
 
 def test_a_data_set_may_be_larger_than_memory() -> None:

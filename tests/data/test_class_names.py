@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
-from gossip.commands.own import bring
-from gossip.data.class_names import further_classes, meant, same_class
+from gossip.commands.own import data_for_joining
+from gossip.data.class_names import further_classes, match_labels, same_class
 from gossip.data.sources.opening import open_source
 from gossip.data.sources.schema import INFER
 from gossip.errors import DataError
-from gossip.spec.members_data import Own, begin_with, counted, in_form
+from gossip.spec.members_data import Own, begin_with, count_samples_by_class, in_form
 
 SWARM = ["cat", "fox", "Küken", "butterfly", "bus", "red panda", "कि", "क"]
 
@@ -40,31 +40,31 @@ def test_same_class_ignores_case_accents_and_plurals(label: str, name: str) -> N
 
 def test_possible_typo_needs_confirmation() -> None:
     """Only the user knows whether "crow" is a typo of "cow". Names with different numbers never match."""
-    matches = meant(["crow", "type 2", "Birds"], ["cow", "type 1", "bird"], {})
+    matches = match_labels(["crow", "type 2", "Birds"], ["cow", "type 1", "bird"], {})
     assert (matches.names, matches.unsure) == ({"type 2": "", "Birds": "bird"}, {"crow": "cow"})
-    assert meant(["crow"], ["cow"], {"Crow": ""}).names == {"crow": ""}
+    assert match_labels(["crow"], ["cow"], {"Crow": ""}).names == {"crow": ""}
 
 
 @pytest.mark.parametrize("label", ["unhealthy", "Not healthy", "non-healthy"])
 def test_negated_name_is_another_class(label: str) -> None:
     """A name and its negation share most of their letters."""
-    assert meant([label], ["healthy"], {}).names == {label: ""}
+    assert match_labels([label], ["healthy"], {}).names == {label: ""}
 
 
 def test_numeric_codes_need_confirmation() -> None:
     """1 may mean sick for one member and healthy for another. Ten digits mean the same everywhere."""
-    matches = meant(["0", "1"], ["0", "1"], {})
+    matches = match_labels(["0", "1"], ["0", "1"], {})
     assert (matches.names, matches.unsure) == ({}, {"0": "0", "1": "1"})
-    assert meant(["0", "1"], ["0", "1"], {"0": "1", "1": "0"}).names == {"0": "1", "1": "0"}
+    assert match_labels(["0", "1"], ["0", "1"], {"0": "1", "1": "0"}).names == {"0": "1", "1": "0"}
     digits = [str(number) for number in range(10)]
-    assert meant(digits, digits, {}).names == dict(zip(digits, digits, strict=True))
+    assert match_labels(digits, digits, {}).names == dict(zip(digits, digits, strict=True))
 
 
 @pytest.mark.parametrize("answers", [{"dog": "cat"}, {"cats": "dog"}])
 def test_answer_with_an_unknown_name_is_rejected(answers: dict[str, str]) -> None:
     """Otherwise a typo in --as would silently drop pictures."""
     with pytest.raises(DataError, match="no class 'dog'"):
-        meant(["cats"], ["cat", "fox"], answers)
+        match_labels(["cats"], ["cat", "fox"], answers)
 
 
 DIFFERENT = (
@@ -93,36 +93,36 @@ def both_ways(pairs: str) -> list[list[str]]:
 
 def test_signs_numbers_and_negations_distinguish_classes() -> None:
     for label, name in both_ways(DIFFERENT):
-        matches = meant([label], [name, "other"], {})
+        matches = match_labels([label], [name, "other"], {})
         assert (matches.names, matches.unsure) == ({label: ""}, {}), (label, name)
 
 
 def test_possible_antonym_is_not_suggested() -> None:
     """People accept what is proposed, and no list has the opposites of all languages."""
     for label, name in both_ways(DOUBTFUL):
-        matches = meant([label], [name, "other"], {})
+        matches = match_labels([label], [name, "other"], {})
         assert {**matches.names, **matches.unsure} == {label: ""}, (label, name)
 
 
 def test_equivalent_symbols_match() -> None:
     for label, name in both_ways(SAME):
-        assert meant([label], [name, "other"], {}).names == {label: name}
+        assert match_labels([label], [name, "other"], {}).names == {label: name}
 
 
 def test_typing_errors_and_equal_numbers_are_proposed() -> None:
     for label, name in both_ways("giraffe|girafe; tumour|tumor; red panda|red pnada; 7|07; 2|2.0"):
-        assert meant([label], [name, "other"], {}).unsure == {label: name}
+        assert match_labels([label], [name, "other"], {}).unsure == {label: name}
 
 
 @pytest.mark.parametrize(("name", "other"), [("glass", "glasses"), ("A", "a"), ("ano", "año"), ("x1", "x-1")])
 def test_distinct_local_labels_are_not_merged(name: str, other: str) -> None:
-    matches = meant([name, other], [name, "z"], {})
+    matches = match_labels([name, other], [name, "z"], {})
     assert (matches.names, matches.unsure) == ({name: name}, {other: ""})
     assert further_classes([name, other], [name, "z"]) == [other]
 
 
 def test_folders_that_differ_in_case_are_one_class() -> None:
-    assert meant(["Cat", "cat "], ["cat", "fox"], {}).names == {"Cat": "cat", "cat ": "cat"}
+    assert match_labels(["Cat", "cat "], ["cat", "fox"], {}).names == {"Cat": "cat", "cat ": "cat"}
     assert further_classes(["Cats", "fox"], ["cat"]) == ["fox"]
 
 
@@ -153,5 +153,5 @@ def test_members_match_classes_that_contain_symbols(tmp_path: Path, monkeypatch:
     second = table("2.csv", "CD4-", "hypertension", "<=4")
     with pytest.raises(DataError, match='add --as "hypertension=THEIRS"; to leave'):
         in_form(Own(data=second), recipe)
-    local_data = bring(second, ["hypertension=", "<=4=<=5"], "", "", INFER, may_ask=False)
-    assert counted(in_form(local_data, recipe)) == {"CD4-": 20, "<=5": 20}
+    local_data = data_for_joining(second, ["hypertension=", "<=4=<=5"], "", "", INFER, may_ask=False)
+    assert count_samples_by_class(in_form(local_data, recipe)) == {"CD4-": 20, "<=5": 20}

@@ -18,8 +18,8 @@ from written_files import tarred, write, zipped
 
 from gossip.cli import cli
 from gossip.data.chunks import damaged_chunks
-from gossip.data.sources.account import HIDDEN, NO_PICTURES, Account, account_in
-from gossip.data.sources.opening import is_own_data, open_source, stamp
+from gossip.data.sources.account import HIDDEN, NO_PICTURES, FileSummary, load_file_summary
+from gossip.data.sources.opening import is_own_data, open_source, source_fingerprint
 from gossip.data.sources.picture_files import CANNOT_OPEN, OTHER_FORMATS, PLACEHOLDERS, RAW, VIDEOS
 from gossip.data.sources.preparing import DEFAULTS, VIDEO_FRAMES_WARNING, plan, prepare
 from gossip.data.store import load_dataset
@@ -43,20 +43,20 @@ def photos_in(folders: str, count: int = PER_CLASS) -> dict[str, bytes]:
 
 def count_classes(path: Path, label: str = "", known: tuple[str, ...] = ()) -> dict[str, int]:
     source = open_source(path, label, known)
-    skip_counts(source.odd.account(len(source.items)))
+    skip_counts(source.diagnostics.file_summary(len(source.items)))
     return Counter(item.label for item in source.items)
 
 
-def skip_counts(account: Account) -> dict[str, int]:
+def skip_counts(account: FileSummary) -> dict[str, int]:
     """Check that the summary's counts add up, and return the number of skipped files per reason."""
     assert account.found == account.read + sum(entry.count for entry in account.left_out) and account.classes_from
     return {entry.reason: entry.count for entry in account.left_out}
 
 
-def prepare_and_summarise(path: Path) -> Account:
+def prepare_and_summarise(path: Path) -> FileSummary:
     recipe = prepare(plan(open_source(path), DEFAULTS), out := path.with_name(f"{path.name}-out"), "test")
-    assert account_in(out).read == recipe.train_samples + recipe.test_samples
-    return account_in(out)
+    assert load_file_summary(out).read == recipe.train_samples + recipe.test_samples
+    return load_file_summary(out)
 
 
 MIXED_FILES = {
@@ -87,8 +87,12 @@ def test_data_look_reports_files_by_detected_type(tmp_path: Path, monkeypatch: p
         left_out = {entry["reason"]: entry["count"] for entry in summary["left_out"]}
         assert left_out == {RAW: 2, OTHER_FORMATS: 2, PLACEHOLDERS: 2, VIDEOS: 1, NO_PICTURES: 1, HIDDEN: 2}
         assert "25 files found, 15 read, 10 left out" in output and "not classes: 2 (bee, tulip)" in output
-    before = stamp(root)
-    assert stamp(write(root, {".DS_Store": b""})) == before != stamp(write(root, {"rose/.9.jpg.icloud": b""}))
+    before = source_fingerprint(root)
+    assert (
+        source_fingerprint(write(root, {".DS_Store": b""}))
+        == before
+        != source_fingerprint(write(root, {"rose/.9.jpg.icloud": b""}))
+    )
 
 
 @pytest.mark.parametrize(
@@ -154,11 +158,13 @@ def test_split_date_and_device_folders_are_not_classes(tmp_path: Path, folders: 
 )
 def test_classes_named_like_splits_or_devices_are_kept(tmp_path: Path, folders: str) -> None:
     source = open_source(write(tmp_path, photos_in(folders)))
-    assert {*source.classes} == {folder.rpartition("/")[2] for folder in folders.split(", ")} and not source.odd.lines()
+    assert {*source.classes} == {
+        folder.rpartition("/")[2] for folder in folders.split(", ")
+    } and not source.diagnostics.lines()
 
 
 def test_suspicious_and_misspelt_class_names_are_reported(tmp_path: Path) -> None:
-    assert "1 (iPhone 13)" in open_source(write(tmp_path / "a", photos_in("*, iPhone 13"))).odd.lines()[0]
+    assert "1 (iPhone 13)" in open_source(write(tmp_path / "a", photos_in("*, iPhone 13"))).diagnostics.lines()[0]
     with pytest.raises(DataError, match="louts is only held out, and lotus is only trained on"):
         open_source(write(tmp_path / "b", photos_in("train/*, test/rose, test/louts")))
 
@@ -174,7 +180,7 @@ def test_suspicious_and_misspelt_class_names_are_reported(tmp_path: Path) -> Non
     ],
 )
 def test_suspicious_folders_are_read_with_a_warning(tmp_path: Path, folders: str, label: str, message: str) -> None:
-    diagnostics = open_source(write(tmp_path, photos_in(folders)), label).odd
+    diagnostics = open_source(write(tmp_path, photos_in(folders)), label).diagnostics
     assert message in " ".join([diagnostics.classes_from, *diagnostics.lines()])
 
 
@@ -190,12 +196,12 @@ def test_file_names_of_splits_and_cameras_are_not_classes(tmp_path: Path, prefix
 
 def test_file_names_that_contradict_folders_are_suggested_as_labels(tmp_path: Path) -> None:
     root = write(tmp_path / "people", photos_with_prefixes("anna/lotus_", "anna/rose_", "ben/lotus_", "ben/rose_"))
-    assert open_source(root).odd.classes_from.endswith("(lotus, rose): --label filename")
+    assert open_source(root).diagnostics.classes_from.endswith("(lotus, rose): --label filename")
     assert (
         "--label"
         not in open_source(
             write(tmp_path / "same", photos_with_prefixes("lotus/lotus_", "rose/rose_"))
-        ).odd.classes_from
+        ).diagnostics.classes_from
     )
     years = photos_with_prefixes("train/2023/lotus_", "train/2024/rose_", "test/2023/rose_", "test/2024/lotus_")
     assert count_classes(write(tmp_path / "years", years)).keys() == CLASS_COUNTS.keys()
@@ -203,8 +209,8 @@ def test_file_names_that_contradict_folders_are_suggested_as_labels(tmp_path: Pa
 
 def test_masks_and_the_output_of_runs_are_not_samples(tmp_path: Path) -> None:
     masks = {name: photo(name) for name in ("lotus/IMG_0_mask.png", "lotus/IMG_0_mask_1.png", "rose/with_mask.png")}
-    before = stamp(write(tmp_path, photos_in("*") | masks))
-    assert stamp(write(tmp_path, {"runs/a/run.json": b"{}", "runs/a/mistakes.png": photo("")})) == before
+    before = source_fingerprint(write(tmp_path, photos_in("*") | masks))
+    assert source_fingerprint(write(tmp_path, {"runs/a/run.json": b"{}", "runs/a/mistakes.png": photo("")})) == before
     assert count_classes(tmp_path) == {"lotus": PER_CLASS, "rose": PER_CLASS + 1}
 
 
@@ -242,7 +248,7 @@ def test_generic_folders_need_a_table_or_label_option(tmp_path: Path, folders: s
     assert len(count_classes(root, "folder:1")) == len(folders.split(", "))
     rows = "".join(f"{name},{[*CLASS_COUNTS][number % 2]}\n" for number, name in enumerate(files))
     assert count_classes(write(root, {"labels.csv": f"file,label\n{rows}".encode()})) == CLASS_COUNTS
-    assert open_source(root).odd.classes_from == "the column label of labels.csv, because of its name"
+    assert open_source(root).diagnostics.classes_from == "the column label of labels.csv, because of its name"
 
 
 @pytest.mark.parametrize("folders", ["lotus/2023, lotus/2024", "phone/lotus, camera/lotus", "lotus/pond, lotus/park"])
@@ -302,7 +308,7 @@ def test_identical_files_are_deduplicated(tmp_path: Path) -> None:
     assert counts == {"identical pictures in different classes": 2, "copies of other pictures": 1}
     split = photos_in("train/*, test/*")
     source = open_source(write(tmp_path / "split", split | {"train/rose/9.png": split["test/rose/IMG_0.png"]}))
-    assert {item.name for item in source.items} == {*split} and "in both" in source.odd.lines()[0]
+    assert {item.name for item in source.items} == {*split} and "in both" in source.diagnostics.lines()[0]
 
 
 def test_reencoded_duplicate_is_removed_from_test_set(tmp_path: Path) -> None:
@@ -319,8 +325,8 @@ def test_reencoded_duplicate_is_removed_from_test_set(tmp_path: Path) -> None:
     assert [[*CLASS_COUNTS][label] for label in dataset.test_labels] == [
         name.split("/")[0] for name in dataset.test_names
     ]
-    assert skip_counts(account_in(out)) and not [*damaged_chunks(out)]
-    assert source.odd.counts()["pictures that look the same and have different classes"] == 1
+    assert skip_counts(load_file_summary(out)) and not [*damaged_chunks(out)]
+    assert source.diagnostics.counts()["pictures that look the same and have different classes"] == 1
 
 
 @pytest.mark.parametrize("frames", [1, 20])
@@ -333,14 +339,14 @@ def test_webcam_frames_in_both_splits_are_reported(tmp_path: Path, frames: int) 
         files[f"{name}/{number:02}.png"] = stream.getvalue()
     source = open_source(write(tmp_path / "in", files))
     prepare(plan(source, DEFAULTS), tmp_path / "out", "test")
-    assert (VIDEO_FRAMES_WARNING in source.odd.counts()) == (frames > 1)
+    assert (VIDEO_FRAMES_WARNING in source.diagnostics.counts()) == (frames > 1)
 
 
 def test_multi_page_files_are_reported(tmp_path: Path) -> None:
     first, second = (Image.open(io.BytesIO(photo(seed))) for seed in "ab")
     first.save(stream := io.BytesIO(), "TIFF", save_all=True, append_images=[second])
     files = photos_in("*") | {"rose/scan.tif": stream.getvalue(), "rose/one.tif": photo("c", kind="TIFF")}
-    (line,) = open_source(write(tmp_path, files)).odd.lines()
+    (line,) = open_source(write(tmp_path, files)).diagnostics.lines()
     assert "several pages" in line and line.endswith("1 (rose/scan.tif)")
 
 

@@ -17,7 +17,7 @@ from gossip.data.store import load_dataset
 from gossip.errors import DataError, DataWarning
 from gossip.runs import RunFolder
 from gossip.spec.members_data import Own, begin_with, in_form
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 from tests.data.csv_tables import (
     open_with_schema,
     working_folder,  # noqa: F401
@@ -113,7 +113,7 @@ def test_blood_pressure_becomes_two_columns() -> None:
     ],
 )
 def test_lost_information_is_reported_with_column_and_share(cells: list[object], report: str) -> None:
-    (line,) = open_source(write_columns(dose=cells, age=NUMBERS)).odd.lines()
+    (line,) = open_source(write_columns(dose=cells, age=NUMBERS)).diagnostics.lines()
     assert "of dose" in line
     assert report in line
 
@@ -134,7 +134,7 @@ def test_table_of_free_text_is_refused() -> None:
 def test_model_file_reads_units_and_codes_in_new_rows() -> None:
     with pytest.warns(DataWarning, match="codes for a missing value"):
         experiment = gossip.experiment(write_columns(power=[f"{n} kW" for n in NUMBERS] + [-999] * 4))
-    model = model_of(experiment)
+    model = build_experiment_model(experiment)
     run = RunFolder.create(experiment, Path("run"))
     run.save_model(model, np.random.default_rng(1).normal(0, 0.1, model.dim).astype(np.float32), experiment)
     shutil.rmtree(".cache")

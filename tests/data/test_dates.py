@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gossip.data.sources.dates import dates_of
-from gossip.data.sources.features import date_features, described, of_new_rows, source_of
+from gossip.data.sources.dates import parse_dates
+from gossip.data.sources.features import compute_named_features, date_features, describe_columns, source_title
 from gossip.data.sources.new_rows import new_rows
 from gossip.data.sources.opening import open_source
 from gossip.errors import DataError
@@ -36,8 +36,8 @@ MOMENTS = [datetime(2026, 1, 3, 7, 30) + timedelta(days=11 * n, hours=n % 9) for
     ],
 )
 def test_common_date_formats_are_parsed(cell: str, hours: float) -> None:
-    dates = dates_of([cell, ""])
-    assert dates is not None and dates.is_settled and dates.days[0] == DAYS and np.isnan(dates.days[1])
+    dates = parse_dates([cell, ""])
+    assert dates is not None and dates.is_order_certain and dates.days[0] == DAYS and np.isnan(dates.days[1])
     assert dates.hours[0] == hours or (np.isnan(dates.hours[0]) and np.isnan(hours))
 
 
@@ -45,40 +45,40 @@ def test_common_date_formats_are_parsed(cell: str, hours: float) -> None:
     "cell", ["1.2.3", "192.168.1.10", "2026-13-01", "31/31/2026", "3/4", "cat", "May", "A-12-24", "٣"]
 )
 def test_non_dates_are_rejected(cell: str) -> None:
-    assert dates_of([cell]) is None
+    assert parse_dates([cell]) is None
 
 
 def test_day_month_order_is_inferred_from_the_column() -> None:
     """11/12/2026 is ambiguous by itself."""
     november, december = ((date(2026, *month_day) - date(1970, 1, 1)).days for month_day in ((11, 12), (12, 11)))
-    columns = [dates_of(["11/12/2026", other]) for other in ("24/12/2026", "12/24/2026", "10/12/2026")]
-    assert [(dates.days[0], dates.order, dates.is_settled) for dates in columns if dates] == [
+    columns = [parse_dates(["11/12/2026", other]) for other in ("24/12/2026", "12/24/2026", "10/12/2026")]
+    assert [(dates.days[0], dates.order, dates.is_order_certain) for dates in columns if dates] == [
         (december, "day/month", True),
         (november, "month/day", True),
         (november, "month/day", False),
     ]
-    dotted = dates_of(["11.12.2026"])
-    assert dotted and dotted.is_settled and dotted.days[0] == december
+    dotted = parse_dates(["11.12.2026"])
+    assert dotted and dotted.is_order_certain and dotted.days[0] == december
 
 
 @pytest.mark.parametrize("date_format", ["%d/%m/%Y %H:%M", "%m/%d/%Y %I:%M %p", "%Y-%m-%dT%H:%M"])
 def test_new_rows_use_the_training_date_order(date_format: str) -> None:
     """A single new date may be ambiguous, so the feature names record the order of day and month."""
-    dates = dates_of([moment.strftime(date_format) for moment in MOMENTS])
+    dates = parse_dates([moment.strftime(date_format) for moment in MOMENTS])
     assert dates is not None
     features = date_features("sold", dates)
     names = [name for name, _ in features]
     assert [name.partition("(")[0] for name in names] == ["days", "month", "weekday", "hour"]
-    assert {source_of(name, names) for name in names} == {"sold"}
+    assert {source_title(name, names) for name in names} == {"sold"}
     for number in (0, 9, 22):
         moment = MOMENTS[number]
-        encoded = of_new_rows(names, {"Sold": [moment.strftime(date_format), ""]}, "new.csv")
+        encoded = compute_named_features(names, {"Sold": [moment.strftime(date_format), ""]}, "new.csv")
         assert encoded[0].tolist() == [values[number] for _, values in features]
         assert encoded[0, 1:].tolist() == [moment.month, moment.isoweekday(), moment.hour + 0.5]
         assert np.isnan(encoded[1]).all()
     with pytest.raises(DataError, match="'sold' holds no dates"):
-        of_new_rows(names, {"sold": ["red"]}, "new.csv")
-    report = described([(name, float(np.min(values)), float(np.max(values))) for name, values in features])
+        compute_named_features(names, {"sold": ["red"]}, "new.csv")
+    report = describe_columns([(name, float(np.min(values)), float(np.max(values))) for name, values in features])
     assert "most from 2026-01-03 to 2027-10-" in report["sold"] and report["sold"].endswith("their hour")
 
 
@@ -99,9 +99,9 @@ def test_date_columns_yield_features_and_warnings(tmp_path: Path) -> None:
     ]
     assert "days(closed as month/day - 1970-01-01) is missing" in names
     assert names[-2:] == ["month (sold)", "hour(when)"]
-    report = "\n".join(source.odd.lines())
+    report = "\n".join(source.diagnostics.lines())
     assert "whose dates may be day/month or month/day, read as month/day (if" in report
     assert "that mix dates written in several ways: 1 (sold: year first, day/month)" in report
-    assert described(source.columns)["when"] == "times of the day, most from 7:30 to 15:30"
+    assert describe_columns(source.columns)["when"] == "times of the day, most from 7:30 to 15:30"
     encoded, _ = new_rows([row.split(",") for row in rows], source.columns, "new.csv")
     assert (encoded[7] == source.reader.pixels(7, (1, len(names), 1), "pad")).all()

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 from gossip.data.sources.differences import differences
-from gossip.data.sources.features import numeric_features, of_new_rows
+from gossip.data.sources.features import compute_named_features, numeric_features
 from gossip.data.sources.new_rows import new_rows
 from gossip.data.sources.numbers import table_source
-from gossip.data.sources.scaling import fit_and_scale, scaled, share_of
-from gossip.data.sources.source import Oddities
+from gossip.data.sources.scaling import fit_and_scale, position_in_range, scale_rows
+from gossip.data.sources.source import DataDiagnostics
 from gossip.data.sources.table import Table
 
 Draw = Callable[[np.random.Generator, int], np.ndarray]
@@ -37,7 +37,7 @@ def count_differences(train_values: np.ndarray, new_values: Sequence[object]) ->
     """Compare new values with a training column, and count the affected rows per kind of difference."""
     columns, _ = fit_and_scale(numeric_features("x", train_values))
     cells = {"x": [*map(str, new_values)]}
-    table = of_new_rows([name for name, _, _ in columns], cells, "new.csv")
+    table = compute_named_features([name for name, _, _ in columns], cells, "new.csv")
     return {difference.kind: len(difference.rows) for difference in differences(columns, cells, table)}
 
 
@@ -98,7 +98,7 @@ def test_unknown_categories_and_invalid_dates_are_reported() -> None:
     """Dates shortly after the training range are normal in new rows, and must not be reported."""
     days = [f"2026-{1 + n % 12:02}-{1 + n % 28:02}" for n in range(40)]
     source = table_source(
-        Table(["sold", "field", "label"], [days, ["north", "south"] * 20, ["a", "b"] * 20]), "t", Oddities()
+        Table(["sold", "field", "label"], [days, ["north", "south"] * 20, ["a", "b"] * 20]), "t", DataDiagnostics()
     )
     rows = [["sold", "field"], ["2027-01-20", " North"], ["soon", "N"], ["2027-01-21", ""], ["1927-01-21", "south"]]
     assert [
@@ -114,10 +114,12 @@ def test_unknown_categories_and_invalid_dates_are_reported() -> None:
 
 def test_scaling_is_monotonic_and_bounds_outliers() -> None:
     ages = np.array([-1e300, 0, 18, 25, 25.01, 40, 59, 61, 90, 999, 1e300])
-    features = scaled(ages[:, None], [("age", 18, 40)]).ravel()
+    features = scale_rows(ages[:, None], [("age", 18, 40)]).ravel()
     assert (np.diff(features) > 0).all() and np.abs(features).max() <= 4
-    assert [18 + 22 * share_of(float(feature)) for feature in features[1:-1]] == pytest.approx(ages[1:-1], abs=0.01)
-    assert scaled(ages[:, None], [("age", 18, 40)], "uint8").ravel().tolist() == [0, 0, 0, 81, 81, *[255] * 6]
+    assert [18 + 22 * position_in_range(float(feature)) for feature in features[1:-1]] == pytest.approx(
+        ages[1:-1], abs=0.01
+    )
+    assert scale_rows(ages[:, None], [("age", 18, 40)], "uint8").ravel().tolist() == [0, 0, 0, 81, 81, *[255] * 6]
 
 
 def test_rare_category_is_scaled_to_zero_and_one() -> None:

@@ -78,13 +78,13 @@ def test_table_with_few_distinct_rows_trains_on_all_of_them(tmp_path: Path) -> N
     ]
     member_data = write_table(tmp_path / "a.csv", cases * 20)
     recipe, data = prepare_first_member(member_data)
-    assert len(np.unique(data.train_images, axis=0)) == len(cases) and not in_form(member_data, recipe).odd
+    assert len(np.unique(data.train_images, axis=0)) == len(cases) and not in_form(member_data, recipe).warning_lines
 
 
 def test_duplicates_too_frequent_for_one_split_are_reported(tmp_path: Path) -> None:
     rows = patients(100)
     recipe, _ = prepare_first_member(write_table(tmp_path / "a.csv", rows))
-    (line,) = in_form(write_table(tmp_path / "b.csv", rows + rows[:1] * 19), recipe).odd
+    (line,) = in_form(write_table(tmp_path / "b.csv", rows + rows[:1] * 19), recipe).warning_lines
     assert line.startswith("repeated rows that may be both trained on and held out") and ": 20 (" in line
 
 

@@ -5,7 +5,13 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from gossip.data.sources.features import category_features, described, numeric_features, of_new_rows, source_of
+from gossip.data.sources.features import (
+    category_features,
+    compute_named_features,
+    describe_columns,
+    numeric_features,
+    source_title,
+)
 from gossip.data.sources.scaling import percentiles
 from gossip.errors import DataError
 
@@ -25,7 +31,7 @@ def test_features_are_recomputed_from_their_names() -> None:
     assert names[4:6] == ["age", "age is missing"] and {*names[6:]} == {
         f"ward = {w}" for w in ("North", "south", "nothing", "East wing")
     }
-    assert [*dict.fromkeys(source_of(name, names) for name in names)] == ["price", "balance", "age", "ward"]
+    assert [*dict.fromkeys(source_title(name, names) for name in names)] == ["price", "balance", "age", "ward"]
     columns = {
         "Ward": [cell.upper() for cell in ward],
         "age": ["" if np.isnan(value) else str(value) for value in age],
@@ -33,17 +39,17 @@ def test_features_are_recomputed_from_their_names() -> None:
         "other": ["x"] * 200,
         "Price": [*map(str, price)],
     }
-    recomputed = of_new_rows(names, columns, "new.csv")
+    recomputed = compute_named_features(names, columns, "new.csv")
     np.testing.assert_allclose(recomputed, np.stack([values for _, values in features], axis=1))
-    descriptions = described([(name, 0.0, 1.0) for name in names])
+    descriptions = describe_columns([(name, 0.0, 1.0) for name in names])
     assert descriptions["age"] == "numbers, most from 0 to 1, some are missing" and "logarithm" in descriptions["price"]
 
 
 def test_short_tailed_columns_and_formula_like_titles_are_not_transformed() -> None:
     """A column may itself be called log(x)."""
     assert [name for name, _ in numeric_features("length", RNG.normal(5, 1, 100))] == ["length"]
-    assert source_of("log(x)", ["log(x)"]) == "log(x)"
-    features = of_new_rows(["log(x)"], {"log(x)": ["1.5", "-2"]}, "new.csv")
+    assert source_title("log(x)", ["log(x)"]) == "log(x)"
+    features = compute_named_features(["log(x)"], {"log(x)": ["1.5", "-2"]}, "new.csv")
     assert features.ravel().tolist() == [1.5, -2.0]
 
 
@@ -57,7 +63,7 @@ def test_unique_and_constant_categories_yield_no_features() -> None:
 
 def test_missing_column_is_named_in_the_error() -> None:
     with pytest.raises(DataError, match=r"new\.csv: no column 'sex', from which the model learnt; it has age"):
-        of_new_rows(["age", "sex = male"], {"age": ["3"]}, "new.csv")
+        compute_named_features(["age", "sex = male"], {"age": ["3"]}, "new.csv")
 
 
 def test_percentiles_match_numpy() -> None:

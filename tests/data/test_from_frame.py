@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gossip.data.sources.from_frame import columns_of, from_frame
+from gossip.data.sources.from_frame import extract_columns, from_frame
 from gossip.data.sources.new_rows import new_columns
 from gossip.data.sources.opening import open_source
 from gossip.errors import DataError
@@ -44,7 +44,7 @@ def test_from_frame_matches_csv_export(tmp_path: Path) -> None:
         item.label for item in expected.items
     ]
     shape = expected.reader.shape(0)
-    encoded, _ = new_columns(*columns_of(table.drop(columns="kind")), expected.columns, "rows", "float32")
+    encoded, _ = new_columns(*extract_columns(table.drop(columns="kind")), expected.columns, "rows", "float32")
     for row in range(len(table)):
         pixels = expected.reader.pixels(row, shape, "pad")
         assert (with_label_column.reader.pixels(row, shape, "pad") == pixels).all() and (encoded[row] == pixels).all()

@@ -52,7 +52,7 @@ def test_repeated_identifier_becomes_the_group(title: str, template: str) -> Non
     trained, held_out = groups_by_side(source)
     assert (len(trained), len(held_out), len(trained | held_out)) == (48, 12, 60)
     assert [name for name, _, _ in source.columns] == ["pulse"]
-    assert f"groups by {title}" in source.odd.lines()[0]
+    assert f"groups by {title}" in source.diagnostics.lines()[0]
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_members_group_keeps_its_side_when_rows_are_added() -> None:
 
 def test_split_column_that_divides_groups_is_reported_or_corrected() -> None:
     path = write_visits("patient_id", split=["train", "train", "test"] * 100)
-    assert "inflates the accuracy" in open_source(path).odd.lines()[0]
+    assert "inflates the accuracy" in open_source(path).diagnostics.lines()[0]
     trained, held_out = groups_by_side(open_source(path, options=ReadOptions(group="patient_id")))
     assert trained.isdisjoint(held_out)
 

@@ -100,7 +100,7 @@ def test_sample_submission_is_ignored(tmp_path: Path) -> None:
     root = write(tmp_path, pictures("train/") | pictures("test/") | tables)
     expected = {f"train/{name}": label for name, label in LABELS.items()}
     assert labels(root) == labels(root / "train.csv") == expected
-    assert open_source(root).odd.counts() == {"pictures that no table names, left out": len(NAMES)}
+    assert open_source(root).diagnostics.counts() == {"pictures that no table names, left out": len(NAMES)}
 
 
 @pytest.mark.parametrize("names", [("train.csv", "val.csv"), ("train/metadata.csv", "val/metadata.csv")])

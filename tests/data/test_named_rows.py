@@ -14,7 +14,7 @@ import pytest
 import gossip
 from gossip.errors import DataError
 from gossip.runs import RunFolder
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 
 pd = pytest.importorskip("pandas")
 
@@ -38,7 +38,7 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def untrained_model(table: Any) -> gossip.TrainedModel:
     experiment = gossip.experiment(table, LABELS)
     run = RunFolder.create(experiment)
-    model = model_of(experiment)
+    model = build_experiment_model(experiment)
     run.save_model(model, np.random.default_rng(1).normal(0, 0.2, model.dim).astype(np.float32), experiment)
     return gossip.load_model(run.path)
 

@@ -7,18 +7,18 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gossip.data.sources.features import described
+from gossip.data.sources.features import describe_columns
 from gossip.data.sources.new_rows import new_rows
 from gossip.data.sources.numbers import table_source
 from gossip.data.sources.scaling import Column
-from gossip.data.sources.source import Oddities
+from gossip.data.sources.source import DataDiagnostics
 from gossip.data.sources.text_table import guess_header
 from gossip.data.store import load_dataset
 from gossip.runs.prediction import Prediction
 from gossip.spec.members_data import Own, begin_with, in_form
 from gossip.spec.members_tables import without_rare_words
-from gossip.spec.own_data import preparation_of
-from gossip.training.building import model_of
+from gossip.spec.own_data import plan_preparation
+from gossip.training.building import build_experiment_model
 from gossip.training.trainer import Trainer
 
 VISITS: list[Column] = [("days(visit as day/month - 1970-01-01)", 20_089, 20_453)]
@@ -53,7 +53,7 @@ def test_decimal_mark_is_inferred_from_other_columns_and_model_range(low: float,
 @pytest.mark.parametrize(("other", "largest"), [("0,5", 4500), ("0.5", 4.5), ("7", 4.5), ("a, b", 4.5)])
 def test_training_table_decimal_mark_is_inferred_across_columns(other: str, largest: float) -> None:
     rows = [["income", "x", "label"], *[["4.500", other, "a"], ["1.200", other, "b"]] * 5]
-    source = without_rare_words(table_source(guess_header(rows), "t", Oddities()))
+    source = without_rare_words(table_source(guess_header(rows), "t", DataDiagnostics()))
     assert source.columns[0][2] == largest
     assert source.reader.pixels(0, source.reader.shape(0), "crop").flat[0] == 1
 
@@ -79,13 +79,13 @@ def test_a_column_that_is_constant_for_the_first_member_is_learnt(
     experiment = begin_with(Own(data=tmp_path / "a.csv"))
     prepared = in_form(Own(data=tmp_path / "b.csv"), experiment.recipe)
     data = load_dataset(experiment.recipe, str(prepared.folder))
-    model = model_of(experiment)
+    model = build_experiment_model(experiment)
     trainer = Trainer(experiment.train, 1, model, data, np.arange(len(data.train_labels)), order_seed=1)
     for step in range(2_000):
         trainer.progress = step / 2_000
         trainer.step()
     assert model.evaluate(trainer.x, data.test_images, data.test_labels).accuracy > 0.9
-    assert not prepared.odd
+    assert not prepared.warning_lines
 
 
 def test_joining_member_is_warned_when_no_feature_scale_fits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -93,14 +93,14 @@ def test_joining_member_is_warned_when_no_feature_scale_fits(tmp_path: Path, mon
     ages = np.arange(30.0)
     labels = ["a", "b"] * 15
     recipe = begin_with(Own(data=(np.c_[ages, 0 * ages], labels))).recipe
-    (warning,) = in_form(Own(data=(np.c_[ages, 1990 + ages], labels)), recipe).odd
+    (warning,) = in_form(Own(data=(np.c_[ages, 1990 + ages], labels)), recipe).warning_lines
     assert "column 2: always 0 there" in warning
 
 
 def test_constant_training_column_is_reported_when_it_varies() -> None:
     rows = [["age", "dose", "label"], *([str(20 + n), "0", "ab"[n % 2]] for n in range(40))]
-    source = table_source(guess_header(rows), "t", Oddities())
-    assert described(source.columns)["dose"] == "always 0"
+    source = table_source(guess_header(rows), "t", DataDiagnostics())
+    assert describe_columns(source.columns)["dose"] == "always 0"
     (line,), problems = report([["age", "dose"], ["30", "0.004"]], [*source.columns])
     assert "always 0" in line and problems == [[]]
     assert report([["age", "dose"], ["30", "0"]], [*source.columns])[0] == []
@@ -122,7 +122,7 @@ def test_joining_member_is_warned_about_date_order(
     for name, date_format in (("a.csv", first_format), ("b.csv", joining_format)):
         lines = (f"{date_format.format(1 + n % 12, 1 + n % 28)},{n},{'ab'[n % 2]}\n" for n in range(40))
         (tmp_path / name).write_text("visit,x,label\n" + "".join(lines))
-    warnings = in_form(Own(data=tmp_path / "b.csv"), begin_with(Own(data=tmp_path / "a.csv")).recipe).odd
+    warnings = in_form(Own(data=tmp_path / "b.csv"), begin_with(Own(data=tmp_path / "a.csv")).recipe).warning_lines
     assert [warning in line for line in warnings] == ([True] if warning else [])
 
 
@@ -130,11 +130,11 @@ def test_joining_member_is_warned_about_date_order(
 def test_small_table_is_quantised_only_if_values_stay_distinct(tmp_path: Path, gap: int, dtype: str) -> None:
     rows = (f"{n / 10 + gap * (n > 50)},{'xy'[n % 2]}\n" for n in range(100))
     (tmp_path / "t.csv").write_text("a,label\n" + "".join(rows))
-    assert preparation_of(tmp_path / "t.csv", folder=tmp_path / "out").run().recipe.dtype == dtype
+    assert plan_preparation(tmp_path / "t.csv", folder=tmp_path / "out").run().recipe.dtype == dtype
 
 
 def test_prepared_table_preserves_distinct_values(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text("a,label\n" + "".join(f"{n / 10},{'xy'[n % 2]}\n" for n in range(1_000)))
-    prepared = preparation_of(tmp_path / "t.csv", folder=tmp_path / "out").run()
+    prepared = plan_preparation(tmp_path / "t.csv", folder=tmp_path / "out").run()
     data = load_dataset(prepared.recipe, str(prepared.folder))
     assert len(np.unique(np.concatenate([data.train_images, data.test_images]))) == 1_000

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from gossip.data.sources.numerals import numbers_of
+from gossip.data.sources.numerals import parse_numeric_column
 
 
 @pytest.mark.parametrize(
@@ -24,11 +24,11 @@ from gossip.data.sources.numerals import numbers_of
     ],
 )
 def test_common_number_notations_are_parsed(cells: list[str], expected: list[float]) -> None:
-    values = numbers_of(cells)
+    values = parse_numeric_column(cells)
     assert values is not None
     np.testing.assert_allclose(values, expected)
 
 
 @pytest.mark.parametrize("cells", [["a", "b"], ["", "n/a"], ["2024-01-02", "2024-01-03"], ["1", "2", "three"], []])
 def test_non_numeric_columns_are_rejected(cells: list[str]) -> None:
-    assert numbers_of(cells) is None
+    assert parse_numeric_column(cells) is None

@@ -16,8 +16,8 @@ from PIL import Image
 from pyarrow import parquet
 
 from gossip.data.sources.opening import open_source
-from gossip.data.sources.source import Oddities
-from gossip.data.sources.table_files import rows_in
+from gossip.data.sources.source import DataDiagnostics
+from gossip.data.sources.table_files import read_table_rows
 from gossip.errors import DataError
 
 IMAGE = pa.struct([("bytes", pa.binary()), ("path", pa.string())])
@@ -65,7 +65,7 @@ def test_splits_and_class_names_are_read_from_hugging_face_files(tmp_path: Path)
     source = open_source(tmp_path)
     assert [item.label for item in source.items] == WORDS * 3
     assert [item.is_held_out for item in source.items] == [False] * 2 * ROWS + [True] * ROWS
-    assert source.odd.counts() == {"rows without a label, left out": ROWS}
+    assert source.diagnostics.counts() == {"rows without a label, left out": ROWS}
     assert source.reader.pixels(2 * ROWS - 1, (8, 8, 3), "pad")[0, 0].tolist() == [ROWS - 1, 200, 9]
 
 
@@ -97,7 +97,7 @@ def test_rows_without_a_picture_or_a_label_are_counted(tmp_path: Path) -> None:
     pictures = pa.array([None, {"bytes": None, "path": "far.png"}, *STRUCTS.to_pylist()[2:]], IMAGE)
     source = open_source(write(tmp_path / "a.parquet", image=pictures, label=[*WORDS[:-1], None]))
     assert [item.name for item in source.items] == [f"a.parquet row {row}" for row in (3, 4, 5)]
-    assert list(source.odd.counts().values()) == [2, 1]
+    assert list(source.diagnostics.counts().values()) == [2, 1]
 
 
 def test_numeric_table_is_read_as_features(tmp_path: Path) -> None:
@@ -141,7 +141,7 @@ def test_pandas_index_is_not_a_feature(tmp_path: Path, index: list[str]) -> None
     table = pa.table({"a": [0.5, 3, 1, 2, 9, 4], "label": WORDS, index[0]: [0, 50, 1, 51, 2, 52]})
     parquet.write_table(table.replace_schema_metadata({"pandas": json.dumps({"index_columns": index})}), tmp_path / "t")
     assert features(tmp_path / "t") == ["a"] and open_source(tmp_path / "t").classes == ("cat", "dog")
-    assert f"1 ({index[0]})" in open_source(tmp_path / "t").odd.lines()[0]
+    assert f"1 ({index[0]})" in open_source(tmp_path / "t").diagnostics.lines()[0]
 
 
 @pytest.mark.parametrize("file", ["part-0.parquet", "000000_0"])
@@ -153,7 +153,7 @@ def test_partition_columns_are_read(tmp_path: Path, file: str) -> None:
     (tmp_path / "_SUCCESS").touch()
     source = open_source(tmp_path, "cell")
     assert (source.classes, len(source.items), features(tmp_path, "cell")) == (("CD4+", "CD4-"), 24, ["a", "year"])
-    assert rows_in(tmp_path, Oddities())[:2] == [["a", "cell", "year"], ["0.5", "CD4+", "2020"]]
+    assert read_table_rows(tmp_path, DataDiagnostics())[:2] == [["a", "cell", "year"], ["0.5", "CD4+", "2020"]]
 
 
 def test_label_partition_does_not_set_the_split(tmp_path: Path) -> None:
@@ -173,5 +173,5 @@ def test_nanosecond_times_are_truncated(tmp_path: Path) -> None:
         "visits": pa.array([[count] for count in counts], pa.list_(pa.timestamp("ns"))),
     }
     path = write(tmp_path / "t.parquet", at=pa.array(counts, pa.timestamp("ns")), label=WORDS, **others)
-    assert rows_in(path, Oddities())[1][0] == "2023-11-14 22:13:20.123456"
+    assert read_table_rows(path, DataDiagnostics())[1][0] == "2023-11-14 22:13:20.123456"
     assert {"weekday(at)", "weekday(zoned)"} <= {*features(path)}

@@ -104,12 +104,12 @@ def test_prepare_reports_and_skips_broken_and_duplicate_files(pictures: Path, tm
     Image.new("RGB", (20, 30), "green").save(pictures / "rare" / "1.png")
     source = open_source(pictures)
     recipe = prepare(plan(source, ImageOptions(size=(8, 8))), tmp_path / "out", "test")
-    counts = source.odd.counts()
+    counts = source.diagnostics.counts()
     assert counts["pictures that cannot be read, left out"] == 2
     assert counts["classes with hardly any samples, of which none is held out"] == 1
     assert counts["copies of other pictures, left out"] == 40
     assert recipe.train_samples + recipe.test_samples == 61
-    assert any("a/broken.png" in line for line in source.odd.lines())
+    assert any("a/broken.png" in line for line in source.diagnostics.lines())
 
 
 def test_prepare_supports_more_than_256_classes(tmp_path: Path) -> None:

@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 
 from gossip.data.sources import opening
-from gossip.data.sources.numerals import numbers_of
+from gossip.data.sources.numerals import parse_numeric_column
 from gossip.data.sources.opening import open_source
 from gossip.data.sources.quick_table import read_columns
-from gossip.data.sources.source import Oddities
+from gossip.data.sources.source import DataDiagnostics
 from gossip.data.sources.text_table import read_rows
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("quick table")]  # its kernels take seconds to compile
@@ -37,13 +37,13 @@ COLUMNS: dict[str, list[str]] = {
 
 def assert_readers_agree(data: bytes) -> None:
     """Assert that the fast and the general reader return the same header and cells."""
-    names, *rows = read_rows(data, "t.csv", Oddities())
+    names, *rows = read_rows(data, "t.csv", DataDiagnostics())
     table = read_columns(data)
     assert table is not None
     assert table[0] == names
     for name, cells, expected in zip(names, table[1], zip(*rows, strict=True), strict=True):
         if isinstance(cells, np.ndarray):
-            np.testing.assert_allclose(cells, numbers_of(expected), rtol=1e-15, err_msg=name)
+            np.testing.assert_allclose(cells, parse_numeric_column(expected), rtol=1e-15, err_msg=name)
         else:
             assert cells == [*expected], name
 
@@ -66,9 +66,13 @@ def test_a_large_file_is_read_like_a_small_one(tmp_path: Path, monkeypatch: pyte
     path = tmp_path / "t.csv"
     path.write_text("\n".join(rows).replace('an "L"', "L"), encoding="utf-8")
     small = open_source(path)
-    monkeypatch.setattr(opening, "BYTES_LEAST", 0)
+    monkeypatch.setattr(opening, "FAST_READER_BYTES_MIN", 0)
     large = open_source(path)
-    assert large.items == small.items and large.label == small.label and large.odd.lines() == small.odd.lines()
+    assert (
+        large.items == small.items
+        and large.label == small.label
+        and large.diagnostics.lines() == small.diagnostics.lines()
+    )
     assert [name for name, _, _ in large.columns] == [name for name, _, _ in small.columns]
     ranges = ([column[1:] for column in source.columns] for source in (large, small))
     np.testing.assert_allclose(*ranges, rtol=1e-14)

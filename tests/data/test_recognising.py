@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
-from gossip.commands.predict_many import are_many
+from gossip.commands.predict_many import is_batch_input
 from gossip.data.sources.new_rows import new_rows
 from gossip.data.sources.opening import is_own_data, open_source
-from gossip.data.sources.source import Oddities
-from gossip.data.sources.table_files import rows_in
+from gossip.data.sources.source import DataDiagnostics
+from gossip.data.sources.table_files import read_table_rows
 from gossip.errors import DataError
 from gossip.spec.experiment import experiment_folder
 
@@ -58,12 +58,12 @@ def test_table_is_detected_regardless_of_file_name(tmp_path: Path, name: str) ->
     path.write_bytes(TABLES[name])
     source = open_source(path)
     assert (source.classes, len(source.items), len(source.columns)) == (("oat", "rye"), 30, 2)
-    assert is_own_data(path) and are_many(path) and rows_in(path, Oddities())[-1] == [*ROWS[-1]]
+    assert is_own_data(path) and is_batch_input(path) and read_table_rows(path, DataDiagnostics())[-1] == [*ROWS[-1]]
 
 
 def test_header_starting_with_hash_is_not_a_comment(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text('#,name,class\n1,"Lee, A.",x\n2,"Roe, B.",y\n')
-    assert rows_in(tmp_path / "t.csv", Oddities())[0] == ["#", "name", "class"]
+    assert read_table_rows(tmp_path / "t.csv", DataDiagnostics())[0] == ["#", "name", "class"]
 
 
 def test_other_files_are_not_detected_as_tables(tmp_path: Path) -> None:
@@ -84,8 +84,8 @@ def test_uci_adult_train_and_test_files_are_encoded_identically(tmp_path: Path) 
     (tmp_path / "adult.test").write_text("|1x3 Cross validator\n" + census("."))
     source = open_source(tmp_path / "adult.data")
     assert (source.classes, source.label, len(source.items)) == (("<=50K", ">50K"), "column 4", 60)
-    assert "taken for the label" in source.odd.lines()[0]
-    rows, _ = new_rows(rows_in(tmp_path / "adult.test", Oddities()), source.columns, "adult.test")
+    assert "taken for the label" in source.diagnostics.lines()[0]
+    rows, _ = new_rows(read_table_rows(tmp_path / "adult.test", DataDiagnostics()), source.columns, "adult.test")
     assert (rows == [source.reader.pixels(number, source.reader.shape(0), "pad") for number in range(60)]).all()
     with pytest.raises(DataError, match=r"several tables, such as adult\.data, adult\.test; give the path of one"):
         open_source(tmp_path)

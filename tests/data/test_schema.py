@@ -68,7 +68,7 @@ def test_schema_overrides_type_encoding_and_date_order() -> None:
     assert len(source.items) == 30
     assert "ward = 2" in ranges
     assert ranges["days(seen as day/month - 1970-01-01)"] == 8
-    assert source.odd.lines() == ["columns of t.csv that the schema does not list, left out: 1 (secret)"]
+    assert source.diagnostics.lines() == ["columns of t.csv that the schema does not list, left out: 1 (secret)"]
 
 
 @pytest.mark.parametrize(
@@ -95,7 +95,7 @@ def test_unclosed_quote_loses_only_its_own_row() -> None:
     Path("t.csv").write_text(CSV.replace("\n3.5,", '\n3.5,"'), encoding="utf-8")
     source = open_source(Path("t.csv"))
     assert len(source.items) == 39
-    assert "unclosed quote" in source.odd.lines()[0]
+    assert "unclosed quote" in source.diagnostics.lines()[0]
 
 
 def test_data_look_saves_schema_and_keeps_an_edited_one() -> None:

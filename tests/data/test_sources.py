@@ -17,8 +17,8 @@ from written_files import tarred, write, zipped
 
 from gossip.data.sources.from_names import label_by_file_name
 from gossip.data.sources.new_rows import new_rows
-from gossip.data.sources.opening import open_source, stamp
-from gossip.data.sources.source import Oddities, in_order
+from gossip.data.sources.opening import open_source, source_fingerprint
+from gossip.data.sources.source import DataDiagnostics, natural_sorted
 from gossip.errors import DataError
 
 COLOURS = {"cat": (250, 20, 20), "dog": (20, 250, 20), "élan": (20, 20, 250)}
@@ -127,7 +127,7 @@ def test_unlabelled_competition_pictures_are_left_out(tmp_path: Path) -> None:
     for part in ("test", "test1"):
         root = write(tmp_path / part, files | {f"{part}/{number}.png": picture("cat", number) for number in range(4)})
         assert_pictures_read(root)
-        assert open_source(root).odd.counts() == {"pictures without a class, left out": 4}
+        assert open_source(root).diagnostics.counts() == {"pictures without a class, left out": 4}
 
 
 def test_unnamed_label_column_is_selected_by_number(tmp_path: Path) -> None:
@@ -183,7 +183,7 @@ def test_archive_entries_with_path_traversal_are_skipped(tmp_path: Path) -> None
     files = {f"animals/{name}": content for name, content in FOLDERS.items()}
     path = tarred(tmp_path / "odd.tar", "w", files | {"../../cat/evil.png": PICTURES["cat", 0]})
     assert_pictures_read(path)
-    assert open_source(path).odd.counts() == {"files whose path leads out of the archive, left out": 1}
+    assert open_source(path).diagnostics.counts() == {"files whose path leads out of the archive, left out": 1}
 
 
 def test_decompression_bomb_is_refused(tmp_path: Path) -> None:
@@ -258,7 +258,7 @@ def test_listed_but_missing_files_are_reported(tmp_path: Path) -> None:
     root = write(tmp_path, FLAT | {"labels.csv": table(rows).encode()})
     source = open_source(root / "labels.csv")
     assert len(source.items) == len(LABEL_ROWS)
-    assert list(source.odd.counts().values()) == [1] and "images/lost.png" in source.odd.lines()[0]
+    assert list(source.diagnostics.counts().values()) == [1] and "images/lost.png" in source.diagnostics.lines()[0]
 
 
 def test_ambiguous_label_column_requires_label_option(tmp_path: Path) -> None:
@@ -293,7 +293,7 @@ def test_numeric_table_is_read_without_its_id_column(tmp_path: Path, decimal: st
     source = open_source(path)
     assert source.classes == ("iris x", "setosa") and len(source.items) == 60
     assert [name for name, _, _ in source.columns] == ["length", "width"]
-    assert source.odd.lines() == ["columns of flowers.csv that only number the rows, left out: 1 (Id)"]
+    assert source.diagnostics.lines() == ["columns of flowers.csv that only number the rows, left out: 1 (Id)"]
     first, last = (source.reader.pixels(number, (1, 2, 1), "pad").ravel().tolist() for number in (0, 59))
     assert first[1] == 0 and last[1] == 1
 
@@ -309,7 +309,7 @@ def test_untidy_numeric_table_is_read(tmp_path: Path) -> None:
         ("log(mass)", 7),
     ]
     assert [item.label for item in source.items] == [*("ab" * 15), "a"]
-    assert source.odd.counts() == {
+    assert source.diagnostics.counts() == {
         "cells of length that are not numbers, treated as missing": 1,
         "rows of t.csv without numbers, left out": 2,
     }
@@ -377,18 +377,18 @@ def test_list_cells_expand_to_columns(tmp_path: Path, form: str) -> None:
 def test_table_fingerprint_ignores_unrelated_files(tmp_path: Path) -> None:
     """`gossip train` writes an experiment file next to the table, which must not invalidate the cache."""
     path = write(tmp_path, {"t.csv": table([("length", "class"), ("1.5", "a")]).encode()}) / "t.csv"
-    before = stamp(path)
+    before = source_fingerprint(path)
     write(tmp_path, {"t.toml": b"name = 't'", "notes/read me.txt": b"hello"})
-    assert stamp(path) == before
+    assert source_fingerprint(path) == before
     path.write_text("length,class\n2.5,a\n")
-    assert stamp(path) != before
+    assert source_fingerprint(path) != before
 
 
 def test_guessed_label_column_is_reported(tmp_path: Path) -> None:
     rows = [("price", "rooms"), *((str(100.5 + n), str(n % 4)) for n in range(40))]
     source = open_source(write(tmp_path, {"t.csv": table(rows).encode()}) / "t.csv")
     assert source.classes == ("0", "1", "2", "3")
-    assert source.odd.lines() == [
+    assert source.diagnostics.lines() == [
         "taken for the label, though its name does not say so (--label chooses another): 1 (rooms)"
     ]
 
@@ -528,7 +528,7 @@ def test_folders_without_classes_are_refused(tmp_path: Path, files: dict[str, by
 
 
 def test_classes_are_sorted_in_natural_order() -> None:
-    assert in_order(["10", "9", "b2", "B10", "a"]) == ("9", "10", "a", "b2", "B10")
+    assert natural_sorted(["10", "9", "b2", "B10", "a"]) == ("9", "10", "a", "b2", "B10")
 
 
 # -- Little files that would fill the memory ---------------------------------------------------------------------------
@@ -599,8 +599,8 @@ def test_empty_idx_file_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("name", "label"), [("cat_12", "cat"), ("cat (3)", "cat"), ("a1 - 7", "a1"), ("cat3", "cat")])
 def test_label_is_the_file_name_without_its_trailing_number(name: str, label: str) -> None:
     names = [f"{name}.jpg", f"{name}.png", "dog_1.jpg", "dog_2.jpg"]
-    assert {item.label for item in label_by_file_name(names, Oddities())} == {label, "dog"}
-    assert not label_by_file_name([*names, "a" + "1 " * 30_000 + ".jpg"], Oddities())
+    assert {item.label for item in label_by_file_name(names, DataDiagnostics())} == {label, "dog"}
+    assert not label_by_file_name([*names, "a" + "1 " * 30_000 + ".jpg"], DataDiagnostics())
 
 
 def test_damaged_npy_header_raises_data_error(tmp_path: Path) -> None:

@@ -21,7 +21,9 @@ def test_the_largest_sheet_is_read(tmp_path: Path) -> None:
     source = open_source(tmp_path / "t.xlsx")
     assert source.classes == ("0", "1", "2") and len(source.items) == 40
     assert [name for name, _, _ in source.columns] == ["length", "ward = n", "ward = s"]
-    assert source.odd.lines() == ["sheets of t.xlsx that are not read, because 'Data' is the largest: 1 (Notes)"]
+    assert source.diagnostics.lines() == [
+        "sheets of t.xlsx that are not read, because 'Data' is the largest: 1 (Notes)"
+    ]
 
 
 def test_unreadable_spreadsheet_error_suggests_csv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -45,7 +47,9 @@ def test_visible_sheet_is_preferred_to_larger_hidden_sheet(tmp_path: Path, state
     """Such sheets hold the lists of drop-down cells, and their owners do not know of them."""
     (tmp_path / "t").write_bytes(xlsx({"Lists": LOOKUP, "Data": TABLE}, {"Lists": state}))
     source = open_source(tmp_path / "t")
-    assert source.classes == ("a", "b") and source.odd.lines() == ["hidden sheets of t that are not read: 1 (Lists)"]
+    assert source.classes == ("a", "b") and source.diagnostics.lines() == [
+        "hidden sheets of t that are not read: 1 (Lists)"
+    ]
     (tmp_path / "t").write_bytes(xlsx({"Front": [], "Data": TABLE}, {"Data": state}))
     assert len(open_source(tmp_path / "t").items) == 40
 

@@ -23,9 +23,9 @@ from node_inputs import spec_text
 
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.deploy.ssh.wheels import fingerprint, make_wheel
-from gossip.kernels.compiling import SOURCES
+from gossip.kernels.compiling import KERNEL_SOURCES_HASH
 from gossip.observe import read_events
-from harness.live.processes import ONE_THREAD, patient, wait_until
+from harness.live.processes import ONE_THREAD, scaled_timeout, wait_until
 
 CHECKOUT = Path(__file__).parents[2]
 SSHD = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
@@ -207,7 +207,7 @@ class Laboratory:
         started_at = time.perf_counter()
         process = self.start(*args)
         try:
-            output, _ = process.communicate(timeout=patient(240))
+            output, _ = process.communicate(timeout=scaled_timeout(240))
         finally:
             process.kill()
         elapsed_s = time.perf_counter() - started_at
@@ -252,7 +252,7 @@ def laboratory(
         kernels = folder / "kernels"
         half_written = shutil.ignore_patterns("*.tmp.*", "*.pyc.*")  # by a test that runs at the same time
         compiled = CHECKOUT / "gossip" / "kernels" / "__pycache__"
-        shutil.copytree(compiled, kernels / f"gossip-{SOURCES[:16]}", ignore=half_written)
+        shutil.copytree(compiled, kernels / f"gossip-{KERNEL_SOURCES_HASH[:16]}", ignore=half_written)
         for number, machine in enumerate(others, 1):
             home = folder / f"lab{number}" / "home"
             home.mkdir(parents=True)

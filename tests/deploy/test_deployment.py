@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from gossip.commands.deploy import deploy
-from gossip.deploy.ssh.collecting import has_gone_on
+from gossip.deploy.ssh.collecting import has_restarted
 from gossip.deploy.ssh.deployment import Deployment, Options, StateFolder
 from gossip.deploy.ssh.hostfile import parse_hostfile
 from gossip.deploy.ssh.remote.folders import Home
@@ -29,9 +29,9 @@ EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-ma
 def test_deployment_creates_a_private_owner_key(tmp_path: Path) -> None:
     """The key is created once, only the user can read it, and the hosts get only its public half."""
     state = StateFolder(tmp_path, "lab")
-    with state.alone():
-        experiment = state.owned(EXPERIMENT)
-        assert state.owned(EXPERIMENT) == experiment
+    with state.exclusive_lock():
+        experiment = state.with_owner_key(EXPERIMENT)
+        assert state.with_owner_key(EXPERIMENT) == experiment
         state.write_experiment_files(experiment)
     assert is_private(state.owner_key)
     assert load(state.spec).owner == load_owner_key(state.owner_key).public
@@ -43,7 +43,7 @@ def test_deployment_creates_a_private_owner_key(tmp_path: Path) -> None:
 def test_experiment_that_names_its_owner_keeps_that_owner(tmp_path: Path) -> None:
     """The key may be kept elsewhere."""
     state = StateFolder(tmp_path, "lab")
-    assert state.owned(EXPERIMENT.owned_by("5a" * 32)).owner == "5a" * 32
+    assert state.with_owner_key(EXPERIMENT.owned_by("5a" * 32)).owner == "5a" * 32
     assert not state.owner_key.exists()
 
 
@@ -55,7 +55,7 @@ def test_locking_succeeds_on_a_file_system_without_locks(tmp_path: Path, monkeyp
         raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
 
     monkeypatch.setattr(fcntl, "flock", flock)
-    with StateFolder(tmp_path, "lab").alone(), Home(str(tmp_path / "host")).alone():
+    with StateFolder(tmp_path, "lab").exclusive_lock(), Home(str(tmp_path / "host")).exclusive_lock():
         pass
 
 
@@ -89,7 +89,7 @@ def test_hostfiles_in_the_manual_are_valid(page: str, block: int, tmp_path: Path
     state = StateFolder(tmp_path, "lab")
     hosts = parse_hostfile(text, page)
     state.path.mkdir()
-    assert state.planned(state.owned(EXPERIMENT), Options(), hosts).hosts == hosts
+    assert state.build_plan(state.with_owner_key(EXPERIMENT), Options(), hosts).hosts == hosts
 
 
 def test_unreached_host_can_be_removed_from_the_plan(tmp_path: Path) -> None:
@@ -103,9 +103,9 @@ def test_unreached_host_can_be_removed_from_the_plan(tmp_path: Path) -> None:
     deployment = state.load()
     assert deployment.unreached == ["lbb2"]
 
-    deployment.forget_unreached(but=["lbb2"])  # it is still in the hostfile
+    deployment.forget_unreached(except_for=["lbb2"])  # it is still in the hostfile
     assert len(deployment.hosts) == 3
-    deployment.forget_unreached(but=["lab1", "lab2", "lab3"])
+    deployment.forget_unreached(except_for=["lab1", "lab2", "lab3"])
     for host in parse_hostfile("lab1\nlab2\nlab3 slots=2", "hosts"):
         deployment.plan(host, 4)
     placement = {node.name: (node.host, node.slot, node.shard) for node in deployment.nodes}
@@ -131,7 +131,7 @@ def test_restart_after_saving_the_model_is_detected(tmp_path: Path) -> None:
     for names, expected in ((["started", "finished"], False), (["started", "finished", "started"], True), ([], False)):
         lines = (json.dumps({"t": 1.0, "node": "n0", "event": name}) + "\n" for name in names)
         (tmp_path / "events.jsonl").write_text("".join(lines), encoding="utf-8")
-        assert has_gone_on(tmp_path) is expected
+        assert has_restarted(tmp_path) is expected
 
 
 def test_is_going_down_detects_each_down(tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ def test_parse_typical_hostfile() -> None:
         Host(target="2001:db8::7", port=22, python="/opt/python3.12/bin/python3"),
         Host(target="192.0.2.9", advertise="gate.example:7801", slots=3),
     ]
-    assert hosts[2].place_of(0, shard=3) == {"port": 9000, "shard": 3, "advertise": ""}
+    assert hosts[2].node_config(0, shard=3) == {"port": 9000, "shard": 3, "advertise": ""}
     assert [hosts[3].advertised_address(slot) for slot in (0, 1)] == ["203.0.113.5:7700", "203.0.113.5:7701"]
     assert hosts[5].advertised_address(2) == "gate.example:7803"
     assert hosts[0].advertised_address(0) == ""
@@ -120,7 +120,7 @@ def test_nothing_in_a_hostfile_becomes_an_option_or_a_command(text: str) -> None
     except SpecError:
         return
     for host in hosts:
-        *_, dashes, target = Ssh(["ControlPath=none"]).words(host)
+        *_, dashes, target = Ssh(["ControlPath=none"]).command_args(host)
         assert dashes == "--" and not target.startswith("-")
         assert shlex.quote(target) == target
         assert "/" not in host.label and host.label not in (".", "..")
@@ -135,7 +135,7 @@ def test_malformed_ssh_option_is_refused(option: str) -> None:
 @pytest.mark.posix("ssh control sockets")
 def test_user_ssh_options_precede_the_defaults() -> None:
     """If an option is given twice, ssh uses the first value."""
-    argv = Ssh(["StrictHostKeyChecking=yes"]).words(Host(target="lab1", port=2222))
+    argv = Ssh(["StrictHostKeyChecking=yes"]).command_args(Host(target="lab1", port=2222))
     options = [option for flag, option in itertools.pairwise(argv) if flag == "-o"]
     assert options[0] == "StrictHostKeyChecking=yes"
     assert options.index("StrictHostKeyChecking=yes") < options.index("StrictHostKeyChecking=accept-new")

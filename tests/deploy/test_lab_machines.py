@@ -14,7 +14,7 @@ from own_pictures import draw
 from tiny_backbone import install, write_photos
 
 from gossip.spec.own_data import experiment_for
-from harness.live.processes import is_running, patient
+from harness.live.processes import is_running, scaled_timeout
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -93,7 +93,7 @@ def test_up_reports_each_failing_host_and_starts_the_others(tmp_path: Path) -> N
         while "installing" not in (line := interrupted.stdout.readline()):
             assert line, "it ended before it installed anything"
         interrupted.send_signal(signal.SIGINT)
-        assert "interrupted" in interrupted.communicate(timeout=patient(30))[0]
+        assert "interrupted" in interrupted.communicate(timeout=scaled_timeout(30))[0]
         assert interrupted.returncode == 130
 
         output = lab.swarm(*up, status=1)

@@ -13,7 +13,7 @@ import pytest
 from laboratory import LabMachine, Laboratory, laboratory, write_spec
 from namespaces import firewall, open_up
 
-from harness.live.processes import is_running, patient, wait_until
+from harness.live.processes import is_running, scaled_timeout, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -68,7 +68,7 @@ def test_measure_detects_a_slow_link_and_a_closed_port(tmp_path: Path) -> None:
         while "timing its steps" not in (line := interrupted.stdout.readline()):
             assert line, "it ended before it timed steps"
         interrupted.send_signal(signal.SIGINT)
-        assert "interrupted" in interrupted.communicate(timeout=patient(30))[0]
+        assert "interrupted" in interrupted.communicate(timeout=scaled_timeout(30))[0]
         assert interrupted.returncode == 130
         wait_until(lambda: open_ports(slow) == {22, 7700}, 10.0, "nobody listens for a measurement that was given up")
         assert is_running(slow.node_pid("n0")) and is_running(firewalled.node_pid("n1"))  # both nodes keep training

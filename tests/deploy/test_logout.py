@@ -66,7 +66,7 @@ def test_node_starts_with_a_warning_if_it_cannot_survive_logout(
         raise MachineError("logout", "it ends all; sudo loginctl enable-linger ada")
 
     monkeypatch.setattr(logout, "survive_logout_prefix", refuse)
-    assert logout.outliving("this node") == []
+    assert logout.survive_logout_prefix_or_warn("this node") == []
     assert "not keep running when you log out of this machine: it ends all; sudo loginctl" in capsys.readouterr().err
 
 
@@ -95,7 +95,7 @@ def test_desktop_process_gets_its_own_scope(
     (tmp_path / "cgroup").write_text(f"0::/user.slice/user-1000.slice/user@1000.service/{unit}\n")
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(logout, "CGROUP_FILE", tmp_path / "cgroup")
-    assert logout.outliving("this node") == (list(logout.USER_SCOPE_PREFIX) if gets_a_scope else [])
+    assert logout.survive_logout_prefix_or_warn("this node") == (list(logout.USER_SCOPE_PREFIX) if gets_a_scope else [])
     assert ("loginctl enable-linger" in capsys.readouterr().err) == is_warned
 
 
@@ -149,7 +149,7 @@ class SystemdContainer:
         lab = Host(target="lab1")
         try:
             request = {"action": action, "root": "~/.gossip/test/lab1", **fields}
-            return ssh.call(lab, "python3", request, on_piece=lambda message, read: None)
+            return ssh.call(lab, "python3", request, on_data=lambda message, read: None)
         finally:
             ssh.hang_up([lab])
             ssh.close()

@@ -65,7 +65,7 @@ def measure(home: Path, *lines: str) -> tuple[Result, dict[str, Any]]:
     """Plan a deployment from these hostfile lines, measure it, and return the command's result and JSON report."""
     hosts = parse_hostfile("\n".join(lines), "hosts")
     state = StateFolder(home / "state", "digits")
-    with state.alone():
+    with state.exclusive_lock():
         state.plan(EXPERIMENT, Options(python=sys.executable), hosts)
     result = CliRunner().invoke(cli, ["deploy", "measure", "--json", "--megabytes", "0.5"])
     return result, json.loads(next((line for line in result.output.splitlines() if line.startswith("{")), "{}"))

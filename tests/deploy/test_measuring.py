@@ -21,7 +21,7 @@ SIZE = 2_000_000
 @contextlib.contextmanager
 def listening(size: int = SIZE) -> Iterator[str]:
     """Run a listener that accepts TOKEN, and yield its address."""
-    with probe.listener_at(20_000, 1) as listener:
+    with probe.open_listener(20_000, 1) as listener:
         threading.Thread(target=probe.serve, args=(listener, TOKEN.encode(), size, 3.0), daemon=True).start()
         yield f"127.0.0.1:{listener.getsockname()[1]}"
         listener.shutdown(socket.SHUT_RDWR)  # wakes its thread
@@ -56,7 +56,7 @@ def dial(*addresses: str, token: str = TOKEN, node: tuple[str, ...] = ()) -> dic
 
 
 def measure_bandwidth(address: str, token: str = TOKEN, size: int = SIZE) -> dict:
-    return probe.measure_line(probe.Home("unused"), {"address": address, "token": token, "bytes": size, "seconds": 3.0})
+    return probe.measure_link(probe.Home("unused"), {"address": address, "token": token, "bytes": size, "seconds": 3.0})
 
 
 # -- Two hosts ---------------------------------------------------------------------------------------
@@ -107,7 +107,7 @@ def test_listener_uses_another_port_if_nodes_occupy_all() -> None:
     with socket.create_server(("127.0.0.1", 0)) as node, socket.socket() as closed_socket:
         closed_socket.bind(("127.0.0.1", 0))  # and does not listen
         port = node.getsockname()[1]
-        with probe.listener_at(port, 1) as listener:
+        with probe.open_listener(port, 1) as listener:
             assert listener.getsockname()[1] != port
         closed = f"127.0.0.1:{closed_socket.getsockname()[1]}"
         result = dial(closed, node=(f"127.0.0.1:{port}",))

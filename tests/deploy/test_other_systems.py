@@ -29,7 +29,7 @@ def test_without_proc_a_process_is_found_again_in_another_time_zone(
     """ps prints local time. A node that wrongly counted as ended could not be stopped."""
     monkeypatch.setattr("gossip.platforms.processes.Path", lambda name: tmp_path / name.lstrip("/"))
     monkeypatch.setenv("TZ", "EAST-5")
-    identity = processes.mark_of(os.getpid())
+    identity = processes.process_identity(os.getpid())
     monkeypatch.setenv("TZ", "WEST+5")
     assert processes.is_alive(os.getpid(), identity)
 

@@ -42,7 +42,7 @@ def make_swarm(folder: Path, line: str = "slurm:login count=3", **changes: Any) 
 
 
 def make_script(line: str, numbers: list[int]) -> str:
-    return job_script(make_swarm(Path("runs"), line).told(), numbers, "runs/n%a.log")
+    return job_script(make_swarm(Path("runs"), line).to_job_config(), numbers, "runs/n%a.log")
 
 
 def test_slurm_script_has_the_hostfile_options() -> None:
@@ -93,7 +93,7 @@ def test_job_script_does_not_execute_its_payload(line: str, tmp_path: Path) -> N
     echo.write_text("#!/bin/sh\nexec cat\n")
     echo.chmod(0o700)
     swarm = make_swarm(tmp_path, line, files={"spec.toml": evil}, python=str(echo))
-    text = job_script(swarm.told(), [0], "out")
+    text = job_script(swarm.to_job_config(), [0], "out")
     output = subprocess.run(["bash"], input=text, capture_output=True, text=True, check=True, cwd=tmp_path).stdout
     assert msgspec.json.decode(output, type=QueuedSwarm) == swarm
     assert not (tmp_path / "x").exists()
@@ -183,7 +183,7 @@ def test_missing_batch_command_is_explained() -> None:
     with pytest.raises(
         batch_systems.MachineError, match=r"^no sbatch-x there; name the login node of a cluster with Slurm"
     ):
-        batch_systems.ask("slurm", ["sbatch-x"])
+        batch_systems.run_batch_command("slurm", ["sbatch-x"])
 
 
 @pytest.mark.parametrize("word", ["cpu=4", "slots=2", "spot", "type=c7a.xlarge"])
@@ -197,7 +197,7 @@ def test_two_clusters_need_an_ordinary_host(tmp_path: Path) -> None:
     """Otherwise each cluster would found a swarm of its own."""
     state = StateFolder(tmp_path, "two")
     queues_only = "slurm:a count=2\npbs:b count=2"
-    with state.alone():
+    with state.exclusive_lock():
         with pytest.raises(SpecError, match="add an ordinary host to start the swarm"):
             state.plan(EXPERIMENT, Options(), parse_hostfile(queues_only, "hosts"))
         state.plan(EXPERIMENT, Options(), parse_hostfile(f"lab1\n{queues_only}", "hosts"))
@@ -241,9 +241,9 @@ def test_jobs_join_an_external_swarm(tmp_path: Path) -> None:
     external_ticket = mint(key, [("203.0.113.5:7700", b"o" * 32)], now=0)
     swarm = make_swarm(tmp_path, ticket=external_ticket.text())
     assert ticket_for_job(swarm, 0, {}) == external_ticket
-    swarm.run(1).mkdir(parents=True)
+    swarm.run_folder(1).mkdir(parents=True)
     file = first_swarm_file(EXPERIMENT, key, swarm.keys(1), ())
-    write_swarm_file(swarm.run(1), msgspec.structs.replace(file, address="10.0.0.1:9000"))
+    write_swarm_file(swarm.run_folder(1), msgspec.structs.replace(file, address="10.0.0.1:9000"))
     ticket = ticket_for_job(swarm, 0, {})
     assert (
         ticket is not None
@@ -268,7 +268,7 @@ def test_remote_program_parts_define_distinct_names() -> None:
 def test_job_config_round_trips_through_json(tmp_path: Path) -> None:
     """The login node writes it as JSON, and the job reads it back."""
     swarm = make_swarm(tmp_path)
-    assert msgspec.json.decode(json.dumps(swarm.told()), type=QueuedSwarm) == swarm
+    assert msgspec.json.decode(json.dumps(swarm.to_job_config()), type=QueuedSwarm) == swarm
     assert isinstance(swarm.queue, Queue)
 
 

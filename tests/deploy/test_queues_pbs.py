@@ -20,7 +20,7 @@ from gossip.deploy.queued_node import QueuedNode
 from gossip.deploy.queued_swarm import QueuedSwarm
 from gossip.deploy.ssh.remote.jobs import QueueHome, start_jobs, stop_jobs
 from gossip.observe import read_events
-from gossip.process.batch_systems import ask
+from gossip.process.batch_systems import run_batch_command
 from gossip.process.errors import MachineError
 from harness.live.processes import wait_until
 
@@ -83,7 +83,7 @@ def test_pbs_jobs_are_submitted_once_and_all_stopped(home: QueueHome) -> None:
     assert stop_jobs(home, {"goodbye_s": 20.0, "purge": False}) == {"stopped": ["n0", "n1"], "killed": []}
     assert sorted(path.name for path in home.path.glob("*.saved")) == ["0.saved", "1.saved"]
     assert stop_jobs(home, {"goodbye_s": 20.0, "purge": True}) == {"stopped": [], "killed": []}
-    assert ask("pbs", ["qselect"]).split() == [] and not home.path.exists()
+    assert run_batch_command("pbs", ["qselect"]).split() == [] and not home.path.exists()
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from namespaces import machines
 from tiny_backbone import write_experiment
 
 from gossip.observe import read_events
-from harness.live.processes import GOSSIP, patient
+from harness.live.processes import GOSSIP, scaled_timeout
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 SEED = 7
@@ -85,7 +85,7 @@ def run_lifecycle(lab: Laboratory, login: LabMachine, cluster: Cluster, spec: Pa
     for args in (up("hours=1"), ["down"]):
         interrupted = lab.start(*args)
         with contextlib.suppress(subprocess.TimeoutExpired):
-            interrupted.communicate(timeout=patient(rng.uniform(0.5, 2.0)))
+            interrupted.communicate(timeout=scaled_timeout(rng.uniform(0.5, 2.0)))
         with contextlib.suppress(ProcessLookupError):
             os.killpg(interrupted.pid, signal.SIGKILL)
         interrupted.communicate()

@@ -50,8 +50,8 @@ def connect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Connect:
 
 
 def call(ssh: Ssh, action: str, python: str = sys.executable, **fields: Any) -> dict[str, Any]:
-    on_piece = fields.pop("on_piece", lambda message, read: None)
-    return ssh.call(LAB, python, {"action": action, "root": "~/.gossip/test/lab1", **fields}, on_piece=on_piece)
+    on_data = fields.pop("on_data", lambda message, read: None)
+    return ssh.call(LAB, python, {"action": action, "root": "~/.gossip/test/lab1", **fields}, on_data=on_data)
 
 
 def test_probe_of_a_fresh_host_is_empty(connect: Connect, tmp_path: Path) -> None:
@@ -107,7 +107,7 @@ def test_ssh_failure_gets_a_code_and_advice(
 def test_host_key_advice_omits_strict_checking(connect: Connect) -> None:
     """With the user's StrictHostKeyChecking=yes, the suggested command would refuse the key too."""
     ssh = connect("echo 'Host key verification failed.' >&2; exit 255")
-    ssh = Ssh(["StrictHostKeyChecking=yes", "User=ada"], ssh.words(LAB)[0])
+    ssh = Ssh(["StrictHostKeyChecking=yes", "User=ada"], ssh.command_args(LAB)[0])
     with pytest.raises(HostError, match=r"by hand: ssh -o StrictHostKeyChecking=ask -o User=ada -p 2222 lab1$"):
         ssh.call(Host(target="lab1", port=2222), "python3", {"action": "probe", "root": "~"})
 
@@ -222,7 +222,7 @@ def make_run_folder(tmp_path: Path, node: str, events: bytes) -> Path:
 
 def collect(ssh: Ssh, folder: Path, checkpoints: bool = False) -> Collection:
     collection = Collection(folder, ["n0", "n1"], lambda text: None, checkpoints)
-    call(ssh, "collect", have=collection.local_files(), checkpoints=checkpoints, on_piece=collection.on_piece)
+    call(ssh, "collect", have=collection.local_files(), checkpoints=checkpoints, on_data=collection.on_data)
     return collection
 
 
@@ -290,7 +290,7 @@ def test_collect_fetches_checkpoints_on_request(connect: Connect, tmp_path: Path
 def test_collect_rejects_unexpected_file_names(tmp_path: Path, name: str) -> None:
     collection = Collection(tmp_path / "collected", ["n0"], lambda text: None, checkpoints=True)
     with pytest.raises(HostError, match="not requested"):
-        collection.on_piece({"file": name, "offset": 0, "bytes": 4, "sha256": ""}, lambda size: b"evil")
+        collection.on_data({"file": name, "offset": 0, "bytes": 4, "sha256": ""}, lambda size: b"evil")
     assert list(tmp_path.iterdir()) == []
 
 
@@ -402,7 +402,7 @@ def test_logs_returns_the_requested_number_of_lines(
         nodes=[],
         lines=lines,
         follow=False,
-        on_piece=lambda message, read: received.append(message["line"]),
+        on_data=lambda message, read: received.append(message["line"]),
     )
     assert received == expected
 

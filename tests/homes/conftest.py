@@ -34,7 +34,7 @@ def gossip(net: Internet, tmp_path: Path, forks: ForkServer, request: pytest.Fix
     commands = Commands(tmp_path, forks)
     yield commands
     if getattr(request.node, "has_failed", False):
-        print("\n".join(process.story() for process in commands.processes))
+        print("\n".join(process.diagnostics() for process in commands.processes))
     for process in commands.processes:
         process.close()
 

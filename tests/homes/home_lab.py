@@ -15,7 +15,7 @@ from gossip.observe import Event
 from harness.live import homelab
 from harness.live.homelab import NO_PROXIES, Host
 from harness.live.netlab import NoMachinesError
-from harness.live.processes import GossipProcess, patient, wait_until
+from harness.live.processes import GossipProcess, scaled_timeout, wait_until
 
 MEETING_PORT = 7701
 FIRST_EXCHANGE_S = 10.0  # from the joiner's start; a forked process has compiled kernels, and is ready at once
@@ -90,7 +90,7 @@ def wait_for_exchange(node: GossipProcess, peer: GossipProcess, after: float = 0
 def assert_trains_soon(joiner: GossipProcess, peer: GossipProcess) -> None:
     """Assert that the first exchange happens within FIRST_EXCHANGE_S, scaled up on a busy machine."""
     seconds = wait_for_exchange(joiner, peer)["t"] - joiner.began_at
-    assert seconds <= patient(FIRST_EXCHANGE_S)
+    assert seconds <= scaled_timeout(FIRST_EXCHANGE_S)
 
 
 def assert_exchanges_survive_kill(victim: GossipProcess, *pairs: tuple[GossipProcess, GossipProcess]) -> None:

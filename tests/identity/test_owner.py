@@ -21,7 +21,7 @@ from gossip.cli import cli
 from gossip.errors import NetworkError
 from gossip.identity.owner import OwnerKey, SwarmName, load_owner_key, signed_bytes, verifier
 from gossip.live.find_swarm import FoundSwarm
-from gossip.live.owner_client import client_of
+from gossip.live.owner_client import connect_client
 from gossip.net.security import mint_permit
 from gossip.net.tickets import mint
 from gossip.platforms.files import is_private
@@ -148,7 +148,7 @@ def test_connecting_to_finished_run_reports_it_is_over(tmp_path: Path) -> None:
     swarm = FoundSwarm(mint_permit(bytes(32), valid_for_s=60.0, now=time.time()), (endpoint,), run)
     run.note(result={"outcome": "left"})
     with pytest.raises(NetworkError, match="is that node running"):
-        client_of(swarm)
+        connect_client(swarm)
     run.note(result={"outcome": "finished"})
     with pytest.raises(NetworkError, match="this run is over, so there is no node to contact"):
-        client_of(swarm)
+        connect_client(swarm)

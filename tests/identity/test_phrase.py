@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.errors import SpecError
-from gossip.identity.phrase import SECRET_BYTES, phrase_of, read_phrase
+from gossip.identity.phrase import SECRET_BYTES, encode_phrase, read_phrase
 from gossip.identity.words import WORDS
 
 SECRET = bytes(range(SECRET_BYTES))
@@ -22,7 +22,7 @@ def test_words_have_unique_four_letter_prefixes() -> None:
 @given(st.binary(min_size=SECRET_BYTES, max_size=SECRET_BYTES))
 def test_phrase_round_trip(secret: bytes) -> None:
     """Numbering, upper case and abbreviated words are accepted too."""
-    phrase = phrase_of(secret)
+    phrase = encode_phrase(secret)
     assert len(phrase.split()) == 12 and read_phrase(phrase) == secret
     numbered_list = "\n".join(f"{number}. {word[:4].upper()}" for number, word in enumerate(phrase.split(), 1))
     assert read_phrase(numbered_list) == secret
@@ -30,7 +30,7 @@ def test_phrase_round_trip(secret: bytes) -> None:
 
 def test_typo_error_suggests_nearest_word() -> None:
     """The user should not have to guess which of the twelve words is wrong."""
-    words = phrase_of(SECRET).split()
+    words = encode_phrase(SECRET).split()
     typo = words[2][:1] + words[2][2:] + "x"
     with pytest.raises(SpecError, match=f"word 3, '{typo}', is not in the word list; is it '{words[2]}'"):
         read_phrase(" ".join([*words[:2], typo, *words[3:]]))
@@ -48,4 +48,4 @@ def test_typo_error_suggests_nearest_word() -> None:
 def test_invalid_phrase_is_rejected(change, expected_error: str) -> None:  # type: ignore[no-untyped-def]
     """Accepting it would silently create a different identity."""
     with pytest.raises(SpecError, match=expected_error):
-        read_phrase(" ".join(change(phrase_of(SECRET).split())))
+        read_phrase(" ".join(change(encode_phrase(SECRET).split())))

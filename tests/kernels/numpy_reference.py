@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from gossip.models.layers import Layer
-from gossip.models.layout import layout_of, named_parameters
+from gossip.models.layout import named_parameters, parameter_layout
 
 EPSILON = 1e-5  # of normalisations, as everywhere
 NamedArrays = Mapping[str, np.ndarray]
@@ -95,7 +95,7 @@ def backward(layers: Sequence[Layer], x: np.ndarray, values: list[np.ndarray], g
 
 def parameters_by_layer(layers: Sequence[Layer], x: np.ndarray) -> list[NamedArrays]:
     """Return each layer's parameters by name, as views into `x`."""
-    named = [(name.split("."), view) for name, view in named_parameters(x, layout_of(layers)).items()]
+    named = [(name.split("."), view) for name, view in named_parameters(x, parameter_layout(layers)).items()]
     return [{name: view for (layer, _, name), view in named if layer == str(number)} for number, _ in enumerate(layers)]
 
 

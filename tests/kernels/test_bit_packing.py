@@ -55,7 +55,7 @@ def test_three_bit_symbols_round_trip_through_planes() -> None:
     planes, restored = np.empty((3, 64), np.uint8), np.empty(512, np.uint8)
     bit_packing.split(symbols, planes)
     assert np.array_equal(np.unpackbits(planes, axis=1, bitorder="little"), [symbols >> bit & 1 for bit in range(3)])
-    bit_packing.unite(planes, restored)
+    bit_packing.merge_planes(planes, restored)
     assert np.array_equal(restored, symbols)
 
 

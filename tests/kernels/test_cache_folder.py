@@ -15,7 +15,10 @@ import gossip
 from gossip.errors import GossipError
 from gossip.kernels import cache_folder
 
-COMPILE = "import numpy; from gossip.kernels.team import started; started(numpy.zeros(99, numpy.int64), 1)"
+COMPILE = (
+    "import numpy; from gossip.kernels.team import spin_until_started; "
+    "spin_until_started(numpy.zeros(99, numpy.int64), 1)"
+)
 
 
 @pytest.fixture

@@ -19,11 +19,11 @@ def test_cache_is_stamped_with_every_kernel_source() -> None:
     """Numba alone would stamp it with step.py, and an upgraded conv.py would go unnoticed."""
     warm_up()
     cache = step.loss_and_grad._cache
-    index = compiling.kept_in(step.loss_and_grad) / cache._cache_file._index_name
+    index = compiling.kernel_cache_path(step.loss_and_grad) / cache._cache_file._index_name
     with index.open("rb") as file:
         pickle.load(file)  # Numba's own version comes first
         stamp, _ = pickle.loads(file.read())
-    assert stamp == compiling.SOURCES
+    assert stamp == compiling.KERNEL_SOURCES_HASH
 
 
 def test_installations_of_the_same_sources_share_a_given_folder(

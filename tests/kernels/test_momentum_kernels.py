@@ -112,7 +112,7 @@ def test_quantisation_is_unbiased() -> None:
     """Over 4,000 keys, each coordinate's error is uniform and its mean is within 5 standard errors of 0."""
     momentum = random_momentum(3, n_blocks=1)
     draws = 4_000
-    keys = [kernels.key_of(np.uint64(3), np.uint64(draw)) for draw in range(draws)]
+    keys = [kernels.derive_dither_key(np.uint64(3), np.uint64(draw)) for draw in range(draws)]
     errors = np.array([reference_dequantise(quantise(momentum, key=key))[0] for key in keys]) - momentum
     step = 2 / 3 * RANGES[quantise(momentum)[1][0]]
     assert np.all(np.abs(errors) <= step / 2 * (1 + 1e-6))
@@ -122,7 +122,9 @@ def test_quantisation_is_unbiased() -> None:
 
 def test_dither_is_determined_by_key() -> None:
     momentum = random_momentum(4)
-    keys = [kernels.key_of(np.uint64(seed), np.uint64(draw)) for seed, draw in ((5, 9), (5, 9), (5, 10), (6, 9))]
+    keys = [
+        kernels.derive_dither_key(np.uint64(seed), np.uint64(draw)) for seed, draw in ((5, 9), (5, 9), (5, 10), (6, 9))
+    ]
     first, repeat, *others = (quantise(momentum, key=key) for key in keys)
     assert all(np.array_equal(a, b) for a, b in zip(first, repeat, strict=True))
     for other in others:

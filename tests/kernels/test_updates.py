@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from gossip.kernels.blocks import BLOCK
-from gossip.kernels.updates import WATCHED_EVERY, approach, judge
+from gossip.kernels.updates import TRACKED_STRIDE, update_moving_average, update_products
 
 
 @pytest.mark.parametrize("stride", [1, 3])
@@ -20,12 +20,12 @@ def test_update_products_match_numpy(stride: int) -> None:
         a, b = a.astype(np.float64), b.astype(np.float64)
         return np.vdot(a, b), np.vdot(a, a) * np.vdot(b, b)
 
-    direction = vector[::stride, ::WATCHED_EVERY].copy()
+    direction = vector[::stride, ::TRACKED_STRIDE].copy()
     is_tracked = blocks % stride == 0
     rows = blocks[is_tracked] // stride
-    tracked_update = change[is_tracked, ::WATCHED_EVERY]
+    tracked_update = change[is_tracked, ::TRACKED_STRIDE]
     expected = direction.copy()
-    result = judge(vector, direction, stride, 0.25, blocks, levels, scales)
+    result = update_products(vector, direction, stride, 0.25, blocks, levels, scales)
     assert result == pytest.approx(
         (*reference(vector[blocks], change), *reference(expected[rows], tracked_update)), rel=1e-4
     )
@@ -35,5 +35,5 @@ def test_update_products_match_numpy(stride: int) -> None:
 
 def test_moving_average_moves_towards_scaled_vector() -> None:
     mean = np.array([4, 8], np.float32)
-    approach(mean, np.array([4, 0], np.float32), 2.0, 0.25)
+    update_moving_average(mean, np.array([4, 0], np.float32), 2.0, 0.25)
     assert mean.tolist() == [5, 6]

@@ -13,20 +13,26 @@ import pytest
 
 from gossip import spec
 from gossip.cli import node
-from gossip.commands.background import words_of
+from gossip.commands.background import rebuild_arguments
 from gossip.errors import NetworkError, SpecError
 from gossip.live import behind_router
 from gossip.live.behind_router import BehindRouter
-from gossip.live.node_folder import NodeOptions, find_home, router_options
-from gossip.live.node_start import LiveNode, as_before, invitation, machine_of, to_remember
+from gossip.live.node_folder import NodeOptions, claim_run_folder, router_options
+from gossip.live.node_start import (
+    LiveNode,
+    machine_settings,
+    options_to_save,
+    read_secret_and_ticket,
+    with_saved_options,
+)
 from gossip.net.security import KeyPair
-from gossip.protocol.interface.routes import through
+from gossip.protocol.interface.routes import meeting_point_address
 from gossip.spec.sections import NodeSpec
 
 OUTSIDE = "198.51.100.7:7700"
 POINT = "meet.example:7701"
 OTHER_POINT = "other.example:7701"
-SEED = f"192.168.1.10:7700,{through(OTHER_POINT)}"
+SEED = f"192.168.1.10:7700,{meeting_point_address(OTHER_POINT)}"
 
 
 @dataclass
@@ -42,7 +48,7 @@ class FakeNetwork:
     points: list[str] = field(default_factory=list)
     messages: list[str] = field(default_factory=list)
 
-    def wait_at(self, points: list[str]) -> None:
+    def register_at(self, points: list[str]) -> None:
         self.points = points
 
     def set_mapped_address(self, address: str) -> None:
@@ -109,7 +115,7 @@ def test_refused_port_is_fatal_only_for_founder_without_meeting_point(network: F
 def test_port_that_opens_later_is_advertised_and_announced(network: FakeNetwork) -> None:
     network.refusal = "no route"
     options = NodeOptions(listen="0", open_port=True)
-    with LiveNode(KeyPair.new(), options, machine_of(options, None, joins=True), None) as live:
+    with LiveNode(KeyPair.new(), options, machine_settings(options, None, joins=True), None) as live:
         live._router.open([], network.messages.append, begins=False)
         assert network.open_ports and network.secret == live.transport.derived_secret(b"port mapping")
         for address, expected_message in ((OUTSIDE, f"opened port {OUTSIDE}"), ("", "lost its port")):
@@ -171,7 +177,7 @@ def test_joiner_registers_at_ticket_meeting_points(
 @contextlib.contextmanager
 def founder(options: NodeOptions) -> Iterator[LiveNode]:
     experiment = spec.load(Path("two-machines"))
-    with LiveNode(KeyPair.new(), options, machine_of(options, experiment, joins=False), None) as live:
+    with LiveNode(KeyPair.new(), options, machine_settings(options, experiment, joins=False), None) as live:
         live.enter(experiment, None)
         yield live
 
@@ -187,12 +193,13 @@ def test_ticket_holds_the_routers_address_and_the_local_one(network: FakeNetwork
 def test_restart_keeps_meet_and_open_port_unless_overridden(tmp_path: Path) -> None:
     with founder(NodeOptions(listen="127.0.0.1:0", run_dir=tmp_path / "run")) as live:
         live.open_folder()
-        live.folder.note(node=to_remember(NodeOptions(meet=(POINT,), open_port=True), NodeSpec(), ""))
-    home = find_home(NodeOptions(run_dir=tmp_path / "run"), None)
-    home.leave()
-    assert home.past is not None
+        live.folder.note(node=options_to_save(NodeOptions(meet=(POINT,), open_port=True), NodeSpec(), ""))
+    home = claim_run_folder(NodeOptions(run_dir=tmp_path / "run"), None)
+    home.release()
+    assert home.previous_run is not None
     inherited, overridden = (
-        as_before(options, home.past) for options in (NodeOptions(), NodeOptions(meet=("none",), open_port=False))
+        with_saved_options(options, home.previous_run)
+        for options in (NodeOptions(), NodeOptions(meet=("none",), open_port=False))
     )
     assert (inherited.meet, inherited.open_port, overridden.meet, overridden.open_port) == (
         (POINT,),
@@ -205,7 +212,7 @@ def test_restart_keeps_meet_and_open_port_unless_overridden(tmp_path: Path) -> N
 @pytest.mark.parametrize("flag", [[], ["--open-port"], ["--no-open-port"]])
 def test_detached_node_inherits_meet_and_open_port(flag: list[str]) -> None:
     context: click.Context = node.make_context("node", ["--meet", "meet.example, other.example", *flag, "--detach"])
-    assert words_of(context) == [*flag, "--meet", POINT, "--meet", OTHER_POINT]
+    assert rebuild_arguments(context) == [*flag, "--meet", POINT, "--meet", OTHER_POINT]
 
 
 def test_router_options_accepts_one_or_several_meeting_points() -> None:
@@ -215,6 +222,8 @@ def test_router_options_accepts_one_or_several_meeting_points() -> None:
 
 
 def test_secret_ticket_includes_configured_meeting_points(tmp_path: Path) -> None:
-    invitation(NodeOptions(secret_file=tmp_path / "secret"), begins=True)
-    _, ticket = invitation(NodeOptions(secret_file=tmp_path / "secret", ticket="a:7700", meet=(POINT,)), begins=False)
-    assert ticket is not None and ticket.seeds[0][0] == f"a:7700,{through(POINT)}"
+    read_secret_and_ticket(NodeOptions(secret_file=tmp_path / "secret"), begins=True)
+    _, ticket = read_secret_and_ticket(
+        NodeOptions(secret_file=tmp_path / "secret", ticket="a:7700", meet=(POINT,)), begins=False
+    )
+    assert ticket is not None and ticket.seeds[0][0] == f"a:7700,{meeting_point_address(POINT)}"

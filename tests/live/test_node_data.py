@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 
 from gossip.data.recipes import find_recipe
-from gossip.live.node_data import _say_what_is_not_used
+from gossip.live.node_data import _warn_of_unused_pictures
 
 
 @pytest.mark.parametrize("name", ["glyphs", "mnist"])
 def test_unused_pictures_cause_warning(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Without it, users who join with their own pictures would expect the model to learn from them."""
-    _say_what_is_not_used(find_recipe(name), str(tmp_path))
+    _warn_of_unused_pictures(find_recipe(name), str(tmp_path))
     assert not capsys.readouterr().err, "an empty folder needs no warning"
     (tmp_path / "cat").mkdir()
     (tmp_path / "cat" / "1.jpg").touch()
-    _say_what_is_not_used(find_recipe(name), str(tmp_path))
+    _warn_of_unused_pictures(find_recipe(name), str(tmp_path))
     assert capsys.readouterr().err.startswith(f"{tmp_path}: these pictures are not used: all members train on the data")

@@ -9,13 +9,20 @@ import msgspec
 import pytest
 
 from gossip.errors import SpecError
-from gossip.live.node_folder import Addresses, Home, find_home, first_swarm_file, keep_keys
-from gossip.live.node_start import ANYWHERE, NodeOptions, as_before, machine_of, shard_for, to_remember
+from gossip.live.node_folder import FolderClaim, SwarmFileWriter, claim_run_folder, first_swarm_file, save_node_keys
+from gossip.live.node_start import (
+    ANY_FREE_PORT,
+    NodeOptions,
+    machine_settings,
+    options_to_save,
+    shard_for,
+    with_saved_options,
+)
 from gossip.net.security import KeyPair
 from gossip.net.tickets import mint
 from gossip.protocol.interface.messages import State, Status, Update
 from gossip.protocol.node import Node, NodeSettings
-from gossip.protocol.run_state.swarm_keys import KeptKeys
+from gossip.protocol.run_state.swarm_keys import SavedSwarmKeys
 from gossip.runs import RunFolder, RunLock
 from gossip.runs.swarmfile import Endpoint, SwarmFile, read_swarm_file, write_swarm_file
 from gossip.spec import load
@@ -28,13 +35,13 @@ def test_resume_search_does_not_lock_unsuitable_runs(tmp_path: Path) -> None:
     run = RunFolder.create(EXPERIMENT, tmp_path / "finished")
     write_swarm_file(run.path, SwarmFile(swarm_id="00" * 8, swarm_key="5a" * 32, spec_hash="00" * 8, key="01" * 32))
     run.note(result={"outcome": "finished"})
-    node_folder = find_home(NodeOptions(), EXPERIMENT, under=tmp_path)
-    assert node_folder.past is None and not (run.path / RunLock.NAME).exists()
+    node_folder = claim_run_folder(NodeOptions(), EXPERIMENT, under=tmp_path)
+    assert node_folder.previous_run is None and not (run.path / RunLock.NAME).exists()
 
 
 def write_node_files(run: RunFolder, keys: KeyPair) -> None:
     """Write the files that a node leaves in its run folder once it has started."""
-    keep_keys(run, keys)
+    save_node_keys(run, keys)
     write_swarm_file(run.path, first_swarm_file(EXPERIMENT, b"k" * 32, keys, ()))
 
 
@@ -43,13 +50,13 @@ def test_changed_shard_is_rejected_on_restart(tmp_path: Path) -> None:
     run = RunFolder.create(EXPERIMENT, tmp_path / "run")
     keys = KeyPair.new()
     write_node_files(run, keys)
-    node_folder = find_home(NodeOptions(run_dir=run.path), EXPERIMENT)
-    assert node_folder.past is not None
+    node_folder = claim_run_folder(NodeOptions(run_dir=run.path), EXPERIMENT)
+    assert node_folder.previous_run is not None
     shard = shard_for(EXPERIMENT, NodeOptions(), keys.public)
-    assert as_before(NodeOptions(shard=shard), node_folder.past).shard == shard
+    assert with_saved_options(NodeOptions(shard=shard), node_folder.previous_run).shard == shard
     with pytest.raises(SpecError, match=f"this node trains on shard {shard}; --shard {shard + 1} needs --fresh"):
-        as_before(NodeOptions(shard=shard + 1), node_folder.past)
-    node_folder.leave()
+        with_saved_options(NodeOptions(shard=shard + 1), node_folder.previous_run)
+    node_folder.release()
 
 
 def test_run_saved_without_scaling_key_still_resumes(tmp_path: Path) -> None:
@@ -59,11 +66,11 @@ def test_run_saved_without_scaling_key_still_resumes(tmp_path: Path) -> None:
     scaled_experiment = load("two-machines", {"train.scaling": "members"})
     spec_path = run.path / "spec.toml"
     with pytest.raises(SpecError, match="holds a run of experiment"):
-        find_home(NodeOptions(run_dir=run.path), scaled_experiment)
+        claim_run_folder(NodeOptions(run_dir=run.path), scaled_experiment)
     spec_path.write_text(spec_path.read_text().replace('scaling = "none"\n', ""))
-    node_folder = find_home(NodeOptions(run_dir=run.path), scaled_experiment)
-    assert node_folder.past is not None and node_folder.past.experiment.hash == EXPERIMENT.hash
-    node_folder.leave()
+    node_folder = claim_run_folder(NodeOptions(run_dir=run.path), scaled_experiment)
+    assert node_folder.previous_run is not None and node_folder.previous_run.experiment.hash == EXPERIMENT.hash
+    node_folder.release()
 
 
 def test_node_section_can_change_between_restarts(tmp_path: Path) -> None:
@@ -73,16 +80,16 @@ def test_node_section_can_change_between_restarts(tmp_path: Path) -> None:
     write_node_files(run, keys)
     first = EXPERIMENT.on_this_machine(listen="tcp://127.0.0.1:7001", advertise="a.example:1", upload="1 mbit/s")
     options = NodeOptions(upload="2 mbit/s")
-    machine = machine_of(options, first, joins=False)
+    machine = machine_settings(options, first, joins=False)
     assert (machine.advertise, machine.upload_bytes_per_s) == ("a.example:1", 250_000)
-    run.note(node=to_remember(options, machine, "tcp://127.0.0.1:7001"))
+    run.note(node=options_to_save(options, machine, "tcp://127.0.0.1:7001"))
 
-    node_folder = find_home(NodeOptions(run_dir=run.path), EXPERIMENT)
-    assert node_folder.past is not None
+    node_folder = claim_run_folder(NodeOptions(run_dir=run.path), EXPERIMENT)
+    assert node_folder.previous_run is not None
     changed = first.on_this_machine(listen="tcp://127.0.0.1:7002", advertise="b.example:1", upload="3 mbit/s")
-    machine = machine_of(as_before(NodeOptions(), node_folder.past), changed, joins=False)
+    machine = machine_settings(with_saved_options(NodeOptions(), node_folder.previous_run), changed, joins=False)
     assert (machine.endpoint, machine.advertise, machine.upload) == ("tcp://127.0.0.1:7002", "b.example:1", "2 mbit/s")
-    node_folder.leave()
+    node_folder.release()
 
 
 def test_restarted_joiner_reuses_its_port(tmp_path: Path) -> None:
@@ -90,13 +97,16 @@ def test_restarted_joiner_reuses_its_port(tmp_path: Path) -> None:
     run = RunFolder.create(EXPERIMENT, tmp_path / "run")
     keys = KeyPair.new()
     write_node_files(run, keys)
-    machine = machine_of(NodeOptions(ticket="T"), EXPERIMENT, joins=True)
-    assert machine.endpoint == ANYWHERE
-    run.note(node=to_remember(NodeOptions(ticket="T"), machine, "tcp://0.0.0.0:41234"))
-    node_folder = find_home(NodeOptions(run_dir=run.path), EXPERIMENT)
-    assert node_folder.past is not None
-    assert machine_of(as_before(NodeOptions(), node_folder.past), EXPERIMENT, joins=False).endpoint == "tcp://*:41234"
-    node_folder.leave()
+    machine = machine_settings(NodeOptions(ticket="T"), EXPERIMENT, joins=True)
+    assert machine.endpoint == ANY_FREE_PORT
+    run.note(node=options_to_save(NodeOptions(ticket="T"), machine, "tcp://0.0.0.0:41234"))
+    node_folder = claim_run_folder(NodeOptions(run_dir=run.path), EXPERIMENT)
+    assert node_folder.previous_run is not None
+    assert (
+        machine_settings(with_saved_options(NodeOptions(), node_folder.previous_run), EXPERIMENT, joins=False).endpoint
+        == "tcp://*:41234"
+    )
+    node_folder.release()
 
 
 @pytest.mark.parametrize(
@@ -104,7 +114,7 @@ def test_restarted_joiner_reuses_its_port(tmp_path: Path) -> None:
     [("", "tcp://*:7700"), ("0.0.0.0:7800", "tcp://*:7800"), ("tcp://10.0.0.0:7800", "tcp://10.0.0.0:7800")],
 )
 def test_wildcard_listen_address_includes_ipv6(listen: str, endpoint: str) -> None:
-    assert machine_of(NodeOptions(listen=listen), EXPERIMENT, joins=False).endpoint == endpoint
+    assert machine_settings(NodeOptions(listen=listen), EXPERIMENT, joins=False).endpoint == endpoint
 
 
 def test_new_ticket_overrides_stored_member_address(tmp_path: Path) -> None:
@@ -116,12 +126,12 @@ def test_new_ticket_overrides_stored_member_address(tmp_path: Path) -> None:
     file = read_swarm_file(run.path)
     assert file is not None
     write_swarm_file(run.path, msgspec.structs.replace(file, members=(other,)))
-    node_folder = find_home(NodeOptions(run_dir=run.path), EXPERIMENT)
-    assert node_folder.past is not None
-    assert node_folder.past.swarm_now(None).endpoints() == (other,)
+    node_folder = claim_run_folder(NodeOptions(run_dir=run.path), EXPERIMENT)
+    assert node_folder.previous_run is not None
+    assert node_folder.previous_run.next_swarm_file(None).endpoints() == (other,)
     ticket = mint(b"k" * 32, [("10.0.0.2:7700", other.key_bytes)], now=0)
-    assert node_folder.past.swarm_now(ticket).endpoints() == (Endpoint("10.0.0.2:7700", other.key),)
-    node_folder.leave()
+    assert node_folder.previous_run.next_swarm_file(ticket).endpoints() == (Endpoint("10.0.0.2:7700", other.key),)
+    node_folder.release()
 
 
 def test_running_run_of_same_experiment_is_reported(tmp_path: Path) -> None:
@@ -129,15 +139,15 @@ def test_running_run_of_same_experiment_is_reported(tmp_path: Path) -> None:
     run = RunFolder.create(EXPERIMENT, tmp_path / "run")
     write_node_files(run, KeyPair.new())
     lock = RunLock.take(run.path)
-    node_folder = find_home(NodeOptions(), EXPERIMENT, under=tmp_path)
-    assert (node_folder.past, node_folder.running) == (None, run.path)
+    node_folder = claim_run_folder(NodeOptions(), EXPERIMENT, under=tmp_path)
+    assert (node_folder.previous_run, node_folder.active_folder) == (None, run.path)
     lock.release()
 
 
 def test_known_members_are_saved_once_a_second(tmp_path: Path) -> None:
     """A founder that is killed before saving its peers would restart alone, unable to learn the run's progress."""
     keys = KeyPair.new()
-    addresses = Addresses(
+    addresses = SwarmFileWriter(
         RunFolder.create(EXPERIMENT, tmp_path / "run"), first_swarm_file(EXPERIMENT, b"k" * 32, keys, ())
     )
     settings = NodeSettings(
@@ -148,7 +158,7 @@ def test_known_members_are_saved_once_a_second(tmp_path: Path) -> None:
         samples_total=1,
         every_steps=1,
         blocks=1.0,
-        keys=KeptKeys(key=b"k" * 32),
+        keys=SavedSwarmKeys(key=b"k" * 32),
     )
     node = Node(settings, random.Random(1))
 
@@ -174,10 +184,10 @@ def test_known_members_are_saved_once_a_second(tmp_path: Path) -> None:
 def test_mistyped_run_dir_is_not_created(tmp_path: Path) -> None:
     """An empty folder would shadow a later run with the same name under runs/."""
     with pytest.raises(SpecError, match="no run there to go on with"):
-        find_home(NodeOptions(run_dir=tmp_path / "typo"), None)
+        claim_run_folder(NodeOptions(run_dir=tmp_path / "typo"), None)
     assert not (tmp_path / "typo").exists()
 
 
 def test_leave_tolerates_deleted_folder(tmp_path: Path) -> None:
     """A traceback here would hide the node's real error, that its result cannot be saved."""
-    Home(made=tmp_path / "deleted").leave()
+    FolderClaim(created_folder=tmp_path / "deleted").release()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from gossip.errors import SpecError
-from gossip.live.owner_client import SHOWN_MAX, member_to_ban, one_of, point_to_go_back_to
+from gossip.live.owner_client import SHOWN_MAX, member_to_ban, resolve_member, resolve_rollback_time
 from gossip.net.member_names import MemberNames
 from gossip.protocol.interface.messages import Greeting, Greetings
 from gossip.runs import RunFolder
@@ -27,7 +27,7 @@ KEY_HINT = ". For a name that gossip thanks shows, give the key beside it"
 @pytest.mark.parametrize(("query", "key"), [("n1", N1), (N2[:8], N2), (N2[:8].upper(), N2), (N2, N2), (GONE[:8], GONE)])
 def test_member_is_resolved_by_name_or_key_prefix(query: str, key: str) -> None:
     """A reused name refers to the live member. A member that has left can still be banned by its key."""
-    assert one_of(LIVING, KNOWN, query, NAMES, own=N0) == key
+    assert resolve_member(LIVING, KNOWN, query, NAMES, own=N0) == key
 
 
 @pytest.mark.parametrize(
@@ -41,22 +41,22 @@ def test_member_is_resolved_by_name_or_key_prefix(query: str, key: str) -> None:
 def test_unknown_or_own_name_is_rejected(query: str, expected_error: str) -> None:
     """Four digits of a key are never enough, even if they are unique, since a mistaken ban cannot be undone."""
     with pytest.raises(SpecError) as error:
-        one_of(LIVING, KNOWN, query, NAMES, own=N0)
+        resolve_member(LIVING, KNOWN, query, NAMES, own=N0)
     assert str(error.value) == expected_error
 
 
 def test_duplicate_name_error_lists_both_keys() -> None:
     names = {N1[:8]: "node", N2[:8]: "node"}
     with pytest.raises(SpecError, match=r"2 members have this name; .*: node \(a1a1b1b1\), node \(a1a1c2c2\)$"):
-        one_of(LIVING, KNOWN, "node", names, own=N0)
+        resolve_member(LIVING, KNOWN, "node", names, own=N0)
 
 
 def test_error_truncates_long_member_list() -> None:
     keys = [f"{number:08x}" * 8 for number in range(SHOWN_MAX + 5)]
     with pytest.raises(SpecError, match=f" and 5 more{KEY_HINT}$"):
-        one_of(keys, keys, "n7", {}, own="")
+        resolve_member(keys, keys, "n7", {}, own="")
     with pytest.raises(SpecError, match="nobody else is there"):
-        one_of([N0], [N0], "n7", {}, own=N0)
+        resolve_member([N0], [N0], "n7", {}, own=N0)
 
 
 def test_listed_rollback_time_selects_its_checkpoint(tmp_path: Path) -> None:
@@ -68,8 +68,8 @@ def test_listed_rollback_time_selects_its_checkpoint(tmp_path: Path) -> None:
         head = json.dumps({"__metadata__": {"format": FORMAT, "notes": json.dumps({"saved_at": now - ago_s})}}).encode()
         (run.checkpoints.folder / f"checkpoint-{step}.safetensors").write_bytes(struct.pack("<Q", len(head)) + head)
     with pytest.raises(SpecError, match=r"11:50:00, 11:59:00$"):
-        point_to_go_back_to(run, "11:00", now)
-    assert point_to_go_back_to(run, "11:59:00", now) == (now - 60, now - 60)
+        resolve_rollback_time(run, "11:00", now)
+    assert resolve_rollback_time(run, "11:59:00", now) == (now - 60, now - 60)
 
 
 def make_names(direct: dict[str, str], reported: dict[str, dict[str, str]] | None = None) -> MemberNames:

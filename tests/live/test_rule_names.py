@@ -13,7 +13,7 @@ import pytest
 from gossip import spec
 from gossip.codec import Float32
 from gossip.errors import NetworkError, PeerError, SpecError
-from gossip.live.node_start import LiveNode, NodeOptions, machine_of, open_transport
+from gossip.live.node_start import LiveNode, NodeOptions, machine_settings, open_transport
 from gossip.loop.member import LoopMember
 from gossip.net import security, wire
 from gossip.net.join import join_swarm
@@ -23,12 +23,12 @@ from gossip.protocol.interface import messages as msg
 from gossip.rule import Rule
 from tests.loop.numbers import Weights, model, options
 
-pytestmark = pytest.mark.usefixtures("patient_loops")
+pytestmark = pytest.mark.usefixtures("long_loop_timeouts")
 OPTIONS = NodeOptions(listen="127.0.0.1:0")
 
 
 def node(rule: Rule | None) -> LiveNode:
-    return LiveNode(security.KeyPair.new(), OPTIONS, machine_of(OPTIONS, None, joins=False), None, rule)
+    return LiveNode(security.KeyPair.new(), OPTIONS, machine_settings(OPTIONS, None, joins=False), None, rule)
 
 
 @contextlib.contextmanager
@@ -76,7 +76,7 @@ def test_restart_with_different_rule_raises(tmp_path: Path, monkeypatch: pytest.
     with LoopMember(model(Weights()), options(tmp_path / "a"), 1_000, "numbers") as first:
         with LoopMember(model(Weights()), options(tmp_path / "b", first.ticket), 0, "numbers") as other:
             saved_state = other.saved()
-        monkeypatch.setattr("gossip.live.node_start._names_of", lambda rule: ("mine", "lattice"))
+        monkeypatch.setattr("gossip.live.node_start._rule_and_codec_names", lambda rule: ("mine", "lattice"))
         with pytest.raises(NetworkError, match=r"BAD_RULE.*'mine'"):
             LoopMember(model(Weights()), options(tmp_path / "b", past=saved_state), 0, "numbers")
 

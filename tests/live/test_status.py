@@ -18,13 +18,13 @@ from gossip.live.status import (
     _absent_classes,
     _claim_fields,
     _node_report,
-    _swarm,
+    _swarm_summary,
     current_report,
-    names_in,
+    read_node_names,
     report_now,
     report_past,
 )
-from gossip.net.client import Seen
+from gossip.net.client import MemberRecord
 from gossip.net.member_names import Claim, MemberNames
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.runs import RunFolder
@@ -43,10 +43,10 @@ def experiment(tmp_path: Path) -> Experiment:
     return load(path)
 
 
-def member_record(key: bytes = A, reported_by: bytes = A, **status: object) -> Seen:
+def member_record(key: bytes = A, reported_by: bytes = A, **status: object) -> MemberRecord:
     state = status.pop("state", State.ALIVE)
     member_status = Status(1, **status)  # type: ignore[arg-type]
-    return Seen(Update(key, "a.example:1", 3, state, member_status), reported_by, time.perf_counter())  # type: ignore[arg-type]
+    return MemberRecord(Update(key, "a.example:1", 3, state, member_status), reported_by, time.perf_counter())  # type: ignore[arg-type]
 
 
 def test_swarm_samples_is_median_of_members(experiment: Experiment) -> None:
@@ -55,22 +55,25 @@ def test_swarm_samples_is_median_of_members(experiment: Experiment) -> None:
         member_record(swarm_samples=count, samples_per_s=10.0, run_s=20.0, phase=Phase.TRAINING)
         for count in (500, 510, 990)
     ]
-    report = _swarm(members, experiment, {})
+    report = _swarm_summary(members, experiment, {})
     assert report["samples"] == 510 and report["progress"] == 0.51 and report["training"] == 3
     assert report["ends_in_s"] == round((1000 - 510) / 30, 1)
 
 
 def test_remaining_time_uses_earlier_of_sample_and_time_limit(experiment: Experiment) -> None:
     slow = [member_record(swarm_samples=100, samples_per_s=1.0, run_s=60.0)]
-    assert (_swarm(slow, experiment, {})["progress"], _swarm(slow, experiment, {})["ends_in_s"]) == (0.6, 40.0)
-    assert _swarm(slow, experiment, {"samples": "110"})["ends_in_s"] == 10.0, "the owner made it shorter"
+    assert (_swarm_summary(slow, experiment, {})["progress"], _swarm_summary(slow, experiment, {})["ends_in_s"]) == (
+        0.6,
+        40.0,
+    )
+    assert _swarm_summary(slow, experiment, {"samples": "110"})["ends_in_s"] == 10.0, "the owner made it shorter"
     paused = [member_record(swarm_samples=100, run_s=60.0, phase=Phase.PAUSED)]
-    assert _swarm(paused, experiment, {})["ends_in_s"] is None
+    assert _swarm_summary(paused, experiment, {})["ends_in_s"] is None
 
 
 def test_swarm_samples_falls_back_to_sum(experiment: Experiment) -> None:
-    assert _swarm([member_record(samples=30), member_record(B, samples=40)], experiment, {})["samples"] == 70
-    assert _swarm([], experiment, {})["members"] == 0
+    assert _swarm_summary([member_record(samples=30), member_record(B, samples=40)], experiment, {})["samples"] == 70
+    assert _swarm_summary([], experiment, {})["members"] == 0
 
 
 def test_second_hand_status_age_uses_run_time() -> None:
@@ -124,7 +127,7 @@ def test_past_report_is_built_from_event_log(experiment: Experiment, tmp_path: P
     assert (n0["state"], n0["step"], n0["accuracy"], n0["samples"]) == ("left", 16, 0.75, 512)
     assert (n1["state"], n1["step"], n1["accuracy"], n1["address"]) == ("paused", 9, 0.5, "b.example:1")
     assert report["when"] == "past" and report["swarm"]["progress"] == 0.5 and report["swarm"]["last_event"] == T + 4
-    assert names_in(run) == {"aaaaaaaa": "n0", "bbbbbbbb": "n1"}
+    assert read_node_names(run) == {"aaaaaaaa": "n0", "bbbbbbbb": "n1"}
 
 
 def test_run_stopped_early_reports_partial_progress(experiment: Experiment, tmp_path: Path) -> None:
@@ -190,7 +193,9 @@ def test_table_shows_versions_and_names_as_plain_text(experiment: Experiment) ->
     nodes = [_node_report(member_record(key), {}, 0.0) | _claim_fields(claim) for key, claim in claims.items()]
     assert [(node["version"], node["chosen_name"]) for node in nodes[1:]] == [("<0.4.0", None), (None, None)]
     console = Console(width=80, file=io.StringIO(), record=True)
-    console.print(StatusTable({"when": "now", "swarm": _swarm([member_record()], experiment, {}), "nodes": nodes}))
+    console.print(
+        StatusTable({"when": "now", "swarm": _swarm_summary([member_record()], experiment, {}), "nodes": nodes})
+    )
     text = console.export_text()
     for row in (r"61616161 \[red\]Anna :cat: .* 0\.4\.0", r"62626262 - .* <0\.4\.0", r"63636363 \? .* \?"):
         assert re.search(row, text), text
@@ -203,7 +208,7 @@ def test_members_reported_only_by_partitioned_node_are_not_counted(experiment: E
         A: partitioned_member,
         B: member_record(B, phase=Phase.TRAINING, samples_per_s=10.0, links=2, relayed_links=1),
     }
-    attributes = {"members": members, "living": members.values, "experiment": experiment, "names": MemberNames()}
+    attributes = {"members": members, "alive_members": members.values, "experiment": experiment, "names": MemberNames()}
     client: Any = SimpleNamespace(banned=[], registers={}, **attributes)
     report = report_now(client, {})
     assert (report["swarm"]["members"], report["swarm"]["samples_per_s"]) == (1, 10.0)
@@ -219,7 +224,7 @@ def test_report_lists_ignored_members(experiment: Experiment) -> None:
         A: member_record(phase=Phase.TRAINING, ignores=B[:4]),
         B: member_record(B, phase=Phase.TRAINING, is_ignored=True),
     }
-    attributes = {"members": members, "living": members.values, "experiment": experiment, "names": MemberNames()}
+    attributes = {"members": members, "alive_members": members.values, "experiment": experiment, "names": MemberNames()}
     client: Any = SimpleNamespace(banned=[], registers={}, **attributes)
     report = report_now(client, {})
     assert [(node["ignores"], node["is_ignored"]) for node in report["nodes"]] == [(["62626262"], False), ([], True)]

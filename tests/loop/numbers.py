@@ -18,7 +18,7 @@ class Weights:
     def __init__(self, size: int = 700, start: float = 0.0, bucket: int = 300, delay: int = 0) -> None:
         self.size = size
         self.w = np.full(size, start, np.float32)
-        self.pieces = [slice(first, min(size, first + bucket)) for first in range(0, size, bucket)]
+        self.buckets = [slice(first, min(size, first + bucket)) for first in range(0, size, bucket)]
         self._delay = delay
         self._polls = 0
         self._sums: dict[int, Vector] = {}
@@ -32,8 +32,8 @@ class Weights:
         return np.pad(values, (0, end - first - values.size))
 
     def begin(self, bucket: int, change: Vector) -> None:
-        self.w[self.pieces[bucket]] += change
-        self._sums[bucket] = self.w[self.pieces[bucket]].copy()
+        self.w[self.buckets[bucket]] += change
+        self._sums[bucket] = self.w[self.buckets[bucket]].copy()
         self._polls = 0
 
     def is_ready(self, bucket: int) -> bool:
@@ -44,7 +44,7 @@ class Weights:
         exact[:] = rounded[:] = self._sums.pop(bucket)
 
     def write(self, bucket: int, exact: Vector, rounded: Vector) -> None:
-        self.w[self.pieces[bucket]] = rounded[:] = exact
+        self.w[self.buckets[bucket]] = rounded[:] = exact
 
 
 def model(weights: Weights, *names: str, **overrides: Any) -> UserModel:

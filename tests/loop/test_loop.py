@@ -42,7 +42,7 @@ from gossip.runs.swarmfile import read_swarm_file
 from gossip.training.effect_stages import EffectStages
 from tests.loop.numbers import Weights, model, options
 
-pytestmark = pytest.mark.usefixtures("patient_loops")
+pytestmark = pytest.mark.usefixtures("long_loop_timeouts")
 
 
 def step(member: LoopMember, weights: Weights, target: float) -> None:
@@ -696,7 +696,7 @@ def test_mirror_can_be_read_and_written_during_partial_sync() -> None:
     loop.sync.mirror.write(local_weights)
     loop.sync.sync_now()
     assert (weights.w == 2.0).all(), "the exchanges' change is applied once"
-    loop.sync.sync_now(takes_x=True)
+    loop.sync.sync_now(has_final_mean=True)
 
 
 def test_loop_ignores_a_peer_far_beyond_the_others() -> None:

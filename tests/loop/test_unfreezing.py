@@ -19,7 +19,7 @@ from gossip.loop.user_model import UserModel
 from gossip.protocol import isolation
 from tests.loop.numbers import Weights, model, options
 
-pytestmark = pytest.mark.usefixtures("patient_loops")
+pytestmark = pytest.mark.usefixtures("long_loop_timeouts")
 
 
 class Network:

@@ -14,7 +14,7 @@ from gossip.mixing.array_store import ArrayStore, PlainMoments
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.mixing.device_store import DeviceStore
 from gossip.mixing.replica import Exchanged, Outgoing, Replica, exchange
-from gossip.mixing.second_moments import SecondMoments, least
+from gossip.mixing.second_moments import SecondMoments, lower_bound_factor
 from gossip.mixing.statistics import MixStatistics
 from gossip.mixing.store import ParameterStore
 from gossip.sim.array_model import ArrayModel
@@ -53,7 +53,7 @@ NewStore = Callable[[np.ndarray, int, Adam | None], ParameterStore]
 def array_store(x: np.ndarray, seed: int, adam: Adam | None) -> ArrayStore:
     optimizer = PlainMoments(squares=adam and adam.squares)
     if adam:
-        optimizer.second_moments = SecondMoments(adam.squares, adam.means, least(BETAS, STEPS))
+        optimizer.second_moments = SecondMoments(adam.squares, adam.means, lower_bound_factor(BETAS, STEPS))
     return ArrayStore(x, optimizer)
 
 

@@ -14,7 +14,7 @@ from gossip.mixing.common_samples import SAMPLES_MAX, SharedSamples
 from gossip.mixing.update import Update
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
-from gossip.spec.members_data import parcel
+from gossip.spec.members_data import serialise_shared_samples
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
@@ -68,14 +68,14 @@ def test_a_harmful_update_is_reverted_once_members_have_shared() -> None:
         update = Update(peer, np.arange(len(levels), dtype=np.int32), levels, np.full(len(levels), norm, "f4"), norm)
         trainer.x[:] = start
         update.add_to(trainer.x)
-        return bool(trainer.policy.trust.share_of(update)) and trainer.policy.trust.accepts(update, trainer.x)
+        return bool(trainer.policy.trust.accepted_share(update)) and trainer.policy.trust.accepts(update, trainer.x)
 
     assert is_accepted(b"honest", 1e-4)
     for digits in ((4, 5, 6), (7, 8, 9)):
         assert is_accepted(b"bad", 2.0)
         rows = np.isin(data.train_labels, digits)
         peer_data = replace(data, train_images=data.train_images[rows], train_labels=data.train_labels[rows])
-        trainer.take_shared(parcel(peer_data, 0.1)[0])
+        trainer.take_shared(serialise_shared_samples(peer_data, 0.1)[0])
     assert not is_accepted(b"bad", 2.0)
     np.testing.assert_allclose(trainer.x, start, atol=1e-5)
     assert is_accepted(b"honest", 1e-4)

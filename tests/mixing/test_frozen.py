@@ -26,10 +26,10 @@ LAYERS = resolve_layers(
 DATASET = load_dataset(RECIPE)
 
 
-def make_trainer(*freeze: str, order_seed: int = 1, knows_start: bool = True) -> Trainer:
+def make_trainer(*freeze: str, order_seed: int = 1, has_initial_weights: bool = True) -> Trainer:
     """Return a trainer with these layers frozen. It has 13,248 convolution parameters, and 5,130 dense ones."""
     frozen = frozen_parameters(LAYERS, freeze)
-    model = build_model(LAYERS, RECIPE.mean, RECIPE.std, frozen=frozen, start={} if knows_start else None)
+    model = build_model(LAYERS, RECIPE.mean, RECIPE.std, frozen=frozen, start={} if has_initial_weights else None)
     spec = TrainSpec(batch=16, learning_rate=0.05)
     trainer = Trainer(spec, 1, model, DATASET, np.arange(2_000), order_seed=order_seed)
     trainer.begin(0)
@@ -125,16 +125,16 @@ def test_offer_of_a_frozen_block_is_refused() -> None:
         offerer.replica.decode_offer(body)
 
 
-@pytest.mark.parametrize("knows_start", [True, False])
-def test_newcomer_restores_frozen_layers_if_it_knows_their_start(knows_start: bool) -> None:
+@pytest.mark.parametrize("has_initial_weights", [True, False])
+def test_newcomer_restores_frozen_layers_if_it_knows_their_start(has_initial_weights: bool) -> None:
     """A donor sends 8 bits of each number, and no exchange would ever correct a frozen one."""
-    donor, newcomer = make_trainer("conv"), make_trainer("conv", order_seed=2, knows_start=knows_start)
+    donor, newcomer = make_trainer("conv"), make_trainer("conv", order_seed=2, has_initial_weights=has_initial_weights)
     newcomer.x[: newcomer.model.dim] = 0.5
     download(newcomer, donor)
     newcomer.accept_download()
     newcomer.begin(0)
     end = donor.model.layout["3.conv.bias"].end
-    assert np.array_equal(newcomer.x[:end], donor.x[:end]) == knows_start
+    assert np.array_equal(newcomer.x[:end], donor.x[:end]) == has_initial_weights
     assert newcomer.x[:end] == pytest.approx(donor.x[:end], abs=0.01)
     assert np.array_equal(newcomer.x, newcomer.store.ref)
 

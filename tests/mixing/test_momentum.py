@@ -19,7 +19,7 @@ from gossip.models.model import build_model
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Header, PayloadKind
 from gossip.spec.sections import TrainSpec
-from gossip.training.effect_stages import EffectStages, ends_here
+from gossip.training.effect_stages import EffectStages, is_effect_result
 from gossip.training.trainer import Trainer
 from tests.mixing.members import BLOCKS, DIM, Member
 
@@ -185,7 +185,7 @@ def run_effect(trainer: Trainer, effect: ev.Effect) -> ev.Input:
     value = None
     for stage in EffectStages(trainer).chain(effect):
         value = stage.work(value)
-        if ends_here(value):
+        if is_effect_result(value):
             break
     return value
 

@@ -88,7 +88,7 @@ def test_infinite_update_does_not_break_checkpoints(attacked: Trainer) -> None:
     """JSON has no infinity, and a checkpoint's metadata is strict JSON."""
     levels = np.ones((1, BLOCK), np.int8)
     scales = np.full(1, np.inf, np.float32)
-    attacked.policy.share_of(Update(BAD, np.zeros(1, np.int32), levels, scales, np.inf))
+    attacked.policy.accepted_share(Update(BAD, np.zeros(1, np.int32), levels, scales, np.inf))
     assert restarted(attacked).policy.trust.distrusted == {BAD}
 
 

@@ -393,7 +393,7 @@ def test_lost_block_is_replaced_in_the_next_exchange(new_store: NewStore) -> Non
     )
     stats = subject.exchange_with(others[0]).offerer
     peer_values = others[0].rows[DIVERGED_BLOCK]
-    assert stats.taken == (DIVERGED_BLOCK,) and stats.failed == 0
+    assert stats.replaced_blocks == (DIVERGED_BLOCK,) and stats.failed == 0
     assert np.abs(subject.rows[DIVERGED_BLOCK] - peer_values).max() < np.abs(peer_values).max() / 250
     assert all(np.abs(peer.rows[DIVERGED_BLOCK] - old).max() < 0.1 for peer, old in zip(others, before, strict=True))
     assert subject.exchange_with(others[1]).offerer.failed == 0 and not subject.replica.coder.lost_blocks().size
@@ -402,7 +402,7 @@ def test_lost_block_is_replaced_in_the_next_exchange(new_store: NewStore) -> Non
 def test_lost_block_is_replaced_when_offers_hold_a_part_of_the_model(new_store: NewStore) -> None:
     """The block is then in another row of the message than of the model, and not in every slice."""
     subject, *others = swarm(new_store)
-    taken = [subject.exchange_with(others[number % 3], 1 / 6).offerer.taken for number in range(10)]
+    taken = [subject.exchange_with(others[number % 3], 1 / 6).offerer.replaced_blocks for number in range(10)]
     assert taken.count((DIVERGED_BLOCK,)) == 1
     assert np.abs(subject.x - others[0].x).max() < 0.02
 
@@ -415,7 +415,7 @@ def test_block_is_found_lost_although_one_peer_shares_it(new_store: NewStore) ->
         subject.exchange_with(twin)
     for peer in [others[0], twin, others[0], twin, others[1], twin, others[2]]:
         assert subject.exchange_with(peer).offerer.failed == (peer is not twin)
-    assert subject.exchange_with(others[0]).offerer.taken == (DIVERGED_BLOCK,)
+    assert subject.exchange_with(others[0]).offerer.replaced_blocks == (DIVERGED_BLOCK,)
 
 
 def test_peer_that_has_lost_a_block_gives_no_copy(new_store: NewStore) -> None:
@@ -424,10 +424,10 @@ def test_peer_that_has_lost_a_block_gives_no_copy(new_store: NewStore) -> None:
     for peer in rest:
         subject.exchange_with(peer)
         other.exchange_with(peer)
-    assert subject.exchange_with(other).offerer.taken == () and not subject.replica.coder.lost_blocks().size
+    assert subject.exchange_with(other).offerer.replaced_blocks == () and not subject.replica.coder.lost_blocks().size
     for peer in rest:
         subject.exchange_with(peer)
-    assert subject.exchange_with(rest[0]).offerer.taken == (DIVERGED_BLOCK,)
+    assert subject.exchange_with(rest[0]).offerer.replaced_blocks == (DIVERGED_BLOCK,)
 
 
 @pytest.mark.parametrize("fraction", [1.0, 0.25])
@@ -464,7 +464,7 @@ def test_copy_far_larger_than_the_lost_block_is_not_taken(new_store: NewStore) -
     for peer in others[:LOST_AFTER]:
         subject.exchange_with(peer)
     assert subject.replica.coder.lost_blocks().size
-    assert offer_to_malicious_peer(subject).taken == () and np.abs(subject.x).max() < 100
+    assert offer_to_malicious_peer(subject).replaced_blocks == () and np.abs(subject.x).max() < 100
 
 
 def test_unreadable_offers_never_make_a_block_lost(new_store: NewStore) -> None:
@@ -481,8 +481,8 @@ def test_unreadable_offers_never_make_a_block_lost(new_store: NewStore) -> None:
 def accept_only(member: Member, share: float) -> None:
     """Make the member's defence accept only this share of every update."""
     policy = member.replica.policy
-    policy.judge_by(lambda samples: 1.0, None)
-    policy.trust.share_of = lambda update: share
+    policy.use_common_samples(lambda samples: 1.0, None)
+    policy.trust.accepted_share = lambda update: share
 
 
 def add_near_peers(member: Member) -> None:
@@ -498,7 +498,7 @@ def test_outlier_is_ignored_and_still_moves_towards_us(new_store: NewStore, outl
     before = healthy.x.copy()
     distance = norm(outlier.x - healthy.x)
     stats = outlier.exchange_with(healthy).responder if outlier_offers else healthy.exchange_with(outlier).offerer
-    assert not stats.is_followed and np.abs(healthy.x - before).max() <= ROUNDING
+    assert not stats.is_fully_accepted and np.abs(healthy.x - before).max() <= ROUNDING
     assert norm(outlier.x - healthy.x) < 0.7 * distance
 
 
@@ -510,7 +510,7 @@ def test_distant_running_statistics_make_no_outlier(new_store: NewStore) -> None
     i.rows[0] += np.random.default_rng(0).normal(0, 0.1, BLOCK).astype(np.float32)
     i.ranges[0] = j.ranges[0] = 0.8
     stats = i.exchange_with(j).responder
-    assert stats.is_followed and stats.displacement_rms > 0.01
+    assert stats.is_fully_accepted and stats.displacement_rms > 0.01
 
 
 @pytest.mark.parametrize("fraction", [1.0, 0.5])
@@ -522,7 +522,7 @@ def test_responder_that_drops_part_of_an_update_keeps_the_sum(new_store: NewStor
     j_before = j.x.copy()
     distance = norm(i.x - j.x)
     stats = i.exchange_with(j, fraction).responder
-    assert not stats.is_followed and stats.failed == 0
+    assert not stats.is_fully_accepted and stats.failed == 0
     assert 0 < norm(j.x - j_before) < 0.1 * distance
     assert np.abs(total(i, j) - before).max() <= 1e-5
 
@@ -534,7 +534,7 @@ def test_offerer_that_drops_part_of_an_update_changes_the_sum(new_store: NewStor
     i.x += np.float32(0.01)
     before = total(i, j)
     i_before = i.x.copy()
-    assert not i.exchange_with(j).offerer.is_followed
+    assert not i.exchange_with(j).offerer.is_fully_accepted
     cancels, stays = (np.abs(residual) < 1e-6 for residual in (total(i, j) - before, i.x - i_before))
     assert (cancels | stays).all() and 0.1 < cancels.mean() < 0.9
     assert i.replica.applied_in_part == 1

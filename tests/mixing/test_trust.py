@@ -24,7 +24,7 @@ def make_trust(loss=None, gradient=None, statistics=()) -> Trust:
     """Return a `Trust` that uses `loss` and `gradient` as its functions of the common samples, if given."""
     trust = Trust(CONFIG, statistics)
     if loss is not None:
-        trust.judge_by(loss, gradient)
+        trust.use_common_samples(loss, gradient)
     return trust
 
 
@@ -57,8 +57,8 @@ class Quadratic:
 
     def receive(self, update: Update) -> float:
         """Apply an update through the defence, much as a replica does, and return the accepted share."""
-        share = self.trust.share_of(update)
-        scaled_update = update._replace(by=np.float32(share) * update.by)
+        share = self.trust.accepted_share(update)
+        scaled_update = update._replace(scales=np.float32(share) * update.scales)
         scaled_update.add_to(self.x)
         return share if share and self.trust.accepts(scaled_update, self.x) else 0.0
 
@@ -120,10 +120,10 @@ def test_running_statistics_do_not_affect_trust(statistics: tuple[slice, ...], i
     model.trust.on_gradient(gradient, 0.1)
     for _ in range(30):
         for peer in HONEST:
-            model.trust.share_of(model.update(peer, 0.05))
+            model.trust.accepted_share(model.update(peer, 0.05))
         change = model.update(BAD, 0.05).change
         change[0, 10:20] = 0.01
-        share = model.trust.share_of(make_update(BAD, change))
+        share = model.trust.accepted_share(make_update(BAD, change))
     assert share == (1.0 if is_followed else 0.0)
 
 
@@ -238,7 +238,7 @@ def test_running_statistics_that_lag_behind_do_not_count_as_harm() -> None:
     layers = ["conv 4 3x3", "batchnorm", "relu", "dense classes"]
     spec = {"data": {"recipe": "glyphs"}, "model": {"layers": layers}, "train": {"samples": 1_000}}
     workload = WORKLOADS["real"](gossip.experiment(spec))
-    trainer = workload._trainer(0, 0, workload.dataset)
+    trainer = workload._build_trainer(0, 0, workload.dataset)
     loss = trainer.common.loss(trainer.x, 32, 128)
     for means, _ in trainer.model.running_variances:
         trainer.x[means] -= 50.0

@@ -37,14 +37,14 @@ def test_non_finite_weight_is_traced_to_its_layer(broken: str, value: float) -> 
     assert not math.isfinite(model.loss_and_grad(x, images, labels, gradient))
     index = int(broken.split(".")[0])
     expected = f'layer {index + 1} "{model.layers[index].text}": its weights are not finite any more'
-    assert model.where_it_broke(x, images, labels) == expected
+    assert model.diagnose_non_finite(x, images, labels) == expected
 
 
 def test_huge_finite_weights_are_reported_as_overflow() -> None:
     model, x, images, labels = model_and_batch()
     named_parameters(x, model.layout)["11.dense.weight"][:] = 1e38
     assert not math.isfinite(model.loss_and_grad(x, images, labels, np.zeros_like(x)))
-    diagnosis = model.where_it_broke(x, images, labels)
+    diagnosis = model.diagnose_non_finite(x, images, labels)
     assert diagnosis == 'layer 12 "dense 20": its output overflows, with weights of up to 1e+38'
 
 
@@ -55,10 +55,10 @@ def test_overflow_in_softmax_is_attributed_to_the_loss() -> None:
     parameters["13.dense.weight"][:] = 0
     parameters["13.dense.bias"][:] = 3e38 * (-1) ** np.arange(10)
     assert not math.isfinite(model.loss_and_grad(x, images, labels, np.zeros_like(x)))
-    diagnosis = model.where_it_broke(x, images, labels)
+    diagnosis = model.diagnose_non_finite(x, images, labels)
     assert diagnosis == 'the loss itself, after layer 14 "dense 10": its outputs reach 3e+38'
 
 
 def test_finite_loss_gives_empty_diagnosis() -> None:
     model, x, images, labels = model_and_batch()
-    assert model.where_it_broke(x, images, labels) == ""
+    assert model.diagnose_non_finite(x, images, labels) == ""

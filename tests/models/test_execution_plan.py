@@ -16,7 +16,7 @@ from gossip.kernels.lanes import LANES
 from gossip.kernels.tile import ADD, MASKED, PLAIN, ZEROS
 from gossip.models.execution_plan import plan
 from gossip.models.layers import Layer, Shape, preset_layers, resolve_layers, size
-from gossip.models.layout import layout_of
+from gossip.models.layout import parameter_layout
 from gossip.models.memory_allocation import Lifetime, place
 from gossip.models.model import build_model
 from gossip.models.operations import operations
@@ -30,7 +30,7 @@ def no_winograd(channels: int, filters: int) -> int:
 
 def build_table(texts: tuple[str, ...], shape: Shape = (6, 6, 2)) -> np.ndarray:
     layers = resolve_layers(texts, shape, 3)
-    return plan(layers, layout_of(layers), 32, no_winograd)[0]
+    return plan(layers, parameter_layout(layers), 32, no_winograd)[0]
 
 
 # -- Rows --------------------------------------------------------------------------------------------------
@@ -106,8 +106,8 @@ def test_live_tensors_are_never_overwritten_in_random_models(seed: int) -> None:
     from test_step import random_chain
 
     layers, *_ = random_chain(np.random.default_rng(seed))
-    table, sizes = plan(layers, layout_of(layers), 32, lambda channels, filters: 4)
-    steps = operations(layers, layout_of(layers))
+    table, sizes = plan(layers, parameter_layout(layers), 32, lambda channels, filters: 4)
+    steps = operations(layers, parameter_layout(layers))
     owner = np.full(sizes.values, -1)
     names = {
         tensor: name for name, tensor in enumerate({id(t): t for s in steps for t in (s.source, s.output)}.values())
@@ -166,7 +166,7 @@ def test_planned_memory_matches_allocated_memory(preset: str, batch: int) -> Non
 def test_workspace_size_matches_documented_formula() -> None:
     """It holds all activations and the gradients of two adjacent layers, for 16 samples each."""
     layers: tuple[Layer, ...] = resolve_layers(preset_layers("cifar"), (32, 32, 3), 10)
-    sizes = plan(layers, layout_of(layers), 32, no_winograd)[1]
+    sizes = plan(layers, parameter_layout(layers), 32, no_winograd)[1]
     tensors = [size(layers[0].input), *(size(layer.output) for layer in layers if layer.kind != "relu")]
     neighbours = max(a + b for a, b in itertools.pairwise(tensors[1:]))
     assert sizes.values == LANES * (sum(tensors) + neighbours + LANES)
@@ -176,4 +176,4 @@ def test_oversized_batchnorm_batch_is_refused_before_allocation() -> None:
     """A batchnorm sees all samples at once, so the limit on values per sample does not protect a newcomer."""
     layers = resolve_layers(("conv 256 3x3", "batchnorm", "dense 10"), (64, 64, 3), 10)
     with pytest.raises(SpecError, match=r"needs \d+ GiB .* 4096 samples at once, more than 8 GiB; .* or groupnorm"):
-        plan(layers, layout_of(layers), 4096, no_winograd)
+        plan(layers, parameter_layout(layers), 4096, no_winograd)

@@ -11,7 +11,7 @@ from gossip.kernels import optimizer
 from gossip.models.execution_plan import plan
 from gossip.models.freezing import frozen_parameters
 from gossip.models.layers import resolve_layers
-from gossip.models.layout import layout_of, named_parameters
+from gossip.models.layout import named_parameters, parameter_layout
 from gossip.models.model import Model, build_model
 from gossip.models.winograd_accuracy import winograd_up_to
 
@@ -139,8 +139,8 @@ def test_sgd_leaves_frozen_parameters_unchanged(patterns: list[str]) -> None:
 
 def test_no_gradients_are_computed_below_first_trainable_layer() -> None:
     """This makes fine-tuning the last layers cheap."""
-    table, sizes = plan(LAYERS, layout_of(LAYERS), 32, winograd_up_to(4), frozen_parameters(LAYERS, ["?.*"]))
-    full_table, full_sizes = plan(LAYERS, layout_of(LAYERS), 32, winograd_up_to(4))
+    table, sizes = plan(LAYERS, parameter_layout(LAYERS), 32, winograd_up_to(4), frozen_parameters(LAYERS, ["?.*"]))
+    full_table, full_sizes = plan(LAYERS, parameter_layout(LAYERS), 32, winograd_up_to(4))
     frozen_rows = table[: next(i for i, row in enumerate(table) if row["needs_gradient"])]
     assert (
         len(frozen_rows) == 7

@@ -14,10 +14,10 @@ from click.testing import CliRunner
 
 from gossip.cli import cli
 from gossip.data.recipes import Dtype
-from gossip.data.sources.scaling import scaled, sides_of
+from gossip.data.sources.scaling import scale_rows, table_image_size
 from gossip.errors import MissingExtraError, SpecError
 from gossip.models.layers import Shape, resolve_layers
-from gossip.models.layout import layout_of, named_parameters
+from gossip.models.layout import named_parameters, parameter_layout
 from gossip.models.portable import PortableModel, pack
 from gossip.models.presets import PRESETS
 
@@ -41,7 +41,7 @@ def random_model(texts: tuple[str, ...], shape: Shape, classes: int = 10) -> Por
     """Return a model with random He-scaled weights. One running variance in each batchnorm is slightly negative."""
     rng = np.random.default_rng(len(texts))
     layers = resolve_layers(texts, shape, classes)
-    layout = layout_of(layers)
+    layout = parameter_layout(layers)
     x = rng.standard_normal(list(layout.values())[-1].end, np.float32)
     for name, parameter in named_parameters(x, layout).items():
         if parameter.ndim > 1:
@@ -96,7 +96,7 @@ def test_exported_graph_scales_table_columns(columns: int, dtype: Dtype, tmp_pat
     rng = np.random.default_rng(columns)
     lows = rng.normal(size=columns) * 1000
     scales = tuple((f"column {n}", low, low + 10.0 ** (n % 5)) for n, low in enumerate(lows.tolist()))
-    portable = random_model(("dense 8", "relu", "dense classes"), (*sides_of(columns), 1), 3)
+    portable = random_model(("dense 8", "relu", "dense classes"), (*table_image_size(columns), 1), 3)
     save_onnx(replace(portable, columns=scales, label="sort", dtype=dtype), tmp_path / "model.onnx")
     session = runtime.InferenceSession(tmp_path / "model.onnx", providers=["CPUExecutionProvider"])
     highs = np.array([high for _, _, high in scales])
@@ -106,7 +106,7 @@ def test_exported_graph_scales_table_columns(columns: int, dtype: Dtype, tmp_pat
     (logits,) = session.run(["logits"], {"rows": rows})
     actual = logits.astype(np.float64) - logits.max(1, keepdims=True)
     actual -= np.log(np.exp(actual).sum(1, keepdims=True))
-    expected = log_probabilities(portable, scaled(rows.astype(np.float64), scales, dtype))
+    expected = log_probabilities(portable, scale_rows(rows.astype(np.float64), scales, dtype))
     assert actual == pytest.approx(expected, rel=1e-4, abs=1e-4) and np.ptp(expected) > 0.1
     metadata = session.get_modelmeta().custom_metadata_map
     assert [tuple(column) for column in json.loads(metadata["columns"])] == [*scales] and metadata["label"] == "sort"

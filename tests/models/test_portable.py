@@ -17,14 +17,14 @@ from hypothesis import strategies as st
 
 from gossip.errors import SpecError
 from gossip.models.layers import preset_layers, resolve_layers
-from gossip.models.layout import layout_of
+from gossip.models.layout import parameter_layout
 from gossip.models.model import build_model
 from gossip.models.portable import HEADER_BYTES_MAX, PortableModel, pack, read
 from gossip.models.presets import PRESETS
 
 CLASSES = ("left", "right", "neither")
 LAYERS = resolve_layers(("conv 2 3x3", "relu", "batchnorm", "dense classes"), (5, 5, 2), 3)
-DIM = list(layout_of(LAYERS).values())[-1].end
+DIM = list(parameter_layout(LAYERS).values())[-1].end
 X = np.abs(np.random.default_rng(1).standard_normal(DIM, np.float32))  # variances are among them
 FILE = pack(LAYERS, CLASSES, (0.4, 0.5), (0.2, 1.0), X, b'{"name":"bars"}')
 
@@ -82,7 +82,7 @@ def test_file_is_compatible_with_safetensors_library(tmp_path: Path) -> None:
     """Other tools can read the tensors by name, and rewrite them in any order if they keep our metadata."""
     tensors = safetensors.numpy.load(FILE)
     assert {name: tensor.shape for name, tensor in tensors.items()} == {
-        name: slot.shape for name, slot in layout_of(LAYERS).items()
+        name: slot.shape for name, slot in parameter_layout(LAYERS).items()
     }
     metadata = json.loads(FILE[8 : 8 + struct.unpack_from("<Q", FILE)[0]])["__metadata__"]
     resaved_file = safetensors.numpy.save(dict(sorted(tensors.items(), reverse=True)), metadata)

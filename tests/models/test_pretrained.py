@@ -7,10 +7,10 @@ import pytest
 
 from gossip.errors import SpecError
 from gossip.models.layers import Shape, resolve_layers
-from gossip.models.layout import layout_of, named_parameters
+from gossip.models.layout import named_parameters, parameter_layout
 from gossip.models.model import build_model
 from gossip.models.portable import PortableModel
-from gossip.models.pretrained import start_of
+from gossip.models.pretrained import pretrained_parameters
 
 CHAIN = ("conv 4 3x3", "relu", "avgpool all", "dense 6", "relu", "dense classes")
 
@@ -18,23 +18,23 @@ CHAIN = ("conv 4 3x3", "relu", "avgpool all", "dense 6", "relu", "dense classes"
 def make_pretrained(texts: tuple[str, ...] = CHAIN, shape: Shape = (8, 8, 1), classes: int = 3) -> PortableModel:
     """Return a stand-in for a trained model, with random parameters."""
     layers = resolve_layers(texts, shape, classes)
-    x = np.random.default_rng(1).standard_normal(list(layout_of(layers).values())[-1].end, np.float32)
+    x = np.random.default_rng(1).standard_normal(list(parameter_layout(layers).values())[-1].end, np.float32)
     return PortableModel(layers, tuple("abcdefgh"[:classes]), (0.5,) * shape[2], (1.0,) * shape[2], x, b"")
 
 
 def test_same_architecture_loads_all_parameters() -> None:
     pretrained = make_pretrained()
-    start = start_of(pretrained, pretrained.layers)
+    start = pretrained_parameters(pretrained, pretrained.layers)
     assert start.fresh == ()
     model = build_model(pretrained.layers, pretrained.mean, pretrained.std, start=start.parameters)
-    assert model.knows_start and model.init(7).tobytes() == pretrained.x.tobytes()
+    assert model.has_initial_weights and model.init(7).tobytes() == pretrained.x.tobytes()
 
 
 def test_different_class_count_reinitialises_output_layer() -> None:
     """The new layer comes from the seed, so it is the same on every node."""
     pretrained = make_pretrained()
     layers = resolve_layers(CHAIN, (8, 8, 1), 7)
-    start = start_of(pretrained, layers)
+    start = pretrained_parameters(pretrained, layers)
     assert start.fresh == ("5.dense.weight", "5.dense.bias")
     model = build_model(layers, (0.5,), (1.0,), start=start.parameters)
     random_model = build_model(layers, (0.5,), (1.0,))
@@ -48,7 +48,7 @@ def test_different_class_count_reinitialises_output_layer() -> None:
 def test_reordered_classes_permute_output_layer() -> None:
     """One recipe may list its classes alphabetically, and another by their numeric labels."""
     pretrained = make_pretrained()
-    start = start_of(pretrained, pretrained.layers, pretrained.classes[::-1])
+    start = pretrained_parameters(pretrained, pretrained.layers, pretrained.classes[::-1])
     assert start.fresh == ()
     for name, parameter in start.parameters.items():
         original = pretrained.parameters[name]
@@ -56,7 +56,7 @@ def test_reordered_classes_permute_output_layer() -> None:
 
 
 def test_image_size_may_differ_if_no_parameter_depends_on_it() -> None:
-    assert start_of(make_pretrained(shape=(12, 12, 1)), resolve_layers(CHAIN, (8, 8, 1), 3)).fresh == ()
+    assert pretrained_parameters(make_pretrained(shape=(12, 12, 1)), resolve_layers(CHAIN, (8, 8, 1), 3)).fresh == ()
 
 
 @pytest.mark.parametrize(
@@ -74,18 +74,18 @@ def test_image_size_may_differ_if_no_parameter_depends_on_it() -> None:
 )
 def test_mismatched_architecture_is_refused_with_the_difference(other: PortableModel, expected: str) -> None:
     with pytest.raises(SpecError, match=expected):
-        start_of(other, resolve_layers(CHAIN, (8, 8, 1), 3))
+        pretrained_parameters(other, resolve_layers(CHAIN, (8, 8, 1), 3))
 
 
 def test_output_layer_with_different_input_size_is_refused() -> None:
     chain = ("conv 4 3x3", "dense classes")
     with pytest.raises(SpecError, match=r"1\.dense\.weight takes 400 values, expected 144"):
-        start_of(make_pretrained(chain, (12, 12, 1)), resolve_layers(chain, (8, 8, 1), 5))
+        pretrained_parameters(make_pretrained(chain, (12, 12, 1)), resolve_layers(chain, (8, 8, 1), 5))
 
 
 def test_model_without_pretrained_file_reports_unknown_start() -> None:
     """It uses random parameters until it has downloaded the swarm's model."""
     layers = resolve_layers(CHAIN, (8, 8, 1), 3)
     model, random_model = build_model(layers, (0.5,), (1.0,), start=None), build_model(layers, (0.5,), (1.0,))
-    assert not model.knows_start and random_model.knows_start
+    assert not model.has_initial_weights and random_model.has_initial_weights
     assert np.array_equal(model.init(1), random_model.init(1))

@@ -16,7 +16,7 @@ from gossip.kernels.compiling import link
 from gossip.models import winograd_accuracy
 from gossip.models.execution_plan import plan
 from gossip.models.layers import resolve_layers
-from gossip.models.layout import layout_of
+from gossip.models.layout import parameter_layout
 
 
 @pytest.mark.parametrize(("channels", "filters"), [(16, 16), (64, 32), (32, 256)])
@@ -51,7 +51,7 @@ def test_largest_accurate_m_is_chosen(errors: dict[int, float], chosen: int, mon
     winograd_accuracy.largest_accurate_m.cache_clear()
     try:
         layers = resolve_layers(("conv 16 1x1", "conv 16 3x3", "conv 7 3x3", "dense 3"), (8, 8, 3), 3)
-        table, _ = plan(layers, layout_of(layers), 32, winograd_accuracy.winograd_up_to(4))
+        table, _ = plan(layers, parameter_layout(layers), 32, winograd_accuracy.winograd_up_to(4))
         assert table["winograd"].tolist() == [0, chosen, 0, 0]
         assert (
             winograd_accuracy.winograd_up_to(2)(16, 16) == min(chosen, 2)

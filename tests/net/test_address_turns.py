@@ -7,11 +7,11 @@ from typing import Any
 
 from gossip.live.fetcher import Fetcher
 from gossip.protocol.interface.messages import PayloadKind
-from gossip.protocol.interface.routes import through
-from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, LinkRefused, LinkUp, WireEvent
+from gossip.protocol.interface.routes import meeting_point_address
+from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, LinkRefused, LinkUp, WireEvent
 
 PEER = b"p" * 32
-POINT = through("meet.example:7701")
+POINT = meeting_point_address("meet.example:7701")
 ADDRESSES = f"192.168.1.10:7700,10.0.0.2:7700,{POINT}"
 
 
@@ -36,7 +36,7 @@ def run_fetcher(working_address: str) -> tuple[list[tuple[str, float]], list[Wir
 
 def test_private_addresses_share_one_timeout_and_the_meeting_point_has_its_own() -> None:
     dials, forwarded_events = run_fetcher(working_address=POINT)
-    assert dials == [("192.168.1.10:7700", 1.0), ("10.0.0.2:7700", 1.0), (POINT, DIAL_PATIENCE_S)]
+    assert dials == [("192.168.1.10:7700", 1.0), ("10.0.0.2:7700", 1.0), (POINT, DIAL_TIMEOUT_S)]
     assert forwarded_events == [LinkUp(PEER, True, POINT)]
 
 

@@ -204,10 +204,10 @@ def test_suspended_peer_is_not_reported_as_key_mismatch() -> None:
 
 OFFLINE_SCRIPT = """
 from loopback import LoopbackNode, poll_until
-from gossip.protocol.interface.routes import through
+from gossip.protocol.interface.routes import meeting_point_address
 
 node = LoopbackNode()
-node.dial(b"k" * 32, through("192.0.2.7:7701"))
+node.dial(b"k" * 32, meeting_point_address("192.0.2.7:7701"))
 poll_until(lambda: node.events, node)
 assert node.events[0].code == "NO_NETWORK" and "this machine" in node.events[0].reason, node.events
 """

@@ -11,7 +11,7 @@ from gossip import spec
 from gossip.live.auditor import Auditor
 from gossip.live.fetcher import message_from_event
 from gossip.net import wire
-from gossip.net.client import Seen
+from gossip.net.client import MemberRecord
 from gossip.net.security import mint_permit
 from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.wire_events import WireEvent
@@ -44,8 +44,10 @@ def test_auditor_follows_only_introductions_with_right_key_and_numeric_address(m
     permit = mint_permit(SWARM_KEY, valid_for_s=60, now=time.time())
     with running(introducer, target), Auditor(permit, [(introducer.address, introducer.key)]) as auditor:
         for key in (introducer.key, target.key):
-            auditor.members[key] = Seen(msg.Update(key, "", 0, msg.State.ALIVE, msg.Status()), introducer.key, 0.0)
+            auditor.members[key] = MemberRecord(
+                msg.Update(key, "", 0, msg.State.ALIVE, msg.Status()), introducer.key, 0.0
+            )
         for _ in invalid_answers:
-            response = auditor.work_of(auditor.members[target.key], dim=1)
-            assert response.why.endswith("no member could introduce us to it")
+            response = auditor.fetch_work(auditor.members[target.key], dim=1)
+            assert response.failure_reason.endswith("no member could introduce us to it")
         assert auditor._open_link(auditor.members[target.key]) == ""

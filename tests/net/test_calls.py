@@ -16,7 +16,7 @@ from gossip.net.meeting.limits import Limits
 from gossip.net.meeting.server import MeetingPoint
 from gossip.net.meeting_session import Introduced
 from gossip.net.ways import ConnectPlan
-from gossip.protocol.interface.routes import Route, through
+from gossip.protocol.interface.routes import Route, meeting_point_address
 from gossip.protocol.interface.wire_events import AddressTried, FramesReceived, LinkDown, LinkRefused, LinkUp
 
 
@@ -33,7 +33,7 @@ def point() -> Iterator[MeetingPoint]:
 
 def registered_node(make_node: MakeNode, point: MeetingPoint) -> LoopbackNode:
     node = make_node(listens=False)
-    node.wait_at([f"127.0.0.1:{point.port}"])
+    node.register_at([f"127.0.0.1:{point.port}"])
     assert node.meeting_problem(TIMEOUT_S) == ""
     return node
 
@@ -62,10 +62,10 @@ def test_relayed_link_carries_messages_and_closes(make_node: MakeNode, point: Me
     a = make_node(listens=False)
     b = registered_node(make_node, point)
     call(a, b)
-    assert [(event.route, event.seen) for event in a.events_of_type(LinkUp) + b.events_of_type(LinkUp)] == [
+    assert [(event.route, event.observed_address) for event in a.events_of_type(LinkUp) + b.events_of_type(LinkUp)] == [
         (Route.RELAYED, "")
     ] * 2
-    assert a.events_of_type(LinkUp)[0].address == b.address == through(f"127.0.0.1:{point.port}")
+    assert a.events_of_type(LinkUp)[0].address == b.address == meeting_point_address(f"127.0.0.1:{point.port}")
 
     a.send(b.key, [b"header", b"x" * 100_000], "exchange")
     poll_until(lambda: b.events_of_type(FramesReceived), a, b)
@@ -141,13 +141,13 @@ def test_relayed_flood_is_charged_to_caller_address(
 
 
 def test_dial_reports_unreachable_meeting_point(make_node: MakeNode) -> None:
-    refusal = dial_until_refused(make_node(), b"p" * 32, through(closed_address()))
+    refusal = dial_until_refused(make_node(), b"p" * 32, meeting_point_address(closed_address()))
     assert refusal.code == calls.POINT_FAILED
     assert refusal.reason == f"the meeting point {closed_address()} cannot be reached: connection refused"
 
 
 def test_dial_reports_unregistered_member(make_node: MakeNode, point: MeetingPoint) -> None:
-    refusal = dial_until_refused(make_node(), b"p" * 32, through(f"127.0.0.1:{point.port}"))
+    refusal = dial_until_refused(make_node(), b"p" * 32, meeting_point_address(f"127.0.0.1:{point.port}"))
     assert refusal.code == "UNREACHABLE" and "does not wait" in refusal.reason
 
 
@@ -180,7 +180,7 @@ def test_node_registers_again_after_meeting_point_restart(make_node: MakeNode, m
 
 def test_one_working_meeting_point_is_enough(make_node: MakeNode, point: MeetingPoint) -> None:
     node = make_node()
-    node.wait_at([closed_address(), f"127.0.0.1:{point.port}"])
+    node.register_at([closed_address(), f"127.0.0.1:{point.port}"])
     assert node.meeting_problem(TIMEOUT_S) == ""
     poll_until(node.meeting_outages, node)
     assert node.meeting_outages() == {closed_address(): "connection refused"}
@@ -192,7 +192,7 @@ def test_session_limit_evicts_idle_sessions(
     monkeypatch.setattr(calls, "SESSIONS_MAX", 1)
     a = make_node()
     b = registered_node(make_node, point)
-    a.dial(b"p" * 32, through(closed_address()))
+    a.dial(b"p" * 32, meeting_point_address(closed_address()))
     a.dial(b.key, b.address)
     poll_until(lambda: len(a.events) == 2, a)
     assert [event.code for event in a.events] == ["CANNOT_DIAL", calls.POINT_FAILED]

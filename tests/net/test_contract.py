@@ -12,7 +12,7 @@ from loopback import TIMEOUT_S, LoopbackNode, poll_until
 from gossip.net.ledger import Ledger, message_bytes
 from gossip.protocol.interface.messages import BODY_BYTES_MAX, QUEUE_MESSAGES
 from gossip.protocol.interface.wire_events import AddressTried, FramesReceived, LinkDown, LinkRefused, LinkUp, WireEvent
-from gossip.sim.network import Network, NetworkModel, Place
+from gossip.sim.network import HostProfile, Network, NetworkModel
 from gossip.sim.world import World
 
 
@@ -101,7 +101,7 @@ class Simulated(Backend):
 
     def stall(self, sender: Host) -> None:
         """Throttle the upload of `sender`, so that its messages stay queued."""
-        self._network.places[sender.key] = Place(upload_bytes_per_s=1e-3)
+        self._network.places[sender.key] = HostProfile(upload_bytes_per_s=1e-3)
 
     def close(self) -> None:
         pass

@@ -134,4 +134,4 @@ def test_meeting_point_warns_inside_docker_private_network(
     monkeypatch.setattr(virtual_networks, "CONTAINER_MARKS", (tmp_path,))
     monkeypatch.setattr(virtual_networks, "outgoing_address", lambda: address)
     with meet.meeting_point(0, "127.0.0.1", None, None) as point:
-        assert ("Docker Desktop" in meet.introduction(point)) == warns
+        assert ("Docker Desktop" in meet.startup_message(point)) == warns

@@ -33,7 +33,7 @@ from gossip.net.join import TRANSIENT_CODES, join_swarm
 from gossip.net.security import KeyPair, Welcome
 from gossip.net.tickets import Ticket, mint, parse_ticket
 from gossip.protocol.interface.messages import Greeting
-from gossip.protocol.interface.routes import through
+from gossip.protocol.interface.routes import meeting_point_address
 from gossip.protocol.interface.wire_events import LinkRefused, LinkUp, WireEvent
 from gossip.spec import Experiment, from_table, load
 from gossip.spec.features import with_features
@@ -231,14 +231,14 @@ def failing_join(addresses: str, newcomer: LoopbackNode, *codes: str) -> tuple[s
 
 
 def test_join_tries_meeting_point_despite_timeout(make_node: MakeNode) -> None:
-    addresses = ["192.168.1.10:7700", through("meet.example:7701")]
+    addresses = ["192.168.1.10:7700", meeting_point_address("meet.example:7701")]
     error, dialed = failing_join(",".join(addresses), make_node(is_member=False))
     assert dialed == addresses
     assert "meeting point meet.example:7701: UNREACHABLE" in error and ".invalid" not in error
 
 
 def test_join_error_lists_failed_meeting_point_first(make_node: MakeNode) -> None:
-    addresses = f"192.168.1.10:7700,{through('meet.example:7701')}"
+    addresses = f"192.168.1.10:7700,{meeting_point_address('meet.example:7701')}"
     error, _ = failing_join(addresses, make_node(is_member=False), "POINT_FAILED")
     assert error.startswith("could not join: meeting point meet.example:7701")
     assert "whoever runs the meeting point" in error and "have left" not in error
@@ -258,6 +258,6 @@ def test_join_error_does_not_blame_meeting_point_for_other_failures(
     make_node: MakeNode, codes: list[str], advice: str
 ) -> None:
     """We are offline, or a second point knows that the member is gone."""
-    addresses = f"{through('a.example:7701')},{through('b.example:7701')}"
+    addresses = f"{meeting_point_address('a.example:7701')},{meeting_point_address('b.example:7701')}"
     error, _ = failing_join(addresses, make_node(is_member=False), *codes)
     assert advice in error and "whoever runs" not in error

@@ -8,7 +8,7 @@ from gossip.net.ledger import (
     PACKET_DATA_BYTES,
     PACKET_HEADER_BYTES,
     PEERS_MAX,
-    Gain,
+    CompressionSizes,
     Ledger,
     LinkMeter,
     Traffic,
@@ -51,10 +51,10 @@ def test_metered_bytes_includes_packet_overhead() -> None:
 
 def test_ledger_records_compression_savings() -> None:
     ledger = Ledger()
-    ledger.record_gain("planes", 3744, 2081)
-    ledger.record_gain("planes", 100, 100)
-    ledger.record_gain("codes", 10, 10)
-    assert ledger.gains() == {"codes": Gain(10, 10), "planes": Gain(3844, 2181)}
+    ledger.record_compression("planes", 3744, 2081)
+    ledger.record_compression("planes", 100, 100)
+    ledger.record_compression("codes", 10, 10)
+    assert ledger.compression_sizes() == {"codes": CompressionSizes(10, 10), "planes": CompressionSizes(3844, 2181)}
 
 
 def test_ledger_counts_bytes_per_peer() -> None:
@@ -81,6 +81,6 @@ def test_heartbeats_are_counted_once() -> None:
     ledger = Ledger()
     meter = LinkMeter(ledger, dialed=True, now=100.0)
     for now in (100.5, 101.0, 101.0, 101.9, 103.2):
-        meter.settle(now)
+        meter.count_heartbeats(now)
     assert ledger.totals()["sent"]["heartbeat"] == Traffic(3 * HEARTBEAT_BYTES, 6)
     assert ledger.totals()["received"]["heartbeat"] == Traffic(3 * HEARTBEAT_BYTES, 6)

@@ -10,8 +10,8 @@ import pytest
 from loopback import SWARM_KEY, MakeNode, connect, mint_ticket, poll_until, running
 
 from gossip.errors import NetworkError
-from gossip.live.node_folder import Past, first_swarm_file
-from gossip.live.node_start import enter_again
+from gossip.live.node_folder import PreviousRun, first_swarm_file
+from gossip.live.node_start import rejoin_swarm
 from gossip.net.join import join_swarm
 from gossip.net.security import KeyPair
 from gossip.net.tickets import mint, parse_ticket, swarm_id
@@ -109,11 +109,11 @@ def test_unknown_node_rejoins_only_with_new_ticket(make_node: MakeNode, tmp_path
     keys = KeyPair.new()
     run = RunFolder.create(experiment, tmp_path / "run")
     swarm = first_swarm_file(experiment, SWARM_KEY, keys, (Endpoint(member.address, member.key.hex()),))
-    previous_run = Past(run=run, experiment=experiment, keys=keys, swarm=swarm, options={})
+    previous_run = PreviousRun(run=run, experiment=experiment, keys=keys, swarm=swarm, options={})
     endpoints = [(member.address, member.key)]
     ticket = mint(NEW_KEY if is_new else SWARM_KEY, endpoints, now=time.time(), swarm=swarm_id(SWARM_KEY))
     with running(member):
-        entry = enter_again(returning_node, previous_run, ticket, has_state=True)
-    assert entry.swarm_id == swarm_id(SWARM_KEY) and entry.was_here
+        entry = rejoin_swarm(returning_node, previous_run, ticket, has_state=True)
+    assert entry.swarm_id == swarm_id(SWARM_KEY) and entry.is_resuming
     assert entry.swarm_key == entry.keys.key == (NEW_KEY if is_new else SWARM_KEY)
     assert entry.keys.earlier == ((EarlierKey(SWARM_KEY, 0),) if is_new else ())

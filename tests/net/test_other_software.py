@@ -236,5 +236,5 @@ def test_inspecting_stale_descriptor_leaks_nothing(tmp_path: Path) -> None:
         before = os.listdir("/proc/self/fd")  # noqa: PTH208
         for fd in (file.fileno(), unconnected.fileno()):
             assert tcp.connection_from_fd(fd) is None
-            tcp.cut(tcp.Connection(fd, (), ()))
+            tcp.close_connection(tcp.Connection(fd, (), ()))
         assert os.listdir("/proc/self/fd") == before  # noqa: PTH208

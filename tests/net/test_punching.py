@@ -67,8 +67,12 @@ def test_punch_retries_until_non_listening_nodes_are_linked(make_node: MakeNode,
 
     (dialer_event,) = a.events_of_type(LinkUp)
     (acceptor_event,) = b.events_of_type(LinkUp)
-    assert (dialer_event.dialed, dialer_event.route, dialer_event.seen) == (True, Route.PUNCHED, proxy.addresses[0])
-    assert (acceptor_event.dialed, acceptor_event.route, acceptor_event.seen) == (
+    assert (dialer_event.dialed, dialer_event.route, dialer_event.observed_address) == (
+        True,
+        Route.PUNCHED,
+        proxy.addresses[0],
+    )
+    assert (acceptor_event.dialed, acceptor_event.route, acceptor_event.observed_address) == (
         False,
         Route.PUNCHED,
         proxy.addresses[1],
@@ -225,8 +229,8 @@ def test_all_dials_come_from_one_port(make_node: MakeNode, monkeypatch: pytest.M
     a, b, c = make_node(), make_node(), make_node()
     connect(a, b)
     connect(a, c)
-    assert [event.seen for event in a.events_of_type(LinkUp)] == [b.address, c.address]
-    assert [event.seen for event in b.events_of_type(LinkUp) + c.events_of_type(LinkUp)] == [
+    assert [event.observed_address for event in a.events_of_type(LinkUp)] == [b.address, c.address]
+    assert [event.observed_address for event in b.events_of_type(LinkUp) + c.events_of_type(LinkUp)] == [
         f"127.0.0.1:{a._outgoing.source.port}"
     ] * 2
 
@@ -239,7 +243,7 @@ def test_dial_falls_back_when_source_port_is_unavailable(make_node: MakeNode, mo
         blocking_socket.bind(("127.0.0.1", a._outgoing.source.port))
         blocking_socket.connect(("127.0.0.1", int(b.address.rpartition(":")[2])))
         connect(a, b)
-    assert b.events_of_type(LinkUp)[0].seen != f"127.0.0.1:{a._outgoing.source.port}"
+    assert b.events_of_type(LinkUp)[0].observed_address != f"127.0.0.1:{a._outgoing.source.port}"
 
 
 def test_source_port_is_not_used_for_loopback_or_link_local() -> None:

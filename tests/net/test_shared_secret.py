@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from gossip.errors import NetworkError, RunIsFinishedError, SpecError
-from gossip.live.node_folder import Home, NodeOptions, find_home, first_swarm_file, keep_keys
+from gossip.live.node_folder import FolderClaim, NodeOptions, claim_run_folder, first_swarm_file, save_node_keys
 from gossip.net.security import KeyPair
 from gossip.net.shared_secret import SharedSecret, read_shared_secret
 from gossip.platforms.files import is_private
@@ -67,16 +67,16 @@ def test_ticket_in_place_of_address_is_rejected() -> None:
 def create_killed_run(folder: Path, keys: KeyPair) -> RunFolder:
     """Create the run folder that a killed node of this swarm would leave behind."""
     run = RunFolder.create(EXPERIMENT, folder)
-    keep_keys(run, keys)
+    save_node_keys(run, keys)
     write_swarm_file(run.path, first_swarm_file(EXPERIMENT, SECRET.swarm_key, keys, ()))
     return run
 
 
-def find_node_folder(root: Path, *, joins: bool, run_dir: Path | None = None) -> Home:
+def find_node_folder(root: Path, *, joins: bool, run_dir: Path | None = None) -> FolderClaim:
     ticket = SECRET.ticket(ADDRESS, now=time.time()) if joins else None
     experiment = None if joins else EXPERIMENT
-    node_folder = find_home(NodeOptions(run_dir=run_dir), experiment, ticket, SECRET, root)
-    node_folder.leave()
+    node_folder = claim_run_folder(NodeOptions(run_dir=run_dir), experiment, ticket, SECRET, root)
+    node_folder.release()
     return node_folder
 
 
@@ -85,7 +85,7 @@ def test_first_node_and_joiner_resume_only_their_own_runs(tmp_path: Path) -> Non
     first = create_killed_run(tmp_path / "first", SECRET.first_node)
     other = create_killed_run(tmp_path / "other", KeyPair.new())
     for joins, own_run, foreign_run in ((False, first, other), (True, other, first)):
-        previous_run = find_node_folder(tmp_path, joins=joins).past
+        previous_run = find_node_folder(tmp_path, joins=joins).previous_run
         assert previous_run is not None and previous_run.run == own_run
         with pytest.raises(SpecError, match="holds a run, but"):
             find_node_folder(tmp_path, joins=joins, run_dir=foreign_run.path)

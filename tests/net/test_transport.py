@@ -200,7 +200,7 @@ for _ in range(200):
     while not other.send(busy.key, [b"news"], "membership"):
         other.poll(0.001)
 time.sleep(0.2)
-with tcp.borrow_socket(other._outgoing.links[0]._inflow.connection.fd) as connection:
+with tcp.borrow_socket(other._outgoing.links[0]._backlog_guard.connection.fd) as connection:
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # closing resets it
 other.close()
 time.sleep(1.2)  # a heartbeat is due

@@ -21,7 +21,7 @@ from PIL import Image
 from trials import Parser, main
 from xlsx_file import xlsx
 
-from gossip.apps.sweep.space import read_words
+from gossip.apps.sweep.space import parse_grid_arguments
 from gossip.apps.sweep.sweep_file import read_sweep
 from gossip.codec.answer import Answer, decode_answer, encode_answer
 from gossip.codec.fragment import Fragment, decode_fragment, encode_fragment, fragment_span
@@ -39,12 +39,12 @@ from gossip.errors import DataError, GossipError, NetworkError, PeerError, SpecE
 from gossip.history import RunHistory
 from gossip.identity.key_files import create_secret, read_secret
 from gossip.identity.owner import SwarmName
-from gossip.identity.phrase import SECRET_BYTES, phrase_of, read_phrase
+from gossip.identity.phrase import SECRET_BYTES, encode_phrase, read_phrase
 from gossip.kernels.blocks import BLOCK
 from gossip.live.find_swarm import find_swarm
 from gossip.loop.saved_member import SavedMember, read_saved_member
 from gossip.models.layers import resolve_layers
-from gossip.models.layout import layout_of
+from gossip.models.layout import parameter_layout
 from gossip.models.portable import pack
 from gossip.models.portable import read as read_model
 from gossip.net import security, tickets, wire
@@ -166,7 +166,13 @@ def sweep(path: Path) -> object:
 
 
 def quantity(value: str) -> object:
-    parsers = (units.seconds_of, units.bytes_per_s_of, units.bytes_of, units.share_of, units.factor_of)
+    parsers = (
+        units.parse_duration,
+        units.parse_data_rate,
+        units.parse_byte_size,
+        units.parse_percentage,
+        units.parse_factor,
+    )
     results = []
     for read in parsers:
         try:
@@ -214,7 +220,7 @@ def thanks_files() -> list[bytes]:
 
 def read_signed_reports(path: Path) -> object:
     record = read_record(path)
-    return record and record.signed()
+    return record and record.verified_reports()
 
 
 # -- What peers send -----------------------------------------------------------------------------------------------
@@ -267,7 +273,7 @@ OFFERED = Offered(np.arange(9, dtype=np.int32), np.full(9, 100, np.uint8), 4, Fa
 
 def models() -> list[bytes]:
     layers = resolve_layers(("conv 2 3x3", "relu", "batchnorm", "dense classes"), SHAPE, 2)
-    x = np.ones(list(layout_of(layers).values())[-1].end, np.float32)
+    x = np.ones(list(parameter_layout(layers).values())[-1].end, np.float32)
     return [pack(layers, ("cat", "dog"), (0.5,) * 3, (1.0,) * 3, x, b'{"name":"test"}')]
 
 
@@ -285,7 +291,7 @@ EVENTS = "".join(
 def run_history(path: Path) -> object:
     log = RunHistory(path)
     log.update()
-    return log.figures
+    return log.metrics
 
 
 # -- Data ----------------------------------------------------------------------------------------------------------
@@ -466,7 +472,7 @@ PARSERS = {
     ),
     "--grid": Parser(
         literals("train.learning_rate=0.03,0.1", "train.batch=16..256", "train.augment=[],['flip']"),
-        from_text(lambda word: read_words([word])),
+        from_text(lambda word: parse_grid_arguments([word])),
         SpecError,
     ),
     "quantity": Parser(literals("90 s", "1.5 mbit/s", "4 GB", "5%", "10x"), from_text(quantity), SpecError),
@@ -508,7 +514,7 @@ PARSERS = {
         from_file("audits.jsonl", lambda path: read_audits([path.parent])),
         SpecError,
     ),
-    "phrase": Parser(literals(phrase_of(b"a secret of ours"[:SECRET_BYTES])), from_text(read_phrase), SpecError),
+    "phrase": Parser(literals(encode_phrase(b"a secret of ours"[:SECRET_BYTES])), from_text(read_phrase), SpecError),
     "saved member": Parser(lambda: [saved_member()], from_file("x.member", read_saved_member), SpecError),
     "control message": Parser(control_messages, wire.decode_message, PeerError),
     "payload header": Parser(

@@ -110,7 +110,7 @@ def test_startup_app_tries_again_until_it_is_removed(tmp_path: Path, monkeypatch
 
     monkeypatch.setattr(volunteer, "_supervise", offline)
     monkeypatch.setattr(volunteer, "RESTART_S", 0)
-    Settings(address="runs").keep(tmp_path)
+    Settings(address="runs").save(tmp_path)
     with pytest.raises(GossipError):
         volunteer._supervise_while_installed(tmp_path)
     assert starts == ["runs"] * 3

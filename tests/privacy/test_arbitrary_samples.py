@@ -20,7 +20,7 @@ from gossip.data.sources.schema import ReadOptions
 from gossip.privacy import synthesis
 from gossip.privacy.gaussian import Budget, Mechanism
 from gossip.spec.members_data import Own, begin_with, in_form
-from gossip.spec.private_data import guarantee_of
+from gossip.spec.private_data import read_guarantee
 from tests.backbones.tiny_backbone import write_photos
 from tests.data.csv_tables import schema_options
 
@@ -111,7 +111,7 @@ class QueryReplayer:
             folder = in_form(member_data, swarm.recipe).folder if swarm else Path(experiment.node.data_dir)
             # The manifest has a hash of all synthetic samples, which are all that the node reads.
             manifest = (folder / "manifest.json").read_bytes()
-            outputs.append((experiment.canonical(), manifest, guarantee_of(experiment.recipe, folder).for_model()))
+            outputs.append((experiment.canonical(), manifest, read_guarantee(experiment.recipe, folder).for_model()))
             shutil.rmtree(folder)
             self._is_second = True
         assert not self._queries

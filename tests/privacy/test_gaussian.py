@@ -11,7 +11,7 @@ import pytest
 
 from gossip.errors import InvariantError
 from gossip.privacy.gaussian import Budget, Mechanism
-from gossip.privacy.ledger import total_of
+from gossip.privacy.ledger import compose_budgets
 
 
 @pytest.mark.slow
@@ -24,7 +24,7 @@ def test_composed_epsilon_matches_dp_accounting(epsilon: float, delta: float) ->
         for share in (0.2, 0.8):
             accountant.compose(accounting.GaussianDpEvent(Mechanism(budget.mu).deviation(1.0, share)))
         reference_epsilon = accountant.get_epsilon(delta - releases * budget.words_delta)
-        assert 0.999 * reference_epsilon <= total_of([budget] * releases)[0] <= 1.01 * reference_epsilon
+        assert 0.999 * reference_epsilon <= compose_budgets([budget] * releases)[0] <= 1.01 * reference_epsilon
 
 
 def test_the_noise_is_normal_with_the_stated_deviation() -> None:
@@ -52,6 +52,6 @@ def test_count_of_one_passes_threshold_with_probability_delta() -> None:
 
 def test_mechanism_raises_when_budget_is_overspent() -> None:
     mechanism = Mechanism(1.0)
-    assert mechanism.part(0.5).mu == pytest.approx(math.sqrt(0.5))
+    assert mechanism.split_off(0.5).mu == pytest.approx(math.sqrt(0.5))
     with pytest.raises(InvariantError):
         mechanism.noised([0], 1.0, 0.51)

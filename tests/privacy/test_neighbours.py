@@ -23,7 +23,7 @@ from gossip.sim.swarm import SimSwarm
 from gossip.sim.workers import InlineWorkers
 from gossip.spec.members_data import Own, begin_with
 from gossip.spec.run_settings import run_settings
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 from gossip.training.trainer import Trainer
 from tests.backbones.tiny_backbone import write_photos
 from tests.privacy.patients import write_patients
@@ -52,7 +52,7 @@ def record_traffic(member_data: Own, founder_data: Own | None, monkeypatch: pyte
     experiment = begin_with(founder_data or member_data, ["blue"], "3 s")
     data = open_data(experiment, None, (), member_data if founder_data else None)
     trainers = [
-        Trainer(experiment.train, 1, model_of(experiment), data.dataset, data.samples(0, 0), order_seed=n)
+        Trainer(experiment.train, 1, build_experiment_model(experiment), data.dataset, data.samples(0, 0), order_seed=n)
         for n in (0, 1)
     ]
     traffic = [experiment.canonical(), *data.shared]
@@ -63,7 +63,7 @@ def record_traffic(member_data: Own, founder_data: Own | None, monkeypatch: pyte
             super()._on_transport(node, event)
 
     swarm = RecordingSwarm(1, run_settings(experiment, trainers[0].replica.fragments))
-    swarm.own_settings["a"] = {"shared": data.shared, "is_private": isinstance(data, PrivateData)}
+    swarm.settings_by_node["a"] = {"shared": data.shared, "is_private": isinstance(data, PrivateData)}
     for name, seeds in (("a", ()), ("b", ("a",))):
         swarm.add(name, seeds, Timing(0.05), lambda machine: InlineWorkers(swarm.world, machine, trainers.pop(), 8))
     assert swarm.run(60, lambda: not swarm.alive())
@@ -90,7 +90,7 @@ def test_extra_sample_changes_private_traffic_only_through_noised_queries(
         first_values, answer, deviation = queries.pop(0)
         if len(values) == len(first_values) + 1:  # a new category; it passes the threshold with probability delta
             first_values, answer = np.append(first_values, 0), np.append(answer, 1)
-        assert self.part(share).deviation(sensitivity) == pytest.approx(deviation, rel=1e-12)
+        assert self.split_off(share).deviation(sensitivity) == pytest.approx(deviation, rel=1e-12)
         assert np.linalg.norm(values - first_values) <= sensitivity * (1 + 1e-6)
         shifts.append(np.linalg.norm(values - first_values) / deviation)
         return answer

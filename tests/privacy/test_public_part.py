@@ -21,8 +21,8 @@ from gossip.privacy.gaussian import Budget
 from gossip.privacy.synthesis import one_per_group
 from gossip.runs import RunFolder
 from gossip.spec.members_data import Own, begin_with, check_before_joining, in_form
-from gossip.spec.private_data import guarantee_of
-from gossip.training.building import model_of
+from gossip.spec.private_data import read_guarantee
+from gossip.training.building import build_experiment_model
 from tests.backbones.tiny_backbone import write_photos
 from tests.data.csv_tables import schema_options, write_columns
 from tests.privacy.patients import write_patients
@@ -88,7 +88,7 @@ def test_single_date_adds_no_column_under_heavy_noise() -> None:
 def test_private_decimal_mark_is_independent_of_swarm_range() -> None:
     recipe = begin_with(Own(data=write_columns("first.csv", cost=[1, 2, 3, 4, 5] * 20, fever=range(100)))).recipe
     path = write_columns(cost=[f"4.{row:03}" for row in range(100)], fever=[f"{row},5" for row in range(100)])
-    real = guarantee_of(recipe, in_form(Own(data=path, budget=BUDGET), recipe).folder).held_out()
+    real = read_guarantee(recipe, in_form(Own(data=path, budget=BUDGET), recipe).folder).held_out()
     assert real.test_images[:, 0, 0, 0].min() > 3
 
 
@@ -166,7 +166,7 @@ def test_failure_after_drawing_noise_counts_against_budget() -> None:
 
 def test_model_file_states_epsilon() -> None:
     experiment = begin_with(Own(data=write_patients("t.csv"), budget=BUDGET))
-    model = model_of(experiment)
+    model = build_experiment_model(experiment)
     run = RunFolder.create(experiment, Path("run"))
     run.save_model(model, model.init(0), experiment)
     assert gossip.load_model(run.model).privacy == {"epsilon": 8, "delta": 1e-6}

@@ -14,11 +14,11 @@ from gossip.platforms.files import is_private
 from gossip.privacy import ledger
 from gossip.privacy.gaussian import Budget
 from gossip.privacy.head import head_from_sums
-from gossip.protocol.chunks.shared_samples import SharedSamples, digest_of
+from gossip.protocol.chunks.shared_samples import SharedSamples, parcel_digest
 from gossip.protocol.interface.messages import SharedList
-from gossip.spec.members_data import Own, begin_with, first_data, in_form
-from gossip.spec.private_data import guarantee_of
-from gossip.training.building import lone_trainer, model_of
+from gossip.spec.members_data import Own, begin_with, in_form, prepare_founder_data
+from gossip.spec.private_data import read_guarantee
+from gossip.training.building import build_experiment_model, lone_trainer
 from tests.backbones.tiny_backbone import write_photos
 from tests.privacy.patients import write_patients
 
@@ -27,8 +27,8 @@ BUDGET = Budget(8)
 
 def epsilon_after_release(path: Path, budget: Budget = BUDGET, label: str = "") -> float:
     """Release the data, and return the total epsilon spent on them so far."""
-    prepared = first_data(Own(data=path, budget=budget, label=label))
-    return guarantee_of(prepared.recipe, prepared.folder).epsilon
+    prepared = prepare_founder_data(Own(data=path, budget=budget, label=label))
+    return read_guarantee(prepared.recipe, prepared.folder).epsilon
 
 
 def test_model_trained_on_synthetic_rows_classifies_real_rows() -> None:
@@ -43,7 +43,7 @@ def test_model_trained_on_synthetic_rows_classifies_real_rows() -> None:
     trainer.set_progress(0.0, 1 / 500)
     for _ in range(500):
         trainer.step()
-    real = guarantee_of(experiment.recipe, experiment.node.data_dir).held_out()
+    real = read_guarantee(experiment.recipe, experiment.node.data_dir).held_out()
     assert trainer.model.evaluate(trainer.x, real.test_images, real.test_labels).accuracy > 0.9
 
 
@@ -151,7 +151,7 @@ def test_few_samples_get_a_warning_before_the_release(kind: str, count: int, eps
 
 def test_head_from_sums_resists_one_dishonest_member() -> None:
     experiment = begin_with(Own(data=write_photos(Path("p"))))
-    model = model_of(experiment)
+    model = build_experiment_model(experiment)
     recipe = experiment.recipe
     means = np.eye(3, 24, dtype="<f4")
     labels = np.arange(3, dtype="<u2")
@@ -167,5 +167,5 @@ def test_head_from_sums_resists_one_dishonest_member() -> None:
 def test_class_sums_count_once_per_member() -> None:
     shared = SharedSamples([b"ours", b"first", b"second"], 0, is_private=True)
     for peer, payload in ((b"a", b"first"), (b"a", b"second"), (b"b", b"ours"), (b"banned", b"first")):
-        shared.on_list(peer, SharedList((), digest_of(payload)), 0.0)
+        shared.on_list(peer, SharedList((), parcel_digest(payload)), 0.0)
     assert sorted(shared.class_sums([b"a", b"b"])) == [b"ours", b"second"]

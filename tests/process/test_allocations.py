@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gossip.process.batch_systems import without_lost_ones
+from gossip.process.batch_systems import without_stale_job_variables
 
 SLURM = {"SLURM_JOB_ID": "7", "SLURM_NTASKS": "4", "SLURMD_NODENAME": "c1", "PMI_RANK": "0"}
 PBS = {"PBS_JOBID": "7.pbs", "PBS_O_WORKDIR": "/scratch", "PBS_NODEFILE": "/var/spool/pbs/aux/7.pbs"}
@@ -27,8 +27,8 @@ def job_variables(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: p
 
 def test_variables_of_another_job_are_removed(job_variables: dict[str, str]) -> None:
     """The user's own settings are kept."""
-    assert without_lost_ones(job_variables | USER_SETTINGS) == USER_SETTINGS
-    assert without_lost_ones(USER_SETTINGS | {"SLURM_NTASKS": "2"}) == USER_SETTINGS | {
+    assert without_stale_job_variables(job_variables | USER_SETTINGS) == USER_SETTINGS
+    assert without_stale_job_variables(USER_SETTINGS | {"SLURM_NTASKS": "2"}) == USER_SETTINGS | {
         "SLURM_NTASKS": "2"
     }  # set by hand
 
@@ -39,7 +39,7 @@ def test_variables_of_the_enclosing_job_are_kept_while_it_runs(
     """If the queue runs inside the same batch job, a local command may use that job's machines through srun."""
     for name, value in job_variables.items():
         monkeypatch.setenv(name, value)
-    assert without_lost_ones(job_variables | USER_SETTINGS) == job_variables | USER_SETTINGS
-    assert without_lost_ones(job_variables | USER_SETTINGS, is_elsewhere=True) == USER_SETTINGS
+    assert without_stale_job_variables(job_variables | USER_SETTINGS) == job_variables | USER_SETTINGS
+    assert without_stale_job_variables(job_variables | USER_SETTINGS, is_elsewhere=True) == USER_SETTINGS
     (tmp_path / "over").touch()
-    assert without_lost_ones(job_variables | USER_SETTINGS) == USER_SETTINGS
+    assert without_stale_job_variables(job_variables | USER_SETTINGS) == USER_SETTINGS

@@ -11,11 +11,11 @@ import pytest
 
 from gossip.process.processes import (
     end_processes,
-    error_in,
     is_alive,
+    last_gossip_error,
     last_lines,
-    mark_of,
     pid_from_record,
+    process_identity,
     process_record,
     start_in_background,
 )
@@ -26,7 +26,7 @@ def test_process_record_does_not_match_a_reused_pid() -> None:
     """Ids are reused, and after a reboot a process with the same id may even have begun at the same moment."""
     process = start_in_background([sys.executable, "-c", "import time; time.sleep(600)"])
     record = process_record(process.pid)
-    identity = mark_of(process.pid)
+    identity = process_identity(process.pid)
     earlier_version = {name: record[name] for name in ("pid", "born")}
     try:
         # In its own session, the process survives the closing of our terminal.
@@ -55,7 +55,7 @@ def test_end_processes_kills_only_those_that_ignore_sigterm(tmp_path: Path) -> N
         ["sh", "-c", f"trap '' TERM; touch {tmp_path}/ready; while true; do sleep 0.1; done"]
     )
     wait_until(lambda: (tmp_path / "ready").exists() and len(last_lines(log)) == 2, 10.0, "both run")
-    assert last_lines(log)[0] == "TICKET" and error_in(last_lines(log)) == "no luck"
+    assert last_lines(log)[0] == "TICKET" and last_gossip_error(last_lines(log)) == "no luck"
     pids = [obeys_sigterm.pid, ignores_sigterm.pid]
     assert end_processes(pids, 0.5, kills=False) == [ignores_sigterm.pid]
     assert end_processes(pids, 0.5) == [ignores_sigterm.pid]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from gossip.process.remote_process import GONE_S, GRACE_S, LOST, SILENCE_S, line_above
+from gossip.process.remote_process import GONE_S, GRACE_S, LOST, SILENCE_S, supervised_shell_line
 from harness.live.processes import is_running, wait_until
 
 # Debian without bash has a shell without `read -t`; macOS has bash, and no setsid.
@@ -32,7 +32,7 @@ def tools(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 
 def start(tools: Path, command: str, silence_s: int = SILENCE_S) -> subprocess.Popen[str]:
     """Start a supervised command through a login shell, as sshd does."""
-    line = line_above(shlex.quote(str(tools.parent)), shlex.join(["sh", "-c", command]))
+    line = supervised_shell_line(shlex.quote(str(tools.parent)), shlex.join(["sh", "-c", command]))
     line = line.replace(f"-t {SILENCE_S}", f"-t {silence_s}")
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     return subprocess.Popen(["/bin/sh", "-c", line], env={"PATH": str(tools)}, text=True, **pipes)

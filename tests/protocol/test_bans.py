@@ -106,7 +106,7 @@ def test_banned_node_stops_and_cannot_restart() -> None:
     effects = receive(node, ban(ME), 1.0, sender=A)
     assert effects[-1] == ev.Finish(BANNED) and node.phase == Phase.DONE
     restart_settings = replace(
-        SETTINGS, seeds=((A, "a:1"),), resumed=Resumed(steps=8, samples=8, notes=node.notes(2.0))
+        SETTINGS, seeds=((A, "a:1"),), resumed=Resumed(steps=8, samples=8, protocol_state=node.state_dict(2.0))
     )
     assert Node(restart_settings, random.Random(1)).start(0.0)[-1] == ev.Finish(BANNED)
 
@@ -117,7 +117,9 @@ def test_restarted_node_does_not_dial_banned_members() -> None:
     for sequence, peer in enumerate((A, C), 1):
         receive(node, ban(peer, sequence), 1.0, sender=B)
     seeds = tuple((peer, "x:1") for peer in (A, B, C))
-    restart_settings = replace(SETTINGS, seeds=seeds, resumed=Resumed(steps=8, samples=8, notes=node.notes(2.0)))
+    restart_settings = replace(
+        SETTINGS, seeds=seeds, resumed=Resumed(steps=8, samples=8, protocol_state=node.state_dict(2.0))
+    )
     restarted = Node(restart_settings, random.Random(1))
     assert [effect.peer for effect in restarted.start(0.0) if isinstance(effect, ev.Dial)] == [B]
     assert dialed_peers(restarted, 1.0, 600) <= {B}

@@ -7,7 +7,7 @@ import math
 import pytest
 
 from gossip.protocol.interface.events import DonorLoss, DonorsCompared
-from gossip.protocol.newcomers.donor_check import doubtful, liars
+from gossip.protocol.newcomers.donor_check import distrusted_donors, find_suspicious_donor
 
 A, B = b"a" * 32, b"b" * 32
 UNTRAINED = 2.4
@@ -47,15 +47,15 @@ def test_donor_is_distrusted_only_if_its_part_is_clearly_harmful(
 ) -> None:
     """All donors are distrusted if each is clearly worse than an untrained model."""
     losses = [DonorLoss(peer, *pair) for peer, pair in zip((A, B), with_and_without, strict=False)]
-    assert liars(DonorsCompared(tuple(losses), UNTRAINED)) == distrusted
+    assert distrusted_donors(DonorsCompared(tuple(losses), UNTRAINED)) == distrusted
 
 
 def test_donor_is_trusted_despite_high_loss_on_unseen_class() -> None:
     """If a newcomer holds only a class that is new to the swarm, every honest model is confidently wrong on it."""
     honest = (DonorLoss(A, 19.0, 1.2), DonorLoss(B, 24.0, 0.9))
-    assert liars(DonorsCompared(honest, UNTRAINED, are_own=True)) == []
-    assert liars(DonorsCompared((DonorLoss(A, 1_900.0, 1.2),), UNTRAINED, are_own=True)) == [A]
-    assert liars(DonorsCompared((DonorLoss(A, float("nan"), 1.2),), UNTRAINED, are_own=True)) == [A]
+    assert distrusted_donors(DonorsCompared(honest, UNTRAINED, uses_local_data=True)) == []
+    assert distrusted_donors(DonorsCompared((DonorLoss(A, 1_900.0, 1.2),), UNTRAINED, uses_local_data=True)) == [A]
+    assert distrusted_donors(DonorsCompared((DonorLoss(A, float("nan"), 1.2),), UNTRAINED, uses_local_data=True)) == [A]
 
 
 @pytest.mark.parametrize(
@@ -74,4 +74,6 @@ def test_donor_is_suspected_if_accuracy_is_far_below_members_median(
     accuracy: float, reported: list[float], is_doubtful: bool
 ) -> None:
     losses = DonorLoss(A, 12.4, 7.8), DonorLoss(B, 12.4, 6.8)
-    assert doubtful(DonorsCompared(losses, UNTRAINED, accuracy=accuracy), reported) == (B if is_doubtful else None)
+    assert find_suspicious_donor(DonorsCompared(losses, UNTRAINED, accuracy=accuracy), reported) == (
+        B if is_doubtful else None
+    )

@@ -9,13 +9,13 @@ import pytest
 
 from gossip.protocol.ending.dimension_exchange import ROUNDS_MIN, DimensionExchange
 from gossip.protocol.ending.final_averaging import (
+    AVERAGING_TIMEOUT_S,
     EXCHANGE_EVERY_S,
     EXCHANGES,
     EXCHANGES_MAX,
     LINGER_S,
     NO_PARTNER_TIMEOUT_S,
     OVERDUE_S,
-    PATIENCE_S,
     FinalAveraging,
     exchanges_for,
 )
@@ -75,7 +75,7 @@ def test_pieces_count_before_the_plan_and_go_on_beyond_the_time_limit(membership
 
 def test_pieces_begin_without_a_member_that_does_not_stop(membership: Membership) -> None:
     averaging = start_averaging(membership)
-    after_timeout = PATIENCE_S + 1
+    after_timeout = AVERAGING_TIMEOUT_S + 1
     membership.set_status(has_slow_link=True)
     averaging.choose_form(all_support_pieces=True)
     receive_status(membership, A, Phase.SETTLING)
@@ -157,8 +157,8 @@ def test_waiting_for_training_member_times_out(membership: Membership) -> None:
     """A member that hangs in its last step delays the others by eight seconds at most."""
     averaging = start_averaging(membership)
     receive_status(membership, A, Phase.TRAINING)
-    assert not averaging.is_over([A, B], PATIENCE_S)
-    assert averaging.is_over([A, B], PATIENCE_S + 0.1)
+    assert not averaging.is_over([A, B], AVERAGING_TIMEOUT_S)
+    assert averaging.is_over([A, B], AVERAGING_TIMEOUT_S + 0.1)
 
 
 def test_departed_and_finished_members_are_not_awaited(membership: Membership) -> None:
@@ -173,7 +173,7 @@ def test_departed_and_finished_members_are_not_awaited(membership: Membership) -
     assert averaging.is_over([A, B], 0.2)
     receive_status(membership, B, Phase.JOINING)
     assert not averaging.is_over([A, B], 0.3)
-    assert averaging.is_over([A], 0.3) and averaging.is_over([A, B], 0.3 + PATIENCE_S)
+    assert averaging.is_over([A], 0.3) and averaging.is_over([A, B], 0.3 + AVERAGING_TIMEOUT_S)
 
 
 def test_node_without_linked_partner_finishes_after_timeout(membership: Membership) -> None:
@@ -200,12 +200,12 @@ def test_exchanges_at_the_end_begin_some_round_trips_apart(membership: Membershi
     rng = random.Random(1)
 
     def count_started(round_trip_s: float) -> int:
-        """Return how many exchanges begin within PATIENCE_S."""
+        """Return how many exchanges begin within AVERAGING_TIMEOUT_S."""
         averaging = start_averaging(membership)
-        times = int(PATIENCE_S / EXCHANGE_EVERY_S)
+        times = int(AVERAGING_TIMEOUT_S / EXCHANGE_EVERY_S)
         return sum(averaging.should_exchange(round_trip_s, rng.random(), n * EXCHANGE_EVERY_S) for n in range(times))
 
-    assert count_started(0.001) >= (PATIENCE_S - 0.75) / EXCHANGE_EVERY_S - 1, (
+    assert count_started(0.001) >= (AVERAGING_TIMEOUT_S - 0.75) / EXCHANGE_EVERY_S - 1, (
         "all begin, except during the initial wait"
     )
     assert 20 < count_started(0.1) < 32
@@ -298,7 +298,7 @@ def test_round_ends_although_the_partner_has_counted_one_more_piece(membership: 
 
 def test_silent_partners_turn_is_taken_over_before_the_time_limit(membership: Membership) -> None:
     averaging = answering_pieces(membership, 0.5)
-    round_trip_s = PATIENCE_S / 2
+    round_trip_s = AVERAGING_TIMEOUT_S / 2
     assert not averaging.should_exchange(round_trip_s, 0.5, 1.0)
     overdue_at = OVERDUE_S + 3 * round_trip_s
     assert not averaging.is_over([A], overdue_at) and averaging.should_exchange(round_trip_s, 0.5, overdue_at)

@@ -10,12 +10,12 @@ from gossip.protocol.connections import introductions as intro
 from gossip.protocol.connections.links import Links
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface import messages as msg
-from gossip.protocol.interface.routes import Route, through
+from gossip.protocol.interface.routes import Route, meeting_point_address
 from gossip.protocol.interface.wire_events import LinkUp
 from gossip.protocol.members.membership import Membership
 
 ME, A, B, C = (letter * 32 for letter in (b"m", b"a", b"b", b"c"))
-MEETING_POINT = through("point:7701")
+MEETING_POINT = meeting_point_address("point:7701")
 
 
 def make_links(address: str = "") -> Links:
@@ -79,7 +79,7 @@ def test_a_client_is_introduced_and_dials() -> None:
     """A client is not a member and accepts no links, but an auditor must be able to reach a member behind NAT."""
     links = make_links()
     add_neighbour(links, A, "192.0.2.1:5")
-    links.on_link_up(LinkUp(C, False, "", seen="192.0.2.3:7"), 0.0)
+    links.on_link_up(LinkUp(C, False, "", observed_address="192.0.2.3:7"), 0.0)
     assert ev.Send(C, msg.Introduction(A, "192.0.2.1:5", True)) in links.on_introduction(
         C, msg.IntroductionRequest(A), 0
     )

@@ -61,7 +61,7 @@ class LifecycleHarness:
             blocks=0.1,
             resumed=self.resumed,
             waits_for_others=self.waits_for_others,
-            holds_out_own=self.has_own_data,
+            has_local_holdout=self.has_own_data,
             has_own_optimizer=self.is_user_loop,
         )
         rng = random.Random(1)
@@ -104,7 +104,7 @@ class LifecycleHarness:
         return self.record(self.lifecycle.apply_commands(self.now))
 
     def step(self, samples: int) -> list[ev.Effect]:
-        done = self.lifecycle.done
+        done = self.lifecycle.last_report
         self.now += 0.1
         report = ev.StepsDone(done.steps + 8, done.samples + samples, 0.5, 0.01, 0.02)
         return self.record(self.lifecycle.on_steps_done(report, self.now))

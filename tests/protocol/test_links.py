@@ -11,8 +11,8 @@ from gossip.protocol.connections.links import CHECK_EVERY_S, GRACE_S, LINKS_MAX,
 from gossip.protocol.connections.room import LINKS_HARD_MAX
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Parting, Phase, State, Status, Update
-from gossip.protocol.interface.routes import through
-from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, LinkUp
+from gossip.protocol.interface.routes import meeting_point_address
+from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, LinkUp
 from gossip.protocol.members.membership import Membership
 
 ME = b"m" * 32
@@ -193,7 +193,7 @@ def test_a_peers_addresses_are_dialed_in_turn(links: Links) -> None:
         for effect in links.on_tick(now):
             if isinstance(effect, ev.Dial):
                 dials.append((now, effect.address))
-                assert effect.connect_s < DIAL_PATIENCE_S
+                assert effect.connect_s < DIAL_TIMEOUT_S
                 links.on_link_refused(key(1), effect.address, "UNREACHABLE", "", now)
     assert [address for _, address in dials[:6]] == ["a:1", "b:1"] * 3
     assert all(second[0] - first[0] <= CHECK_EVERY_S for first, second in zip(dials[::2], dials[1::2], strict=False))
@@ -250,16 +250,16 @@ def test_links_have_a_hard_limit(links: Links) -> None:
 
 def test_meeting_point_is_dialed_with_full_timeout(links: Links) -> None:
     """Rendezvous, hole punching and relaying take longer than a direct connection."""
-    add_members(links, key(1), address=f"a:1,{through('point:7701')}")
+    add_members(links, key(1), address=f"a:1,{meeting_point_address('point:7701')}")
     assert links.seek([key(1)], 0.0) == [ev.Dial(key(1), "a:1", 1.0)]
     links.on_link_refused(key(1), "a:1", "UNREACHABLE", "", 1.0)
-    assert links.seek([key(1)], 1.0) == [ev.Dial(key(1), through("point:7701"), DIAL_PATIENCE_S)]
+    assert links.seek([key(1)], 1.0) == [ev.Dial(key(1), meeting_point_address("point:7701"), DIAL_TIMEOUT_S)]
 
 
 @pytest.mark.parametrize(
     ("addresses", "code", "is_expected"),
     [
-        (f"192.168.1.10:7700,{through('meet.example:7701')}", "UNREACHABLE", True),
+        (f"192.168.1.10:7700,{meeting_point_address('meet.example:7701')}", "UNREACHABLE", True),
         ("192.0.2.7:7700,192.168.1.10:7700", "NO_HANDSHAKE", True),  # another machine on our LAN has that address
         ("192.168.1.10:7700", "UNREACHABLE", False),
         ("192.0.2.7:7700,192.168.1.10:7700", "TICKET_REVOKED", False),

@@ -66,7 +66,7 @@ def test_momentum_is_not_sent_in_final_averaging(every_steps: int, expected: boo
     assert node.phase == Phase.SETTLING
     picks: list[ev.PickBlocks] = []
     while not picks:
-        picks = effects_of_type(node.handle(ev.Tick(), node.life.settling.next_deadline()), ev.PickBlocks)
+        picks = effects_of_type(node.handle(ev.Tick(), node.lifecycle.final_averaging.next_deadline()), ev.PickBlocks)
     assert not any(pick.with_momentum for pick in picks)
 
 

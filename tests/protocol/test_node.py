@@ -138,7 +138,7 @@ def test_only_one_of_two_crossing_final_offers_is_answered() -> None:
         picks = []
         now = 1.0
         while not picks:  # B should begin, so we offer only once it is overdue
-            now = node.life.settling.next_deadline()
+            now = node.lifecycle.final_averaging.next_deadline()
             picks = effects_of_type(node.handle(ev.Tick(), now), ev.PickBlocks)
         node.handle(ev.OfferReady(picks[0].exchange_id, b"ours"), now)
         effects = node.handle(ev.PayloadReceived(peer, Header(PayloadKind.OFFER, 0, 1, 1), b"theirs"), now)
@@ -193,8 +193,8 @@ def test_node_with_unreachable_seed_does_not_busy_loop() -> None:
 
 def resumed_from(previous: Node, seeds: tuple[tuple[bytes, str], ...] = (), **settings: float) -> Node:
     """Return an unstarted node that resumes from the checkpoint of `previous`, at 60 steps of 32 samples."""
-    state = json.loads(json.dumps(previous.notes(10.0)))
-    resumed = Resumed(steps=60, samples=1_920, notes=state)
+    state = json.loads(json.dumps(previous.state_dict(10.0)))
+    resumed = Resumed(steps=60, samples=1_920, protocol_state=state)
     new_settings = replace(previous.settings, seeds=seeds, incarnation=1, resumed=resumed, **settings)  # type: ignore[arg-type]
     return Node(new_settings, random.Random(2))
 
@@ -266,7 +266,7 @@ def test_late_donor_comparison_does_not_restart_training() -> None:
 
 def test_automatic_batch_size_survives_restart() -> None:
     """The trainer resumes with this batch size, so the adaptation has to start from it too."""
-    node = Node(replace(start_node().settings, is_batch_free=True), random.Random(1))
+    node = Node(replace(start_node().settings, is_batch_auto=True), random.Random(1))
     assert node.batching is not None
     node.batching.batch = 96
     restarted = resumed_from(node).batching

@@ -22,7 +22,7 @@ from gossip.protocol.node import NodeSettings
 PACE = DEFAULTS.pace
 PEER = b"p" * 32
 # mnist-mlp on one core: 0.4 ms per step. A whole-model exchange takes 0.72 ms per side, and 73 kB in total.
-MLP = Measurements(step_s=4e-4, step_cpu_s=4e-4, exchange_cpu_s=7.2e-4, round_trip_s=2e-3, whole_bytes=73_000)
+MLP = Measurements(step_s=4e-4, step_cpu_s=4e-4, exchange_cpu_s=7.2e-4, round_trip_s=2e-3, full_exchange_bytes=73_000)
 
 
 def test_fast_link_and_slow_steps_give_most_frequent_exchanges() -> None:
@@ -55,7 +55,7 @@ def test_long_round_trip_sets_interval() -> None:
 
 def test_offers_of_large_model_fit_message_limit() -> None:
     """A message holds a megabyte, which is a fiftieth of a model with a hundred million parameters."""
-    pace = decide(replace(MLP, whole_bytes=73_000_000, step_s=0.05, step_cpu_s=0.05, exchange_cpu_s=0.0))
+    pace = decide(replace(MLP, full_exchange_bytes=73_000_000, step_s=0.05, step_cpu_s=0.05, exchange_cpu_s=0.0))
     assert 0.015 < pace.blocks < 0.025 and pace.every_steps == 2
 
 
@@ -89,7 +89,7 @@ def test_decision_is_always_within_limits(
     if not pace.is_bandwidth_limited:
         assert pace.every_steps / pace.blocks <= PACE.slack / MLP.share
     if cap < math.inf:
-        assert pace.blocks * measurements.whole_bytes <= max(0.2, pace.every_steps * step_s) * cap * 1.001
+        assert pace.blocks * measurements.full_exchange_bytes <= max(0.2, pace.every_steps * step_s) * cap * 1.001
 
 
 def test_values_fixed_by_experiment_are_kept() -> None:
@@ -109,7 +109,9 @@ def test_values_fixed_by_experiment_are_kept() -> None:
 def test_upload_cap_makes_exchanges_small() -> None:
     """An exchange takes 0.2 s of the 1 mbit/s cap, regardless of the model and the step time."""
     pace = decide(replace(MLP, cap_bytes_per_s=125_000))
-    assert pace.is_bandwidth_limited and pace.blocks * MLP.whole_bytes == pytest.approx(25_000) and pace.slots == 4
+    assert (
+        pace.is_bandwidth_limited and pace.blocks * MLP.full_exchange_bytes == pytest.approx(25_000) and pace.slots == 4
+    )
     assert not decide(replace(MLP, cap_bytes_per_s=1e9)).is_bandwidth_limited
 
 
@@ -118,7 +120,7 @@ def test_upload_cap_makes_exchanges_small() -> None:
 
 def make_pacing(exchanges: Exchanges, has_measured_link: bool = True, **settings: object) -> Pacing:
     fields: dict[str, object] = {
-        "every_steps": 8, "blocks": 0.25, "is_every_free": True, "are_blocks_free": True, "parameters": 10**5,
+        "every_steps": 8, "blocks": 0.25, "is_interval_auto": True, "are_blocks_auto": True, "parameters": 10**5,
         "key": PEER, "address": "", "seeds": (), "fragments": 1, "samples_total": 10**9, **settings,
     }  # fmt: skip
     pacing = Pacing(exchanges, NodeSettings(**fields))  # type: ignore[arg-type]
@@ -153,14 +155,14 @@ def test_pace_change_is_logged_and_ignores_noise() -> None:
 
 def test_slow_steps_are_reported_between_exchanges() -> None:
     """The swarm's clock relies on reports, so a node that exchanges every 8 s still reports every second."""
-    pacing = make_pacing(Exchanges(), is_every_free=False, are_blocks_free=False)
+    pacing = make_pacing(Exchanges(), is_interval_auto=False, are_blocks_auto=False)
     effects = pacing.on_steps(StepsDone(8, 256, 1.0, 1.0, 1.0), 8.0)
     assert SetPeriod(1) in effects and pacing.decision.every_steps == 8
 
 
 def test_trainer_reports_despite_very_long_exchange_interval() -> None:
     """Without reports the node would show 0 samples/s, and the run would never end."""
-    settings = {"every_steps": 100_000, "is_every_free": False}
+    settings = {"every_steps": 100_000, "is_interval_auto": False}
     assert first_period(100_000) * 0.5 < 10
     assert SetPeriod(500) in make_pacing(Exchanges(), **settings).on_steps(StepsDone(16, 512, 1.0, 1e-3, 1e-3), 0.016)
 

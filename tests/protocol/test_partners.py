@@ -11,7 +11,7 @@ import pytest
 from gossip.protocol.exchanging.partners import Partners
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.protocol.members.membership import Membership
-from gossip.rule.candidates import Candidates, tag_of
+from gossip.rule.candidates import Candidates, peer_tag
 
 ME, *OTHERS = (letter * 32 for letter in (b"m", b"a", b"b", b"c"))
 
@@ -54,8 +54,8 @@ def test_partner_cycle_averages_each_block_in_perfect_matchings(count: int) -> N
             for peer in peers[key]:
                 turn = partners[key].turn_of(peer, peers[key])
                 due = Candidates.of(slice(0, blocks), np.zeros(blocks), last_partner[key], 0.01, peer, turn).is_turn
-                next_partner[key][due] = tag_of(peer)
-                next_partner[peer][due] = tag_of(key)
+                next_partner[key][due] = peer_tag(peer)
+                next_partner[peer][due] = peer_tag(key)
                 exchanges.update((side, block) for side in (key, peer) for block in np.flatnonzero(due))
         assert len(exchanges) == count * blocks and set(exchanges.values()) == {1}
         last_partner = next_partner
@@ -65,7 +65,7 @@ def test_partner_cycle_averages_each_block_in_perfect_matchings(count: int) -> N
 
 def test_partner_cycle_survives_lost_partner_and_weighs_less_in_large_offers() -> None:
     partners = Partners(make_membership(), random.Random(1))
-    departed_tags = np.full(12, tag_of(b"gone"), np.int32)
+    departed_tags = np.full(12, peer_tag(b"gone"), np.int32)
 
     def weights(share: float, peer: bytes) -> np.ndarray:
         turn = partners.turn_of(peer, OTHERS)

@@ -40,7 +40,7 @@ def test_queue_is_attributed_to_correct_end(ahead_s: float) -> None:
     for index, (ours_s, remote_delay_s) in enumerate([(0.0, 0.0), (0.4, 0.0), (0.4, 0.0), (0.0, 0.7), (0.0, 0.7)]):
         assert peer.exchange(queues, 100.0 + index, 0.03 + ours_s, 0.02 + remote_delay_s)
         if index in (2, 4):
-            assert queues.ours_s(100.0 + index) == pytest.approx(ours_s, abs=1e-3)
+            assert queues.local_delay_s(100.0 + index) == pytest.approx(ours_s, abs=1e-3)
             assert queues.remote_delay_s(PEERS[0]) == pytest.approx(remote_delay_s, abs=1e-3)
 
 
@@ -50,7 +50,7 @@ def test_processing_time_does_not_count_as_queue() -> None:
     peer = Peer(PEERS[0])
     for index in range(6):
         peer.exchange(queues, 10.0 + 5 * index, 0.01, 0.01, processing_s=3.0 * (index % 2))
-        assert max(queues.ours_s(10.0 + 5 * index), queues.remote_delay_s(PEERS[0])) < 1e-3
+        assert max(queues.local_delay_s(10.0 + 5 * index), queues.remote_delay_s(PEERS[0])) < 1e-3
 
 
 @pytest.mark.parametrize("drift", [1e-4, -1e-4])
@@ -67,7 +67,9 @@ def test_drifting_clocks_do_not_look_like_a_queue(drift: float) -> None:
             peer.exchange(queues, now, 0.02 + ours_s, 0.02 + remote_delay_s)
         if index > 100:  # by now an empty queue has been seen
             max_error_s = max(
-                max_error_s, abs(queues.ours_s(now) - ours_s), abs(queues.remote_delay_s(PEERS[0]) - remote_delay_s)
+                max_error_s,
+                abs(queues.local_delay_s(now) - ours_s),
+                abs(queues.remote_delay_s(PEERS[0]) - remote_delay_s),
             )
     assert max_error_s < 0.015
 
@@ -79,7 +81,7 @@ def test_standing_queue_is_not_mistaken_for_base_delay() -> None:
     peer.exchange(queues, 0.0, 0.02, 0.02)
     for index in range(3_600):
         peer.exchange(queues, 1.0 + index, 0.52, 0.02)
-    assert queues.ours_s(3_600.0) == pytest.approx(0.25, abs=1e-2)
+    assert queues.local_delay_s(3_600.0) == pytest.approx(0.25, abs=1e-2)
 
 
 def test_clock_jump_resets_measurements() -> None:
@@ -90,7 +92,7 @@ def test_clock_jump_resets_measurements() -> None:
             Peer(PEERS[0]).exchange(queues, 10.0 + index, 0.02, 0.02)
         for index in range(3):
             Peer(PEERS[0], ahead_s).exchange(queues, 20.0 + index, 0.02, 0.02)
-        assert queues.ours_s(23.0) == pytest.approx(0, abs=1e-3)
+        assert queues.local_delay_s(23.0) == pytest.approx(0, abs=1e-3)
         assert queues.remote_delay_s(PEERS[0]) == pytest.approx(0, abs=1e-3)
 
 
@@ -104,7 +106,7 @@ def test_one_dishonest_peer_cannot_skew_estimate_of_our_queue(lie_s: float) -> N
         for _ in range(20):
             liar = Peer(PEERS[4], lie_s if index > 1 else 0.0)
             liar.exchange(queues, 10.0 + index, 0.52, 0.02, processing_s=3.5)
-    assert queues.ours_s(13.0) == pytest.approx(0.5, abs=1e-3)
+    assert queues.local_delay_s(13.0) == pytest.approx(0.5, abs=1e-3)
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -117,6 +119,6 @@ def test_arbitrary_stamps_give_delays_within_round_trip(seed: int) -> None:
         outbound = rng.choice([0, 1, STAMPS - 1, STAMPS // 2, rng.randrange(STAMPS), rng.randrange(3_000)])
         inbound = rng.choice([0, STAMPS - outbound, rng.randrange(STAMPS), rng.randrange(3_000)]) % STAMPS
         queues.on_trip(peer, outbound, inbound, rng.choice([0.0, 0.1, 1.0]), index * 0.01)
-        assert 0 <= queues.ours_s(index * 0.01) <= 1.001
+        assert 0 <= queues.local_delay_s(index * 0.01) <= 1.001
         assert 0 <= queues.remote_delay_s(peer) <= 1.001
     assert len(queues._peers) <= PEERS_MAX

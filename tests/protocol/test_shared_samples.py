@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gossip.protocol.chunks.shared_samples import ALL_BYTES_MAX, REQUEST_TIMEOUT_S, SharedSamples, digest_of
+from gossip.protocol.chunks.shared_samples import ALL_BYTES_MAX, REQUEST_TIMEOUT_S, SharedSamples, parcel_digest
 from gossip.protocol.interface.events import Effect, Send, SendPayload, TakeShared
 from gossip.protocol.interface.messages import PIECE_BYTES, SHARED_BYTES_MAX, SHARED_MAX, SharedList, SharedRequest
 
@@ -25,7 +25,7 @@ class Chain:
             elif isinstance(effect, SendPayload):
                 node = self.nodes[effect.peer]
                 linked = self.links[effect.peer]
-                self.deliver(effect.peer, node.on_piece(sender, effect.header.number, effect.body, 0.0, linked))
+                self.deliver(effect.peer, node.on_data(sender, effect.header.number, effect.body, 0.0, linked))
             elif isinstance(effect, Send) and isinstance(effect.message, SharedList):
                 self.deliver(effect.peer, self.nodes[effect.peer].on_list(sender, effect.message, 0.0))
             elif isinstance(effect, Send) and isinstance(effect.message, SharedRequest):
@@ -45,7 +45,7 @@ def test_request_to_busy_member_is_repeated() -> None:
     """Exchanges have priority, so a member with a busy connection does not answer."""
     node = SharedSamples((), 0)
     owner = SharedSamples([PARCEL], 0)
-    (request,) = node.on_list(A, SharedList(((digest_of(PARCEL), len(PARCEL)),)), 0.0)
+    (request,) = node.on_list(A, SharedList(((parcel_digest(PARCEL), len(PARCEL)),)), 0.0)
     assert isinstance(request, Send) and isinstance(request.message, SharedRequest)
     assert owner.on_request(B, request.message, is_busy=True) == []
     assert node.on_tick(REQUEST_TIMEOUT_S / 2) == []
@@ -56,11 +56,11 @@ def test_request_to_busy_member_is_repeated() -> None:
 def test_download_switches_source_and_rejects_wrong_digest() -> None:
     """A disconnects, and B sends data that does not match the announced digest."""
     node = SharedSamples((), 0)
-    announcement = SharedList(((digest_of(PARCEL), 10),))
+    announcement = SharedList(((parcel_digest(PARCEL), 10),))
     node.on_list(A, announcement, 0.0)
     node.on_list(B, announcement, 0.0)
-    assert node.on_link_down(A, 1.0) == [Send(B, SharedRequest(digest_of(PARCEL), 0))]
-    effects = node.on_piece(B, 0, digest_of(PARCEL) + b"0123456789", 2.0, [B])
+    assert node.on_link_down(A, 1.0) == [Send(B, SharedRequest(parcel_digest(PARCEL), 0))]
+    effects = node.on_data(B, 0, parcel_digest(PARCEL) + b"0123456789", 2.0, [B])
     assert not any(isinstance(effect, TakeShared | Send) for effect in effects)
 
 
@@ -87,13 +87,13 @@ def test_long_parcel_list_is_split_into_several_messages() -> None:
     """Parcels stay when their owners leave. A list that is too long raises, which would end the node."""
     parcels = [b"%d" % number for number in range(SHARED_MAX + 1)]
     lists = [effect.message for effect in SharedSamples(parcels, 0).on_link_up(B)]
-    assert [digest for message in lists for digest, _ in message.parcels] == list(map(digest_of, parcels))
+    assert [digest for message in lists for digest, _ in message.parcels] == list(map(parcel_digest, parcels))
 
 
 def test_a_parcel_that_is_larger_than_listed_is_refused() -> None:
     """The bound counts listed sizes, so parcels listed as one byte each could fill the memory."""
     node = SharedSamples((), 0)
     parcel = PARCEL[:PIECE_BYTES]
-    node.on_list(A, SharedList(((digest_of(parcel), 1),)), 0.0)
-    assert TakeShared(parcel) not in node.on_piece(A, 0, digest_of(parcel) + parcel, 0.0, [A])
+    node.on_list(A, SharedList(((parcel_digest(parcel), 1),)), 0.0)
+    assert TakeShared(parcel) not in node.on_data(A, 0, parcel_digest(parcel) + parcel, 0.0, [A])
     assert node.on_link_up(B) == []

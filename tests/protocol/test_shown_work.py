@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gossip.protocol.interface.events import Effect, Send, SendPayload, ShowWork, WorkReady
+from gossip.protocol.interface.events import AuditEvidenceReady, Effect, PrepareAuditEvidence, Send, SendPayload
 from gossip.protocol.interface.messages import PIECE_BYTES, PayloadKind, Refusal, WorkRequest
 from gossip.protocol.run_state.shown_work import EVERY_S, EVERY_STEPS, SAME_PEER_S, SILENT_S, AuditResponder
 
@@ -32,9 +32,9 @@ def unwrap_reply(effects: list[Effect]) -> object:
 def test_auditor_receives_evidence_in_parts() -> None:
     """The first part is sent as soon as it is ready, the others on request."""
     audits = AuditResponder(0)
-    assert request_part(audits, A, 0.0) == [ShowWork(A, 7)]
+    assert request_part(audits, A, 0.0) == [PrepareAuditEvidence(A, 7)]
     assert request_part(audits, A, 1.0) == [], "the evidence is not ready yet"
-    parts = [unwrap_reply(audits.on_ready(WorkReady(A, 7, BODY)))]
+    parts = [unwrap_reply(audits.on_ready(AuditEvidenceReady(A, 7, BODY)))]
     assert request_part(audits, A, 2.0, PIECE_BYTES, busy=True) == "BUSY", "exchanges come first"
     parts += [request_part(audits, A, 2.0, offset) for offset in range(PIECE_BYTES, len(BODY), PIECE_BYTES)]
     assert b"".join(parts) == BODY  # type: ignore[arg-type]
@@ -46,27 +46,27 @@ def test_auditor_receives_evidence_in_parts() -> None:
 def test_audits_are_rate_limited() -> None:
     """The pause between audits grows with the step time, and is longer for the same auditor."""
     audits = AuditResponder(0)
-    assert request_part(audits, A, 0.0, step_s=1.0) == [ShowWork(A, 7)]
-    audits.on_ready(WorkReady(A, 7, b"", "NO_STEPS"))
+    assert request_part(audits, A, 0.0, step_s=1.0) == [PrepareAuditEvidence(A, 7)]
+    audits.on_ready(AuditEvidenceReady(A, 7, b"", "NO_STEPS"))
     assert request_part(audits, B, EVERY_S, step_s=1.0) == "BUSY"
-    assert request_part(audits, B, EVERY_STEPS * 1.0) == [ShowWork(B, 7)]
+    assert request_part(audits, B, EVERY_STEPS * 1.0) == [PrepareAuditEvidence(B, 7)]
     audits.on_link_down(B)
-    assert audits.on_ready(WorkReady(B, 7, BODY)) == [], "it has left"
+    assert audits.on_ready(AuditEvidenceReady(B, 7, BODY)) == [], "it has left"
     assert request_part(audits, B, EVERY_STEPS + EVERY_S) == "BUSY"
-    assert request_part(audits, B, EVERY_STEPS + SAME_PEER_S) == [ShowWork(B, 7)]
+    assert request_part(audits, B, EVERY_STEPS + SAME_PEER_S) == [PrepareAuditEvidence(B, 7)]
 
 
 def test_idle_auditor_is_replaced() -> None:
     audits = AuditResponder(0)
-    assert request_part(audits, A, 0.0) == [ShowWork(A, 7)]
-    audits.on_ready(WorkReady(A, 7, BODY))
+    assert request_part(audits, A, 0.0) == [PrepareAuditEvidence(A, 7)]
+    audits.on_ready(AuditEvidenceReady(A, 7, BODY))
     assert request_part(audits, A, EVERY_S, PIECE_BYTES)
     assert request_part(audits, B, EVERY_S + SILENT_S / 2) == "BUSY"
-    assert request_part(audits, B, EVERY_S + SILENT_S) == [ShowWork(B, 7)]
+    assert request_part(audits, B, EVERY_S + SILENT_S) == [PrepareAuditEvidence(B, 7)]
     assert request_part(audits, A, EVERY_S + SILENT_S, PIECE_BYTES) == "GONE"
 
 
 def test_audit_without_evidence_is_refused_with_reason() -> None:
     audits = AuditResponder(0)
     request_part(audits, A, 0.0)
-    assert unwrap_reply(audits.on_ready(WorkReady(A, 7, None, "OWN_DATA"))) == "OWN_DATA"
+    assert unwrap_reply(audits.on_ready(AuditEvidenceReady(A, 7, None, "OWN_DATA"))) == "OWN_DATA"

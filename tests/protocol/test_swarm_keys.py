@@ -10,7 +10,7 @@ from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.messages import Command, Phase, State, Status, SwarmKey, Update
 from gossip.protocol.interface.wire_events import HangUp, LinkUp
 from gossip.protocol.node import Node
-from gossip.protocol.run_state.swarm_keys import CLOCK_SKEW_S, EARLIER_MAX, MET_MAX, PROOF_S, EarlierKey, KeptKeys
+from gossip.protocol.run_state.swarm_keys import CLOCK_SKEW_S, EARLIER_MAX, MET_MAX, PROOF_S, EarlierKey, SavedSwarmKeys
 from gossip.protocol.settings import NodeSettings
 
 ME, A, B, BANNED_PEER, NEWCOMER, OWNER = (letter * 32 for letter in (b"m", b"a", b"b", b"x", b"n", b"o"))
@@ -24,7 +24,7 @@ SETTINGS = NodeSettings(
     samples_total=10**6,
     every_steps=8,
     blocks=0.1,
-    keys=KeptKeys(key=OLD_KEY),
+    keys=SavedSwarmKeys(key=OLD_KEY),
 )
 BAN = Command(int(BAN_S * 1000), "ban", BANNED_PEER.hex(), bytes(64))
 KEY_MESSAGE = SwarmKey(BAN.sequence, NEW_KEY, bytes(64))
@@ -106,7 +106,7 @@ def test_keys_survive_restart() -> None:
     connect_peers(node, A, now=10.0)
     receive(node, BAN, BAN_S)
     receive(node, KEY_MESSAGE, BAN_S)
-    restarted = start_node(replace(SETTINGS, keys=replace(node.keys.kept(), unix_s=BAN_S + 60)))
+    restarted = start_node(replace(SETTINGS, keys=replace(node.keys.saved_keys(), unix_s=BAN_S + 60)))
     assert BANNED_PEER in restarted.membership.banned and restarted.keys.keys_for(A) == [NEW_KEY, OLD_KEY]
     assert restarted.keys.keys_for(NEWCOMER) == [NEW_KEY]
     assert key_recipients(restarted.handle(LinkUp(A, False, "x:1"), 1.0)) == [A]

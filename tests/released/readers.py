@@ -221,12 +221,13 @@ def time_of_publication() -> Iterator[None]:
 def directory() -> Any:
     from gossip.directory.client import trainings
 
-    from gossip.commands.directory import _key_in
+    from gossip.commands import directory as command
 
+    load_key = command._load_or_create_key if hasattr(command, "_load_or_create_key") else command._key_in
     refused: list[str] = []
     with time_of_publication():
         entries = trainings("directory", say=refused.append)
-    return {"entries": entries, "refused": refused, "key": _key_in(Path("directory.key"))}
+    return {"entries": entries, "refused": refused, "key": load_key(Path("directory.key"))}
 
 
 def volunteer() -> Any:
@@ -261,7 +262,9 @@ def cached_photo(run: str, photo: str) -> Any:
 
 def ledger() -> Any:
     """Each private release, with a digest in place of its samples and of each set of hashes, and their total cost."""
-    from gossip.privacy.ledger import releases, total_of
+    from gossip.privacy import ledger
+
+    compose = ledger.compose_budgets if hasattr(ledger, "compose_budgets") else ledger.total_of
 
     def digested(value: Any) -> Any:
         if isinstance(value, msgspec.Struct):
@@ -272,5 +275,5 @@ def ledger() -> Any:
             return list(map(digested, value))
         return np.frombuffer(value, np.uint8) if isinstance(value, bytes) else value
 
-    entries_in_ledger = list(releases())
-    return {"releases": digested(entries_in_ledger), "total": total_of([item.budget for item in entries_in_ledger])}
+    entries_in_ledger = list(ledger.releases())
+    return {"releases": digested(entries_in_ledger), "total": compose([item.budget for item in entries_in_ledger])}

@@ -31,7 +31,7 @@ def test_simulation_learns_with_a_custom_rule_and_compressor(tmp_path: Path) -> 
     assert min(CALLS[f"codec.{name}"] for name in ("offer", "answer", "apply")) >= len(mixed) > 20
 
 
-@pytest.mark.usefixtures("patient_loops")
+@pytest.mark.usefixtures("long_loop_timeouts")
 def test_loops_exchange_with_a_custom_rule_and_compressor(tmp_path: Path) -> None:
     pytest.importorskip("torch").set_num_threads(1)
     from tests.released.torch_loop import Loop
@@ -54,7 +54,7 @@ def test_loops_exchange_with_a_custom_rule_and_compressor(tmp_path: Path) -> Non
         wait_until(has_received_updates, every_s=0.005)
 
 
-@pytest.mark.usefixtures("patient_loops")
+@pytest.mark.usefixtures("long_loop_timeouts")
 def test_custom_rule_changes_the_model_of_a_loop(tmp_path: Path) -> None:
     pytest.importorskip("torch").set_num_threads(1)
     from tests.released.torch_loop import Loop

@@ -119,7 +119,7 @@ def test_the_board_pauses_a_resumed_node(release: str) -> None:
         assert_events([node.wait_for("paused")], "paused")
 
 
-@pytest.mark.usefixtures("patient_loops")
+@pytest.mark.usefixtures("long_loop_timeouts")
 @pytest.mark.parametrize("release", RELEASES[1:])
 def test_saved_loop_resumes_as_the_same_member(release: str) -> None:
     pytest.importorskip("torch")

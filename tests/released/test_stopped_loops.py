@@ -17,7 +17,7 @@ from tests.released.waiting import wait_until
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.xdist_group("released"),
-    pytest.mark.usefixtures("files", "patient_loops", "one_thread"),
+    pytest.mark.usefixtures("files", "long_loop_timeouts", "one_thread"),
     pytest.mark.parametrize("release", ["a4f7bdc"]),
 ]
 

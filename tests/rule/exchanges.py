@@ -6,14 +6,14 @@ from typing import Any
 
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Header, PayloadKind
-from gossip.training.effect_stages import EffectStages, ends_here
+from gossip.training.effect_stages import EffectStages, is_effect_result
 
 
 def run_effect(trainer: Any, effect: ev.Effect) -> Any:
     value = None
     for stage in EffectStages(trainer).chain(effect):
         value = stage.work(value)
-        if ends_here(value):
+        if is_effect_result(value):
             break
     return value
 

@@ -20,7 +20,7 @@ from gossip.protocol.interface import events as ev
 from gossip.rule import Rule
 from gossip.rule.low_rank import LowRank
 from gossip.spec.sections import TrainSpec
-from gossip.training.interface import Where
+from gossip.training.interface import WorkerThread
 from gossip.training.optimizer import Optimizer
 from tests.rule.exchanges import apply, exchange, offer, respond
 
@@ -41,7 +41,7 @@ def member(seed: int, optimizer: str = "sgd", trained: int = SIZE) -> Any:
     replica = Replica(store, seed, PolicyConfig(rule=Rule(codec=Float32())))
     errors = np.random.default_rng(seed).standard_normal(ROWS)
     state.step(x, np.append(np.outer(errors, np.linspace(1, 2, COLUMNS)), errors).astype(np.float32), 0.01)
-    return SimpleNamespace(replica=replica, store_thread=Where.TRAINER, steps=1, x=x, **state.arrays)
+    return SimpleNamespace(replica=replica, store_thread=WorkerThread.TRAINER, steps=1, x=x, **state.arrays)
 
 
 def test_the_kernels_are_matrix_products() -> None:

@@ -37,7 +37,7 @@ from gossip.runs.checkpoint import (
     read_checkpoint,
     read_notes,
     saved_at,
-    sparse,
+    select_retained,
 )
 from gossip.spec import load
 from gossip.training.trainer import Trainer, TrainerState
@@ -90,7 +90,7 @@ def test_retention_gaps_grow_with_age(tmp_path: Path) -> None:
     """With one save a minute, the owner can still roll back an attack that is noticed a day later."""
     saved: list[int] = []
     for now in range(0, 3 * 86_400, 60):
-        older = [saved[index] for index in sparse([now - save_time for save_time in saved[:-1]], OLDER_MAX)]
+        older = [saved[index] for index in select_retained([now - save_time for save_time in saved[:-1]], OLDER_MAX)]
         saved = [*older, *saved[-1:], now]
         ages = [now - save_time for save_time in saved]
         assert len(saved) <= KEPT + OLDER_MAX and (ages[0] > 86_400 or ages[0] == now)
@@ -467,7 +467,7 @@ sys.modules["gossip.runs"].__path__ = ["gossip/runs"]
 from gossip.runs.checkpoint import Checkpoints
 
 checkpoints, step = Checkpoints(Path(sys.argv[1])), int(sys.argv[2])
-checkpoints.sweep()
+checkpoints.remove_temporary_files()
 sys.stdout.write("ready")
 sys.stdout.flush()
 while True:
@@ -529,7 +529,7 @@ def test_many_kills_corrupt_nothing(tmp_path: Path) -> None:
 def test_leftover_temporary_files_are_removed(checkpoints: Checkpoints) -> None:
     checkpoints.save(1, arrays(1), NOTES)
     (checkpoints.folder / ".checkpoint-2.safetensors.123").write_bytes(b"half")
-    checkpoints.sweep()
+    checkpoints.remove_temporary_files()
     assert [path.name for path in checkpoints.folder.iterdir()] == ["checkpoint-1.safetensors"]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from gossip.runs.class_report import class_lines, class_notes, class_report, score_to_rank
-from gossip.runs.node_result import over_everybodys
+from gossip.runs.node_result import pooled_accuracy_fields
 
 
 def test_majority_predictor_is_reported() -> None:
@@ -52,7 +52,7 @@ def test_a_class_without_held_out_samples_is_named() -> None:
 
 
 def test_pooled_accuracy_includes_a_class_report() -> None:
-    result = over_everybodys({0: (0, 30), 1: (570, 570)}, ("ill", "well"), own_accuracy=1.0)
+    result = pooled_accuracy_fields({0: (0, 30), 1: (570, 570)}, ("ill", "well"), own_accuracy=1.0)
     assert result["balanced_accuracy"] == 0.5 and result["class_report"]["never_predicted"] == ["ill"]
 
 

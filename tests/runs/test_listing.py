@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from gossip.apps.queue.store import CUT_OFF
+from gossip.apps.queue.store import INTERRUPTED_REASON
 from gossip.history import MOMENTS_MAX, RunHistory
 from gossip.runs.listing import Listing, mark, shown_state
 
@@ -52,7 +52,7 @@ def test_finished_run_shows_its_last_training_loss(tmp_path: Path) -> None:
     assert (row["loss"], row["state"]) == (0.25, "finished")
     log = RunHistory(run / "events.jsonl")
     log.update()
-    assert log.figures["loss"] == 0.25
+    assert log.metrics["loss"] == 0.25
     assert [record["loss"] for record in log.nodes["n0"].statuses if "loss" in record] == [0.7, 0.25]
 
 
@@ -60,7 +60,7 @@ def test_finished_run_shows_its_last_training_loss(tmp_path: Path) -> None:
     ("result", "state"),
     [
         ({"outcome": "failed", "why": "cancelled"}, "cancelled"),
-        ({"outcome": "failed", "why": CUT_OFF}, "interrupted"),
+        ({"outcome": "failed", "why": INTERRUPTED_REASON}, "interrupted"),
         ({"outcome": "failed", "why": "exit status 1: no such file"}, "failed"),
         ({"outcome": "finished", "why": "", "status": 0}, "finished"),
     ],
@@ -165,14 +165,14 @@ def test_unmeasured_metrics_are_omitted(tmp_path: Path) -> None:
     add(run / "events.jsonl", {"event": "evaluated", "accuracy": 0.5, "held_out_loss": 3.0, "looked_at": 0})
     log = RunHistory(run / "events.jsonl")
     log.update()
-    assert "held_out_loss" not in log.figures, "it is the loss with which the loop trains"
+    assert "held_out_loss" not in log.metrics, "it is the loss with which the loop trains"
 
 
 def test_accuracy_ignores_killed_nodes(tmp_path: Path) -> None:
     run = write(tmp_path / "a", status(accuracy=0.1), {"event": "killed"}, status(node="n1", accuracy=0.9))
     log = RunHistory(run / "events.jsonl")
     log.update()
-    assert log.figures["accuracy"] == 0.9
+    assert log.metrics["accuracy"] == 0.9
 
 
 def test_run_without_events_is_preparing_until_the_timeout(tmp_path: Path) -> None:

@@ -7,9 +7,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gossip.data.sources.scaling import scaled
+from gossip.data.sources.scaling import scale_rows
 from gossip.data.store import load_dataset
-from gossip.models.layout import layout_of, named_parameters
+from gossip.models.layout import named_parameters, parameter_layout
 from gossip.models.portable import PortableModel
 from gossip.runs.mistakes import Examination, _decode_cell, examine
 from gossip.runs.trained_model import TrainedModel
@@ -33,13 +33,13 @@ def examine_age_model(table: Path) -> Examination:
     """Examine a linear model that is set up to classify by age alone."""
     experiment = experiment_for(table, nodes=1, changes={"model": {"layers": ["dense classes"]}})
     recipe, layers = experiment.recipe, experiment.layers
-    x = np.zeros([*layout_of(layers).values()][-1].end, np.float32)
+    x = np.zeros([*parameter_layout(layers).values()][-1].end, np.float32)
     model = PortableModel(layers, recipe.classes, (0.5,), (1.0,), x, b"")
     trained = TrainedModel(table, model, recipe)
     age = [name for name, _, _ in trained.columns].index("age")
-    named_parameters(x, layout_of(layers))["0.dense.weight"][:, age] = (-4, 4)
+    named_parameters(x, parameter_layout(layers))["0.dense.weight"][:, age] = (-4, 4)
     dataset = load_dataset(recipe, parts=("test",))
-    return examine(trained, dataset, dataset.test_labels, most=10)
+    return examine(trained, dataset, dataset.test_labels, max_mistakes=10)
 
 
 def test_examine_finds_the_mislabelled_row(table: Path) -> None:
@@ -53,7 +53,7 @@ def test_examine_finds_the_mislabelled_row(table: Path) -> None:
 
 def test_decode_cell_recovers_dates_and_out_of_range_numbers() -> None:
     columns = [("days(seen - 1970-01-01)", 20_000.0, 20_100.0), ("age", 18.0, 40.0)]
-    row = scaled(np.array([[20_089.0, 87.5]]), columns).ravel()
+    row = scale_rows(np.array([[20_089.0, 87.5]]), columns).ravel()
     assert [_decode_cell("seen", columns, row, [0]), _decode_cell("age", columns, row, [1])] == [
         "about 2025-01-01",
         "87.5",

@@ -12,7 +12,7 @@ from gossip.data.store import load_dataset
 from gossip.history import NodeHistory
 from gossip.runs import RunFolder, result
 from gossip.spec import load
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 
 SPEC = """
 [data]
@@ -113,7 +113,7 @@ def test_best_model_replaces_a_much_worse_mean(
     """The average of two diverged models may be at chance level. Killed nodes are ignored."""
     (tmp_path / "small.toml").write_text(SPEC)
     experiment = load(tmp_path / "small.toml")
-    model = model_of(experiment)
+    model = build_experiment_model(experiment)
     run = RunFolder.create(experiment, tmp_path / "run")
     models = {"n0": model.init(1), "n1": model.init(2)}
     mean = result._mean(list(models.values()))
@@ -123,6 +123,6 @@ def test_best_model_replaces_a_much_worse_mean(
         for name, accuracy_value in zip(("n0", "n1", "killed"), (*accuracies, 0.99), strict=True)
     ]
     run_result = {"nodes": nodes, "accuracy_of_mean_model": mean_accuracy}
-    fields = result.keep_best_if_apart(run_result, experiment, run, models, model, load_dataset(experiment.recipe))
+    fields = result.save_best_if_diverged(run_result, experiment, run, models, model, load_dataset(experiment.recipe))
     assert fields.get("saved_instead") == ({"node": saved, "accuracy": 0.95} if saved else None)
     assert np.array_equal(run.load_model(model), models.get(saved, mean))

@@ -10,7 +10,7 @@ import pytest
 from gossip.errors import SpecError
 from gossip.platforms.files import is_private
 from gossip.protocol.interface.messages import Command, SwarmKey
-from gossip.protocol.run_state.swarm_keys import EarlierKey, KeptKeys
+from gossip.protocol.run_state.swarm_keys import EarlierKey, SavedSwarmKeys
 from gossip.runs.swarmfile import Endpoint, KeyHistory, SwarmFile, read_swarm_file, write_swarm_file
 
 OWN, A, B, C = ((letter * 32).encode().hex() for letter in "oabc")
@@ -47,7 +47,7 @@ def test_file_from_0_1_0_has_an_empty_key_history(tmp_path: Path) -> None:
     del old["history"]
     (tmp_path / "swarm.json").write_bytes(msgspec.json.encode(old))
     loaded = read_swarm_file(tmp_path)
-    assert loaded == FILE and loaded.kept_keys() == KeptKeys(key=bytes(32))
+    assert loaded == FILE and loaded.kept_keys() == SavedSwarmKeys(key=bytes(32))
 
 
 def test_key_history_round_trips_after_a_ban(tmp_path: Path) -> None:
@@ -58,7 +58,7 @@ def test_key_history_round_trips_after_a_ban(tmp_path: Path) -> None:
     loaded = read_swarm_file(tmp_path)
     assert loaded is not None
     keys = loaded.kept_keys()
-    assert keys == KeptKeys(key=key.key, told=key, earlier=(EarlierKey(bytes(32), 0),), commands=(ban,))
+    assert keys == SavedSwarmKeys(key=key.key, announcement=key, earlier=(EarlierKey(bytes(32), 0),), commands=(ban,))
     assert KeyHistory.of(keys) == loaded.history
     for history in ({"began": 7}, {"earlier": [["00", 0]]}, {"commands": [[0, "ban", A, "00"]]}, {"met": {"x": 1.0}}):
         write_swarm_file(tmp_path, msgspec.structs.replace(FILE, history=msgspec.convert(history, KeyHistory)))

@@ -34,8 +34,10 @@ class OwnDataSwarm(SimSwarm):
     """Members are added with `add_member`; the first one founds the swarm."""
 
     def __init__(self, seed: int = 1, time_s: float = 30.0, step_s: float = 0.04) -> None:
-        super().__init__(seed, SwarmSettings(time_s=time_s, holds_out_own=True, every_steps=4, blocks=1.0, fragments=1))
-        self.is_checked = False
+        super().__init__(
+            seed, SwarmSettings(time_s=time_s, has_local_holdout=True, every_steps=4, blocks=1.0, fragments=1)
+        )
+        self.checks_invariants = False
         self.model = build_model(resolve_layers(LAYERS, (1, 2, 1), len(CLASSES)), [0.5], [0.2])
         self.spec = TrainSpec(learning_rate=0.02, weight_decay=0.003)
         self.trainers: dict[str, Trainer] = {}
@@ -62,7 +64,7 @@ class OwnDataSwarm(SimSwarm):
 
     def result(self, name: str) -> dict[str, Any]:
         """Return the accuracy fields of a member's result."""
-        evaluation = self.trainers[name].look()
+        evaluation = self.trainers[name].evaluate_probe()
         labels = [label for label, _, _ in evaluation.scores]
         return with_own_data(self.nodes[name].node.scores, CLASSES, evaluation.accuracy, labels)
 

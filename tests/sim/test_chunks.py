@@ -82,7 +82,7 @@ class ChunkSwarm:
     ) -> SimNode:
         self.swarm.chunks = ChunkSettings(
             sizes=(CHUNK_BYTES,) * CHUNK_COUNT,
-            to_train_on=CHUNK_COUNT - HELD_OUT_CHUNKS,
+            train_chunk_count=CHUNK_COUNT - HELD_OUT_CHUNKS,
             are_divided=self._are_divided,
             has_urls=self._has_urls,
             held=held,
@@ -150,7 +150,7 @@ def test_peer_serving_damaged_chunks_is_reported_and_avoided() -> None:
     liar = scenario.add("n1", held=range(CHUNK_COUNT), serves_damaged=True)
     victim = scenario.add("n2")
     scenario.run(200.0, scenario.downloads_complete)
-    failed = victim.said("chunk_failed")
+    failed = victim.events_named("chunk_failed")
     assert [event.get("peer") for event in failed] == [liar.key.hex()[:8]] * len(failed) and 1 <= len(failed) <= 2
 
 

@@ -42,7 +42,9 @@ class Members:
             self.spec = msgspec.structs.replace(self.spec, early_stop_after=f"{after_s} s")
         self.trainers: dict[str, Trainer] = {}
         fragments = self._trainer(range(4)).replica.fragments
-        swarm_settings = SwarmSettings(every_steps=4, blocks=1.0, fragments=fragments, holds_out_own=is_own, **settings)
+        swarm_settings = SwarmSettings(
+            every_steps=4, blocks=1.0, fragments=fragments, has_local_holdout=is_own, **settings
+        )
         self.swarm = SimSwarm(seed, swarm_settings, NetworkModel(delay_s=0.002))
 
     def add(self, name: str, classes: range) -> None:
@@ -89,7 +91,7 @@ def test_last_member_retains_classes_of_crashed_peer(is_own: bool, event: str) -
         assert members.swarm.run(15, lambda: not members.swarm.alive()), "an experiment comes to its end"
     elif event == "crash":
         members.swarm.run(10)
-        assert members.swarm.nodes["a"].node.phase == Phase.PAUSED and members.swarm.nodes["a"].said("alone")
+        assert members.swarm.nodes["a"].node.phase == Phase.PAUSED and members.swarm.nodes["a"].events_named("alone")
     else:
         members.swarm.run(2)
         members.swarm.stop("a")

@@ -8,7 +8,7 @@ import pytest
 from own_data_swarm import CLASSES, HELD_OUT, OwnDataSwarm
 
 from gossip.history import accuracy_note
-from gossip.spec.members_data import parcel
+from gossip.spec.members_data import serialise_shared_samples
 
 
 def three_members(seed: int = 1, time_s: float = 30.0) -> OwnDataSwarm:
@@ -32,7 +32,7 @@ def test_result_lists_untested_classes() -> None:
         assert missing == {"dog": HELD_OUT, "fox": HELD_OUT, "wolf": 0}
         assert accuracy_note(result) == "not tested: fox, wolf; tested in part: dog"
     assert accuracy_note(swarm.result("c")) == "only this member's copy, on its own samples; not tested: cat, owl, wolf"
-    assert {status["accuracy_of"] for status in swarm.nodes["a"].said("status")} == {"own_copies"}
+    assert {status["accuracy_of"] for status in swarm.nodes["a"].events_named("status")} == {"own_copies"}
 
 
 def test_classes_of_early_crashed_member_are_reported_untested() -> None:
@@ -50,7 +50,7 @@ def test_no_class_is_untested_if_all_members_stay() -> None:
     swarm.run_to_the_end()
     for name in "abcd":
         assert swarm.result(name)["looked_at"] == 6 * HELD_OUT and not accuracy_note(swarm.result(name))
-        assert not swarm.nodes[name].said("classes_absent")
+        assert not swarm.nodes[name].events_named("classes_absent")
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def test_model_keeps_the_class_of_a_departed_member(depart: Callable[[OwnDataSwa
     depart(swarm, "c")
     swarm.run(40.0)
     for name in "ab":
-        assert swarm.nodes[name].said("classes_absent") == [{"labels": [CLASSES.index("fox")]}]
+        assert swarm.nodes[name].events_named("classes_absent") == [{"labels": [CLASSES.index("fox")]}]
         assert swarm.class_accuracy(name, "fox") > 0.85
         assert min(swarm.class_accuracy(name, label) for label in ("cat", "dog", "owl")) > 0.9
 
@@ -96,7 +96,7 @@ def test_retention_ends_when_a_newcomer_has_the_absent_class() -> None:
     swarm.add_member("d", "fox")
     swarm.run(3.0)
     assert not any(swarm.trainers[name].retention.labels.size for name in "abd")
-    assert swarm.nodes["a"].said("classes_absent")[-1] == {"labels": []}
+    assert swarm.nodes["a"].events_named("classes_absent")[-1] == {"labels": []}
 
 
 def test_class_with_shared_samples_is_not_retained() -> None:
@@ -107,5 +107,5 @@ def test_class_with_shared_samples_is_not_retained() -> None:
     fox = CLASSES.index("fox")
     owl = CLASSES.index("owl")
     trainer.retain((fox, owl))
-    trainer.take_shared(parcel(swarm.samples(["fox"], 1), 0.1)[0])
+    trainer.take_shared(serialise_shared_samples(swarm.samples(["fox"], 1), 0.1)[0])
     assert trainer.retention.labels.tolist() == [owl]

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from gossip.protocol.ending.early_stopping import CONVERGED, Measured, is_plateau
+from gossip.protocol.ending.early_stopping import CONVERGED, CommonEvaluation, is_plateau
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.wire_events import LinkDown, LinkUp
 from gossip.sim.machine import IdleWorkers, Machine, Timing
@@ -48,7 +48,7 @@ def add_member(swarm: SimSwarm, loss: Loss) -> None:
 
 
 def make_swarm(*losses: Loss) -> SimSwarm:
-    swarm = SimSwarm(1, SwarmSettings(time_s=TIME_S, early_stop_after_s=EARLY_STOP_AFTER_S, holds_out_own=True))
+    swarm = SimSwarm(1, SwarmSettings(time_s=TIME_S, early_stop_after_s=EARLY_STOP_AFTER_S, has_local_holdout=True))
     for loss in losses:
         add_member(swarm, loss)
     return swarm
@@ -66,8 +66,8 @@ def run_to_end(swarm: SimSwarm) -> float:
 def test_flat_loss_stops_after_minimum_time_and_cooldown() -> None:
     swarm = make_swarm(flat_loss, flat_loss)
     assert run_to_end(swarm) == pytest.approx(EARLY_STOP_AFTER_S * 4 / 3, abs=2)
-    assert swarm.nodes["n1"].said("cooldown") == [{"left_s": pytest.approx(EARLY_STOP_AFTER_S / 3, abs=1.5)}]
-    assert all(CONVERGED in node.said("leaving")[0]["why"] for node in swarm.nodes.values())
+    assert swarm.nodes["n1"].events_named("cooldown") == [{"left_s": pytest.approx(EARLY_STOP_AFTER_S / 3, abs=1.5)}]
+    assert all(CONVERGED in node.events_named("leaving")[0]["why"] for node in swarm.nodes.values())
 
 
 @pytest.mark.slow
@@ -116,4 +116,7 @@ def test_restarted_member_resumes_cooldown() -> None:
     ids=["noise", "separable classes", "a new best beside an outlier", "too few steps", "too few evaluations"],
 )
 def test_is_plateau_classifies_loss_curves(losses: list[float], steps_apart: int, expected: bool) -> None:
-    assert is_plateau([Measured(0.9, loss, number * steps_apart) for number, loss in enumerate(losses)]) == expected
+    assert (
+        is_plateau([CommonEvaluation(0.9, loss, number * steps_apart) for number, loss in enumerate(losses)])
+        == expected
+    )

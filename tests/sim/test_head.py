@@ -46,7 +46,10 @@ def test_members_with_disjoint_classes_reach_the_best_classifier_within_the_budg
     every_steps = table["exchange"]["every_steps"]
     model = build_model(resolve_layers(table["model"]["layers"], shape, CLASSES), mean, std)
     settings = SwarmSettings(
-        samples_total=spec.samples, every_steps=every_steps, blocks=table["exchange"]["blocks"], batch=spec.batch_first
+        samples_total=spec.samples,
+        every_steps=every_steps,
+        blocks=table["exchange"]["blocks"],
+        batch=spec.initial_batch,
     )
     shards = [np.flatnonzero(data.train_labels % MEMBERS == number) for number in range(MEMBERS)]
     trainers = [Trainer(spec, 1, model, data, shard, order_seed=number) for number, shard in enumerate(shards)]
@@ -81,9 +84,9 @@ def test_head_keeps_a_departed_class_that_resembles_a_remaining_one() -> None:
         indices = np.flatnonzero(np.isin(labels[:80], classes))
         data = Dataset(rows[indices], labels[indices], rows[indices], labels[indices], is_own=True)
         trainers.append(Trainer(spec, 1, model, data, np.arange(len(indices)), order_seed=number))
-    settings = SwarmSettings(time_s=20.0, holds_out_own=True, every_steps=2, blocks=1.0, fragments=1)
+    settings = SwarmSettings(time_s=20.0, has_local_holdout=True, every_steps=2, blocks=1.0, fragments=1)
     swarm = SimSwarm(1, replace(settings, average_momentum="auto"))
-    swarm.is_checked = False
+    swarm.checks_invariants = False
 
     def workers(machine: Machine) -> InlineWorkers:
         return InlineWorkers(swarm.world, machine, trainers[int(machine.name)], 2)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from test_swarm import all_train, describe_swarm, start_swarm
 
-from gossip.protocol.ending.stopping import FOLLOWED
+from gossip.protocol.ending.stopping import ENDED_BY_MAJORITY
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.isolation import FOLLOW_AFTER_S, GRACE_S
 from gossip.protocol.newcomers.joining import ENDED_FIRST
@@ -31,11 +31,15 @@ def star_swarm(leaf_count: int, settings: SwarmSettings = RARE_EXCHANGES) -> Sim
 
 def make_result(node: SimNode, outcome: str) -> dict[str, object]:
     metrics = {"samples": 0, "accuracy": 0.0, "looked_at": 10, "longest_gap_s": 0.0, "failed_share": 0.0}
-    return node_result("n", node.node, node.ledger, outcome=outcome, why="", steps=node.node.life.done.steps, **metrics)
+    return node_result(
+        "n", node.node, node.ledger, outcome=outcome, why="", steps=node.node.lifecycle.last_report.steps, **metrics
+    )
 
 
 def cut_off_nodes(swarm: SimSwarm) -> list[str]:
-    return [node.name for node in swarm.nodes.values() if node.said("cut_off") or node.node.membership.cut_off_from]
+    return [
+        node.name for node in swarm.nodes.values() if node.events_named("cut_off") or node.node.membership.cut_off_from
+    ]
 
 
 @pytest.mark.parametrize("departure", ["kill", "stop"])
@@ -44,30 +48,33 @@ def test_losing_the_hub_cuts_off_every_leaf(departure: str) -> None:
     getattr(swarm, departure)("hub")
     swarm.run(GRACE_S + 0.5)
     lost_members = 6 if departure == "kill" else 5
-    assert [node.said("cut_off") for node in swarm.alive()] == [[{"members": lost_members}]] * 6
+    assert [node.events_named("cut_off") for node in swarm.alive()] == [[{"members": lost_members}]] * 6
     swarm.run(1.5)
     leaf = swarm.nodes["h0"]
-    before = leaf.said("status")[-1]
+    before = leaf.events_named("status")[-1]
     swarm.run(10)
-    after = leaf.said("status")[-1]
+    after = leaf.events_named("status")[-1]
     assert (before["members"], after["members"], after["cut_off_from"]) == (1, 1, lost_members)
     assert after["swarm_samples"] - before["swarm_samples"] <= 1.1 * (after["samples"] - before["samples"])
     assert leaf.node.progress.training_members == 1
     expected_deaths = 1 if departure == "kill" else 0
-    assert len(leaf.said("member_dead")) == expected_deaths, "only the hub may be declared dead"
+    assert len(leaf.events_named("member_dead")) == expected_deaths, "only the hub may be declared dead"
 
 
 def test_reconnected_node_reports_it_and_counts_peers_again() -> None:
     swarm = start_swarm(3, settings=RARE_EXCHANGES)
     swarm.cut(("n2",), ("n0", "n1"))
     isolated_node = swarm.nodes["n2"]
-    assert swarm.run(10, lambda: bool(isolated_node.said("cut_off"))), describe_swarm(swarm)
-    assert isolated_node.said("cut_off") == [{"members": 2}] and cut_off_nodes(swarm) == ["n2"]
+    assert swarm.run(10, lambda: bool(isolated_node.events_named("cut_off"))), describe_swarm(swarm)
+    assert isolated_node.events_named("cut_off") == [{"members": 2}] and cut_off_nodes(swarm) == ["n2"]
     swarm.network.heal()
     assert swarm.run(20, swarm.views_agree), describe_swarm(swarm)
     swarm.run(2)
-    assert len(isolated_node.said("reconnected")) == 1
-    assert (isolated_node.said("status")[-1]["members"], isolated_node.node.membership.status.cut_off_from) == (3, 0)
+    assert len(isolated_node.events_named("reconnected")) == 1
+    assert (isolated_node.events_named("status")[-1]["members"], isolated_node.node.membership.status.cut_off_from) == (
+        3,
+        0,
+    )
 
 
 def test_cut_off_state_survives_restart_and_appears_in_result() -> None:
@@ -79,7 +86,7 @@ def test_cut_off_state_survives_restart_and_appears_in_result() -> None:
     assert swarm.run(60, lambda: not swarm.alive()), describe_swarm(swarm)
     for name in ("h0", "h1"):
         node = swarm.nodes[name].node
-        assert node.life.settling.has_begun and node.membership.cut_off_from == 2
+        assert node.lifecycle.final_averaging.has_begun and node.membership.cut_off_from == 2
         assert make_result(swarm.nodes[name], "finished")["outcome"] == "cut off"
 
 
@@ -100,10 +107,10 @@ def test_founder_is_not_cut_off_by_a_crashing_newcomer() -> None:
     founder = swarm.add("n0")
     swarm.run(5)
     swarm.add("n1", ("n0",))
-    assert swarm.run(5, lambda: bool(founder.said("member_alive")))
+    assert swarm.run(5, lambda: bool(founder.events_named("member_alive")))
     swarm.kill("n1")
     swarm.run(10)
-    assert founder.said("member_dead") and not cut_off_nodes(swarm)
+    assert founder.events_named("member_dead") and not cut_off_nodes(swarm)
 
 
 def test_members_that_end_one_after_the_other_are_not_cut_off() -> None:
@@ -125,7 +132,7 @@ def test_lagging_members_end_with_their_last_neighbour() -> None:
     swarm = star_swarm(3)
     end_run_on_node(swarm, "hub")
     assert swarm.run(20, lambda: not swarm.alive()), describe_swarm(swarm)
-    assert not cut_off_nodes(swarm) and FOLLOWED in swarm.nodes["h0"].said("leaving")[0]["why"]
+    assert not cut_off_nodes(swarm) and ENDED_BY_MAJORITY in swarm.nodes["h0"].events_named("leaving")[0]["why"]
 
 
 def test_newcomer_gives_up_when_its_last_neighbour_has_ended_the_run() -> None:
@@ -137,7 +144,7 @@ def test_newcomer_gives_up_when_its_last_neighbour_has_ended_the_run() -> None:
     swarm.cut(("late",), ("h0", "h1"))
     end_run_on_node(swarm, "hub")
     assert swarm.run(20, lambda: not newcomer.alive), describe_swarm(swarm)
-    assert newcomer.said("leaving")[0]["why"] == ENDED_FIRST
+    assert newcomer.events_named("leaving")[0]["why"] == ENDED_FIRST
     assert make_result(newcomer, "left")["accuracy"] is None
 
 

@@ -21,7 +21,7 @@ from gossip.sim.workloads import Training
 from gossip.spec import Experiment, from_table
 from gossip.spec.run_settings import run_settings
 from gossip.training.audit import Claims, Judge, Verdict
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 from gossip.training.trainer import NewReplica, Trainer
 
 SPEC = """
@@ -42,10 +42,12 @@ class AuditedSwarm:
     def __init__(self, spec: str = SPEC, seed: int = 1) -> None:
         self.experiment: Experiment = from_table(tomllib.loads(spec))
         dataset = load_dataset(self.experiment.recipe)
-        self.training = Training(self.experiment, model_of(self.experiment), dataset)
+        self.training = Training(self.experiment, build_experiment_model(self.experiment), dataset)
         self.swarm = SimSwarm(seed, run_settings(self.experiment, self.training.fragments))
         self.trainers: dict[str, Trainer] = {}
-        self.judge = Judge(self.experiment, model_of(self.experiment), dataset, np.random.default_rng(seed))
+        self.judge = Judge(
+            self.experiment, build_experiment_model(self.experiment), dataset, np.random.default_rng(seed)
+        )
 
     def add(self, name: str, kind: str = "", step_s: float = 0.01, new_replica: NewReplica = Replica) -> None:
         """Start a node. kind: one of LAZY; "" for an honest one."""
@@ -55,7 +57,7 @@ class AuditedSwarm:
         def workers(machine: Machine) -> InlineWorkers:
             trainer = self._trainer(name, kind, shard, new_replica)
             self.trainers[name] = trainer
-            return InlineWorkers(self.swarm.world, machine, trainer, self.experiment.exchange.every_steps_first)
+            return InlineWorkers(self.swarm.world, machine, trainer, self.experiment.exchange.initial_every_steps)
 
         self.swarm.add(name, seeds, Timing(step_s=step_s), workers)
 
@@ -102,7 +104,9 @@ class AuditedSwarm:
 
 def summarise_verdicts(verdicts: list[Verdict]) -> str:
     """Return one letter for each verdict, followed by the first accusation."""
-    return " ".join([verdict.found[2] for verdict in verdicts] + [str(v) for v in verdicts if v.found == "unsound"][:1])
+    return " ".join(
+        [verdict.outcome[2] for verdict in verdicts] + [str(v) for v in verdicts if v.outcome == "unsound"][:1]
+    )
 
 
 @pytest.mark.slow
@@ -119,10 +123,10 @@ def test_lazy_members_are_detected_within_20_audits() -> None:
     accused = {
         name
         for name, member_verdicts in verdicts.items()
-        if any(verdict.found == "unsound" for verdict in member_verdicts)
+        if any(verdict.outcome == "unsound" for verdict in member_verdicts)
     }
     assert {"lazy", "watched", "copied", "random"} <= accused <= {*LAZY}
-    assert {verdicts[name][-1].found for name in ("usual", "fast")} == {"sound"}
+    assert {verdicts[name][-1].outcome for name in ("usual", "fast")} == {"sound"}
 
 
 @pytest.mark.slow
@@ -138,7 +142,7 @@ def test_audit_detects_random_weights() -> None:
     assert [
         name
         for name, member_verdicts in verdicts.items()
-        if "unsound" in {verdict.found for verdict in member_verdicts}
+        if "unsound" in {verdict.outcome for verdict in member_verdicts}
     ] == ["bad"]
     assert "has learnt nothing" in verdicts["bad"][-1].why
 
@@ -172,5 +176,5 @@ def test_audit_never_accuses_honest_members(kind: str) -> None:
         swarm.add(name, step_s=step_s)
     for name, member_verdicts in swarm.audit_all().items():
         print(name, summarise_verdicts(member_verdicts))
-        assert not [verdict for verdict in member_verdicts if verdict.found == "unsound"]
+        assert not [verdict for verdict in member_verdicts if verdict.outcome == "unsound"]
         assert min(verdict.figures["gradient_cosine"] for verdict in member_verdicts) > 0.999

@@ -64,8 +64,8 @@ def test_old_ticket_is_refused_and_new_ticket_accepted() -> None:
     newcomer = swarm.add("late", ("n1",))
     assert swarm.run(30, lambda: newcomer.node.phase == Phase.TRAINING)
     swarm.run(60)
-    assert {fields["code"] for fields in returning_node.said("link_refused")} == {"TICKET_REVOKED"}
-    assert not returning_node.said("link_up") and returning_node.engine.finished == OLD_TICKET
+    assert {fields["code"] for fields in returning_node.events_named("link_refused")} == {"TICKET_REVOKED"}
+    assert not returning_node.events_named("link_up") and returning_node.engine.finished == OLD_TICKET
     assert newcomer.node.keys.began and len(newcomer.node.links.up) == 4, (
         "it learns the key's sequence, and keeps all links"
     )
@@ -108,7 +108,7 @@ def test_node_with_new_key_can_dial_member_with_old_key() -> None:
     swarm.kill("n1")
     key = ban(swarm, "n2")
     swarm.run(120)
-    swarm.network.shut(swarm.key_of("n0"), swarm.address_of("n0"))  # nobody can dial n0
+    swarm.network.block_address(swarm.key_of("n0"), swarm.address_of("n0"))  # nobody can dial n0
     swarm.restart("n1")
     assert swarm.run(60, lambda: all_have_key(swarm, key) and swarm.views_agree())
 
@@ -158,5 +158,5 @@ def test_only_owner_can_change_swarm_key() -> None:
     swarm.run(5)
     assert all_have_key(swarm, FIRST_KEY)
     node = swarm.nodes["n1"]
-    assert [fields["code"] for fields in node.said("message_refused")] == ["BAD_SIGNATURE"]
-    assert node.said("key_ignored") and not node.said("key_changed")
+    assert [fields["code"] for fields in node.events_named("message_refused")] == ["BAD_SIGNATURE"]
+    assert node.events_named("key_ignored") and not node.events_named("key_changed")

@@ -50,7 +50,7 @@ def send_command(swarm: SimSwarm, sequence: int, name: str, value: str = "", via
 
 
 def steps(swarm: SimSwarm) -> list[int]:
-    return [node.node.life.done.steps for node in swarm.alive()]
+    return [node.node.lifecycle.last_report.steps for node in swarm.alive()]
 
 
 def seconds_until(swarm: SimSwarm, phase: Phase, within_s: float) -> float:
@@ -68,7 +68,7 @@ def test_command_reaches_64_nodes_within_a_second() -> None:
     before = steps(swarm)
     swarm.run(10)
     assert steps(swarm) == before, "nobody steps"
-    assert all(len(node.said("command")) == 1 for node in swarm.alive()), "applied once"
+    assert all(len(node.events_named("command")) == 1 for node in swarm.alive()), "applied once"
     send_command(swarm, 2, "resume", via="n40")
     assert seconds_until(swarm, Phase.TRAINING, 5.0) < 1.0
     swarm.run(10)
@@ -86,7 +86,7 @@ def test_stop_command_ends_all_nodes_after_final_averaging(was_paused: bool) -> 
     assert swarm.run(10, lambda: not swarm.alive())
     for node in swarm.nodes.values():
         assert node.engine.finished == STOPPED
-        assert node.node.life.settling.has_begun
+        assert node.node.lifecycle.final_averaging.has_begun
 
 
 def test_paused_node_with_upload_cap_does_not_busy_loop() -> None:
@@ -107,13 +107,13 @@ def test_newcomer_to_paused_swarm_gets_model_and_stays_paused() -> None:
     send_command(swarm, 1, "pause")
     seconds_until(swarm, Phase.PAUSED, 2.0)
     newcomer = swarm.add("late", ("n2",))
-    assert swarm.run(10, lambda: bool(newcomer.said("state_received")))
+    assert swarm.run(10, lambda: bool(newcomer.events_named("state_received")))
     swarm.run(5)
-    assert all_in_phase(swarm, Phase.PAUSED) and newcomer.node.life.done.steps == 0
-    assert newcomer.said("paused") and not newcomer.said("training")
+    assert all_in_phase(swarm, Phase.PAUSED) and newcomer.node.lifecycle.last_report.steps == 0
+    assert newcomer.events_named("paused") and not newcomer.events_named("training")
     send_command(swarm, 2, "resume", via="n0")
     seconds_until(swarm, Phase.TRAINING, 2.0)
-    assert newcomer.said("training")
+    assert newcomer.events_named("training")
 
 
 def test_commands_spread_after_partition_heals() -> None:
@@ -149,7 +149,7 @@ def test_commands_survive_crash_of_all_nodes() -> None:
     for name in swarm.nodes:
         swarm.restart(name)
     assert swarm.run(20, lambda: swarm.views_agree() and all_in_phase(swarm, Phase.PAUSED))
-    assert all(node.node.commands.learning_rate == 0.01 and not node.said("training") for node in swarm.alive())
+    assert all(node.node.commands.learning_rate == 0.01 and not node.events_named("training") for node in swarm.alive())
     send_command(swarm, 3, "resume")
     seconds_until(swarm, Phase.TRAINING, 2.0)
 
@@ -173,13 +173,13 @@ def test_forged_foreign_and_replayed_commands_are_rejected() -> None:
         swarm.deliver_message("n1", command, CLIENT)
     swarm.deliver_message("n1", pause, CLIENT)
     recipient = swarm.nodes["n1"]
-    assert [fields["code"] for fields in recipient.said("message_refused")] == ["BAD_SIGNATURE"] * 3
-    assert recipient.said("command_ignored")[-1]["why"] == "older than command 4, which holds"
+    assert [fields["code"] for fields in recipient.events_named("message_refused")] == ["BAD_SIGNATURE"] * 3
+    assert recipient.events_named("command_ignored")[-1]["why"] == "older than command 4, which holds"
     swarm.run(5)
     assert all_in_phase(swarm, Phase.TRAINING)
     assert all(node.node.commands.sequence == 4 for node in swarm.alive())
     others = [node for node in swarm.alive() if node is not recipient]
-    assert not any(node.said("message_refused") for node in others) and len(count) == 4
+    assert not any(node.events_named("message_refused") for node in others) and len(count) == 4
 
 
 def test_set_samples_below_progress_ends_the_run() -> None:
@@ -236,16 +236,16 @@ def test_node_that_ignores_its_ban_is_isolated() -> None:
     swarm = start_swarm(5)
     banned = swarm.nodes["n2"]
     banned.engine._verify = lambda command: False
-    assert swarm.run(30, lambda: bool(banned.said("exchange_mixed")))
+    assert swarm.run(30, lambda: bool(banned.events_named("exchange_mixed")))
     send_command(swarm, 1, "ban", banned.key.hex())
     swarm.run(5)
     newcomer = swarm.add("late", ("n2", "n4"))
-    assert swarm.run(30, lambda: bool(newcomer.said("training")))
-    exchanges = len(banned.said("exchange_mixed"))
+    assert swarm.run(30, lambda: bool(newcomer.events_named("training")))
+    exchanges = len(banned.events_named("exchange_mixed"))
     swarm.run(60)
     honest = [node for node in swarm.alive() if node is not banned]
     assert len(honest) == 5 and all_in_phase(swarm, Phase.TRAINING)
-    assert len(banned.said("exchange_mixed")) == exchanges
+    assert len(banned.events_named("exchange_mixed")) == exchanges
     for node in honest:
         assert banned.key not in node.node.links.up and not node.node.membership.is_alive(banned.key)
         assert len(node.node.membership.alive()) == 4

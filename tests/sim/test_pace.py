@@ -11,18 +11,18 @@ import pytest
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Phase
 from gossip.sim.machine import IdleWorkers, Machine, Timing
-from gossip.sim.network import NetworkModel, Place
+from gossip.sim.network import HostProfile, NetworkModel
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 
 CAP = 125_000.0  # 1 mbit/s
-AUTO_PACING = SwarmSettings(is_every_free=True, are_blocks_free=True)
+AUTO_PACING = SwarmSettings(is_interval_auto=True, are_blocks_auto=True)
 MLP_MESSAGE_SIZES = {"offer_bytes": 52_060, "answer_bytes": 21_144}  # measured for mnist-mlp
 
 
 def start_swarm(timings: list[Timing], network: NetworkModel, cap: float = math.inf) -> SimSwarm:
     swarm = SimSwarm(7, AUTO_PACING, network)
     for number, pace in enumerate(timings):
-        swarm.add(f"n{number}", ("n0",) if number else (), pace=replace(pace, upload_bytes_per_s=cap))
+        swarm.add(f"n{number}", ("n0",) if number else (), timing=replace(pace, upload_bytes_per_s=cap))
     assert swarm.run(20, lambda: all(node.node.phase == Phase.TRAINING for node in swarm.alive()))
     return swarm
 
@@ -72,11 +72,12 @@ class LinkStatistics:
 def measure_links(rates: list[float], delay_s: float, step_s: float, seconds: int = 25) -> LinkStatistics:
     swarm = SimSwarm(7, AUTO_PACING, NetworkModel(delay_s, delay_s / 4))
     for number, rate in enumerate(rates):
-        node = swarm.add(f"n{number}", ("n0",) if number else (), pace=Timing(step_s, **MLP_MESSAGE_SIZES))
-        swarm.network.places[node.key] = Place(upload_bytes_per_s=rate)
+        node = swarm.add(f"n{number}", ("n0",) if number else (), timing=Timing(step_s, **MLP_MESSAGE_SIZES))
+        swarm.network.places[node.key] = HostProfile(upload_bytes_per_s=rate)
     assert swarm.run(20, lambda: all(node.node.phase == Phase.TRAINING for node in swarm.alive()))
     swarm.run(20)
-    before = sum(len(node.said("member_suspect")) for node in swarm.alive())  # ignore suspicions during start-up
+    # Ignore suspicions during start-up.
+    before = sum(len(node.events_named("member_suspect")) for node in swarm.alive())
     transmitted = [transmitted_bytes(swarm)]
     queues = {node.name: [] for node in swarm.alive()}
     for _ in range(seconds):
@@ -92,8 +93,8 @@ def measure_links(rates: list[float], delay_s: float, step_s: float, seconds: in
         ]
         for number, rate in enumerate(rates)
     }
-    assert not any(node.said("member_dead") for node in swarm.alive())
-    suspected = sum(len(node.said("member_suspect")) for node in swarm.alive()) - before
+    assert not any(node.events_named("member_dead") for node in swarm.alive())
+    suspected = sum(len(node.events_named("member_suspect")) for node in swarm.alive()) - before
     for name, link_utilisation in utilisation.items():
         queue = sorted(queues[name])
         print(
@@ -181,7 +182,7 @@ def test_uncapped_minority_is_not_treated_as_flooding() -> None:
     swarm.run(40)
     fast = {node.key.hex()[:8]: node for node in swarm.alive()[:3]}
     refused, answered = (
-        sum(event["peer"] in fast for node in fast.values() for event in node.said(name))
+        sum(event["peer"] in fast for node in fast.values() for event in node.events_named(name))
         for name in ("offer_refused", "exchange_answered")
     )
     assert answered > 2 * refused
@@ -199,7 +200,7 @@ def test_one_slow_node_does_not_hold_up_the_others(factor: int) -> None:
         swarm.run(30)
     completed = [[node.node.exchanges.completed for node in swarm.nodes.values()] for swarm in (equal, unequal)]
     slow = unequal.nodes["n3"]
-    steps = [node.said("status")[-1]["step"] for node in unequal.nodes.values()]
+    steps = [node.events_named("status")[-1]["step"] for node in unequal.nodes.values()]
     round_trips_s = [n.node.exchanges.round_trip_with(slow.key) for n in unequal.nodes.values() if n is not slow]
     failed = [node.node.exchanges.failed for node in unequal.nodes.values()]
     print(
@@ -208,4 +209,4 @@ def test_one_slow_node_does_not_hold_up_the_others(factor: int) -> None:
     assert min(completed[1][:3]) > 0.8 * min(completed[0][:3])
     assert steps[3] == pytest.approx(steps[0] / factor, rel=0.1)
     assert completed[1][3] >= 5
-    assert not any(node.said("member_suspect") for node in unequal.nodes.values())
+    assert not any(node.events_named("member_suspect") for node in unequal.nodes.values())

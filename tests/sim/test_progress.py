@@ -23,7 +23,7 @@ ENDED_BY_MAJORITY = "the run is over: most members have ended the run"  # report
 
 def total_samples(swarm: SimSwarm) -> int:
     """Return the true number of samples that all nodes, including crashed ones, have trained on."""
-    return sum(node.node.life.done.samples for node in swarm.nodes.values())
+    return sum(node.node.lifecycle.last_report.samples for node in swarm.nodes.values())
 
 
 def training_nodes(swarm: SimSwarm) -> list[SimNode]:
@@ -184,7 +184,7 @@ def test_time_limit_stops_all_nodes_together() -> None:
     reasons, spread_s = end_reasons_and_spread(swarm)
     assert reasons - {ENDED_BY_MAJORITY} == {"the run is over: its time limit of 30 s has passed"} and spread_s < 2
     assert 30 < swarm.world.now() < 35
-    assert all(EVALUATIONS - 2 <= len(node.said("evaluated")) <= EVALUATIONS for node in swarm.nodes.values())
+    assert all(EVALUATIONS - 2 <= len(node.events_named("evaluated")) <= EVALUATIONS for node in swarm.nodes.values())
 
 
 class _SlowToEvaluate(IdleWorkers):
@@ -202,7 +202,7 @@ def test_evaluations_take_at_most_a_tenth_of_the_time() -> None:
     swarm = SimSwarm(1, SwarmSettings(time_s=10.0))
     swarm.add("n0", (), Timing(step_s=STEP_S), lambda machine: _SlowToEvaluate(swarm.world, machine, 8, 32))
     assert swarm.run(30, lambda: not swarm.alive())
-    assert 0.7 < len(swarm.nodes["n0"].said("evaluated")) * _SlowToEvaluate.SECONDS <= 1.0
+    assert 0.7 < len(swarm.nodes["n0"].events_named("evaluated")) * _SlowToEvaluate.SECONDS <= 1.0
 
 
 class _ImprovingWorkers(IdleWorkers):
@@ -275,5 +275,5 @@ def test_newcomer_during_final_averaging_ends_with_the_swarm() -> None:
         assert swarm.run(60, lambda swarm=swarm: any(n.node.phase == Phase.SETTLING for n in swarm.alive()))
         newcomer = swarm.add("late", ("n0", "n1", "n2"), Timing(step_s=STEP_S))
         assert swarm.run(20, lambda swarm=swarm: not swarm.alive()), newcomer.node.phase
-        assert newcomer.node.life.done.samples < 2 * SAMPLES_PER_S
+        assert newcomer.node.lifecycle.last_report.samples < 2 * SAMPLES_PER_S
         assert str(newcomer.engine.finished).startswith(("the run is over", "the run ended before"))

@@ -22,13 +22,13 @@ def swarm_with_subject(
         swarm.add(f"n{number}", ("n0",) if number else ())
     subject = swarm.add("odd", ("n0",))
     for blocked_address in blocked_addresses:
-        swarm.network.shut(subject.key, blocked_address)
+        swarm.network.block_address(subject.key, blocked_address)
     assert swarm.run(20, lambda: swarm.views_agree() and all_train(swarm)), describe_swarm(swarm)
     return swarm, subject
 
 
 def verdicts(node: SimNode) -> list[tuple[str, str, str]]:
-    return [(e["address"], e["code"], e["advertised"]) for e in node.said("reachability")]
+    return [(e["address"], e["code"], e["advertised"]) for e in node.events_named("reachability")]
 
 
 @pytest.mark.parametrize(
@@ -45,28 +45,30 @@ def test_unreachable_node_exchanges_as_often_as_others(address: str) -> None:
     mean = sum(completed.values()) / len(completed)
     assert 0.8 * mean < completed["odd"] < 1.2 * mean, completed
     assert subject.node.exchanges.answered - answered > 0.5 * mean, "others choose it too"
-    assert len(subject.node.links.up) == 3 and not any(node.said("member_dead") for node in swarm.alive())
+    assert len(subject.node.links.up) == 3 and not any(node.events_named("member_dead") for node in swarm.alive())
 
 
 @pytest.mark.slow
 def test_firewalled_node_gets_port_forwarding_advice_once() -> None:
     """The node also withdraws its address, so that peers stop dialing it."""
     swarm, subject = swarm_with_subject("odd:7700", "odd:7700")
-    assert swarm.run(40, lambda: bool(subject.said("reachability"))), describe_swarm(swarm)
+    assert swarm.run(40, lambda: bool(subject.events_named("reachability"))), describe_swarm(swarm)
     assert verdicts(subject) == [("odd:7700", "UNREACHABLE", "")]
-    assert "forward TCP port 7700" in subject.said("reachability")[0]["advice"]
+    assert "forward TCP port 7700" in subject.events_named("reachability")[0]["advice"]
     others = [node for node in swarm.alive() if node is not subject]
     assert swarm.run(20, lambda: all(n.node.membership.members[subject.key].address == "" for n in others)), (
         describe_swarm(swarm)
     )
     swarm.run(RETEST_S + 30)
-    assert len(verdicts(subject)) == 2 and not subject.said("reachability")[1]["advice"], "tried again, told once"
+    assert len(verdicts(subject)) == 2 and not subject.events_named("reachability")[1]["advice"], (
+        "tried again, told once"
+    )
 
 
 def test_private_address_gets_no_configuration_advice() -> None:
     swarm, subject = swarm_with_subject("192.168.1.10:7700", "192.168.1.10:7700")
-    assert swarm.run(40, lambda: bool(subject.said("reachability"))), describe_swarm(swarm)
-    advice = subject.said("reachability")[0]["advice"]
+    assert swarm.run(40, lambda: bool(subject.events_named("reachability"))), describe_swarm(swarm)
+    advice = subject.events_named("reachability")[0]["advice"]
     assert "as is usual behind a router" in advice and "--" not in advice
 
 
@@ -74,8 +76,8 @@ def test_private_address_gets_no_configuration_advice() -> None:
 def test_firewall_that_opens_is_noticed() -> None:
     """The address is retested and advertised again within ten minutes."""
     swarm, subject = swarm_with_subject("odd:7700", "odd:7700")
-    assert swarm.run(40, lambda: bool(subject.said("reachability"))), describe_swarm(swarm)
-    swarm.network.open(subject.key, "odd:7700")
+    assert swarm.run(40, lambda: bool(subject.events_named("reachability"))), describe_swarm(swarm)
+    swarm.network.unblock_address(subject.key, "odd:7700")
     assert swarm.run(RETEST_S + 30, lambda: len(verdicts(subject)) == 2), describe_swarm(swarm)
     assert verdicts(subject)[1] == ("odd:7700", "", "odd:7700")
     others = [node for node in swarm.alive() if node is not subject]
@@ -90,13 +92,13 @@ def test_only_unreachable_addresses_are_withdrawn() -> None:
     assert swarm.run(40, lambda: len(verdicts(subject)) == 2), describe_swarm(swarm)
     assert dict(verdict[:2] for verdict in verdicts(subject)) == {"10.0.0.7:7700": "UNREACHABLE", "odd:7700": ""}
     assert subject.node.membership.address == "odd:7700"
-    assert not any(event["advice"] for event in subject.said("reachability"))
+    assert not any(event["advice"] for event in subject.events_named("reachability"))
 
 
 def test_node_that_has_moved_is_dialed_at_its_new_address() -> None:
     """All members learn the new address, so that they can reconnect."""
     swarm, subject = swarm_with_subject("odd:7700")
-    swarm.network.shut(subject.key, "odd:7700")
+    swarm.network.block_address(subject.key, "odd:7700")
     subject.engine.on_transport(AddressChanged("home:7700"))
     others = [node for node in swarm.alive() if node is not subject]
     member_entries = [node.node.membership.members[subject.key] for node in others]
@@ -109,9 +111,9 @@ def test_incoming_link_proves_reachability() -> None:
     swarm = start_swarm(6, settings=SwarmSettings(every_steps=2_000))
     swarm.run(60)
     assert all(verdicts(node)[0][1] == "" for node in swarm.alive())
-    dialed_nodes = [node for node in swarm.alive() if any(not e["dialed"] for e in node.said("link_up"))]
+    dialed_nodes = [node for node in swarm.alive() if any(not e["dialed"] for e in node.events_named("link_up"))]
     assert len(dialed_nodes) >= 4
-    assert not any(node.said("dial_back_refused") for node in swarm.alive())
+    assert not any(node.events_named("dial_back_refused") for node in swarm.alive())
 
 
 @pytest.mark.slow

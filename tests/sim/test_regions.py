@@ -13,7 +13,7 @@ from gossip.errors import SpecError
 from gossip.net.ledger import Ledger
 from gossip.protocol.interface.wire_events import FramesReceived, WireEvent
 from gossip.sim.conditions import Conditions
-from gossip.sim.network import Network, NetworkModel, Place, SimTransport
+from gossip.sim.network import HostProfile, Network, NetworkModel, SimTransport
 from gossip.sim.world import World
 
 HERE = b"h" * 32
@@ -27,7 +27,7 @@ class TwoRegions:
     def __init__(self, model: NetworkModel) -> None:
         self.world = World(5)
         self.network = Network(self.world, model)
-        self.network.places[FAR] = Place(region=1)
+        self.network.places[FAR] = HostProfile(region=1)
         self.arrivals: dict[bytes, list[float]] = {key: [] for key in (HERE, NEAR, FAR)}
         self.ledgers = {key: Ledger() for key in self.arrivals}
         self.hosts: dict[bytes, SimTransport] = {key: self._attach(key) for key in self.arrivals}
@@ -72,7 +72,7 @@ def test_cross_region_bytes_are_counted_exactly() -> None:
     net.hosts[HERE].send(NEAR, (b"not counted",), "membership")
     net.world.run(10.0)
     for key in net.hosts:
-        net.network.settle(key)
+        net.network.record_heartbeats(key)
     far_ledger = net.ledgers[FAR]
     cross_region_bytes = net.network.bytes_between_regions()
     assert sum(cross_region_bytes.values()) == far_ledger.total_bytes("sent") + far_ledger.total_bytes("received")

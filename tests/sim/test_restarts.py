@@ -66,7 +66,7 @@ def test_short_absence_resumes_from_checkpoint_without_download() -> None:
     before = swarm.nodes["n2"].node.progress.samples
     restarted_node = swarm.restart("n2")
     assert swarm.run(2.5, lambda: restarted_node.node.phase == Phase.TRAINING)
-    assert not restarted_node.said("state_received")
+    assert not restarted_node.events_named("state_received")
     assert swarm.run(1, lambda: restarted_node.node.membership.status.step > steps > 0)
     assert restarted_node.node.progress.samples >= before
     assert swarm.run(10, swarm.views_agree)
@@ -81,7 +81,7 @@ def test_long_absence_downloads_swarm_model() -> None:
     swarm.run(20)
     restarted_node = swarm.restart("n2")
     assert swarm.run(5, lambda: restarted_node.node.phase == Phase.TRAINING)
-    assert restarted_node.said("far_behind") and restarted_node.said("state_received")
+    assert restarted_node.events_named("far_behind") and restarted_node.events_named("state_received")
     assert restarted_node.node.membership.status.samples >= samples > 0
 
 
@@ -98,15 +98,17 @@ def test_restarted_node_discards_stale_model_when_network_returns() -> None:
     assert swarm.run(2.5, lambda: restarted_node.node.phase == Phase.TRAINING), "it should start training alone"
     swarm.run(4)
     swarm.network.heal()
-    assert swarm.run(10, lambda: bool(restarted_node.said("far_behind")))
+    assert swarm.run(10, lambda: bool(restarted_node.events_named("far_behind")))
     assert restarted_node.node.phase == Phase.JOINING and exchange_count(restarted_node) == before, (
         "the stale model must not be exchanged"
     )
-    assert swarm.run(5, lambda: restarted_node.node.phase == Phase.TRAINING) and restarted_node.said("state_received")
+    assert swarm.run(5, lambda: restarted_node.node.phase == Phase.TRAINING) and restarted_node.events_named(
+        "state_received"
+    )
     assert (
-        len(restarted_node.said("far_behind")) == 1
-        and len(restarted_node.said("training")) == 2
-        and not restarted_node.said("resumed")
+        len(restarted_node.events_named("far_behind")) == 1
+        and len(restarted_node.events_named("training")) == 2
+        and not restarted_node.events_named("resumed")
     )
     fractions = [node.node.progress.fraction for node in swarm.alive()]
     assert max(fractions) - restarted_node.node.progress.fraction < 0.02
@@ -127,7 +129,7 @@ def test_partitioned_nodes_keep_models_after_long_training() -> None:
     swarm.network.heal()
     assert swarm.run(60, swarm.views_agree)
     swarm.run(5)
-    assert all_train(swarm) and not any(node.said("far_behind") for node in restarted_nodes)
+    assert all_train(swarm) and not any(node.events_named("far_behind") for node in restarted_nodes)
 
 
 @pytest.mark.parametrize("lost", [(), ("n3",)])
@@ -142,7 +144,7 @@ def test_simultaneous_restart_resumes_training_within_seconds(lost: tuple[str, .
     restarted_nodes = [swarm.restart(name) for name in survivors]
     assert swarm.run(2.5 if lost else 0.5, lambda: all_train(swarm))
     swarm.run(5)
-    assert all_train(swarm) and not any(node.said("far_behind") for node in restarted_nodes)
+    assert all_train(swarm) and not any(node.events_named("far_behind") for node in restarted_nodes)
     assert swarm.run(20, swarm.views_agree)
 
 
@@ -164,15 +166,15 @@ def test_random_restart_order_never_deadlocks(seed: int) -> None:
     swarm.network.heal()
     assert swarm.run(30, lambda: swarm.views_agree() and all_train(swarm)), f"seed {seed}"
     swarm.run(10)
-    assert all_train(swarm) and all(len(node.said("far_behind")) <= 1 for node in swarm.alive())
-    assert not all(node.said("far_behind") for node in swarm.alive())
+    assert all_train(swarm) and all(len(node.events_named("far_behind")) <= 1 for node in swarm.alive())
+    assert not all(node.events_named("far_behind") for node in swarm.alive())
 
 
 def test_progress_survives_crash_of_all_nodes() -> None:
     """Every checkpoint holds all members' sample counts, so any node can restart first."""
     swarm = start_swarm(4, every_steps=8)
     swarm.run(10)
-    saved_samples = min(node.disk.notes["progress"]["samples"] for node in swarm.alive())
+    saved_samples = min(node.disk.protocol_state["progress"]["samples"] for node in swarm.alive())
     for name in swarm.nodes:
         swarm.kill(name)
     swarm.run(60)
@@ -194,10 +196,10 @@ def test_node_falls_back_to_checkpoint_when_last_donor_dies() -> None:
     swarm.kill("n1")
     swarm.run(40)
     restarted_node = swarm.restart("n1")
-    assert swarm.run(5, lambda: bool(restarted_node.said("far_behind")))
+    assert swarm.run(5, lambda: bool(restarted_node.events_named("far_behind")))
     swarm.kill("n0")
     assert swarm.run(20, lambda: restarted_node.node.phase == Phase.TRAINING)
-    assert restarted_node.said("state_given_up")
+    assert restarted_node.events_named("state_given_up")
 
 
 def test_sole_restarted_node_finishes_the_run() -> None:
@@ -217,11 +219,11 @@ def test_node_with_upload_cap_exchanges_after_restart() -> None:
     capped_timing = Timing(upload_bytes_per_s=100_000.0)
     swarm.run(5)
     swarm.kill("n2")
-    swarm.nodes["n2"].disk.notes["ledger"]["sent"]["exchange"] = [100_000 * 86_400, 10]
-    restarted_node = swarm.restart("n2", pace=capped_timing)
+    swarm.nodes["n2"].disk.protocol_state["ledger"]["sent"]["exchange"] = [100_000 * 86_400, 10]
+    restarted_node = swarm.restart("n2", timing=capped_timing)
     before = restarted_node.node.exchanges.completed
     assert swarm.run(30, lambda: restarted_node.node.exchanges.completed > before + 5)
-    assert restarted_node.engine.notes()["ledger"]["sent"]["exchange"][0] > 100_000 * 86_400
+    assert restarted_node.engine.state_dict()["ledger"]["sent"]["exchange"][0] > 100_000 * 86_400
 
 
 def test_restarted_newcomer_without_model_waits_for_swarm() -> None:
@@ -237,7 +239,7 @@ def test_restarted_newcomer_without_model_waits_for_swarm() -> None:
     swarm.run(10)
     assert restarted_node.node.phase == Phase.JOINING
     swarm.restart("n0")
-    assert swarm.run(40, lambda: all_train(swarm)) and restarted_node.said("state_received")
+    assert swarm.run(40, lambda: all_train(swarm)) and restarted_node.events_named("state_received")
 
 
 def test_newcomer_keeps_progress_of_crashed_donors() -> None:

@@ -86,7 +86,7 @@ def test_offline_member_does_not_undo_rollback() -> None:
     swarm.restart("n4")
     assert swarm.run(RESUME_TIMEOUT_S, lambda: has_rolled_back(swarm, 5, command) and swarm.views_agree())
     swarm.run(10)
-    assert all(node.node.life.done.steps < undone_steps / 2 for node in swarm.alive())
+    assert all(node.node.lifecycle.last_report.steps < undone_steps / 2 for node in swarm.alive())
     assert all(node.node.membership.rolled_back == command.sequence for node in swarm.alive())
 
 
@@ -101,10 +101,10 @@ def test_member_without_old_checkpoint_downloads_model() -> None:
     swarm.run(15)
     command = roll_back(swarm, target_s, via="late")
     assert swarm.run(RESUME_TIMEOUT_S, lambda: has_rolled_back(swarm, 5, command))
-    assert swarm.nodes["late"].said("state_received")
+    assert swarm.nodes["late"].events_named("state_received")
     swarm.add("later", ("n2",))
     assert swarm.run(RESUME_TIMEOUT_S, lambda: has_rolled_back(swarm, 6, command) and swarm.views_agree())
-    assert not swarm.nodes["later"].said("rolled_back")
+    assert not swarm.nodes["later"].events_named("rolled_back")
 
 
 @pytest.mark.slow
@@ -139,7 +139,7 @@ def test_checkpoint_that_either_of_two_rollbacks_undoes_is_never_used() -> None:
     assert swarm.run(RESUME_TIMEOUT_S, lambda: has_rolled_back(swarm, 3, command))
     restarted_node = swarm.restart("n3")
     assert swarm.run(RESUME_TIMEOUT_S, lambda: has_rolled_back(swarm, 4, command))
-    assert restarted_node.said("rolled_back") and all(
+    assert restarted_node.events_named("rolled_back") and all(
         checkpoint.saved_at <= first_target_s or checkpoint.saved_at > second_target_s
         for checkpoint in swarm.nodes["n3"].disk.checkpoints
     )

@@ -51,7 +51,7 @@ def test_failed_hole_punching_backs_off_and_does_not_delay_joining() -> None:
     join(swarm, RANDOM_PORTS)
     assert swarm.run(7, lambda: all_train(swarm)), describe_swarm(swarm)
     swarm.run(100)
-    assert not linked(swarm, "n1", "n2") and 2 <= len(swarm.nodes["n2"].said("punch_failed")) <= 6
+    assert not linked(swarm, "n1", "n2") and 2 <= len(swarm.nodes["n2"].events_named("punch_failed")) <= 6
 
 
 def test_nodes_on_same_lan_dial_private_addresses() -> None:
@@ -64,7 +64,7 @@ def test_nodes_on_same_lan_dial_private_addresses() -> None:
     assert not any(swarm.nodes[name].node.membership.address for name in ("n1", "n2"))
     swarm.network.heal()
     assert swarm.run(60, lambda: linked(swarm, "n1", "n2")), describe_swarm(swarm)
-    assert not swarm.nodes["n1"].said("introduced")
+    assert not swarm.nodes["n1"].events_named("introduced")
 
 
 def swarm_with_shared_lan(has_public_ip: bool) -> SimSwarm:
@@ -86,21 +86,21 @@ def test_node_on_reachable_nodes_lan_is_introduced_to_outside_peers() -> None:
     assert swarm.run(6, lambda: all_train(swarm) and linked(swarm, "n1", "n2")), describe_swarm(swarm)
     swarm.kill("n0")
     swarm.run(5)
-    assert swarm.views_agree() and not swarm.nodes["n2"].said("cut_off"), describe_swarm(swarm)
+    assert swarm.views_agree() and not swarm.nodes["n2"].events_named("cut_off"), describe_swarm(swarm)
 
 
 def test_newcomer_does_not_wait_for_unreachable_second_donor() -> None:
     """No member can introduce the donor, so there is no failed hole punch to end the wait."""
     swarm = swarm_with_shared_lan(has_public_ip=False)
     assert swarm.run(6, lambda: all_train(swarm)), describe_swarm(swarm)
-    assert not swarm.nodes["n2"].said("introduced")
+    assert not swarm.nodes["n2"].events_named("introduced")
 
 
 def test_swarm_in_which_all_can_be_dialed_needs_no_introduction() -> None:
     """Links are filled up and rotated by dials alone."""
     swarm = start_swarm(11, settings=SwarmSettings(every_steps=2_000))
     swarm.run(20)
-    assert not any(node.node.links.introductions.listed() or node.said("introduced") for node in swarm.alive())
+    assert not any(node.node.links.introductions.listed() or node.events_named("introduced") for node in swarm.alive())
 
 
 @pytest.mark.slow
@@ -109,7 +109,9 @@ def test_no_false_deaths_when_a_fifth_of_nodes_cannot_punch() -> None:
     routers = [RANDOM_PORTS if number % 5 == 0 else KEEPS_PORTS for number in range(1, 50)]
     swarm = swarm_behind_routers(*routers, every_steps=300, network=NetworkModel(delay_s=0.03, link_life_s=200.0))
     swarm.run(35)
-    assert all_train(swarm) and not any(node.said("member_dead") for node in swarm.alive())
+    assert all_train(swarm) and not any(node.events_named("member_dead") for node in swarm.alive())
     for router, node in zip(routers, swarm.alive()[1:], strict=True):
         assert router == RANDOM_PORTS or len(node.node.links.up) >= LINKS_WANTED - 2
-        assert router == KEEPS_PORTS or not any(e["reason"] == "the peer hung up" for e in node.said("link_down"))
+        assert router == KEEPS_PORTS or not any(
+            e["reason"] == "the peer hung up" for e in node.events_named("link_down")
+        )

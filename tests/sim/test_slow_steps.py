@@ -39,10 +39,10 @@ class StepCountRun:
         self.steps_per_s = sum(1 / step_s for step_s in steps_s)
         self.steps = round(self.steps_per_s * max(RUN_S_MIN, MEMBER_STEPS_MIN * median_step_s) / share)
         settings = SwarmSettings(
-            samples_total=self.steps, batch=1, is_every_free=True, are_blocks_free=True, checkpoint_every_s=10.0
+            samples_total=self.steps, batch=1, is_interval_auto=True, are_blocks_auto=True, checkpoint_every_s=10.0
         )
         self.swarm = SimSwarm(seed, settings, NetworkModel(delay_s=0.02, jitter_s=0.01))
-        self.swarm.is_checked = False
+        self.swarm.checks_invariants = False
         self.repeated_steps = 0  # steps of members that crashed and came back: counted, and made again
         for number, step_s in enumerate(steps_s):
             self.add(f"n{number}", step_s)
@@ -55,7 +55,7 @@ class StepCountRun:
 
     @property
     def finished(self) -> int:
-        return sum(node.node.life.done.samples for node in self.swarm.nodes.values()) + self.repeated_steps
+        return sum(node.node.lifecycle.last_report.samples for node in self.swarm.nodes.values()) + self.repeated_steps
 
     @property
     def tolerance(self) -> float:
@@ -73,14 +73,14 @@ class StepCountRun:
     def check_progress(self) -> None:
         finished = self.finished
         for node in self.swarm.alive():
-            if node.node.phase == Phase.TRAINING and node.node.life.done.steps:
+            if node.node.phase == Phase.TRAINING and node.node.lifecycle.last_report.steps:
                 error = node.node.progress.fraction * self.steps - min(finished, self.steps)
                 assert abs(error) <= self.tolerance, f"{node.name} is off by {error:.1f} steps at {finished}"
 
     def end(self) -> None:
         self.run_to(1.0)
         assert self.swarm.run(
-            30 + 2 * max(self.swarm.nodes[n].machine.pace.step_s for n in self.swarm.nodes), self.is_over
+            30 + 2 * max(self.swarm.nodes[n].machine.timing.step_s for n in self.swarm.nodes), self.is_over
         )
         assert -STALENESS_S * self.steps_per_s <= self.finished - self.steps <= self.tolerance, (
             f"{self.finished} of {self.steps}"
@@ -116,12 +116,12 @@ def pause(run: StepCountRun) -> None:
     """Have the owner pause the swarm for the duration of three steps."""
     swarm = run.swarm
     swarm.deliver_message("n1", swarm.owner.command(SWARM, 1, "pause", ""), b"c" * 32)
-    swarm.run(3 * swarm.nodes["n1"].machine.pace.step_s)
+    swarm.run(3 * swarm.nodes["n1"].machine.timing.step_s)
     swarm.deliver_message("n0", swarm.owner.command(SWARM, 2, "resume", ""), b"c" * 32)
 
 
 def join(run: StepCountRun) -> None:
-    step_s = run.swarm.nodes["n0"].machine.pace.step_s
+    step_s = run.swarm.nodes["n0"].machine.timing.step_s
     run.add("late", step_s)
     run.steps_per_s += 1 / step_s
 
@@ -134,9 +134,9 @@ def restart(run: StepCountRun) -> None:
     """Crash a member, and restart it from its checkpoint one step later."""
     before = run.swarm.nodes["n1"]
     run.swarm.kill("n1")
-    run.swarm.run(before.machine.pace.step_s)
-    run.repeated_steps += before.node.life.done.samples - before.disk.samples
-    run.swarm.restart("n1", pace=before.machine.pace, make_workers=run.workers)
+    run.swarm.run(before.machine.timing.step_s)
+    run.repeated_steps += before.node.lifecycle.last_report.samples - before.disk.samples
+    run.swarm.restart("n1", timing=before.machine.timing, make_workers=run.workers)
 
 
 @pytest.mark.parametrize(
@@ -172,7 +172,7 @@ def test_liar_shifts_step_count_by_at_most_its_own_steps(lie: Callable[[Status],
         assert all(node.node.phase == Phase.TRAINING for node in honest), [node.engine.finished for node in honest]
         if run.finished > run.steps / 4:
             error = [node.node.progress.fraction * run.steps - run.finished for node in honest]
-            assert max(map(abs, error)) <= run.tolerance + liar.node.life.done.samples, error
+            assert max(map(abs, error)) <= run.tolerance + liar.node.lifecycle.last_report.samples, error
 
 
 class FinalAveragingCounter(IdleWorkers):
@@ -215,7 +215,9 @@ def test_newcomer_during_first_step_learns_elapsed_time() -> None:
     swarm.add("n0", (), Timing(step_s=60.0), lambda machine: UserLoopWorkers(swarm.world, machine, 8, 1))
     swarm.run(40)
     swarm.add("n1", ("n0",), Timing(step_s=60.0), lambda machine: UserLoopWorkers(swarm.world, machine, 8, 1))
-    assert swarm.run(130, lambda: swarm.nodes["n1"].node.life.done.steps == 1)
-    assert swarm.nodes["n1"].node.progress.samples == sum(node.node.life.done.steps for node in swarm.alive())
+    assert swarm.run(130, lambda: swarm.nodes["n1"].node.lifecycle.last_report.steps == 1)
+    assert swarm.nodes["n1"].node.progress.samples == sum(
+        node.node.lifecycle.last_report.steps for node in swarm.alive()
+    )
     assert swarm.run(400, lambda: not swarm.alive())
     assert 300 <= swarm.world.now() < 310

@@ -118,7 +118,7 @@ class JoinStorm:
 
 
 def print_summary(title: str, storm: JoinStorm, waits: list[float]) -> None:
-    fragments_served = {node.name: len(node.said("fragment_given")) for node in storm.swarm.nodes.values()}
+    fragments_served = {node.name: len(node.events_named("fragment_given")) for node in storm.swarm.nodes.values()}
     by_newcomers = sum(count for name, count in fragments_served.items() if name.startswith("j"))
     print(
         f"\n{title}: training after {statistics.median(waits):.1f} s at the median, {waits[-1]:.1f} s at the latest; "
@@ -133,13 +133,14 @@ def print_summary(title: str, storm: JoinStorm, waits: list[float]) -> None:
 def test_hundred_newcomers_join_quickly_without_false_deaths() -> None:
     """One donor would need 107 s for the 134 MB. Newcomers become donors, which cuts that to a tenth."""
     storm = JoinStorm(1, 100)
-    before = [node.node.life.done.steps for node in storm.members]
+    before = [node.node.lifecycle.last_report.steps for node in storm.members]
     waits = storm.run(60)
     print_summary("100 at once", storm, waits)
     seconds = storm.swarm.world.now() - storm.began_at
     assert waits[-1] < 20
     assert all(
-        node.node.life.done.steps - steps > 90 * seconds for node, steps in zip(storm.members, before, strict=True)
+        node.node.lifecycle.last_report.steps - steps > 90 * seconds
+        for node, steps in zip(storm.members, before, strict=True)
     )
     assert storm.events("member_dead") == 0
     exchange_counts = [
@@ -159,7 +160,9 @@ def test_join_storm_survives_crash_of_seed_node() -> None:
     print_summary("30 at once, their one address killed after 2 s", storm, waits)
     assert waits[-1] < 20
     victim = storm.swarm.nodes["n0"].key.hex()[:8]
-    declared_dead = [fields["peer"] for node in storm.swarm.nodes.values() for fields in node.said("member_dead")]
+    declared_dead = [
+        fields["peer"] for node in storm.swarm.nodes.values() for fields in node.events_named("member_dead")
+    ]
     assert all(peer == victim for peer in declared_dead)
 
 
@@ -169,11 +172,11 @@ def test_corrupt_fragments_do_not_spread_in_join_storm() -> None:
     storm = JoinStorm(3, 30, liar="n2")
     waits = storm.run(90)
     print_summary("30 at once, one of four members lies", storm, waits)
-    distrusted = [fields["peer"] for node in storm.joiners() for fields in node.said("donor_distrusted")]
+    distrusted = [fields["peer"] for node in storm.joiners() for fields in node.events_named("donor_distrusted")]
     liar = storm.swarm.nodes["n2"].key.hex()[:8]
     print(f"{len(distrusted)} newcomers met the liar and distrusted it")
     assert distrusted and set(distrusted) == {liar}
     for node in storm.joiners():
-        assert liar not in node.said("state_received")[-1]["donors"]
+        assert liar not in node.events_named("state_received")[-1]["donors"]
     assert waits[-1] < 20
     assert storm.events("member_dead") == 0

@@ -37,12 +37,12 @@ def start_swarm(names: str, **settings: float) -> SimSwarm:
 
 
 def trained_s(swarm: SimSwarm, name: str) -> float:
-    return swarm.nodes[name].node.life.done.steps * TIMING.step_s
+    return swarm.nodes[name].node.lifecycle.last_report.steps * TIMING.step_s
 
 
 @pytest.mark.parametrize("frozen", ["a", "b"], ids=["the founder", "a joiner"])
 def test_suspension_does_not_shorten_run_of_two_members_with_own_data(frozen: str) -> None:
-    swarm = start_swarm("ab", time_s=40.0, holds_out_own=True)
+    swarm = start_swarm("ab", time_s=40.0, has_local_holdout=True)
     swarm.pause(frozen, 100.0)
     assert swarm.run(200, lambda: not swarm.alive())
     assert 33 < trained_s(swarm, frozen) <= 41
@@ -70,7 +70,7 @@ def test_suspended_member_adopts_swarms_run_time(names: str) -> None:
 
 
 def test_isolated_member_adopts_swarms_run_time_on_reconnect() -> None:
-    swarm = start_swarm("abc", time_s=200.0, holds_out_own=True)
+    swarm = start_swarm("abc", time_s=200.0, has_local_holdout=True)
     swarm.cut(("a",), ("b", "c"))
     swarm.run(60)
     assert swarm.nodes["a"].node.phase == Phase.PAUSED
@@ -81,16 +81,16 @@ def test_isolated_member_adopts_swarms_run_time_on_reconnect() -> None:
 
 def test_member_with_own_data_ends_when_its_only_peer_ends() -> None:
     """It ends although one of two is no majority. The peer's clock is far ahead, as in 0.3.0 after a suspension."""
-    swarm = start_swarm("ab", time_s=100.0, holds_out_own=True)
+    swarm = start_swarm("ab", time_s=100.0, has_local_holdout=True)
     swarm.nodes["b"].node.progress.samples_total = 1
     assert swarm.run(15, lambda: not swarm.alive())
     assert trained_s(swarm, "a") < 12
 
 
 def test_member_that_missed_final_averaging_reports_its_last_common_model() -> None:
-    swarm = start_swarm("abc", time_s=20.0, holds_out_own=True)
+    swarm = start_swarm("abc", time_s=20.0, has_local_holdout=True)
     swarm.pause("c", 60.0)
     assert swarm.run(100 + ALONE_S, lambda: not swarm.alive())
-    assert "the last one that this node had in common" in swarm.nodes["c"].said("leaving")[0]["why"]
-    assert "in common" not in swarm.nodes["a"].said("leaving")[0]["why"]
+    assert "the last one that this node had in common" in swarm.nodes["c"].events_named("leaving")[0]["why"]
+    assert "in common" not in swarm.nodes["a"].events_named("leaving")[0]["why"]
     assert not swarm.nodes["c"].node.membership.status.has_last_scores, "the others' counts are of another model"

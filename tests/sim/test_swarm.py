@@ -112,7 +112,7 @@ def test_clean_departure_is_known_at_once() -> None:
         describe_swarm(swarm)
     )
     swarm.run(10)
-    assert not any(node.said("member_suspect") or node.said("member_dead") for node in swarm.alive())
+    assert not any(node.events_named("member_suspect") or node.events_named("member_dead") for node in swarm.alive())
 
 
 @pytest.mark.slow
@@ -124,8 +124,8 @@ def test_node_paused_for_two_seconds_is_not_declared_dead() -> None:
         swarm.run(5)
         swarm.pause("n1", 2.0)
         swarm.run(15)
-        refutations += len(swarm.nodes["n1"].said("refuted"))
-        assert not any(node.said("member_dead") for node in swarm.alive()), f"seed {seed}"
+        refutations += len(swarm.nodes["n1"].events_named("refuted"))
+        assert not any(node.events_named("member_dead") for node in swarm.alive()), f"seed {seed}"
         assert swarm.views_agree(), describe_swarm(swarm)
     assert refutations, "nobody ever suspected it: the pause is too short to prove anything"
 
@@ -168,8 +168,10 @@ def test_healed_partition_becomes_one_swarm_again(seed: int) -> None:
     assert swarm.views_agree()
     deaths = [at for node in swarm.alive() for at, name, _ in node.events if name == "member_dead"]
     assert max(deaths) < healed_at, "stale reports from the other side must not cause deaths"
-    assert all(node.said("partition_suspected") and node.said("partition_over") for node in swarm.alive())
-    assert not any(event["given_up"] for node in swarm.alive() for event in node.said("partition_over"))
+    assert all(
+        node.events_named("partition_suspected") and node.events_named("partition_over") for node in swarm.alive()
+    )
+    assert not any(event["given_up"] for node in swarm.alive() for event in node.events_named("partition_over"))
 
 
 def test_two_nodes_reconnect_at_once_after_partition() -> None:
@@ -188,8 +190,8 @@ def test_crashed_node_is_redialed_with_backoff() -> None:
     swarm.kill("n3")
     swarm.run(300)
     for node in swarm.alive():
-        assert not node.said("partition_suspected")
-        assert len(node.said("link_refused")) == 1
+        assert not node.events_named("partition_suspected")
+        assert len(node.events_named("link_refused")) == 1
 
 
 def test_seed_that_comes_up_late_is_dialed_again() -> None:
@@ -199,7 +201,7 @@ def test_seed_that_comes_up_late_is_dialed_again() -> None:
     swarm.kill("late")
     early = swarm.add("early", ("late",))
     swarm.run(5)
-    assert early.said("link_refused") and not early.node.links.up
+    assert early.events_named("link_refused") and not early.node.links.up
     del swarm.nodes["late"]
     assert swarm.add("late").key == late.key
     assert swarm.run(15, lambda: swarm.views_agree() and all_train(swarm)), describe_swarm(swarm)
@@ -211,9 +213,9 @@ def test_link_rotation_causes_no_suspicions() -> None:
     swarm = start_swarm(20, settings=RARE_EXCHANGES)
     swarm.run(100)
     assert all(8 <= len(node.node.links.up) <= 16 for node in swarm.alive()), describe_swarm(swarm)
-    rotated = sum(len(node.said("link_down")) for node in swarm.alive())
+    rotated = sum(len(node.events_named("link_down")) for node in swarm.alive())
     assert rotated > 40
-    assert not any(node.said("member_suspect") for node in swarm.alive())
+    assert not any(node.events_named("member_suspect") for node in swarm.alive())
     assert swarm.views_agree(), describe_swarm(swarm)
 
 
@@ -230,7 +232,7 @@ def test_member_without_any_link_is_eventually_declared_dead() -> None:
     template_update = next(iter(swarm.nodes["n1"].node.membership.members.values())).update()
     for name in ("n0", "n1", "n2"):
         node = swarm.nodes[name].node.membership
-        node._learn(
+        node._add_member(
             type(template_update)(b"g" * 32, "", 0, State.ALIVE, template_update.status),
             swarm.world.now(),
             first_hand=False,
@@ -248,7 +250,7 @@ def test_repeated_pauses_cause_no_false_deaths(seed: int) -> None:
         swarm.pause(rng.choice(swarm.alive()).name, 2.0)
         swarm.run(rng.uniform(0.5, 4))
     swarm.run(10)
-    assert not any(node.said("member_dead") for node in swarm.alive())
+    assert not any(node.events_named("member_dead") for node in swarm.alive())
     assert swarm.views_agree(), describe_swarm(swarm)
 
 
@@ -261,11 +263,11 @@ def test_inconsistent_membership_views_are_detected_and_repaired() -> None:
         for node, lost in ((split_node, other), (other, split_node)):
             node.node.links.up.pop(lost.key, None)
             del node.node.membership.members[lost.key]
-            node.node.membership._learn = lambda *_, **__: []  # type: ignore[method-assign]
+            node.node.membership._add_member = lambda *_, **__: []  # type: ignore[method-assign]
     swarm.run(12)
     for name in ("n3", "n4", "n5", "n6"):
-        del swarm.nodes[name].node.membership._learn
-    assert split_node.said("views_differ"), describe_swarm(swarm)
+        del swarm.nodes[name].node.membership._add_member
+    assert split_node.events_named("views_differ"), describe_swarm(swarm)
     assert swarm.run(20, swarm.views_agree), describe_swarm(swarm)
 
 
@@ -281,7 +283,7 @@ def test_newcomer_survives_crash_of_a_donor() -> None:
     swarm.kill(next(node.name for node in swarm.alive() if node.key == victim))
     assert swarm.run(8, lambda: newcomer.node.phase == Phase.TRAINING), describe_swarm(swarm)
     assert sum(newcomer.node.joiner.donors.values()) == 300 + AUDITED
-    assert newcomer.said("fragment_lost") and len(newcomer.said("state_received")[0]["donors"]) >= 2
+    assert newcomer.events_named("fragment_lost") and len(newcomer.events_named("state_received")[0]["donors"]) >= 2
 
 
 @pytest.mark.slow
@@ -291,7 +293,7 @@ def test_newcomers_spread_over_donors() -> None:
     for number in range(8):
         swarm.add(f"j{number}", ("n0",))
     assert swarm.run(20, lambda: all_train(swarm)), describe_swarm(swarm)
-    fragments_served = {node.name: len(node.said("fragment_given")) for node in swarm.alive()}
+    fragments_served = {node.name: len(node.events_named("fragment_given")) for node in swarm.alive()}
     assert (
         sum(fragments_served.values()) >= 8 * 300
         and max(fragments_served.values()) < sum(fragments_served.values()) * 2 / 3
@@ -312,7 +314,7 @@ def test_others_stay_until_a_late_newcomer_has_the_model() -> None:
     assert swarm.run(60, lambda: any(node.node.phase == Phase.SETTLING for node in swarm.alive()))
     late = swarm.add("late", ("n0",))
     assert swarm.run(15, lambda: not swarm.alive())
-    assert late.node.life.holds_the_swarms, describe_swarm(swarm)
+    assert late.node.lifecycle.has_swarm_model, describe_swarm(swarm)
 
 
 class _UnresponsiveWorkers:
@@ -353,7 +355,7 @@ def test_lost_payloads_fail_exchanges_but_do_not_stall_training() -> None:
     swarm.run(40)
     for node in swarm.alive():
         exchanges = node.node.exchanges
-        late = sum(fields["late"] for fields in node.said("exchange_mixed"))
+        late = sum(fields["late"] for fields in node.events_named("exchange_mixed"))
         assert (
             workers[node.name].offers_started == exchanges.completed - late + exchanges.failed + exchanges.counts().open
         )
@@ -361,7 +363,7 @@ def test_lost_payloads_fail_exchanges_but_do_not_stall_training() -> None:
         # A lost message holds its slot for a few round trips, not for the longest deadline: of 500 periods
         # 140 end in an exchange.
         assert exchanges.completed - before[node.name] > 120
-        assert node.said("status")[-1]["step"] > 3_800
+        assert node.events_named("status")[-1]["step"] > 3_800
 
 
 @pytest.mark.slow
@@ -397,7 +399,7 @@ def test_slow_node_finishes_with_the_others() -> None:
     """Speeds differ by a factor of ten. The swarm's total progress ends the run for every node."""
     swarm = SimSwarm(SEED, SwarmSettings(samples_total=150_000))
     for number, step_s in enumerate((0.01, 0.02, 0.1)):
-        swarm.add(f"n{number}", ("n0",) if number else (), pace=Timing(step_s=step_s))
+        swarm.add(f"n{number}", ("n0",) if number else (), timing=Timing(step_s=step_s))
     assert swarm.run(60, lambda: not swarm.alive()), describe_swarm(swarm)
     ends = [node.events[-1][0] for node in swarm.nodes.values()]
     assert max(ends) - min(ends) < 4
@@ -416,7 +418,7 @@ def test_control_traffic_hardly_grows_with_the_swarm(count: int, bytes_per_s_max
     settings = SwarmSettings(every_steps=400)
     swarm = SimSwarm(SEED, settings)
     for number in range(count):
-        swarm.add(f"n{number}", (f"n{number // 2}",) if number else (), pace=Timing(step_s=0.02))
+        swarm.add(f"n{number}", (f"n{number // 2}",) if number else (), timing=Timing(step_s=0.02))
     assert swarm.run(120, swarm.views_agree), describe_swarm(swarm)
     swarm.run(60)  # until gossip about the joins has died down
     before = sum(_membership_bytes(node) for node in swarm.alive())

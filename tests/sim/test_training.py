@@ -69,9 +69,9 @@ class TrainingSwarm:
                 fragments=fragments,
                 average_momentum=average_momentum,
                 momentum=TrainSpec(**self.train).shared_momentum,
-                is_batch_free=batch == "auto",
-                is_every_free=is_pace_free,
-                are_blocks_free=is_pace_free,
+                is_batch_auto=batch == "auto",
+                is_interval_auto=is_pace_free,
+                are_blocks_auto=is_pace_free,
             ),
             network,
         )

@@ -16,7 +16,7 @@ from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.exchanging.token_bucket import TokenBucket
 from gossip.protocol.members.membership import Membership
 from gossip.sim.array_model import ArrayModel
-from gossip.sim.trial import TrialFailed, kind_of, play
+from gossip.sim.trial import TrialFailed, draw_member_kind, run_trial
 from gossip.sim.trial_members import Kind
 from gossip.transfer.transfer import ModelTransfer
 
@@ -36,16 +36,16 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 def test_invariants_hold_and_swarm_recovers_after_random_faults(drawn_seed: int) -> None:
     """Faults include crashes, restarts, partitions, broken links, pauses, and lost, late or misdirected messages."""
-    play(drawn_seed)
+    run_trial(drawn_seed)
 
 
 def test_ci_seeds_cover_every_member_kind() -> None:
-    assert {kind_of(seed) for seed in range(SLOW_SEEDS)} == set(Kind)
+    assert {draw_member_kind(seed) for seed in range(SLOW_SEEDS)} == set(Kind)
 
 
 @pytest.mark.slow
 def test_trial_is_deterministic() -> None:
-    assert play(3) == play(3) != play(4)
+    assert run_trial(3) == run_trial(3) != run_trial(4)
 
 
 @pytest.mark.slow
@@ -53,21 +53,21 @@ def test_trial_is_deterministic() -> None:
 def test_member_whose_model_was_damaged_returns_to_the_others(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Misdirected answers corrupt its model, so the others' defence ignores it. Seed 158 needs about 90 s."""
     monkeypatch.setattr("gossip.sim.trial.RECOVERY_S", 130.0)
-    assert not play(seed, Kind.BUILT_IN).kept_apart
+    assert not run_trial(seed, Kind.BUILT_IN).kept_apart
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 273, 301], ids=["upload cap", "broken link", "late fragment"])
 def test_final_mean_is_completed_despite_a_fault(seed: int) -> None:
-    play(seed, Kind.STREAMED)
+    run_trial(seed, Kind.STREAMED)
 
 
 @pytest.mark.slow
 def test_defence_that_keeps_members_apart_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.sim.trial.RELATIVE_DISTANCE_MAX", 0.15)  # nearer than members get without any exchange
-    assert not play(0, Kind.BUILT_IN).kept_apart
-    monkeypatch.setattr(Trust, "share_of", lambda self, update: 0.0)
-    assert play(0, Kind.BUILT_IN).kept_apart
+    assert not run_trial(0, Kind.BUILT_IN).kept_apart
+    monkeypatch.setattr(Trust, "accepted_share", lambda self, update: 0.0)
+    assert run_trial(0, Kind.BUILT_IN).kept_apart
 
 
 # -- Injected bugs ---- --------------------------------------------------------------------------------------
@@ -147,7 +147,7 @@ def test_trials_catch_injected_bug(
     inject_bug(monkeypatch)
     for seed in range(PLANTED_SEEDS):
         try:
-            play(seed)
+            run_trial(seed)
         except TrialFailed as failure:
             text = str(failure)
             print(f"seed {seed}: {text.splitlines()[0]}")
@@ -163,9 +163,9 @@ def device_adds_twice(patch: pytest.MonkeyPatch) -> None:
 
 def mean_with_own_values(patch: pytest.MonkeyPatch) -> None:
     """Each member adds its own unrounded model to the final mean."""
-    original = ModelTransfer.mean_of
+    original = ModelTransfer.mean_fragments
     patch.setattr(
-        ModelTransfer, "mean_of", lambda self, bodies, keys: original(self, bodies, keys, self.differences.read)
+        ModelTransfer, "mean_fragments", lambda self, bodies, keys: original(self, bodies, keys, self.differences.read)
     )
 
 
@@ -179,4 +179,4 @@ def test_fault_in_the_streamed_path_is_caught(
     inject_bug(monkeypatch)
     with pytest.raises(TrialFailed, match=rule):
         for seed in range(3):
-            play(seed, Kind.STREAMED)
+            run_trial(seed, Kind.STREAMED)

@@ -6,17 +6,17 @@ import pytest
 
 from gossip.errors import SpecError
 from gossip.protocol.interface.messages import ADDRESS_CHARS_MAX
-from gossip.protocol.interface.routes import through
+from gossip.protocol.interface.routes import meeting_point_address
 from gossip.spec.addresses import (
     are_addresses,
-    are_for_one_network,
+    are_lan_only,
     is_advertisable,
     is_endpoint,
     is_listenable,
-    joined,
-    typed_addresses,
-    typed_endpoint,
-    typed_meeting_points,
+    join_addresses,
+    normalise_addresses,
+    normalise_endpoint,
+    normalise_meeting_points,
 )
 
 
@@ -36,14 +36,14 @@ def test_invalid_address_list_is_rejected(text: str) -> None:
 def test_address_list_keeps_as_many_as_fit() -> None:
     """The order is preserved, and a short address is still added after a long one was skipped."""
     long = "h" * 60 + ":7700"
-    assert joined([long, long, "b:1", "c:1"]) == f"{long},b:1,c:1"
-    assert joined(f"{letter}:1" for letter in "abcdef") == "a:1,b:1,c:1,d:1"
-    assert len(joined([long] * 4)) <= ADDRESS_CHARS_MAX and joined([]) == ""
+    assert join_addresses([long, long, "b:1", "c:1"]) == f"{long},b:1,c:1"
+    assert join_addresses(f"{letter}:1" for letter in "abcdef") == "a:1,b:1,c:1,d:1"
+    assert len(join_addresses([long] * 4)) <= ADDRESS_CHARS_MAX and join_addresses([]) == ""
 
 
 def test_none_is_valid_for_advertise_and_listen() -> None:
     assert is_advertisable("none") and is_listenable("none") and is_listenable("tcp://[::]:0")
-    assert typed_addresses(" None") == typed_endpoint("None ") == "none" and not is_listenable("")
+    assert normalise_addresses(" None") == normalise_endpoint("None ") == "none" and not is_listenable("")
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def test_none_is_valid_for_advertise_and_listen() -> None:
 )
 def test_addresses_are_normalised(typed: str, normalised: str) -> None:
     """Users copy addresses from logs and browsers. Invalid text is left unchanged for the error message."""
-    assert typed_addresses(typed) == normalised and is_advertisable(typed) == are_addresses(normalised)
+    assert normalise_addresses(typed) == normalised and is_advertisable(typed) == are_addresses(normalised)
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_addresses_are_normalised(typed: str, normalised: str) -> None:
     ],
 )
 def test_endpoint_accepts_an_address_or_a_port(typed: str, endpoint: str) -> None:
-    assert typed_endpoint(typed) == endpoint and is_listenable(typed) == is_endpoint(endpoint)
+    assert normalise_endpoint(typed) == endpoint and is_listenable(typed) == is_endpoint(endpoint)
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_endpoint_accepts_an_address_or_a_port(typed: str, endpoint: str) -> Non
     ],
 )
 def test_meeting_points_are_normalised(typed: str, points: list[str]) -> None:
-    assert list(typed_meeting_points(typed)) == points
+    assert list(normalise_meeting_points(typed)) == points
 
 
 @pytest.mark.parametrize(
@@ -102,24 +102,24 @@ def test_meeting_points_are_normalised(typed: str, points: list[str]) -> None:
 )
 def test_invalid_meeting_point_is_rejected(typed: str) -> None:
     with pytest.raises(SpecError, match=r"^--meet.*expected"):
-        typed_meeting_points(typed)
+        normalise_meeting_points(typed)
 
 
 @pytest.mark.parametrize(
     ("addresses", "expected"),
     [
         (["192.168.1.10:7700,[fd00::1]:7700", "100.64.0.1:1", "laptop.local:1"], True),
-        ([f"10.0.0.2:7700,{through('10.0.0.1:7701')}"], True),
-        ([f"10.0.0.2:7700,{through('meet.example:7701')}"], False),
+        ([f"10.0.0.2:7700,{meeting_point_address('10.0.0.1:7701')}"], True),
+        ([f"10.0.0.2:7700,{meeting_point_address('meet.example:7701')}"], False),
         (["192.168.1.10:7700", "198.51.100.7:7700"], False),
         (["[2001:db8::7]:7700"], False),
         (["[2001:db8::7]:7700", "192.168.1.10:7700"], False),
         (["[2001:db8::7]:7700,192.168.1.10:7700"], True),
         (["[2001:db8::7]:7700,198.51.100.7:7700,10.0.0.2:7700"], False),
-        ([f"10.0.0.2:7700,{through('[2001:db8::7]:7701')}"], False),
+        ([f"10.0.0.2:7700,{meeting_point_address('[2001:db8::7]:7701')}"], False),
         (["192.0.0.4:7700", "198.18.0.1:7700", "169.254.3.4:7700", "laptop.lan:1"], True),
         (["127.0.0.1:7700", "localhost:7701"], False),
     ],
 )
 def test_private_addresses_count_as_lan_only(addresses: list[str], expected: bool) -> None:
-    assert are_for_one_network(addresses) == expected
+    assert are_lan_only(addresses) == expected

@@ -22,7 +22,7 @@ from gossip.deploy.doctor import _backbone, _data, memory_needed
 from gossip.errors import SpecError
 from gossip.spec.features import with_features
 from gossip.spec.members_data import Own, begin_with
-from gossip.spec.own_data import preparation_of
+from gossip.spec.own_data import plan_preparation
 
 SPEC = """# mine
 [data]
@@ -43,7 +43,7 @@ def pixels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """In the working folder: photos/, the same prepared as pixels/ (24 to train on, 6 held out), and FILE."""
     install(monkeypatch, tmp_path)
     monkeypatch.chdir(tmp_path)
-    preparation_of(write_photos(Path("photos")), folder=tmp_path / "pixels").run()
+    plan_preparation(write_photos(Path("photos")), folder=tmp_path / "pixels").run()
     FILE.write_text(SPEC)
 
 
@@ -104,7 +104,7 @@ def test_backbone_replaces_a_built_in_model_with_the_suggested_head() -> None:
 )
 def test_settings_incompatible_with_a_backbone_are_rejected(changes: dict[str, Any], message: str) -> None:
     Path("rows.csv").write_text("a,b,kind\n" + "".join(f"{n},{n * n % 7},{'xy'[n % 2]}\n" for n in range(20)))
-    preparation_of(Path("rows.csv"), folder=Path("table")).run()
+    plan_preparation(Path("rows.csv"), folder=Path("table")).run()
     with pytest.raises(SpecError, match=message):
         spec.load(FILE, changes)
 

@@ -12,11 +12,11 @@ import pytest
 from gossip.data.recipes import find_recipe
 from gossip.errors import SpecError
 from gossip.models.layers import resolve_layers
-from gossip.models.layout import layout_of, named_parameters
+from gossip.models.layout import named_parameters, parameter_layout
 from gossip.models.portable import pack
 from gossip.runs import RunFolder
 from gossip.spec import Experiment, from_canonical, initial_model, load
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 
 RECIPE = find_recipe("glyphs")
 CHAIN = ("conv 4 5x5 stride 2", "relu", "dense 16", "relu", "dense classes")
@@ -24,7 +24,7 @@ CHAIN = ("conv 4 5x5 stride 2", "relu", "dense 16", "relu", "dense classes")
 
 def write_model(path: Path, classes: int = 10, seed: int = 1) -> np.ndarray:
     layers = resolve_layers(CHAIN, RECIPE.shape, classes)
-    x = np.random.default_rng(seed).standard_normal(list(layout_of(layers).values())[-1].end, np.float32)
+    x = np.random.default_rng(seed).standard_normal(list(parameter_layout(layers).values())[-1].end, np.float32)
     path.write_bytes(pack(layers, [f"class {n}" for n in range(classes)], (0.25,), (0.5,), x))
     return x
 
@@ -43,16 +43,16 @@ def experiment(tmp_path: Path) -> Experiment:
 
 def test_model_is_initialised_from_the_file(tmp_path: Path, experiment: Experiment) -> None:
     x = write_model(tmp_path / "trained.safetensors")
-    assert model_of(experiment).init(5).tobytes() == x.tobytes()
-    fields = initial_model.story(experiment.model, experiment.recipe, model_of(experiment))
+    assert build_experiment_model(experiment).init(5).tobytes() == x.tobytes()
+    fields = initial_model.started_from_fields(experiment.model, experiment.recipe, build_experiment_model(experiment))
     assert fields["fresh"] == [] and fields["frozen"] == 0 and fields["other"] == ["normalisation", "classes"]
 
 
 def test_other_class_count_reinitialises_the_last_layer(tmp_path: Path) -> None:
     x = write_model(tmp_path / "trained.safetensors", classes=7)
     experiment = load(write_spec(tmp_path, 'init = "trained.safetensors"\nfreeze = ["conv", "2.*"]'))
-    model = model_of(experiment)
-    fields = initial_model.story(experiment.model, experiment.recipe, model)
+    model = build_experiment_model(experiment)
+    fields = initial_model.started_from_fields(experiment.model, experiment.recipe, model)
     assert fields["fresh"] == ["4.dense.weight", "4.dense.bias"]
     head_start = model.layout["4.dense.weight"].start
     assert fields["frozen"] == head_start and np.array_equal(model.init(1)[:head_start], x[:head_start])
@@ -74,9 +74,12 @@ def test_newcomer_without_the_file_reports_it_missing(experiment: Experiment) ->
     """Its random initial weights are replaced by the model that it downloads from peers."""
     received = from_canonical(experiment.canonical())
     assert received.hash == experiment.hash and received.model.init == ""
-    model = model_of(received)
-    assert not model.knows_start and model_of(experiment).knows_start
-    assert "the file is not on this machine" in initial_model.story(received.model, received.recipe, model)["why"]
+    model = build_experiment_model(received)
+    assert not model.has_initial_weights and build_experiment_model(experiment).has_initial_weights
+    assert (
+        "the file is not on this machine"
+        in initial_model.started_from_fields(received.model, received.recipe, model)["why"]
+    )
 
 
 def test_init_path_from_a_peer_is_rejected(experiment: Experiment) -> None:
@@ -94,12 +97,12 @@ def test_run_keeps_a_copy_of_the_initial_model(tmp_path: Path, experiment: Exper
     assert reloaded.hash == experiment.hash == run.experiment().hash
     assert reloaded.model.init == str(run.path / "init.safetensors")
     run.write_spec(reloaded)
-    assert model_of(reloaded).knows_start
+    assert build_experiment_model(reloaded).has_initial_weights
     write_model(run.path / "init.safetensors", seed=2)
     with pytest.raises(SpecError, match="the file has changed"):
         load(run.path / "spec.toml")
     with pytest.raises(SpecError, match="has changed since"):
-        model_of(reloaded)
+        build_experiment_model(reloaded)
 
 
 def test_run_without_the_file_can_be_reloaded(tmp_path: Path, experiment: Experiment) -> None:
@@ -141,6 +144,6 @@ def test_starting_a_swarm_requires_the_file(tmp_path: Path, experiment: Experime
 
 def test_frozen_layers_are_excluded_from_the_trained_segments(tmp_path: Path) -> None:
     experiment = load(write_spec(tmp_path, 'freeze = ["conv"]'))
-    model = model_of(experiment)
+    model = build_experiment_model(experiment)
     frozen = named_parameters(np.arange(model.dim, dtype=np.float32), model.layout)
     assert model.segments["start"].tolist() == [frozen["2.dense.weight"].flat[0]]

@@ -10,8 +10,8 @@ import pytest
 
 from gossip.data.store import Dataset, load_dataset
 from gossip.spec import Experiment
-from gossip.spec.members_data import Own, begin_with, in_form, parcel
-from gossip.training.building import model_of
+from gossip.spec.members_data import Own, begin_with, in_form, serialise_shared_samples
+from gossip.training.building import build_experiment_model
 from gossip.training.trainer import Trainer
 
 
@@ -41,7 +41,7 @@ def load_as_member(swarm: Experiment, member_data: Own) -> Dataset:
 def test_a_class_beyond_the_first_members_range_is_learnt(swarm: Experiment, tmp_path: Path) -> None:
     """If ages were clipped to 40, those from 41 to 90 would be equal, and 3 in 10 rows would be misclassified."""
     data = load_as_member(swarm, write_clinic(tmp_path / "all.csv", 90, 2))
-    model = model_of(swarm)
+    model = build_experiment_model(swarm)
     x = model.init(1)
     gradient = np.zeros(model.dim, np.float32)
     for _ in range(400):
@@ -52,15 +52,15 @@ def test_a_class_beyond_the_first_members_range_is_learnt(swarm: Experiment, tmp
 
 def test_compatible_table_gives_no_warnings(swarm: Experiment, tmp_path: Path) -> None:
     """A constant ward column is not reported as left out either, because the swarm uses it."""
-    assert in_form(write_clinic(tmp_path / "same.csv", 40, 3), swarm.recipe).odd == ()
-    assert in_form(write_clinic(tmp_path / "older.csv", 90, 4, ("south",)), swarm.recipe).odd == ()
+    assert in_form(write_clinic(tmp_path / "same.csv", 40, 3), swarm.recipe).warning_lines == ()
+    assert in_form(write_clinic(tmp_path / "older.csv", 90, 4, ("south",)), swarm.recipe).warning_lines == ()
 
 
 def test_warnings_count_every_lost_cell_and_column(swarm: Experiment, tmp_path: Path) -> None:
     ages = ["old"] * 8 + [""] * 3 + [str(20 + n % 9) for n in range(11, 40)]
     rows = [f"{ages[n]},{70 + n % 7},{'east' if n < 4 else 'north'},{n % 5},low" for n in range(40)]
     (tmp_path / "b.csv").write_text("\n".join(["age,pulse,ward,weight,label", *rows]))
-    assert in_form(Own(data=tmp_path / "b.csv"), swarm.recipe).odd == (
+    assert in_form(Own(data=tmp_path / "b.csv"), swarm.recipe).warning_lines == (
         "cells of age that are not a number, treated as missing: 8 (old), 20 % of the rows",
         "missing cells of age, of which the swarm's first table had few or none: 3 (empty), 7.5 % of the rows",
         "cells of ward with a word that the swarm does not know, all treated alike: 4 (east), 10 % of the rows",
@@ -74,7 +74,9 @@ def test_legacy_recipe_encodes_as_uint8_and_reports_clipping(swarm: Experiment, 
     load_as_member(swarm, member_data)  # the cache must not confuse the float32 and uint8 versions
     prepared = in_form(member_data, uint8_recipe)
     assert load_dataset(uint8_recipe, str(prepared.folder)).train_images.dtype == np.uint8
-    assert len(prepared.odd) == 1 and prepared.odd[0].startswith("cells of age that are clipped to 18 to 40")
+    assert len(prepared.warning_lines) == 1 and prepared.warning_lines[0].startswith(
+        "cells of age that are clipped to 18 to 40"
+    )
 
 
 def test_trainer_accepts_shared_features_unless_nan_or_huge(swarm: Experiment, tmp_path: Path) -> None:
@@ -82,9 +84,9 @@ def test_trainer_accepts_shared_features_unless_nan_or_huge(swarm: Experiment, t
     local_data = load_dataset(swarm.recipe, swarm.node.data_dir)
     peer_data = load_as_member(swarm, write_clinic(tmp_path / "all.csv", 90, 2))
     trainer = Trainer(
-        swarm.train, 1, model_of(swarm), local_data, np.arange(len(local_data.train_labels)), order_seed=1
+        swarm.train, 1, build_experiment_model(swarm), local_data, np.arange(len(local_data.train_labels)), order_seed=1
     )
-    content, count = parcel(peer_data, 0.1)
+    content, count = serialise_shared_samples(peer_data, 0.1)
     for payload in (np.float32("nan").tobytes() + content[4:], np.float32(1e9).tobytes() + content[4:], content):
         trainer.take_shared(payload)
     accepted_rows = trainer._dataset.train_images[len(local_data.train_labels) :]

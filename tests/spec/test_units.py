@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from gossip.errors import SpecError
-from gossip.spec.units import bytes_per_s_of, duration, seconds_of
+from gossip.spec.units import duration, parse_data_rate, parse_duration
 
 
 @pytest.mark.parametrize(
     ("text", "seconds"), [("90 s", 90), ("1.5min", 90), ("2 h", 7200), ("3 days", 259_200), (" 1 Hour ", 3600)]
 )
 def test_duration_is_parsed_in_common_units(text: str, seconds: float) -> None:
-    assert seconds_of(text) == seconds
+    assert parse_duration(text) == seconds
 
 
 @pytest.mark.parametrize(
@@ -28,15 +28,15 @@ def test_duration_is_parsed_in_common_units(text: str, seconds: float) -> None:
 )
 def test_data_rate_distinguishes_bits_from_bytes(text: str, bytes_per_s: float) -> None:
     """Eight times too much would empty a volunteer's data plan."""
-    assert bytes_per_s_of(text) == bytes_per_s
+    assert parse_data_rate(text) == bytes_per_s
 
 
 @pytest.mark.parametrize("text", ["", "fast", "1", "-1 s", "0 s", "1 mbit", "1e3 s", "1 parsec", "1 s s"])
 def test_invalid_quantity_error_shows_the_expected_format(text: str) -> None:
     with pytest.raises(SpecError, match="expected a number above 0 and a unit"):
-        seconds_of(text)
+        parse_duration(text)
     with pytest.raises(SpecError, match="expected a number and a unit"):
-        bytes_per_s_of(text)
+        parse_data_rate(text)
 
 
 @pytest.mark.parametrize(

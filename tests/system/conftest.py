@@ -42,7 +42,7 @@ def start(tmp_path: Path, request: pytest.FixtureRequest, forks: ForkServer) -> 
     for process in processes:
         process.close()
     if getattr(request.node, "has_failed", False):
-        print("\n".join(process.story() for process in processes))
+        print("\n".join(process.diagnostics() for process in processes))
 
 
 @pytest.fixture

@@ -47,7 +47,7 @@ class Bystander:
         self.deaths: list[str] = []
 
     def refresh(self) -> None:
-        assert self.process.process.poll() in (None, 0), self.process.story()
+        assert self.process.process.poll() in (None, 0), self.process.diagnostics()
         for event in self.tail.read():
             if event["event"] in MEMBER_EVENTS:
                 self.view[event["peer"]] = event["event"].removeprefix("member_")
@@ -171,9 +171,9 @@ class RejoinTimes:
     ) -> None:
         """Wait until the victim has exchanged, and all other nodes see it and each other as alive."""
         training_event = incarnation.wait_for("training")
-        assert training_event is not None, incarnation.process.story()
+        assert training_event is not None, incarnation.process.diagnostics()
         exchange_event = incarnation.wait_for("exchange_mixed", "exchange_answered", within_s=REJOIN_TIMEOUT_S)
-        assert exchange_event is not None, incarnation.process.story()
+        assert exchange_event is not None, incarnation.process.diagnostics()
         wait_until(
             lambda: all(bystander.sees_alive(key) for bystander in bystanders),
             REJOIN_TIMEOUT_S,

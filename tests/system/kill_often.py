@@ -22,7 +22,7 @@ from kill_in_swarm import kill_in_swarm
 from lives import CHECKPOINT_INTERVAL_S, SLACK_S, Incarnation, LostWorkLog, check_restarts, wait_for_random_moment
 from node_inputs import spec_text
 
-from harness.live.processes import EventTail, GossipProcess, patient
+from harness.live.processes import EventTail, GossipProcess, scaled_timeout
 
 
 def write_spec(folder: Path, samples: int) -> Path:
@@ -91,7 +91,7 @@ def main() -> None:
         else:
             report = kill_often(folder, args.kills, args.seed, args.samples or 450_000 * args.kills)
     print(json.dumps(report))
-    assert report["longest_lost_s"] < patient(CHECKPOINT_INTERVAL_S + SLACK_S), (
+    assert report["longest_lost_s"] < scaled_timeout(CHECKPOINT_INTERVAL_S + SLACK_S), (
         "more than an interval and a save is lost"
     )
 

@@ -75,7 +75,7 @@ class Incarnation:
         killed_at = time.time()
         is_over = self.process.process.wait() == 0
         self.process.close()
-        assert is_over or self.process.process.returncode == -9, self.process.story()
+        assert is_over or self.process.process.returncode == -9, self.process.diagnostics()
         return None if is_over else LostWork.from_events(self.events, killed_at)
 
 

@@ -60,9 +60,9 @@ def test_auditor_reconnects_after_a_link_has_closed(start_node: Start, write_spe
     assert swarm.permit is not None
     with Auditor(swarm.permit, swarm.endpoints) as auditor:
         auditor.refresh()
-        (member,) = auditor.living()
+        (member,) = auditor.alive_members()
         (link,) = auditor._transport._outgoing.links
-        tcp.cut(link._inflow.connection)
+        tcp.close_connection(link._backlog_guard.connection)
         first.wait_for("link_down", 60.0)
-        reply = auditor.work_of(member, 101_770)
-    assert reply.work is not None, reply.why
+        reply = auditor.fetch_work(member, 101_770)
+    assert reply.work is not None, reply.failure_reason

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from node_inputs import Start, WriteSpec
 
-from gossip.apps.board.buttons import may_tell, tell
+from gossip.apps.board.buttons import has_owner_key, send_command
 from gossip.apps.board.run_state import OpenRuns
 from gossip.apps.board.watch import Watch
 from gossip.errors import SpecError
@@ -25,21 +25,21 @@ def test_board_buttons_control_a_running_swarm(start_node: Start, write_spec: Wr
     node = start_node(write_spec(), "--run-dir", run)
     node.ticket()
     wait_until(lambda: swarm_of_run(RunFolder(run)).endpoints, 60.0, "the run folder has the node's address")
-    assert may_tell(run)
-    assert tell(run, "pause") == {"members": 1, "missing": 0}
-    assert tell(run, "resume") == {"members": 1, "missing": 0}
-    assert tell(run, "set lr", "0.01") == {"members": 1, "missing": 0}
+    assert has_owner_key(run)
+    assert send_command(run, "pause") == {"members": 1, "missing": 0}
+    assert send_command(run, "resume") == {"members": 1, "missing": 0}
+    assert send_command(run, "set lr", "0.01") == {"members": 1, "missing": 0}
     with pytest.raises(SpecError, match="expected one of pause, resume"):
-        tell(run, "explode")
+        send_command(run, "explode")
     mark(run, if_sick="halve")
     messages: list[str] = []
     watch = Watch(tmp_path / "runs", lambda title, text: messages.append(text))
     uncertain = {"event": "finding", "node": "node", "saw": "a high loss", "means": "a high rate", "try": "less"}
     for finding in (uncertain, uncertain | {"is_certain": True}, uncertain | {"is_certain": True}):
-        watch._on("a", finding)
+        watch._on_event("a", finding)
     rates = [text.partition("learning rate is ")[2] for text in messages]
     assert rates == ["", "0.005 now.", "0.0025 now."], "only certain findings halve the current rate"
-    assert tell(run, "stop")["missing"] == 0  # it may have left by now
+    assert send_command(run, "stop")["missing"] == 0  # it may have left by now
     assert node.wait(60) == 0
     commands = [event.get("name") for event in runs.refresh(run)["moments"] if event["event"] == "command"]
     assert commands == ["pause", "resume", "set lr", "set lr", "set lr", "stop"]

@@ -33,7 +33,7 @@ def test_newcomer_matches_the_swarm_and_survivors_finish_after_kills(start_node:
     for node in nodes[:3]:
         node.process.kill()
     for node in (*nodes[3:], joiner):
-        assert node.wait(120) == 0, node.story()
+        assert node.wait(120) == 0, node.diagnostics()
         assert all(event["why"].startswith("the run is over: ") for event in node.all("leaving"))
         assert node.all("finished")[-1]["accuracy"] >= BASELINE_ACCURACY - 0.01
 

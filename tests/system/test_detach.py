@@ -74,7 +74,7 @@ def test_detach_reports_the_nodes_startup_error(start: Start, write_spec: WriteS
         process = start("node", "--detach", *args)
         assert process.wait(60) == 1
         lines = process.err.read_text().splitlines()
-        assert len(lines) == 1, process.story()
+        assert len(lines) == 1, process.diagnostics()
         assert expected in lines[0]
     assert not [path for path in tmp_path.rglob("node.pid") if running_pid(path.parent)]
 
@@ -83,7 +83,7 @@ def test_detach_reports_the_nodes_startup_error(start: Start, write_spec: WriteS
 def test_unit_command_initializes_a_run_from_an_experiment(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """`gossip unit` starts and stops the node once, and prints only a unit that resumes from its folder."""
     process = start("unit", write_spec(), *LOOPBACK, "--run-dir", "kept")
-    assert process.wait(60) == 0, process.story()
+    assert process.wait(60) == 0, process.diagnostics()
     unit = process.out.read_text()
     assert unit.startswith("# Made by: gossip unit.")
     (line,) = [line for line in unit.splitlines() if line.startswith("ExecStart=")]

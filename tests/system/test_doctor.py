@@ -20,7 +20,7 @@ LOOPBACK = ("--listen", "tcp://127.0.0.1:0")
 
 def findings(process: GossipProcess, status: int) -> dict[str, Any]:
     """Check the doctor's exit status and that every problem has a fix, and return its findings by name."""
-    assert process.wait(60) == status, process.story()
+    assert process.wait(60) == status, process.diagnostics()
     report = json.loads(process.out.read_text())["findings"]
     assert all(finding["fix"] for finding in report if finding["verdict"] in ("warn", "bad")), report
     return {finding["name"]: finding for finding in report}

@@ -19,9 +19,9 @@ from harness.live.processes import GossipProcess
 
 def error_line(process: GossipProcess) -> str:
     """Assert that the process fails with a single line on standard error, and return that line."""
-    assert process.wait() == 1, process.story()
+    assert process.wait() == 1, process.diagnostics()
     lines = process.err.read_text().splitlines()
-    assert len(lines) == 1, process.story()
+    assert len(lines) == 1, process.diagnostics()
     assert lines[0].startswith("gossip: ")
     return lines[0]
 

@@ -71,7 +71,7 @@ def test_two_machine_tutorial_runs_as_written(start: Start, tmp_path: Path) -> N
                 run_line(start, machines[machine_name], folders[machine_name], machine_name, args, nodes)
         assert set(nodes) == {"first", "second"}
         for machine_name, node in nodes.items():
-            assert node.wait(180) == 0, node.story()
+            assert node.wait(180) == 0, node.diagnostics()
             model = folders[machine_name] / "runs" / "two-machines" / "model.safetensors"
             assert model.stat().st_size > 0
 
@@ -86,7 +86,7 @@ def run_line(
         nodes[machine_name].run = folder / "runs" / "two-machines"
         nodes[machine_name].wait_for_text("gossip node --join ")
         return
-    assert nodes[machine_name].wait(180) == 0, nodes[machine_name].story()
+    assert nodes[machine_name].wait(180) == 0, nodes[machine_name].diagnostics()
     process = start(*args, "--json", cwd=folder, name=f"{machine_name}-{args[0]}", prefix=machine.prefix)
     result = process.result(30)
     print(machine_name, args, {key: result[key] for key in ("accuracy", "class") if key in result})

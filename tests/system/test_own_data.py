@@ -36,7 +36,7 @@ def stop_after(launcher: GossipProcess, run: Path, name: str) -> Event:
 
     def find_event() -> Event | None:
         tail.read()
-        assert launcher.process.poll() is None, launcher.story()
+        assert launcher.process.poll() is None, launcher.diagnostics()
         has_trained = any(event["event"] == "status" and event["step"] > 0 for event in tail.events)
         return next((event for event in tail.events if event["event"] == name and has_trained), None)
 

@@ -73,7 +73,7 @@ def test_owner_pauses_resumes_slows_and_stops_a_swarm(start: Start, start_node: 
         reply = swarm.stop()
         assert (reply.members, reply.missing) == (3, [])
     for node in nodes:
-        assert node.wait() == 0, node.story()
+        assert node.wait() == 0, node.diagnostics()
         (end,) = node.all("finished")
         assert (end["outcome"], end["why"]) == ("finished", "stopped by the owner")
 
@@ -85,7 +85,7 @@ def test_ban_removes_a_member_permanently(start: Start, start_node: Start, write
     keys = {node: node.wait_for("started")["key"] for node in (first, second, third)}
     for target, reason in (("nobody", "no member has this name or key"), ("first", "this is your own node")):
         refused = start("ban", first.run, target)
-        assert refused.wait(10.0) == 1, refused.story()
+        assert refused.wait(10.0) == 1, refused.diagnostics()
         (line,) = refused.err.read_text().splitlines()
         assert reason in line and keys[second] in line and keys[third] in line
 
@@ -94,7 +94,7 @@ def test_ban_removes_a_member_permanently(start: Start, start_node: Start, write
     assert reply["members"] == 2 and not reply["missing"] and reply["value"].startswith(keys[third])
     assert f"gossip node --join {reply['ticket']}" in ban.out.read_text()
     reason = "the owner has banned this node from the swarm"
-    assert third.wait() == 0, third.story()
+    assert third.wait() == 0, third.diagnostics()
     assert third.all("finished")[-1]["why"] == reason and third.out.read_text().count(reason) == 1
 
     second.interrupt(signal.SIGKILL)
@@ -103,7 +103,7 @@ def test_ban_removes_a_member_permanently(start: Start, start_node: Start, write
     restarted = start_node(name="second")
     restarted.wait_for("training", when=lambda event: event["t"] > killed_at)
     returning = start_node(name="third")
-    assert returning.wait() == 0 and returning.out.read_text().count(reason) == 1, returning.story()
+    assert returning.wait() == 0 and returning.out.read_text().count(reason) == 1, returning.diagnostics()
     for node in (first, restarted):
         node.wait_for("status", when=lambda event: event["t"] > killed_at and event["members"] == 2)
     closes_at = first.all("key_changed")[0]["t"] + PROOF_S  # links of unknown peers, a client's too, are closed then
@@ -118,7 +118,7 @@ def test_ban_removes_a_member_permanently(start: Start, start_node: Start, write
     with gossip.connect(first.run) as swarm:  # the Python API, while the banned node is offline
         assert swarm.ban(keys[second]).missing == []
     late = start_node(name="second")
-    assert late.wait() == 0 and late.out.read_text().count(reason) == 1, late.story()
+    assert late.wait() == 0 and late.out.read_text().count(reason) == 1, late.diagnostics()
 
 
 @pytest.mark.slow
@@ -133,13 +133,13 @@ def test_after_a_ban_only_members_and_new_tickets_get_in(
     assert second.wait() == 0
     left_at = second.all("finished")[-1]["t"]
     reply = start("ban", first.run, key, "--json").result()
-    assert third.wait() == 0, third.story()
+    assert third.wait() == 0, third.diagnostics()
     wait_until(lambda: read_swarm_file(first.run).history.began == reply["sequence"], 10.0, "it keeps the new key")
 
     by_ticket = start_node("--join", old_ticket, name="back")
     by_folder = start("ticket", third.run, "--json").result()["ticket"]
     for refused in (by_ticket, start_node("--join", by_folder, name="again")):
-        assert refused.wait(20.0) == 1, refused.story()
+        assert refused.wait(20.0) == 1, refused.diagnostics()
         assert "TICKET_REVOKED, the swarm's owner has banned a member since" in refused.err.read_text()
 
     returning = start_node(name="second")
@@ -218,7 +218,7 @@ def test_owner_key_and_ticket_suffice_to_send_commands(start: Start, start_node:
         "no owner.key": start("stop", "--run", node.run),
     }
     for expected, process in refused.items():
-        assert process.wait(10.0) == 1, process.story()
+        assert process.wait(10.0) == 1, process.diagnostics()
         (line,) = process.err.read_text().splitlines()
         assert line.startswith("gossip: ") and expected in line
     assert not node.all("command")
@@ -269,7 +269,7 @@ def test_status_accepts_a_folder_an_address_or_a_ticket(
 
 
 def error_line(process: GossipProcess) -> str:
-    assert process.wait(10.0) == 1, process.story()
+    assert process.wait(10.0) == 1, process.diagnostics()
     (line,) = process.err.read_text().splitlines()
     return line
 

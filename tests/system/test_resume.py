@@ -22,7 +22,7 @@ from gossip.platforms.files import is_private
 from gossip.runs.checkpoint import Checkpoints, read_checkpoint
 from gossip.runs.swarmfile import read_swarm_file
 from harness.live.paced import PACED
-from harness.live.processes import ENDLESS, GossipProcess, patient, wait_until
+from harness.live.processes import ENDLESS, GossipProcess, scaled_timeout, wait_until
 
 SETTINGS = {"train_warmup": 0.0, "node_checkpoint_every_s": 1, "node_listen": "tcp://127.0.0.1:0"}
 
@@ -212,7 +212,7 @@ def test_repeatedly_killed_node_matches_an_undisturbed_one(tmp_path: Path) -> No
     """Uses three kills; `kill_often.py --kills 200` does many more."""
     report = kill_often(tmp_path, kills=3, seed=11, samples=1_400_000)
     assert report["kills"] == 3 and report["restored"] >= 2
-    assert report["longest_lost_s"] < patient(CHECKPOINT_INTERVAL_S + SLACK_S)
+    assert report["longest_lost_s"] < scaled_timeout(CHECKPOINT_INTERVAL_S + SLACK_S)
     assert abs(report["accuracy_killed"] - report["accuracy_calm"]) < 0.005
 
 
@@ -221,7 +221,7 @@ def test_repeatedly_killed_node_matches_an_undisturbed_one(tmp_path: Path) -> No
 def test_repeatedly_killed_member_matches_an_undisturbed_swarm(tmp_path: Path, founds: bool) -> None:
     """Uses three kills in a swarm of three; `kill_often.py --kills 30 --others 2` does more, in longer runs."""
     report = kill_in_swarm(tmp_path, kills=3, seed=11, others=2, founds=founds)
-    assert report["longest_lost_s"] < patient(CHECKPOINT_INTERVAL_S + SLACK_S)
+    assert report["longest_lost_s"] < scaled_timeout(CHECKPOINT_INTERVAL_S + SLACK_S)
     control_accuracies = report["accuracy_calm"].values()
     for name, accuracy in report["accuracy_killed"].items():
         assert abs(accuracy - sum(control_accuracies) / len(control_accuracies)) < 0.005, (name, report)

@@ -35,7 +35,7 @@ def test_last_layer_is_retrained_and_nothing_else(
         node.wait_for("status", 40.0, lambda event: event["step"] > 300 and event["members"] == 3)
     for node in (newcomer, second, first):
         node.interrupt()
-        assert node.wait() == 0, node.story()
+        assert node.wait() == 0, node.diagnostics()
     final_models = {node.run.name: read(node.run / "model.safetensors") for node in (first, second, newcomer)}
     for name in FROZEN:
         original = pretrained.parameters[name]

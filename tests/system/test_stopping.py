@@ -20,7 +20,7 @@ from gossip.net.security import KeyPair
 from gossip.net.tickets import mint
 from gossip.observe import read_events
 from gossip.platforms import IS_WINDOWS
-from harness.live.processes import GossipProcess, is_running, patient, wait_until
+from harness.live.processes import GossipProcess, is_running, scaled_timeout, wait_until
 
 # The hanging operations in these tests take minutes. analysis/bench/failures.py measures actual exit times.
 EXIT_TIMEOUT_S = 10.0
@@ -47,10 +47,10 @@ def wait_for_node_pids(launcher: GossipProcess, count: int) -> list[int]:
         logs = sorted((launcher.cwd / "runs").glob("*/nodes/*/events.jsonl"))
         events_by_node = [{event["event"]: event for event in read_events(log)} for log in logs]
         pids = [events["started"]["pid"] for events in events_by_node if "exchange_mixed" in events]
-        assert launcher.process.poll() is None, launcher.story()
+        assert launcher.process.poll() is None, launcher.diagnostics()
         return pids if len(pids) == count else None
 
-    return wait_until(training, 30.0, f"{count} nodes train\n{launcher.story()}")
+    return wait_until(training, 30.0, f"{count} nodes train\n{launcher.diagnostics()}")
 
 
 def uncompiled_copy(folder: Path) -> str:
@@ -96,7 +96,7 @@ def test_starting_node_exits_immediately(
 def test_joining_node_exits_immediately_on_sigterm(start_node: Start) -> None:
     """It does not wait for the timeout of a member that does not answer."""
     with socket.create_server(("127.0.0.1", 0)) as silent_server:
-        silent_server.settimeout(patient(10.0))
+        silent_server.settimeout(scaled_timeout(10.0))
         seed = (f"127.0.0.1:{silent_server.getsockname()[1]}", KeyPair.new().public)
         joiner = start_node("--join", mint(b"k" * 32, [seed], 600.0, now=time.time()).text())
         silent_server.accept()

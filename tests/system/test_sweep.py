@@ -25,7 +25,7 @@ def sweep(start: Start, tmp_path: Path, *args: str, name: str = "sweep", **chang
 
 def wait_for_report(process: GossipProcess, status: int = 0) -> dict[str, Any]:
     """Wait for a sweep to exit with this status, and return its JSON report."""
-    assert process.wait(90) == status, process.story()
+    assert process.wait(90) == status, process.diagnostics()
     lines = [line for line in process.out.read_text().splitlines() if line.startswith('{"folder"')]
     return json.loads(lines[-1])
 
@@ -49,7 +49,7 @@ def test_sweep_finds_the_best_rate_and_lists_a_diverged_trial(start: Start, tmp_
     assert "not finite after" in report["rows"][2]["why"]
     assert report["training_samples"] == 2160 and report["validation_samples"] == 1200
     promoted = start("sweep", "promote", "trials", "best.toml", name="promote")
-    assert promoted.wait(30) == 0, promoted.story()
+    assert promoted.wait(30) == 0, promoted.diagnostics()
     best = load(tmp_path / "best.toml")
     assert best.train.learning_rate == 0.05 and best.data.sample == "" and best.train.scaling == "members"
     second_promotion = start("sweep", "promote", "trials", "best.toml", name="twice")

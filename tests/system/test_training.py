@@ -73,7 +73,7 @@ def test_swarm_outlives_its_first_node_and_still_lets_others_in(start_node: Star
     assert third.all("member_dead")
     for node in (second, third):
         node.interrupt()
-        assert node.wait() == 0, node.story()
+        assert node.wait() == 0, node.diagnostics()
 
 
 @pytest.mark.slow
@@ -98,7 +98,7 @@ def test_short_run_includes_all_nodes_and_ends_near_its_sample_budget(
 def test_very_short_run_warns_once(start: Start, write_spec: WriteSpec) -> None:
     run = start("train", str(write_spec(train_samples=320)), "--nodes", "2")
     assert run.wait(60.0) == 0
-    assert run.out.read_text().count("the run ended after only") == 1, run.story()
+    assert run.out.read_text().count("the run ended after only") == 1, run.diagnostics()
 
 
 def test_single_node_result_matches_eval_and_predict_works(

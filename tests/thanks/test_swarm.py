@@ -33,7 +33,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
     yield start
     for process in processes:
         process.close()
-        print(process.story())
+        print(process.diagnostics())
 
 
 @pytest.mark.slow
@@ -61,7 +61,7 @@ def test_contributors_are_credited_by_name(start: Start, tmp_path: Path) -> None
     phrases = {}
     for person in ("Anna", "Bert"):
         identity_process = start(person, "identity", "--name", person)
-        assert identity_process.wait() == 0, identity_process.story()
+        assert identity_process.wait() == 0, identity_process.diagnostics()
         phrases[person] = identity_process.out.read_text().partition("phrase")[2]
     first = node("owner", spec, name="first")
     ticket = first.wait_for_text("gossip node --join ", 90.0)
@@ -77,7 +77,7 @@ def test_contributors_are_credited_by_name(start: Start, tmp_path: Path) -> None
     shutil.rmtree(tmp_path / "config" / "Anna")
     restore_process = start("Anna", "identity", "--restore", "--name", "Anna")
     restore_process.process.communicate(phrases["Anna"].encode())
-    assert restore_process.wait() == 0, restore_process.story()
+    assert restore_process.wait() == 0, restore_process.diagnostics()
     restored_anna = node("Anna", "--join", ticket, name="again")
     assert restored_anna.wait_for("started", 60.0)["key"] == keys["anna"]
     restored_anna.wait_for("exchange_mixed", 60.0)

@@ -56,7 +56,7 @@ def test_report_requests_back_off() -> None:
             vouching.on_thanks(B, Thanks("Bert", ()))
             request_count += 1
     assert 10 < request_count < 40
-    assert vouching.thanks().helpers[1][:2] == (B, "Bert") and list(vouching.heard) == [B]
+    assert vouching.thanks().helpers[1][:2] == (B, "Bert") and list(vouching.peer_records) == [B]
 
 
 def test_request_rate_stays_within_answer_rate_limit() -> None:
@@ -76,7 +76,7 @@ def test_unsolicited_report_is_ignored() -> None:
     vouching.on_thanks(A, Thanks("Anna", ()))
     exchange(vouching, A, 1)
     vouching.on_thanks(A, Thanks("Anna", ()))
-    assert not vouching.heard and vouching.thanks().helpers[0][1] == ""
+    assert not vouching.peer_records and vouching.thanks().helpers[0][1] == ""
 
 
 def test_answers_are_rate_limited_per_peer() -> None:
@@ -105,6 +105,6 @@ def test_counts_continue_after_restart() -> None:
     """Work that a peer did while this node was down is not credited."""
     original, restarted = Vouching(), Vouching()
     exchange(original, A, 11)
-    restarted.restore(original.notes())
+    restarted.restore(original.state_dict())
     exchange(restarted, A, 11, start_s=5_000.0)
     assert restarted.thanks().helpers == ((A, "", 22, 2_000, 20),)

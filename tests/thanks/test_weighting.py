@@ -18,7 +18,7 @@ from gossip.protocol.interface.messages import Thanks
 from gossip.runs import RunFolder
 from gossip.thanks.audits import note_audits
 from gossip.thanks.record import NAME, Record, Signer
-from gossip.thanks.weighting import Work, lower_median, who_helped
+from gossip.thanks.weighting import Work, lower_median, rank_contributors
 
 SWARM = SwarmName(b"spechash", b"swarm--1")
 OWN, ANNA, BERT, CLEO, LIAR, FRIEND = (letter * 32 for letter in (b"o", b"a", b"b", b"c", b"l", b"f"))
@@ -37,7 +37,7 @@ def record(reports: dict[bytes, Thanks], own: bytes = OWN) -> Record:
 
 
 def samples(*records: Record, unsound: tuple[bytes, ...] = ()) -> dict[bytes, int]:
-    return {contributor.key: contributor.work.samples for contributor in who_helped(records, unsound)}
+    return {contributor.key: contributor.work.samples for contributor in rank_contributors(records, unsound)}
 
 
 HONEST_REPORTS = {
@@ -49,7 +49,7 @@ HONEST_REPORTS = {
 
 def test_credit_comes_from_reports_of_other_members() -> None:
     """Cleo left without sending a report, but appears in the reports of the others."""
-    contributors = who_helped([record(HONEST_REPORTS)])
+    contributors = rank_contributors([record(HONEST_REPORTS)])
     assert [(contributor.key, contributor.name, contributor.work.samples) for contributor in contributors] == [
         (ANNA, "Anna", 900),
         (OWN, "", 810),
@@ -89,10 +89,11 @@ def test_altered_or_replayed_report_is_ignored() -> None:
     honest = record(HONEST_REPORTS)
     forged = tuple((key, replace(thanks, name="Eve") if key == BERT else thanks) for key, thanks in honest.words)
     names = {
-        contributor.key: contributor.name for contributor in who_helped([msgspec.structs.replace(honest, words=forged)])
+        contributor.key: contributor.name
+        for contributor in rank_contributors([msgspec.structs.replace(honest, words=forged)])
     }
     assert names[BERT] == "" and names[ANNA] == "Anna"
-    assert not who_helped([msgspec.structs.replace(honest, swarm_id=b"swarm--2")])
+    assert not rank_contributors([msgspec.structs.replace(honest, swarm_id=b"swarm--2")])
 
 
 def test_member_that_failed_audit_gets_no_credit() -> None:

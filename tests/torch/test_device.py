@@ -20,10 +20,10 @@ import pytest
 torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
 
 from gossip.loop.mirror import Mirror  # noqa: E402
-from gossip.mixing.device_model import sketch_of  # noqa: E402
+from gossip.mixing.device_model import count_sketch  # noqa: E402
 from gossip.mixing.device_store import DeviceStore  # noqa: E402
 from gossip.mixing.replica import Replica, exchange  # noqa: E402
-from gossip.mixing.second_moments import least  # noqa: E402
+from gossip.mixing.second_moments import lower_bound_factor  # noqa: E402
 from gossip.rule import Rule  # noqa: E402
 from gossip.torch import join  # noqa: E402
 from gossip.torch.device import TorchModel  # noqa: E402
@@ -140,7 +140,7 @@ def check_every_call(tensors: Any) -> None:
         expected[blocks] = subset
         subset[:] = 0.0
         assert np.array_equal(as_blocks(tensors), expected)
-        assert np.allclose(model.sketch(int(blocks[1]), model.blocks), sketch_of(expected[blocks[1] :]), atol=1e-4)
+        assert np.allclose(model.sketch(int(blocks[1]), model.blocks), count_sketch(expected[blocks[1] :]), atol=1e-4)
 
 
 # -- Streamed models ---------------------------------------------------------------------------------
@@ -198,7 +198,7 @@ def test_temporaries_do_not_grow_with_the_model(gpu: Gpu, monkeypatch: pytest.Mo
     monkeypatch.setattr("gossip.torch.device.SKETCHED_MAX", 1500)
     tensors = [torch.randn(1024, 1024).to(torch.device(gpu.kind, 0)).T]
     model = make_device_model(tensors)
-    expected = sketch_of(as_blocks(tensors))
+    expected = count_sketch(as_blocks(tensors))
     gpu.take_counts()
     gpu.largest_bytes = 0
     assert np.allclose(model.sketch(0, 4096), expected, atol=1e-4) and gpu.take_counts() == (1, 3, 1)
@@ -318,7 +318,7 @@ def test_second_moments_stay_above_their_bound(device: Any) -> None:
     model, optimizer = trained_model(1, device)
     means = as_blocks([optimizer.state[parameter]["exp_avg"] for parameter in model.parameters()])
     for squares in second_moments_after_negative_update(model, optimizer):
-        assert np.allclose(squares, least((0.9, 0.999), 2) * means**2, rtol=1e-3, atol=0.0)
+        assert np.allclose(squares, lower_bound_factor((0.9, 0.999), 2) * means**2, rtol=1e-3, atol=0.0)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
@@ -416,7 +416,7 @@ def test_hooks_do_nothing_while_a_graph_is_captured(monkeypatch: pytest.MonkeyPa
         assert steps == [1] and bias == -2.0 and outputs.mean() > 1
 
 
-@pytest.mark.usefixtures("patient_loops")
+@pytest.mark.usefixtures("long_loop_timeouts")
 @pytest.mark.parametrize("kind", ["cpu", *{"cuda"}.intersection(REAL)])  # on MPS, only one thread may train
 @pytest.mark.parametrize("size", ["small", "copied", "streamed"])
 def test_only_the_users_threads_touch_the_model(size: str, kind: str, tmp_path: Path, monkeypatch: Any) -> None:

@@ -19,7 +19,7 @@ from gossip.torch import join, lightning_hooks  # noqa: E402
 from gossip.torch.hooks import lightning_callback  # noqa: E402
 from tests.torch.fork_server import ForkServer  # noqa: E402
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient_loops")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("long_loop_timeouts")]
 X = torch.rand(128, 4, generator=torch.Generator().manual_seed(1))
 LISTEN = "tcp://127.0.0.1:0"
 

@@ -179,7 +179,7 @@ def test_messages_depend_on_private_data_only_through_gradients(tmp_path: Path, 
 @pytest.mark.parametrize("is_private", [True, False])
 def test_a_fast_member_waits_for_a_slow_one(tmp_path: Path, monkeypatch: Any, is_private: bool) -> None:
     """The slow one begins after the fast one's last step. If both are private, the run ends short of its length."""
-    monkeypatch.setattr(final_averaging, "PATIENCE_S", TIMEOUT_S / 3)
+    monkeypatch.setattr(final_averaging, "AVERAGING_TIMEOUT_S", TIMEOUT_S / 3)
     monkeypatch.setattr("gossip.protocol.run_state.clock.PROVISIONAL_S", 0.0)
     fast = Loop(tmp_path / "fast").private()
     slow = Loop(tmp_path / "slow", data_seed=2)

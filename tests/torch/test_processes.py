@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-
 from tests.torch.fork_server import ForkServer  # noqa: E402
 from tests.torch.small_loop import X, join, network  # noqa: E402
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient_loops")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("long_loop_timeouts")]
 
 
 def test_loader_workers_keep_neither_lock_nor_port(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from gossip.models.layout import named_parameters  # noqa: E402
 from gossip.spec.experiment import from_table  # noqa: E402
 from gossip.torch.renormalisation import Renormalisation  # noqa: E402
 from gossip.torch.swarm import hook_steps  # noqa: E402
-from gossip.training.building import model_of  # noqa: E402
+from gossip.training.building import build_experiment_model  # noqa: E402
 from tests.torch.fork_server import ForkServer  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
@@ -141,7 +141,7 @@ def test_notice_counts_unsupported_layers(capsys: pytest.CaptureFixture[str]) ->
 def test_kernel_gradients_match_pytorch() -> None:
     layers = ["dense 4", "batchnorm", "relu", "dense classes"]
     experiment = from_table({"name": "t", "data": {"recipe": "mnist"}, "model": {"layers": layers}})
-    model = model_of(experiment)
+    model = build_experiment_model(experiment)
     rng = np.random.default_rng(1)
     x = model.init(1)
     kernel_tensors = list(named_parameters(x, model.layout).values())

@@ -23,7 +23,7 @@ from gossip.spec.experiment import from_table  # noqa: E402
 from gossip.torch import join  # noqa: E402
 from gossip.torch.parameters import user_model  # noqa: E402
 from gossip.torch.swarm import hook_steps  # noqa: E402
-from gossip.training.building import model_of  # noqa: E402
+from gossip.training.building import build_experiment_model  # noqa: E402
 from gossip.training.trainer import Trainer, learning_rate_at  # noqa: E402
 from tests.rule.exchanges import exchange  # noqa: E402
 from tests.torch.fork_server import ForkServer  # noqa: E402
@@ -67,7 +67,9 @@ class TrainerPair:
         train = {"optimizer": optimizer, "learning_rate": rate, "batch": BATCH, "weight_decay": 0.0, "warmup": 0.0}
         spec = from_table({"name": "t", "data": {"recipe": "mnist"}, "model": {"layers": layers}, "train": train})
         shard = np.flatnonzero(data.train_labels % 2 == number)
-        self.built_in = Trainer(spec.train, 1, model_of(spec), data, shard, order_seed=number, policy=POLICY)
+        self.built_in = Trainer(
+            spec.train, 1, build_experiment_model(spec), data, shard, order_seed=number, policy=POLICY
+        )
         self.model = nn.Sequential(
             nn.Linear(784, HIDDEN_1), nn.ReLU(), nn.BatchNorm1d(HIDDEN_1),
             nn.Linear(HIDDEN_1, HIDDEN_2), nn.ReLU(), nn.Linear(HIDDEN_2, 10),

@@ -10,7 +10,7 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-
 from gossip.torch.sampler import SwarmSampler  # noqa: E402
 from gossip.torch.sharding import shard_loader  # noqa: E402
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient_loops")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("long_loop_timeouts")]
 
 
 def sharded_batches(order: list[int], member: int, members: int) -> list[list[int]]:

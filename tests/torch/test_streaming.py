@@ -19,7 +19,7 @@ from gossip.errors import GossipError  # noqa: E402
 from gossip.rule import Rule  # noqa: E402
 from gossip.torch import join  # noqa: E402
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient_loops")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("long_loop_timeouts")]
 MODEL_BYTES = 4 * 2**20
 
 

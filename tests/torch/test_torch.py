@@ -131,7 +131,7 @@ def test_statistics_do_not_share_a_block_with_weights() -> None:
     """A block is quantized relative to its largest value, and a variance may be a thousand times a bias."""
     model = torch.nn.Sequential(torch.nn.BatchNorm1d(3), torch.nn.Linear(3, 1))
     flat_tensors = user_model(model, torch.optim.AdamW(model.parameters())).tensors
-    assert [bucket.start for bucket in flat_tensors.pieces] == [0, 256]
+    assert [bucket.start for bucket in flat_tensors.buckets] == [0, 256]
 
 
 def test_user_model_locates_running_means_and_variances() -> None:
@@ -158,7 +158,7 @@ def test_small_tensors_share_a_bucket() -> None:
     tensors = [torch.zeros(3), torch.zeros(4, 2, 5, 5).to(memory_format=torch.channels_last), torch.zeros(())]
     tensors += [torch.zeros(300_000), torch.zeros(7, dtype=torch.bfloat16), torch.zeros(2, dtype=torch.bfloat16)]
     flat_tensors = Tensors(lambda: tensors)
-    assert [bucket.stop - bucket.start for bucket in flat_tensors.pieces] == [204, 262_144, 37_856, 9]
+    assert [bucket.stop - bucket.start for bucket in flat_tensors.buckets] == [204, 262_144, 37_856, 9]
     mirror = Mirror(flat_tensors, 300_288)
     mirror.copy[: flat_tensors.size] = torch.arange(flat_tensors.size).numpy()
     mirror.sync()

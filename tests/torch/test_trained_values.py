@@ -21,7 +21,7 @@ from gossip.torch.parameters import user_model  # noqa: E402
 from gossip.torch.trained_values import TrainedValues  # noqa: E402
 from tests.torch.small_loop import distance, join, network, step, step_until  # noqa: E402
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient_loops")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("long_loop_timeouts")]
 nn = torch.nn
 optim = torch.optim
 

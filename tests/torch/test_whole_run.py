@@ -15,7 +15,7 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-
 from gossip.torch import hooks  # noqa: E402
 from tests.torch.small_loop import LISTEN, X, distance, join, network, step, step_until  # noqa: E402
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient_loops")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("long_loop_timeouts")]
 nn = torch.nn
 optim = torch.optim
 

@@ -13,7 +13,7 @@ from gossip.data.store import load_dataset
 from gossip.errors import PeerError
 from gossip.spec import from_table
 from gossip.training.audit import Claims, Judge, Verdict
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 from gossip.training.config import AuditConfig
 from gossip.training.trainer import Trainer
 from gossip.training.work_log import WorkLog
@@ -34,7 +34,9 @@ EXPERIMENT = from_table(TABLE)
 
 def make_judge(**changes: Any) -> Judge:
     dataset = load_dataset(EXPERIMENT.recipe)
-    return Judge(EXPERIMENT, model_of(EXPERIMENT), dataset, np.random.default_rng(1), AuditConfig(**changes))
+    return Judge(
+        EXPERIMENT, build_experiment_model(EXPERIMENT), dataset, np.random.default_rng(1), AuditConfig(**changes)
+    )
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +51,7 @@ def work() -> Work:
     shard = 1
     indices = EXPERIMENT.indices_of(shard, dataset.train_labels)
     order = int.from_bytes(KEY[:4], "big")
-    model = model_of(EXPERIMENT, threads=2)
+    model = build_experiment_model(EXPERIMENT, threads=2)
     options = {"order_seed": order, "shard_number": shard}
     trainer = Trainer(EXPERIMENT.train, EXPERIMENT.seed, model, dataset, indices, **options)
     assert trainer.show_work(NUMBER) == "NO_STEPS"
@@ -70,7 +72,7 @@ def test_honest_work_is_sound(judge: Judge, work: Work) -> None:
     body = encode_work(work)
     assert len(body) < 3 * judge.parameters + 8 * STEPS + 4 * judge.parameters
     verdict = audit(judge, decode_work(body, judge.parameters, NUMBER))
-    assert verdict.found == "sound", verdict
+    assert verdict.outcome == "sound", verdict
     assert verdict.figures["gradient_cosine"] > 0.9999 and verdict.figures["loss_correlation"] > 0.5
 
 
@@ -78,7 +80,7 @@ def test_work_with_deflation_is_sound() -> None:
     """The judge lacks the member's directions, so the gradient that is shown must be the plain one."""
     experiment = from_table(TABLE, {"train.optimizer": "deflated"})
     dataset = load_dataset(experiment.recipe)
-    model = model_of(experiment)
+    model = build_experiment_model(experiment)
     indices = experiment.indices_of(0, dataset.train_labels)
     order = int.from_bytes(KEY[:4], "big")
     trainer = Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=order)
@@ -87,13 +89,13 @@ def test_work_with_deflation_is_sound() -> None:
     work = trainer.show_work(NUMBER)
     assert isinstance(work, Work)
     verdict = audit(Judge(experiment, model, dataset, np.random.default_rng(1)), work)
-    assert verdict.found == "sound" and verdict.figures["gradient_cosine"] > 0.9999, verdict
+    assert verdict.outcome == "sound" and verdict.figures["gradient_cosine"] > 0.9999, verdict
 
 
 def test_work_on_other_samples_is_unsound(judge: Judge, work: Work) -> None:
     """Copying another member's work fails, because each step's samples follow from the member's own key."""
     verdict = audit(judge, work, OTHER_KEY)
-    assert verdict.found == "unsound" and "its gradient is not" in verdict.why, verdict
+    assert verdict.outcome == "unsound" and "its gradient is not" in verdict.why, verdict
 
 
 def test_invented_losses_are_found_though_the_gradient_is_right(judge: Judge, work: Work) -> None:
@@ -101,29 +103,29 @@ def test_invented_losses_are_found_though_the_gradient_is_right(judge: Judge, wo
     losses = np.random.default_rng(2).permutation(work.losses)
     for _ in range(AUDITS):
         verdict = audit(judge, replace(work, losses=losses))
-        assert verdict.found != "sound", verdict
-        if verdict.found == "unsound":
+        assert verdict.outcome != "sound", verdict
+        if verdict.outcome == "unsound":
             break
     assert "did not make its steps" in verdict.why, verdict
 
 
 def test_claims_that_contradict_the_work_are_unsound(judge: Judge, work: Work) -> None:
-    assert audit(judge, work, samples=STEPS * BATCH + 1).found == "unsound"
-    assert audit(judge, replace(work, shard=2)).found == "unsound"
-    assert audit(judge, replace(work, batches=work.batches * 2)).found == "unsound"
+    assert audit(judge, work, samples=STEPS * BATCH + 1).outcome == "unsound"
+    assert audit(judge, replace(work, shard=2)).outcome == "unsound"
+    assert audit(judge, replace(work, batches=work.batches * 2)).outcome == "unsound"
 
 
 def test_work_that_could_be_computed_on_demand_is_unclear(work: Work) -> None:
     """A slow answer or a restart makes the verdict "unclear", never "unsound"."""
     judge = make_judge(sampled_steps=128)  # enough for honest losses, at a quarter of the cost
     speed = STEPS * BATCH / 24.0  # 10 ms for each step: 6 s for those that are judged
-    assert audit(judge, work, samples_per_s=speed, answer_s=0.4).found == "sound"
+    assert audit(judge, work, samples_per_s=speed, answer_s=0.4).outcome == "sound"
     late = audit(judge, work, samples_per_s=speed, answer_s=0.6)
-    assert late.found == "unclear" and "took 0.6 s to answer" in late.why
+    assert late.outcome == "unclear" and "took 0.6 s to answer" in late.why
     restarted = audit(judge, replace(work, losses=work.losses[-500:], batches=work.batches[-500:]))
-    assert restarted.found == "unclear" and "restarted 500 steps ago" in restarted.why
+    assert restarted.outcome == "unclear" and "restarted 500 steps ago" in restarted.why
     ahead = audit(judge, work, samples=0, samples_per_s=1.0)
-    assert ahead.found == "unclear" and "reported only 0" in ahead.why
+    assert ahead.outcome == "unclear" and "reported only 0" in ahead.why
 
 
 @pytest.mark.parametrize(
@@ -135,13 +137,13 @@ def test_work_that_could_be_computed_on_demand_is_unclear(work: Work) -> None:
 )
 def test_a_stricter_config_leaves_honest_work_unclear(work: Work, changes: dict[str, Any], why: str) -> None:
     verdict = audit(make_judge(**changes), work)
-    assert verdict.found == "unclear" and why in verdict.why, verdict
+    assert verdict.outcome == "unclear" and why in verdict.why, verdict
 
 
 def test_an_untrained_model_is_unsound_once_the_others_have_learned(work: Work) -> None:
     """The limit is lowered here, so that the honest model counts as untrained."""
     judge = make_judge(sampled_steps=128, untrained_loss_share=0.0)
-    assert audit(judge, work, others_loss=1.0).found == "sound"
+    assert audit(judge, work, others_loss=1.0).outcome == "sound"
     assert "has learnt nothing" in audit(judge, work, others_loss=0.9).why  # 0.4 * log(10) = 0.92
 
 

@@ -45,7 +45,7 @@ def test_padding_has_the_mean_colour(glyphs: Dataset) -> None:
 
 def test_evaluation_is_not_augmented(glyphs: Dataset) -> None:
     plain, augmented = make_trainer(glyphs), make_trainer(glyphs, "flip", "crop 4")
-    assert plain.look().loss == augmented.look().loss
+    assert plain.evaluate_probe().loss == augmented.evaluate_probe().loss
     assert [part.loss for part in plain.evaluate_in_slices()] == [p.loss for p in augmented.evaluate_in_slices()]
     assert plain.step() != augmented.step()
 

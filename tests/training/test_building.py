@@ -10,7 +10,7 @@ import pytest
 from gossip.errors import InvariantError
 from gossip.protocol.exchanging.batch_size import BATCH_MAX
 from gossip.spec import load
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 
 
 @pytest.mark.parametrize(("batch", "batch_max"), [("48", 48), ('"auto"', BATCH_MAX)])
@@ -21,7 +21,7 @@ def test_model_gets_label_smoothing_and_maximum_batch_size(tmp_path: Path, batch
     path.write_text(
         f'[data]\nrecipe = "glyphs"\n[model]\nlayers = {layers}\n[train]\nbatch = {batch}\nlabel_smoothing = 0.2\n'
     )
-    model = model_of(load(path))
+    model = build_experiment_model(load(path))
     assert (model.smoothing, model.batch) == (0.2, batch_max)
     images, labels = np.zeros((batch_max + 1, 28, 28, 1), np.uint8), np.zeros(batch_max + 1, np.uint8)
     x = model.init(1)

@@ -17,13 +17,13 @@ from gossip.commands.evaluate import evaluate_run
 from gossip.data.augmentation import Augmentation
 from gossip.data.store import Dataset, load_dataset
 from gossip.runs import RunFolder
-from gossip.runs.result import keep_best_if_apart, mean_model
+from gossip.runs.result import mean_model, save_best_if_diverged
 from gossip.spec import Experiment
 from gossip.spec.members_data import Own, begin_with
 from gossip.spec.own_data import experiment_for
 from gossip.training.audit import Claims, Judge
 from gossip.training.batches import Batches
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 from gossip.training.trainer import Trainer
 
 KEY = b"\x01" * 32
@@ -45,7 +45,9 @@ def train(experiment: Experiment, steps: int) -> Trainer:
     dataset = load_dataset(experiment.recipe)
     rows = experiment.indices_of(0, dataset.train_labels)
     order = int.from_bytes(KEY[:4], "big")
-    trainer = Trainer(experiment.train, experiment.seed, model_of(experiment), dataset, rows, order_seed=order)
+    trainer = Trainer(
+        experiment.train, experiment.seed, build_experiment_model(experiment), dataset, rows, order_seed=order
+    )
     for step in range(steps):
         trainer.progress = step / steps
         trainer.step()
@@ -111,7 +113,7 @@ def test_evaluations_during_a_run_see_a_class_of_one_in_a_thousand() -> None:
     experiment = begin_with(Own(data=patient_table()))
     dataset = Dataset(rows, labels, rows, labels, is_own=True)
     evaluation = Trainer(
-        experiment.train, 1, model_of(experiment), dataset, np.arange(len(labels)), order_seed=1
+        experiment.train, 1, build_experiment_model(experiment), dataset, np.arange(len(labels)), order_seed=1
     ).evaluate(full=False)
     assert [samples for _, _, samples in evaluation.scores] == [4_995, 5] and evaluation.balanced == 0.5
     assert evaluation.common is not None and evaluation.common[0] == 0.5, "early stopping watches the balanced accuracy"
@@ -155,9 +157,11 @@ def test_weighted_work_passes_an_audit() -> None:
     experiment = experiment_for(*patient_table(), nodes=1)
     work = train(experiment, 600).show_work(5)
     assert isinstance(work, Work)
-    judge = Judge(experiment, model_of(experiment), load_dataset(experiment.recipe), np.random.default_rng(1))
+    judge = Judge(
+        experiment, build_experiment_model(experiment), load_dataset(experiment.recipe), np.random.default_rng(1)
+    )
     verdict = judge.judge(KEY, work, 5, Claims(progress=1.0))
-    assert verdict.found == "sound", verdict
+    assert verdict.outcome == "sound", verdict
 
 
 def test_eval_reports_missed_rare_class_and_best_balanced_model_is_saved(
@@ -176,8 +180,8 @@ def test_eval_reports_missed_rare_class_and_best_balanced_model_is_saved(
     assert report["accuracy"] == 0.95 and report["class_report"] == result["class_report"]
     assert "never predicted correctly: ill (0 of 20)" in capsys.readouterr().out
 
-    result["nodes"] = [{"id": "n0", "accuracy": good.look().accuracy}]
-    result |= keep_best_if_apart(result, experiment, run, {"n0": good.x[: model.dim]}, model, dataset)
+    result["nodes"] = [{"id": "n0", "accuracy": good.evaluate_probe().accuracy}]
+    result |= save_best_if_diverged(result, experiment, run, {"n0": good.x[: model.dim]}, model, dataset)
     assert result["balanced_accuracy"] == evaluate_run(str(run.path), "")["balanced_accuracy"] > 0.6
     assert result["class_report"]["never_predicted"] == []
 

@@ -133,7 +133,7 @@ def test_a_newcomer_starts_with_zero_moments(glyphs: Dataset) -> None:
     newcomer.accept_download()
     assert newcomer.optimizer.updates == 0 and not any(array.any() for array in newcomer.optimizer.arrays.values())
     np.testing.assert_allclose(newcomer.x, donor.x, atol=np.abs(donor.x).max() / 127)
-    evaluations = donor.look(), newcomer.look()
+    evaluations = donor.evaluate_probe(), newcomer.evaluate_probe()
     assert abs(evaluations[0].loss - evaluations[1].loss) < 0.1
     newcomer.begin(0)
     assert newcomer.step() < max(early_losses)

@@ -81,18 +81,18 @@ def test_exchanges_average_running_statistics(glyphs: Dataset, mixed_pair: tuple
             assert bool(momentum[name].any()) is not slot.is_statistic
         variances = [p for n, p in named_parameters(trainer.x, trainer.model.layout).items() if n.endswith("variance")]
         assert min(variance.min() for variance in variances) > -0.05
-        assert math.isfinite(trainer.look().loss)
+        assert math.isfinite(trainer.evaluate_probe().loss)
 
 
 def test_newcomer_downloads_running_statistics(glyphs: Dataset, mixed_pair: tuple[Trainer, Trainer]) -> None:
     """After an 8-bit download and no training, the newcomer's held-out loss is close to the donor's."""
     donor, _ = mixed_pair
     newcomer = make_trainer(glyphs, 3)
-    untrained = newcomer.look()
+    untrained = newcomer.evaluate_probe()
     download(newcomer, donor)
     newcomer.accept_download()
     assert np.abs(running_statistics(newcomer) - running_statistics(donor)).max() <= np.abs(donor.x).max() / 127
-    assert newcomer.look().loss < donor.look().loss + 0.1 < untrained.loss
+    assert newcomer.evaluate_probe().loss < donor.evaluate_probe().loss + 0.1 < untrained.loss
 
 
 def test_negative_variance_is_harmless_and_recovers(glyphs: Dataset, mixed_pair: tuple[Trainer, Trainer]) -> None:
@@ -102,6 +102,6 @@ def test_negative_variance_is_harmless_and_recovers(glyphs: Dataset, mixed_pair:
     assert isinstance(trainer.model, Model)
     variance = named_parameters(trainer.x, trainer.model.layout)["1.batchnorm.variance"]
     variance[:2] = -0.01
-    assert math.isfinite(trainer.look().loss)
+    assert math.isfinite(trainer.evaluate_probe().loss)
     losses = [trainer.step() for _ in range(60)]
     assert math.isfinite(sum(losses)) and variance.min() >= 0

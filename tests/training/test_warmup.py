@@ -61,15 +61,15 @@ compiled, progress = [], []
 class Listener(event.Listener):
     def on_start(self, event): compiled.append(event.data["dispatcher"].__name__)
     def on_end(self, event): pass
-from gossip.kernels.compiling import is_kept
+from gossip.kernels.compiling import is_fully_cached
 from gossip.training.warmup import warm_up
 from gossip.training import helper_pool
 helpers, start = [], helper_pool.start_helper
 helper_pool.start_helper = lambda: helpers.append(start()) or helpers[-1]
-assert not is_kept()
+assert not is_fully_cached()
 with event.install_listener("numba:compile", Listener()):
     warm_up(lambda done, total, name: progress.append((done, total)))
-assert is_kept()
+assert is_fully_cached()
 assert {helper.wait() for helper in helpers} <= {0, -9}, "a helper died, and left its work to the others"
 assert [done for done, _ in progress] == list(range(progress[-1][1] + 1)), progress
 print(compiled)

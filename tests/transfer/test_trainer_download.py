@@ -12,7 +12,7 @@ from gossip.kernels import step
 from gossip.models.layers import preset_layers, resolve_layers
 from gossip.models.model import build_model
 from gossip.protocol.interface.events import DonorsCompared
-from gossip.protocol.newcomers.donor_check import doubtful, liars
+from gossip.protocol.newcomers.donor_check import distrusted_donors, find_suspicious_donor
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
@@ -61,9 +61,9 @@ def test_compare_donors_reports_the_accuracy_of_the_download(donor: Trainer) -> 
         send_half(donor, corrupted, half, peer, is_audited=False, scale=0.0)
     reported_accuracies = [donor.evaluate(full=False).accuracy] * 3
     assert honest.compare_donors((A, B)).accuracy == pytest.approx(reported_accuracies[0], abs=0.05)
-    assert doubtful(honest.compare_donors((A, B)), reported_accuracies) is None
+    assert find_suspicious_donor(honest.compare_donors((A, B)), reported_accuracies) is None
     comparison = corrupted.compare_donors((A, B))
-    assert liars(comparison) == [] and doubtful(comparison, reported_accuracies) in (A, B)
+    assert distrusted_donors(comparison) == [] and find_suspicious_donor(comparison, reported_accuracies) in (A, B)
 
 
 def test_compare_donors_compiles_nothing(donor: Trainer) -> None:
@@ -83,9 +83,9 @@ def test_liar_is_found_by_the_loss_without_its_fragments(donor: Trainer, scale: 
     send_half(donor, newcomer, 0, A, is_audited=False)
     send_half(donor, newcomer, 1, B, is_audited=False, scale=scale)
     comparison = newcomer.compare_donors((A, B))
-    assert liars(comparison) == [B]
+    assert distrusted_donors(comparison) == [B]
     send_half(donor, newcomer, 1, A, is_audited=False)
-    assert liars(newcomer.compare_donors((A,))) == []
+    assert distrusted_donors(newcomer.compare_donors((A,))) == []
     newcomer.accept_download()
     assert np.allclose(newcomer.x, donor.x, atol=0.02)
 
@@ -98,7 +98,7 @@ def test_single_donor_is_compared_with_the_untrained_model(donor: Trainer) -> No
             send_half(donor, newcomer, half, A, is_audited=True, scale=scale)
         comparison = newcomer.compare_donors((A,))
         assert losses_by_donor(comparison)[A][1] == pytest.approx(comparison.untrained) and comparison.untrained > 2
-        assert liars(comparison) == expected
+        assert distrusted_donors(comparison) == expected
 
 
 def test_accepted_download_has_the_better_donors_model_and_momentum(donor: Trainer) -> None:
@@ -110,7 +110,7 @@ def test_accepted_download_has_the_better_donors_model_and_momentum(donor: Train
     comparison = newcomer.compare_donors((A, B))
     assert (
         losses_by_donor(comparison)[A][0] < losses_by_donor(comparison)[B][0] < comparison.untrained
-        and liars(comparison) == []
+        and distrusted_donors(comparison) == []
     )
     newcomer.accept_download()
     assert np.allclose(newcomer.x, donor.x, atol=0.02) and not np.allclose(newcomer.x, other.x, atol=0.02)

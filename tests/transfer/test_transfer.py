@@ -15,10 +15,10 @@ from gossip.kernels.blocks import BLOCK
 from gossip.mixing.array_store import ArrayStore, PlainMoments
 from gossip.protocol.interface.events import DonorsCompared
 from gossip.protocol.interface.messages import FragmentRequest, Purpose
-from gossip.protocol.newcomers.donor_check import liars
+from gossip.protocol.newcomers.donor_check import distrusted_donors
 from gossip.transfer.differences import Differences, starting_weights
 from gossip.transfer.files import ModelForm
-from gossip.transfer.transfer import Fragments, ModelTransfer, assembled, rows_reader
+from gossip.transfer.transfer import Fragments, ModelTransfer, assemble_into, rows_reader
 from tests.mixing.members import Member, NewStore, array_store, device_store
 
 A = b"a" * 32
@@ -34,7 +34,7 @@ ERROR_MAX = 0.005  # largest rounding error of a value, in either encoding
 
 def quadratic_loss(model: Fragments) -> float:
     """Return a loss that is 1 at the start, and 0 at the optimum."""
-    x = assembled(model, np.empty_like(START))
+    x = assemble_into(model, np.empty_like(START))
     return float(np.sum(np.square(x - START - TO_OPTIMUM)) / np.sum(np.square(TO_OPTIMUM)))
 
 
@@ -102,7 +102,7 @@ def test_accepted_download_has_each_donors_fragments(new_endpoint: NewEndpoint) 
     newcomer.fetch(first, A, FIRST_HALF)
     newcomer.fetch(second, B, SECOND_HALF)
     newcomer.compare(A, B)
-    compared = assembled(newcomer.transfer.compared_model(newcomer.read), np.empty_like(START))
+    compared = assemble_into(newcomer.transfer.compared_model(newcomer.read), np.empty_like(START))
     newcomer.accept()
     expected = np.append(first.x[: 64 * BLOCK], second.x[64 * BLOCK :])
     assert np.abs(newcomer.x - expected).max() < ERROR_MAX and np.array_equal(newcomer.x, compared)
@@ -126,7 +126,7 @@ def test_better_donor_wins_when_both_send_a_fragment(new_endpoint: NewEndpoint, 
     compared = newcomer.compare(*order)
     losses = losses_by_donor(compared)
     assert losses[A][0] == losses[B][1] < losses[B][0] == losses[A][1] < compared.untrained
-    assert liars(compared) == []
+    assert distrusted_donors(compared) == []
     newcomer.accept()
     assert np.abs(newcomer.x - donors[A].x).max() < ERROR_MAX
 
@@ -146,9 +146,9 @@ def test_liar_is_found_and_its_fragments_are_fetched_again(new_endpoint: NewEndp
     newcomer, donor = new_endpoint(0.0), new_endpoint(1.0)
     newcomer.fetch(donor, A, FIRST_HALF)
     newcomer.fetch(new_endpoint(progress), B, SECOND_HALF)
-    assert liars(newcomer.compare(A, B)) == [B]
+    assert distrusted_donors(newcomer.compare(A, B)) == [B]
     newcomer.fetch(donor, A, SECOND_HALF)
-    assert liars(newcomer.compare(A)) == []
+    assert distrusted_donors(newcomer.compare(A)) == []
     newcomer.accept()
     assert np.abs(newcomer.x - donor.x).max() < ERROR_MAX
 
@@ -161,7 +161,7 @@ def test_loss_without_the_only_donor_is_the_untrained_loss(
     newcomer.fetch(new_endpoint(progress), A, is_audited=True)
     compared = newcomer.compare(A)
     assert losses_by_donor(compared)[A][1] == compared.untrained == pytest.approx(1.0)
-    assert liars(compared) == expected
+    assert distrusted_donors(compared) == expected
 
 
 @pytest.mark.parametrize("order", [(A, B), (B, A)], ids=["liar last", "liar first"])
@@ -172,7 +172,7 @@ def test_audited_copy_of_a_distrusted_donor_is_not_loaded(
     donors = {A: new_endpoint(1.0), B: new_endpoint(1_000.0)}
     for key in order:
         newcomer.fetch(donors[key], key, is_audited=True)
-    assert liars(newcomer.compare(A, B)) == [B]
+    assert distrusted_donors(newcomer.compare(A, B)) == [B]
     newcomer.compare(A)
     newcomer.accept()
     assert np.abs(newcomer.x - donors[A].x).max() < ERROR_MAX

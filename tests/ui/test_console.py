@@ -13,7 +13,7 @@ from rich.console import Console
 
 from gossip.observe import Event
 from gossip.sim.swarm import SimSwarm, SwarmSettings
-from gossip.ui.console import NODE_NOTES, NodeConsole, SwarmConsole, rate
+from gossip.ui.console import NODE_NOTES, NodeConsole, SwarmConsole, format_rate
 from gossip.ui.launcher_pipe import FollowedConsole
 
 
@@ -295,4 +295,4 @@ def _read_some(reader: int) -> bytes:
 
 def test_small_rates_are_not_rounded_to_zero() -> None:
     """A node whose steps take a minute processes about half a sample per second."""
-    assert [rate(per_s) for per_s in (0.0, 0.5333, 9.96, 12_345.6)] == ["0", "0.53", "10", "12,346"]
+    assert [format_rate(per_s) for per_s in (0.0, 0.5333, 9.96, 12_345.6)] == ["0", "0.53", "10", "12,346"]

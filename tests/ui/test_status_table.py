@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from gossip.live.status import _swarm, report_past
-from gossip.protocol.interface.routes import through
+from gossip.live.status import _swarm_summary, report_past
+from gossip.protocol.interface.routes import meeting_point_address
 from gossip.runs import RunFolder
 from gossip.spec import from_table
 from gossip.ui.status_table import StatusTable, headlines
@@ -74,7 +74,7 @@ def test_headlines_summarise_the_swarm() -> None:
 def test_pytorch_loop_counts_steps(tmp_path: Path, width: int) -> None:
     """Only the loop knows how many samples a step has."""
     loop = from_table({"name": "loop", "model": {"torch": ["weight 4"]}, "train": {"samples": 500, "batch": 1}})
-    present = live_report(node("n0"), **_swarm([], loop, {}))
+    present = live_report(node("n0"), **_swarm_summary([], loop, {}))
     assert headlines(present)[1] == "0.0% of 500 steps, 0 steps/s"
     past = report_past(RunFolder.create(loop, tmp_path / "run")) | {"run": "runs/loop", "nodes": [node("n0")]}
     for report in (present, past):
@@ -114,7 +114,7 @@ def test_control_characters_from_peers_are_replaced() -> None:
 
 
 def test_relayed_links_and_meeting_point_are_shown() -> None:
-    relayed_node = node("n1", links=3, relayed_links=2, address=through("meet.example:7701"))
+    relayed_node = node("n1", links=3, relayed_links=2, address=meeting_point_address("meet.example:7701"))
     text = "\n".join(render(live_report(node("n0"), relayed_node), 140))
     assert "layed" in text and "waits at meet.example:7701" in text and ".invalid" not in text
     assert "links: relayed by a meeting point: 2 of 3 at n1; all others direct" in text

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 
 from gossip.__main__ import main
-from gossip.sim.bad_members import ATTACKS, SPOILED_DATA
+from gossip.sim.bad_members import ATTACKS, DATA_POISONING
 from gossip.training.trainer import Trainer
 
 
@@ -20,7 +20,7 @@ def attacker_prefix(attack: str) -> tuple[str, ...]:
 if __name__ == "__main__":
     attack = sys.argv[1]
     original_init = Trainer.__init__
-    corrupt = SPOILED_DATA.get(attack, lambda data: data)
+    corrupt = DATA_POISONING.get(attack, lambda data: data)
     Trainer.__init__ = lambda self, train, seed, model, data, *args, **kwargs: original_init(
         self, train, seed, model, corrupt(data), *args, **kwargs, new_replica=ATTACKS[attack]
     )

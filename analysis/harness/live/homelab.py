@@ -24,7 +24,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness.live.netlab import DELAY_LINE, NoMachinesError, remove, undisturbed
+from harness.live.netlab import DELAY_LINE, NoMachinesError, remove, signals_blocked
 
 ROUTERS = {
     "masquerade": "keeps a connection's source port if it is free, and drops unsolicited packets",
@@ -197,7 +197,7 @@ class Internet:
 
     def _host(self, role: str, ip: str = "", ip6: str = "", forwards: bool = False) -> Host:
         host = Host(f"{self._tag}{role}", ip, ip6)
-        with undisturbed():
+        with signals_blocked():
             _output("ip", "netns", "add", host.name)
             self._stack.callback(remove, host.name)
         settings = ["ipv6.conf.default.accept_dad=0", "ipv4.conf.all.rp_filter=0", "ipv4.conf.default.rp_filter=0"]
@@ -276,7 +276,7 @@ def internet(round_trip_s: float = 0.04) -> Iterator[Internet]:
             raise NoMachinesError(f"needs network namespaces, IPv6 and TUN devices: {error}") from error
         yield lab
     finally:
-        with undisturbed():
+        with signals_blocked():
             stack.close()
 
 

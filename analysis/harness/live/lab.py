@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossip.commands.owner import tell_swarm
+from gossip.commands.owner import send_owner_command
 from gossip.errors import GossipError, NetworkError
 from gossip.observe import Event
 from harness import ANALYSIS
@@ -93,7 +93,7 @@ class Lab(contextlib.ExitStack):
         """Run a `gossip` command to completion, with the options of `start`. Raises GossipError if it fails."""
         process = self.start(args[0], *args, **kwargs)
         if process.wait(TIMEOUT_S):
-            raise GossipError(process.story())
+            raise GossipError(process.diagnostics())
 
     def spec(self, keys: Mapping[str, Any]) -> Path:
         """Write an experiment file from dotted keys, such as "train.samples", and return its path."""
@@ -203,7 +203,7 @@ def _pause_at_once(run: str) -> None:
     wait_until(Path(run, "swarm.json").exists, TIMEOUT_S, "the first node")
     while True:
         with contextlib.suppress(NetworkError):  # the node does not answer yet
-            return tell_swarm("pause", "", run, None)
+            return send_owner_command("pause", "", run, None)
 
 
 def _as_user_error(kind: object, error: BaseException | None, trace: object) -> None:

@@ -115,7 +115,7 @@ def machines(count: int) -> Iterator[Machines]:
             raise NoMachinesError(f"needs network namespaces, veth and bridges: {reason}") from error
         yield Machines(hosts, switch)
     finally:
-        with undisturbed():
+        with signals_blocked():
             for name in (*(machine.name for machine in hosts), switch):
                 remove(name)
 
@@ -153,7 +153,7 @@ def remove(namespace: str) -> None:
 
 
 @contextlib.contextmanager
-def undisturbed() -> Iterator[None]:
+def signals_blocked() -> Iterator[None]:
     """Delay Ctrl-C and SIGTERM: a clean-up that is cut short would leave namespaces behind."""
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
     try:

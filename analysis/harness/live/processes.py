@@ -29,7 +29,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 ENDLESS = 10**12  # samples: more than any test waits for
 
 
-def patient(seconds: float) -> float:
+def scaled_timeout(seconds: float) -> float:
     """Scale a timeout up in proportion to the machine's load per core, or by four on Windows."""
     return seconds * max(1.0, 4.0 if IS_WINDOWS else 2 * load_average() / (os.cpu_count() or 1))
 
@@ -39,7 +39,7 @@ def wait_until(is_true: Callable[[], Any], within_s: float, what: str) -> Any:
     started_at = time.perf_counter()
     while not (result := is_true()):
         # Rescale the timeout each time, because the load average lags behind.
-        assert time.perf_counter() < started_at + patient(within_s), f"not within {within_s:g} s: {what}"
+        assert time.perf_counter() < started_at + scaled_timeout(within_s), f"not within {within_s:g} s: {what}"
         time.sleep(POLL_EVERY_S)
     return result
 
@@ -132,7 +132,7 @@ class GossipProcess:
         def poll() -> Event | None:
             is_alive = self.process.poll() is None  # check this first: the process may write the event and then exit
             match = next((event for event in self.all(name) if when(event)), None)
-            assert match or is_alive, f"{self.name} ended before {name}\n{self.story()}"
+            assert match or is_alive, f"{self.name} ended before {name}\n{self.diagnostics()}"
             return match
 
         return wait_until(poll, within_s, f"{name} of {self.name}")
@@ -144,7 +144,7 @@ class GossipProcess:
             is_alive = self.process.poll() is None
             lines = self.out.read_text(errors="replace").splitlines(keepends=True)
             match = next((line for line in lines if line.startswith(text) and line.endswith("\n")), None)
-            assert match or is_alive, f"{self.name} ended before it said {text!r}\n{self.story()}"
+            assert match or is_alive, f"{self.name} ended before it said {text!r}\n{self.diagnostics()}"
             return match
 
         return wait_until(poll, within_s, f"{self.name} says {text!r}").removeprefix(text).strip()
@@ -156,7 +156,7 @@ class GossipProcess:
         """Return the node's key in the abbreviated form that events use."""
         return self.wait_for("started")["key"]
 
-    def story(self) -> str:
+    def diagnostics(self) -> str:
         """Return the last events and output, for a failure message."""
         events = [json.dumps(event)[:300] for event in self.events[-12:]]
         output = [f"{path.name}: {path.read_text(errors='replace')[-1500:]}" for path in (self.out, self.err)]
@@ -169,13 +169,13 @@ class GossipProcess:
         try:
             wait_until(lambda: self.process.poll() is not None, within_s, f"{self.name} ends")
         except AssertionError as error:
-            raise AssertionError(f"{error}\n{self.story()}") from None
+            raise AssertionError(f"{error}\n{self.diagnostics()}") from None
         return self.process.returncode
 
     def result(self, within_s: float = 20.0) -> dict[str, Any]:
         """Wait for a successful exit, and return the JSON result."""
         status = self.wait(within_s)
-        assert status == 0, self.story()
+        assert status == 0, self.diagnostics()
         return self.json()
 
     def json(self) -> dict[str, Any]:

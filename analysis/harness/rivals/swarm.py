@@ -100,7 +100,7 @@ class BaselineSwarm:
             raise InvariantError(f"nodes {[node.number for node in self._coroutines]} wait for ever")
         ended_at = self._world.now()
         for node in self.nodes:
-            self._network.settle(node_key(node.number))
+            self._network.record_heartbeats(node_key(node.number))
         self._world.run(math.inf)
         return ended_at
 
@@ -126,7 +126,7 @@ class BaselineSwarm:
 
     def _evaluate(self, node: Node) -> None:
         """Evaluate the node. Called right before its next step, so that exchanges since the last step count."""
-        self._network.settle(node_key(node.number))
+        self._network.record_heartbeats(node_key(node.number))
         accuracy = self._task.accuracy(node.learner.x, EVALUATION_SAMPLES)
         sent = node.mailbox.ledger.total_bytes("sent")
         self.scores.append(Score(node.number, node.learner.steps, sent, self._world.now(), accuracy))

@@ -12,12 +12,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.store import Dataset, load_dataset
-from gossip.models.interface import FlatModel, hidden_weights_of, segments_of
+from gossip.models.interface import FlatModel, hidden_weight_slots, model_segments
 from gossip.sim.simulation import modelled_step_s
 from gossip.spec import Experiment
 from gossip.spec.sections import TrainSpec
 from gossip.training.batches import Batches
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 from gossip.training.optimizer import Optimizer
 from gossip.training.trainer import learning_rate_at
 
@@ -46,7 +46,7 @@ class Task:
 def load_task(experiment: Experiment, data_dir: str = "") -> Task:
     """Load an experiment's model and data as `gossip simulate` would. Raises DataError if the data cannot be loaded."""
     dataset = load_dataset(experiment.recipe, data_dir or experiment.node.data_dir)
-    model = model_of(experiment)
+    model = build_experiment_model(experiment)
     shards = tuple(experiment.indices_of(shard, dataset.train_labels) for shard in range(experiment.data.shards))
     return Task(
         train=experiment.train,
@@ -68,9 +68,11 @@ class Learner:
         self.steps = 0
         self.steps_total = steps_total
         self._task = task
-        self._optimizer = Optimizer(task.train, segments_of(task.model), len(self.x), hidden_weights_of(task.model))
+        self._optimizer = Optimizer(
+            task.train, model_segments(task.model), len(self.x), hidden_weight_slots(task.model)
+        )
         self._batches = Batches(
-            task.dataset, task.shards[shard], task.train.batch_first, order_seed, task.train.augmentation
+            task.dataset, task.shards[shard], task.train.initial_batch, order_seed, task.train.augmentation
         )
 
     @property
@@ -91,7 +93,7 @@ class Learner:
 
     def compute_gradient(self) -> None:
         """Write the gradient of the next batch to `gradient`."""
-        images, labels = self._batches.next(self._task.train.batch_first, self.steps)
+        images, labels = self._batches.next(self._task.train.initial_batch, self.steps)
         self._task.model.loss_and_grad(self.x, images, labels, self.gradient)
 
     def apply_gradient(self) -> None:

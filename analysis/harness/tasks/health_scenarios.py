@@ -19,7 +19,7 @@ import numpy as np
 from PIL import Image, ImageDraw
 
 import gossip
-from gossip.apps.queue.store import DONE, OVER, Store
+from gossip.apps.queue.store import DONE, FINAL_STATES, Store
 from gossip.data.store import Dataset
 from gossip.sim.workloads import Training
 from gossip.training.trainer import Trainer
@@ -119,7 +119,7 @@ def pytorch_loop(folder: Path) -> Path:
     loop = (sys.executable, DIGITS_EXAMPLE, "--steps", 1500)
     with Lab(folder) as lab, Store(queue) as store:
         lab.run("queue", "add", "--name", "loop", "--", *loop, GOSSIP_QUEUE=str(queue))
-        while (job := store.job(1)).state not in OVER:
+        while (job := store.job(1)).state not in FINAL_STATES:
             time.sleep(0.5)
     if job.state != DONE:
         raise SystemExit(f"{DIGITS_EXAMPLE}: {job.state}, exit status {job.status}")
@@ -128,13 +128,13 @@ def pytorch_loop(folder: Path) -> Path:
 
 def with_faulty_node(corrupt: Callable[[Dataset], Dataset], folder: Path) -> Path:
     """Simulate four nodes with IID data, one of which has its data set altered by `corrupt`."""
-    original_trainer = Training._trainer
+    original_trainer = Training._build_trainer
 
     def trainer(self: Training, shard: int, order_seed: int, dataset: Dataset, *args: object) -> Trainer:
         is_faulty = f"n{len(self._trainers)}" == FAULTY_NODE
         return original_trainer(self, shard, order_seed, corrupt(dataset) if is_faulty else dataset, *args)
 
-    with patch.object(Training, "_trainer", trainer):
+    with patch.object(Training, "_build_trainer", trainer):
         return simulate_swarm(4, "iid", folder)
 
 

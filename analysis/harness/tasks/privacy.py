@@ -30,21 +30,21 @@ from typing import Any
 
 import numpy as np
 
-from gossip.data.sources.features import of_new_rows
-from gossip.data.sources.scaling import scaled
+from gossip.data.sources.features import compute_named_features
+from gossip.data.sources.scaling import scale_rows
 from gossip.data.store import load_dataset
 from gossip.live.node_data import OwnData, PrivateData
 from gossip.privacy.class_sums import synthetic_features
-from gossip.privacy.gaussian import Budget, Mechanism, sums_by
+from gossip.privacy.gaussian import Budget, Mechanism, sum_rows_by_group
 from gossip.privacy.head import head_from_sums
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.swarm import SimSwarm
 from gossip.sim.workers import InlineWorkers
 from gossip.spec import Experiment
 from gossip.spec.members_data import Own, begin_with, in_form
-from gossip.spec.private_data import guarantee_of
+from gossip.spec.private_data import read_guarantee
 from gossip.spec.run_settings import run_settings
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 from gossip.training.trainer import Trainer
 from harness.tasks.photos import BEST_BACKBONE, copy_photos, shuffled_classes, unpack_caltech
 
@@ -59,7 +59,7 @@ Metrics = dict[str, float]
 
 class WithoutNoise(Mechanism):
     def noised(self, values: Any, sensitivity: float = 1.0, share: float = 1.0) -> np.ndarray:
-        self.part(share)
+        self.split_off(share)
         return np.asarray(values, np.float64)
 
 
@@ -74,13 +74,15 @@ def train_swarm(
     os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(dir=paths[0].parent)
     sources = [Own(data=path, budget=budget) for path, budget in zip(paths, budgets, strict=True)]
     experiment = begin_with(sources[0], classes, "20 s", {"seed": seed})
-    model = model_of(experiment)
-    every_steps = experiment.exchange.every_steps_first
+    model = build_experiment_model(experiment)
+    every_steps = experiment.exchange.initial_every_steps
     members = {}
     trainers = {}
     for number, source in enumerate(sources):
-        prepared = in_form(replace(source, known={name: name for name in experiment.recipe.classes}), experiment.recipe)
-        guarantee = guarantee_of(experiment.recipe, prepared.folder)
+        prepared = in_form(
+            replace(source, earlier_answers={name: name for name in experiment.recipe.classes}), experiment.recipe
+        )
+        guarantee = read_guarantee(experiment.recipe, prepared.folder)
         data = PrivateData(experiment, prepared, guarantee) if guarantee else OwnData(experiment, prepared, 0.0)
         members[str(number)] = data
         os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(dir=paths[0].parent)
@@ -96,9 +98,9 @@ def train_swarm(
         return InlineWorkers(swarm.world, machine, make_trainer(machine.name), every_steps)
 
     swarm = SimSwarm(seed, run_settings(experiment, make_trainer("0").replica.fragments))
-    swarm.is_checked = False
+    swarm.checks_invariants = False
     for name, member in members.items():
-        swarm.own_settings[name] = {"shared": member.shared, "is_private": isinstance(member, PrivateData)}
+        swarm.settings_by_node[name] = {"shared": member.shared, "is_private": isinstance(member, PrivateData)}
         swarm.add(name, () if name == "0" else ("0",), Timing(20 / steps), workers)
     swarm.run(200, lambda: not swarm.alive())
     core = swarm.nodes["0"].node
@@ -160,7 +162,7 @@ def measure_table(name: str, budget: Budget, seed: int, steps: int, folder: Path
         experiment, accuracy = train_swarm(paths, [member_budget] * 3, (), seed, steps)
         columns = experiment.recipe.columns or ()
         labels = [*map(experiment.recipe.classes.index, cells["label"])]
-        rows = scaled(of_new_rows([column[0] for column in columns], cells, name), columns)
+        rows = scale_rows(compute_named_features([column[0] for column in columns], cells, name), columns)
         metrics[kind] = accuracy(rows, np.array(labels))
     return metrics | {"cost": metrics["plain"] - metrics["private"], "rows": len(lines)}
 
@@ -183,7 +185,7 @@ def membership_inference(features: np.ndarray, labels: np.ndarray, budget: Budge
         samples, sample_labels = synthetic_features(
             (features[train_mask], labels[train_mask]), CLASSES, Mechanism(budget.mu)
         )
-        return sums_by(sample_labels, samples, CLASSES)
+        return sum_rows_by_group(sample_labels, samples, CLASSES)
 
     def margins(weights: np.ndarray) -> np.ndarray:
         logits = features @ weights.T

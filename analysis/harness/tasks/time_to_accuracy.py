@@ -196,7 +196,7 @@ class RunSearch:
     def _simulate(self, swarm: Swarm, experiment: gossip.Experiment, conditions: Conditions) -> RunResult:
         nodes = swarm.nodes
         seed = experiment.seed
-        batch = experiment.train.batch_first
+        batch = experiment.train.initial_batch
         if swarm.method in (GOSSIP, UNSCALED):
             plan = {"nodes": nodes, "seed": seed, "conditions": conditions, "step_s": self._step_s}
             result = simulate(experiment, together=True, evaluates_nodes=False, **plan)

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from gossip.models.layers import Layer
-from gossip.models.layout import layout_of, named_parameters
+from gossip.models.layout import named_parameters, parameter_layout
 
 try:
     import torch
@@ -51,12 +51,12 @@ class TorchReference(nn.Module):
     @torch.no_grad()
     def load(self, x: np.ndarray) -> None:
         """Load the parameters from gossip's flat vector `x`, float32[dim]."""
-        for name, value in named_parameters(x, layout_of(self.layers)).items():
+        for name, value in named_parameters(x, parameter_layout(self.layers)).items():
             self._tensor(name).copy_(torch.from_numpy(self._to_torch_layout(name, value)))
 
     def gradient(self) -> np.ndarray:
         """Return the gradient as float64[dim] in gossip's layout, with 0 for parameters that are not trained."""
-        layout = layout_of(self.layers)
+        layout = parameter_layout(self.layers)
         flat = np.zeros(list(layout.values())[-1].end)
         for name, view in named_parameters(flat, layout).items():
             grad = self._tensor(name).grad

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from harness import CHECKOUT
 
 sys.path.append(str(CHECKOUT / "examples"))
-from text import LENGTH, LETTERS, Writer
+from text import LENGTH, LETTERS, CharTransformer
 
 Samples = tuple[Tensor, Tensor]  # inputs and labels
 
@@ -49,7 +49,7 @@ def text_task(shards: Sequence[Tensor], held_out: Sequence[Tensor], test_sequenc
         [windows[torch.randint(len(windows), (test_sequences,), generator=generator)] for windows in test_windows]
     )
     *train, test = [(windows[:, :-1], windows[:, 1:]) for windows in (*train_windows, test)]
-    return Task(partial(Writer, **shape), train, test, batch=8)
+    return Task(partial(CharTransformer, **shape), train, test, batch=8)
 
 
 def single_text_task(path: Path, split: str, members: int) -> Task:

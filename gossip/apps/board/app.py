@@ -87,7 +87,7 @@ class Board:
             "id": name,
             "marks": marks(run),
             "spec": spec.read_text(encoding="utf-8", errors="replace") if spec.is_file() else "",
-            "may_tell": buttons.may_tell(run),  # whether the board can send owner commands
+            "may_tell": buttons.has_owner_key(run),  # whether the board can send owner commands
             "has_model": (run / "model.safetensors").is_file(),
             "is_of_table": row["is_of_table"],  # whether the data is tabular
             "backbone": row["backbone"],
@@ -133,7 +133,7 @@ class Board:
         return marks(run)
 
     def _send_command(self, params: dict[str, Any]) -> Any:
-        return buttons.tell(self._folder(params), str(params.get("command")), str(params.get("value") or ""))
+        return buttons.send_command(self._folder(params), str(params.get("command")), str(params.get("value") or ""))
 
     def _queue(self, params: dict[str, Any]) -> Any:
         if not queue_file().exists():

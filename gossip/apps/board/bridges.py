@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from gossip.apps.board.run_state import ACTIVE_STATES, node_curves
 from gossip.errors import GossipError, MissingExtraError, SpecError
-from gossip.history import POINTS_MAX, REAL_S, RunHistory
+from gossip.history import POINTS_MAX, REAL_TIME_MIN_S, RunHistory
 from gossip.platforms import shell
 from gossip.runs import RunFolder
 from gossip.runs.listing import Listing
@@ -91,7 +91,7 @@ def _load_run(run: Path) -> Run:
         raise SpecError(f"{run}: no events there; expected a run's folder")
     log = RunFolder(run).history()
     row = next(row for row in Listing(run.parent).rows() if run.name in (row["id"], row.get("job")))
-    started_at = log.first if log.first > REAL_S else row["began"]
+    started_at = log.first if log.first > REAL_TIME_MIN_S else row["began"]
     key = hashlib.sha256(f"{run.name} {started_at}".encode()).hexdigest()[:12]
     return Run(run.name, key, row["state"], started_at, row["settings"], log)
 

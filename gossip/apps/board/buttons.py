@@ -7,13 +7,13 @@ from typing import Any
 
 from gossip.errors import SpecError
 from gossip.live.find_swarm import swarm_of_run
-from gossip.live.owner_client import check_command, client_of, give_command, owner_key_of
+from gossip.live.owner_client import check_command, connect_client, find_owner_key, send_owner_command
 from gossip.runs import RunFolder
 
 COMMANDS = ("pause", "resume", "stop", "set lr", "set samples")
 
 
-def tell(run: Path, name: str, value: str = "") -> dict[str, Any]:
+def send_command(run: Path, name: str, value: str = "") -> dict[str, Any]:
     """Send an owner command to all nodes of a run.
 
     Args:
@@ -31,14 +31,14 @@ def tell(run: Path, name: str, value: str = "") -> dict[str, Any]:
         raise SpecError(f"{name!r}: expected one of {', '.join(COMMANDS)}")
     check_command(name, value)
     swarm = swarm_of_run(RunFolder(run))
-    key = owner_key_of(swarm, None)
+    key = find_owner_key(swarm, None)
     if swarm.permit is None:
         raise SpecError("this run's folder has no swarm.json, so none of its nodes can be contacted")
-    with client_of(swarm) as client:
-        result = give_command(client, key, name, value)
+    with connect_client(swarm) as client:
+        result = send_owner_command(client, key, name, value)
     return {"members": result.members, "missing": len(result.missing)}
 
 
-def may_tell(run: Path) -> bool:
+def has_owner_key(run: Path) -> bool:
     """Return whether the run's folder contains the owner's key."""
     return (run / "owner.key").is_file()

@@ -139,7 +139,7 @@ def _evaluate_run(run: Path) -> dict[str, Any]:
 # -- In a process of its own -----------------------------------------------------------------------------------------
 
 
-def examined(run: Path) -> dict[str, Any]:
+def mistakes_report(run: Path) -> dict[str, Any]:
     """Evaluate the run's newest model and describe its mistakes for the page.
 
     Returns:
@@ -154,7 +154,7 @@ def examined(run: Path) -> dict[str, Any]:
         GossipError: If the model or the data cannot be loaded.
     """
     from gossip.data.images import resize_pixels
-    from gossip.data.store import find_here, load_dataset
+    from gossip.data.store import find_local_file, load_dataset
     from gossip.runs.held_out_photos import NO_PHOTOS, previews_of
     from gossip.runs.mistakes import examine
     from gossip.runs.trained_model import open_checkpoint, open_model
@@ -168,7 +168,7 @@ def examined(run: Path) -> dict[str, Any]:
     assert recipe is not None  # an experiment has one
     recipe, data_dir = real_data(recipe, model.data_dir)
     # Viewing a page must not start a download.
-    if any(find_here(recipe, file, data_dir) is None for file in recipe.files):
+    if any(find_local_file(recipe, file, data_dir) is None for file in recipe.files):
         return {"said": NO_SAMPLES_MESSAGE}
     dataset = load_dataset(recipe, data_dir, parts=("test",), only_here=True)
     if not len(dataset.test_labels):
@@ -199,7 +199,7 @@ def examined(run: Path) -> dict[str, Any]:
         "backbone": model.backbone,
         "no_pictures": f"{NO_PHOTOS.capitalize()}." if model.backbone and not all(pixels) else "",
         "mistakes": [
-            mistake.told(model.classes) | {"name": mistake.title, "pixels": picture}
+            mistake.to_json_dict(model.classes) | {"name": mistake.title, "pixels": picture}
             for mistake, picture in zip(evaluation.mistakes, pixels, strict=True)
         ],
     }
@@ -229,7 +229,7 @@ def most_confused(confusion: np.ndarray, classes: Sequence[str]) -> list[tuple[s
 def _main(run: Path) -> None:
     lower_own_priority()
     try:
-        print(strict_json(examined(run)))
+        print(strict_json(mistakes_report(run)))
     except GossipError as error:
         print(strict_json({"said": f"The model's mistakes cannot be shown: {error}"}))
 

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from gossip.apps.board.extractors import Extractors
-from gossip.backbones.weights import is_here
+from gossip.backbones.weights import is_available_locally
 from gossip.observe import strict_json
 from gossip.runs.trained_model import open_model
 from gossip.util.table_scale import REACH
@@ -85,7 +85,7 @@ def preprocess_picture(run: Path, picture: bytes, extractors: Extractors) -> dic
     backbone = model.extractor.backbone
     if extractor := extractors.get_if_loaded(backbone):
         return result | {"features": extractor.features(pixels).ravel().tolist()}
-    activity = "Loading" if is_here(backbone) else "Downloading"
+    activity = "Loading" if is_available_locally(backbone) else "Downloading"
     return result | {"waiting": f"{activity} the backbone {backbone.name} ({backbone.bytes / 1e6:,.0f} MB) …"}
 
 

@@ -15,7 +15,7 @@ from typing import Any
 from gossip.history import ENDS, Event, NodeHistory, RunHistory
 from gossip.platforms.limits import available_cores, available_memory, load_average
 from gossip.runs.forecast import forecast
-from gossip.runs.listing import has_like_shards
+from gossip.runs.listing import has_iid_shards
 
 POINTS_MAX = 300  # per curve; a chart is not many more pixels wide
 ALL_POINTS_MAX = 6_000  # per metric, over all nodes; full curves of fifty nodes would take seconds to draw
@@ -46,7 +46,7 @@ class OpenRuns:
             log = self._cached_history(run)
             with contextlib.suppress(FileNotFoundError):  # a run that is being prepared has no log yet
                 log.update()
-            return _state(log, since, has_like_shards(run))
+            return _state(log, since, has_iid_shards(run))
 
 
 def _state(log: RunHistory, since: float, is_iid: bool) -> dict[str, Any]:
@@ -56,7 +56,7 @@ def _state(log: RunHistory, since: float, is_iid: bool) -> dict[str, Any]:
     return {
         "first": log.first,
         "last": log.last,
-        "figures": log.figures,
+        "figures": log.metrics,
         "accuracy_note": log.accuracy_note,
         "forecast": forecast(log, is_iid),
         "machine": _machine(),
@@ -92,15 +92,15 @@ def _node(node: NodeHistory, names: dict[str, str]) -> dict[str, Any]:
     return {
         "name": node.name,
         "state": node.state,
-        **{name: node.figures.get(name) for name in NODE_METRICS},
+        **{name: node.metrics.get(name) for name in NODE_METRICS},
         "sent_per_s": node.per_s("bytes_sent"),
         "links": sorted({names.get(peer, peer[:8]) for peer in node.links}),
         "relayed": sorted({names.get(peer, peer[:8]) for peer in node.relayed}),
-        "cut_off_from": node.figures.get("cut_off_from", 0),
-        "is_ignored": node.figures.get("is_ignored", False),
+        "cut_off_from": node.metrics.get("cut_off_from", 0),
+        "is_ignored": node.metrics.get("is_ignored", False),
         "sent_to": {names.get(peer, peer): sent for peer, sent in _bytes_sent_by_peer(result).items()},
         "by_kind": result.get("bytes_by_kind") or {},
-        **(dict(_metrics(node.figures)) if node.figures.get("event") == "metrics" else {}),
+        **(dict(_metrics(node.metrics)) if node.metrics.get("event") == "metrics" else {}),
     }
 
 

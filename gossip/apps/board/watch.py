@@ -105,7 +105,7 @@ class Watch:
             else:
                 for event in log.moments:
                     if _event_key(event) not in seen_events:
-                        self._on(name, event)
+                        self._on_event(name, event)
             self._report_silent(name, log, now)
             if row["state"] == "running":
                 self._logs[name] = log
@@ -117,9 +117,9 @@ class Watch:
         """Handle a problem from before the first poll, unless the owner has sent a command since."""
         events = [event for event in log.moments if event["event"] == "command" or event.get("is_certain")]
         if events and events[-1]["event"] == "finding":
-            self._on(name, events[-1])
+            self._on_event(name, events[-1])
 
-    def _on(self, name: str, event: Event) -> None:
+    def _on_event(self, name: str, event: Event) -> None:
         if event["event"] == "finding":
             action_note = self._intervene(name) if event.get("is_certain") else ""
             self._try_notify(
@@ -133,15 +133,15 @@ class Watch:
         """Apply the configured action to an unhealthy run, and return a sentence to append to the notification."""
         run = self._listing.folder / name
         action = marks(run).get("if_sick") or self._if_sick
-        if action == "tell" or not buttons.may_tell(run):
+        if action == "tell" or not buttons.has_owner_key(run):
             return ""
         try:
             if action == "stop":
-                buttons.tell(run, "stop")
+                buttons.send_command(run, "stop")
                 return "\nThe run was ended."
             if self._halvings.get(name, 0) < HALVINGS_MAX:
                 rate = _learning_rate(run) / 2
-                buttons.tell(run, "set lr", f"{rate:g}")
+                buttons.send_command(run, "set lr", f"{rate:g}")
                 self._halvings[name] = self._halvings.get(name, 0) + 1
                 return f"\nIts learning rate is {rate:g} now."
         except GossipError as error:

@@ -33,7 +33,7 @@ from gossip.apps.directory.static import extract_experiment
 from gossip.apps.directory.store import Entries, EntryStore, open_entries_json
 from gossip.errors import GossipError, SpecError
 from gossip.observe import strict_json
-from gossip.spec.units import bytes_of
+from gossip.spec.units import parse_byte_size
 
 OPENAPI = Path(__file__).with_name("openapi.json")
 SNAPSHOT_MAX_AGE_S = 60.0  # entries expire, so the list is rebuilt this often even without changes
@@ -113,8 +113,8 @@ class Directory:
 
     async def _default(self, request: Request) -> Response:
         """Return the run that a machine with the given resources would help most."""
-        memory = _parameter(request, "memory", bytes_of, math.inf)
-        disk = _parameter(request, "disk", bytes_of, math.inf)
+        memory = _parameter(request, "memory", parse_byte_size, math.inf)
+        disk = _parameter(request, "disk", parse_byte_size, math.inf)
         hours = _parameter(request, "hours", _hours, DEFAULT_HELP_HOURS)
         entries = self._store.entries
         best_entry = best_run_to_help(

@@ -109,7 +109,7 @@ def is_url(address: str) -> bool:
     return address.lower().startswith(("http://", "https://"))
 
 
-def folder_of(location: str) -> Path:
+def parse_directory_folder(location: str) -> Path:
     """Convert a location typed by the user into a path. Raises SpecError if it looks like a URL without http://."""
     if (
         re.match(r"([\w.-]+:\d+|www\.[\w.-]+|[\w.-]+\.(com|org|net|edu|io))(/|\Z)|https?:", location)
@@ -121,7 +121,7 @@ def folder_of(location: str) -> Path:
 
 def existing_folder(location: str) -> Path:
     """Convert a location into the path of an existing folder, or raise SpecError."""
-    if not (folder := folder_of(location)).is_dir():
+    if not (folder := parse_directory_folder(location)).is_dir():
         raise SpecError(f"{location}: no such folder; a directory on the web begins with https:// or http://")
     return folder
 

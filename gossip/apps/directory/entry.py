@@ -80,12 +80,12 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     experiment_sha256: str = ""  # not serialised: `read_entry` computes it
 
 
-def id_of(owner: str, swarm: str) -> str:
+def directory_entry_id(owner: str, swarm: str) -> str:
     """Return an entry's id, 32 hex digits, from the owner's public key and the swarm's id, both in hex."""
     return hashlib.sha256(f"gossip directory {owner} {swarm}".encode()).hexdigest()[:32]
 
 
-def signed(entry: Entry, experiment: dict[str, Any], key: OwnerKey) -> bytes:
+def signed_entry_json(entry: Entry, experiment: dict[str, Any], key: OwnerKey) -> bytes:
     """Sign an entry and return it as JSON.
 
     Args:
@@ -94,7 +94,7 @@ def signed(entry: Entry, experiment: dict[str, Any], key: OwnerKey) -> bytes:
             to it relative to the directory's URL.
         key: The owner's signing key.
     """
-    document = msgspec.to_builtins(entry) | {"id": id_of(key.public, entry.swarm), "owner": key.public}
+    document = msgspec.to_builtins(entry) | {"id": directory_entry_id(key.public, entry.swarm), "owner": key.public}
     del document["experiment_sha256"]
     document["needs"] = {name: document.pop(field) for name, field in NEEDS.items()}
     document |= {"configuration": f"configuration/{document['id']}.json", "experiment": experiment}
@@ -123,7 +123,7 @@ def read_entry(document: dict[str, Any], now: float) -> Entry:
         raise PeerError("unreadable", f"{error} is missing; expected what gossip publish writes") from error
     except (ValueError, TypeError, RecursionError) as error:
         raise PeerError("unreadable", f"{error}; expected what gossip publish writes") from error
-    if entry.id != id_of(entry.owner, entry.swarm):
+    if entry.id != directory_entry_id(entry.owner, entry.swarm):
         raise PeerError("forged", "its id belongs to another owner's run")
     if not is_signed_entry(entry.owner, content, signature):
         raise PeerError("changed", "it was modified after its owner signed it")

@@ -10,7 +10,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from gossip.apps.directory.client import contacts, folder_of, is_url, send
+from gossip.apps.directory.client import contacts, is_url, parse_directory_folder, send
 from gossip.apps.directory.contacts import CONTACTS_MAX, Contact
 from gossip.apps.directory.entry import (
     DESCRIPTION_MAX,
@@ -20,19 +20,19 @@ from gossip.apps.directory.entry import (
     TITLE_MAX,
     DataFile,
     Entry,
-    id_of,
+    directory_entry_id,
     read_entry,
-    signed,
+    signed_entry_json,
 )
 from gossip.deploy.doctor import backbone_to_run, memory_needed
 from gossip.errors import GossipError, NetworkError, SpecError, cause
 from gossip.history import NodeHistory
-from gossip.live.find_swarm import swarm_of_run, ticket_of
-from gossip.live.owner_client import client_of, owner_key_of
+from gossip.live.find_swarm import mint_run_ticket, swarm_of_run
+from gossip.live.owner_client import connect_client, find_owner_key
 from gossip.live.status import report_now
 from gossip.observe import write_atomically
 from gossip.protocol.interface.messages import Status, Update
-from gossip.protocol.interface.routes import meeting_point_of
+from gossip.protocol.interface.routes import parse_meeting_point
 from gossip.runs import RunFolder
 from gossip.ui.streams import printable
 from gossip.util.text import parse_json
@@ -52,7 +52,7 @@ class Publisher:
         """
         self._run = run
         self._experiment = run.experiment()
-        self._key = owner_key_of(swarm_of_run(run), key_file)
+        self._key = find_owner_key(swarm_of_run(run), key_file)
         if self._experiment.owner != self._key.public:
             raise SpecError(f"this key is not the owner's of that run, whose spec says {self._experiment.owner}")
         if self._experiment.model.torch:
@@ -74,7 +74,7 @@ class Publisher:
             destinations,
             parse_json(self._experiment.canonical()),
             description=self._description,
-            ticket=ticket_of(self._run, seeds, valid_s, now).text(),
+            ticket=mint_run_ticket(self._run, seeds, valid_s, now).text(),
             members=len(live_members),
             until=None if swarm["ends_in_s"] is None else round(now + swarm["ends_in_s"]),
             expires=int(now + valid_s),
@@ -94,14 +94,14 @@ class Publisher:
         swarm = swarm_of_run(self._run).swarm_id.hex()
         now = time.time()
         unsigned = Entry(id="", title=self._title, swarm=swarm, made=round(now, 3), **fields)
-        text = signed(unsigned, experiment, self._key)
+        text = signed_entry_json(unsigned, experiment, self._key)
         entry = read_entry(parse_json(text), now)
 
         def deliver(destination: str) -> None:
             if is_url(destination):
                 send(destination, text)
             else:
-                write_atomically(folder_of(destination) / f"{entry.id}.json", text)
+                write_atomically(parse_directory_folder(destination) / f"{entry.id}.json", text)
 
         _try_all(destinations, deliver)
         return entry
@@ -109,10 +109,10 @@ class Publisher:
     @cached_property
     def _static_fields(self) -> dict[str, Any]:
         """The entry's constant fields: model size, data set and resource requirements."""
-        from gossip.training.building import model_of
+        from gossip.training.building import build_experiment_model
 
         experiment = self._experiment
-        recipe, parameters = experiment.recipe, model_of(experiment).dim
+        recipe, parameters = experiment.recipe, build_experiment_model(experiment).dim
         memory = memory_needed(experiment)
         disk = sum(file.bytes for file in recipe.files) or recipe.pixel_bytes
         if backbone := backbone_to_run(experiment):
@@ -140,7 +140,7 @@ def report_members(run: RunFolder, destinations: Iterable[str]) -> str:
     Raises GossipError, which says where that failed.
     """
     member_contacts = [Contact(member.address, member.key.hex()) for member in _survey(run)[1] if member.address]
-    run_id = id_of(run.experiment().owner, swarm_of_run(run).swarm_id.hex())
+    run_id = directory_entry_id(run.experiment().owner, swarm_of_run(run).swarm_id.hex())
     _try_all(destinations, lambda destination: contacts(destination, run_id, report=member_contacts[:CONTACTS_MAX]))
     return run_id
 
@@ -150,10 +150,10 @@ def _survey(run: RunFolder) -> tuple[dict[str, Any], list[Update]]:
     location = swarm_of_run(run)
     if location.permit is None:
         raise SpecError(f"{run.path}: no node has begun to train there yet, so nobody could join")
-    with client_of(location) as client:
+    with connect_client(location) as client:
         client.refresh()
         swarm = report_now(client, {})["swarm"]
-        live_members = [record.update for record in client.living()]
+        live_members = [record.update for record in client.alive_members()]
     if not any(member.address for member in live_members):
         raise NetworkError(f"{run.path}: no member accepts connections, so nobody could join; see --listen")
     return swarm, live_members
@@ -189,7 +189,7 @@ def speed_of(members: Iterable[Status]) -> dict[str, Any]:
 
 def is_local(address: str) -> bool:
     """Return whether HOST:PORT surely cannot be reached from the internet."""
-    host = (meeting_point_of(address) or address).rpartition(":")[0].strip("[]")
+    host = (parse_meeting_point(address) or address).rpartition(":")[0].strip("[]")
     try:
         return not ipaddress.ip_address(host).is_global
     except ValueError:

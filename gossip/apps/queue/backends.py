@@ -14,9 +14,15 @@ import time
 
 from gossip.apps.queue.store import Job
 from gossip.platforms.child_guard import ChildGuard
-from gossip.process.batch_systems import SYSTEMS, ask
+from gossip.process.batch_systems import SYSTEMS, run_batch_command
 from gossip.process.errors import MachineError
-from gossip.process.remote_process import GONE_S, GRACE_S, line_above, words_above, words_around
+from gossip.process.remote_process import (
+    GONE_S,
+    GRACE_S,
+    ssh_with_heartbeats,
+    supervised_command,
+    supervised_shell_line,
+)
 
 SLURM_MAX = 64  # limits the jobs submitted at once, because each needs local processes
 SLURM_ENDS_WITHIN_S = 60.0  # after SIGKILL; a compute node that is lost may keep a job for longer
@@ -74,8 +80,10 @@ class SshBackend(LocalBackend):
     def command_line(self, job: Job) -> list[str]:
         from gossip.deploy.ssh.connection import Ssh, shell_word
 
-        remote_command = line_above(job.folder and shell_word(job.folder), shlex.join(job.command))
-        return words_around([*Ssh(SSH_KEEPALIVE_OPTIONS).words(self._host, is_kept=False), remote_command])
+        remote_command = supervised_shell_line(job.folder and shell_word(job.folder), shlex.join(job.command))
+        return ssh_with_heartbeats(
+            [*Ssh(SSH_KEEPALIVE_OPTIONS).command_args(self._host, keep_open=False), remote_command]
+        )
 
     def ask_to_end(self, job: Job, process: subprocess.Popen[bytes]) -> float:
         super().ask_to_end(job, process)
@@ -107,7 +115,7 @@ class SlurmBackend(LocalBackend):
             argv.append(f"--gpus={job.gpus}")
         if job.limit_s:
             argv.append(f"--time={math.ceil(job.limit_s / 60)}")
-        return [*argv, "--", *words_above(job.command)]
+        return [*argv, "--", *supervised_command(job.command)]
 
     def ask_to_end(self, job: Job, process: subprocess.Popen[bytes]) -> float:
         _cancel(job, "--signal=TERM", "--state=RUNNING")  # srun itself would send its tasks SIGKILL
@@ -142,7 +150,7 @@ def _is_in_slurm(job: Job) -> bool:
 def _run_slurm_command(argv: list[str]) -> str:
     """Run a Slurm command and return its output, or "" if it fails."""
     with contextlib.suppress(MachineError):
-        return ask("slurm", argv, is_strict=False)
+        return run_batch_command("slurm", argv, is_strict=False)
     return ""
 
 

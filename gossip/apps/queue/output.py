@@ -110,7 +110,7 @@ class Output:
 
     def _log_findings(self, findings: list[Finding]) -> None:
         for finding in findings:
-            self._observe("finding", finding.told())
+            self._observe("finding", finding.event_fields())
 
     def _log_metrics(self, metrics: dict[str, float]) -> None:
         self._pending_event = {"t": round(time.time(), 4), "node": self._name, "event": "metrics", **metrics}

@@ -18,12 +18,23 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from gossip.apps.queue.backends import get_backend
-from gossip.apps.queue.store import CLAIMED, CUT_OFF, DONE, INTERRUPTED, OVER, RUNNING, WAITING, Job, Store, queue_file
+from gossip.apps.queue.store import (
+    CLAIMED,
+    DONE,
+    FINAL_STATES,
+    INTERRUPTED,
+    INTERRUPTED_REASON,
+    RUNNING,
+    WAITING,
+    Job,
+    Store,
+    queue_file,
+)
 from gossip.platforms.files import open_descriptor
 from gossip.platforms.limits import available_cores, granted_memory
 from gossip.platforms.locks import Lock, is_locked
-from gossip.process.logout import outliving
-from gossip.process.processes import is_alive, mark_of, start_in_background
+from gossip.process.logout import survive_logout_prefix_or_warn
+from gossip.process.processes import is_alive, process_identity, start_in_background
 from gossip.util.shipped import PACKAGE
 
 POLL_EVERY_S = 0.5
@@ -144,7 +155,7 @@ class Scheduler:
         for job in jobs.values():
             if job.state == CLAIMED:
                 supervisor = self._claims.get(job.id, 0)
-                scan.processes.add((supervisor, mark_of(supervisor)))
+                scan.processes.add((supervisor, process_identity(supervisor)))
             elif _holds_resources(job):
                 scan.processes.add((job.pid, job.process))
 
@@ -152,8 +163,8 @@ class Scheduler:
         """If the job's supervisor has died, mark the job as interrupted, or requeue it if it never started."""
         if job.state != CLAIMED and _holds_resources(job) and not is_alive(job.pid, job.process):
             if self._has_ended(job):
-                self._store.end(job.id, INTERRUPTED, why=CUT_OFF)  # a job that was cancelled stays so
-        elif job.state == CLAIMED and not mark_of(self._claims.get(job.id, 0)):
+                self._store.end(job.id, INTERRUPTED, why=INTERRUPTED_REASON)  # a job that was cancelled stays so
+        elif job.state == CLAIMED and not process_identity(self._claims.get(job.id, 0)):
             if self._claims.pop(job.id, 0) and self._store.job(job.id).state == CLAIMED:
                 self._starts_after = time.perf_counter() + PAUSE_S
             self._store.release(job.id)
@@ -176,7 +187,12 @@ class Scheduler:
         """Return whether the job needs only free capacity to start. Later jobs may overtake one that is not ready."""
         dependencies = [jobs[number] for number in job.after]
         failed = next(
-            (dependency for dependency in dependencies if dependency.state in OVER and dependency.state != DONE), None
+            (
+                dependency
+                for dependency in dependencies
+                if dependency.state in FINAL_STATES and dependency.state != DONE
+            ),
+            None,
         )
         reason = ""
         if failed:
@@ -223,7 +239,7 @@ def _holds_resources(job: Job) -> bool:
 
 
 def _is_open(job: Job) -> bool:
-    return job.state not in OVER or _holds_resources(job)
+    return job.state not in FINAL_STATES or _holds_resources(job)
 
 
 def _job_disk_bytes(job: Job, statistic: str) -> float:
@@ -263,7 +279,16 @@ def _start_module(module: str, *args: str) -> int:
     """Run a module in the background. Returns the id of its process."""
     # PACKAGE is used because __file__ is None if an earlier version started this scheduler under its old module name.
     process = start_in_background(
-        [*outliving("the queue"), sys.executable, "-P", "-c", BOOTSTRAP_CODE, str(PACKAGE.parent), module, *args],
+        [
+            *survive_logout_prefix_or_warn("the queue"),
+            sys.executable,
+            "-P",
+            "-c",
+            BOOTSTRAP_CODE,
+            str(PACKAGE.parent),
+            module,
+            *args,
+        ],
         cwd="/",  # so that the process does not block an unmount
         env=os.environ | {"GOSSIP_QUEUE": str(queue_file())},
     )

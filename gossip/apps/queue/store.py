@@ -29,8 +29,8 @@ FAILED = "failed"
 INTERRUPTED = "interrupted"
 CANCELLED = "cancelled"
 IMPOSSIBLE = "impossible"
-OVER = (DONE, FAILED, INTERRUPTED, CANCELLED, IMPOSSIBLE)
-CUT_OFF = "the machine or its supervisor was stopped while it ran"
+FINAL_STATES = (DONE, FAILED, INTERRUPTED, CANCELLED, IMPOSSIBLE)
+INTERRUPTED_REASON = "the machine or its supervisor was stopped while it ran"
 CANCELLED_REASON = "cancelled"
 
 SCHEMA = """
@@ -87,7 +87,7 @@ class Job:
 
 
 COLUMNS = ", ".join(field.name for field in fields(Job))
-OPEN_JOBS_FILTER = f"""where state not in {OVER} or pid != 0 or id in (
+OPEN_JOBS_FILTER = f"""where state not in {FINAL_STATES} or pid != 0 or id in (
     select value from jobs as waiting, json_each(waiting.after) where waiting.state = '{WAITING}')"""
 
 
@@ -228,7 +228,7 @@ class Store:
     def requeue(self, job_id: int) -> None:
         """Requeue a job. Raises SpecError if it has not ended."""
         state = self.job(job_id).state
-        if not self._change(job_id, OVER, state=WAITING, why="", status=None, began=0, ended=0, tries=0):
+        if not self._change(job_id, FINAL_STATES, state=WAITING, why="", status=None, began=0, ended=0, tries=0):
             raise SpecError(f"job {job_id} is {state}; expected one that has ended")
 
     def set_priority(self, job_id: int, priority: int) -> None:
@@ -285,7 +285,7 @@ class Store:
 
 
 def _sort_key(job: Job) -> tuple[int, float, int]:
-    if job.state in OVER:
+    if job.state in FINAL_STATES:
         return 2, -job.ended, -job.id
     return 1 if job.state == WAITING else 0, -job.priority, job.id
 

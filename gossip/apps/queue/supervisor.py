@@ -22,12 +22,22 @@ from typing import Any
 
 from gossip.apps.queue.backends import get_backend
 from gossip.apps.queue.output import Output
-from gossip.apps.queue.store import CANCELLED, CANCELLED_REASON, CUT_OFF, DONE, FAILED, INTERRUPTED, RUNNING, Job, Store
+from gossip.apps.queue.store import (
+    CANCELLED,
+    CANCELLED_REASON,
+    DONE,
+    FAILED,
+    INTERRUPTED,
+    INTERRUPTED_REASON,
+    RUNNING,
+    Job,
+    Store,
+)
 from gossip.errors import SpecError, cause
 from gossip.observe import strict_json, write_atomically
 from gossip.platforms.child_guard import NOT_FOUND, ChildGuard
-from gossip.process.batch_systems import without_lost_ones
-from gossip.process.processes import mark_of, wait_until
+from gossip.process.batch_systems import without_stale_job_variables
+from gossip.process.processes import process_identity, wait_until
 
 POLL_EVERY_S = 1.0
 LEFTOVER_GRACE_S = 2.0  # time for the command's leftover child processes to print their last output
@@ -43,7 +53,7 @@ def main() -> None:
         run = new_folder(job, store.path.parent)
         has_begun = False
         try:
-            has_begun = store.begin(job.id, os.getpid(), mark_of(os.getpid()), str(run))
+            has_begun = store.begin(job.id, os.getpid(), process_identity(os.getpid()), str(run))
         finally:
             if not has_begun:
                 shutil.rmtree(run, ignore_errors=True)
@@ -100,11 +110,11 @@ def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
         reason = _follow(store, job, guard, process, output)
     status = process.returncode
     reason = reason or (
-        CUT_OFF if _signals else ""
+        INTERRUPTED_REASON if _signals else ""
     )  # the command received the signal too, so its exit status is meaningless
     if reason:
         backend.make_sure_it_ended(job, after_grace=True)
-        return {CUT_OFF: INTERRUPTED, CANCELLED_REASON: CANCELLED}.get(reason, FAILED), None, reason
+        return {INTERRUPTED_REASON: INTERRUPTED, CANCELLED_REASON: CANCELLED}.get(reason, FAILED), None, reason
     if status == NOT_FOUND and output.last.startswith("cannot be run"):
         return FAILED, status, f"{job.command[0]}: {output.last}"
     return (DONE, status, "") if status == 0 else (FAILED, status, f"exit status {status}: {output.last}".rstrip(": "))
@@ -136,7 +146,7 @@ def _follow(store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen
         deadline = time.perf_counter() + LEFTOVER_GRACE_S
     # A shell exits immediately, while the program that it started may still be saving its state.
     wait_until(lambda: not _is_group_alive(process.pid), deadline - time.perf_counter())
-    guard.end_rest(process)
+    guard.kill_leftovers(process)
     return reason
 
 
@@ -166,7 +176,7 @@ def _environment(store: Store, job: Job) -> dict[str, str]:
     if job.cards:
         overrides["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, job.cards))
     base_env = dict(os.environ) if saved_env is None else saved_env
-    return without_lost_ones(base_env, is_elsewhere=not backend.is_local) | overrides
+    return without_stale_job_variables(base_env, is_elsewhere=not backend.is_local) | overrides
 
 
 def _termination_reason(store: Store, job: Job, seconds: float) -> str:
@@ -175,7 +185,7 @@ def _termination_reason(store: Store, job: Job, seconds: float) -> str:
         if store.job(job.id).state != RUNNING:
             return CANCELLED_REASON
     if _signals:
-        return CUT_OFF
+        return INTERRUPTED_REASON
     if job.limit_s and seconds > job.limit_s and not get_backend(job.place).enforces_time_limit:
         return f"it took longer than {job.limit_s:g} s"
     return ""

@@ -17,7 +17,7 @@ from typing import Any
 from gossip.apps.sweep.trials import Trial
 from gossip.errors import GossipError
 from gossip.observe import strict_json
-from gossip.process.attached import AttachedProcesses, tell
+from gossip.process.attached import AttachedProcesses, send_line
 from gossip.process.processes import last_lines
 
 
@@ -28,7 +28,7 @@ class _Worker:
     trial: Trial | None = None
 
     def send(self, message: dict[str, Any]) -> None:
-        tell(self.process, strict_json(message).encode())
+        send_line(self.process, strict_json(message).encode())
 
 
 @dataclass(slots=True)

@@ -15,7 +15,7 @@ from tomlkit.exceptions import TOMLKitError
 from gossip.apps.sweep.space import Point
 from gossip.apps.sweep.trials import Base
 from gossip.spec import parse, toml_value
-from gossip.spec.experiment import INSTEAD_OF
+from gossip.spec.experiment import CONFLICTING_KEYS
 
 PATHS = (("data", "recipe"), ("model", "init"))  # keys whose values are paths relative to the experiment file
 
@@ -79,5 +79,5 @@ def _set(document: MutableMapping[str, Any], key: str, value: Any) -> None:
         document[section] = {}
     values = document[section] if section else document
     values[name] = value
-    if (replaced := INSTEAD_OF.get(key, "")) in values:
+    if (replaced := CONFLICTING_KEYS.get(key, "")) in values:
         del values[replaced]

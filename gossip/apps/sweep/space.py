@@ -72,7 +72,7 @@ _INTEGER = re.compile(r"\s*[0-9]+\s*", re.ASCII)
 _DECIMAL_COMMA = re.compile(r"(^|,)\s*[0-9],0[0-9]")  # as in 0,03; but 0,3 may be two values
 
 
-def read_words(arguments: Iterable[str]) -> Choices:
+def parse_grid_arguments(arguments: Iterable[str]) -> Choices:
     """Parse the KEY=VALUES arguments of --grid. Raises SpecError if one is invalid."""
     choices: Choices = {}
     for argument in arguments:

@@ -22,7 +22,7 @@ import msgspec
 from msgspec import Meta
 
 from gossip.apps.sweep.promote import edit_toml
-from gossip.apps.sweep.space import Choices, Point, draw, grid, read_table, read_words
+from gossip.apps.sweep.space import Choices, Point, draw, grid, parse_grid_arguments, read_table
 from gossip.apps.sweep.trials import Base, check_points
 from gossip.data.sample import SAMPLE_EXPECTED
 from gossip.errors import SpecError
@@ -80,7 +80,7 @@ def read_sweep(
         spec_path = path.parent / settings["spec"]
         path = spec_path if spec_path.suffix else find_experiment(settings["spec"])
         text, table = _read(path)
-    choices |= read_words(grid_arguments)
+    choices |= parse_grid_arguments(grid_arguments)
     settings |= options
     if not choices:
         raise SpecError(

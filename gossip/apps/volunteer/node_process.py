@@ -19,10 +19,10 @@ from gossip.apps.volunteer.traffic import Meter, TrafficLog
 from gossip.history import COMPLETED, Event
 from gossip.net.join import ADVICE
 from gossip.platforms.limits import available_cores
-from gossip.platforms.priority import CpuThrottle, give_time_to_leave, limit_cores, set_lowest_priority
+from gossip.platforms.priority import CpuThrottle, limit_cores, restore_session_priority, set_lowest_priority
 from gossip.platforms.processes import ask_to_stop
-from gossip.process.attached import AttachedProcesses, tell
-from gossip.process.processes import error_in, last_lines
+from gossip.process.attached import AttachedProcesses, send_line
+from gossip.process.processes import last_gossip_error, last_lines
 
 LEAVE_WITHIN_S = 15.0  # a node needs 2 s plus the time to save its model; killing it loses a minute's work
 EXIT_GRACE_S = 0.5  # time for a finished node to send its last messages
@@ -94,7 +94,7 @@ class NodeProcess:
             set_lowest_priority(process)
         self._throttle = CpuThrottle(process, cores)
         if run.ticket:  # through standard input, so that no list of processes shows it
-            tell(self._process, run.ticket.encode())
+            send_line(self._process, run.ticket.encode())
 
     def on_event(self, event: Event) -> None:
         self._traffic_log.add(self.meter.on_event(event), date.today())
@@ -134,7 +134,7 @@ class NodeProcess:
             self.leave_reason = reason
             self._kill_at = time.perf_counter() + LEAVE_WITHIN_S
             self._throttle.end()
-            give_time_to_leave(self.pid)
+            restore_session_priority(self.pid)
             with contextlib.suppress(PermissionError):  # on macOS, if it has just ended
                 ask_to_stop(self.pid, with_group=True)  # and its compiler processes
 
@@ -159,7 +159,7 @@ class NodeProcess:
     def exit_reason(self) -> str:
         """Return one sentence that explains why the node exited on its own."""
         lines = last_lines(self._log)
-        reason = error_in(lines) or self.result.get("why") or (lines or [""])[-1]
+        reason = last_gossip_error(lines) or self.result.get("why") or (lines or [""])[-1]
         if self.run.entry_id:  # drop the advice to ask a member, since a volunteer from a directory knows none
             reason = reason.partition(ADVICE.removeprefix("."))[0]
         return reason or f"its node ended with exit status {self._process.returncode}"

@@ -13,8 +13,8 @@ from gossip.apps.volunteer.traffic import CAP_MIN, parse_traffic_cap
 from gossip.errors import SpecError, writing_to
 from gossip.observe import strict_json, write_atomically
 from gossip.platforms.folders import user_state
-from gossip.spec.addresses import ENDPOINT_EXPECTED, NONE, is_listenable, typed_endpoint
-from gossip.spec.units import SHARE_EXPECTED, share_of
+from gossip.spec.addresses import ENDPOINT_EXPECTED, NONE, is_listenable, normalise_endpoint
+from gossip.spec.units import SHARE_EXPECTED, parse_percentage
 
 NAME = "settings.json"
 
@@ -54,7 +54,7 @@ class Settings:
         """Validate the options and convert them to limits. Raises SpecError, which names the invalid option."""
         try:
             name = "--cpu"
-            share = share_of(self.cpu) if self.cpu else 1.0
+            share = parse_percentage(self.cpu) if self.cpu else 1.0
             if not share:
                 raise SpecError(f"{self.cpu!r}: expected {SHARE_EXPECTED}, and more than 0")
             name = "--traffic"
@@ -64,7 +64,7 @@ class Settings:
             name = "--listen"
             if self.listen and not is_listenable(self.listen):
                 raise SpecError(f'{self.listen!r}: expected "none" or {ENDPOINT_EXPECTED}')
-            if typed_endpoint(self.listen) == NONE and (self.open_port or set(self.meet) - {NONE}):
+            if normalise_endpoint(self.listen) == NONE and (self.open_port or set(self.meet) - {NONE}):
                 raise SpecError("none: --meet and --open-port need a node that listens; leave one of them out")
             name = "--hours"
             hours = parse_hours(self.hours) if self.hours else None
@@ -72,7 +72,7 @@ class Settings:
             raise SpecError(f"{name} {error}") from error
         return Limits(only_idle=self.when == "idle", share=share, traffic=traffic, hours=hours)
 
-    def keep(self, folder: Path) -> None:
+    def save(self, folder: Path) -> None:
         """Save the settings, readable only by the user because a ticket is a secret. Raises SpecError on failure."""
         path = folder / NAME
         with writing_to(path, "make room there"):

@@ -16,7 +16,7 @@ from gossip.errors import SpecError
 from gossip.history import Event
 from gossip.observe import strict_json, write_atomically
 from gossip.runs.early_traffic import EarlyTraffic
-from gossip.spec.units import bytes_of
+from gossip.spec.units import parse_byte_size
 
 EXPECTED = 'a size for each month or day, such as "5GB/month" or "200MB/day"'
 LEAVING_TRAFFIC_S = 3.0  # seconds of traffic that a node may still cause while it leaves
@@ -45,7 +45,7 @@ def parse_traffic_cap(text: str) -> Cap:
     size, _, period = text.partition("/")
     if period.strip() in ("", "month", "day"):
         with contextlib.suppress(SpecError):
-            return Cap(bytes_of(size), "day" if period.strip() == "day" else "month")
+            return Cap(parse_byte_size(size), "day" if period.strip() == "day" else "month")
     raise SpecError(f"{text!r}: expected {EXPECTED}")
 
 

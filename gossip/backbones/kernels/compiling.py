@@ -9,7 +9,7 @@ from gossip.kernels import compiling
 from gossip.kernels.cache_folder import shared_folder
 
 _LOCAL_SOURCES = b"".join(path.read_bytes() for path in sorted(Path(__file__).parent.glob("*.py")))
-SOURCES = hashlib.sha256(compiling.SOURCES.encode() + _LOCAL_SOURCES).hexdigest()
+SOURCES = hashlib.sha256(compiling.KERNEL_SOURCES_HASH.encode() + _LOCAL_SOURCES).hexdigest()
 
 
 def kernel(function):

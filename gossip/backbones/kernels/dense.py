@@ -8,7 +8,7 @@ from gossip.backbones.kernels.activations import LINEAR, activate
 from gossip.backbones.kernels.arrays import aligned, with_padded_channels
 from gossip.backbones.kernels.compiling import kernel
 from gossip.backbones.kernels.layers import Floats, Layer
-from gossip.kernels.lanes import LANES, add, ahead, at, load, prefetch, store
+from gossip.kernels.lanes import LANES, add, at, load, prefetch, ptr_add, store
 from gossip.kernels.tile import ADD, PLAIN, ROWS, VECTORS, ZEROS, multiply
 
 PANEL = VECTORS * LANES  # outputs of one tile
@@ -79,5 +79,5 @@ def _dense(x, panels, bias, activation, start, out):
                 for vector in range(vectors):
                     shift = load(biases, vector)
                     for r in range(height):
-                        cells = ahead(tile, r * outputs)
+                        cells = ptr_add(tile, r * outputs)
                         store(cells, vector, activate(activation, add(load(cells, vector), shift)))

@@ -14,12 +14,12 @@ from gossip.kernels.lanes import (
     POINTER,
     VECTOR,
     add,
-    ahead,
     at,
     lanes,
     load,
     multiply,
     multiply_add,
+    ptr_add,
     splat,
     store,
     zeros,
@@ -91,7 +91,7 @@ def depthwise(x, side, weight, bias, shape, activation, out):
                 target = at(out, (row * out_side + column) * channels + channel)
                 sums = _sum_taps(shape, load(at(bias, channel), 0), taps, source, rows, column * stride, side, channels)
                 for index in range(COLUMNS):
-                    store(ahead(target, index * channels), 0, activate(activation, sums[index]))
+                    store(ptr_add(target, index * channels), 0, activate(activation, sums[index]))
 
 
 @kernel

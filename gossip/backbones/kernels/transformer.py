@@ -10,7 +10,7 @@ from gossip.backbones.kernels.activations import fast_maximum, power_of_two
 from gossip.backbones.kernels.compiling import kernel
 from gossip.backbones.kernels.dense import PANEL
 from gossip.kernels import lanes
-from gossip.kernels.lanes import LANES, add, add_product, ahead, at, load, splat, store, subtract, sum_lanes, zeros
+from gossip.kernels.lanes import LANES, add, add_product, at, load, ptr_add, splat, store, subtract, sum_lanes, zeros
 from gossip.kernels.tile import PLAIN, ROWS, VECTORS, ZEROS, multiply
 
 LOG2_E = math.log2(math.e)
@@ -58,7 +58,7 @@ def attend(queries, keys, values, heads, scratch, out):
                     panel[channel * PANEL + query] = source[channel] * scale
             _product(at(keys, head), channels, np.intp(1), tokens, size, panel, vectors, scores)
             for vector in range(vectors):
-                store(totals, vector, _exponentiate(ahead(scores, vector * LANES), tokens))
+                store(totals, vector, _exponentiate(ptr_add(scores, vector * LANES), tokens))
             _product(at(values, head), np.intp(1), channels, size, tokens, scores, vectors, panel)
             for query in range(count):
                 target = at(out, (first + query) * channels + head)
@@ -85,11 +85,11 @@ def _exponentiate(scores, rows):
 def _product(left, left_row, left_step, rows, steps, right, vectors, out):
     """out = left @ right, where left is [rows, steps] with these strides, and the others are panels."""
     for row in range(0, rows, ROWS):
-        tile = ahead(out, row * PANEL)
+        tile = ptr_add(out, row * PANEL)
         multiply(
             min(ROWS, rows - row), vectors, np.intp(ZEROS), np.intp(PLAIN),
             tile, np.intp(PANEL), np.intp(LANES), tile, tile,
-            ahead(left, row * left_row), left_row, left_step, np.intp(0),
+            ptr_add(left, row * left_row), left_row, left_step, np.intp(0),
             right, np.intp(LANES), np.intp(PANEL), np.intp(0),
             np.intp(1), steps,
         )  # fmt: skip

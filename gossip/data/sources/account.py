@@ -13,7 +13,7 @@ NAMES_SHOWN = 3  # example names per reason in the printed summary
 NAMES_KEPT = 100  # example names per reason in JSON
 HIDDEN = "hidden and system files"
 NO_PICTURES = "files that are not pictures"
-ROUTINE = (HIDDEN, NO_PICTURES)  # these occur in most collections and need no warning
+ROUTINE_REASONS = (HIDDEN, NO_PICTURES)  # these occur in most collections and need no warning
 UNREADABLE = "pictures that cannot be read"
 
 
@@ -25,7 +25,7 @@ class LeftOut(msgspec.Struct, frozen=True):
     names: tuple[str, ...]
 
 
-class Account(msgspec.Struct, frozen=True):
+class FileSummary(msgspec.Struct, frozen=True):
     """A summary of the files in a picture collection.
 
     Attributes:
@@ -61,12 +61,12 @@ class Account(msgspec.Struct, frozen=True):
         return {"files": msgspec.to_builtins(self)} if self.found else {}
 
 
-def account_in(folder: Path) -> Account:
+def load_file_summary(folder: Path) -> FileSummary:
     """Load the file summary of a prepared data set. Returns an empty summary if there is none."""
     try:
-        return msgspec.json.decode((folder / FILE_SUMMARY_NAME).read_bytes(), type=Account)
+        return msgspec.json.decode((folder / FILE_SUMMARY_NAME).read_bytes(), type=FileSummary)
     except (OSError, ValueError, msgspec.DecodeError):
-        return Account()
+        return FileSummary()
 
 
 def left_out_heading(reason: str) -> str:

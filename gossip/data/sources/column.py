@@ -43,7 +43,7 @@ def select_rows(cells: Cells, rows: NDArray[np.intp]) -> Cells:
     return cells[rows] if isinstance(cells, np.ndarray) else list(map(cells.__getitem__, rows.tolist()))
 
 
-def plain_word(cell: str) -> str:
+def normalise_category(cell: str) -> str:
     """Return the form in which categories are compared, or "" for a missing value."""
     word = " ".join(cell.casefold().split()).rstrip(".")
     return "" if word in MISSING else word
@@ -117,13 +117,13 @@ class TableColumn:
         """Return the text, with "" in place of the field's codes for missing values."""
         if not field.missing:
             return self.text
-        codes = set(map(plain_word, field.missing))
-        coded_cells = {cell for cell in self.counts if plain_word(cell) in codes}
+        codes = set(map(normalise_category, field.missing))
+        coded_cells = {cell for cell in self.counts if normalise_category(cell) in codes}
         return ["" if cell in coded_cells else cell for cell in self.text]
 
 
 def are_missing_codes(cells: Sequence[str], field: Field) -> list[bool]:
     """Return for each cell that was read as NaN whether it is one of the field's codes for missing values."""
     is_number = np.isfinite(TableColumn(cells).numbers(replace(field, missing=())))
-    words = set(map(plain_word, field.missing))
-    return [bool(flag) or plain_word(cell) in words for cell, flag in zip(cells, is_number, strict=True)]
+    words = set(map(normalise_category, field.missing))
+    return [bool(flag) or normalise_category(cell) in words for cell, flag in zip(cells, is_number, strict=True)]

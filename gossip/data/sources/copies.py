@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from gossip.data.chunks import Inputs
 from gossip.data.sources.picture_files import PICTURE_SIGNATURE
 from gossip.data.sources.schema import ReadOptions
-from gossip.data.sources.source import HELD_OUT_CLASS_SIZE_MIN, Item, Oddities, Reader
+from gossip.data.sources.source import HELD_OUT_CLASS_SIZE_MIN, DataDiagnostics, Item, Reader
 from gossip.errors import DataError
 
 PAIRWISE_SAMPLES_MAX = 10_000  # pairwise comparison limit; larger sets are only checked for exact duplicates
@@ -38,7 +38,7 @@ def deduplicate_pictures(
     items: Sequence[Item],
     sizes: Sequence[int],
     content: Callable[[int], bytes],
-    diagnostics: Oddities,
+    diagnostics: DataDiagnostics,
     options: ReadOptions,
 ) -> list[int]:
     """Choose one file from each set of identical pictures, or none if their labels conflict.

@@ -46,7 +46,7 @@ class Dates(NamedTuple):
     days: NDArray[np.float64]
     hours: NDArray[np.float64]
     order: Order | None  # the order used for ambiguous dates; None if there are none
-    is_settled: bool  # False if the order is only a guess
+    is_order_certain: bool  # False if the order is only a guess
     notations: tuple[str, ...]  # the notations that occur, most frequent first
 
 
@@ -105,7 +105,7 @@ class DateColumn:
         )
 
 
-def dates_of(cells: Sequence[str], order: Order | None = None, min_share: float = PARSED_SHARE_MIN) -> Dates | None:
+def parse_dates(cells: Sequence[str], order: Order | None = None, min_share: float = PARSED_SHARE_MIN) -> Dates | None:
     """Parse a date column, or return None if less than the fraction `min_share` of its filled cells are dates.
 
     The order of day and month is guessed. `order` is preferred unless the column's dates contradict it.

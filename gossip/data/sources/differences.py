@@ -15,12 +15,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.sources.column import are_missing_codes
-from gossip.data.sources.dates import ORDERS, dates_of
-from gossip.data.sources.features import source_of
+from gossip.data.sources.dates import ORDERS, parse_dates
+from gossip.data.sources.features import source_title
 from gossip.data.sources.numerals import MISSING
-from gossip.data.sources.scaling import Column, constant_of
+from gossip.data.sources.scaling import Column, constant_from_range
 from gossip.data.sources.schema import Field
-from gossip.data.sources.table import DATED, find_title
+from gossip.data.sources.table import DATE_FEATURE_NAME, find_title
 
 # An outlier lies this many range widths outside the range: 16 standard deviations from a normal distribution's mean.
 OUTLIER_WIDTHS = 3.0
@@ -79,7 +79,7 @@ def differences(
     Args:
         columns: The model's features and their ranges.
         cells: The new rows' cells by column title.
-        table: Their features as float64[n, features], from `of_new_rows`.
+        table: Their features as float64[n, features], from `compute_named_features`.
         fields: How the columns were read. A missing-value code counts as an empty cell.
 
     Returns:
@@ -88,7 +88,7 @@ def differences(
     names = [name for name, _, _ in columns]
     indices_by_title: dict[str, list[int]] = {}
     for index, name in enumerate(names):
-        indices_by_title.setdefault(source_of(name, names), []).append(index)
+        indices_by_title.setdefault(source_title(name, names), []).append(index)
     mismatches = []
     for source, indices in indices_by_title.items():
         if (title := find_title(source, cells)) is None:  # the rows have the features themselves
@@ -107,10 +107,10 @@ def differences(
     return mismatches
 
 
-def unused(columns: Sequence[Column], cells: Mapping[str, Sequence[str]]) -> list[str]:
+def unused_titles(columns: Sequence[Column], cells: Mapping[str, Sequence[str]]) -> list[str]:
     """Return the titles in `cells` from which no feature is derived."""
     names = [name for name, _, _ in columns]
-    used = {find_title(source_of(name, names), cells) or find_title(name, cells) for name in names}
+    used = {find_title(source_title(name, names), cells) or find_title(name, cells) for name in names}
     return [title for title in cells if title not in used]
 
 
@@ -124,7 +124,7 @@ def _check_categories(source: str, texts: Sequence[str], features: Features) -> 
     is_missing = _missing_among(texts, is_unknown)
     (_, low, high), _ = features[0]
     others = {texts[row].strip().casefold() for row in np.flatnonzero(is_unknown & ~is_missing).tolist()}
-    if constant_of(low, high) is not None and len(others) == 1:  # the feature tells two words apart
+    if constant_from_range(low, high) is not None and len(others) == 1:  # the feature tells two words apart
         is_unknown = is_missing
     words = ", ".join(name.removeprefix(f"{source} = ") for (name, _, _), _ in features)
     yield "unknown word", is_unknown & ~is_missing, words
@@ -140,7 +140,7 @@ def _check_numbers(source: str, texts: Sequence[str], features: Features) -> Mis
     if not value_features:
         return
     (name, low, high), values = value_features[0]
-    are_dates = name != source and bool(DATED.fullmatch(name))
+    are_dates = name != source and bool(DATE_FEATURE_NAME.fullmatch(name))
     is_unparsed = np.all([np.isnan(feature) for _, feature in value_features], axis=0)
     is_missing = _missing_among(texts, is_unparsed)
     yield "not a date" if are_dates else "not a number", is_unparsed & ~is_missing, ""
@@ -150,7 +150,7 @@ def _check_numbers(source: str, texts: Sequence[str], features: Features) -> Mis
         order = next(
             (candidate for candidate in ORDERS if f" as {candidate}" in name.removeprefix(f"days({source}")), None
         )
-        if order and (dates := dates_of(texts, order, min_share=0)) and dates.order not in (None, order):
+        if order and (dates := parse_dates(texts, order, min_share=0)) and dates.order not in (None, order):
             yield "other date order", np.zeros(len(texts), bool), order
         if name.startswith("days("):
             first, last = (np.datetime64(round(edge), "D") for edge in (low, high))
@@ -168,11 +168,11 @@ def _check_numbers(source: str, texts: Sequence[str], features: Features) -> Mis
             numbers[values != 0], start, end, last_name.startswith("log(")
         )
     is_other_unit &= np.count_nonzero(np.nan_to_num(values)) >= NONZERO_SHARE_MIN * np.isfinite(values).sum()
-    constant = constant_of(low, high)
+    constant = constant_from_range(low, high)
     if (low, high) == (-0.5, 0.5) and is_other_unit.any():  # what versions before 0.4.0 store for a column of zeros
         constant = 0.0
     if constant is not None:
-        has_scales = len(value_features) > 1  # from `of_constant`
+        has_scales = len(value_features) > 1  # from `constant_column_features`
         if not has_scales and (np.abs(values - constant) > 1e-13 * max(1, abs(constant))).any():
             yield "was constant", _widths_outside(values, low, high) > OUTLIER_WIDTHS, f"{constant:.12g}"
         return

@@ -40,7 +40,9 @@ def held_out_by_content(source: Source, share: float, min_class_size: int) -> se
     copies = Counter(hashes)
     if len(copies) < 2 or max(copies.values()) > max(COPIES_ALLOWED, COPIES_SHARE * count):
         repeated = [item.name for item, row_hash in zip(source.items, hashes, strict=True) if copies[row_hash] > 1]
-        source.odd.add("repeated rows that may be both trained on and held out, which inflates the accuracy", *repeated)
+        source.diagnostics.add(
+            "repeated rows that may be both trained on and held out, which inflates the accuracy", *repeated
+        )
         return None
     held_out = {row_hash for row_hash in copies if row_hash < share * 2**64}
     large_classes = [

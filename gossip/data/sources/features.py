@@ -25,14 +25,14 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from gossip.data.sources.column import TableColumn, are_missing_codes, plain_word
-from gossip.data.sources.dates import EPOCH, Dates, dates_of
-from gossip.data.sources.scaling import CONSTANT_HALF_WIDTH, Column, constant_of, percentiles
+from gossip.data.sources.column import TableColumn, are_missing_codes, normalise_category
+from gossip.data.sources.dates import EPOCH, Dates, parse_dates
+from gossip.data.sources.scaling import CONSTANT_HALF_WIDTH, Column, constant_from_range, percentiles
 from gossip.data.sources.schema import DateOrder, Field
-from gossip.data.sources.table import DATED, find_title
+from gossip.data.sources.table import DATE_FEATURE_NAME, find_title
 from gossip.errors import DataError
 
-WORDS_MOST = 30  # one-hot features per column; the most frequent categories get them
+CATEGORIES_MAX = 30  # one-hot features per column; the most frequent categories get them
 CATEGORY_SHARE_MIN = 0.005  # share of the rows that a category needs to get a feature
 MISSING_SHARE = 0.05  # share of missing cells above which an "is missing" feature is added
 LONG_TAIL_RATIO = 0.05  # long-tailed: the interquartile range is at most this share of the 1-99 % range
@@ -81,12 +81,12 @@ def category_features(title: str, cells: Sequence[str]) -> list[Feature]:
     counts = Counter[str]()
     spellings: dict[str, str] = {}
     for cell, count in Counter(cells).items():
-        counts[plain_word(cell)] += count
-        spellings.setdefault(plain_word(cell), cell.strip())
+        counts[normalise_category(cell)] += count
+        spellings.setdefault(normalise_category(cell), cell.strip())
     if len(counts) < 2 or 2 * len(counts) > len(cells):
         return []
     frequent = [
-        word for word, count in counts.most_common(WORDS_MOST) if count >= max(2, CATEGORY_SHARE_MIN * len(cells))
+        word for word, count in counts.most_common(CATEGORIES_MAX) if count >= max(2, CATEGORY_SHARE_MIN * len(cells))
     ]
     codes, code_by_word = _word_codes(cells)
     return [
@@ -96,13 +96,13 @@ def category_features(title: str, cells: Sequence[str]) -> list[Feature]:
 
 
 def _word_codes(cells: Sequence[str]) -> tuple[NDArray[np.int32], dict[str, int]]:
-    """Number the distinct words. Returns each row's number, and the numbers by `plain_word`."""
+    """Number the distinct words. Returns each row's number, and the numbers by `normalise_category`."""
     code_by_word: dict[str, int] = {}
-    by_cell = {cell: code_by_word.setdefault(plain_word(cell), len(code_by_word)) for cell in set(cells)}
+    by_cell = {cell: code_by_word.setdefault(normalise_category(cell), len(code_by_word)) for cell in set(cells)}
     return np.fromiter(map(by_cell.__getitem__, cells), np.int32, len(cells)), code_by_word
 
 
-def of_constant(title: str, cells: Sequence[str], number: float | None) -> list[Column]:
+def constant_column_features(title: str, cells: Sequence[str], number: float | None) -> list[Column]:
     """Return features for a column that is constant here but may vary in other members' tables.
 
     Args:
@@ -125,16 +125,16 @@ def of_constant(title: str, cells: Sequence[str], number: float | None) -> list[
             (f"asinh({title} / {unit:g})", middle - half_width, middle + half_width)
             for unit, middle, half_width in middles
         ]
-    if len({*map(plain_word, {*cells})}) != 1 or not plain_word(cells[0]):
+    if len({*map(normalise_category, {*cells})}) != 1 or not normalise_category(cells[0]):
         return []
-    if (dates := dates_of(cells)) is None:
+    if (dates := parse_dates(cells)) is None:
         return [(f"{title} = {cells[0].strip()}", 1 - CONSTANT_HALF_WIDTH, 1 + CONSTANT_HALF_WIDTH)]
     (days, _, _, hour) = date_names(title, dates.order)
     day = float(dates.days[0])
     return [(hour, 0.0, 24.0) if np.isnan(day) else (days, day - 365, day + 365)]
 
 
-def of_new_rows(
+def compute_named_features(
     names: Sequence[str],
     columns: Mapping[str, Sequence[str]],
     table: str,
@@ -192,16 +192,16 @@ def of_new_rows(
 
     features = []
     for name in names:
-        source = source_of(name, names)
+        source = source_title(name, names)
         title = find_title(source, columns)
         if title is None and (title := find_title(name, columns)):  # the table has this very feature already
             source = name
         if title is None:
             raise DataError(f"{table}: no column {source!r}, from which the model learnt; it has {', '.join(columns)}")
-        if name != source and (date_match := DATED.fullmatch(name)):
+        if name != source and (date_match := DATE_FEATURE_NAME.fullmatch(name)):
             features.append(_compute_date_feature(name, dates(title, date_match[3])))
         elif name.startswith(f"{source} = "):
-            word = plain_word(name.removeprefix(f"{source} = "))
+            word = normalise_category(name.removeprefix(f"{source} = "))
             synonyms = (word, "") if word == "nothing" else (word,)
             codes, code_by_word = words(title)
             features.append(np.isin(codes, [code_by_word.get(synonym, -1) for synonym in synonyms]).astype(np.float64))
@@ -213,12 +213,12 @@ def of_new_rows(
 def source_titles(columns: Sequence[Column]) -> list[str]:
     """Return the titles of the table's columns from which these features are computed."""
     names = [name for name, _, _ in columns]
-    return list(dict.fromkeys(source_of(name, names) for name in names))
+    return list(dict.fromkeys(source_title(name, names) for name in names))
 
 
-def source_of(name: str, names: Sequence[str]) -> str:
+def source_title(name: str, names: Sequence[str]) -> str:
     """Return the title of the column from which the feature `name` is derived, given all feature `names`."""
-    if match := DATED.fullmatch(name):
+    if match := DATE_FEATURE_NAME.fullmatch(name):
         return match[2]
     if match := re.fullmatch(r"log\((.+)\)|asinh\((.+) / [^ ]+\)|(.+) is missing", name, re.DOTALL):
         source = next(filter(None, match.groups()))
@@ -227,18 +227,18 @@ def source_of(name: str, names: Sequence[str]) -> str:
     return name if " = " not in name else name.partition(" = ")[0]
 
 
-def is_word(name: str, names: Sequence[str]) -> bool:
+def is_category_feature(name: str, names: Sequence[str]) -> bool:
     """Return whether a feature is the one-hot indicator of a category."""
-    return name.startswith(f"{source_of(name, names)} = ")
+    return name.startswith(f"{source_title(name, names)} = ")
 
 
-def described(columns: Sequence[tuple[str, float, float]]) -> dict[str, str]:
+def describe_columns(columns: Sequence[tuple[str, float, float]]) -> dict[str, str]:
     """Return a readable description of each table column by title, given the features and their ranges."""
     names = [name for name, _, _ in columns]
     phrases: dict[str, list[str]] = {}
     for name, low, high in columns:
-        title = source_of(name, names)
-        if (date_match := DATED.fullmatch(name)) and name != title:
+        title = source_title(name, names)
+        if (date_match := DATE_FEATURE_NAME.fullmatch(name)) and name != title:
             kind = date_match[1]
             if date_match[4]:
                 phrases[title].append("some are missing")
@@ -251,7 +251,7 @@ def described(columns: Sequence[tuple[str, float, float]]) -> dict[str, str]:
             else:
                 first, last = (f"{int(edge)}:{int(edge % 1 * 60):02}" for edge in (low, high))
                 phrases[title] = [f"times of the day, most from {first} to {last}"]
-        elif name == title and (constant := constant_of(low, high)) is not None:
+        elif name == title and (constant := constant_from_range(low, high)) is not None:
             phrases[title] = [f"always {constant:.12g}"]
         elif name == title:
             phrases[title] = [

@@ -10,7 +10,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from gossip.data.class_names import in_one_spelling, same_class
+from gossip.data.class_names import canonical_spellings, same_class
 from gossip.data.sources.account import format_examples
 from gossip.data.sources.parts import (
     MONTH_OR_DAY,
@@ -24,7 +24,7 @@ from gossip.data.sources.parts import (
     suspicious_classes,
     unsorted_folders,
 )
-from gossip.data.sources.source import Item, Oddities
+from gossip.data.sources.source import DataDiagnostics, Item
 from gossip.errors import DataError
 
 FOLDER_LEVELS_OPTION = re.compile(r"folder:(-?[1-9]\d?(?:\+-?[1-9]\d?)*)")  # a value of --label
@@ -70,7 +70,7 @@ class Folders:
         """Return whether a picture is in a held-out folder, or None if its folders name no split."""
         return self._held_out.get(self._folder_by_picture[name])
 
-    def label(self, diagnostics: Oddities, *, is_last_resort: bool = False) -> list[Item]:
+    def label(self, diagnostics: DataDiagnostics, *, is_last_resort: bool = False) -> list[Item]:
         """Infer the class level and return an item for each picture in a class folder.
 
         Args:
@@ -129,7 +129,7 @@ class Folders:
         )
         return self._items(labels, diagnostics)
 
-    def label_at(self, option: str, diagnostics: Oddities) -> list[Item]:
+    def label_at(self, option: str, diagnostics: DataDiagnostics) -> list[Item]:
         """Label the pictures by a --label value such as "folder:2". Level -1 is a picture's own folder."""
         levels = [*map(int, option.partition(":")[2].split("+"))]
         labels = {}
@@ -155,7 +155,7 @@ class Folders:
         diagnostics.classes_from = f"the folders that --label {option} names ({format_examples(labels.values())})"
         return self._items(labels, diagnostics)
 
-    def label_as_known(self, root: str, diagnostics: Oddities) -> list[Item]:
+    def label_as_known(self, root: str, diagnostics: DataDiagnostics) -> list[Item]:
         """Label pictures that may all have one class, matching folder names and `root` to the known classes."""
         labels = {}
         root = ARCHIVE_ENDING.sub("", root, count=1)
@@ -166,7 +166,7 @@ class Folders:
         diagnostics.classes_from = f"the name of the pictures' folder ({format_examples(labels.values())})"
         return self._items(labels, diagnostics)
 
-    def _label_ambiguous_levels(self, diagnostics: Oddities) -> list[Item]:
+    def _label_ambiguous_levels(self, diagnostics: DataDiagnostics) -> list[Item]:
         """Handle two ambiguous levels: anna/cat and ben/cat have the same structure as cat/indoors and dog/indoors."""
         outer = self._option(0)
         inner = self._option(1)
@@ -183,13 +183,13 @@ class Folders:
             f"or {combined_option} for each pair"
         )
 
-    def _items(self, labels: Mapping[str, str], diagnostics: Oddities) -> list[Item]:
+    def _items(self, labels: Mapping[str, str], diagnostics: DataDiagnostics) -> list[Item]:
         labels_by_parent: dict[str, list[str]] = {}
         for folder in sorted(labels, key=lambda folder: (bool(self._held_out.get(folder)), -self._sizes[folder])):
             components = self._components.get(folder)
             parent = _path_prefix(components[0][0] - 1 if components else -1, folder)
             labels_by_parent.setdefault(parent, []).append(labels[folder])
-        canonical = in_one_spelling(labels_by_parent.values())
+        canonical = canonical_spellings(labels_by_parent.values())
         diagnostics.add("folders taken for the same class", *(f"{a} as {b}" for a, b in canonical.items() if a != b))
         return [
             Item(name, canonical[labels[folder]], self._held_out.get(folder))

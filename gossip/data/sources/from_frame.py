@@ -15,7 +15,7 @@ import numpy as np
 from gossip.data.sources.column import LONG_INTEGER, Cells
 from gossip.data.sources.numbers import table_source
 from gossip.data.sources.schema import INFER, ReadOptions
-from gossip.data.sources.source import Oddities, Source
+from gossip.data.sources.source import DataDiagnostics, Source
 from gossip.data.sources.table import Table
 from gossip.errors import DataError
 
@@ -48,7 +48,7 @@ def from_frame(frame: Any, labels: Any = None, options: ReadOptions = INFER) -> 
     Raises:
         DataError: If the labels do not match the rows, or the table cannot be used.
     """
-    headers, columns = columns_of(frame)
+    headers, columns = extract_columns(frame)
     label_option = ""
     rows = len(columns[0]) if columns else 0
     if labels is not None:
@@ -64,11 +64,11 @@ def from_frame(frame: Any, labels: Any = None, options: ReadOptions = INFER) -> 
         content = cells.tobytes() if isinstance(cells, np.ndarray) else "\0".join(cells).encode(errors="surrogatepass")
         hasher.update(content)
     return table_source(
-        Table(headers, columns), "table", Oddities(), label_option, options
+        Table(headers, columns), "table", DataDiagnostics(), label_option, options
     ), hasher.digest() + options.cache_key()
 
 
-def columns_of(data: Any) -> tuple[list[str], list[Cells]]:
+def extract_columns(data: Any) -> tuple[list[str], list[Cells]]:
     """Return the column names and columns of a table or single row. Both are empty if it has no names.
 
     A key that only some rows have becomes a missing cell in the others.

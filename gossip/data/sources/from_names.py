@@ -8,7 +8,7 @@ from pathlib import PurePosixPath
 
 from gossip.data.sources.account import format_examples
 from gossip.data.sources.parts import is_held_out_path
-from gossip.data.sources.source import Item, Oddities
+from gossip.data.sources.source import DataDiagnostics, Item
 
 NUMBERED = re.compile(r"([^\W\d][^.]*)\.\d+")  # as in "cat.12"
 LAST_NUMBER = re.compile(r"(\(\d+\)|(?<!\d)\d+)\Z")  # as in "cat (12)" and "cat_12"
@@ -20,7 +20,7 @@ DEVICE_PREFIX = re.compile(  # default file name prefixes of cameras, scanners a
 )
 
 
-def label_teachable_machine(names: Sequence[str], diagnostics: Oddities, *, is_packed: bool) -> list[Item]:
+def label_teachable_machine(names: Sequence[str], diagnostics: DataDiagnostics, *, is_packed: bool) -> list[Item]:
     """Label the pictures of a Teachable Machine project. Returns [] unless most names have its format."""
     matches = {
         name: TEACHABLE.fullmatch(name if is_packed else name.rpartition("/")[2]) for name in names if "-!-" in name
@@ -30,7 +30,7 @@ def label_teachable_machine(names: Sequence[str], diagnostics: Oddities, *, is_p
     return items if 2 * len(items) > len(names) else []
 
 
-def label_by_file_name(names: Sequence[str], diagnostics: Oddities, *, is_requested: bool = False) -> list[Item]:
+def label_by_file_name(names: Sequence[str], diagnostics: DataDiagnostics, *, is_requested: bool = False) -> list[Item]:
     """Label pictures by file names such as "cat.12.jpg", "cat_12.jpg" or "cat (12).jpg".
 
     Args:

@@ -13,7 +13,7 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from gossip.data.class_names import in_one_spelling, meant, same_class
+from gossip.data.class_names import canonical_spellings, match_labels, same_class
 from gossip.data.images import has_more_frames
 from gossip.data.sources.account import format_examples
 from gossip.data.sources.copies import deduplicate_pictures
@@ -24,11 +24,11 @@ from gossip.data.sources.groups import resolve_group_splits
 from gossip.data.sources.labels import normalise_integer_labels
 from gossip.data.sources.parts import share_subfolders
 from gossip.data.sources.photo_schema import infer_photo_schema, is_in_test_folder, label_by_layout
-from gossip.data.sources.picture_files import MISSED
+from gossip.data.sources.picture_files import UNREADABLE_PHOTO_REASONS
 from gossip.data.sources.recognising import tables_by_content
 from gossip.data.sources.schema import Field, PhotoLayout, ReadOptions, Schema
 from gossip.data.sources.schema_inference import with_options
-from gossip.data.sources.source import Item, Oddities, Pictures, Source, in_order
+from gossip.data.sources.source import DataDiagnostics, Item, Pictures, Source, natural_sorted
 from gossip.data.sources.stability import refuse_unstable
 from gossip.data.sources.table import columns_in_schema
 from gossip.data.sources.text_table import SUFFIXES, guess_rows, read_table
@@ -50,9 +50,9 @@ NOT_IN_TABLE = "pictures that no table names"
 UNLABELLED = "pictures without a class"
 NOT_IN_SCHEMA = "pictures without a class that the schema lists"
 
-Labelling = tuple[list[Item], Oddities, str]
+Labelling = tuple[list[Item], DataDiagnostics, str]
 """The labelled pictures, their diagnostics, and the reason why the others are left out."""
-Strategy = tuple[Callable[[Oddities], list[Item]], str]
+Strategy = tuple[Callable[[DataDiagnostics], list[Item]], str]
 """A labelling function, and the reason to report for pictures that it does not label."""
 
 
@@ -89,7 +89,7 @@ def from_pictures(tree: Tree, path: Path, label: str, options: ReadOptions, tabl
 def _label_by_schema(tree: Tree, path: Path, label: str, options: ReadOptions, table: str) -> Labelling:
     schema = options.schema
     assert schema is not None
-    labelling_report = Oddities()
+    labelling_report = DataDiagnostics()
     if schema.photos and not schema.columns:
         labelling_report.classes_from = f"{schema.photos.label}, as the schema says"
         return label_by_layout(tree, tree.pictures, schema.photos, schema.classes), labelling_report, NOT_IN_SCHEMA
@@ -140,7 +140,7 @@ def _refuse_unstable_labels(tree: Tree, items: list[Item], label_all: Callable[[
 
 def _guess_labels(tree: Tree, path: Path, label: str, options: ReadOptions, table: str) -> Labelling:
     if table:
-        labelling_report = Oddities()
+        labelling_report = DataDiagnostics()
         rows, dialect = guess_rows(tree.read(table), table, labelling_report, label)
         items = label_by_table(rows, tree.pictures, table, labelling_report, label, dialect, options)
         if not items:
@@ -158,9 +158,9 @@ def _first_labelling(tree: Tree, path: Path, label: str, options: ReadOptions) -
     known_classes = options.known_classes
     errors: list[DataError] = []
     single_class_results: list[Labelling] = []
-    labelling_report = Oddities()
+    labelling_report = DataDiagnostics()
     for strategy, reason in _strategies(tree, label, options):
-        diagnostics = Oddities()
+        diagnostics = DataDiagnostics()
         try:
             items = strategy(diagnostics)
         except DataError as error:
@@ -173,7 +173,7 @@ def _first_labelling(tree: Tree, path: Path, label: str, options: ReadOptions) -
         elif reason == NOT_IN_TABLE and not labelling_report.lines():
             labelling_report = diagnostics
     if known_classes:
-        diagnostics = Oddities()
+        diagnostics = DataDiagnostics()
         paths = {name: tree.with_archive(name) for name in tree.pictures}
         items = Folders(paths, known_classes).label_as_known(path.resolve().name, diagnostics)
         single_class_results.append((items, diagnostics, NOT_IN_CLASS_FOLDER))
@@ -206,7 +206,7 @@ def _strategies(tree: Tree, label: str, options: ReadOptions) -> Iterator[Strate
     paths = {name: path if "/" not in name and have_folders else name for name, path in archive_paths.items()}
 
     def by_name(labeller: Callable[..., list[Item]], **flags: bool) -> Strategy:
-        def label_all(diagnostics: Oddities) -> list[Item]:
+        def label_all(diagnostics: DataDiagnostics) -> list[Item]:
             return [item._replace(name=names[item.name]) for item in labeller([*names], diagnostics, **flags)]
 
         return label_all, UNLABELLED
@@ -228,7 +228,7 @@ def _strategies(tree: Tree, label: str, options: ReadOptions) -> Iterator[Strate
     tables = _tables(tree.names, pictures)
     if not label:
         yield by_name(label_teachable_machine, is_packed="manifest.json" in tree.sizes)
-        is_last_resort = not tables and not label_by_file_name(pictures, Oddities())
+        is_last_resort = not tables and not label_by_file_name(pictures, DataDiagnostics())
         yield partial(Folders(paths, known_classes).label, is_last_resort=is_last_resort), NOT_IN_CLASS_FOLDER
     yield by_tables(tables)
     if not label:
@@ -239,7 +239,7 @@ def _strategies(tree: Tree, label: str, options: ReadOptions) -> Iterator[Strate
 
 
 def _build_source(
-    tree: Tree, items: list[Item], labelling_report: Oddities, path: Path, reason: str, options: ReadOptions
+    tree: Tree, items: list[Item], labelling_report: DataDiagnostics, path: Path, reason: str, options: ReadOptions
 ) -> Source:
     """Build a source from labelled pictures, removing duplicates. Raises DataError if too few classes remain.
 
@@ -273,7 +273,7 @@ def _build_source(
     classes = {item.label for item in unique_items}
     if len(classes) < (1 if has_known_classes else 2):
         problem = f"of one class, {min(classes)}" if classes else "without a class"
-        report_lines = diagnostics.account(len(unique_items)).lines(diagnostics.lines())[1:]
+        report_lines = diagnostics.file_summary(len(unique_items)).lines(diagnostics.lines())[1:]
         raise DataError(
             f"{path}: pictures {problem}; expected a folder for each of two classes at least, a table that names the "
             f"files and their labels, or names such as cat_1.jpg with --label {FILE_NAME}"
@@ -298,10 +298,10 @@ def _build_schema(tree: Tree, items: list[Item], table_schema: Schema | None, op
     if (split := table_schema.column_with("split")) and not has_split:
         columns[split] = Field(role="ignore")
     layout = PhotoLayout(split=True) if has_split and not split else None
-    return replace(table_schema, classes=in_order({item.label for item in items}), columns=columns, photos=layout)
+    return replace(table_schema, classes=natural_sorted({item.label for item in items}), columns=columns, photos=layout)
 
 
-def _without_masks(items: list[Item], diagnostics: Oddities, *, by_name_alone: bool) -> list[Item]:
+def _without_masks(items: list[Item], diagnostics: DataDiagnostics, *, by_name_alone: bool) -> list[Item]:
     """Drop files such as 7_mask.png if 7.jpg is in the same folder, or unconditionally with `by_name_alone`."""
     stems = {item.name.rpartition(".")[0] for item in items}
     masks = {
@@ -315,7 +315,7 @@ def _file_name_hint(items: list[Item]) -> str:
     """Suggest --label filename if the file names imply other classes than the folders, as in anna/cat_1.jpg."""
     folders = {item.name: item.label for item in items}
     labels_by_folder: dict[str, set[str]] = {}
-    named_items = label_by_file_name([*folders], Oddities())
+    named_items = label_by_file_name([*folders], DataDiagnostics())
     for item in named_items:
         labels_by_folder.setdefault(folders[item.name], set()).add(item.label)
     examples = format_examples([item.label for item in named_items])
@@ -327,7 +327,7 @@ def _refuse_misspelt_classes(items: list[Item], path: Path) -> None:
     """Raise DataError if a test class looks like a misspelt training class, such as test/lotsu for train/lotus."""
     train_labels = {item.label for item in items if not item.is_held_out}
     test_labels = {item.label for item in items if item.is_held_out}
-    matches = meant(sorted(test_labels - train_labels), sorted(train_labels - test_labels), {})
+    matches = match_labels(sorted(test_labels - train_labels), sorted(train_labels - test_labels), {})
     for label, similar_label in matches.unsure.items():
         if similar_label:
             raise DataError(
@@ -336,24 +336,28 @@ def _refuse_misspelt_classes(items: list[Item], path: Path) -> None:
             )
 
 
-def _with_splits(items: list[Item], diagnostics: Oddities) -> list[Item]:
+def _with_splits(items: list[Item], diagnostics: DataDiagnostics) -> list[Item]:
     """Assign splits from folder names if the items have none, and unify the class spellings across splits."""
     if all(item.is_held_out is None for item in items):
         folders = Folders({item.name: item.name for item in items})
         items = [item._replace(is_held_out=folders.is_held_out(item.name)) for item in items]
-    canonical = in_one_spelling({i.label: None for i in items if bool(i.is_held_out) == part} for part in (False, True))
+    canonical = canonical_spellings(
+        {i.label: None for i in items if bool(i.is_held_out) == part} for part in (False, True)
+    )
     diagnostics.add("labels taken for the same class", *(f"{a} as {b}" for a, b in canonical.items() if a != b))
     return [item._replace(label=canonical[item.label]) for item in items]
 
 
-def _empty_folders(tree: Tree, diagnostics: Oddities) -> list[str]:
+def _empty_folders(tree: Tree, diagnostics: DataDiagnostics) -> list[str]:
     """Return the folders that are empty or hold only unreadable pictures, except subfolders of a class."""
 
     def ancestors(names: Collection[str]) -> set[str]:
         folders = {name.rpartition("/")[0] for name in names}
         return {str(parent) for folder in folders for parent in PurePosixPath(folder, "file").parents}
 
-    with_unreadable = ancestors([name for reason in MISSED for name in diagnostics.left_out.get(reason, ())])
+    with_unreadable = ancestors(
+        [name for reason in UNREADABLE_PHOTO_REASONS for name in diagnostics.left_out.get(reason, ())]
+    )
     with_pictures = ancestors(tree.pictures)
     outer = ancestors(with_pictures)
     candidates = map(PurePosixPath, (with_unreadable | {*tree.folders} - ancestors(tree.names)) - with_pictures - {""})
@@ -368,7 +372,7 @@ def _tables(names: list[str], pictures: list[str]) -> list[str]:
     return sorted(tables, key=lambda name: not name.lower().endswith(SUFFIXES[:2]))[:TABLES_MAX]
 
 
-def _label_by_sidecar(tree: Tree, key: str, diagnostics: Oddities) -> list[Item]:
+def _label_by_sidecar(tree: Tree, key: str, diagnostics: DataDiagnostics) -> list[Item]:
     """Label each picture from its sidecar file, such as 7.cls for 7.png. Returns [] if most have none."""
     file_names = set(tree.names)
     pictures = tree.pictures

@@ -25,7 +25,7 @@ from gossip.data.sources.parts import HELD_OUT_BY_SPLIT, is_held_out_path
 from gossip.data.sources.picture_files import is_picture
 from gossip.data.sources.schema import Dialect, Field, ReadOptions, Role, Schema
 from gossip.data.sources.schema_inference import named_group
-from gossip.data.sources.source import DIGITS_MAX, Item, Oddities
+from gossip.data.sources.source import DIGITS_MAX, DataDiagnostics, Item
 from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
 from gossip.data.sources.table import unique_titles
 from gossip.data.sources.text_table import Rows, guess_rows
@@ -42,7 +42,7 @@ def label_by_table(
     rows: Rows,
     pictures: Sequence[str],
     table: str,
-    diagnostics: Oddities,
+    diagnostics: DataDiagnostics,
     label_option: str,
     dialect: Dialect,
     options: ReadOptions,
@@ -107,7 +107,7 @@ def _label_among(
     rows: Rows,
     pictures: Sequence[str],
     table: str,
-    diagnostics: Oddities,
+    diagnostics: DataDiagnostics,
     label_option: str,
     dialect: Dialect,
     options: ReadOptions,
@@ -155,7 +155,7 @@ def label_by_schema(
     name: str,
     pictures: Sequence[str],
     schema: Schema,
-    diagnostics: Oddities,
+    diagnostics: DataDiagnostics,
     *,
     is_private: bool,
 ) -> list[Item]:
@@ -187,7 +187,7 @@ def _items(
     labels: Sequence[str],
     columns: Mapping[str, TableColumn],
     schema: Schema,
-    diagnostics: Oddities,
+    diagnostics: DataDiagnostics,
 ) -> dict[str, set[Item]]:
     """Collect what the rows say about each picture. A row without a label has ""."""
 
@@ -220,7 +220,7 @@ def _find_header(rows: Rows, row_pictures: Sequence[str | None], column: int) ->
     return rows[best], best + 1
 
 
-def _single_label_items(by_picture: dict[str, set[Item]], table: str, diagnostics: Oddities) -> list[Item]:
+def _single_label_items(by_picture: dict[str, set[Item]], table: str, diagnostics: DataDiagnostics) -> list[Item]:
     """Return one item for each picture and group, without those that have several classes."""
     items = []
     for name, rows in by_picture.items():
@@ -234,7 +234,7 @@ def _single_label_items(by_picture: dict[str, set[Item]], table: str, diagnostic
 
 
 def _labels(
-    headers: Sequence[str], body: Rows, file_column: int, table: str, label_option: str, diagnostics: Oddities
+    headers: Sequence[str], body: Rows, file_column: int, table: str, label_option: str, diagnostics: DataDiagnostics
 ) -> tuple[list[str], int | None]:
     """Return each row's label, and the index of their column; None if each class has a column."""
     column = label_column(headers, label_option, table)
@@ -275,7 +275,7 @@ def label_by_tables(
     tree: Tree,
     tables: Iterable[str],
     pictures: Sequence[str],
-    diagnostics: Oddities,
+    diagnostics: DataDiagnostics,
     label_option: str,
     options: ReadOptions,
 ) -> list[Item]:
@@ -291,7 +291,7 @@ def label_by_tables(
     unused_tables: list[str] = []
     conflicting_names: dict[str, None] = {}
     for table in tables:
-        table_diagnostics = Oddities()
+        table_diagnostics = DataDiagnostics()
         rows = None
         is_table = table.lower().endswith((".csv", ".tsv", *SPREADSHEETS))  # other text may be anything
         try:

@@ -13,9 +13,9 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from gossip.data.sources.column import TableColumn, plain_word
+from gossip.data.sources.column import TableColumn, normalise_category
 from gossip.data.sources.schema import NO_GROUP, ReadOptions
-from gossip.data.sources.source import Item, Oddities
+from gossip.data.sources.source import DataDiagnostics, Item
 from gossip.data.sources.table import title_words
 from gossip.errors import DataError
 
@@ -60,7 +60,7 @@ ONE_LABEL_SHARE_MIN = 0.9  # Cohen's kappa, for the labels of consecutive rows o
 
 def group_ids(cells: Sequence[str]) -> list[str]:
     """Normalise identifiers, so that 007, 7 and 7.0 are one group. A missing one becomes ""."""
-    by_cell = {cell: re.sub(r"^0*(\d+)(\.0)?$", r"\1", plain_word(cell)[:256]) for cell in set(cells)}
+    by_cell = {cell: re.sub(r"^0*(\d+)(\.0)?$", r"\1", normalise_category(cell)[:256]) for cell in set(cells)}
     return list(map(by_cell.__getitem__, cells))
 
 
@@ -147,7 +147,9 @@ def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[st
     return groups >= (10 if are_numbered else GROUPS_MIN_WITHOUT_TITLE)
 
 
-def resolve_group_splits(items: list[Item], title: str, options: ReadOptions, diagnostics: Oddities) -> list[Item]:
+def resolve_group_splits(
+    items: list[Item], title: str, options: ReadOptions, diagnostics: DataDiagnostics
+) -> list[Item]:
     """Report the groups in the column `title`, and handle those that occur in both the training and the test split.
 
     If the user chose the column, each such group is moved entirely into one split. Otherwise only a warning is

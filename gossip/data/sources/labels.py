@@ -11,7 +11,7 @@ import numpy as np
 from gossip.data.class_names import same_class
 from gossip.data.sources.column import TableColumn
 from gossip.data.sources.field_inference import infer_field
-from gossip.data.sources.source import Oddities
+from gossip.data.sources.source import DataDiagnostics
 from gossip.data.sources.table import title_words
 from gossip.errors import DataError
 from gossip.util.text import normalised
@@ -62,7 +62,7 @@ def normalise_integer_labels(labels: list[str]) -> list[str]:
     return labels
 
 
-def unify_label_spellings(cells: Sequence[str], table: str, diagnostics: Oddities) -> list[str]:
+def unify_label_spellings(cells: Sequence[str], table: str, diagnostics: DataDiagnostics) -> list[str]:
     """Give each class its most frequent spelling: cat for "Cat" and "cat.". Single letters keep their case."""
     cell_counts = Counter(cells)
     labels = dict(

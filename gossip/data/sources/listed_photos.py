@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
-from gossip.data.images import DAMAGE, picture_content
+from gossip.data.images import DECODE_ERRORS, picture_content
 from gossip.data.sources.arrays import as_pixels, labels_to_strings
 from gossip.data.sources.source import Item, Pictures, Pixels, Reader, Selection, Source
 from gossip.errors import DataError, cause
@@ -22,7 +22,7 @@ PLAIN_MODES = ("1", "L", "I", "I;16", "F", "RGB", "RGBA")  # PIL modes that stor
 PhotoInput = str | Path | bytes | NDArray[np.uint8]
 
 
-def are_listed(images: Any) -> bool:
+def is_photo_list(images: Any) -> bool:
     """Return whether `images` holds photos that cannot be stacked: files, PIL images, or arrays of mixed shapes."""
     is_column = getattr(images, "ndim", 0) == 1 and np.asarray(images).dtype.kind in "OU"
     if not (is_column or isinstance(images, list | tuple)):
@@ -33,7 +33,7 @@ def are_listed(images: Any) -> bool:
     return (is_column or len(shapes) > 1) and any(len(shape) > 1 for shape in shapes)
 
 
-def from_listed(images: Any, labels: Any, name: str) -> tuple[Source, bytes]:
+def from_photo_list(images: Any, labels: Any, name: str) -> tuple[Source, bytes]:
     """Build a source from a list of photos. Files are read lazily.
 
     Args:
@@ -60,8 +60,8 @@ def from_listed(images: Any, labels: Any, name: str) -> tuple[Source, bytes]:
         readers.append(reader)
         hasher.update(hashlib.sha256(fingerprint).digest() + repr(items[-1]).encode())
     source = Source(items, Selection(readers, [0] * len(readers)))
-    source.odd.found = len(items)
-    source.odd.classes_from = "the labels that were given"
+    source.diagnostics.file_count = len(items)
+    source.diagnostics.classes_from = "the labels that were given"
     return source, hasher.digest()
 
 
@@ -89,7 +89,7 @@ def _upright_values(picture: Image.Image, name: str) -> NDArray[Any]:
     try:
         upright = ImageOps.exif_transpose(picture) or picture
         return np.atleast_3d(np.asarray(upright if upright.mode in PLAIN_MODES else upright.convert("RGBA")))
-    except (*DAMAGE, AttributeError, AssertionError) as error:  # PIL raises the last two for a closed file
+    except (*DECODE_ERRORS, AttributeError, AssertionError) as error:  # PIL raises the last two for a closed file
         raise DataError(f"{name}: a PIL image whose file is closed or damaged; give the file's path") from error
 
 

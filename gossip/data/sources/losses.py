@@ -8,19 +8,19 @@ from collections.abc import Collection, Sequence
 import numpy as np
 from msgspec.structs import replace
 
-from gossip.data.sources.column import TableColumn, are_missing_codes, as_text, plain_word, select_rows
-from gossip.data.sources.dates import Dates, dates_of
+from gossip.data.sources.column import TableColumn, are_missing_codes, as_text, normalise_category, select_rows
+from gossip.data.sources.dates import Dates, parse_dates
 from gossip.data.sources.features import Feature
 from gossip.data.sources.numerals import MISSING, SYMBOLS, unreadable_cells
 from gossip.data.sources.scaling import percentiles
 from gossip.data.sources.schema import Field
-from gossip.data.sources.source import Oddities
+from gossip.data.sources.source import DataDiagnostics
 
 IQR_SHARE_MIN = 0.01  # warn if the interquartile range is below this share of the 1-99 % range
 SAMPLED_ROWS = 2_000
 
 
-def report_numbers(title: str, column: TableColumn, field: Field, diagnostics: Oddities) -> None:
+def report_numbers(title: str, column: TableColumn, field: Field, diagnostics: DataDiagnostics) -> None:
     """Report missing, coded and unreadable cells, and the marks and symbols that are ignored."""
     rows = len(column.cells)
     nan_cells = as_text(select_rows(column.cells, np.flatnonzero(np.isnan(column.numbers(field)))))
@@ -48,7 +48,7 @@ def report_numbers(title: str, column: TableColumn, field: Field, diagnostics: O
         )
 
 
-def report_outliers(title: str, features: Sequence[Feature], diagnostics: Oddities) -> None:
+def report_outliers(title: str, features: Sequence[Feature], diagnostics: DataDiagnostics) -> None:
     """Report outliers that stretch a column's range so much that its other values become indistinguishable."""
     for name, values in features:
         if name == f"{title} is missing":
@@ -64,12 +64,12 @@ def report_outliers(title: str, features: Sequence[Feature], diagnostics: Odditi
     diagnostics.add_loss(kind, as_text(features[0][1][is_far]), len(is_far))
 
 
-def report_dates(title: str, cells: Sequence[str], dates: Dates, table: str, diagnostics: Oddities) -> None:
+def report_dates(title: str, cells: Sequence[str], dates: Dates, table: str, diagnostics: DataDiagnostics) -> None:
     """Report unreadable dates, and a mixture of notations."""
     unreadable = unreadable_cells(cells, np.isnan(dates.days) & np.isnan(dates.hours))
     advice = (
         " (a schema must give the order of day and month)"
-        if dates_of(unreadable, min_share=0) and not dates.order
+        if parse_dates(unreadable, min_share=0) and not dates.order
         else ""
     )
     diagnostics.add_loss(f"cells of {title} that are not dates, treated as missing{advice}", unreadable, len(cells))
@@ -79,20 +79,24 @@ def report_dates(title: str, cells: Sequence[str], dates: Dates, table: str, dia
         )
 
 
-def unsettled_dates(table: str, dates: Dates) -> str:
+def ambiguous_dates_heading(table: str, dates: Dates) -> str:
     """Return the heading under which columns are reported whose order of day and month is a guess."""
     reading = f"read as {dates.order} (if that is wrong, write them as 2026-12-24)"
     return f"columns of {table} whose dates may be day/month or month/day, {reading}"
 
 
-def report_words(title: str, cells: Sequence[str], feature_names: Collection[str], diagnostics: Oddities) -> None:
+def report_words(
+    title: str, cells: Sequence[str], feature_names: Collection[str], diagnostics: DataDiagnostics
+) -> None:
     """Report the words that have no feature of their own, and different words that share one."""
     prefix = f"{title} = "
-    encoded = {plain_word(name.removeprefix(prefix)) or "nothing" for name in feature_names if name.startswith(prefix)}
+    encoded = {
+        normalise_category(name.removeprefix(prefix)) or "nothing" for name in feature_names if name.startswith(prefix)
+    }
     if not encoded:
         return
     counts = Counter(cells)
-    words = {cell: plain_word(cell) or "nothing" for cell in counts}
+    words = {cell: normalise_category(cell) or "nothing" for cell in counts}
     rare = {cell for cell, word in words.items() if word not in encoded}
     if len({words[cell] for cell in rare}) > 1:  # a single rare category is still identified by all features being 0
         kind = f"cells of {title} with a word too rare for a feature, all treated alike"

@@ -14,10 +14,10 @@ from gossip.data.chunks import Inputs
 from gossip.data.recipes import Dtype
 from gossip.data.sources.column import Cells, TableColumn, as_text
 from gossip.data.sources.differences import Difference, differences
-from gossip.data.sources.features import of_new_rows, source_titles
+from gossip.data.sources.features import compute_named_features, source_titles
 from gossip.data.sources.field_inference import NUMBER, infer_fields
 from gossip.data.sources.labels import normalise_title
-from gossip.data.sources.scaling import Column, scaled
+from gossip.data.sources.scaling import Column, scale_rows
 from gossip.data.sources.schema import Field
 from gossip.data.sources.spreadsheets import HEADER_SEARCH_ROWS
 from gossip.data.sources.table import find_title, split_wanted, unique_titles
@@ -80,11 +80,11 @@ def new_columns(
     by_title = split_wanted(dict(zip(titles, table, strict=False)), source_titles(columns))
     cells = without_word_codes({title: as_text(column) for title, column in by_title.items()}, columns, formats)
     fields = number_fields(columns, cells, formats)
-    features = of_new_rows([feature for feature, _, _ in columns], cells, name, fields)
-    return scaled(features, columns, dtype), differences(columns, cells, features, fields)
+    features = compute_named_features([feature for feature, _, _ in columns], cells, name, fields)
+    return scale_rows(features, columns, dtype), differences(columns, cells, features, fields)
 
 
-def in_place_of(headers: Sequence[str], titles: Sequence[str]) -> Sequence[str]:
+def resolve_titles(headers: Sequence[str], titles: Sequence[str]) -> Sequence[str]:
     """Return the model's `titles` if the columns can only be matched by position, and otherwise the table's titles."""
     own_titles = unique_titles(headers)
     if len(own_titles) != len(titles) or all(find_title(title, own_titles) for title in titles):

@@ -23,17 +23,17 @@ from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
 from gossip.data.sources.scaling import fills_image, fit_and_scale
 from gossip.data.sources.schema import INFER, Field, ReadOptions, Schema
 from gossip.data.sources.schema_inference import infer_schema, is_free_text, with_options
-from gossip.data.sources.source import Item, Oddities, Pixels, Source, in_order
+from gossip.data.sources.source import DataDiagnostics, Item, Pixels, Source, natural_sorted
 from gossip.data.sources.table import Table, columns_in_schema, find_title
 from gossip.errors import DataError
 from gossip.util.column_format import ColumnFormat
-from gossip.util.text import first_of
+from gossip.util.text import join_first_names
 
 Mask = NDArray[np.bool_]
 
 
 def table_source(
-    table: Table, name: str, diagnostics: Oddities, label: str = "", options: ReadOptions = INFER
+    table: Table, name: str, diagnostics: DataDiagnostics, label: str = "", options: ReadOptions = INFER
 ) -> Source:
     """Read a table by the user's schema, or by an inferred one.
 
@@ -69,7 +69,12 @@ class _TableReader:
     """Applies a schema. Whether a row is used, and its values, class, group and split, depend on that row alone."""
 
     def __init__(
-        self, columns: Mapping[str, TableColumn], schema: Schema, name: str, options: ReadOptions, diagnostics: Oddities
+        self,
+        columns: Mapping[str, TableColumn],
+        schema: Schema,
+        name: str,
+        options: ReadOptions,
+        diagnostics: DataDiagnostics,
     ) -> None:
         self._columns = dict(columns)
         self._schema = schema
@@ -87,7 +92,7 @@ class _TableReader:
         if not self._options.schema:
             labels = [item.label for item in items]
             check_labels(labels, self._label, self._name, are_known=bool(self._options.known_columns))
-            self._schema = replace(self._schema, classes=in_order(set(labels)))
+            self._schema = replace(self._schema, classes=natural_sorted(set(labels)))
             if (pixels := self._pixels(rows)) is not None:
                 return Source(items, Pixels(as_pixels(pixels, self._name)), self._diagnostics)
         with np.errstate(over="ignore", invalid="ignore"):  # the range of numbers near 1e308
@@ -190,8 +195,8 @@ class _TableReader:
                 dates = column.dates(field)
                 features = date_features(title, dates)
                 losses.report_dates(title, column.words(field), dates, self._name, self._diagnostics)
-                if not dates.is_settled and not self._options.schema:
-                    self._diagnostics.add_feature_warning(losses.unsettled_dates(self._name, dates), title)
+                if not dates.is_order_certain and not self._options.schema:
+                    self._diagnostics.add_feature_warning(losses.ambiguous_dates_heading(self._name, dates), title)
             else:
                 features = category_features(title, column.words(field))
                 losses.report_words(title, column.words(field), [name for name, _ in features], self._diagnostics)
@@ -227,11 +232,12 @@ class _TableReader:
         others = [title for title in self._columns if title != self._label]
         if texts := [title for title in others if is_free_text(self._columns[title])]:
             return DataError(
-                f"{self._name}: {first_of(texts, 3)} holds free text, and no other column can be learnt from; expected "
-                "numbers, categories or dates. Add columns with an embedding of the text, or train a language model "
+                f"{self._name}: {join_first_names(texts, 3)} holds free text, and no other column can be learnt from; "
+                "expected numbers, categories or dates. "
+                "Add columns with an embedding of the text, or train a language model "
                 "with gossip.torch.join"
             )
-        unusable = f"; constant, ignored or different in each row: {first_of(others, 10)}" if others else ""
+        unusable = f"; constant, ignored or different in each row: {join_first_names(others, 10)}" if others else ""
         return DataError(f"{self._name}: no column to learn from apart from the label{unusable}")
 
 

@@ -79,7 +79,7 @@ def parse_plain_floats(cells: Sequence[str]) -> NDArray[np.float64] | None:
     return None
 
 
-def numbers_of(cells: Sequence[str], min_share: float = PARSED_SHARE_MIN) -> NDArray[np.float64] | None:
+def parse_numeric_column(cells: Sequence[str], min_share: float = PARSED_SHARE_MIN) -> NDArray[np.float64] | None:
     """Parse a column with a guessed decimal mark. Returns None if less than `min_share` of its filled cells parse."""
     values = parse_plain_floats(cells)
     if values is None:

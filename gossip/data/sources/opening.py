@@ -16,11 +16,11 @@ from gossip.data.sources.from_pictures import NoListedPicturesError, from_pictur
 from gossip.data.sources.from_table import SAMPLED_ROWS, has_picture_column
 from gossip.data.sources.numbers import table_source
 from gossip.data.sources.parquet import from_parquet
-from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, MISSED, PICTURE_SUFFIXES, is_picture
-from gossip.data.sources.quick_table import BYTES_LEAST, read_columns
+from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, PICTURE_SUFFIXES, UNREADABLE_PHOTO_REASONS, is_picture
+from gossip.data.sources.quick_table import FAST_READER_BYTES_MIN, read_columns
 from gossip.data.sources.recognising import is_parquet, is_table, parquet_files, tables_by_content
 from gossip.data.sources.schema import INFER, ReadOptions
-from gossip.data.sources.source import Oddities, Source
+from gossip.data.sources.source import DataDiagnostics, Source
 from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
 from gossip.data.sources.spreadsheets import sheet_choice_hint
 from gossip.data.sources.stability import UnstableGuessError
@@ -45,7 +45,7 @@ PICTURE_NAME = re.compile(rb"\.(" + "|".join(sorted(end[1:] for end in PICTURE_S
 NEARBY_FILES_MAX = 20_000  # files to scan near a table that has no picture suffix such as ".jpg" in its cells
 FIGURES_MAX = 10  # unreadable pictures beside a table; with more, it probably holds their labels
 EXAMPLES_SHOWN = 3
-READING = b"6"  # increase when the same data are read differently, to invalidate cached data sets
+READER_VERSION = b"6"  # increase when the same data are read differently, to invalidate cached data sets
 
 
 def open_source(path: Path, label: str = "", classes: Sequence[str] = (), options: ReadOptions = INFER) -> Source:
@@ -106,13 +106,13 @@ def is_own_data(path: Path) -> bool:
     return path.is_dir() or is_packed or is_table(path)
 
 
-def stamp(path: Path) -> bytes:
+def source_fingerprint(path: Path) -> bytes:
     """Return a hash of the names, sizes and modification times of all files that `open_source` may read."""
     folder = FolderTree(path) if path.is_dir() else None
     files = folder.paths if folder else {path.name: path}
     if is_table(path) and not is_parquet(path) and (tree := _nearby_files(path)):
         files |= {name: file for name, file in tree.paths.items() if is_picture(name)}
-    hasher = hashlib.sha256(READING + os.fsencode(path.resolve()))
+    hasher = hashlib.sha256(READER_VERSION + os.fsencode(path.resolve()))
     hasher.update(ascii([name for name, reason in (folder.skipped if folder else ()) if reason != HIDDEN]).encode())
     for name, file in sorted(files.items()):
         with contextlib.suppress(OSError):
@@ -137,12 +137,12 @@ def _from_table(path: Path, label: str, options: ReadOptions) -> Source:
     table_name = normalised("NFC", path.name)
     if schema and schema.column_with("file"):
         return from_pictures(FolderTree(path.parent), path, label, options, table_name)
-    diagnostics = Oddities()
+    diagnostics = DataDiagnostics()
     data = decompress_table(path.read_bytes(), path.name)
     tree = None if schema else _nearby_files(path)
     pictures = [name for name in tree.names if is_picture(name)] if tree else []
     # Whether the quick reader applies depends on all rows, and it may round differently.
-    if len(data) >= BYTES_LEAST and not options.is_private and (table := read_columns(data, schema)):
+    if len(data) >= FAST_READER_BYTES_MIN and not options.is_private and (table := read_columns(data, schema)):
         pairs = zip(table.headers, table.columns, strict=True)
         words = [[header, *cells[:SAMPLED_ROWS]] for header, cells in pairs if isinstance(cells, list)]
         if schema or not _lists_pictures([*zip(*words, strict=True)], pictures):
@@ -171,7 +171,7 @@ def _from_table(path: Path, label: str, options: ReadOptions) -> Source:
 
 
 def _from_content(data: bytes, name: str, label: str, options: ReadOptions) -> Source:
-    diagnostics = Oddities()
+    diagnostics = DataDiagnostics()
     if options.schema:
         table = read_table(data, name, diagnostics, options.schema, is_private=options.is_private)
     else:
@@ -200,7 +200,9 @@ def _open_without_pictures(tree: Tree, path: Path, label: str, options: ReadOpti
         return from_parquet(files, label, options)
     data_files = [name for name in tree.names if name.lower().endswith((".npz", *SUFFIXES[:2], *SPREADSHEETS))]
     data_files = data_files or tables_by_content(tree)
-    unreadable = {reason: names for reason, names in tree.survey().left_out.items() if reason in MISSED}
+    unreadable = {
+        reason: names for reason, names in tree.survey().left_out.items() if reason in UNREADABLE_PHOTO_REASONS
+    }
     if sum(map(len, unreadable.values())) > (FIGURES_MAX if data_files else 0):
         details = "; ".join(format_count_line(reason, len(names), names) for reason, names in unreadable.items())
         raise DataError(f"{path}: no pictures there that can be read, but {details}")

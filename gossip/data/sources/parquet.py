@@ -28,7 +28,7 @@ from gossip.data.sources.labels import (
 from gossip.data.sources.numbers import table_source
 from gossip.data.sources.parts import is_held_out_path
 from gossip.data.sources.schema import INFER, Dialect, ReadOptions
-from gossip.data.sources.source import Item, Oddities, Pictures, Source
+from gossip.data.sources.source import DataDiagnostics, Item, Pictures, Source
 from gossip.data.sources.table import Table
 from gossip.errors import DataError, MissingExtraError
 from gossip.platforms.shell import install_extra
@@ -50,7 +50,7 @@ def from_parquet(files: Mapping[str, Path], label_option: str = "", options: Rea
         DataError: If a file is unreadable or there are no usable labels.
         MissingExtraError: If pyarrow is not installed.
     """
-    diagnostics = Oddities()
+    diagnostics = DataDiagnostics()
     items = []
     locations = []  # (column, row) of each item's picture
     all_names: list[str] = []
@@ -188,7 +188,7 @@ def _contents(column: Any) -> Any:
     return compute.struct_field(column, "bytes") if types.is_struct(column.type) else column
 
 
-def _label_column(schema: Any, name: str, label_option: str, diagnostics: Oddities) -> str | None:
+def _label_column(schema: Any, name: str, label_option: str, diagnostics: DataDiagnostics) -> str | None:
     """Return the requested or label-like column, or else the first with class names, or None. Raises DataError."""
     index = label_column(schema.names, label_option, name)
     if index is not None:
@@ -221,7 +221,9 @@ def _label_text(value: Any, names: list[str]) -> str:
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
 
 
-def _from_numbers(files: Mapping[str, Path], diagnostics: Oddities, label_option: str, options: ReadOptions) -> Source:
+def _from_numbers(
+    files: Mapping[str, Path], diagnostics: DataDiagnostics, label_option: str, options: ReadOptions
+) -> Source:
     """Read tabular data. The pandas index is dropped, because it reveals the order in which rows were collected."""
     first_name, path = next(iter(files.items()))
     schema = _schema(first_name, path)

@@ -10,7 +10,7 @@ from gossip.data.sources.from_names import label_by_file_name
 from gossip.data.sources.labels import declared_labels
 from gossip.data.sources.parts import is_held_out_name, is_held_out_path
 from gossip.data.sources.schema import PhotoLayout, Schema
-from gossip.data.sources.source import Item, Oddities, in_order
+from gossip.data.sources.source import DataDiagnostics, Item, natural_sorted
 from gossip.data.sources.trees import Tree
 
 LAYOUTS = ("folder:1", "folder:2", "folder:3", "folder", "folder:-1", "folder:1+2", "folder:2+3", "filename")
@@ -21,7 +21,9 @@ def label_by_layout(tree: Tree, names: Sequence[str], layout: PhotoLayout, class
     """Return an item for each of the photos `names` whose path has one of the classes where the layout expects it."""
     folders = {name: _folders(tree.with_archive(name)) for name in names}
     if layout.label == "filename":
-        candidates = {item.name: [item.label] for item in label_by_file_name(names, Oddities(), is_requested=True)}
+        candidates = {
+            item.name: [item.label] for item in label_by_file_name(names, DataDiagnostics(), is_requested=True)
+        }
     else:
         candidates = {name: _at_levels(path, layout.label) for name, path in folders.items()}
     texts = list({text for photo_texts in candidates.values() for text in photo_texts})
@@ -45,7 +47,7 @@ def is_in_test_folder(folders: Sequence[str]) -> bool:
 
 def infer_photo_schema(tree: Tree, items: Sequence[Item]) -> Schema | None:
     """Return a schema that gives these items their classes and splits, or None if no layout does."""
-    classes = in_order({item.label for item in items})
+    classes = natural_sorted({item.label for item in items})
     has_split = len({bool(item.is_held_out) for item in items}) > 1
     sample = items[:: 1 + len(items) // SAMPLED_PHOTOS]
     expected = [Item(item.name, item.label, bool(item.is_held_out) if has_split else None) for item in sample]

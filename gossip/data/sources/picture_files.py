@@ -27,7 +27,8 @@ PLACEHOLDERS = "placeholders of files that are in the cloud; download them"
 VIDEOS = "videos"
 ARCHIVES = "archives beside the pictures; unpack them to use them"
 CANNOT_OPEN = "files that cannot be opened"
-MISSED = (RAW, OTHER_FORMATS, PLACEHOLDERS, CANNOT_OPEN)  # these may be photos that their owner expects to be read
+# These may be photos that their owner expects to be read.
+UNREADABLE_PHOTO_REASONS = (RAW, OTHER_FORMATS, PLACEHOLDERS, CANNOT_OPEN)
 
 # The suffix takes precedence: most raw photos are TIFF files, of which Pillow would read only the thumbnail.
 SUFFIXES = {

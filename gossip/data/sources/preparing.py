@@ -45,7 +45,7 @@ from gossip.data.sources.copies import PAIRWISE_SAMPLES_MAX, DuplicateFinder, fi
 from gossip.data.sources.equal_rows import held_out_by_content
 from gossip.data.sources.groups import held_out_by_group
 from gossip.data.sources.picture_files import signature_skip_reason
-from gossip.data.sources.source import HELD_OUT_CLASS_SIZE_MIN, Photos, Reader, Source, in_order
+from gossip.data.sources.source import HELD_OUT_CLASS_SIZE_MIN, Photos, Reader, Source, natural_sorted
 from gossip.errors import DataError, cause
 from gossip.platforms.limits import available_cores
 from gossip.util.atomic_files import write_atomically
@@ -155,7 +155,7 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
             f"{len(source.items)} items are too few to hold some out; "
             f"expected a class with {HELD_OUT_CLASS_SIZE_MIN} at least"
         )
-        message += "".join(f"; {line}" for line in source.odd.account(len(source.items)).lines())
+        message += "".join(f"; {line}" for line in source.diagnostics.file_summary(len(source.items)).lines())
         raise DataError(
             "only one sample: it cannot be trained on and test the model; bring more" if classes else message
         )
@@ -172,7 +172,7 @@ def _classes(source: Source) -> tuple[str, ...]:
         return source.classes
     if len(source.schema.classes) < 2:
         raise DataError(f"the only class is {source.classes[0]}; expected two classes at least")
-    return in_order(source.schema.classes)
+    return natural_sorted(source.schema.classes)
 
 
 def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done, total: None) -> Recipe:
@@ -197,7 +197,7 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
         (folder / "chunks").mkdir(parents=True, exist_ok=True)
         _refuse_full_disk(planned, folder)
         manifest, names = _write_chunks(planned, folder, pool, report)
-        account = planned.source.odd.account(sum(chunk.samples for chunk in manifest.chunks))
+        account = planned.source.diagnostics.file_summary(sum(chunk.samples for chunk in manifest.chunks))
         content = msgspec.json.format(msgspec.json.encode(manifest, order="sorted"), indent=1)
         write_atomically(folder / FILE_SUMMARY_NAME, json.dumps(msgspec.to_builtins(account)).encode(), durable=False)
         write_atomically(folder / NAMES, encoded_names(names, content), durable=False)
@@ -209,10 +209,10 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
         raise DataError(f"{folder}: cannot be written ({cause(error)}); what is finished there is kept") from error
     finally:
         pool.shutdown(cancel_futures=True)
-    return recipe_of(manifest, content, name, planned.options, planned.source.photos)
+    return build_prepared_recipe(manifest, content, name, planned.options, planned.source.photos)
 
 
-def recipe_of(
+def build_prepared_recipe(
     manifest: Manifest, content: bytes, name: str, options: ImageOptions, photos: Photos | None = None
 ) -> Recipe:
     """Build the recipe of a prepared data set.
@@ -289,7 +289,7 @@ def _held_out(source: Source, options: ImageOptions) -> set[int]:
     small_classes = [
         f"{label} ({len(indices)})" for label, indices in by_class.items() if len(indices) < HELD_OUT_CLASS_SIZE_MIN
     ]
-    source.odd.add("classes with hardly any samples, of which none is held out", *small_classes)
+    source.diagnostics.add("classes with hardly any samples, of which none is held out", *small_classes)
     large_classes = [indices for indices in by_class.values() if len(indices) >= HELD_OUT_CLASS_SIZE_MIN]
     return {index for indices in large_classes for index in indices[: max(1, round(share * len(indices)))]}
 
@@ -379,15 +379,17 @@ def _write_chunks(planned: Plan, folder: Path, pool: ThreadPoolExecutor, report:
         write_previews(folder, pool.map(partial(_preview, source.photos.reader), indices_by_split["test"]))
     manifest = statistics.manifest(chunks, indices_by_split)
     if statistics.are_photos and not source.items[indices_by_split["test"][0]].is_held_out:
-        source.odd.add(
+        source.diagnostics.add(
             VIDEO_FRAMES_WARNING,
             *find_leaked_frames(
                 source.items, (source.photos or source).reader, indices_by_split["train"], indices_by_split["test"]
             ),
         )
-    if source.odd.found:
+    if source.diagnostics.file_count:
         trained = source.by_class(indices_by_split["train"])
-        source.odd.add("classes without a picture to train on", *(c for c in source.classes if c not in trained))
+        source.diagnostics.add(
+            "classes without a picture to train on", *(c for c in source.classes if c not in trained)
+        )
     return manifest, [source.items[index].name for index in indices_by_split["test"]]
 
 
@@ -431,7 +433,7 @@ def _note_unreadable(source: Source, index: int, error: str) -> None:
     reason = ""
     with contextlib.suppress(DataError):
         reason = signature_skip_reason(source.reader.content(index))
-    source.odd.leave_out(reason or UNREADABLE, source.items[index].name if reason else error)
+    source.diagnostics.leave_out(reason or UNREADABLE, source.items[index].name if reason else error)
 
 
 def _find_leaked(
@@ -446,17 +448,17 @@ def _find_leaked(
     trained = len(indices_by_split["train"])
     items = [source.items[index] for index in indices]
     pairs = [(a, b) for a, b in pairs if a < trained <= b or items[a].label != items[b].label]
-    if source.odd.found:
+    if source.diagnostics.file_count:
         confirm = partial(is_duplicate_pair, (source.photos or source).reader)
         pairs = [*compress(pairs, pool.map(confirm, [(indices[a], indices[b]) for a, b in pairs]))]
     conflicts = (f"{items[a].name} and {items[b].name}" for a, b in pairs if items[a].label != items[b].label)
-    source.odd.add("pictures that look the same and have different classes", *conflicts)
+    source.diagnostics.add("pictures that look the same and have different classes", *conflicts)
     positions = sorted({b for a, b in pairs if items[a].label == items[b].label})
     names = [items[position].name for position in positions]
-    if len(positions) == len(indices_by_split["test"]) or (not source.odd.found and items[-1].is_held_out):
-        source.odd.add("images that are both trained on and held out, which inflates the accuracy", *names)
+    if len(positions) == len(indices_by_split["test"]) or (not source.diagnostics.file_count and items[-1].is_held_out):
+        source.diagnostics.add("images that are both trained on and held out, which inflates the accuracy", *names)
         return set()
-    source.odd.leave_out("held-out pictures that look the same as one that is trained on", *names)
+    source.diagnostics.leave_out("held-out pictures that look the same as one that is trained on", *names)
     return {position - trained for position in positions}
 
 
@@ -493,7 +495,7 @@ class _Statistics:
         self._squares = [0] * channels
         self._pixels = 0
         source = planned.source
-        self.are_photos = source.odd.found and (source.photos or min(planned.shape[:2]) >= PHOTO_SIDE_MIN)
+        self.are_photos = source.diagnostics.file_count and (source.photos or min(planned.shape[:2]) >= PHOTO_SIDE_MIN)
         self.duplicate_finder = DuplicateFinder(is_exact=not self.are_photos or planned.samples > PAIRWISE_SAMPLES_MAX)
 
     def add(self, part: Part, content: bytes, sha256: str) -> Chunk:

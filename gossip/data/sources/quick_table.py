@@ -23,7 +23,7 @@ from gossip.data.sources.table import Table, unique_titles
 from gossip.data.sources.text_table import CELL_PADDING, is_header_row
 from gossip.util.text import normalised
 
-BYTES_LEAST = 4 << 20
+FAST_READER_BYTES_MIN = 4 << 20
 HEAD_BYTES = 1 << 20  # leading bytes from which the dialect is inferred
 
 

@@ -83,7 +83,7 @@ def _may_be_table(name: str) -> bool:
 
 
 def _head(source: Path | bytes) -> bytes:
-    """Return the first bytes of a file, decompressed if necessary. Raises one of the exceptions in `DAMAGE`."""
+    """Return the first bytes of a file, decompressed if necessary. Raises one of the exceptions in `DECODE_ERRORS`."""
     if isinstance(source, Path) and not source.is_file():  # reading a pipe would wait for ever
         return b""
     with source.open("rb") if isinstance(source, Path) else io.BytesIO(source) as file:

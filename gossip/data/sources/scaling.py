@@ -43,7 +43,7 @@ def fit_and_scale(
         features: (name, values) pairs with NaN for missing values. They are consumed one at a time to save memory.
 
     Returns:
-        The features' names and ranges, and the model inputs in the format of `scaled`.
+        The features' names and ranges, and the model inputs in the format of `scale_rows`.
     """
     columns = []
     scaled_columns = []
@@ -56,7 +56,7 @@ def fit_and_scale(
     return tuple(columns), _reshape_to_images(np.stack(scaled_columns, axis=1))
 
 
-def scaled(table: NDArray[np.float64], columns: Sequence[Column], dtype: Dtype = "float32") -> Inputs:
+def scale_rows(table: NDArray[np.float64], columns: Sequence[Column], dtype: Dtype = "float32") -> Inputs:
     """Scale rows to model inputs, using existing ranges.
 
     Args:
@@ -73,12 +73,12 @@ def scaled(table: NDArray[np.float64], columns: Sequence[Column], dtype: Dtype =
     return _reshape_to_images(np.stack(scaled_columns, axis=1))
 
 
-def as_levels(features: NDArray[np.floating]) -> NDArray[np.uint8]:
+def quantise_features(features: NDArray[np.floating]) -> NDArray[np.uint8]:
     """Clip features to [0, 1] and quantise them to uint8."""
     return np.rint(255 * np.clip(features, 0, 1)).astype(np.uint8)
 
 
-def share_of(feature: float) -> float:
+def position_in_range(feature: float) -> float:
     """Undo the outlier compression: return the linear position in the range, whose ends are 0 and 1.
 
     The result is infinite for a feature that lies REACH or more outside [0, 1].
@@ -88,7 +88,7 @@ def share_of(feature: float) -> float:
     return clipped + (excess / (1 - abs(excess) / REACH) if abs(excess) < REACH else excess * inf)
 
 
-def constant_of(low: float, high: float) -> float | None:
+def constant_from_range(low: float, high: float) -> float | None:
     """Return the value of a constant column from its range, or None if the column was not constant."""
     is_constant = isclose(high - low, 2 * CONSTANT_HALF_WIDTH, rel_tol=0, abs_tol=1e-8)
     return round((low + high) / 2, 14) if is_constant else None
@@ -99,25 +99,25 @@ def _scale_column(values: NDArray[np.float64], low: float, high: float, dtype: D
         positions = np.clip((values - low) / (high - low), -SHARE_MAX, SHARE_MAX)
     positions[np.isnan(positions)] = 0.5
     if dtype == "uint8":
-        return as_levels(positions)
+        return quantise_features(positions)
     clipped = np.clip(positions, 0, 1)
     excess = positions - clipped
     features = (clipped + excess / (1 + np.abs(excess) / REACH)).astype(np.float32)
     # Rounding to float32 may change the uint8 level. Nudge such values so that they quantise like the originals.
-    level_error = as_levels(positions).astype(np.int16) - as_levels(features)
+    level_error = quantise_features(positions).astype(np.int16) - quantise_features(features)
     features[level_error != 0] += np.float32(2e-7) * level_error[level_error != 0]
     return features
 
 
 def _reshape_to_images(rows: Inputs) -> Inputs:
     """Reshape [n, columns] to [n, height, width, 1], padding the last image row with zeros."""
-    height, width = sides_of(rows.shape[1])
+    height, width = table_image_size(rows.shape[1])
     if padding := height * width - rows.shape[1]:
         rows = np.pad(rows, ((0, 0), (0, padding)))
     return rows.reshape(-1, height, width, 1)
 
 
-def sides_of(columns: int) -> tuple[int, int]:
+def table_image_size(columns: int) -> tuple[int, int]:
     """Return the (height, width) of the image that holds this number of features."""
     height = max(1, -(-columns // SIDE_MAX))
     return height, -(-columns // height)

@@ -14,14 +14,14 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from gossip.data.sources.column import TableColumn, plain_word
+from gossip.data.sources.column import TableColumn, normalise_category
 from gossip.data.sources.field_inference import EVIDENCE_ROWS, infer_fields, with_missing_codes
 from gossip.data.sources.groups import guess_group, has_repeats, needs_group_warning
 from gossip.data.sources.labels import SPLIT_TITLES, label_column, normalise_title, unify_label_spellings
 from gossip.data.sources.numerals import PARSED_SHARE_MIN
 from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
 from gossip.data.sources.schema import NO_GROUP, Field, ReadOptions, Role, Schema
-from gossip.data.sources.source import Oddities
+from gossip.data.sources.source import DataDiagnostics
 from gossip.data.sources.stability import refuse_unstable
 from gossip.data.sources.table import Table, find_title, split_compounds, split_wanted, title_words
 from gossip.errors import DataError
@@ -36,7 +36,7 @@ Columns = Mapping[str, TableColumn]
 
 
 def infer_schema(
-    table: Table, name: str, label: str, options: ReadOptions, diagnostics: Oddities
+    table: Table, name: str, label: str, options: ReadOptions, diagnostics: DataDiagnostics
 ) -> tuple[Schema, Columns]:
     """Infer a table's schema, except for the classes, which are collected later from the readable rows.
 
@@ -104,7 +104,7 @@ def _title_for(wanted: str, titles: Sequence[str], name: str) -> str:
 class _Guesser:
     """Infers a schema in two stages: the column types in the constructor, then the label and group in `schema`."""
 
-    def __init__(self, table: Table, name: str, label: str, options: ReadOptions, diagnostics: Oddities) -> None:
+    def __init__(self, table: Table, name: str, label: str, options: ReadOptions, diagnostics: DataDiagnostics) -> None:
         self._table = table
         self._name = name
         self._label = label
@@ -172,7 +172,8 @@ class _Guesser:
         if field.type == "category" and 2 * len(column.counts) > len(column.cells):
             if is_free_text(column):
                 return "that hold free text"
-            hashes = np.fromiter(map(hash, map(plain_word, column.counts)), np.int64)  # smaller than a set of words
+            # Smaller than a set of words.
+            hashes = np.fromiter(map(hash, map(normalise_category, column.counts)), np.int64)
             if 2 * len(np.unique(hashes)) > len(column.cells):
                 return "whose words tell nothing of other rows"
         return ""
@@ -251,12 +252,12 @@ class _Guesser:
 
 def _refuse_unstable_guesses(table: Table, name: str, label: str, options: ReadOptions) -> None:
     def guess(rows: NDArray[np.intp]) -> dict[str, object]:
-        guesser = _Guesser(table.with_rows(rows), name, label, options, Oddities())
+        guesser = _Guesser(table.with_rows(rows), name, label, options, DataDiagnostics())
         guesses: dict[str, object] = {}
         with suppress(DataError):  # reported for the whole table later
             label_title = guesser.schema().column_with("label")
             if not options.known_classes:
-                counts = Counter(unify_label_spellings(guesser.columns[label_title].text, name, Oddities()))
+                counts = Counter(unify_label_spellings(guesser.columns[label_title].text, name, DataDiagnostics()))
                 # Rarer classes are refused with a message of their own.
                 common = {text for text, count in counts.items() if count >= EVIDENCE_ROWS}
                 spellings = common if len(rows) == len(table.columns[0]) else counts

@@ -16,14 +16,14 @@ from gossip.data.images import Fit, Shape, picture_shape, read_image, resize_pix
 from gossip.data.recipes import Dtype
 from gossip.data.sources.account import (
     NAMES_KEPT,
-    ROUTINE,
-    Account,
+    ROUTINE_REASONS,
+    FileSummary,
     LeftOut,
     format_count_line,
     format_examples,
     left_out_heading,
 )
-from gossip.data.sources.scaling import as_levels
+from gossip.data.sources.scaling import quantise_features
 from gossip.data.sources.schema import Field, Schema
 from gossip.errors import DataError
 from gossip.util.column_format import ColumnFormat
@@ -32,7 +32,7 @@ HELD_OUT_CLASS_SIZE_MIN = 5  # smaller classes are used entirely for training
 CELL_CHARS_SHOWN = 40
 DIGITS_MAX = 100  # longest digit string that is parsed; Python's own limit is 4,300
 
-# see `Source.as_published`
+# see `Source.quantised_if_small`
 QUANTISED_ROWS_MAX = 128
 DISTINCT_SHARE_MIN = 2 / 3
 
@@ -46,14 +46,14 @@ class Item(NamedTuple):
     group: str = ""  # the patient or object that it belongs to, if any
 
 
-class Oddities:
+class DataDiagnostics:
     """Collects non-fatal warnings about the data, grouped by kind, with the affected files, rows or columns.
 
-    For picture files it also collects the file summary. See `Account` for `found` and `classes_from`.
+    For picture files it also collects the file summary. See `FileSummary` for `file_count` and `classes_from`.
     """
 
     def __init__(self) -> None:
-        self.found = 0
+        self.file_count = 0
         self.classes_from = ""
         self.table_schema: Schema | None = None  # of the table that gave the pictures their classes
         self.left_out: dict[str, list[str]] = {}
@@ -70,7 +70,7 @@ class Oddities:
         """Record files that are skipped. `reason` may end with advice after a semicolon."""
         if names:
             self.left_out.setdefault(reason, []).extend(names)
-        if reason not in ROUTINE:
+        if reason not in ROUTINE_REASONS:
             self.add(left_out_heading(reason), *names)
 
     def take_left_out(self) -> dict[str, str]:
@@ -81,13 +81,13 @@ class Oddities:
             self._names.pop(left_out_heading(reason), None)
         return {name: reason for reason, names in names_by_reason.items() for name in names}
 
-    def account(self, read: int) -> Account:
+    def file_summary(self, read: int) -> FileSummary:
         """Build the file summary, given the number of pictures that were decoded and used."""
         left_out = (
             LeftOut(reason, len(names), (*dict.fromkeys(names),)[:NAMES_KEPT])
             for reason, names in self.left_out.items()
         )
-        return Account(self.found, read, self.classes_from, (*left_out,))
+        return FileSummary(self.file_count, read, self.classes_from, (*left_out,))
 
     def add_feature_warning(self, kind: str, *names: str) -> None:
         """Record a warning that applies only if the features are inferred from this table, not set by a swarm."""
@@ -114,7 +114,7 @@ class Oddities:
         for kind in [kind for kind in self._names if kind in self._feature_warning_kinds and kind.endswith("left out")]:
             self.add(kind, *(name for name in self._names.pop(kind) if name not in titles))
 
-    def extend(self, other: Oddities) -> None:
+    def extend(self, other: DataDiagnostics) -> None:
         self._feature_warning_kinds |= other._feature_warning_kinds
         self.table_schema = self.table_schema or other.table_schema
         self._row_counts |= other._row_counts
@@ -188,7 +188,7 @@ class Source:
     Attributes:
         items: The name, label and split of each sample.
         reader: Loads the samples.
-        odd: Warnings about the data.
+        diagnostics: Warnings about the data.
         columns: (name, low, high) for each feature of a table; () for pictures.
         label: The title of a table's label column.
         cells: Returns a table's cells by column title, without the label; None for pictures.
@@ -198,7 +198,7 @@ class Source:
 
     items: Sequence[Item]
     reader: Reader
-    odd: Oddities = field(default_factory=Oddities)
+    diagnostics: DataDiagnostics = field(default_factory=DataDiagnostics)
     columns: tuple[tuple[str, float, float], ...] = ()
     label: str = ""
     cells: Callable[[], Mapping[str, Sequence[str]]] | None = None
@@ -210,7 +210,7 @@ class Source:
     @property
     def classes(self) -> tuple[str, ...]:
         """The distinct labels in natural order (2 before 10)."""
-        return in_order({item.label for item in self.items})
+        return natural_sorted({item.label for item in self.items})
 
     @property
     def fields(self) -> Mapping[str, Field]:
@@ -238,7 +238,7 @@ class Source:
             indices_by_label.setdefault(self.items[number].label, []).append(number)
         return indices_by_label
 
-    def as_published(self) -> Source:
+    def quantised_if_small(self) -> Source:
         """Quantise a small table to uint8 if most values in each column stay distinct; otherwise return `self`.
 
         All versions of gossip then prepare identical files, so a checksum in a published experiment stays valid.
@@ -247,9 +247,9 @@ class Source:
             return self
         exact = np.stack([self.reader.pixels(row, self.reader.shape(row), "crop") for row in range(len(self.items))])
         columns = exact.reshape(len(exact), -1).T[: len(self.columns)]
-        if any(len({*as_levels(column)}) < max(2, DISTINCT_SHARE_MIN * len({*column})) for column in columns):
+        if any(len({*quantise_features(column)}) < max(2, DISTINCT_SHARE_MIN * len({*column})) for column in columns):
             return self
-        return replace(self, reader=Pixels(as_levels(exact)), dtype="uint8")
+        return replace(self, reader=Pixels(quantise_features(exact)), dtype="uint8")
 
 
 class Pictures:
@@ -286,7 +286,7 @@ class Pixels:
         image: Inputs = self._images[number]
         if image.shape == shape:
             return image
-        return resize_pixels(image if image.dtype == np.uint8 else as_levels(image), shape, fit)
+        return resize_pixels(image if image.dtype == np.uint8 else quantise_features(image), shape, fit)
 
 
 class Selection:
@@ -306,7 +306,7 @@ class Selection:
         return self._readers[number].pixels(self._indices[number], shape, fit)
 
 
-def in_order(labels: Iterable[str]) -> tuple[str, ...]:
+def natural_sorted(labels: Iterable[str]) -> tuple[str, ...]:
     """Sort labels in natural order, comparing embedded numbers by value."""
     return tuple(
         sorted(labels, key=lambda label: ([_natural_sort_key(part) for part in re.split(r"(\d+)", label)], label))

@@ -8,7 +8,7 @@ import zipfile
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from gossip.data.sources.source import Oddities
+from gossip.data.sources.source import DataDiagnostics
 from gossip.data.zips import DAMAGE
 from gossip.errors import DataError
 from gossip.platforms.shell import install_extra
@@ -24,7 +24,7 @@ NOT_READ = "sheets of {} that are not read"
 
 
 def read_spreadsheet(
-    data: bytes, name: str, diagnostics: Oddities, column: str = "", sheet_name: str = ""
+    data: bytes, name: str, diagnostics: DataDiagnostics, column: str = "", sheet_name: str = ""
 ) -> tuple[str, Iterator[Sequence[str]]]:
     """Read one sheet, by default the largest visible one. Hidden sheets are used only if all others are empty.
 
@@ -75,7 +75,7 @@ def read_spreadsheet(
     return chosen_sheet, ([_text(cell) for cell in row] for row in rows_by_sheet[chosen_sheet])
 
 
-def sheet_choice_hint(name: str, diagnostics: Oddities) -> str:
+def sheet_choice_hint(name: str, diagnostics: DataDiagnostics) -> str:
     """Return a suffix for error messages that says which sheet was read, or "" if there was only one."""
     warning = next((line for line in diagnostics.lines() if line.startswith(NOT_READ.format(name))), "")
     return warning and f"; {warning}; --label COLUMN chooses the sheet that has this column"

@@ -11,15 +11,15 @@ from typing import NamedTuple
 import numpy as np
 
 from gossip.data.sources.column import Cells, select_rows
-from gossip.data.sources.dates import EPOCH, ORDERS, dates_of
+from gossip.data.sources.dates import EPOCH, ORDERS, parse_dates
 from gossip.data.sources.numerals import MISSING, PARSED_SHARE_MIN, parse_numbers
 from gossip.data.sources.schema import Dialect, Schema
 from gossip.errors import DataError
 from gossip.util.column_format import DecimalMark
-from gossip.util.text import first_of
+from gossip.util.text import join_first_names
 
 # The name of a feature that is derived from a column of dates: see features.py.
-DATED = re.compile(
+DATE_FEATURE_NAME = re.compile(
     rf"(days|month|weekday|hour)\((.+?)(?: as ({'|'.join(ORDERS)}))?(?: - {EPOCH})?\)( is missing)?", re.DOTALL
 )
 LIST_SEPARATOR = re.compile(r"[][,()\s]+|np\.float\d\d")  # between numbers, as Python or NumPy prints a list
@@ -52,7 +52,7 @@ def unique_titles(headers: Sequence[str]) -> list[str]:
     titles: dict[str, None] = {}
     for position, header in enumerate(headers, 1):
         title = header.replace(" = ", "=") or f"column {position}"
-        if DATED.fullmatch(title):
+        if DATE_FEATURE_NAME.fullmatch(title):
             title = title.replace("(", " (", 1)
         while title in titles:
             title = f"{title} ({position})"
@@ -84,7 +84,8 @@ def columns_in_schema(table: Table, schema: Schema, name: str) -> dict[str, Cell
     absent = [wanted for wanted, title in titles.items() if not title and schema.columns[wanted].role != "ignore"]
     if absent:
         raise DataError(
-            f"{name}: the schema names {first_of(absent, 5)}, but the table has {first_of(list(columns), 20)}; "
+            f"{name}: the schema names {join_first_names(absent, 5)}, "
+            f"but the table has {join_first_names(list(columns), 20)}; "
             "correct the schema's [columns] or [dialect]"
         )
     return {wanted: columns[title] for wanted, title in titles.items() if title}
@@ -120,7 +121,7 @@ def _guess_length(cells: Cells) -> int:
     example = next(cell for cell in sample if len(split_cell(cell)) == length)
     if example.startswith("["):
         return length if np.isfinite(parse_numbers(split_cell(example))).any() else 0
-    return length if len(set(cells)) > CATEGORY_VALUES_MAX and not dates_of(sample) else 0
+    return length if len(set(cells)) > CATEGORY_VALUES_MAX and not parse_dates(sample) else 0
 
 
 def split_cell(cell: str) -> list[str]:

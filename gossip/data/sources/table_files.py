@@ -6,13 +6,13 @@ from pathlib import Path
 
 from gossip.data.sources.parquet import read_parquet_rows
 from gossip.data.sources.recognising import is_parquet, parquet_files
-from gossip.data.sources.source import Oddities
+from gossip.data.sources.source import DataDiagnostics
 from gossip.data.sources.text_table import Rows, read_rows
 from gossip.data.sources.trees import FolderTree
 from gossip.errors import DataError
 
 
-def rows_in(path: Path, diagnostics: Oddities) -> Rows:
+def read_table_rows(path: Path, diagnostics: DataDiagnostics) -> Rows:
     """Read a table file, or a folder of Parquet files, as rows of text including any header.
 
     Raises:

@@ -23,7 +23,7 @@ from gossip.data.sources.json_table import json_records, refuse_sparse_table, ro
 from gossip.data.sources.labels import normalise_title
 from gossip.data.sources.numerals import is_number
 from gossip.data.sources.schema import MIXED_ENCODING, Dialect, Schema
-from gossip.data.sources.source import Oddities
+from gossip.data.sources.source import DataDiagnostics
 from gossip.data.sources.spreadsheets import HEADER_SEARCH_ROWS, SPREADSHEET_MAGIC, read_spreadsheet
 from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
 from gossip.data.sources.stability import UnstableGuessError, refuse_unstable
@@ -44,7 +44,9 @@ RECURRING_SHARE = 0.8  # the first row is data if this share of its cells recurs
 Rows = list[list[str]]
 
 
-def read_table(data: bytes, name: str, diagnostics: Oddities, schema: Schema, *, is_private: bool = False) -> Table:
+def read_table(
+    data: bytes, name: str, diagnostics: DataDiagnostics, schema: Schema, *, is_private: bool = False
+) -> Table:
     """Read a file by a schema's dialect. A malformed row is reported and left out, and affects no other row.
 
     Raises:
@@ -123,13 +125,13 @@ def guess_header(rows: Rows, dialect: Dialect = Dialect(), label: str = "") -> T
     return Table(headers, list(zip(*rows, strict=True)), replace(dialect, header=any(headers)))
 
 
-def read_rows(data: bytes, name: str, diagnostics: Oddities, column: str = "") -> Rows:
+def read_rows(data: bytes, name: str, diagnostics: DataDiagnostics, column: str = "") -> Rows:
     """Return only the rows of `guess_rows`."""
     return guess_rows(data, name, diagnostics, column)[0]
 
 
 def guess_rows(
-    data: bytes, name: str, diagnostics: Oddities, column: str = "", *, is_private: bool = False
+    data: bytes, name: str, diagnostics: DataDiagnostics, column: str = "", *, is_private: bool = False
 ) -> tuple[Rows, Dialect]:
     """Read a file whose dialect is unknown.
 

@@ -25,7 +25,7 @@ from typing import IO, Any, BinaryIO, cast
 from gossip.data.sources.account import HIDDEN
 from gossip.data.sources.parts import is_held_out_path
 from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, CANNOT_OPEN, hidden_file_reason, skip_reason
-from gossip.data.sources.source import Oddities
+from gossip.data.sources.source import DataDiagnostics
 from gossip.data.zips import DAMAGE, ENCRYPTED, has_unknown_encoding, is_hidden
 from gossip.errors import DataError, cause
 from gossip.platforms.files import long_path, read_at
@@ -51,7 +51,7 @@ class Tree(ABC):
     """
 
     def __init__(self) -> None:
-        self.odd = Oddities()
+        self.diagnostics = DataDiagnostics()
         self.skipped: list[tuple[str, str]] = []
         self.folders: list[str] = []
         self.sizes: dict[str, int] = {}  # in bytes, of each of `names`
@@ -72,12 +72,12 @@ class Tree(ABC):
     def _reasons(self) -> dict[str, str]:
         return {name: skip_reason(name, self.read) for name in self.names}
 
-    def survey(self) -> Oddities:
+    def survey(self) -> DataDiagnostics:
         """Return diagnostics that count all files and record why each non-picture is left out."""
-        diagnostics = Oddities()
-        diagnostics.extend(self.odd)
+        diagnostics = DataDiagnostics()
+        diagnostics.extend(self.diagnostics)
         for name, reason in sorted([*self._reasons.items(), *self.all_skipped()]):
-            diagnostics.found += 1
+            diagnostics.file_count += 1
             if reason:
                 diagnostics.leave_out(reason, name)
         return diagnostics
@@ -181,13 +181,13 @@ class FolderTree(Tree):
         while queue:
             subfolder = queue.popleft()
             if (real_path := (folder / subfolder).resolve()) in seen:
-                self.odd.add("links to folders that are read already, not followed", _normalise_name(subfolder))
+                self.diagnostics.add("links to folders that are read already, not followed", _normalise_name(subfolder))
                 continue
             seen.add(real_path)
             try:
                 entries = sorted(os.scandir(folder / subfolder), key=lambda entry: entry.name)
             except OSError:
-                self.odd.add("folders that cannot be read", _normalise_name(subfolder) or str(original_path))
+                self.diagnostics.add("folders that cannot be read", _normalise_name(subfolder) or str(original_path))
                 continue
             self.folders.append(_normalise_name(subfolder))
             for entry in entries:
@@ -302,7 +302,7 @@ class JoinedTree(Tree):
         super().__init__()
         self._locations: dict[str, tuple[Tree, str, str]] = {}  # name -> its tree, its name there, and its archive
         self._outer = outer
-        self.odd = outer.odd
+        self.diagnostics = outer.diagnostics
         if outer.pictures or any(tree.pictures for tree in parts.values()):  # labels.csv beside images.zip
             self._locations = {self._add(n, outer.sizes[n]): (outer, n, "") for n in outer.names if n not in parts}
         for archive, tree in parts.items():

@@ -31,7 +31,7 @@ def data_to_measure_on(experiment: Experiment) -> tuple[Experiment, Dataset, dic
     if experiment.lacks_features:
         features = Features(experiment)
         recipe = experiment.recipe_trained_on
-        if (prepared := features.work.finished()) is None:
+        if (prepared := features.work.cached_result()) is None:
             photos = recipe.train_samples + recipe.test_samples
             pending = {"backbone": recipe.backbone, "photos": photos, "seconds": features.seconds()}
             stand_in = Dataset(

@@ -30,7 +30,7 @@ from gossip.protocol.exchanging.rate_scale import ceiling
 from gossip.runs.checkpoint import KEPT
 from gossip.spec import Experiment
 from gossip.spec.units import duration
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
 
@@ -71,10 +71,10 @@ def plan(
     baseline_bytes = psutil.Process().memory_info().rss
     experiment, dataset, features = data_to_measure_on(experiment)
     threads = trainer_threads(experiment, slots)
-    model = model_of(experiment, threads)
+    model = build_experiment_model(experiment, threads)
     trainers = [_trainer(experiment, model, dataset, index) for index in range(2)]
     upload_cap = experiment.node.upload_bytes_per_s
-    costs = _measure(trainers, experiment, seconds / 2, experiment.exchange.blocks_first, 8, False)
+    costs = _measure(trainers, experiment, seconds / 2, experiment.exchange.initial_blocks, 8, False)
     pace = predict_pace(experiment, costs, round_trip_s, upload_cap)
     costs = _measure(trainers, experiment, seconds / 2, pace.blocks, pace.every_steps, pace.with_momentum)
     pace = predict_pace(experiment, costs, round_trip_s, upload_cap, share_wanted(costs, ceiling(nodes)))
@@ -233,7 +233,7 @@ def _exchange(
 
 def samples_per_s(experiment: Experiment, traffic: dict[str, float]) -> float:
     """Return a node's training throughput, given its estimate from `predict_traffic`."""
-    return (1 - EVALUATION_SHARE) * experiment.train.batch_first / traffic["step_s"]
+    return (1 - EVALUATION_SHARE) * experiment.train.initial_batch / traffic["step_s"]
 
 
 def estimate_duration(experiment: Experiment, rate: float, nodes: int) -> dict[str, Any]:
@@ -242,7 +242,7 @@ def estimate_duration(experiment: Experiment, rate: float, nodes: int) -> dict[s
     limits_s = {"train.samples": by_samples_s, "train.time": experiment.train.time_s}
     return {
         "samples_per_s": rate,
-        "batch": experiment.train.batch_first,
+        "batch": experiment.train.initial_batch,
         "samples": experiment.train.samples,
         "seconds": min(limits_s.values()),
         "ended_by": min(limits_s, key=lambda name: limits_s[name]),

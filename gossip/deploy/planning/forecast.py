@@ -52,7 +52,7 @@ def on_machines(estimate: dict[str, Any], experiment: Experiment, swarm: Measure
     cap = experiment.node.upload_bytes_per_s
     machines = []
     traffics = []
-    for host in swarm.timed:
+    for host in swarm.timed_hosts:
         traffic, machine = _estimate_host(host, experiment, swarm, cap)
         machines.append(machine)
         traffics += [traffic] * host.slots

@@ -69,14 +69,14 @@ class MeasuredSwarm(msgspec.Struct, frozen=True, kw_only=True):
     verdict: list[str] = []
 
     @property
-    def timed(self) -> list[HostFigures]:
+    def timed_hosts(self) -> list[HostFigures]:
         """The hosts whose steps were timed."""
         return [host for host in self.hosts if host.costs is not None]
 
     @property
     def nodes(self) -> int:
         """The number of nodes on the hosts whose steps were timed."""
-        return sum(host.slots for host in self.timed)
+        return sum(host.slots for host in self.timed_hosts)
 
     def host_links(self, host: str) -> Iterator[LinkFigures]:
         """Return the links that begin or end at this host."""
@@ -109,7 +109,7 @@ def read_measured(path: Path) -> MeasuredSwarm:
         raise SpecError(f"{path}: {error}; expected a file that gossip deploy measure has written") from error
     if swarm.version != VERSION:
         raise SpecError(f"{path}: version {swarm.version}, expected {VERSION}; measure again")
-    if not swarm.timed:
+    if not swarm.timed_hosts:
         raise SpecError(
             f"{path}: no host's training steps were timed; fix the errors that this file lists, and measure again"
         )

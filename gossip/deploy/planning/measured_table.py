@@ -13,7 +13,7 @@ from rich.measure import Measurement
 
 from gossip.deploy.planning.measured import BUSY_SLOWDOWN, HostFigures, LinkFigures, MeasuredSwarm
 from gossip.deploy.planning.verdict import mbits
-from gossip.ui.console import Text, counted, printable, table_that_fits
+from gossip.ui.console import Text, format_count, printable, table_that_fits
 
 MATRIX_MAX = 20  # a matrix of more hosts fits on no terminal
 OPTIONAL_COLUMNS = ("threads\neach", "nodes", "price\n/h", "mbit/s\ndown", "mbit/s\nup")
@@ -38,9 +38,9 @@ def measured_table(swarm: MeasuredSwarm, console: Console) -> Group:
 
 def _notes(swarm: MeasuredSwarm) -> Iterator[str]:
     """Yield notes about other work that ran on the hosts while their steps were timed."""
-    if training := [host.host for host in swarm.timed if host.training]:
+    if training := [host.host for host in swarm.timed_hosts if host.training]:
         yield f"nodes trained meanwhile on {', '.join(training)}"
-    busy = {host.host: host.costs.slowdown for host in swarm.timed if host.costs and not host.training}
+    busy = {host.host: host.costs.slowdown for host in swarm.timed_hosts if host.costs and not host.training}
     if slowed := [f"{name} ({slowdown:.1f} times)" for name, slowdown in busy.items() if slowdown >= BUSY_SLOWDOWN]:
         yield f"busy with something else, so that steps take longer: {', '.join(slowed)}"
 
@@ -109,7 +109,7 @@ def _summary(links: list[LinkFigures]) -> list[str]:
     if rates:
         median = statistics.median(rates.values())
         worst = min(rates, key=lambda name: rates[name])
-        share = f"measured for {counted(len(rates), 'way')} of {len(links):,}"
+        share = f"measured for {format_count(len(rates), 'way')} of {len(links):,}"
         lines.append(f"mbit/s      median {mbits(median)}, worst {mbits(rates[worst])}: {worst}; {share}")
     if len(round_trips) < len(links):
         lines.append(f"closed      {len(links) - len(round_trips):,} of {len(links):,} connections cannot be opened")

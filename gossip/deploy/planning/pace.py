@@ -49,7 +49,7 @@ def predict_pace(
         step_cpu_s=costs.step_s,
         exchange_cpu_s=costs.exchange_s / 2 * full_model_factor / momentum_cost,
         round_trip_s=_latency_s(costs, round_trip_s),
-        whole_bytes=(costs.offer_bytes + costs.answer_bytes) / costs.blocks / momentum_cost,
+        full_exchange_bytes=(costs.offer_bytes + costs.answer_bytes) / costs.blocks / momentum_cost,
         cap_bytes_per_s=cap,
         momentum_steps_max=momentum_steps_max(
             experiment.exchange.momentum, experiment.train.shared_momentum, is_scaled

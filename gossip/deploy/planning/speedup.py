@@ -57,7 +57,7 @@ class Speedup:
 def estimate_speedup(experiment: Experiment, costs: Measured, nodes: int, round_trip_s: float, cap: float) -> Speedup:
     """Estimate the speed-up over one node that needs `train.samples`. `cap` is the upload limit in bytes per second."""
     train = experiment.train
-    alone_steps = train.samples / train.batch_first
+    alone_steps = train.samples / train.initial_batch
     alone_s = alone_steps * costs.step_s / (1 - EVALUATION_SHARE)
     if nodes == 1:
         return Speedup(1, 1.0, alone_s, train.samples, 0, 1.0)
@@ -75,7 +75,7 @@ def estimate_speedup(experiment: Experiment, costs: Measured, nodes: int, round_
     mixings = alone_steps * statistics.fmean(step_shares)  # full-model averagings; without any, nodes gain nothing
     steps = alone_steps / (1 + (gain - 1) * mixings / (mixings + math.log2(nodes)))
     seconds = steps * statistics.fmean(steps_s) / (1 - EVALUATION_SHARE) + ENDING_S
-    samples = int(float(f"{steps * nodes * train.batch_first:.2g}"))
+    samples = int(float(f"{steps * nodes * train.initial_batch:.2g}"))
     return Speedup(nodes, alone_s / seconds, seconds, samples, round(steps * statistics.fmean(step_bytes)), scale)
 
 

@@ -45,20 +45,20 @@ def mbits(bytes_per_s: float) -> str:
 
 
 def _machine_verdict(swarm: MeasuredSwarm) -> str:
-    speed = {host.host: host.steps_per_s / host.slots for host in swarm.timed}
+    speed = {host.host: host.steps_per_s / host.slots for host in swarm.timed_hosts}
     if len(speed) < 2:
         return ""
     findings = []
     median_speed = statistics.median_high(speed.values())
     slowest = min(speed, key=lambda name: speed[name])
     if speed[slowest] < SLOW * median_speed:
-        share = next(host.steps_per_s for host in swarm.timed if host.host == slowest)
-        share /= sum(host.steps_per_s for host in swarm.timed)
+        share = next(host.steps_per_s for host in swarm.timed_hosts if host.host == slowest)
+        share /= sum(host.steps_per_s for host in swarm.timed_hosts)
         findings.append(
             f"{slowest} is slow: {speed[slowest]:,.0f} steps/s a node, where {median_speed:,.0f} are usual; "
             f"it adds {share:.0%} of all steps"
         )
-    steps_per_money = {host.host: host.steps_per_money for host in swarm.timed if host.steps_per_money}
+    steps_per_money = {host.host: host.steps_per_money for host in swarm.timed_hosts if host.steps_per_money}
     if len(steps_per_money) > 1:
         cheapest, costliest = (choose(steps_per_money, key=lambda name: steps_per_money[name]) for choose in (max, min))
         times = steps_per_money[cheapest] / steps_per_money[costliest]
@@ -95,14 +95,14 @@ def _host_bandwidths(swarm: MeasuredSwarm) -> Iterator[_Bandwidth]:
     if len(swarm.bandwidths()[0]) < 3:
         return
     for rates, verb in zip(swarm.bandwidths(), ("sends", "receives"), strict=True):
-        for host in swarm.timed:
+        for host in swarm.timed_hosts:
             if host.host in rates:
                 yield _Bandwidth(host.host, verb, rates[host.host], host.slots * host.wanted_bytes_per_s)
 
 
 def _path_bandwidths(swarm: MeasuredSwarm) -> Iterator[_Bandwidth]:
     """Yield the bandwidth of each host-to-host path, assuming that a node exchanges equally with all peers."""
-    hosts = {host.host: host for host in swarm.timed}
+    hosts = {host.host: host for host in swarm.timed_hosts}
     for link in swarm.links:
         if link.bytes_per_s is not None and link.sender in hosts and link.receiver in hosts:
             sender = hosts[link.sender]

@@ -123,7 +123,7 @@ class Fleet:
         """Return the ids of stopped machines that must be deleted before this host can be rented again."""
         return [machine.id for machine in self._stopped_machines if machine.name == self.machine_name(host)]
 
-    def closed_to_us(self) -> dict[str, HostError]:
+    def inaccessible_hosts(self) -> dict[str, HostError]:
         """Return an error, by host label, for each host in a new zone or region whose machines cannot be listed.
 
         Nothing may be rented there, because `down` could not confirm that it was deleted.
@@ -181,7 +181,7 @@ class Fleet:
 
     # -- Deleting machines ---------------------------------------------------------------------------
 
-    def end_all(self, report: Callable[[str], None]) -> None:
+    def delete_all(self, report: Callable[[str], None]) -> None:
         """Delete all machines and their shared resources, and wait until none has been listed for QUIET_S.
 
         Args:

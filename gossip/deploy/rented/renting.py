@@ -24,7 +24,7 @@ from gossip.deploy.ssh.calls import Calls
 from gossip.deploy.ssh.connection import HostError
 from gossip.deploy.ssh.hostfile import LISTEN_PORT, SLOTS_MAX, Host
 from gossip.observe import write_atomically
-from gossip.ui.console import counted
+from gossip.ui.console import format_count
 
 BOOT_TIMEOUT_S = 420.0  # until ssh answers: Debian starts within a minute, and may install Python's venv first
 PORTS = f"{LISTEN_PORT}-{LISTEN_PORT + SLOTS_MAX - 1}"  # where nodes listen
@@ -150,7 +150,9 @@ def announce(fleet: Fleet, hosts: list[Host], console: Console) -> None:
         costs = (f"{price:.3f}", f"{max_cost:.2f}") if price else ("?", "?")
         table.add_row(str(len(group)), f"{rental.cloud}:{rental.place}", kind, f"{rental.hours:g}", *costs)
     console.print(table)
-    console.print(f"{counted(len(hosts), 'machine')} to rent; {_price_line(total, ', '.join(sorted(unpriced_types)))}")
+    console.print(
+        f"{format_count(len(hosts), 'machine')} to rent; {_price_line(total, ', '.join(sorted(unpriced_types)))}"
+    )
     for cloud in dict.fromkeys(host_rental(host).cloud for host in hosts):
         console.print(f"{CLOUDS[cloud].title}, if you never run `down`: {CLOUDS[cloud].expiry_note}")
 

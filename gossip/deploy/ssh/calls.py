@@ -17,7 +17,7 @@ from gossip.deploy.ssh.host_table import HostTable
 from gossip.deploy.ssh.hostfile import Host
 from gossip.errors import GossipError
 from gossip.observe import Event
-from gossip.ui.console import counted
+from gossip.ui.console import format_count
 
 PARALLEL_HOSTS_MAX = 32  # hosts worked on at the same time
 READ_ONLY_ACTIONS = ("status", "logs", "collect")  # actions that change nothing
@@ -83,7 +83,7 @@ class Calls:
         root = self.deployment.root_on(host)
         is_local = host.label in self.absent
         if is_local:
-            local_copy = self.state.kept / host.label
+            local_copy = self.state.backups / host.label
             if action not in READ_ONLY_ACTIONS or not local_copy.is_dir():
                 raise self.absent[host.label]
             root = str(local_copy.absolute())
@@ -154,5 +154,5 @@ class Calls:
         if failed := [(self.deployment.host(label).target, error) for label, error in outcome.failures.items()]:
             reasons = "".join(f"\n  {name}: {error}" for name, error in failed)
             details = reasons if with_reasons else ": " + ", ".join(name for name, _ in failed)
-            hosts = counted(len(self.deployment.hosts), "host")
+            hosts = format_count(len(self.deployment.hosts), "host")
             raise GossipError(f"{len(failed)} of {hosts} could not be {done}{details}{advice}")

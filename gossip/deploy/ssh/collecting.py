@@ -45,7 +45,7 @@ class Collection:
                     files[f"{node}/{name}"] = (file_size(path), file_hash(path))
         return files
 
-    def on_piece(self, message: dict[str, Any], read: Read) -> None:
+    def on_data(self, message: dict[str, Any], read: Read) -> None:
         """Receive a file, or the rest of a partly downloaded one.
 
         Args:
@@ -97,11 +97,11 @@ def fetch(calls: Calls, host: Host, folder: Path, checkpoints: bool, keys: bool 
     nodes = [node.name for node in calls.deployment.nodes_on(host)]
     collection = Collection(folder, nodes, partial(calls.table.set_progress, host.label), checkpoints, keys)
     request = {"have": collection.local_files(), "checkpoints": checkpoints, "keys": keys}
-    calls.call(host, "collect", request, on_piece=collection.on_piece)
+    calls.call(host, "collect", request, on_data=collection.on_data)
     return collection
 
 
-def has_gone_on(run: Path) -> bool:
+def has_restarted(run: Path) -> bool:
     """Return whether a fetched run's node started again after it had written its model."""
     with contextlib.suppress(GossipError):
         lifecycle_events = [
@@ -111,7 +111,7 @@ def has_gone_on(run: Path) -> bool:
     return False
 
 
-def result_of(run: Path) -> dict[str, Any]:
+def fetched_result(run: Path) -> dict[str, Any]:
     """Return the result that belongs to a fetched run's model, or {} if there is no model."""
     if not (run / "model.safetensors").is_file():
         return {}
@@ -126,7 +126,7 @@ def result_of(run: Path) -> dict[str, Any]:
 
 def back_up_runs(calls: Calls, host: Host) -> None:
     """Fetch all that the host's nodes need to resume elsewhere, keys too, into the state folder. Raises HostError."""
-    folder = calls.state.kept / host.label / "nodes"
+    folder = calls.state.backups / host.label / "nodes"
     fetch(calls, host, folder, checkpoints=True, keys=True)
     for checkpoints in folder.glob("*/run/checkpoints"):
         for old in sorted(checkpoints.iterdir(), key=lambda path: path.stat().st_mtime)[:-1]:
@@ -135,7 +135,7 @@ def back_up_runs(calls: Calls, host: Host) -> None:
 
 def restore(calls: Calls, host: Host) -> bool:
     """Send what `back_up_runs` has fetched to the host. Returns whether there was anything. Raises HostError."""
-    folder = calls.state.kept / host.label
+    folder = calls.state.backups / host.label
     uploads = [Upload.of(path, folder) for path in sorted(folder.glob("nodes/**/*")) if path.is_file()]
     if uploads:
         calls.send(host, "store", uploads)

@@ -118,10 +118,10 @@ class Ssh:
         self._sockets = _socket_folder(options)
         self._program = program()
 
-    def words(self, host: Host, is_kept: bool = True) -> list[str]:
-        """Return the ssh arguments up to the host name. With `is_kept`, later calls reuse the connection."""
+    def command_args(self, host: Host, keep_open: bool = True) -> list[str]:
+        """Return the ssh arguments up to the host name. With `keep_open`, later calls reuse the connection."""
         argv = [self._command, "-T"]
-        for option in (*host.ssh_options, *self._options, *(() if is_kept else NO_CONNECTION_REUSE), *DEFAULTS):
+        for option in (*host.ssh_options, *self._options, *(() if keep_open else NO_CONNECTION_REUSE), *DEFAULTS):
             argv += ["-o", option]
         if self._sockets:
             argv += ["-o", f"ControlPath={self._sockets}/%C"]
@@ -137,7 +137,7 @@ class Ssh:
         *,
         uploads: Sequence[Upload] = (),
         on_progress: ProgressCallback = lambda text: None,
-        on_piece: DataCallback = lambda message, read: None,
+        on_data: DataCallback = lambda message, read: None,
         is_local: bool = False,
     ) -> dict[str, Any]:
         """Send a request to a host and return the program's answer.
@@ -157,16 +157,16 @@ class Ssh:
         Raises:
             HostError: If the host cannot be reached, or the action fails.
         """
-        attempt = partial(self._call_once, host, python, request, uploads, on_progress, on_piece)
+        attempt = partial(self._call_once, host, python, request, uploads, on_progress, on_data)
         if is_local:
             return attempt([sys.executable, "-c", BOOTSTRAP])
         remote = f"{shell_word(python)} -c {shlex.quote(BOOTSTRAP)}"
         for number, pause_s in enumerate(PAUSES_S):
             with contextlib.suppress(ClosedBeforeLoginError):
-                return attempt([*self.words(host, is_kept=number % 2 == 0), remote])
+                return attempt([*self.command_args(host, keep_open=number % 2 == 0), remote])
             on_progress("an sshd refused the connection: retrying")
             self._is_closed.wait(pause_s * random.uniform(0.5, 1.5))  # random, or all would try again at the same time
-        return attempt([*self.words(host, is_kept=False), remote])
+        return attempt([*self.command_args(host, keep_open=False), remote])
 
     def _call_once(
         self,
@@ -175,7 +175,7 @@ class Ssh:
         request: dict[str, Any],
         uploads: Sequence[Upload],
         on_progress: ProgressCallback,
-        on_piece: DataCallback,
+        on_data: DataCallback,
         command: Sequence[str],
     ) -> dict[str, Any]:
         source = self._program
@@ -206,7 +206,7 @@ class Ssh:
                 elif "news" in message:
                     on_progress(message["news"])
                 elif "alive" not in message:
-                    on_piece(message, stdout.read)
+                    on_data(message, stdout.read)
             status = process.wait(ANSWER_TIMEOUT_S)
             error_output.seek(0)
             text = error_output.read().decode(errors="replace")
@@ -229,7 +229,7 @@ class Ssh:
     def hang_up(self, hosts: Sequence[Host]) -> None:
         """Close the connections that were kept open to these hosts."""
         for host in hosts:
-            argv = self.words(host)
+            argv = self.command_args(host)
             with contextlib.suppress(OSError, subprocess.SubprocessError):
                 subprocess.run([*argv[:-2], "-O", "exit", *argv[-2:]], capture_output=True, timeout=5, check=False)
 

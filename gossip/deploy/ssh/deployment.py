@@ -90,7 +90,7 @@ class Deployment(msgspec.Struct, kw_only=True):
         Nodes get the first free names; node nK trains on shard K modulo `shards`.
         """
         if host.label in self.unreached:  # nothing is installed there yet, so a mistyped line may be corrected
-            self.forget_unreached(but=set(self.unreached) - {host.label})
+            self.forget_unreached(except_for=set(self.unreached) - {host.label})
         is_known = any(other.label == host.label for other in self.hosts)
         node_count = len(self.nodes_on(host))
         if host.slots < node_count:
@@ -113,9 +113,9 @@ class Deployment(msgspec.Struct, kw_only=True):
         """Record that these hosts have answered."""
         self.unreached = [label for label in self.unreached if label not in labels]
 
-    def forget_unreached(self, but: Collection[str] = ()) -> None:
+    def forget_unreached(self, except_for: Collection[str] = ()) -> None:
         """Remove the hosts that have never answered, which may be typos, and their nodes. Keep `except_for`."""
-        removed = [label for label in self.unreached if label not in but]
+        removed = [label for label in self.unreached if label not in except_for]
         self.hosts = [host for host in self.hosts if host.label not in removed]
         self.nodes = [node for node in self.nodes if node.host not in removed]
         self.unreached = [label for label in self.unreached if label not in removed]
@@ -134,7 +134,7 @@ class StateFolder:
         self.wheels = self.path / "wheel"
         self.owner_key = self.path / "owner.key"
         self.features = self.path / "features"  # of an experiment with a backbone; they are sent to the hosts
-        self.kept = self.path / "kept"  # run folders fetched from rented machines before deletion, by host label
+        self.backups = self.path / "kept"  # run folders fetched from rented machines before deletion, by host label
 
     @classmethod
     def existing(cls, base: Path, name: str) -> StateFolder:
@@ -177,7 +177,7 @@ class StateFolder:
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
             write_atomically(self.file, text, mode=0o600)
 
-    def owned(self, experiment: Experiment) -> Experiment:
+    def with_owner_key(self, experiment: Experiment) -> Experiment:
         """Return the experiment with an owner: the one in its file, else the key in this folder. Raises GossipError."""
         experiment = experiment.as_begun(self.spec)
         if experiment.owner:
@@ -188,12 +188,12 @@ class StateFolder:
 
     def plan(self, experiment: Experiment, options: Options, hosts: Sequence[Host]) -> None:
         """Plan this experiment on these hosts, in addition to those already planned, and save. Raises SpecError."""
-        experiment = self.owned(experiment)
-        deployment = self.planned(experiment, options, hosts)
+        experiment = self.with_owner_key(experiment)
+        deployment = self.build_plan(experiment, options, hosts)
         self.write_experiment_files(experiment)
         self.save(deployment)
 
-    def planned(self, experiment: Experiment, options: Options, hosts: Sequence[Host]) -> Deployment:
+    def build_plan(self, experiment: Experiment, options: Options, hosts: Sequence[Host]) -> Deployment:
         """Return the deployment with these hosts added, without saving it.
 
         The experiment must have an owner. Raises SpecError if it or the hosts conflict with the existing deployment.
@@ -206,7 +206,7 @@ class StateFolder:
                     "that one: down --purge"
                 )
             deployment.options = options
-            deployment.forget_unreached(but=[host.label for host in hosts])
+            deployment.forget_unreached(except_for=[host.label for host in hosts])
         else:
             deployment = Deployment(
                 name=self.name, spec_hash=experiment.hash.hex(), options=options, hosts=[], nodes=[]
@@ -231,7 +231,7 @@ class StateFolder:
                 "and let the hosts join it"
             )
         self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
-        for name, text in files_of(experiment).items():
+        for name, text in experiment_file_texts(experiment).items():
             (self.path / name).write_text(text, encoding="utf-8")
         copy_features(experiment, self.features)
 
@@ -245,7 +245,7 @@ class StateFolder:
         return host.data or deployment.options.data_dir
 
     @contextlib.contextmanager
-    def alone(self, timeout_s: float = 0.0) -> Iterator[None]:
+    def exclusive_lock(self, timeout_s: float = 0.0) -> Iterator[None]:
         """Lock the deployment against other commands. Raises SpecError if it is still locked after the timeout."""
         deadline = time.perf_counter() + timeout_s
         with writing_to(self.path, "set GOSSIP_DEPLOY_STATE to another folder"):
@@ -281,7 +281,7 @@ class StateFolder:
             return False
 
 
-def files_of(experiment: Experiment) -> dict[str, str]:
+def experiment_file_texts(experiment: Experiment) -> dict[str, str]:
     """Return the experiment's files for hosts and jobs, as {file name: text}."""
     return {"recipe.toml": spec.recipe_to_toml(experiment.recipe), "spec.toml": experiment.to_toml("recipe.toml")}
 

@@ -10,16 +10,16 @@ import shutil
 from pathlib import Path
 
 from gossip.data.chunks import MANIFEST, chunk_files, parse_manifest
-from gossip.data.store import find_here
+from gossip.data.store import find_local_file
 from gossip.deploy.ssh.connection import Upload
 from gossip.spec import Experiment
 
 
-def features_here(experiment: Experiment) -> Path | None:
+def local_features_folder(experiment: Experiment) -> Path | None:
     """Return the local folder with the experiment's features, or None if it has none or they are incomplete."""
     recipe = experiment.recipe
     manifest = (
-        find_here(recipe, recipe.files[0], experiment.node.data_dir) if recipe.backbone and recipe.files else None
+        find_local_file(recipe, recipe.files[0], experiment.node.data_dir) if recipe.backbone and recipe.files else None
     )
     if manifest is None or manifest[1].name != MANIFEST:
         return None
@@ -33,7 +33,7 @@ def copy_features(experiment: Experiment, features_dir: Path) -> None:
 
     Raises OSError.
     """
-    if not (features_dir / MANIFEST).is_file() and (folder := features_here(experiment)):
+    if not (features_dir / MANIFEST).is_file() and (folder := local_features_folder(experiment)):
         shutil.copytree(
             folder / "chunks", features_dir / "chunks", dirs_exist_ok=True, ignore=shutil.ignore_patterns(".*")
         )

@@ -95,7 +95,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
         system = f"{self.queue.system}_" if self.queue else ""
         return re.sub(r"[^A-Za-z0-9._@+-]", "_", system + self.target + port)
 
-    def place_of(self, slot: int, shard: int) -> dict[str, Any]:
+    def node_config(self, slot: int, shard: int) -> dict[str, Any]:
         """Return the port, shard and address of the node in this slot: a `JobPlace` as JSON data."""
         return {"port": self.listen + slot, "shard": shard, "advertise": self.advertised_address(slot)}
 

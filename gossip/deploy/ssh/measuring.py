@@ -127,7 +127,7 @@ class Measuring:
         def listen(host: Host) -> None:
             endpoint = endpoints[host.label]
 
-            def on_piece(message: dict[str, Any], read: object) -> None:
+            def on_data(message: dict[str, Any], read: object) -> None:
                 if is_over.is_set():
                     raise _HungUpError
                 if not endpoint.done():
@@ -135,7 +135,7 @@ class Measuring:
 
             listen_fields: dict[str, Any] = {"listen": host.listen, "slots": host.slots, "follow": True}
             try:
-                self._calls.call(host, "measure listen", request | listen_fields, on_piece=on_piece)
+                self._calls.call(host, "measure listen", request | listen_fields, on_data=on_data)
             except Exception as error:
                 if not endpoint.done():
                     endpoint.set_exception(error)

@@ -21,7 +21,7 @@ from gossip.deploy.ssh.wheels import fingerprint, make_wheel, wheels_in
 from gossip.errors import GossipError, NetworkError
 from gossip.history import COMPLETED
 from gossip.net.tickets import parse_ticket
-from gossip.ui.console import counted
+from gossip.ui.console import format_count
 
 READY_TIMEOUT_S = 300.0  # for a node to start: it compiles and loads its data first
 STOP_TIMEOUT_S = 60.0  # for a node to save, make a last backup and leave; then it is killed
@@ -218,7 +218,7 @@ class Operations(Calls):
 
     def _start_on(self, host: Host, nodes: list[PlannedNode], ticket: str) -> dict[str, Any]:
         """Start those of the nodes that belong on this host. Raises HostError if one did not become ready."""
-        node_configs = {node.name: host.place_of(node.slot, node.shard) for node in nodes if node.host == host.label}
+        node_configs = {node.name: host.node_config(node.slot, node.shard) for node in nodes if node.host == host.label}
         request = {
             "nodes": node_configs,
             "ticket": "" if self.deployment.is_one_cluster else ticket,
@@ -266,7 +266,7 @@ class Operations(Calls):
         with self.show_progress(self.deployment.hosts) as table:
             outcome = self.on_hosts(self.deployment.hosts, lambda host: fetch(self, host, folder, checkpoints))
             for label, fetched in outcome.answers.items():
-                summary = f"{counted(fetched.files, 'file')}, {fetched.bytes / 1e6:.1f} MB fetched"
+                summary = f"{format_count(fetched.files, 'file')}, {fetched.bytes / 1e6:.1f} MB fetched"
                 table.done(label, summary if fetched.files else "nothing new")
         return outcome
 

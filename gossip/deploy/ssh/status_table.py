@@ -9,7 +9,7 @@ from rich.console import Console, Group
 from gossip.deploy.ssh.hostfile import Host
 from gossip.deploy.ssh.operations import Operations, Outcome
 from gossip.observe import Event
-from gossip.ui.console import COLOURS, Text, counted, printable, rate, table_that_fits
+from gossip.ui.console import COLOURS, Text, format_count, format_rate, printable, table_that_fits
 
 COLUMNS = ("host", "node", "state", "step", "accu-\nracy", "mem-\nbers", "samples\n/s", "last\nseen")
 OPTIONAL_COLUMNS = ("last\nseen", "samples\n/s", "step", "mem-\nbers")  # left out first on a narrow terminal
@@ -33,14 +33,16 @@ def status_table(operations: Operations, outcome: Outcome, console: Console) -> 
                     f"{node.get('step') or 0:,}",
                     "-" if accuracy is None else f"{accuracy:.1%}",
                     str(node.get("members") or "-"),
-                    rate(node.get("samples_per_s") or 0.0),
+                    format_rate(node.get("samples_per_s") or 0.0),
                     "-" if seen_s_ago is None else _ago(seen_s_ago),
                 ]
             )
     nodes = outcome.nodes()
     progress = max((node["progress"] or 0.0 for node in nodes), default=0.0)
     running = sum(bool(node["pid"]) for node in nodes)
-    line = f"{running} of {counted(len(operations.deployment.nodes), 'node')} running, {progress:.0%} of the samples"
+    line = (
+        f"{running} of {format_count(len(operations.deployment.nodes), 'node')} running, {progress:.0%} of the samples"
+    )
     failures = [
         f"{node['node']} {node['state']}: {node['why'] or NO_ERROR_MESSAGE}"
         for node in nodes

@@ -12,7 +12,7 @@ import math
 import statistics
 from collections.abc import Iterable, Iterator, Mapping
 
-from gossip.protocol.chunks.sets import set_of
+from gossip.protocol.chunks.sets import to_bitset
 from gossip.protocol.interface.chunk_events import AssignChunks
 from gossip.protocol.interface.events import Effect, Emit
 from gossip.protocol.members.member import is_trained
@@ -69,12 +69,12 @@ class ChunkAssignment:
         median_speed = statistics.median_low([reported for reported in speeds.values() if reported] or [1])
         if not self.readers.set_weights({key: 2.0 ** (reported or median_speed) for key, reported in speeds.items()}):
             return []
-        self.own = set_of(self.readers.read_by(key, range(self._count)))
+        self.own = to_bitset(self.readers.read_by(key, range(self._count)))
         train_chunks = range(self._train_chunk_count)
         assigned = self.readers.read_by(key, train_chunks) if self._are_divided else train_chunks
         held_out = (1 << self._count) - (1 << self._train_chunk_count)
         previously_wanted = self.wanted
-        self.wanted = set_of(assigned) | held_out
+        self.wanted = to_bitset(assigned) | held_out
         if previously_wanted == self.wanted:
             return []
         return [AssignChunks(tuple(assigned)), Emit("chunks_dealt", {"chunks": len(assigned), "readers": len(speeds)})]

@@ -6,7 +6,7 @@ import random
 from collections.abc import Iterable, Iterator
 
 
-def set_of(chunks: Iterable[int]) -> int:
+def to_bitset(chunks: Iterable[int]) -> int:
     """Return the bit set that contains the given chunk indices."""
     chunks = list(chunks)
     bits = bytearray((max(chunks, default=-1) + 8) // 8)
@@ -20,7 +20,7 @@ def iter_chunks(chunks: int) -> Iterator[int]:
     return (number for number, bit in enumerate(reversed(f"{chunks:b}")) if bit == "1")
 
 
-def pick(chunks: int, rng: random.Random) -> int:
+def random_chunk(chunks: int, rng: random.Random) -> int:
     """Return a random chunk of a non-empty bit set: the first at or after a random index, so not uniformly."""
     start = rng.randrange(chunks.bit_length())
     remaining = chunks >> start << start or chunks

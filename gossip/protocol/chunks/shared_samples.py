@@ -22,7 +22,7 @@ ALL_BYTES_MAX = 4 * SHARED_BYTES_MAX  # total size of the parcels that a node ac
 REQUEST_TIMEOUT_S = 3.0  # a busy member does not answer, and is asked again later
 
 
-def digest_of(parcel: bytes) -> bytes:
+def parcel_digest(parcel: bytes) -> bytes:
     return hashlib.sha256(parcel).digest()[:DIGEST_BYTES]
 
 
@@ -46,7 +46,7 @@ class SharedSamples:
             is_private: Whether the first parcel holds this node's differentially private per-class sums.
         """
         self._incarnation = incarnation
-        self._parcels = {digest_of(parcel): parcel for parcel in parcels}
+        self._parcels = {parcel_digest(parcel): parcel for parcel in parcels}
         self._sizes: dict[bytes, int] = {digest: len(parcel) for digest, parcel in self._parcels.items()}
         self._sources: dict[bytes, dict[bytes, None]] = {}  # missing digest -> peers that have it, in request order
         self._download: _Download | None = None
@@ -93,7 +93,7 @@ class SharedSamples:
         header = msg.Header(msg.PayloadKind.SHARED, self._incarnation, message.offset, 0)
         return [SendPayload(peer, header, message.digest + parcel[message.offset : message.offset + PIECE_BYTES])]
 
-    def on_piece(self, peer: bytes, offset: int, body: bytes, now: float, linked: Iterable[bytes]) -> list[Effect]:
+    def on_data(self, peer: bytes, offset: int, body: bytes, now: float, linked: Iterable[bytes]) -> list[Effect]:
         download = self._download
         if download is None or (peer, offset) != (download.peer, len(download.content)):
             return []
@@ -107,7 +107,7 @@ class SharedSamples:
             return [Send(peer, msg.SharedRequest(digest, len(download.content)))]
         self._download = None
         parcel = bytes(download.content)
-        if len(parcel) > self._sizes[digest] or digest_of(parcel) != digest:
+        if len(parcel) > self._sizes[digest] or parcel_digest(parcel) != digest:
             self._sources[digest].pop(peer, None)
             return [Emit("shared_refused", {"peer": peer.hex()[:8]}), *self._start_next_download(now)]
         self._parcels[digest] = parcel

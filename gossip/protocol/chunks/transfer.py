@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from gossip.protocol.chunks.readers import ChunkAssignment
-from gossip.protocol.chunks.sets import iter_chunks, pick, set_of
+from gossip.protocol.chunks.sets import iter_chunks, random_chunk, to_bitset
 from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.bookkeeping import Backoff
 from gossip.protocol.interface.chunk_events import (
@@ -56,15 +56,16 @@ class ChunkSettings:
     """Describes the chunks of a data set, and which of them are already on this machine."""
 
     sizes: tuple[int, ...]  # bytes per chunk; training chunks first, then the held-out ones
-    to_train_on: int  # number of training chunks
+    train_chunk_count: int  # number of training chunks
     are_divided: bool = True  # living members divide them; else every node trains on all
     has_urls: bool = False
     held: Collection[int] = ()
-    begun: dict[int, int] = field(default_factory=dict)  # chunk -> bytes of it that an earlier process has stored
+    # Chunk -> bytes of it that an earlier process has stored.
+    partial_bytes: dict[int, int] = field(default_factory=dict)
     disk_bytes: float = math.inf  # disk quota for chunks
 
 
-NO_CHUNKS = ChunkSettings(sizes=(), to_train_on=0)
+NO_CHUNKS = ChunkSettings(sizes=(), train_chunk_count=0)
 
 
 @dataclass(slots=True)
@@ -92,13 +93,15 @@ class ChunkTransfer:
         self._settings = settings
         self._membership = membership
         self._rng = rng
-        self._assignment = ChunkAssignment(membership, len(settings.sizes), settings.to_train_on, settings.are_divided)
-        self.held = set_of(settings.held)
+        self._assignment = ChunkAssignment(
+            membership, len(settings.sizes), settings.train_chunk_count, settings.are_divided
+        )
+        self.held = to_bitset(settings.held)
         self._incoming: dict[int, _Incoming] = {}
         self._downloading = 0
-        self._stored = dict(settings.begun)  # chunk -> bytes stored so far
+        self._stored = dict(settings.partial_bytes)  # chunk -> bytes stored so far
         # Arriving chunk -> the sources of its pieces. Data stored by an earlier process is attributed to WEB.
-        self._suppliers: dict[int, dict[bytes, None]] = {chunk: {WEB: None} for chunk in settings.begun}
+        self._suppliers: dict[int, dict[bytes, None]] = {chunk: {WEB: None} for chunk in settings.partial_bytes}
         self._sources: dict[bytes, _Source] = {}
         self._distrusted: dict[bytes, None] = {}
         self._web = _Source()
@@ -134,10 +137,10 @@ class ChunkTransfer:
 
     def peers_to_dial(self, now: float) -> list[bytes]:
         """Return members to dial because they may have a chunk that no neighbour or web server offers."""
-        unavailable = self.missing & ~self._held_by_neighbours() & ~set_of(self._incoming)
+        unavailable = self.missing & ~self._held_by_neighbours() & ~to_bitset(self._incoming)
         if not unavailable or self._settings.has_urls:
             return []
-        likely_holders = self._assignment.likely_to_have(pick(unavailable, self._rng))
+        likely_holders = self._assignment.likely_to_have(random_chunk(unavailable, self._rng))
         others = [member.key for member in self._membership.random_members(SOURCES_TO_DIAL)]
         alive = filter(self._membership.is_alive, dict.fromkeys((*likely_holders, *others)))
         return [peer for peer in alive if peer not in self._sources and peer not in self._distrusted][:SOURCES_TO_DIAL]
@@ -192,7 +195,7 @@ class ChunkTransfer:
 
     # -- Downloading ---------------------------------------------------------------------------------
 
-    def on_piece(self, peer: bytes, number: int, body: bytes, now: float) -> list[Effect]:
+    def on_data(self, peer: bytes, number: int, body: bytes, now: float) -> list[Effect]:
         request = self._find_request(peer, number)
         if request is None:
             return []
@@ -235,8 +238,8 @@ class ChunkTransfer:
             self._arrived_at = now
             self.held |= 1 << chunk
             return [*self._announce_chunk(chunk, linked), *self._request_chunks(now, linked)]
-        if event.kept:
-            self._stored[chunk] = event.kept
+        if event.stored_bytes:
+            self._stored[chunk] = event.stored_bytes
             self._suppliers[chunk] = {WEB: None}
         fields = {"chunk": chunk, "why": event.why}
         if was_download:
@@ -253,7 +256,7 @@ class ChunkTransfer:
 
     def _request_chunks(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Request missing chunks, up to the limits on concurrent downloads."""
-        missing = self.missing & ~self._downloading & ~set_of(self._incoming)
+        missing = self.missing & ~self._downloading & ~to_bitset(self._incoming)
         if not missing or now < self._pause_until:
             return []
         effects: list[Effect] = []
@@ -264,7 +267,7 @@ class ChunkTransfer:
         for peer in self._rng.sample(candidates, len(candidates)):
             offered = self._sources[peer].held & missing
             if offered and peer not in busy and len(self._incoming) < INCOMING_MAX:
-                chunk = pick(offered & rare or offered, self._rng)
+                chunk = random_chunk(offered & rare or offered, self._rng)
                 if not self._make_room(chunk, effects):
                     return effects
                 missing &= ~(1 << chunk)
@@ -276,7 +279,7 @@ class ChunkTransfer:
         if not is_starved:
             missing &= self._assignment.own & ~self._held_by_neighbours()
         while missing and self._downloading.bit_count() < DOWNLOADS_MAX:
-            chunk = pick(missing, self._rng)
+            chunk = random_chunk(missing, self._rng)
             if not self._make_room(chunk, effects):
                 return effects
             missing &= ~(1 << chunk)
@@ -349,12 +352,14 @@ class ChunkTransfer:
         limit_bytes = self._settings.disk_bytes
         if limit_bytes == math.inf:
             return True
-        used_bytes = sum(sizes[index] for index in iter_chunks(self.held | self._downloading | set_of(self._incoming)))
-        evictable = set_of(
+        used_bytes = sum(
+            sizes[index] for index in iter_chunks(self.held | self._downloading | to_bitset(self._incoming))
+        )
+        evictable = to_bitset(
             chunk for chunk in iter_chunks(self.held & ~self._assignment.wanted) if self._is_held_by_reader(chunk)
         )
         while used_bytes + sizes[chunk] > limit_bytes and evictable:
-            deleted = pick(evictable, self._rng)
+            deleted = random_chunk(evictable, self._rng)
             evictable &= ~(1 << deleted)
             used_bytes -= sizes[deleted]
             effects += [DeleteChunk(deleted), *self._mark_missing(deleted)]

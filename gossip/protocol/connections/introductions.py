@@ -18,12 +18,20 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from gossip.protocol.connections.targets import Ip, Scope, ip_of, is_forbidden, is_numeric, is_private, network_scope
+from gossip.protocol.connections.targets import (
+    Ip,
+    Scope,
+    is_forbidden,
+    is_numeric,
+    is_private,
+    network_scope,
+    parse_ip_address,
+)
 from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.bookkeeping import Backoff
 from gossip.protocol.interface.events import Effect, Emit, Send
 from gossip.protocol.interface.routes import Route
-from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, PUNCH_S, LinkUp, Punch
+from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, PUNCH_S, LinkUp, Punch
 from gossip.protocol.members.member import LINKS_FEW
 from gossip.protocol.members.membership import Membership
 
@@ -154,9 +162,14 @@ class Introductions:
     def on_link_up(self, link: LinkUp) -> bytes | None:
         """Register a new link. Return the introducer if an introduction to this peer was in progress."""
         self._linked.add(link.peer)
-        if link.greeting.supports(msg.Feature.INTRODUCES) and (ip := ip_of(link.seen)) is not None:
+        if (
+            link.greeting.supports(msg.Feature.INTRODUCES)
+            and (ip := parse_ip_address(link.observed_address)) is not None
+        ):
             is_listening_port = link.dialed and link.route == Route.DIALED
-            self._neighbours[link.peer] = _Neighbour(link.seen, ip, network_scope(link.seen), is_listening_port)
+            self._neighbours[link.peer] = _Neighbour(
+                link.observed_address, ip, network_scope(link.observed_address), is_listening_port
+            )
         if link.route == Route.PUNCHED:
             self._failed.pop(link.peer, None)
             self._failures_in_a_row = 0
@@ -293,7 +306,9 @@ class Introductions:
         if (viewer.scope, target.scope) != (PUBLIC_IPV4, PRIVATE_IPV4) or target.is_listening_port:
             return ""
         public_ips = [
-            ip_of(address) for address in self._membership.address.split(",") if network_scope(address) == PUBLIC_IPV4
+            parse_ip_address(address)
+            for address in self._membership.address.split(",")
+            if network_scope(address) == PUBLIC_IPV4
         ]
         ip = next((address for address in public_ips if address is not None), None)
         return "" if ip is None or ip == viewer.ip else f"{ip}:{target.seen.rpartition(':')[2]}"
@@ -328,7 +343,7 @@ class Introductions:
             return [Emit("introduction_refused", fields | {"code": refusal})]
         self._followed_introductions.add(introducer, now)
         self._membership.late_refutations.has_routers = True
-        until = now + PUNCH_S + DIAL_PATIENCE_S
+        until = now + PUNCH_S + DIAL_TIMEOUT_S
         self._attempts[peer] = _Attempt(introducer, until, attempt is not None, message.address)
         return [Emit("introduced", fields), Punch(peer, message.address, message.dials)]
 

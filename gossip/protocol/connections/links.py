@@ -28,8 +28,8 @@ from gossip.protocol.connections.targets import is_private
 from gossip.protocol.interface.bookkeeping import Backoff, put_newest
 from gossip.protocol.interface.events import Dial, Effect, Emit, HangUp, Send
 from gossip.protocol.interface.messages import MembersRequest, Neighbours, Parting, State, Update
-from gossip.protocol.interface.routes import Route, direct_addresses_in, meeting_point_of
-from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, REPLACED, LinkUp, ShutOut
+from gossip.protocol.interface.routes import Route, direct_addresses_in, parse_meeting_point
+from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, REPLACED, LinkUp, ShutOut
 from gossip.protocol.members.member import LINKS_FEW
 from gossip.protocol.members.membership import Member, Membership
 
@@ -112,7 +112,7 @@ class Links:
             return False
         untried = set(self._membership.members[peer].address.split(",")) - self._failed.get(peer, set())
         if self.introductions.is_punch_unlikely(peer):
-            return not any(map(meeting_point_of, untried))
+            return not any(map(parse_meeting_point, untried))
         return not any(untried) and self.introductions.is_unlisted(peer, now)
 
     def next_deadline(self) -> float:
@@ -342,14 +342,14 @@ class Links:
             return addresses
         return direct
 
-    def _dial(self, peer: bytes, addresses: str, connect_s: float = DIAL_PATIENCE_S) -> Effect:
+    def _dial(self, peer: bytes, addresses: str, connect_s: float = DIAL_TIMEOUT_S) -> Effect:
         """Dial the next of the comma-separated addresses. The timeout `connect_s` applies if there is only one."""
         choices = addresses.split(",")
         failures = self._retry[peer].failures if peer in self._retry else 0
         address = choices[failures % len(choices)]
         self._dialing[peer] = address
-        if meeting_point_of(address):
-            return Dial(peer, address, DIAL_PATIENCE_S)
+        if parse_meeting_point(address):
+            return Dial(peer, address, DIAL_TIMEOUT_S)
         return Dial(peer, address, CONNECT_QUICKLY_S if len(choices) > 1 else connect_s)
 
     def _lost_peers(self) -> list[tuple[bytes, str]]:

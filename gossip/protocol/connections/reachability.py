@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from gossip.protocol.connections.targets import is_forbidden, is_private
 from gossip.protocol.interface.events import Effect, Emit, Send, TryAddress
 from gossip.protocol.interface.messages import DialBack, DialBackRequest
-from gossip.protocol.interface.routes import Route, meeting_point_of
+from gossip.protocol.interface.routes import Route, parse_meeting_point
 from gossip.protocol.interface.wire_events import AddressTried, LinkUp
 from gossip.protocol.members.membership import Membership
 
@@ -75,7 +75,7 @@ class Reachability:
         """
         self._links[link.peer] = None if link.dialed else link.address
         self._has_punched |= link.route == Route.PUNCHED
-        direct_addresses = [address for address in self._tests if not meeting_point_of(address)]
+        direct_addresses = [address for address in self._tests if not parse_meeting_point(address)]
         if not link.dialed and link.route == Route.DIALED and len(direct_addresses) == 1:
             test = self._tests[direct_addresses[0]]
             return self._finish_test(direct_addresses[0], test, "", now) if test.code != "" else []
@@ -177,7 +177,7 @@ class Reachability:
         peer_addresses = [*_split(member.address if member is not None else ""), *_split(self._links.get(peer) or "")]
         if address not in peer_addresses:
             return "NOT_YOURS"
-        if meeting_point_of(address) or is_forbidden(address, self.addresses):
+        if parse_meeting_point(address) or is_forbidden(address, self.addresses):
             return "CANNOT_DIAL"
         recent = sum(asker == peer and now - at < TRIALS_WITHIN_S for asker, at in self._tried)
         return "BUSY" if len(self._trials) >= TRIALS_MAX or recent >= TRIALS_PER_PEER_MAX else ""
@@ -188,7 +188,7 @@ def _split(addresses: str) -> Iterable[str]:
 
 
 def _new_address_test(address: str, first_at: float = math.inf) -> _AddressTest:
-    return _AddressTest(code="") if meeting_point_of(address) else _AddressTest(first_at)
+    return _AddressTest(code="") if parse_meeting_point(address) else _AddressTest(first_at)
 
 
 def _advice(address: str) -> str:

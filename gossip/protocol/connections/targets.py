@@ -17,7 +17,7 @@ _BROADCAST = ipaddress.ip_address("255.255.255.255")
 
 
 @lru_cache(maxsize=4_096)
-def ip_of(address: str) -> Ip | None:
+def parse_ip_address(address: str) -> Ip | None:
     """Return the IP address in HOST:PORT, or None if HOST is a name."""
     try:
         ip = ipaddress.ip_address(_host(address))
@@ -29,14 +29,14 @@ def ip_of(address: str) -> Ip | None:
 def is_numeric(address: str) -> bool:
     """Return whether `address` is exactly IP:PORT. An IPv6 address must be in brackets and name no interface."""
     host, _, port = address.rpartition(":")
-    if ip_of(address) is None or not (port.isascii() and port.isdigit() and 0 < int(port) < 2**16):
+    if parse_ip_address(address) is None or not (port.isascii() and port.isdigit() and 0 < int(port) < 2**16):
         return False
     return host.lower() == (f"[{_host(address)}]" if ":" in host else _host(address))
 
 
 def is_local(address: str) -> bool:
     """Return whether HOST:PORT is loopback, link-local or unspecified. Of host names, only localhost counts."""
-    ip = ip_of(address)
+    ip = parse_ip_address(address)
     if ip is None:
         return _host(address) == "localhost" or _host(address).endswith(".localhost")
     return ip.is_loopback or ip.is_link_local or ip.is_unspecified
@@ -51,7 +51,7 @@ def is_forbidden(address: str, own_addresses: str) -> bool:
         address: The requested HOST:PORT.
         own_addresses: This node's addresses, comma-separated.
     """
-    ip = ip_of(address)
+    ip = parse_ip_address(address)
     if ip is not None and (ip.is_multicast or ip == _BROADCAST):
         return True
     return is_local(address) and not any(map(is_local, own_addresses.split(",")))
@@ -64,12 +64,12 @@ def is_private(address: str) -> bool:
 
 def network_scope(address: str) -> Scope:
     """Return the network scope of a numeric address. Two addresses with the same scope may reach each other."""
-    return isinstance(ip_of(address), ipaddress.IPv6Address), is_local(address), _private_range(address)
+    return isinstance(parse_ip_address(address), ipaddress.IPv6Address), is_local(address), _private_range(address)
 
 
 @lru_cache(maxsize=4_096)
 def _private_range(address: str) -> str:
-    ip = ip_of(address)
+    ip = parse_ip_address(address)
     if ip is None:
         return ""
     if any(ip in lan for lan in _LANS):

@@ -38,7 +38,7 @@ LOSS_GAIN_MIN = 0.005
 COUNT_EVERY_S = 0.5  # between two passes over the member table
 
 
-class Measured(NamedTuple):
+class CommonEvaluation(NamedTuple):
     """An evaluation of the common model on our held-out samples, after `steps` local steps."""
 
     accuracy: float
@@ -46,7 +46,7 @@ class Measured(NamedTuple):
     steps: int
 
 
-def is_plateau(history: Sequence[Measured]) -> bool:
+def is_plateau(history: Sequence[CommonEvaluation]) -> bool:
     """Returns whether the latest evaluations in `history` (oldest first) are no better than those before them.
 
     Both the mean and the best value are compared: with non-IID data, one bad evaluation can hide the gain of several.
@@ -75,7 +75,7 @@ class EarlyStopping:
         """Allows a cooldown from the run time `after_s` on. Infinity disables early stopping."""
         self._membership = membership
         self._after_s = after_s
-        self._history: deque[Measured] = deque(maxlen=EVALUATIONS_KEPT)
+        self._history: deque[CommonEvaluation] = deque(maxlen=EVALUATIONS_KEPT)
         self._plateau_streak = 0  # consecutive evaluations that showed a plateau: a single one may be noise
         self._present: dict[bytes, bool] = {}  # living members, and whether they have a model
         self._newcomers: set[bytes] = set()  # linked nodes that are no members yet
@@ -105,7 +105,7 @@ class EarlyStopping:
     def on_link_down(self, peer: bytes) -> None:
         self._newcomers.discard(peer)
 
-    def on_evaluation(self, evaluation: Measured) -> None:
+    def on_evaluation(self, evaluation: CommonEvaluation) -> None:
         self._history.append(evaluation)
         self._plateau_streak = self._plateau_streak + 1 if is_plateau(list(self._history)) else 0
         self._publish_status()

@@ -9,8 +9,8 @@ An offer holds the whole model, or as much as a message can. On a slow link that
 probes go unanswered, and several rounds would send as much as a short run does. So if one member's link is slow, all
 average *in pieces* of the size that they used in training, and make only the rounds that the mean needs.
 
-Dead members are not waited for. Living ones that still train are waited for at most PATIENCE_S, plus the duration of a
-step, because a trainer answers only between steps.
+Dead members are not waited for. Living ones that still train are waited for at most AVERAGING_TIMEOUT_S, plus the
+duration of a step, because a trainer answers only between steps.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ NO_PARTNER_TIMEOUT_S = 1.0  # after this long without a partner, the remaining m
 # no plan, or a different one.
 OVERDUE_S = 1.0
 LINGER_S = 0.3  # we stay this long, plus two round trips, after our last answer, which may have to be repeated
-PATIENCE_S = 8.0  # time limit: a member that needs longer for its last period of training is not waited for
+AVERAGING_TIMEOUT_S = 8.0  # time limit: a member that needs longer for its last period of training is not waited for
 EXCHANGE_S = 1.0  # added to the time limit for each further exchange that a large model takes
 DOWNLOADING_MAX = 4  # up to this many members download each other's models; for more, pairwise averaging is cheaper
 SLOW_OFFER_S = 0.5  # a link is slow if an offer of the whole model takes longer: a probe behind it would time out
@@ -263,18 +263,20 @@ class FinalAveraging:
         return self.partner is None or self._shares[self.partner] + in_flight < FINE_SHARE
 
     def is_over(self, linked: Collection[bytes], now: float) -> bool:
-        """Returns whether this node may leave. A linked newcomer has until PATIENCE_S to download the model."""
+        """Return whether this node may leave. A linked newcomer has until AVERAGING_TIMEOUT_S to download the model."""
         if not self._is_complete:
             self._is_complete = self._do_models_agree(linked, now)
         joining = (member.key for member in self._membership.alive() if member.status.phase == Phase.JOINING)
-        return self._is_complete and (now - self.began_at > PATIENCE_S or not any(key in linked for key in joining))
+        return self._is_complete and (
+            now - self.began_at > AVERAGING_TIMEOUT_S or not any(key in linked for key in joining)
+        )
 
     def _do_models_agree(self, linked: Iterable[bytes], now: float) -> bool:
         """Returns whether all partners have stopped training and agree with our model, or waiting is pointless."""
         if not self.has_begun or self.by_download:
             return self.has_begun and self._is_released
         others = self._membership.alive()
-        timeout_s = PATIENCE_S + self._step_s + EXCHANGE_S * (self.exchanges - 1)
+        timeout_s = AVERAGING_TIMEOUT_S + self._step_s + EXCHANGE_S * (self.exchanges - 1)
         if self.is_in_pieces and self._plan:  # a silent partner's turn must become ours before time is up
             timeout_s += self._overdue_s
         if all(member.status.phase == Phase.DONE for member in others):

@@ -20,7 +20,7 @@ from gossip.protocol.interface.messages import Phase, State
 from gossip.protocol.members.member import TRAINED, Member, is_trained
 from gossip.protocol.members.membership import Membership
 
-FOLLOWED = "most members have ended the run"
+ENDED_BY_MAJORITY = "most members have ended the run"
 VOTE_TTL_S = 60.0  # how long a directly received vote counts; over a link it is renewed at least every 16 s
 PROGRESS_MIN = 0.001  # the smallest gain of accuracy that is progress: one of the thousand samples of an evaluation
 
@@ -80,7 +80,7 @@ class Stopping:
         direct_votes = [vote for vote in first_hand if vote is not None]
         if not (_is_majority(own_vote + all_votes) and _is_majority(own_vote + direct_votes)):
             return ""
-        return stop_reason or FOLLOWED
+        return stop_reason or ENDED_BY_MAJORITY
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state to checkpoint. The stored key "looks_since" counts evaluations without progress."""

@@ -155,7 +155,7 @@ class CongestionWindows:
         window.on_trip(peer_delay_s, size, in_flight[1], now, reserved[1])
         if is_plausible:
             self.local_window.on_trip(
-                max(0.0, self.queues.ours_s(now) - ignored_s), size, in_flight[0], now, reserved[0]
+                max(0.0, self.queues.local_delay_s(now) - ignored_s), size, in_flight[0], now, reserved[0]
             )
         offer_s = self.train.add(Arrival(peer, now - round_trip_s, lags[0]))
         if offer_s and is_plausible:

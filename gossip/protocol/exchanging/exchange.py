@@ -130,7 +130,7 @@ class Exchanges:
             if not exchange.given_up and exchange.peer == peer
         )
 
-    def share_of(self, exchange_id: int) -> float | None:
+    def offered_fraction(self, exchange_id: int) -> float | None:
         """Returns the share of the model in an exchange that we began; None if it is closed."""
         exchange = self._initiated.get(exchange_id)
         return None if exchange is None else exchange.fraction

@@ -28,7 +28,7 @@ class Measurements:
     step_cpu_s: float = 0.0  # CPU time of a step, on the trainer's thread
     exchange_cpu_s: float = 0.0  # worker CPU time for one side of a whole-model exchange, without momentum
     round_trip_s: float = 0.0  # of a typical peer, without queueing delay
-    whole_bytes: float = 0.0  # offer and answer of an exchange of the whole model, without momentum
+    full_exchange_bytes: float = 0.0  # offer and answer of an exchange of the whole model, without momentum
     cap_bytes_per_s: float = math.inf  # upload cap
     burst_s: float = 0.0  # seconds' worth of the cap sent in one burst, by a node that can send only between steps
     window_bytes: float = math.inf  # congestion window
@@ -113,7 +113,7 @@ def decide(
 
 def _max_offer_fraction(measurements: Measurements, config: PaceConfig) -> float:
     """Returns the largest share of the model that one exchange offers: half, or what fits into a message."""
-    full_offer_bytes = OFFER_SHARE * measurements.whole_bytes
+    full_offer_bytes = OFFER_SHARE * measurements.full_exchange_bytes
     return min(config.blocks_max, BODY_BYTES / full_offer_bytes) if full_offer_bytes > 0 else config.blocks_max
 
 
@@ -157,15 +157,15 @@ def _limit_to_upload_cap(
 ) -> Decision:
     """Shrinks exchanges that would exceed the upload cap. Each then begins when the token bucket allows it."""
     cap = measurements.cap_bytes_per_s
-    size = pace.blocks * measurements.whole_bytes
+    size = pace.blocks * measurements.full_exchange_bytes
     every_s = pace.every_steps * measurements.step_s
     exchange_s = max(config.capped_exchange_s, measurements.burst_s)
     if size <= 0 or size <= min(exchange_s, every_s) * cap:
         return pace
-    blocks = min(pace.blocks, exchange_s * cap / measurements.whole_bytes)
+    blocks = min(pace.blocks, exchange_s * cap / measurements.full_exchange_bytes)
     if fixed_every_steps is None and fixed_blocks is None and size > every_s * cap:
-        blocks = min(1.0, exchange_s * cap / measurements.whole_bytes)
-    every_s = blocks * measurements.whole_bytes / cap
+        blocks = min(1.0, exchange_s * cap / measurements.full_exchange_bytes)
+    every_s = blocks * measurements.full_exchange_bytes / cap
     # Half the steps, so that an exchange is due well before the bucket allows it. The median duration of a step says
     # little about the next one where other processes use the CPU too.
     interval = fixed_every_steps or _steps_between(
@@ -187,14 +187,14 @@ def _limit_to_window(
     config: PaceConfig,
 ) -> Decision:
     """Shrinks exchanges that would exceed the congestion window. Each then begins when another one completes."""
-    size = pace.blocks * measurements.whole_bytes
+    size = pace.blocks * measurements.full_exchange_bytes
     slots = measurements.slots_max if measurements.is_link_slow else pace.slots
     if slots * size <= measurements.window_bytes:
         return replace(pace, slots=slots, is_bandwidth_limited=pace.is_bandwidth_limited or measurements.is_link_slow)
     if fixed_blocks is not None:
         slots = max(1, int(measurements.window_bytes / size))
         return replace(pace, slots=slots, is_bandwidth_limited=True)
-    blocks = min(pace.blocks, measurements.window_bytes / measurements.slots_max / measurements.whole_bytes)
+    blocks = min(pace.blocks, measurements.window_bytes / measurements.slots_max / measurements.full_exchange_bytes)
     # Until the window meets a queue it grows with each exchange, so saving CPU time would only keep it small.
     interval = fixed_every_steps or _steps_between(
         pace, blocks, pace.every_steps if measurements.is_link_slow else 0, measurements, config

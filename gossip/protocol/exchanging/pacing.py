@@ -47,8 +47,8 @@ class PaceSettings(Protocol):
 
     every_steps: int  # like `blocks`, either fixed or the initial value for "auto"
     blocks: float
-    is_every_free: bool  # every_steps is "auto"
-    are_blocks_free: bool  # blocks is "auto"
+    is_interval_auto: bool  # every_steps is "auto"
+    are_blocks_auto: bool  # blocks is "auto"
     average_momentum: str  # "auto", "on" or "off"
     momentum: float  # the optimizer's coefficient
     has_second_moments: bool  # the optimizer is Adam
@@ -93,9 +93,9 @@ class Pacing:
         self.bucket = TokenBucket(settings.upload_bytes_per_s, thresholds.congestion)
         self.windows = CongestionWindows(thresholds.congestion)
         self.measurements = Measurements(cap_bytes_per_s=settings.upload_bytes_per_s, cpu_share=self._config.cpu_share)
-        self._fixed_every_steps = None if settings.is_every_free else settings.every_steps
-        self._fixed_blocks = None if settings.are_blocks_free else settings.blocks
-        self._sends_packet_train = settings.is_every_free and settings.are_blocks_free and settings.parameters > 0
+        self._fixed_every_steps = None if settings.is_interval_auto else settings.every_steps
+        self._fixed_blocks = None if settings.are_blocks_auto else settings.blocks
+        self._sends_packet_train = settings.is_interval_auto and settings.are_blocks_auto and settings.parameters > 0
         self._momentum_steps_max = momentum_steps_max(
             settings.average_momentum, settings.momentum, self._scale is not None, self._config
         )
@@ -197,7 +197,7 @@ class Pacing:
             awaited = self._exchanges.pending_offer(event.peer, event.header.number)
             if awaited is not None:
                 self._on_answer(event, *awaited, now)
-        elif isinstance(event, ev.Mixed) and self._exchanges.share_of(event.exchange_id) is not None:
+        elif isinstance(event, ev.Mixed) and self._exchanges.offered_fraction(event.exchange_id) is not None:
             self._failed_share += (event.failed / max(1, event.blocks) - self._failed_share) / self._config.memory
 
     def on_effects(self, effects: list[Effect], now: float) -> None:
@@ -206,7 +206,7 @@ class Pacing:
             if type(effect) is ev.SendPayload:
                 self.bucket.spend(len(effect.body), now)
                 header = effect.header
-                share = self._exchanges.share_of(header.number) if header.kind == PayloadKind.OFFER else None
+                share = self._exchanges.offered_fraction(header.number) if header.kind == PayloadKind.OFFER else None
                 if share is not None:
                     full_model_bytes = len(effect.body) / share / self._momentum_cost
                     full_model_bytes = min(full_model_bytes, OVERHEAD_MAX * self._min_offer_bytes or math.inf)
@@ -234,7 +234,7 @@ class Pacing:
 
     def is_link_busy(self, now: float) -> bool:
         """Returns whether sending anything else now would delay exchanges."""
-        return self.bucket.is_in_debt(now, is_deep=False) or self.windows.queues.ours_s(now) > self._busy_queue_s
+        return self.bucket.is_in_debt(now, is_deep=False) or self.windows.queues.local_delay_s(now) > self._busy_queue_s
 
     def share_with(self, peer: bytes) -> float:
         """Returns the share of the model to offer to `peer` now.
@@ -259,7 +259,7 @@ class Pacing:
         are_due = self.shares_second_moments and (self._offers_since_moments + 1) * report.second_moments >= 1.0
         return are_due or self.decision.with_momentum
 
-    def weight_of(self, peer: bytes) -> float:
+    def partner_weight(self, peer: bytes) -> float:
         """Returns how often to choose `peer` compared with others, at most 1.
 
         A peer that takes many periods to answer is chosen less often, because it keeps our blocks in flight meanwhile.
@@ -362,14 +362,14 @@ class Pacing:
         self.windows.burst_s = min(self._burst_max_s, report.step_s)
         if self._is_streamed:
             self.bucket.allow_bursts(report.step_s)
-        queued_s = self.windows.queues.ours_s(now) + self.windows.queues.median_remote_delay_s()
+        queued_s = self.windows.queues.local_delay_s(now) + self.windows.queues.median_remote_delay_s()
         step_cpu_s = report.step_cpu_s or report.step_s  # in a user's loop, a pause counts as one long step
         self.measurements = Measurements(
             step_s=self._average(self.measurements.step_s, report.step_s),
             step_cpu_s=self._average(min(self.measurements.step_cpu_s, 1.5 * step_cpu_s), step_cpu_s),
             exchange_cpu_s=self._cpu_per_exchange_s,
             round_trip_s=max(0.0, self._exchanges.round_trip_s - queued_s),  # our own traffic causes the queues
-            whole_bytes=self._offer_bytes + self._answer_bytes,
+            full_exchange_bytes=self._offer_bytes + self._answer_bytes,
             cap_bytes_per_s=self.bucket.bytes_per_s,
             burst_s=self.bucket.depth_s if self._is_streamed else 0.0,
             window_bytes=self.windows.total_bytes,
@@ -408,7 +408,7 @@ class Pacing:
             "exchange_cpu_s": round(self.measurements.exchange_cpu_s, 6),
             "round_trip_s": round(self.measurements.round_trip_s, 4),
             "exchange_bytes": round(self._full_exchange_bytes),
-            "queue_s": round(self.windows.queues.ours_s(now), 3),
+            "queue_s": round(self.windows.queues.local_delay_s(now), 3),
             "peers_queue_s": round(self.windows.queues.median_remote_delay_s(), 3),
             "failed_share": round(self._failed_share, 3),
             "share": round(self.measurements.share, 5),

@@ -123,7 +123,7 @@ class QueueingDelay:
         put_newest(self._peers, peer, delays, PEERS_MAX)
         return True
 
-    def ours_s(self, now: float) -> float:
+    def local_delay_s(self, now: float) -> float:
         """Returns the delay in our own connection: the median over peers heard within `memory_s`; 0 without any."""
         histories = [delays.recent for delays in self._peers.values() if now - delays.heard_at <= self._config.memory_s]
         if not histories:

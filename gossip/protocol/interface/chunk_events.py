@@ -22,7 +22,7 @@ class ChunkChecked:
     chunk: int
     why: str = ""
     is_damaged: bool = False  # the download was complete, but its SHA-256 is wrong
-    kept: int = 0  # bytes already on disk, from which the download can resume
+    stored_bytes: int = 0  # bytes already on disk, from which the download can resume
 
 
 @dataclass(frozen=True, slots=True)

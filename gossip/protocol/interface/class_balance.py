@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 SKEW_RATIO_MIN = 4.0
 # Minimum number of training samples for a class to be weighted. A smaller class keeps the weight 1, because its label
 # may be a typing error, and the model would memorise its samples.
-WEIGHTED_FROM = 4
+WEIGHTED_SAMPLES_MIN = 4
 
 
 def is_skewed(samples: Iterable[int]) -> bool:
@@ -21,7 +21,7 @@ def is_skewed(samples: Iterable[int]) -> bool:
 
 def needs_weights(samples: Iterable[int]) -> bool:
     """Return whether training needs class weights, given the number of training samples of each class."""
-    return is_skewed(count for count in samples if count >= WEIGHTED_FROM)
+    return is_skewed(count for count in samples if count >= WEIGHTED_SAMPLES_MIN)
 
 
 def balanced_accuracy(counts: Collection[tuple[int, int]]) -> float:

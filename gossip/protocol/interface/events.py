@@ -171,7 +171,7 @@ class DonorsCompared:
 
     losses: tuple[DonorLoss, ...]
     untrained: float  # loss of the untrained model
-    are_own: bool = False  # the losses are on this node's local data, whose classes may be new to the swarm
+    uses_local_data: bool = False  # the losses are on this node's local data, whose classes may be new to the swarm
     accuracy: float = -1.0  # current accuracy on held-out samples of the common data; -1 if there are too few
 
 
@@ -189,7 +189,7 @@ class Evaluated:
 
 
 @dataclass(frozen=True, slots=True)
-class WorkReady:
+class AuditEvidenceReady:
     """The evidence of our training is encoded for an auditor. If there is none, `body` is None and `why` is set."""
 
     peer: bytes
@@ -237,7 +237,7 @@ Input = (
     LinkUp | LinkDown | LinkRefused | AddressTried | AddressChanged | MessageReceived | PayloadReceived | Tick
     | StopRequested | AllAreReady | StepsDone | OfferReady | AnswerReady | Mixed | PayloadUnreadable | FragmentReady
     | FragmentLoaded | DonorsCompared | Evaluated | TrainingFailed | Traffic | CheckpointSaved | CheckpointFailed
-    | WorkReady | ChunkInput
+    | AuditEvidenceReady | ChunkInput
 )  # fmt: skip
 
 
@@ -458,8 +458,8 @@ class RetainClasses:
 
 
 @dataclass(frozen=True, slots=True)
-class ShowWork:
-    """Encode evidence of our training for the auditor `peer`. Answered by WorkReady."""
+class PrepareAuditEvidence:
+    """Encode evidence of our training for the auditor `peer`. Answered by AuditEvidenceReady."""
 
     peer: bytes
     number: int  # identifies the audit
@@ -469,7 +469,7 @@ class ShowWork:
 class SaveCheckpoint:
     """Write a checkpoint of the trainer and the protocol's state. Answered by CheckpointSaved or CheckpointFailed."""
 
-    notes: dict[str, Any]  # the protocol's state; see resume_state.py
+    protocol_state: dict[str, Any]  # the protocol's state; see resume_state.py
 
 
 # -- Effects: on everything else ------------------------------------------------------------------
@@ -505,5 +505,5 @@ Effect = (
     | SetLearningRate | SetRateScale | SetPeriod | SetBatch | PickBlocks | Respond | Apply | GiveUp | Forget
     | ReadFragment | LoadFragment | CompareDonors | TakeFragments | AcceptFragments | DropFragments | Evaluate
     | TakeShared | TakeSnapshot | RetainClasses
-    | SaveCheckpoint | ShowWork | MeasureTraffic | Emit | Finish | ChunkEffect | RevertToCommon | Punch
+    | SaveCheckpoint | PrepareAuditEvidence | MeasureTraffic | Emit | Finish | ChunkEffect | RevertToCommon | Punch
 )  # fmt: skip

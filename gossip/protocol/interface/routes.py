@@ -21,7 +21,7 @@ class Route(enum.StrEnum):
     RELAYED = "relayed"  # a meeting point copies its bytes
 
 
-def through(point: str) -> str:
+def meeting_point_address(point: str) -> str:
     """Return the address of a node that waits at the meeting point HOST:PORT."""
     host, _, port = point.rpartition(":")
     if host.startswith("["):
@@ -29,7 +29,7 @@ def through(point: str) -> str:
     return f"{host}{SUFFIX}:{port}"
 
 
-def meeting_point_of(address: str) -> str:
+def parse_meeting_point(address: str) -> str:
     """Return HOST:PORT of the meeting point in `address`, or "" for an ordinary address."""
     name, _, port = address.rpartition(":")
     if not name.endswith(SUFFIX):
@@ -42,18 +42,18 @@ def meeting_point_of(address: str) -> str:
 
 def meeting_points_in(addresses: str) -> list[str]:
     """Return the distinct meeting points in a comma-separated list of addresses."""
-    return list(dict.fromkeys(filter(None, map(meeting_point_of, addresses.split(",")))))
+    return list(dict.fromkeys(filter(None, map(parse_meeting_point, addresses.split(",")))))
 
 
 def direct_addresses_in(addresses: str) -> list[str]:
     """Return the addresses in a comma-separated list that do not use a meeting point."""
-    return [address for address in addresses.split(",") if address and not meeting_point_of(address)]
+    return [address for address in addresses.split(",") if address and not parse_meeting_point(address)]
 
 
-def described(addresses: str) -> str:
+def describe_addresses(addresses: str) -> str:
     """Format comma-separated addresses for display, with meeting points shown as the user typed them."""
     labels = []
     for address in addresses.split(","):
-        point = meeting_point_of(address)
+        point = parse_meeting_point(address)
         labels.append(f"meeting point {point}" if point else address)
     return ",".join(labels)

@@ -11,7 +11,9 @@ from gossip.protocol.interface.messages import Greeting
 from gossip.protocol.interface.routes import Route
 
 REPLACED = "replaced by a newer connection"  # reason of a LinkDown: the same key has connected again
-DIAL_PATIENCE_S = 3.0  # time allowed from the start of a dial until the handshake is complete
+# Time allowed from the start of a dial until the handshake is complete. It is short enough to report a wrong ticket or
+# a dead seed within 5 s, end to end.
+DIAL_TIMEOUT_S = 3.0
 PUNCH_S = 1.5  # how long both ends of a Punch try to connect
 
 
@@ -21,14 +23,14 @@ class Dial:
 
     peer: bytes
     address: str  # one HOST:PORT
-    connect_s: float = DIAL_PATIENCE_S  # how long the other machine may take to accept the connection
+    connect_s: float = DIAL_TIMEOUT_S  # how long the other machine may take to accept the connection
 
 
 @dataclass(frozen=True, slots=True)
 class Punch:
     """Effect: open a link by TCP simultaneous open, while `peer` does the same towards us.
 
-    The end that `dials` sends the hello, and gets LinkUp or LinkRefused within PUNCH_S + DIAL_PATIENCE_S. The other end
+    The end that `dials` sends the hello, and gets LinkUp or LinkRefused within PUNCH_S + DIAL_TIMEOUT_S. The other end
     gets LinkUp as for any incoming link, or nothing.
     """
 
@@ -41,7 +43,7 @@ class Punch:
 class TryAddress:
     """Effect: test whether `peer` answers at `address`, without opening a link.
 
-    Answered by AddressTried within DIAL_PATIENCE_S.
+    Answered by AddressTried within DIAL_TIMEOUT_S.
     """
 
     peer: bytes
@@ -72,7 +74,8 @@ class LinkUp:
     # The default, used for simulated peers, announces all features of this version.
     greeting: Greeting = field(default=Greeting(), compare=False)
     route: Route = field(default=Route.DIALED, compare=False)
-    seen: str = field(default="", compare=False)  # IP:PORT of the connection's other end; "" if relayed or unknown
+    # IP:PORT of the connection's other end; "" if relayed or unknown.
+    observed_address: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,7 +32,7 @@ class Member:
     report_at: float = 0.0  # when `report` arrived
     has_trained: bool = False  # it has itself sent us a status with one of the phases in TRAINED
     first_address: str = ""  # its addresses before it withdrew some; members on its LAN can still dial them
-    told: Update | None = None  # cached result of `update()`
+    cached_update: Update | None = None  # cached result of `update()`
 
     def __post_init__(self) -> None:
         if self.is_first_hand:
@@ -51,7 +51,7 @@ class Member:
             self.address = address
             self.first_address = original if is_withdrawal else ""
 
-    def hear(self, update: Update, now: float, first_hand: bool) -> bool:
+    def record_status(self, update: Update, now: float, first_hand: bool) -> bool:
         """Store the status in `update` if it is first-hand or newer than ours. Return whether `status` changed."""
         if first_hand:
             self._store_report(update, now)
@@ -61,7 +61,7 @@ class Member:
         self.status = update.status
         self.heard_at = now
         self.is_first_hand = first_hand
-        self.told = update
+        self.cached_update = update
         return True
 
     def _store_report(self, update: Update, now: float) -> None:
@@ -72,7 +72,7 @@ class Member:
 
     def update(self) -> Update:
         """Return the record of this member that is sent to others."""
-        record = self.told
+        record = self.cached_update
         if (
             record is None
             or record.status is not self.status
@@ -80,7 +80,7 @@ class Member:
             or record.incarnation != self.incarnation
             or record.address != self.address
         ):
-            record = self.told = Update(self.key, self.address, self.incarnation, self.state, self.status)
+            record = self.cached_update = Update(self.key, self.address, self.incarnation, self.state, self.status)
         return record
 
 
@@ -91,7 +91,7 @@ class ReportedScores:
     rows: dict[int, Score] = field(default_factory=dict)  # the latest score of each class
     final_rows: dict[int, Score] = field(default_factory=dict)  # the scores measured after the final averaging
 
-    def hear(self, status: Status) -> None:
+    def record_status(self, status: Status) -> None:
         """Merge the scores in `status`."""
         scores = {row[0]: row for row in status.scores}
         if len(scores) < SCORES_MAX:  # this is the full list; drop older classes, since its data may have changed

@@ -22,7 +22,7 @@ KEPT_S = 3_600.0
 
 
 class MemberTable(dict[bytes, Member]):
-    """Members by key. Change a state with `set_state` and a status with `hear`: they update the indices."""
+    """Members by key. Change a state with `set_state` and a status with `record_status`: they update the indices."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -52,9 +52,9 @@ class MemberTable(dict[bytes, Member]):
 
     # -- Changes -------------------------------------------------------------------------------------
 
-    def hear(self, member: Member, update: Update, now: float, first_hand: bool) -> None:
+    def record_status(self, member: Member, update: Update, now: float, first_hand: bool) -> None:
         """Record a status of `member`, received directly (`first_hand`) or through others, and update the indices."""
-        if member.hear(update, now, first_hand):
+        if member.record_status(update, now, first_hand):
             self._mark_changed(member)
             if member.is_alive:
                 self._living.move_to_end(member.key)
@@ -79,7 +79,7 @@ class MemberTable(dict[bytes, Member]):
         elif self.ending_members:
             self.ending_members.pop(member.key, None)
         if member.status.scores:
-            self.scores_by_member.setdefault(member.key, ReportedScores()).hear(member.status)
+            self.scores_by_member.setdefault(member.key, ReportedScores()).record_status(member.status)
 
     def _add_to_indices(self, member: Member) -> None:
         (self._living if member.is_alive else self._gone)[member.key] = member

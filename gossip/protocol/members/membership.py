@@ -271,9 +271,9 @@ class Membership:
                 effects += self._refute(update, now)
             elif update.key in self.banned:
                 if update.key not in self.members:
-                    effects += self._learn(replace(update, state=State.LEFT), now, first_hand=False)
+                    effects += self._add_member(replace(update, state=State.LEFT), now, first_hand=False)
             elif update.key not in self.members:
-                effects += self._learn(update, now, first_hand=update.key == peer)
+                effects += self._add_member(update, now, first_hand=update.key == peer)
             else:
                 effects += self._merge(self.members[update.key], update, now, first_hand=update.key == peer)
         effects += self.late_refutations.correct(peer, updates)
@@ -326,7 +326,7 @@ class Membership:
         self._refute_again_at = now + REFUTE_EVERY_S
         return [Emit("refuted", {"said": State(update.state).name.lower(), "incarnation": self.incarnation})]
 
-    def _learn(self, update: Update, now: float, first_hand: bool) -> list[Effect]:
+    def _add_member(self, update: Update, now: float, first_hand: bool) -> list[Effect]:
         if update.state >= State.DEAD and not first_hand and len(self.members) - self.members.living >= GONE_KEPT:
             return []  # long gone: removed from our table already, and not yet from the peer's
         if len(self.members) >= MEMBERS_KNOWN_MAX:
@@ -336,7 +336,7 @@ class Membership:
         # Members that are dead or have left are added too: the swarm's clock counts their samples.
         identity = (update.key, update.address, update.incarnation)
         state = State(update.state)
-        member = Member(*identity, state, update.status, now, is_first_hand=first_hand, since=now, told=update)
+        member = Member(*identity, state, update.status, now, is_first_hand=first_hand, since=now, cached_update=update)
         self.members[update.key] = member
         self.members.pending.set_remaining(member, self._retransmit_count())
         why = "said so itself" if first_hand else "reported"
@@ -347,7 +347,7 @@ class Membership:
         newer = update.incarnation > member.incarnation
         if not first_hand and update.incarnation > member.incarnation + INCARNATION_JUMP_MAX:
             return [self._incarnation_ignored_event(update)]
-        self.members.hear(member, update, now, first_hand)
+        self.members.record_status(member, update, now, first_hand)
         if first_hand or newer:
             member.set_address(update.address)
         # A reported death is only a suspicion.

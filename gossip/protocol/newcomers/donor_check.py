@@ -33,7 +33,7 @@ def is_clearly_worse(loss: float, baseline: float, factor: float = WORSE_FACTOR)
     return not math.isfinite(loss) or (math.isfinite(baseline) and loss > factor * baseline + WORSE_LOSS)
 
 
-def liars(comparison: DonorsCompared) -> list[bytes]:
+def distrusted_donors(comparison: DonorsCompared) -> list[bytes]:
     """Return the donors to distrust: none, one or all.
 
     A donor is distrusted if the model is clearly better without its part. Of several such donors, only the one whose
@@ -43,7 +43,7 @@ def liars(comparison: DonorsCompared) -> list[bytes]:
     untrained = comparison.untrained
     factor = WORSE_FACTOR
     floor = 0.0
-    if comparison.are_own:
+    if comparison.uses_local_data:
         # Removing a part that has learnt other classes may lower the loss on our own data by chance.
         factor = WORSE_FACTOR_OWN
         floor = untrained
@@ -57,11 +57,11 @@ def liars(comparison: DonorsCompared) -> list[bytes]:
     return []
 
 
-def doubtful(comparison: DonorsCompared, accuracies: Sequence[float]) -> bytes | None:
+def find_suspicious_donor(comparison: DonorsCompared, accuracies: Sequence[float]) -> bytes | None:
     """Find a suspicious donor if the downloaded model is far less accurate than the members report for theirs.
 
-    This catches cases that `liars` misses, such as two bad donors that mask each other. It is no proof, since an honest
-    donor may lag behind.
+    This catches cases that `distrusted_donors` misses, such as two bad donors that mask each other. It is no proof,
+    since an honest donor may lag behind.
 
     Args:
         comparison: The evaluation of the downloaded model.

@@ -27,7 +27,7 @@ from gossip.protocol.interface.events import CompareDonors, DonorsCompared, Effe
 from gossip.protocol.interface.messages import FragmentRequest, Header, MembersRequest, Update
 from gossip.protocol.members.membership import Membership, is_trained
 from gossip.protocol.newcomers.donating import DIFFERENCES_MAX
-from gossip.protocol.newcomers.donor_check import doubtful, liars
+from gossip.protocol.newcomers.donor_check import distrusted_donors, find_suspicious_donor
 from gossip.protocol.run_state.progress import RunProgress
 
 DONORS = 2  # donors used at the same time
@@ -270,7 +270,7 @@ class Joiner:
             "loss_untrained": _rounded(comparison.untrained),
         }
         effects: list[Effect] = [Emit("donors_compared", fields)]
-        distrusted = liars(comparison)
+        distrusted = distrusted_donors(comparison)
         suspect = None if distrusted else self._suspicious_donor(comparison, now, linked)
         if suspect is not None:
             return (
@@ -446,7 +446,7 @@ class Joiner:
 
     def _suspicious_donor(self, comparison: DonorsCompared, now: float, linked: list[bytes]) -> bytes | None:
         """Return the donor whose part should be fetched again; None if the state is good or no other is available."""
-        suspect = doubtful(comparison, self._accuracies)
+        suspect = find_suspicious_donor(comparison, self._accuracies)
         has_other = any(peer != suspect and self._is_available(peer, now) for peer in linked)
         return suspect if has_other and self._refetches < REFETCHES_MAX else None
 

@@ -30,7 +30,7 @@ class Resumed:
 
     steps: int = 0
     samples: int = 0
-    notes: Mapping[str, Any] = field(default_factory=dict)  # the protocol's checkpointed state
+    protocol_state: Mapping[str, Any] = field(default_factory=dict)  # the protocol's checkpointed state
     has_state: bool = True  # if False, the model is lost, and is downloaded from the swarm if possible
 
 

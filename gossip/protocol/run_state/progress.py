@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gossip.protocol.ending.early_stopping import CONVERGED, EarlyStopping
-from gossip.protocol.ending.stopping import FOLLOWED, Stopping
+from gossip.protocol.ending.stopping import ENDED_BY_MAJORITY, Stopping
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.members.member import is_stepping
 from gossip.protocol.members.membership import Membership
@@ -96,7 +96,7 @@ class RunProgress:
     @property
     def end(self) -> str:
         """Why the run is over, in a few words; "" while it goes on."""
-        return CONVERGED if self._end_reason == FOLLOWED and self.is_cooling_down else self._end_reason
+        return CONVERGED if self._end_reason == ENDED_BY_MAJORITY and self.is_cooling_down else self._end_reason
 
     @property
     def is_over(self) -> bool:
@@ -208,7 +208,7 @@ class RunProgress:
             self.early.count(self._share_of_limit(self.reading), self.run_s, now)
         # Before `begin` the end is judged anew each time: what a newcomer hears until it has a model is not final.
         if self._follows_others:
-            self._end_reason = self._end_reason or FOLLOWED
+            self._end_reason = self._end_reason or ENDED_BY_MAJORITY
         elif self.clock.is_provisional and not self._have_others_ended():
             self._end_reason = ""
         elif not self._end_reason or not self.clock.has_begun:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from gossip.protocol.interface.events import Effect, Emit, Send, SendPayload, ShowWork, WorkReady
+from gossip.protocol.interface.events import AuditEvidenceReady, Effect, Emit, PrepareAuditEvidence, Send, SendPayload
 from gossip.protocol.interface.messages import PIECE_BYTES, Header, PayloadKind, Refusal, WorkRequest
 
 EVERY_S = 5.0  # minimum time between two audits
@@ -55,7 +55,7 @@ class AuditResponder:
             return [_refusal(peer, request.offset, "BUSY")]
         return self._send_part(audit, request.offset)
 
-    def on_ready(self, event: WorkReady) -> list[Effect]:
+    def on_ready(self, event: AuditEvidenceReady) -> list[Effect]:
         audit = self._audit
         if audit is None or (audit.peer, audit.number) != (event.peer, event.number):
             return []  # the auditor has left
@@ -80,7 +80,7 @@ class AuditResponder:
         self._next_audit_at = now + max(EVERY_S, EVERY_STEPS * step_s)
         self._asked_at[peer] = now
         self._audit = _Audit(peer, request.number, now)
-        return [ShowWork(peer, request.number)]
+        return [PrepareAuditEvidence(peer, request.number)]
 
     def _send_part(self, audit: _Audit, offset: int) -> list[Effect]:
         """Send the part of the evidence at `offset`, prefixed with the total size."""

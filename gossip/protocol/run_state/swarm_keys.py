@@ -41,11 +41,11 @@ class EarlierKey:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class KeptKeys:
+class SavedSwarmKeys:
     """The key state with which a node starts, read from its run folder or received from the member that admitted it."""
 
     key: bytes = field(default=b"", repr=False)  # the current key
-    told: SwarmKey | None = None  # the owner's signed announcement of that key, once received
+    announcement: SwarmKey | None = None  # the owner's signed announcement of that key, once received
     earlier: tuple[EarlierKey, ...] = ()  # latest first
     met: Mapping[bytes, float] = field(default_factory=dict)  # member -> when we first met it: Unix time
     commands: tuple[Command, ...] = ()  # all of the owner's commands, including the bans that replaced keys
@@ -54,21 +54,21 @@ class KeptKeys:
     @property
     def began(self) -> int:
         """Sequence number of the ban that the latest key came with; 0 for the first key."""
-        return self.told.sequence if self.told is not None else 0
+        return self.announcement.sequence if self.announcement is not None else 0
 
 
-NO_KEYS = KeptKeys()
+NO_KEYS = SavedSwarmKeys()
 
 
 class SwarmKeys:
     """One node's copy of the keys."""
 
-    def __init__(self, membership: Membership, commands: Commands, saved: KeptKeys) -> None:
+    def __init__(self, membership: Membership, commands: Commands, saved: SavedSwarmKeys) -> None:
         self._membership = membership
         self._commands = commands
         self._unix_s = saved.unix_s
         self.key = saved.key
-        self.told = saved.told
+        self.announcement = saved.announcement
         self.earlier = saved.earlier
         self.met = dict(saved.met)
         self._authorised: dict[bytes, None] = {}  # neighbours that are allowed to have the latest key
@@ -77,12 +77,16 @@ class SwarmKeys:
     @property
     def began(self) -> int:
         """Sequence number of the ban that the latest key came with; 0 for the first key."""
-        return self.told.sequence if self.told is not None else 0
+        return self.announcement.sequence if self.announcement is not None else 0
 
-    def kept(self) -> KeptKeys:
+    def saved_keys(self) -> SavedSwarmKeys:
         """Return the state to save for a restart. It includes the owner's commands, which a checkpoint may lack."""
-        return KeptKeys(
-            key=self.key, told=self.told, earlier=self.earlier, met=dict(self.met), commands=self._commands.all
+        return SavedSwarmKeys(
+            key=self.key,
+            announcement=self.announcement,
+            earlier=self.earlier,
+            met=dict(self.met),
+            commands=self._commands.all,
         )
 
     def next_deadline(self) -> float:
@@ -128,7 +132,7 @@ class SwarmKeys:
 
     def send_key(self, peer: bytes) -> list[Effect]:
         """Send `peer` the latest key, if it may have it. Call this after the bans were sent to it."""
-        return [Send(peer, self.told)] if self.told is not None and peer in self._authorised else []
+        return [Send(peer, self.announcement)] if self.announcement is not None and peer in self._authorised else []
 
     def is_new(self, message: SwarmKey) -> bool:
         """Return whether this key is newer than ours. If not, its signature need not be checked."""
@@ -136,7 +140,7 @@ class SwarmKeys:
 
     def on_key(self, peer: bytes, message: SwarmKey, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Adopt a verified key, and forward it to the members that we had met before the ban."""
-        if message == self.told:
+        if message == self.announcement:
             self._authorised[peer] = None
         if not self.is_new(message):
             return []
@@ -144,7 +148,7 @@ class SwarmKeys:
         if not self._commands.has_ban(message.sequence):  # else we might give the key to the banned member
             return [Emit("key_ignored", fields | {"why": "its ban is not known here yet"})]
         previous_key = EarlierKey(self.key, self.began)
-        self.told = message
+        self.announcement = message
         if message.key == self.key:  # we have joined with it
             return []
         self.key = message.key

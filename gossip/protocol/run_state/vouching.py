@@ -47,7 +47,7 @@ class Vouching:
 
     def __init__(self, name: str = "") -> None:
         """Start with no records. `name` is the user's display name, which is sent with our records."""
-        self.heard: dict[bytes, Thanks] = {}  # by peer, its latest answer
+        self.peer_records: dict[bytes, Thanks] = {}  # by peer, its latest answer
         self._name = name
         self._peers: dict[bytes, _PeerRecord] = {}
         self._answered_at: dict[bytes, float] = {}
@@ -105,9 +105,9 @@ class Vouching:
         if record is not None and record.unanswered:
             record.name = thanks.name
             record.unanswered = 0
-            self.heard[peer] = thanks
+            self.peer_records[peer] = thanks
 
-    def notes(self) -> list[list[Any]]:
+    def state_dict(self) -> list[list[Any]]:
         """Return our records as plain JSON for a checkpoint."""
         return [[key.hex(), *others] for key, *others in self.thanks().helpers]
 
@@ -122,6 +122,6 @@ class Vouching:
         if len(self._peers) >= HELPERS_MAX:
             least_active = min(self._peers, key=lambda key: self._peers[key].exchanges)
             del self._peers[least_active]
-            self.heard.pop(least_active, None)
+            self.peer_records.pop(least_active, None)
         self._peers[peer] = _PeerRecord()
         return self._peers[peer]

@@ -19,14 +19,14 @@ import numpy as np
 import pytest
 from entries import entry
 from node_inputs import spec_text
-from photo_runs import run_of_photos
+from photo_runs import make_photo_run
 from PIL import Image, ImageDraw
 from starlette.testclient import TestClient
 from tiny_backbone import install
 
 from gossip.apps.board.access import HEADER
 from gossip.apps.board.app import PAGE, application
-from gossip.apps.board.mistakes import examined
+from gossip.apps.board.mistakes import mistakes_report
 from gossip.apps.board.models import serialize_model
 from gossip.apps.directory.page import page as directory_page
 from gossip.backbones import weights
@@ -36,7 +36,7 @@ from gossip.models.model import build_model
 from gossip.runs import RunFolder
 from gossip.runs.trained_model import open_model
 from gossip.spec.own_data import experiment_for
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs playwright: pip install 'gossip-sgd[browser]'")
 CHROMIUM = shutil.which("chromium")
@@ -292,7 +292,7 @@ def test_mistakes_view_draws_pictures_and_escapes_names(runs: Path, browser: Any
         Image.new("RGB", (12, 12), (4 * number, 99, 0)).save(path)
     experiment = experiment_for(tmp_path / "pictures", nodes=1)
     run = RunFolder.create(experiment, runs / "pictures")
-    model = model_of(experiment)
+    model = build_experiment_model(experiment)
     run.save_model(model, model.init(1), experiment)
     with serve_board(runs, free_port()) as address:
         for width in (390, 1440):
@@ -314,7 +314,7 @@ def test_backbone_model_classifies_uploaded_photo(
 ) -> None:
     """The page polls while the weights load, then agrees with predict. Mistakes show the original photos."""
     install(monkeypatch, tmp_path)
-    run = run_of_photos(tmp_path)
+    run = make_photo_run(tmp_path)
     client = TestClient(application(tmp_path, "key"), base_url="http://localhost:7780")
     client.get("/?key=key")
 
@@ -323,7 +323,7 @@ def test_backbone_model_classifies_uploaded_photo(
         if "api/live" in request.url:
             return route.abort()
         if "api/mistakes" in request.url:
-            return route.fulfill(json=examined(run.path))
+            return route.fulfill(json=mistakes_report(run.path))
         response = client.request(request.method, request.url, content=request.post_data_buffer, headers={HEADER: "1"})
         return route.fulfill(body=response.content, content_type=response.headers["content-type"])
 
@@ -357,7 +357,7 @@ def test_tabular_model_shows_input_fields_instead_of_canvas(runs: Path, browser:
     (tmp_path / "t.csv").write_text("\n".join(["pressure,ward,label", *rows]))
     experiment = experiment_for(tmp_path / "t.csv", nodes=1)
     run = RunFolder.create(experiment, runs / "table")
-    model = model_of(experiment)
+    model = build_experiment_model(experiment)
     run.save_model(model, model.init(1), experiment)
     trained = open_model(run.path)
     assert [name for name, _, _ in trained.columns] == ["pressure", "log(pressure)", *(f"ward = {w}" for w in "xyz")]

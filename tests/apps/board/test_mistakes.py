@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from gossip.apps.board import mistakes
-from gossip.apps.board.mistakes import Examiner, examined, most_confused
+from gossip.apps.board.mistakes import Examiner, mistakes_report, most_confused
 from gossip.data.recipes import find_recipe
 from gossip.models.model import build_model
 from gossip.runs import RunFolder
@@ -87,7 +87,7 @@ def test_active_run_is_evaluated_from_newest_checkpoint(run: RunFolder) -> None:
     assert Examiner().poll(run.path, is_under_way=False) == {"is_working": False, "said": ""}
     node = RunFolder(run.path / "nodes" / "n0")
     node.checkpoints.save(70, {"x": np.append(x, np.zeros(5, np.float32))}, {})
-    assert examined(run.path)["step"] == 70
+    assert mistakes_report(run.path)["step"] == 70
 
 
 def test_report_does_not_download_missing_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,7 +95,7 @@ def test_report_does_not_download_missing_data(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "empty"))
     monkeypatch.delenv("GOSSIP_DATA", raising=False)
     run = make_run(from_table({"data": {"recipe": "mnist"}, "model": {"preset": "mlp"}}), tmp_path / "run")
-    assert examined(run.path) == {"said": mistakes.NO_SAMPLES_MESSAGE}
+    assert mistakes_report(run.path) == {"said": mistakes.NO_SAMPLES_MESSAGE}
     assert not (tmp_path / "empty").exists()
 
 

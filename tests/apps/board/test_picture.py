@@ -26,7 +26,7 @@ from gossip.runs import RunFolder
 from gossip.runs.trained_model import is_dark_on_light, open_model
 from gossip.spec import from_table
 from gossip.spec.own_data import experiment_for
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 
 KEY = "k" * 32
 CHROMIUM = shutil.which("chromium")
@@ -163,7 +163,7 @@ def test_tabular_model_rejects_pictures_and_exposes_columns(tmp_path: Path, monk
     (tmp_path / "t.csv").write_text("\n".join(["pressure,age,label", *rows]))
     experiment = experiment_for(tmp_path / "t.csv", nodes=1)
     run = RunFolder.create(experiment, tmp_path / "a")
-    model = model_of(experiment)
+    model = build_experiment_model(experiment)
     run.save_model(model, model.init(1), experiment)
     picture = tmp_path / "a.png"
     picture.write_bytes(pictures()["grey"])

@@ -7,7 +7,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from gossip.apps.directory.entry import DataFile, Entry, signed
+from gossip.apps.directory.entry import DataFile, Entry, signed_entry_json
 from gossip.identity.owner import OwnerKey
 from gossip.spec import load
 
@@ -39,7 +39,7 @@ def signed_dict(unsigned_entry: Entry, key: OwnerKey = KEY) -> dict[str, Any]:
 
 
 def signed_bytes(unsigned_entry: Entry, key: OwnerKey = KEY) -> bytes:
-    return signed(unsigned_entry, json.loads(experiment()), key)
+    return signed_entry_json(unsigned_entry, json.loads(experiment()), key)
 
 
 def write_entries(folder: Path, *entries: Entry) -> None:

@@ -15,7 +15,7 @@ from entries import HOUR, KEY, OTHER_KEY, entry, signed_bytes, signed_dict, writ
 from starlette.testclient import TestClient
 
 from gossip.apps.directory.app import OPENAPI, application
-from gossip.apps.directory.entry import REMOVED, id_of
+from gossip.apps.directory.entry import REMOVED, directory_entry_id
 from gossip.apps.directory.page import page
 from gossip.apps.directory.store import EntryStore
 
@@ -50,7 +50,7 @@ def test_server_matches_openapi_spec(tmp_path: Path) -> None:
         covered.add((route, method, str(status)))
         return checked_request(kwargs.pop("via", client), method, route, status, **kwargs)
 
-    large, small = (id_of(KEY.public, byte * 8) for byte in ("01", "02"))
+    large, small = (directory_entry_id(KEY.public, byte * 8) for byte in ("01", "02"))
     assert {item["id"] for item in request("get", "/list", 200)} == {large, small}
     assert request("get", "/default", 200)["id"] == large
     assert request("get", "/default", 200, params={"memory": "4GB", "disk": "10GB", "hours": "2"})["id"] == small
@@ -64,9 +64,9 @@ def test_server_matches_openapi_spec(tmp_path: Path) -> None:
     assert client.get(f"/{small_entry['configuration']}").json() == small_entry["experiment"]
     request("get", "/configuration/{id}.json", 200, path={"id": small})
     request("get", "/configuration/{id}.json", 404, path={"id": "x"})
-    assert request("post", "/list", 201, content=signed_bytes(entry(now, title="New"), OTHER_KEY))["id"] == id_of(
-        OTHER_KEY.public, "ab" * 8
-    )
+    assert request("post", "/list", 201, content=signed_bytes(entry(now, title="New"), OTHER_KEY))[
+        "id"
+    ] == directory_entry_id(OTHER_KEY.public, "ab" * 8)
     assert "New" in [item["title"] for item in client.get("/list").json()]
     request("post", "/list", 413, content=b"x" * 200_000)
     for refusal, content in (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from gossip.apps.directory.contacts import CONTACT_TTL_S, CONTACTS_MAX, Contact, Contacts
 from gossip.apps.directory.publishing import is_local
-from gossip.protocol.interface.routes import through
+from gossip.protocol.interface.routes import meeting_point_address
 
 
 def test_contacts_are_capped_and_expire() -> None:
@@ -21,6 +21,6 @@ def test_is_local_detects_private_addresses() -> None:
     """Publishing uses this to warn an owner whose addresses are all private."""
     assert all(map(is_local, ("127.0.0.1:1", "192.168.1.4:1", "[fd00::1]:1", "laptop:1", "laptop.local:1")))
     assert not is_local("host.example:7700")
-    assert is_local(through("192.168.1.4:7701")) and is_local(through("[fd00::1]:7701"))
-    behind_router = Contact(f"192.168.1.4:7700,{through('host.example:7701')}", "0" * 64)
+    assert is_local(meeting_point_address("192.168.1.4:7701")) and is_local(meeting_point_address("[fd00::1]:7701"))
+    behind_router = Contact(f"192.168.1.4:7700,{meeting_point_address('host.example:7701')}", "0" * 64)
     assert not all(map(is_local, behind_router.address.split(",")))

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 from entries import HOUR, KEY, NOW, OTHER_KEY, entry, signed_dict
 
-from gossip.apps.directory.entry import VALID_MAX_S, id_of, read_entry, refuse_expired
+from gossip.apps.directory.entry import VALID_MAX_S, directory_entry_id, read_entry, refuse_expired
 from gossip.errors import PeerError
 
 
 def test_signed_entry_round_trips() -> None:
     parsed = read_entry(signed_dict(entry()), NOW)
-    assert parsed.id == id_of(KEY.public, "ab" * 8) and parsed.owner == KEY.public
+    assert parsed.id == directory_entry_id(KEY.public, "ab" * 8) and parsed.owner == KEY.public
     assert (parsed.title, parsed.memory_bytes, parsed.until) == ("Camera traps", 10**9, None)
 
 

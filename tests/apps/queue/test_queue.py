@@ -16,7 +16,7 @@ from gossip.apps.queue.scheduler import Capacity, Scheduler
 from gossip.apps.queue.store import CANCELLED, CLAIMED, DONE, FAILED, IMPOSSIBLE, INTERRUPTED, RUNNING, WAITING, Store
 from gossip.errors import SpecError
 from gossip.platforms.files import is_private
-from gossip.process.processes import mark_of
+from gossip.process.processes import process_identity
 
 MACHINE = Capacity(cores=4, memory=8 << 30, gpus=2)
 
@@ -32,7 +32,7 @@ class QueueHarness:
         return self.store.add(["true"], folder="/", **{"cores": 1, **fields})
 
     def _start(self, job: Any) -> int:
-        assert self.store.begin(job.id, os.getpid(), mark_of(os.getpid()), "")
+        assert self.store.begin(job.id, os.getpid(), process_identity(os.getpid()), "")
         return os.getpid()
 
     def states(self, *job_ids: int) -> list[str]:

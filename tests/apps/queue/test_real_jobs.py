@@ -19,7 +19,7 @@ import psutil
 import pytest
 
 from gossip.apps.queue.scheduler import BOOTSTRAP_CODE
-from gossip.apps.queue.store import DONE, INTERRUPTED, OVER, Store
+from gossip.apps.queue.store import DONE, FINAL_STATES, INTERRUPTED, Store
 from gossip.observe import read_events
 from gossip.util.shipped import PACKAGE
 from harness.live.processes import is_running, wait_until
@@ -40,7 +40,7 @@ def read_if_exists(path: Path) -> str:
 def wait(folder: Path, within_s: float) -> dict[int, str]:
     """Wait until all jobs have ended, and return their states by id."""
     with Store(folder / "queue.sqlite") as store:
-        wait_until(lambda: all(job.state in OVER for job in store.jobs()), within_s, "all jobs have ended")
+        wait_until(lambda: all(job.state in FINAL_STATES for job in store.jobs()), within_s, "all jobs have ended")
         return {job.id: job.state for job in store.jobs()}
 
 

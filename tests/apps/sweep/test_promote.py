@@ -16,7 +16,7 @@ from gossip.apps.sweep.promote import edit_toml, promoted_spec
 from gossip.apps.sweep.sweep_file import read_sweep
 from gossip.apps.sweep.trials import Base
 from gossip.models.layers import preset_layers, resolve_layers
-from gossip.models.layout import layout_of
+from gossip.models.layout import parameter_layout
 from gossip.models.portable import pack
 from gossip.spec import load, parse
 
@@ -130,7 +130,7 @@ def test_init_path_is_made_relative_to_the_output(tmp_path: Path) -> None:
     for folder in ("here", "there"):
         (tmp_path / folder).mkdir()
     layers = resolve_layers(preset_layers("mlp"), (28, 28, 1), 10)
-    weights = np.zeros(list(layout_of(layers).values())[-1].end, np.float32)
+    weights = np.zeros(list(parameter_layout(layers).values())[-1].end, np.float32)
     for seed, name in enumerate(("a", "b")):
         content = pack(layers, [f"class {n}" for n in range(10)], (0.2,), (1.0,), weights + seed)
         (tmp_path / "here" / f"{name}.safetensors").write_bytes(content)

@@ -8,7 +8,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip.apps.sweep.space import POINTS_MAX, UNSWEEPABLE_KEYS, Range, draw, grid, known_keys, read_table, read_words
+from gossip.apps.sweep.space import (
+    POINTS_MAX,
+    UNSWEEPABLE_KEYS,
+    Range,
+    draw,
+    grid,
+    known_keys,
+    parse_grid_arguments,
+    read_table,
+)
 from gossip.errors import SpecError
 
 
@@ -27,7 +36,7 @@ from gossip.errors import SpecError
     ],
 )
 def test_grid_argument_values_are_parsed(argument: str, values: list[object]) -> None:
-    assert list(read_words([argument]).values()) == [values]
+    assert list(parse_grid_arguments([argument]).values()) == [values]
 
 
 def test_grid_table_is_parsed() -> None:
@@ -63,14 +72,14 @@ def test_grid_table_is_parsed() -> None:
 )
 def test_invalid_grid_argument_gives_a_helpful_error(argument: str, message: str) -> None:
     with pytest.raises(SpecError) as error:
-        read_words([argument])
+        parse_grid_arguments([argument])
     assert message in str(error.value)
 
 
 def test_key_given_twice_is_refused() -> None:
     """Silently taking the later one would halve the grid."""
     with pytest.raises(SpecError, match="given twice"):
-        read_words(["train.batch=1", "train.batch=2"])
+        parse_grid_arguments(["train.batch=1", "train.batch=2"])
 
 
 def test_sweepable_and_unsweepable_keys_are_disjoint() -> None:
@@ -79,13 +88,13 @@ def test_sweepable_and_unsweepable_keys_are_disjoint() -> None:
 
 
 def test_grid_is_every_combination_once() -> None:
-    points = grid(read_words(["train.batch=32,64,32", "train.learning_rate=0.1,0.2"]))
+    points = grid(parse_grid_arguments(["train.batch=32,64,32", "train.learning_rate=0.1,0.2"]))
     assert [tuple(point.values()) for point in points] == [(32, 0.1), (32, 0.2), (64, 0.1), (64, 0.2)]
 
 
 def test_grid_rejects_ranges_and_too_many_points() -> None:
     with pytest.raises(SpecError, match="works only with --random N"):
-        grid(read_words(["train.learning_rate=1e-3..1"]))
+        grid(parse_grid_arguments(["train.learning_rate=1e-3..1"]))
     with pytest.raises(SpecError, match=f"at most {POINTS_MAX:,}"):
         grid({"train.batch": list(range(1, 102)), "train.samples": list(range(1, 102))})
 
@@ -94,7 +103,7 @@ def test_grid_rejects_ranges_and_too_many_points() -> None:
 @given(st.integers(0, 2**32 - 1), st.integers(1, 20), st.integers(1, 20))
 def test_larger_draw_extends_the_smaller_one(seed: int, count: int, extra: int) -> None:
     """This lets a random search be extended without repeating trials."""
-    choices = read_words(["train.learning_rate=1e-3..1", "train.batch=16..256", "train.momentum=0,0.9"])
+    choices = parse_grid_arguments(["train.learning_rate=1e-3..1", "train.batch=16..256", "train.momentum=0,0.9"])
     points = draw(choices, count + extra, seed)
     assert draw(choices, count, seed) == points[:count] and len(points) == count + extra
     assert all(1e-3 <= point["train.learning_rate"] <= 1 and 16 <= point["train.batch"] <= 256 for point in points)
@@ -103,10 +112,10 @@ def test_larger_draw_extends_the_smaller_one(seed: int, count: int, extra: int) 
 
 def test_ranges_are_sampled_log_uniformly() -> None:
     """About half of the values should lie below the range's geometric mean."""
-    points = draw(read_words(["train.learning_rate=1e-4..1"]), 400, seed=1)
+    points = draw(parse_grid_arguments(["train.learning_rate=1e-4..1"]), 400, seed=1)
     below = sum(math.log10(point["train.learning_rate"]) < -2 for point in points)
     assert 160 < below < 240
 
 
 def test_draw_stops_when_combinations_are_exhausted() -> None:
-    assert len(draw(read_words(["train.batch=16,32", "train.momentum=0,0.9"]), 50, seed=3)) == 4
+    assert len(draw(parse_grid_arguments(["train.batch=16,32", "train.momentum=0,0.9"]), 50, seed=3)) == 4

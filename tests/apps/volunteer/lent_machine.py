@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from gossip.apps.directory.entry import Entry, signed
+from gossip.apps.directory.entry import Entry, signed_entry_json
 from gossip.identity.owner import OwnerKey
 
 
@@ -51,4 +51,4 @@ def publish(directory: Path, ticket: str, **changes: Any) -> None:
     fields = {"id": "0" * 32, "title": "a run", "description": "", "ticket": ticket, "members": 3, "until": None}
     fields |= {"memory_bytes": 1, "disk_bytes": 2, "expires": time.time() + 3600} | changes
     key = OwnerKey.new()
-    (directory / f"{key.public}.json").write_bytes(signed(Entry(**fields), {}, key))
+    (directory / f"{key.public}.json").write_bytes(signed_entry_json(Entry(**fields), {}, key))

@@ -74,13 +74,13 @@ def wait_for_exchange(volunteer: GossipProcess, title: str = "", within_s: float
     """Wait for the first status with an exchange, in the run with this title if one is given."""
 
     def poll() -> dict[str, Any] | None:
-        assert volunteer.process.poll() is None, volunteer.story()
+        assert volunteer.process.poll() is None, volunteer.diagnostics()
         training_statuses = [
             status for status in statuses(volunteer) if status["event"] == "training" and title in status["title"]
         ]
         return next((status for status in training_statuses if status["exchanges"]), None)
 
-    return wait_until(poll, within_s, f"an exchange\n{volunteer.story()}")
+    return wait_until(poll, within_s, f"an exchange\n{volunteer.diagnostics()}")
 
 
 def test_volunteer_joins_resumes_and_moves_to_the_next_run(start: Start, tmp_path: Path) -> None:
@@ -95,7 +95,7 @@ def test_volunteer_joins_resumes_and_moves_to_the_next_run(start: Start, tmp_pat
     assert (first_status["title"], first_status["members"]) == ("Bears", 2) and first_status["bytes_sent"] > 0
     assert "Bears" in read_notice(tmp_path / "state/gossip/volunteer")
     volunteer.interrupt()
-    assert volunteer.wait() == 0, volunteer.story()
+    assert volunteer.wait() == 0, volunteer.diagnostics()
     stopped_status = statuses(volunteer)[-1]
 
     volunteer = start(*command, name="again")

@@ -13,7 +13,7 @@ from typing import cast
 import psutil
 import pytest
 
-from gossip.platforms.priority import CpuThrottle, give_time_to_leave, limit_cores, set_lowest_priority
+from gossip.platforms.priority import CpuThrottle, limit_cores, restore_session_priority, set_lowest_priority
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
@@ -38,7 +38,7 @@ def test_lowest_priority_lowers_the_autogroup_until_leaving() -> None:
         deadline = time.perf_counter() + 10
         while not Path(f"/proc/{process.pid}/autogroup").read_text().endswith("nice 0\n"):
             assert time.perf_counter() < deadline
-            give_time_to_leave(process.pid)  # the kernel allows unprivileged users ten such changes a second
+            restore_session_priority(process.pid)  # the kernel allows unprivileged users ten such changes a second
         process.communicate()
 
 

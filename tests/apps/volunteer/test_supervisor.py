@@ -27,7 +27,7 @@ from gossip.net.tickets import mint
 from gossip.protocol.run_state.commands import BANNED
 from gossip.runs import RunFolder
 from gossip.spec import load
-from harness.live.processes import patient
+from harness.live.processes import scaled_timeout
 
 STATUS = {"event": "status", "phase": "training", "members": 2, "samples": 0, "exchanges": 0, "exchanges_answered": 0}
 
@@ -81,7 +81,7 @@ class Scenario:
         )
 
         def poll(supervisor: Supervisor) -> None:
-            assert time.perf_counter() < started_at + patient(30.0), self.messages
+            assert time.perf_counter() < started_at + scaled_timeout(30.0), self.messages
             if until(supervisor) if until else self.statuses[-1].state == "resting":
                 supervisor.end()
 

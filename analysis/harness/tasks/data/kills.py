@@ -14,7 +14,7 @@ from pathlib import Path
 from gossip.data.chunk_files import ChunkFiles
 from gossip.data.chunks import parse_manifest
 from gossip.data.recipes import read_recipe
-from gossip.data.store import cache_of, obtain
+from gossip.data.store import obtain, recipe_cache_folder
 from harness.grid import Row
 from harness.live.lab import TIMEOUT_S, GossipProcess, Lab, function_command
 from harness.tasks.data.arrival import publish
@@ -37,7 +37,7 @@ def run_with_kills(start: Callable[[int], GossipProcess], kills: int, lifetime_s
         with contextlib.closing(start(job)) as child:
             try:
                 if child.process.wait(rng.uniform(*lifetime_s) if kills > 0 else None):
-                    raise SystemExit(child.story())
+                    raise SystemExit(child.diagnostics())
             except subprocess.TimeoutExpired:
                 child.process.kill()
                 kills -= 1
@@ -88,7 +88,7 @@ def download_all() -> None:
     recipe = read_recipe(Path("web.toml"))
     content, path = obtain(recipe, recipe.files[0], "")
     manifest = parse_manifest(content, path)
-    files = ChunkFiles(recipe, manifest, content, [cache_of(recipe)])
+    files = ChunkFiles(recipe, manifest, content, [recipe_cache_folder(recipe)])
     print("downloading", flush=True)
     for number in range(len(manifest.chunks)):
         files.download(number)

@@ -12,10 +12,10 @@ import numpy as np
 from gossip.data.arriving import ArrivingData, ChunkSampler
 from gossip.data.chunk_files import ChunkFiles
 from gossip.data.chunks import MANIFEST, RECIPE, Chunk, Manifest, chunk_name, parse_manifest
-from gossip.data.sources.preparing import ImageOptions, recipe_of
+from gossip.data.sources.preparing import ImageOptions, build_prepared_recipe
 from gossip.live.chunk_workers import ChunkWorkers
 from gossip.spec.experiment import recipe_to_toml
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 from gossip.training.trainer import Trainer
 from harness.grid import Row, temporary_folder
 from harness.live.lab import function_command
@@ -44,7 +44,7 @@ def _write_noise_dataset(folder: Path, size: int) -> None:
     )
     content = msgspec.json.encode(manifest)
     (folder / MANIFEST).write_bytes(content)
-    (folder / RECIPE).write_text(recipe_to_toml(recipe_of(manifest, content, "large", ImageOptions())))
+    (folder / RECIPE).write_text(recipe_to_toml(build_prepared_recipe(manifest, content, "large", ImageOptions())))
 
 
 def steps_per_s(seconds: float, memory_bytes: float) -> float:
@@ -57,10 +57,10 @@ def steps_per_s(seconds: float, memory_bytes: float) -> float:
     *train, test = range(len(manifest.chunks))
     data.add_tests(test, files.read(test))
     sampler = ChunkSampler(data, train, files.read, 32, 1)
-    trainer = Trainer(experiment.train, 1, model_of(experiment), data, sampler, order_seed=1)
+    trainer = Trainer(experiment.train, 1, build_experiment_model(experiment), data, sampler, order_seed=1)
     ChunkWorkers(files, data, sampler, lambda event: None)
     trainer.step()
-    while math.isinf(memory_bytes) and len(sampler._places) < len(train):  # load all chunks before timing
+    while math.isinf(memory_bytes) and len(sampler._slots) < len(train):  # load all chunks before timing
         sampler._next_order()
         sampler.load()
     return 1 / repeat_for(trainer.step, seconds).mean()

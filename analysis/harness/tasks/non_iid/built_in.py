@@ -9,12 +9,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.mixing.config import PolicyConfig
-from gossip.models.interface import hidden_weights_of, segments_of
+from gossip.models.interface import hidden_weight_slots, model_segments
 from gossip.rule import Rule
 from gossip.sim.conditions import PRESETS
 from gossip.sim.tuning import Tuning
 from gossip.spec.experiment import Experiment, from_table
-from gossip.training.building import model_of
+from gossip.training.building import build_experiment_model
 from gossip.training.optimizer import Optimizer
 from gossip.training.trainer import learning_rate_at
 from harness.simulation import mean_bytes_sent, simulate
@@ -61,11 +61,11 @@ class Learner:
         self._batch = batch
         self._train = experiment.train
         self._data = cached_dataset(setting.data)
-        self._model = model_of(experiment)
+        self._model = build_experiment_model(experiment)
         self._x = self._model.init(setting.seed)
         self._gradient = np.zeros_like(self._x)
-        hidden = hidden_weights_of(self._model)
-        self._optimizer = Optimizer(experiment.train, segments_of(self._model), self._x.size, hidden)
+        hidden = hidden_weight_slots(self._model)
+        self._optimizer = Optimizer(experiment.train, model_segments(self._model), self._x.size, hidden)
         self._rng = np.random.default_rng([setting.seed, number])
 
     def step(self, progress: float) -> float:

@@ -14,7 +14,7 @@ from gossip.deploy.ssh.remote.replies import Heartbeat, send_reply
 from gossip.history import NodeHistory, RunHistory, accuracy_note
 from gossip.platforms.locks import lock_file
 from gossip.process.errors import MachineError
-from gossip.process.processes import error_in, last_lines, pid_from_record, wait_until
+from gossip.process.processes import last_gossip_error, last_lines, pid_from_record, wait_until
 
 JOIN_LINE = "gossip node --join "
 TAIL_BYTES = 65_536  # this much of the end of a node's events contains its last status
@@ -44,7 +44,7 @@ class Home:
         return [NodeFolder(path) for path in sorted(self.nodes.iterdir())] if self.nodes.is_dir() else []
 
     @contextlib.contextmanager
-    def alone(self) -> Iterator[None]:
+    def exclusive_lock(self) -> Iterator[None]:
         """Lock the deployment, so that only one command at a time changes it.
 
         The other command may be another person's, or an earlier one that still runs after its connection was lost.
@@ -121,7 +121,7 @@ class NodeFolder:
         """Return the node's error, one line, or "" if it printed none."""
         lines = last_lines(self.log, self._log_start_offset())
         has_crashed = any(line.startswith("Traceback") for line in lines)
-        return error_in(lines) or (lines[-1] if has_crashed else "")
+        return last_gossip_error(lines) or (lines[-1] if has_crashed else "")
 
     def status(self) -> dict:
         """Return the node's state and last figures, from its process and the end of its events."""
@@ -137,9 +137,9 @@ class NodeFolder:
             "state": self._state(pid, status, result),
             "why": "" if pid else self.error_line() or result.get("why", ""),
             "pid": pid,
-            "step": node.figures.get("step", 0),
-            "accuracy": node.figures.get("accuracy"),
-            "accuracy_note": accuracy_note(node.figures),
+            "step": node.metrics.get("step", 0),
+            "accuracy": node.metrics.get("accuracy"),
+            "accuracy_note": accuracy_note(node.metrics),
             "members": status.get("members"),
             "samples_per_s": status.get("samples_per_s", 0.0) if pid else 0.0,
             "progress": status.get("progress"),

@@ -44,7 +44,7 @@ def probe(home: Home, request: dict) -> dict:
 
 def install(home: Home, request: dict) -> dict:
     """Receive wheels, create the environment and install them. A stamp file, written last, marks success."""
-    with home.alone():
+    with home.exclusive_lock():
         receive(home.wheels, request["files"])
         for old in home.wheels.glob("*.whl"):
             if old.name not in request["wheels"]:

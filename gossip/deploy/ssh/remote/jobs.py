@@ -19,7 +19,14 @@ from gossip.deploy.ssh.remote.installing import probe
 from gossip.deploy.ssh.remote.job_script import job_script
 from gossip.deploy.ssh.remote.nodes import purge
 from gossip.deploy.ssh.remote.replies import send_reply
-from gossip.process.batch_systems import SYSTEMS, BatchJob, ask, list_batch_jobs, resolve_batch_command, run_for_jobs
+from gossip.process.batch_systems import (
+    SYSTEMS,
+    BatchJob,
+    list_batch_jobs,
+    resolve_batch_command,
+    run_batch_command,
+    run_for_jobs,
+)
 from gossip.process.errors import MachineError
 from gossip.process.processes import last_lines
 
@@ -87,7 +94,7 @@ def probe_queue(home: QueueHome, request: dict) -> dict:
 def start_jobs(home: QueueHome, request: dict) -> dict:
     """Submit a job for each requested node that has none, and return at once: jobs may be pending for hours."""
     node_configs = {node_number(name): config for name, config in request["nodes"].items()}
-    with home.alone():
+    with home.exclusive_lock():
         for number in node_configs:
             (home.nodes / f"n{number}").mkdir(parents=True, exist_ok=True)
         swarm = _write_swarm(home, request, node_configs)
@@ -123,7 +130,7 @@ def _write_swarm(home: QueueHome, request: dict, node_configs: dict[int, dict]) 
 def _submit(home: QueueHome, swarm: dict, numbers: list) -> None:
     system = SYSTEMS[home.system]
     for submission in [numbers] if system.takes_arrays else [[number] for number in numbers]:
-        ask(home.system, system.submit, job_script(swarm, submission, "nodes/n%a/job.log"), home.path)
+        run_batch_command(home.system, system.submit, job_script(swarm, submission, "nodes/n%a/job.log"), home.path)
 
 
 def stop_jobs(home: QueueHome, request: dict) -> dict:
@@ -131,7 +138,7 @@ def stop_jobs(home: QueueHome, request: dict) -> dict:
 
     Returns when the queue has none left. A job may begin, or put itself back into the queue, while this goes on.
     """
-    with home.alone():  # an interrupted `up` may still be submitting
+    with home.exclusive_lock():  # an interrupted `up` may still be submitting
         system = SYSTEMS[home.system]
         signalled: dict[tuple[str, str], int] = {}  # (id, start) -> node number; a restarted job is signalled again
         killed: dict[tuple[str, str], int] = {}

@@ -13,7 +13,7 @@ from gossip.deploy.ssh.remote.fetching import collect, logs
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.deploy.ssh.remote.installing import install, probe
 from gossip.deploy.ssh.remote.jobs import QueueHome, probe_queue, start_jobs, stop_jobs
-from gossip.deploy.ssh.remote.measuring import measure_line, measure_listen, measure_round_trips, measure_steps
+from gossip.deploy.ssh.remote.measuring import measure_link, measure_listen, measure_round_trips, measure_steps
 from gossip.deploy.ssh.remote.nodes import start, status, stop, ticket
 from gossip.deploy.ssh.remote.receiving import store
 from gossip.deploy.ssh.remote.replies import send_reply
@@ -32,7 +32,7 @@ ACTIONS = {
     "measure steps": measure_steps,
     "measure listen": measure_listen,
     "measure round trips": measure_round_trips,
-    "measure link": measure_line,
+    "measure link": measure_link,
 }
 # Actions for a request with `queue`, whose nodes are batch jobs. Logs and run folders are read without the queue.
 QUEUE_ACTIONS = {"probe": probe_queue, "start": start_jobs, "stop": stop_jobs, "status": status, "ticket": ticket}

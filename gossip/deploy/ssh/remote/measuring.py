@@ -95,7 +95,7 @@ def measure_listen(home: Home, request: dict) -> dict:
     _require_gossip(home)
     argv = [str(home.python), "-P", "-c", OWN_ADDRESSES]
     address_query = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-    with listener_at(request["listen"], request["slots"]) as listener:
+    with open_listener(request["listen"], request["slots"]) as listener:
         token = request["token"].encode()
         size = request["bytes"]
         seconds = request["seconds"]
@@ -109,7 +109,7 @@ def measure_listen(home: Home, request: dict) -> dict:
     return {}
 
 
-def listener_at(first: int, slots: int) -> socket.socket:
+def open_listener(first: int, slots: int) -> socket.socket:
     """Listen at the first free port of the host's nodes, or at one just above where nodes use them all."""
     for port in [*range(first, min(first + slots + PORTS_BEYOND, 65_536)), 0]:
         with contextlib.suppress(OSError):
@@ -189,7 +189,7 @@ def round_trip_to(peer: dict, token: bytes) -> dict:
     return {"address": "", "round_trip_s": None, "error": reason}
 
 
-def measure_line(home: Home, request: dict) -> dict:
+def measure_link(home: Home, request: dict) -> dict:
     """Upload to another host's listener, then download from it. Return both rates, as each receiver measured them."""
     address = request["address"]
     token = request["token"].encode()

@@ -26,7 +26,7 @@ def start(home: Home, request: dict) -> dict:
 
     The request's `nodes` has the port, shard and advertised address of each, by its name.
     """
-    with home.alone():
+    with home.exclusive_lock():
         home.nodes.mkdir(parents=True, exist_ok=True)
         for name, text in request["files"].items():
             write(home.path / name, text.encode())

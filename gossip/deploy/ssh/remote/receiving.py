@@ -27,6 +27,6 @@ def receive(folder: Path, files: list) -> None:
 
 def store(home: Home, request: dict) -> dict:
     """Receive the features that the nodes train on, or the run folders of an earlier machine to resume from."""
-    with home.alone():
+    with home.exclusive_lock():
         receive(home.path, request["files"])
     return {}
