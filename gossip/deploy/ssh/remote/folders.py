@@ -17,7 +17,7 @@ from gossip.process.errors import MachineError
 from gossip.process.processes import last_gossip_error, last_lines, pid_from_record, wait_until
 
 JOIN_LINE = "gossip node --join "
-TAIL_BYTES = 65_536  # this much of the end of a node's events contains its last status
+STATUS_TAIL_BYTES = 65_536  # this much of the end of a node's events contains its last status
 EARLIER_ATTEMPT_S = 900.0  # how long to wait for an earlier command that still changes this deployment
 CHECKPOINT = re.compile(r"checkpoint-([0-9]{1,19})\.safetensors")
 
@@ -128,7 +128,7 @@ class NodeFolder:
         pid = self.pid()
         started_at = self._process_record().get("began", 0.0)
         history = RunHistory(self.run / "events.jsonl")
-        history.read_end(TAIL_BYTES)
+        history.read_end(STATUS_TAIL_BYTES)
         node = next(iter(history.nodes.values()), NodeHistory(self.name))
         status = node.status if node.status.get("t", 0.0) >= started_at else {}  # ignore an earlier process's status
         result = node.result if node.result and node.result["t"] >= started_at else {}
