@@ -151,11 +151,18 @@ def exported(run: str) -> Any:
 # -- Since 8b88276 ----------------------------------------------------------------------------------
 
 
+def _renamed(owner: Any, name: str, old_name: str) -> Any:
+    """Return the attribute `name` of `owner`, which earlier releases call `old_name`."""
+    return getattr(owner, name if hasattr(owner, name) else old_name)
+
+
 def queue() -> Any:
     from gossip.queue.store import Store
 
     with Store() as store:
-        return [job.shown() | {"environment": store.environment(job.id)} for job in store.jobs()]
+        return [
+            _renamed(job, "to_dict", "shown")() | {"environment": store.environment(job.id)} for job in store.jobs()
+        ]
 
 
 def board_client() -> Any:
@@ -223,7 +230,7 @@ def directory() -> Any:
 
     from gossip.commands import directory as command
 
-    load_key = command._load_or_create_key if hasattr(command, "_load_or_create_key") else command._key_in
+    load_key = _renamed(command, "_load_or_create_key", "_key_in")
     refused: list[str] = []
     with time_of_publication():
         entries = trainings("directory", say=refused.append)
@@ -235,11 +242,11 @@ def volunteer() -> Any:
 
     folder = settings.state_folder()
     day = date.fromisoformat(max(read_json(folder / "traffic.json")))
-    store = trainings.RunStore if hasattr(trainings, "RunStore") else trainings.Folder
+    store = _renamed(trainings, "RunStore", "Folder")
     return {
-        "settings": settings.kept_settings(folder),
-        "traffic": traffic.Book(folder / "traffic.json").of("month", day),
-        "runs": store(folder / "runs").begun(str(Path("directory").absolute())),
+        "settings": _renamed(settings, "load_volunteer_settings", "kept_settings")(folder),
+        "traffic": _renamed(traffic.Book(folder / "traffic.json"), "usage", "of")("month", day),
+        "runs": _renamed(store(folder / "runs"), "joined_runs", "begun")(str(Path("directory").absolute())),
     }
 
 
@@ -264,7 +271,7 @@ def ledger() -> Any:
     """Each private release, with a digest in place of its samples and of each set of hashes, and their total cost."""
     from gossip.privacy import ledger
 
-    compose = ledger.compose_budgets if hasattr(ledger, "compose_budgets") else ledger.total_of
+    compose = _renamed(ledger, "compose_budgets", "total_of")
 
     def digested(value: Any) -> Any:
         if isinstance(value, msgspec.Struct):
