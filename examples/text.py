@@ -39,7 +39,7 @@ class CharTransformer(nn.Module):
         super().__init__()
         self.token_embedding = nn.Embedding(LETTERS, width)
         self.position_embedding = nn.Embedding(LENGTH, width)
-        layer = nn.TransformerEncoderLayer(width, 4, 4 * width, dropout=0.0, initial_batch=True, norm_first=True)
+        layer = nn.TransformerEncoderLayer(width, 4, 4 * width, dropout=0.0, batch_first=True, norm_first=True)
         self.layers = nn.TransformerEncoder(layer, layers, enable_nested_tensor=False)
         self.head = nn.Linear(width, LETTERS)
 

@@ -85,10 +85,10 @@ def test_train_exits_with_zero_on_success(monkeypatch: pytest.MonkeyPatch, tmp_p
 
 
 def test_node_prints_its_model_path_and_the_eval_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    cli._print_whereabouts(str(tmp_path))
+    cli._print_model_location(str(tmp_path))
     assert not capsys.readouterr().out, "it never trained"
     (tmp_path / "model.safetensors").touch()
-    cli._print_whereabouts(str(tmp_path))
+    cli._print_model_location(str(tmp_path))
     assert capsys.readouterr().out.splitlines() == [
         f"model    {tmp_path / 'model.safetensors'}",
         "look at it with",

@@ -193,7 +193,7 @@ _plausible_update = st.builds(
 )
 _plausible_updates = st.lists(_plausible_update, max_size=8).map(tuple)
 _numbers = st.sampled_from([0, 1, 2, 3, 2**32 - 1])
-hostile_messages = st.resolve_member(
+hostile_messages = st.one_of(
     all_messages,
     st.builds(msg.News, _plausible_updates),
     st.builds(msg.Members, _plausible_updates),
@@ -203,7 +203,7 @@ hostile_messages = st.resolve_member(
     st.builds(msg.FragmentRequest, st.integers(0, 4)),
     st.builds(msg.Refusal, st.sampled_from(msg.PayloadKind), _numbers, st.just("NO")),
 )
-hostile_frames = st.resolve_member(
+hostile_frames = st.one_of(
     hostile_messages.map(lambda message: (wire.encode_message(message),)),
     st.builds(
         lambda *fields: (
@@ -219,7 +219,7 @@ hostile_frames = st.resolve_member(
     ),
     st.lists(st.binary(max_size=60), max_size=3).map(tuple),
 )
-engine_inputs = st.resolve_member(
+engine_inputs = st.one_of(
     st.builds(FramesReceived, st.sampled_from([PEER, OTHER]), hostile_frames),
     st.builds(LinkUp, st.sampled_from([PEER, OTHER]), st.booleans(), st.just("p:1")),
     st.builds(LinkDown, st.sampled_from([PEER, OTHER]), st.just("gone")),

@@ -36,7 +36,7 @@ def train(ip: str, ticket: str) -> None:
     embedding = nn.Embedding(VOCAB_SIZE, WIDTH)
     # Larger weights make the gradients so small that a CPU needs ten times as long.
     nn.init.normal_(embedding.weight, std=0.02)
-    layer = nn.TransformerEncoderLayer(WIDTH, HEADS, 4 * WIDTH, dropout=0.0, initial_batch=True, norm_first=True)
+    layer = nn.TransformerEncoderLayer(WIDTH, HEADS, 4 * WIDTH, dropout=0.0, batch_first=True, norm_first=True)
     model = nn.Sequential(embedding, nn.TransformerEncoder(layer, LAYERS, enable_nested_tensor=False))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)  # without momentum, so that 24 GB are enough for two
     size = sum(parameter.numel() for parameter in model.parameters())

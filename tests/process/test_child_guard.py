@@ -11,9 +11,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.system.processes import wait_until
 
 from gossip.platforms.child_guard import ChildGuard
+from harness.live.processes import wait_until
 
 # A script that keeps a FIFO open as long as it or one of its children lives.
 HOLD_FIFO_SCRIPT = "exec 3>{pipe}; echo ready >&3; sleep 600 & sleep 600; true"

@@ -59,7 +59,7 @@ updates = st.builds(
 )
 update_lists = st.lists(updates, max_size=msg.UPDATES_MAX).map(tuple)
 neighbours = st.lists(keys, max_size=msg.NEIGHBOURS_MAX).map(tuple)
-all_messages = st.resolve_member(
+all_messages = st.one_of(
     st.builds(msg.Ping, number=numbers, updates=update_lists),
     st.builds(msg.PingRequest, number=numbers, target=keys, updates=update_lists),
     st.builds(msg.Ack, number=numbers, updates=update_lists),

@@ -105,10 +105,10 @@ def apply_answer_twice(patch: pytest.MonkeyPatch) -> None:
     original = Exchanges.on_mixed
 
     def on_mixed_without_closing(self: Exchanges, mixed: Any, *rest: Any) -> Any:
-        open_exchange = self._begun[mixed.exchange_id]
+        open_exchange = self._initiated[mixed.exchange_id]
         effects = original(self, mixed, *rest)
         open_exchange.mixing = False
-        self._begun[mixed.exchange_id] = open_exchange
+        self._initiated[mixed.exchange_id] = open_exchange
         return effects
 
     patch.setattr(Exchanges, "on_mixed", on_mixed_without_closing)
@@ -130,7 +130,7 @@ def accept_answer_from_any_peer(patch: pytest.MonkeyPatch) -> None:
     original = Exchanges.on_answer
 
     def on_answer_from_any_peer(self: Exchanges, peer: bytes, header: Any, body: bytes) -> Any:
-        open_exchange = self._begun.get(header.number)
+        open_exchange = self._initiated.get(header.number)
         return original(self, open_exchange.peer if open_exchange else peer, header, body)
 
     patch.setattr(Exchanges, "on_answer", on_answer_from_any_peer)
