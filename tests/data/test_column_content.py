@@ -82,7 +82,15 @@ def test_codes_for_missing_values_are_detected(codes: list[object]) -> None:
 
 
 @pytest.mark.parametrize(
-    "values", [[-1, 0, 1], [92, 95, 99], [*range(100)], [0] * 9 + [*range(50, 90)], [1, 10, 100, 1000]]
+    "values",
+    [
+        [-1, 0, 1],
+        [92, 95, 99],
+        [*np.arange(0, 2, 0.1), 14.28],
+        [*range(100)],
+        [0] * 9 + [*range(50, 90)],
+        [1, 10, 100, 1000],
+    ],
 )
 def test_ordinary_extremes_are_not_codes(values: list[int]) -> None:
     assert np.isfinite(parse_column(values * 10)).all()

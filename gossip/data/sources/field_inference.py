@@ -126,7 +126,9 @@ def _missing_codes(values: NDArray[np.float64]) -> list[float]:
             is_apart = gap > 1 and min(map(abs, candidates)) > 1.5 * abs(nearest)  # not the year 99 after 92 and 95
             is_impossible = gap > 1 or max(candidates) <= -99 or (gap > 0.1 and len(rest) > FEW_VALUES)
             return is_apart or (max(candidates) < 0 <= nearest and is_impossible)
-        return len(candidates) == 1 and len(rest) > FEW_VALUES and gap > GAP_OF_ANY_CODE
+        # Any other code, such as 0 or -200, is a whole number that is frequent enough to stretch the usual range.
+        is_plausible = candidates[0].is_integer() and count_of.get(candidates[0], 1) > len(sample) / 100
+        return is_plausible and len(candidates) == 1 and len(rest) > FEW_VALUES and gap > GAP_OF_ANY_CODE
 
     codes: list[float] = []
     for low in range(CODES_MAX + 1):

@@ -21,10 +21,11 @@ Guess = Callable[[NDArray[np.intp]], Mapping[str, object]]
 
 
 class UnstableGuessError(DataError):
-    """One sample decides how private data are read."""
+    """One sample decides how private data are read. The arguments describe the sample and the guess."""
 
-    def __init__(self, sample: str, guess: str) -> None:
-        super().__init__(
+    def __str__(self) -> str:
+        sample, guess = self.args
+        return (
             f"{sample} alone decides {guess}, which --epsilon treats as public; correct or remove it, or check the "
             "schema that gossip data look writes and add --schema FILE"
         )
