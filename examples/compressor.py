@@ -35,10 +35,7 @@ class Signs(Compressor):
 
 
 def curve(codec, samples=60_000, nodes=4):
-    """Simulate a run, and return the megabytes sent per node and the accuracy in percent over time.
-
-    All codecs exchange equally often.
-    """
+    """Simulate a run with a fixed exchange rate, and return the MB sent per node and the accuracy (%) over time."""
     experiment = {"data": {"recipe": "glyphs", "shards": nodes}, "model": {"preset": "mlp"}}
     overrides = {"train.samples": samples, "exchange.every_steps": 4, "exchange.blocks": 0.25}
     with tempfile.TemporaryDirectory() as folder:
@@ -46,9 +43,8 @@ def curve(codec, samples=60_000, nodes=4):
         run = gossip.simulate(
             experiment, overrides, nodes=nodes, rule=rule, together=True, step_s=0.02, folder=f"{folder}/run"
         )
-        return np.array(
-            [(point["bytes_sent"] / nodes / 1e6, 100 * point["accuracy_mean"]) for point in run.moments()]
-        ).T
+        points = [(point["bytes_sent"] / nodes / 1e6, 100 * point["accuracy_mean"]) for point in run.moments()]
+        return np.array(points).T
 
 
 if __name__ == "__main__":
