@@ -84,7 +84,8 @@ def test_short_run_includes_all_nodes_and_ends_near_its_sample_budget(
     result = start("train", write_spec(train_samples=200_000), "--nodes", 4, "--alone-steps", 0, "--json").result(60)
     assert [node["end"] for node in result["nodes"]] == ["finished"] * 4
     assert all(node["steps"] for node in result["nodes"])
-    assert 200_000 <= result["samples"] <= 240_000
+    # Each node extrapolates its peers' counts from their last reports, so the run ends early if a peer slows down.
+    assert result["samples"] == pytest.approx(200_000, rel=0.2)
     check_result(result)
 
     evaluation = start("eval", "test", "--json").result()
