@@ -114,8 +114,10 @@ class Benchmark:
         provenance = {"commit": rows.current_commit(code), "code": code_fingerprint(code), "machine": rows.machine()}
         metrics = importlib.import_module(self.module).figures(seed=seed, **case | tuned)
         gc.collect()  # reference cycles hold whole models
+        curve = [(float(f"{x:.5g}"), float(f"{y:.5g}")) for x, y in metrics.pop("curve", ())]
         figures = {name: float(f"{value:.6g}") for name, value in metrics.items()}
-        return Row(case=case, tuned=tuned, seed=seed, figures=figures, kind=self.case_kind(case), **provenance)
+        kind = self.case_kind(case)
+        return Row(case=case, tuned=tuned, seed=seed, figures=figures, curve=curve, kind=kind, **provenance)
 
     def measure(self, case: Case) -> list[Row]:
         """Tune a case's learning rate if it has one, measure all seeds, and return the rows of all these runs.

@@ -276,6 +276,25 @@ SPEEDUP = Benchmark(
         "times sooner, computed": Column({}, speedup),
     },
 )
+RESNET = Benchmark(
+    name="resnet",
+    module="harness.tasks.resnet",
+    code=[*SWARM_CODE, *analysis_files("harness/tasks/resnet"), "deploy/experiments/cifar10-resnet20-muon.toml"],
+    seeds=(41,),
+    may_have_gaps=True,
+    heading="run",
+    lines={
+        "eight nodes, IID, 40 epochs": IID | {"nodes": 8, "samples": 2_000_000},
+        "eight nodes, non-IID, 40 epochs": NON_IID | {"nodes": 8, "samples": 2_000_000},
+        "one node, 25 epochs": IID | {"nodes": 1, "samples": 1_250_000},
+    },
+    columns={
+        "accuracy, %": Column({}),
+        "worst node, %": Column({}, "worst node"),
+        "seconds": Column({}, "seconds", ",.0f"),
+        "MB": Column({}, "MB", ".0f"),
+    },
+)
 NON_IID_CLASSES = Benchmark(
     name="non-iid",
     module="non_iid",

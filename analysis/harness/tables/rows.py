@@ -35,6 +35,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     code: str  # the fingerprint of the measured code, or of the code that confirmed it
     machine: str
     confirmed: str = ""  # a later commit, at which one seed of this case gave exactly the same figures
+    curve: list[tuple[float, float]] = []  # for plots: the quality of the model against seconds or steps
 
 
 def read(name: str) -> list[Row]:
