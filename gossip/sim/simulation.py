@@ -181,7 +181,7 @@ class Simulation:
         self.histories: dict[str, NodeHistory] = {}
         self.survivors: list[tuple[NodeHistory, NDArray[np.float32] | None]] = []  # survivors and their parameters
         self.run_folder = RunFolder.create(experiment, run_dir)
-        self._log = _HashedLog(self.run_folder)
+        self.log = _HashedLog(self.run_folder)
         self._logs: dict[str, EventLog] = {}
         self._rng = random.Random(f"{plan.seed} conditions")
         self._alive_count = 0
@@ -207,11 +207,10 @@ class Simulation:
         with self.workload.attached(self.swarm, self.run_folder.path):
             return self._run(guard)
 
-    def _run(self, guard: Callable[[], contextlib.AbstractContextManager[None]]) -> dict[str, Any]:
-        started_at = time.perf_counter()
+    def _start(self) -> None:
+        """Start the first node, and schedule the other nodes and the faults."""
         plan = self.plan
         world = self.swarm.world
-        self.console.view.begin()
         self._add(())
         for number in range(1, plan.nodes):
             if plan.last_joins_at_s is not None and number == plan.nodes - 1:
@@ -227,6 +226,14 @@ class Simulation:
             world.after(partition.at_s, partial(self._start_partition, partition))
         self._schedule_crash()
         self._change_keys(0)
+
+    def _run(self, guard: Callable[[], contextlib.AbstractContextManager[None]]) -> dict[str, Any]:
+        started_at = time.perf_counter()
+        plan = self.plan
+        world = self.swarm.world
+        self.console.view.begin()
+        if not self.histories:  # a simulation that was restored in mid-run has its nodes already
+            self._start()
         if not isinstance(self.workload, UserLoops):  # users' code may need the garbage collector
             gc.disable()  # the collector would repeatedly scan millions of objects, almost none of them in a cycle
         try:
@@ -240,7 +247,7 @@ class Simulation:
         self._is_stopped = True
         for node in self.swarm.alive():
             self.swarm.stop(node.name)
-        self._log.file.close()
+        self.log.file.close()
         histories = list(self.histories.values())
         result = aggregate_results(
             self.experiment, self.run_folder, histories, [history for history, _ in self.survivors]
@@ -262,7 +269,7 @@ class Simulation:
         seconds = time.perf_counter() - started_at
         result |= {
             "seed": plan.seed,
-            "digest": self._log.hash.hexdigest(),
+            "digest": self.log.hash.hexdigest(),
             "virtual_s": round(world.now(), 6),
             "step_s": self.timing.step_s,
             "conditions": asdict(plan.conditions),
@@ -349,7 +356,7 @@ class Simulation:
         name = f"n{number}"
         shard = number % self.experiment.data.shards
         self.histories[name] = NodeHistory(name, shard, self.swarm.world.now())
-        self._logs[name] = EventLog(self._log, name, self.swarm.world.now, _EventConsole(self))
+        self._logs[name] = EventLog(self.log, name, self.swarm.world.now, _EventConsole(self))
         key = self.swarm.key_of(name)
         self.swarm.network.places[key] = conditions.place(rng, number)
         router = conditions.router(rng)

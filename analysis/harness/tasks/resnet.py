@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -11,13 +12,17 @@ import numpy as np
 import gossip
 from gossip.history import NodeHistory
 from gossip.sim.conditions import MBIT, Conditions
+from gossip.sim.simulation import Simulation
 from harness import CHECKOUT
 from harness.cli import log_progress
+from harness.resuming import load_simulation, save_simulation
 from harness.simulation import mean_bytes_sent, open_simulation
+from harness.tables.benchmark import code_fingerprint
 
 EXPERIMENT = CHECKOUT / "deploy" / "experiments" / "cifar10-resnet20-muon.toml"
 LINKS = Conditions(upload_bytes_per_s=10 * MBIT, download_bytes_per_s=10 * MBIT, delay_s=0.03, jitter_s=0.005)
-REPORTS = 100  # lines of progress in a run
+UPLOAD_CAP = "1.6 mbit/s"  # without a cap, nodes that scale their learning rate send about twice as much
+SAVES = 100  # how often in a run its state is saved
 
 
 def mean_curve(histories: Sequence[NodeHistory]) -> list[tuple[float, float]]:
@@ -26,19 +31,32 @@ def mean_curve(histories: Sequence[NodeHistory]) -> list[tuple[float, float]]:
     return [(seconds, statistics.fmean(np.interp(seconds, *curve) for curve in curves)) for seconds in curves[0][0]]
 
 
+def save_and_report(simulation: Simulation, path: Path, every_s: float) -> None:
+    """Print the progress and save the simulation, now and after every `every_s` virtual seconds."""
+    log_progress(simulation.console.line().strip())
+    simulation.swarm.world.after(every_s, save_and_report, simulation, path, every_s)
+    save_simulation(simulation, path)
+
+
 def figures(seed: int, nodes: int, split: str, samples: int) -> dict[str, Any]:
-    """Measure one run for analysis/run.py. Each node has its own shard, and `samples` is the total over all nodes."""
+    """Measure one run for analysis/run.py. Each node has its own shard, and `samples` is the total over all nodes.
+
+    An interrupted run continues from its last saved state, unless gossip's code has changed since.
+    """
     changes = {"seed": seed, "data.shards": nodes, "data.partition": split, "train.samples": samples}
-    experiment = gossip.experiment(EXPERIMENT, changes)
-    with open_simulation(experiment, nodes=nodes, seed=seed, conditions=LINKS) as simulation:
-        expected_s = samples / nodes / experiment.train.initial_batch * simulation.timing.step_s
-
-        def report_progress() -> None:
-            log_progress(f"{split}: {simulation.console.line().strip()}")
-            simulation.swarm.world.after(expected_s / REPORTS, report_progress)
-
-        simulation.swarm.world.after(expected_s / REPORTS, report_progress)
+    experiment = gossip.experiment(EXPERIMENT, changes | {"node.upload": UPLOAD_CAP})
+    code = code_fingerprint(["gossip/**/*.py", "analysis/harness/tasks/resnet.py"])
+    saved_state = CHECKOUT / "build" / "resnet" / f"{experiment.hash.hex()[:12]}-{code}.pickle"
+    with open_simulation(experiment, nodes=nodes, seed=seed, conditions=LINKS) as unstarted:
+        if saved_state.exists():
+            log_progress(f"continuing from {saved_state}")
+            simulation = load_simulation(saved_state, unstarted)
+        else:
+            simulation = unstarted
+            every_s = samples / nodes / experiment.train.initial_batch * simulation.timing.step_s / SAVES
+            simulation.swarm.world.after(every_s, save_and_report, simulation, saved_state, every_s)
         result = simulation.run()
+    saved_state.unlink(missing_ok=True)
     return {
         "accuracy": 100 * result["accuracy_of_mean_model"],
         "worst node": 100 * result["accuracy_min"],
