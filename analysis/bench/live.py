@@ -37,14 +37,11 @@ from statistics import median
 from typing import Any, NamedTuple
 
 import _paths  # noqa: F401
-import numpy as np
 
 import gossip
 from gossip.data.store import load_dataset
-from gossip.models.layout import named_parameters, parameter_layout
 from gossip.runs.result import train_alone
 from gossip.spec.units import parse_data_rate
-from gossip.training.building import build_experiment_model
 from gossip.training.warmup import warm_up
 from harness.cli import ArgumentParser, Option, format_row, log_progress, run_script
 from harness.live.lab import TIMEOUT_S, Lab
@@ -79,20 +76,15 @@ class Setting(NamedTuple):
 
 def start_torch(lab: Lab, hosts: Machines, setting: Setting, recipe: str) -> list[GossipProcess]:
     """Start PyTorch workers with gossip's shards and initial parameters, and return them once all are training."""
+    from harness.live.torch_shards import save_shard  # imports PyTorch, which is optional
+
     experiment = gossip.experiment(lab.spec(setting.spec(recipe)))
-    data = load_dataset(experiment.recipe)
-    x = build_experiment_model(experiment).init(experiment.seed)
-    initial_parameters = named_parameters(x, parameter_layout(experiment.layers)).values()
-    shared: dict[str, Any] = {f"start{number:02}": value for number, value in enumerate(initial_parameters)}
-    shared |= {"test_images": data.test_images, "test_labels": data.test_labels}
-    shared |= {"mean": experiment.recipe.mean[0], "std": experiment.recipe.std[0]}
     options = ["--world", WORKERS, "--master", f"{hosts[0].ip}:29500", "--every", setting.method.partition("H")[2] or 0]
     options += ["--rate", setting.rate, "--samples", setting.samples]
     workers = []
     for rank, host in enumerate(hosts):
-        indices = experiment.indices_of(rank, data.train_labels)
         file = lab.folder / f"{rank}.npz"
-        np.savez(file, images=data.train_images[indices], labels=data.train_labels[indices], **shared)
+        save_shard(file, experiment, rank)
         workers.append(lab.start(f"w{rank}", "--rank", rank, "--data", file, *options, host=host, program=TORCH_WORKER))
     for worker in workers:
         worker.wait_for_text("{", TIMEOUT_S)

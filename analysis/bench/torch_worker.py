@@ -20,12 +20,12 @@ from argparse import Namespace
 from datetime import timedelta
 
 import _paths  # noqa: F401
-import numpy as np
 import torch
 from torch import Tensor, distributed, nn
 from torch.distributed.algorithms.model_averaging.utils import average_parameters
 
 from harness.cli import ArgumentParser, Option, run_script
+from harness.live.torch_shards import load_shard
 
 EVALUATIONS = 40  # per run
 EVALUATION_SAMPLES = 1_000
@@ -34,19 +34,6 @@ TIMEOUT = timedelta(minutes=10)  # for gloo's operations; longer than any run he
 
 def emit(event: str, **fields: object) -> None:
     print(json.dumps({"t": time.time(), "event": event, **fields}), flush=True)
-
-
-def load(path: str) -> tuple[nn.Module, dict[str, Tensor]]:
-    """Return the MLP whose weights and biases the file holds, and the file's arrays, with normalised images."""
-    data = {name: torch.from_numpy(array) for name, array in np.load(path).items()}
-    for part in ("", "test_"):
-        data[f"{part}images"] = ((data[f"{part}images"].flatten(1) / 255 - data["mean"]) / data["std"]).float()
-        data[f"{part}labels"] = data[f"{part}labels"].long()
-    initial_parameters = [data[name] for name in data if name.startswith("start")]
-    layers = [layer for weight in initial_parameters[::2] for layer in (nn.Linear(*weight.T.shape), nn.ReLU())]
-    model = nn.Sequential(*layers[:-1])
-    model.load_state_dict(dict(zip(model.state_dict(), initial_parameters, strict=True)))
-    return model, data
 
 
 @torch.no_grad()
@@ -107,7 +94,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     torch.set_num_threads(1)
     torch.manual_seed(args.rank)
-    model, data = load(args.data)
+    model, data = load_shard(args.data)
     distributed.init_process_group("gloo", f"tcp://{args.master}", TIMEOUT, world_size=args.world, rank=args.rank)
     with contextlib.suppress(SystemExit):
         train(model, data, args)

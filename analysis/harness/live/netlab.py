@@ -82,9 +82,17 @@ class Machines(list[Machine]):
 
     def bytes_sent(self) -> list[int]:
         """Return the bytes sent by each machine, with packet headers. Runs only one command, so it can be polled."""
+        return [counters["bytes"] for counters in self._port_counters()]
+
+    def socket_bytes_sent(self) -> int:
+        """Return the bytes sent by all machines together, without the headers of TCP packets."""
+        return sum(counters["bytes"] - PACKET_HEADER_BYTES * counters["packets"] for counters in self._port_counters())
+
+    def _port_counters(self) -> list[dict[str, int]]:
+        """Return the bytes and packets that the switch has received from each machine."""
         command = ["ip", "-json", "-statistics", "-netns", self._switch, "link"]
         links = json.loads(subprocess.run(command, check=True, capture_output=True, text=True).stdout)
-        received = {link["ifname"]: link["stats64"]["rx"]["bytes"] for link in links}
+        received = {link["ifname"]: link["stats64"]["rx"] for link in links}
         return [received[_port(machine)] for machine in self]
 
 
@@ -145,11 +153,16 @@ def create_namespace(machine: Machine) -> None:
 
 def remove(namespace: str) -> None:
     """Delete a namespace that we have made, and kill the processes in it."""
+    kill_processes(namespace)
+    subprocess.run(["ip", "netns", "del", namespace], check=False, capture_output=True)
+
+
+def kill_processes(namespace: str) -> None:
+    """Kill all processes in a namespace that we have made."""
     pids = subprocess.run(["ip", "netns", "pids", namespace], check=False, capture_output=True, text=True).stdout
     for pid in pids.split():
         with contextlib.suppress(ProcessLookupError):
             os.kill(int(pid), signal.SIGKILL)
-    subprocess.run(["ip", "netns", "del", namespace], check=False, capture_output=True)
 
 
 @contextlib.contextmanager

@@ -1,0 +1,23 @@
+"""Runs one host of the race with gossip's PyTorch interface, at its default settings."""
+
+from __future__ import annotations
+
+from harness.live.torch_members import join
+from harness.race.host import Settings, wait_for_message, write_message
+from harness.race.learner import Learner
+
+
+def run_host(settings: Settings) -> None:
+    learner = Learner(settings)
+    learner.recorder.wait_until_allowed_to_connect()
+    ticket = wait_for_message("ticket") if settings.number else ""
+    with join(learner.model, learner.optimizer, ticket, settings.ip, folder=f"n{settings.number}") as swarm:
+        if settings.number == 0:
+            write_message("ticket", swarm.ticket)
+        learner.recorder.wait_for_start()
+        while True:
+            learner.step()
+
+
+if __name__ == "__main__":
+    run_host(Settings.from_command_line())

@@ -1,0 +1,173 @@
+"""Runs one method in one scenario of the race, and measures its seconds, bytes and longest stall. Needs root.
+
+Four hosts train an MLP on MNIST, each in a network namespace with 10 mbit/s in both directions. The race starts when
+all hosts are connected. It ends when every living host has held a model that reaches the target accuracy.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import time
+from dataclasses import asdict
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import psutil
+import torch
+
+import gossip
+from gossip.errors import GossipError
+from harness import ANALYSIS, CHECKOUT
+from harness.live.lab import MNIST_SPEC, Lab
+from harness.live.netlab import Machines, kill_processes, machines
+from harness.live.processes import wait_until
+from harness.live.timed_run import bytes_between
+from harness.live.torch_shards import load_shard, save_shard
+from harness.race.environments import python_for
+from harness.race.host import BATCH, HOSTS, MOMENTUM, NEWCOMER, SERVER, START_TIMEOUT_S, STEP_S, Settings, write_message
+from harness.race.scoring import TargetCheck, longest_stall_s, score_snapshots
+
+LAYERS = ["dense 256", "relu", "dense 128", "relu", "dense classes"]  # 235,146 parameters
+TARGET = 0.97
+LIMIT_S = 90.0
+POLL_EVERY_S = 0.1
+LAST_HOST = HOSTS - 1  # this host is the slow one, or the one that is killed
+HOST_MODULES = {
+    "gossip": "gossip_host",
+    "built-in": "built_in_host",
+    "hivemind": "hivemind_host",
+    "flower": "flower_host",
+    "power-sgd": "pytorch_host",
+    "local-sgd": "pytorch_host",
+}
+
+
+class Scenario(NamedTuple):
+    """The conditions of a race. The newcomer takes over the shard of the killed host."""
+
+    split: str = "iid"
+    slowdown: float = 1.0  # the factor on the last host's step time
+    kill_at_s: float = math.inf
+    join_at_s: float = math.inf
+
+    @property
+    def has_churn(self) -> bool:
+        return self.kill_at_s < math.inf
+
+
+SCENARIOS = {
+    "calm": Scenario(),
+    "uneven": Scenario("dirichlet(0.3)", slowdown=4.0),
+    "churn": Scenario(kill_at_s=2.0, join_at_s=4.0),
+}
+
+
+def write_experiment(lab: Lab, scenario: Scenario, seed: int, rate: float) -> gossip.Experiment:
+    """Write the built-in trainer's experiment. It also defines the shards and initial weights of the other methods."""
+    keys = {name: value for name, value in MNIST_SPEC.items() if name != "model.preset"}
+    keys |= {"seed": seed, "model.layers": LAYERS, "data.shards": HOSTS, "data.partition": scenario.split}
+    keys |= {"train.batch": BATCH, "train.momentum": MOMENTUM, "train.learning_rate": rate, "train.warmup": 0.0}
+    return gossip.experiment(lab.spec(keys | {"train.optimizer": "deflated"}))
+
+
+def start_hosts(lab: Lab, hosts: Machines, method: str, scenario: Scenario, seed: int, tuned: dict[str, float]) -> None:
+    """Start each host's program, and wait until all hosts are ready for the race."""
+    experiment = write_experiment(lab, scenario, seed, tuned["rate"])
+    trainers = [*range(HOSTS), NEWCOMER] if scenario.has_churn else [*range(HOSTS)]
+    numbers = [SERVER, *trainers] if method == "flower" else trainers
+    program = (str(python_for(method)), "-m", f"harness.race.{HOST_MODULES[method]}")
+    environment = {
+        "PYTHONPATH": f"{ANALYSIS}{os.pathsep}{CHECKOUT}",
+        "TMPDIR": str(lab.folder),
+        "FLWR_HOME": str(lab.folder),
+        "FLWR_TELEMETRY_ENABLED": "0",
+        "FLWR_DISABLE_UPDATE_CHECK": "1",
+    }
+    processes = {}
+    for number in numbers:
+        host = hosts[number]
+        host.run("ip", "route", "del", "default")  # so that name lookups fail immediately, and not after a timeout
+        save_shard(lab.folder / f"{number}.npz", experiment, min(number, LAST_HOST))
+        step_s = STEP_S * scenario.slowdown if number == LAST_HOST else STEP_S
+        first_ip = hosts[numbers[0]].ip
+        settings = Settings(
+            method=method, number=number, ip=host.ip, first_ip=first_ip, seed=seed, step_s=step_s, **tuned
+        )
+        arguments = json.dumps(asdict(settings))
+        processes[number] = lab.start(f"n{number}", arguments, host=host, program=program, **environment)
+        lab.callback(kill_processes, host.name)
+    if method == "built-in":
+        write_message(str(lab.folder / "ticket"), processes[0].wait_for_text("gossip node --join ", START_TIMEOUT_S))
+
+    def are_ready() -> bool:
+        for process in processes.values():
+            if process.process.poll() is not None:
+                raise GossipError(f"{method}: a host ended before the race started\n{process.diagnostics()}")
+        return all((lab.folder / f"{number}.ready").exists() for number in trainers)
+
+    wait_until(are_ready, START_TIMEOUT_S, f"the hosts of {method} are connected")
+
+
+def watch_race(folder: Path, hosts: Machines, scenario: Scenario, target: float, limit_s: float) -> dict[str, float]:
+    """Start the race, carry out the scenario, and return the measurements once all hosts have reached the target."""
+    model, data = load_shard(folder / "0.npz")
+    reaches_target = TargetCheck(model, data["test_images"], data["test_labels"], target)
+    constant_hosts = set(range(LAST_HOST if scenario.has_churn else HOSTS))
+    finalists = constant_hosts | {NEWCOMER} if scenario.has_churn else constant_hosts
+    pending_events = [
+        (scenario.kill_at_s, lambda: kill_processes(hosts[LAST_HOST].name)),
+        (scenario.join_at_s, (folder / "join").touch),
+    ]
+    reached_at: dict[int, float] = {}
+    bytes_sent = [(time.time(), hosts.socket_bytes_sent())]
+    started_at = time.time()
+    (folder / "start").touch()
+    psutil.cpu_percent()  # starts the measurement
+    while not finalists <= reached_at.keys() and time.time() < started_at + limit_s:
+        time.sleep(POLL_EVERY_S)
+        if pending_events and time.time() >= started_at + pending_events[0][0]:
+            _, carry_out = pending_events.pop(0)
+            carry_out()
+        score_snapshots(folder, reaches_target, reached_at)
+        bytes_sent.append((time.time(), hosts.socket_bytes_sent()))
+    ended_at = max(reached_at.get(number, started_at + limit_s) for number in finalists)
+    step_times = [np.loadtxt(folder / f"{number}.steps", ndmin=1) for number in constant_hosts]
+    return {
+        "reached": float(finalists <= reached_at.keys()),
+        "seconds": ended_at - started_at,
+        "MB": bytes_between(bytes_sent, started_at, ended_at) / HOSTS / 1e6,
+        "stall": max(longest_stall_s(times, started_at, ended_at) for times in step_times),
+        "cpu": psutil.cpu_percent(),
+        "steps": max(float((times < ended_at).sum()) for times in step_times),
+    }
+
+
+def figures(
+    seed: int, method: str, scenario: str, target: float = TARGET, limit_s: float = LIMIT_S, **tuned: float
+) -> dict[str, float]:
+    """Measure one race for analysis/run.py.
+
+    Args:
+        seed: Seeds the initial weights, the shards and the order of the samples.
+        method: A key of HOST_MODULES.
+        scenario: A key of SCENARIOS.
+        target: The accuracy to reach, from 0 to 1.
+        limit_s: The time after which the race is abandoned.
+        **tuned: The learning rate `rate`, and the method's `period` or `rank`; see `Settings`.
+
+    Returns:
+        Whether the target was `reached`, and until then: the `seconds`, a quarter of the `MB` that all hosts sent, the
+        longest `stall` in seconds of a host that ran throughout, the `steps` of the fastest host, and the
+        machine's `cpu` load in percent.
+
+    Raises:
+        GossipError: If network namespaces cannot be created, or a tool cannot be installed or started.
+    """
+    torch.set_num_threads(1)
+    with machines(SERVER + 1) as hosts, Lab() as lab:
+        hosts.slow_down("10mbit", "15kb")
+        start_hosts(lab, hosts, method, SCENARIOS[scenario], seed, tuned)
+        return watch_race(lab.folder, hosts, SCENARIOS[scenario], target, limit_s)
