@@ -73,7 +73,7 @@ def toy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Benchmark:
     lines = {"high": {"best": 8}, "low": {"best": 0.25}}
     columns = {"all": Column({"rate": 1}), "some": Column({"rate": 1, "best": 8}, has_range=False)}
     benchmark = Benchmark(
-        name="toy", module="toy", code=["*.py"], heading="", lines=lines, columns=columns, tunes="rate"
+        name="toy", module="toy", code=["*.py"], heading="", lines=lines, columns=columns, tunes=["rate"]
     )
     run.measure(benchmark, benchmark.stale_cases())
     return benchmark
@@ -131,6 +131,17 @@ def test_confirm_with_keep_rates_remeasures_a_changed_cell_without_tuning(toy: B
     run.measure(toy, [{"best": 8, "rate": 1}], confirm=True, keep_rates=True)
     assert set(calls) == {(41, 8), (42, 8), (43, 8)}
     assert documents.cell_values(toy, "high", "all") == [0.0, 0.0, 0.0]
+
+
+def test_two_settings_are_tuned_for_the_score_of_the_benchmark(toy: Benchmark) -> None:
+    sys.modules["toy"].figures = lambda seed, rate, period: {"seconds": abs(rate - 4) + abs(period - 16)}
+    timed = replace(toy, tunes=["rate", "rank", "period"], score=lambda row: -row.figures["seconds"])
+    assert timed.measure({"rate": 1, "period": 64})[-1].tuned == {"rate": 4, "period": 16}
+
+
+def test_case_takes_over_the_tuned_settings_of_another_case(toy: Benchmark) -> None:
+    measured = replace(toy, tuned_like=lambda case: case | {"best": 8}).measure({"best": 0.25, "rate": 1})
+    assert [row.tuned for row in measured] == [{"rate": 8}] * 3
 
 
 def test_a_missing_seed_is_measured_again(toy: Benchmark) -> None:

@@ -19,7 +19,7 @@ from harness.tables.rows import Kind, Row
 
 Case = dict[str, Any]
 TUNING_SEED = 1
-DOUBLINGS_MAX = 4  # how often tuning may double or halve a learning rate
+DOUBLINGS_MAX = 4  # how often tuning may double or halve a setting
 
 
 def code_fingerprint(code: Sequence[str]) -> str:
@@ -39,6 +39,11 @@ def _equals_text(value: object, text: str) -> bool:
         return value == float(text)
     except ValueError:
         return str(value) == text
+
+
+def model_quality(row: Row) -> float:
+    """Return a run's negated loss if it has one, and otherwise its accuracy, so that higher is better."""
+    return -row.figures["loss"] if "loss" in row.figures else row.figures["accuracy"]
 
 
 class Column(NamedTuple):
@@ -72,7 +77,10 @@ class Benchmark:
     columns: Mapping[str, Column]
     kind: Kind = "simulated"
     live_method: str = ""  # a method that runs in real processes, in an otherwise simulated table
-    tunes: str = ""  # the learning-rate argument to tune, if any: "rate" or "rate_factor"
+    tunes: Sequence[str] = ()  # the arguments to tune, such as the learning rate, in the cases that have them
+    score: Callable[[Row], float] = model_quality  # tuning maximises this
+    # Returns another case whose tuned settings a case takes over if they are stored, or None to tune the case itself.
+    tuned_like: Callable[[Case], Case | None] | None = None
     seeds: Sequence[int] = (41, 42, 43)
     # Returns the patterns for a case that depends on fewer files than `code`, and no patterns for other cases.
     narrower_code: Callable[[Case], Sequence[str]] | None = None
@@ -120,27 +128,34 @@ class Benchmark:
         return Row(case=case, tuned=tuned, seed=seed, figures=figures, curve=curve, kind=kind, **provenance)
 
     def measure(self, case: Case) -> list[Row]:
-        """Tune a case's learning rate if it has one, measure all seeds, and return the rows of all these runs.
+        """Tune a case if it has settings to tune, measure all seeds, and return the rows of all these runs."""
+        trials = []
+        if self.tuned_like and (other_runs := self.reported_rows(self.tuned_like(case), rows.read(self.name))):
+            tuned = other_runs[0].tuned
+        else:
+            trials = self._tune(case)
+            tuned = max(trials, key=self.score).tuned if trials else {}
+        return [*trials, *(self.run(case, seed, tuned) for seed in self.seeds)]
 
-        Tuning doubles or halves the rate until neither helps. It uses a seed that is not reported.
+    def _tune(self, case: Case) -> list[Row]:
+        """Double or halve one setting after the other until neither helps, on a seed that is not reported.
+
+        Returns:
+            The rows of all trials. There are none if the case has no setting to tune.
         """
-        if self.tunes not in case:
-            return [self.run(case, seed, {}) for seed in self.seeds]
-        trials: dict[int, Row] = {}
+        trials: dict[tuple[float, ...], Row] = {}
 
-        def score(doublings: int) -> float:
-            if doublings not in trials:
-                trials[doublings] = self.run(case, TUNING_SEED, {self.tunes: case[self.tunes] * 2.0**doublings})
-            figures = trials[doublings].figures
-            return -figures["loss"] if "loss" in figures else figures["accuracy"]
+        def score(settings: dict[str, float]) -> float:
+            key = tuple(settings.values())
+            if key not in trials:
+                trials[key] = self.run(case, TUNING_SEED, settings)
+            return self.score(trials[key])
 
-        best = 0
-        while abs(best) < DOUBLINGS_MAX:
-            candidate = max(best, best - 1, best + 1, key=score)
-            if candidate == best:
-                break
-            best = candidate
-        return [*trials.values(), *(self.run(case, seed, trials[best].tuned) for seed in self.seeds)]
+        best = {name: float(case[name]) for name in self.tunes if name in case}
+        for name in list(best):
+            for _ in range(DOUBLINGS_MAX):
+                best = max([best | {name: best[name] * factor} for factor in (1, 0.5, 2)], key=score)
+        return list(trials.values())
 
     def measure_at_stored_rate(self, case: Case) -> list[Row]:
         """Measure a case like `measure`, but reuse its stored learning rate and tuning rows if it has any."""

@@ -97,6 +97,13 @@ def quality(row: Row, all_rows: Sequence[Row]) -> float:
     return row.figures["loss" if "loss" in row.figures else "accuracy"]
 
 
+def share_of_pooled_gain(row: Row, all_rows: Sequence[Row]) -> float:
+    """Return how far a run lowered the pretrained model's loss, in percent of how far pooled data lowered it."""
+    pooled = next(other for other in all_rows if (other.case["method"], other.seed) == ("pooled", row.seed))
+    _, initial_loss = pooled.curve[0]
+    return 100 * (initial_loss - row.figures["loss"]) / (initial_loss - pooled.figures["loss"])
+
+
 def rival_code(case: Case) -> list[str]:
     """Return the source files that a rival's bandwidth results depend on, or an empty list for gossip itself.
 
@@ -132,7 +139,7 @@ BYTES = Benchmark(
     name="bytes",
     module="bytes_to_accuracy",
     code=MNIST_CODE + RIVALS_CODE,
-    tunes="rate",
+    tunes=["rate"],
     heading="method",
     lines={
         label: EIGHT_NODES | {"method": method}
@@ -190,7 +197,7 @@ BANDWIDTH = Benchmark(
     ],
     narrower_code=rival_code,
     may_have_gaps=True,
-    tunes="rate",
+    tunes=["rate"],
     heading="task, budget: method",
     lines=bandwidth_lines("text", 1200, TEXT_RATES) | bandwidth_lines("convnet", 1600, CONVNET_RATES),
     columns={
@@ -210,7 +217,7 @@ BANDWIDTH_LONG = Benchmark(
     code=BANDWIDTH.code,
     narrower_code=rival_code,
     may_have_gaps=True,
-    tunes="rate",
+    tunes=["rate"],
     heading="mixed texts",
     lines={
         label: IID | {"task": "text", "rate": 3e-3} | case
@@ -255,7 +262,7 @@ SPEEDUP = Benchmark(
         *analysis_files("harness/tasks/time_to_accuracy"),
         "analysis/experiments/lenet-cifar10.toml",
     ],
-    tunes="rate",
+    tunes=["rate"],
     heading="run, and its samples",
     lines={
         f"{label}, {n},000": {"method": method, "nodes": nodes, "preset": preset, "samples": 1000 * n, "rate": rate}
@@ -303,7 +310,7 @@ NON_IID_CLASSES = Benchmark(
     + ROUNDS_CODE
     + analysis_files("bench/non_iid", "harness/tasks/non_iid/pytorch")
     + NON_IID_CODE,
-    tunes="rate_factor",
+    tunes=["rate_factor"],
     heading="accuracy, %",
     lines={
         label: {"trainer": trainer, "data": "cifar10-jpg", "split": split, "norm": norm, "steps": 400, "rate_factor": f}
@@ -498,6 +505,28 @@ LARGE_ON_A_BUDGET = Benchmark(
         }.items()
     },
     columns=LARGE.columns,
+)
+LANGUAGE_MODEL = Benchmark(
+    name="language-model",
+    module="harness.tasks.language_model",
+    code=SWARM_CODE + TORCH_CODE + analysis_files("harness/tasks/language_model", "harness/tasks/fine_tuning"),
+    seeds=(41,),
+    heading="training",
+    lines={
+        label: {"steps": 510} | case
+        for label, case in {
+            "pooled texts": {"method": "pooled", "rate": 2e-3},
+            "gossip": {"method": "gossip", "rate": 2e-3},
+            "Shakespeare alone": {"method": "alone", "text": 0, "rate": 1e-3},
+            "source code alone": {"method": "alone", "text": 1, "rate": 1e-3},
+            "manual alone": {"method": "alone", "text": 2, "rate": 1e-3},
+        }.items()
+    },
+    columns={
+        "loss": Column({}, "loss", ".3f"),
+        "share of the pooled gain, %": Column({}, share_of_pooled_gain, ".0f"),
+        "MB": Column({"method": "gossip"}, "MB", ".1f"),
+    },
 )
 PRETRAINED = Benchmark(
     name="photos",
