@@ -1,4 +1,4 @@
-"""`gossip deploy` runs a swarm on hosts that are reachable by ssh.
+"""`gossip deploy` runs a swarm on cloud VMs, ssh hosts or a cluster.
 
 Each subcommand parses its options, calls one operation from gossip.deploy, and prints the result.
 """
@@ -68,12 +68,32 @@ class Commands(click.Group):
 
 @click.group(cls=Commands)
 def deploy() -> None:
-    """Run a swarm on machines that you reach with ssh."""
+    """Run a swarm on cloud VMs, ssh hosts or a cluster.
+
+    A hostfile lists the machines. To rent four VMs for at most two hours from Google Cloud, AWS or Azure, log in with
+    gcloud, aws or az, and save one of these lines as the file `hosts`:
+
+    \b
+      gcp:europe-west4-a count=4 type=e2-standard-4 hours=2
+      aws:eu-central-1 count=4 type=c7a.xlarge hours=2
+      azure:westeurope count=4 type=Standard_D4as_v5 hours=2
+
+    Then train, and fetch the models before the hours are up:
+
+    \b
+      gossip deploy up mnist-mlp --hosts hosts   # asks before it rents
+      gossip deploy status --watch
+      gossip deploy collect results              # fetches the models
+      gossip deploy down                         # deletes the machines
+
+    A line can also name a machine that you reach with ssh, as USER@HOST, or a Slurm or PBS cluster. See
+    deploy/README.md in the repository.
+    """
 
 
 @deploy.command()
 @click.argument("spec", metavar="SPEC|DATA", type=PATH)
-@option("--hosts", "Hostfile, with one host per line.", name="hostfile", required=True, type=PATH)
+@option("--hosts", "Hostfile; `gossip deploy --help` has examples.", name="hostfile", required=True, type=PATH)
 @text_option("--name", "Name for the deployment.  [default: the experiment's name]")
 @option("--ssh-option NAME=VALUE", "Option for ssh -o; repeatable.", name="ssh_options", multiple=True)
 @text_option("--wheelhouse DIR", "Local folder of wheels to install, for hosts without internet.")

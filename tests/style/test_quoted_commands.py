@@ -13,7 +13,8 @@ import pytest
 from gossip.cli import cli
 
 CHECKOUT = Path(__file__).parents[2]
-PAGES = [CHECKOUT / "README.md", CHECKOUT / "SECURITY.md", *sorted(CHECKOUT.glob("docs/**/*.md"))]
+PAGES = [CHECKOUT / name for name in ("README.md", "SECURITY.md", "deploy/README.md")]
+PAGES += sorted(CHECKOUT.glob("docs/**/*.md"))
 FENCED = re.compile(r"^ *```(\w*)[^\n]*\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 # Matches a `gossip` command line and captures its arguments, up to a comment, a pipe, another command or two spaces.
 COMMAND = re.compile(r"(?:^\s*|\$ |\$\(|&& |\| |; |bin/|-m )gossip ((?:(?! [#|>&]|;|\)|  ).)+)")
