@@ -33,7 +33,7 @@ HIDDEN_CONSTRUCTORS = {"Swarm", "Experiment", "TrainedModel"}
 MEMBERS = {
     "gossip.Conditions": "",
     "gossip.Experiment": "hash, layers, to_toml",
-    "gossip.TrainedModel": "predict, evaluate, classes, shape, backbone, columns, parameters",
+    "gossip.TrainedModel": "predict, evaluate, classes, shape, backbone, columns, parameters, privacy",
     "gossip.torch.Swarm": "ticket, folder, progress, total_steps, is_over, members, sampler, log, status, mean, "
     "wait_for_end, "
     "rate_scale, scales_rate, step_share, is_non_iid",

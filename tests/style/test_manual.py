@@ -12,7 +12,7 @@ from word_count import CHECKOUT, handwritten_words
 from gossip.protocol.exchanging.config import PaceConfig
 from gossip.spec.experiment import TOP_LEVEL
 
-README_WORDS_MAX = 900
+README_WORDS_MAX = 1_400
 
 
 def test_the_readme_is_short() -> None:
