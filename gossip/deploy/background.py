@@ -1,8 +1,9 @@
-"""Starts a node in the background, waits until it has begun, finds it again, and stops it.
+"""Starts a node (one training process) in the background, finds it again later, and stops it.
 
-The node is an ordinary `gossip node` in a session of its own. Its output goes to a temporary file until it has
-a run folder, and then to RUN/node.log. Through a pipe it reports its start to the process that started it. It is found
-again by RUN/node.pid (pidfile.py).
+The node is an ordinary `gossip node` process in a new session. Its output goes to a temporary file until the node has
+created its run folder RUN, and then to RUN/node.log. The node reports its start-up to the parent process through a
+pipe. The report includes a ticket: the secret text with which other nodes can join. Later commands find the process
+through RUN/node.pid (pidfile.py).
 """
 
 from __future__ import annotations
@@ -34,19 +35,13 @@ from gossip.runs.pidfile import running_pid
 from gossip.ui.console import JOIN_LINE, NodeConsole
 
 LOG_NAME, OLDER_LOG_NAME = "node.log", "node.1.log"
-# Size at which a new log begins: some months of a quiet node. A stranger who tries to connect ten times a second fills
-# it in two hours.
+# The log is rotated at this size. A node that logs little reaches it after some months, but ten unauthorized connection
+# attempts per second fill the log in two hours.
 LOG_BYTES_MAX = 8 * 2**20
-LOG_LINE_EVERY_S = 60.0  # between lines of progress in the log
-START_EVENTS = (
-    "ready",
-    "training",
-    "paused",
-    "settling",
-    "state_received",
-    "finished",
-)  # events that show a node has begun
-# How long to wait for a node to begin. A joining node may need longer to download the model over a slow connection. It
+LOG_LINE_EVERY_S = 60.0  # interval between progress lines in the log
+# Any of these events shows that the node has started. "settling" is the model averaging after the last step.
+START_EVENTS = ("ready", "training", "paused", "settling", "state_received", "finished")
+# How long to wait for a node to start. A joining node may need longer to download the model over a slow connection. It
 # then keeps running, and the command that started it returns without knowing the outcome.
 START_TIMEOUT_S = 60.0
 
@@ -108,9 +103,9 @@ class DetachedConsole(NodeConsole):
             self._stop_reporting()
 
     def _open_log(self) -> int:
-        """Make node.log standard output and error. Returns its size until now.
+        """Redirect standard output and error to node.log, and return the file's current size.
 
-        Only its owner may read it, because it holds tickets.
+        The file is readable only by its owner, because it contains secret tickets.
         """
         assert self._log is not None
         fd = open_descriptor(self._log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
@@ -147,7 +142,7 @@ class DetachedNode:
 
 
 def start_detached(args: Sequence[str], ticket: str = "") -> DetachedNode:
-    """Run `gossip node` in the background, and wait at most `START_TIMEOUT_S` until it has begun or failed.
+    """Run `gossip node` in the background, and wait at most `START_TIMEOUT_S` until it has started or failed.
 
     Args:
         args: The arguments after `gossip node`.
@@ -196,12 +191,13 @@ def start_detached(args: Sequence[str], ticket: str = "") -> DetachedNode:
 
 
 def _read_reports(pipe: PipeReader) -> tuple[dict[str, Any], bool]:
-    """Returns (what the node reported, whether it ended before it had begun)."""
+    """Return the node's merged start-up reports, and whether the node exited during start-up."""
     reports: dict[str, Any] = {}
     unread = b""
     deadline = time.perf_counter() + START_TIMEOUT_S
     while "began" not in reports and (left_s := deadline - time.perf_counter()) > 0:
-        if not select.select([pipe], [], [], min(left_s, 0.25))[0]:  # on Windows, Ctrl-C does not interrupt it
+        # Wait in short intervals, because Ctrl-C does not interrupt select() on Windows.
+        if not select.select([pipe], [], [], min(left_s, 0.25))[0]:
             continue
         data = pipe.read()
         if not data:
@@ -265,7 +261,9 @@ def stop_node(run: RunFolder, timeout_s: float, kill: bool, on_signal: Callable[
     """
     pid = running_pid(run.path)
     run_file = run.path / "run.json"
-    previous_mtime = run_file.stat().st_mtime_ns  # a node that never trained ends with the same result each time
+    # Detect a new result by the file's modification time. Comparing contents would not work, because a node that never
+    # trained writes the same result every time.
+    previous_mtime = run_file.stat().st_mtime_ns
     try:
         still_runs = end_processes([pid], timeout_s, kills=kill, on_signal=lambda: on_signal(pid))
     except PermissionError as error:

@@ -31,11 +31,15 @@ from gossip.spec import Experiment
 LIBZMQ_MIN = (4, 3, 5)
 PYTHON_MIN = (3, 11)
 BARE_BYTES = 250e6  # memory of a node with a small model: 160 to 220 MB were measured
-BACKBONE_COPIES = 3  # memory of a backbone at work, in units of its weights: the file, their layout, activations
-# Less than the first is a warning, less than the second an error.
-FILES_MIN, FILES_BAD = 1024, 256  # open files
-DISK_MIN, DISK_BAD = 2e9, 3e8  # free bytes
-TEST_BYTES = 16 * 2**20  # written to measure the disk's speed
+# A running backbone (a frozen, pretrained feature extractor) needs about this many times the size of its weights: for
+# the weights file, for a copy rearranged for the kernels, and for the activations.
+BACKBONE_COPIES = 3
+# A value below a WARNING threshold is reported as a warning, and a value below an ERROR threshold as an error.
+OPEN_FILES_WARNING = 1024
+OPEN_FILES_ERROR = 256
+FREE_DISK_BYTES_WARNING = 2e9
+FREE_DISK_BYTES_ERROR = 3e8
+TEST_BYTES = 16 * 2**20  # size of the file that is written to measure the disk's speed
 SLOW_FSYNC_S = 1.0
 
 
@@ -74,7 +78,7 @@ def check_firewall(endpoint: str) -> Iterator[Finding]:
     """
     port = endpoint.rpartition(":")[2]
     if IS_WINDOWS and port.isdigit():
-        detail = "Windows blocks incoming connections until you allow them; joining a swarm works without"
+        detail = "Windows blocks incoming connections until you allow them; joining a swarm works without them"
         detail += "" if int(port) else ". A rule needs a fixed port: --listen 7700"
         yield Finding("firewall", UNKNOWN, detail, shell.allow_port(int(port) or 7700))
 
@@ -102,7 +106,7 @@ def _processor() -> Finding:
     features = binding.get_host_cpu_features()
     extensions = [name for name in ("avx512f", "avx2", "neon") if features.get(name)]
     detail = f"{binding.get_host_cpu_name()}, {platform.machine()}, {', '.join(extensions) or 'no wide vectors'}"
-    if not extensions and platform.machine() not in ("aarch64", "arm64"):  # these always have NEON
+    if not extensions and platform.machine() not in ("aarch64", "arm64"):  # 64-bit ARM always has NEON
         return Finding("processor", WARN, detail, "in a virtual machine: choose CPU type host")
     return Finding("processor", OK, detail)
 
@@ -110,10 +114,10 @@ def _processor() -> Finding:
 def _cores() -> Finding:
     cores = available_cores()
     all_cores = os.cpu_count() or 1
-    load = load_average()  # of the whole machine, not of the cores that this process may use
+    load = load_average()  # covers the whole machine, including cores that this process may not use
     detail = f"{cores} available{f' of {all_cores}' if cores < all_cores else ''}, load {load:.1f}"
     if load > all_cores:
-        return Finding("cores", WARN, f"{detail}: others keep them busy", "top -o %CPU")
+        return Finding("cores", WARN, f"{detail}: other programs keep them busy", "top -o %CPU")
     return Finding("cores", OK, detail)
 
 
@@ -135,7 +139,7 @@ def _memory(experiment: Experiment | None) -> Finding:
 
 
 def memory_needed(experiment: Experiment | None) -> float:
-    """Estimate one node's memory in bytes, by the formula of `gossip plan`; BARE_BYTES without an experiment."""
+    """Estimate one node's memory in bytes as `gossip plan` does. Without an experiment, assume a small model."""
     if experiment is None:
         return BARE_BYTES
     from gossip.training.building import build_experiment_model
@@ -147,9 +151,8 @@ def memory_needed(experiment: Experiment | None) -> float:
     if experiment.lacks_features:
         data += experiment.recipe_trained_on.pixel_bytes
         experiment = experiment.on_features(experiment.recipe_trained_on, "")
-    bytes_per_parameter = (
-        36.2 if experiment.train.optimizer == "adamw" else 28.2
-    )  # AdamW: one more vector, and its checkpoint copy
+    # AdamW keeps one more float32 vector than SGD, and checkpointing copies that vector: 8 more bytes per parameter.
+    bytes_per_parameter = 36.2 if experiment.train.optimizer == "adamw" else 28.2
     return BARE_BYTES + data + bytes_per_parameter * build_experiment_model(experiment).dim
 
 
@@ -170,7 +173,7 @@ def _backbone(experiment: Experiment) -> Finding:
         "backbone",
         WARN,
         f"the weights of {backbone.name} are not here: {backbone.bytes / 1e6:.0f} MB are fetched when the node starts",
-        "gossip node --backbone FOLDER, where you have them already",
+        "gossip node --backbone FOLDER, if you have them already",
     )
 
 
@@ -180,14 +183,14 @@ def _disk(parent: Path) -> Finding:
     except OSError as error:
         return Finding("disk", BAD, f"{parent}: {error.strerror}", f"mkdir -p {parent}")
     detail = f"{free / 1e9:.1f} GB free at {parent}"
-    if free < DISK_MIN:
+    if free < FREE_DISK_BYTES_WARNING:
         fix = "cleanmgr" if IS_WINDOWS else f"du -xh {parent} | sort -h | tail"
-        return Finding("disk", BAD if free < DISK_BAD else WARN, detail, fix)
+        return Finding("disk", BAD if free < FREE_DISK_BYTES_ERROR else WARN, detail, fix)
     return Finding("disk", OK, detail)
 
 
 def _disk_speed(parent: Path) -> Finding:
-    """Measures the disk as a checkpoint uses it: write, then fsync."""
+    """Measure the disk's speed in the way a checkpoint is saved: a write, followed by fsync."""
     try:
         with tempfile.NamedTemporaryFile(dir=parent) as file:
             data = os.urandom(TEST_BYTES)
@@ -213,7 +216,7 @@ def _kernel_cache() -> Finding:
             "kernel cache",
             WARN,
             f"{folder.parent} is temporary; whenever it has been emptied, a start takes half a minute",
-            f"{shell.set_variable('NUMBA_CACHE_DIR', 'FOLDER')}, one that stays and that you can write to",
+            f"{shell.set_variable('NUMBA_CACHE_DIR', 'FOLDER')}, a permanent folder that you can write to",
         )
     return Finding("kernel cache", OK, str(folder))
 
@@ -222,7 +225,7 @@ def _data(experiment: Experiment | None) -> Finding:
     if experiment is None:
         return Finding("data", UNKNOWN, "no experiment: give one, or a ticket", "gossip doctor experiment.toml")
     if experiment.recipe.is_own:
-        return Finding("data", UNKNOWN, "each member of this swarm brings its own", "gossip data look FOLDER")
+        return Finding("data", UNKNOWN, "each member of this swarm brings its own data", "gossip data look FOLDER")
     from gossip.data.store import find_local_file, load_dataset
     from gossip.errors import DataError
 
@@ -238,16 +241,16 @@ def _data(experiment: Experiment | None) -> Finding:
         "data",
         WARN,
         f"{name} is not here: {total / 1e6:.1f} MB are fetched when the node starts",
-        "gossip node --data-dir FOLDER, where you have it already",
+        "gossip node --data-dir FOLDER, if you have it already",
     )
 
 
 def _open_files() -> Finding:
     soft, hard = open_files_limits()
     detail = f"{soft} at most"
-    if soft < FILES_MIN:
-        wanted = min(hard, FILES_MIN)
-        return Finding("open files", BAD if soft < FILES_BAD else WARN, detail, f"ulimit -n {wanted}")
+    if soft < OPEN_FILES_WARNING:
+        wanted = min(hard, OPEN_FILES_WARNING)
+        return Finding("open files", BAD if soft < OPEN_FILES_ERROR else WARN, detail, f"ulimit -n {wanted}")
     return Finding("open files", OK, detail)
 
 

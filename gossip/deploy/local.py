@@ -1,7 +1,8 @@
-"""Runs a swarm on this machine, one process per node. Each is the same `gossip node` that a user starts by hand.
+"""Runs a swarm (nodes that train one model together) on this machine, with one `gossip node` process per node.
 
-The launcher starts the processes, reads their events, and adds up their results. It decides nothing about training. If
-the launcher ends, the nodes leave gracefully and exit. If it kills a node, the others have to notice by themselves.
+The launcher starts the processes, reads their events, and combines their results. It makes no training decisions. The
+first node issues a ticket, the secret text with which the other nodes join. If the launcher exits, the nodes leave the
+swarm gracefully and exit too. If the launcher kills a node, the other nodes have to detect the failure themselves.
 """
 
 from __future__ import annotations
@@ -34,16 +35,19 @@ from gossip.runs.node_result import has_model
 from gossip.spec import Experiment
 from gossip.ui.console import PROBLEM_NOTES, SwarmConsole, command_note
 
-# Grace period before stopping nodes are killed. It exceeds their own timeouts for finishing a step, writing to a slow
-# disk and the last evaluation. The second value is added if they also make a final backup.
+# Grace period before stopping nodes are killed. It exceeds a node's own timeouts for finishing a step, writing to a
+# slow disk and running the last evaluation. BACKUP_STOP_TIMEOUT_S is added if nodes also make a final backup.
 STOP_TIMEOUT_S = 13.0
 BACKUP_STOP_TIMEOUT_S = 5.0
-# How long nodes that are ready wait for one that is not. Compiling or a slow disk may take that long.
+# How long to wait for all nodes to become ready. Kernel compilation or a slow disk can take this long.
 READY_TIMEOUT_S = 120.0
-# Nodes that start at the same time. Each computes for a second or two, then waits for the swarm's model. Forty at once
-# would all be slow, and would all ask the first node for the model, since none of them could give it yet.
-STARTING_PER_CORE, STARTING_MIN = 2, 4
-FORCED_STOP_TIMEOUT_S = 1.0  # after a second signal, nodes exit at once unless they are inside library code
+# At most max(STARTING_MIN, STARTING_PER_CORE * cores) nodes start concurrently. A starting node computes for a second
+# or two, and then downloads the model from a peer. If forty nodes started together, they would slow each other down,
+# and would all download from the first node, because no other node would have the model yet.
+STARTING_PER_CORE = 2
+STARTING_MIN = 4
+# Grace period after a second signal. Nodes then exit immediately, unless they are inside a library call.
+FORCED_STOP_TIMEOUT_S = 1.0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -52,7 +56,7 @@ class LocalNode(NodeHistory):
 
     process: subprocess.Popen[bytes]
     folder: Path
-    is_ready: bool = False  # it has a model, and waits for the others
+    is_ready: bool = False  # whether the node has the model and is waiting for the other nodes
 
     def last_error(self) -> str:
         """Return the last line that the process wrote to standard error, or how it ended."""
@@ -79,7 +83,7 @@ class Launcher:
         self.console = console or SwarmConsole(f"{self.experiment.name}: {nodes} nodes")
         self.children: dict[str, LocalNode] = {}
         self.ticket = ""
-        # [(condition, action)]: each action is done once its condition holds, in this order. The demo uses it.
+        # (condition, action) pairs, used by the demo. The actions run in order, each once its condition holds.
         self.schedule: list[tuple[Callable[[], bool], Callable[[], None]]] = []
         # Number of extra nodes that start with the others but join only at `admit`. They start early because starting
         # on cores that are busy with training can take very long.
@@ -89,7 +93,8 @@ class Launcher:
         self._has_training_begun = False
         self._has_reported_log_error = False
         self._data_ready_at = 0.0
-        self._last_command_sequence = 0  # sequence number of the owner's latest command that was printed
+        # Sequence number of the latest printed command (such as pause or stop) from the run's owner.
+        self._last_command_sequence = 0
         self._stop_deadline: float | None = None  # when stopping nodes are killed; None until a signal arrives
         self._stop_signal = 0
         self._has_announced_stop = False
@@ -108,7 +113,7 @@ class Launcher:
 
     @functools.cached_property
     def _joiners_spec(self) -> Path:
-        """The experiment file for all nodes but the first: without `advertise`, an address that only one can have."""
+        """The experiment file for the joining nodes. It omits `advertise`, which is the first node's address."""
         node = msgspec.structs.replace(self.experiment.node, advertise="")
         folder = RunFolder(self.run_folder.path / "nodes")
         folder.write_spec(msgspec.structs.replace(self.experiment, node=node))
@@ -124,8 +129,8 @@ class Launcher:
     def run(self, alone_steps: int) -> dict[str, Any]:
         """Run the swarm as `run_swarm` does, print a summary, and return the result.
 
-        While nodes run, SIGINT or SIGTERM makes them leave gracefully, and their results are combined. Before and after
-        that, the signal ends the process at once, because nothing is lost.
+        While nodes are running, SIGINT or SIGTERM makes them leave gracefully, and their results are combined. At any
+        other time the signal ends this process immediately, because there is no training progress to lose.
         """
         from gossip.ui.summary import print_summary
 
@@ -235,12 +240,12 @@ class Launcher:
 
     @property
     def progress(self) -> float:
-        """Share of the run that is done, 0 to 1."""
+        """The completed fraction of the run, from 0 to 1."""
         return self.console.view.progress
 
     @property
     def was_stopped(self) -> bool:
-        """Whether a signal has asked for the end before the run was over."""
+        """Whether a signal has stopped the run early."""
         return self._stop_deadline is not None
 
     def survivors(self) -> list[LocalNode]:
@@ -251,7 +256,11 @@ class Launcher:
     # -- Nodes ---------------------------------------------------------------------------------------
 
     def add_node(self, *, is_late: bool = False) -> str:
-        """Start one more node and return its name. Ctrl-C reaches only the launcher: the node has its own group."""
+        """Start one more node and return its name.
+
+        The node gets its own process group, so that Ctrl-C reaches only the launcher. With `is_late`, the node does not
+        join the swarm until `admit` is called.
+        """
         number = len(self.children)
         name = f"n{number}"
         shard = number % self.experiment.data.shards
@@ -272,7 +281,7 @@ class Launcher:
             self._unadmitted.append(name)
         elif self.ticket:
             send_line(process, self.ticket.encode())
-        if self.was_stopped:  # the signal may have come before this process was among the children
+        if self.was_stopped:  # the signal may have arrived before this process was added to `self.children`
             terminate(process)
         return name
 
@@ -299,7 +308,7 @@ class Launcher:
         running = self._running()
         for child in running:
             if child.process.stdin is not None:
-                with contextlib.suppress(OSError):  # it has ended, with a line unread
+                with contextlib.suppress(OSError):  # the node has exited without reading its last input line
                     child.process.stdin.close()
         deadline = time.perf_counter() + (0.0 if self.was_stopped else self.stop_timeout_s)
         for child in running:
@@ -374,7 +383,7 @@ class Launcher:
         return [child for child in self.children.values() if child.process.returncode is None]
 
     def _on_signal(self, number: int, frame: object) -> None:
-        """The first signal makes all nodes leave gracefully, a second one ends them at once."""
+        """Make all nodes leave gracefully on the first signal, and exit immediately on the second."""
         now = time.perf_counter()
         if self._stop_deadline is None:
             self._stop_deadline = now + self.stop_timeout_s
@@ -385,7 +394,10 @@ class Launcher:
             terminate(child.process)
 
     def _announce_stop(self) -> None:
-        """Print that the nodes stop, once. Not done in the signal's handler: it may interrupt the console in a line."""
+        """Print, only once, that the nodes are stopping.
+
+        The signal handler cannot print this, because it may run while the console is in the middle of a line.
+        """
         if self.was_stopped and not self._has_announced_stop:
             self._has_announced_stop = True
             self.console.note("stopping: the nodes are leaving the swarm (press Ctrl-C again to stop at once)")

@@ -47,7 +47,8 @@ def add_up(
     model = build_experiment_model(experiment)
     result = results.aggregate_results(experiment, run, nodes, survivors)
     models = {node.name: RunFolder(run.path / "nodes" / node.name).load_model(model) for node in survivors}
-    # The nodes had only synthetic samples to test with.
+    # In a differentially private run, the nodes could evaluate only on synthetic samples. Evaluate their models again
+    # on the real held-out samples.
     if guarantee := read_guarantee(recipe, experiment.node.data_dir):
         dataset = guarantee.held_out()
         alone_steps = 0
@@ -62,7 +63,8 @@ def add_up(
             **guarantee.as_json(),
         }
     result |= results.mean_model(experiment, run, list(models.values()), model, dataset)
-    if not guarantee:  # real samples must not choose a private model
+    # Skipped in a private run: selecting a model by its accuracy on real samples would leak information about them.
+    if not guarantee:
         result |= results.save_best_if_diverged(result, experiment, run, models, model, dataset)
     result |= results.accuracy_alone(experiment, dataset, survivors, alone_steps)
     save(run, experiment, nodes, result, results.format_start_time(nodes))

@@ -1,8 +1,10 @@
-"""Runs one node as a job of a cluster's queue, from the job's start to its end.
+"""Runs one node (a training process) as a Slurm or PBS job.
 
-The job's script starts this module, and hands it a line of JSON (`QueuedSwarm`). The job that has run longest begins
-the swarm, unless that began elsewhere; the others join it. When the job's time is over, or the cluster wants the
-machine back, the node leaves the swarm, saves, and its job is put back into the queue. It resumes with the same key.
+The job script starts this module and passes it a `QueuedSwarm` as one line of JSON. The oldest running job creates
+("founds") the swarm, the group of nodes that train together, unless the swarm already exists outside the cluster. The
+other jobs join with a ticket, which holds members' addresses and a permit. When the job reaches its time limit or is
+preempted, the node leaves the swarm and saves a checkpoint, and the job is requeued. The node later resumes with the
+same identity key.
 """
 
 from __future__ import annotations
@@ -35,9 +37,10 @@ from gossip.process.errors import MachineError
 from gossip.process.processes import process_record
 from gossip.spec import Experiment
 
-# Jobs that begin in the same second are listed by the end of the next one: then all agree which is first.
+# How long a job waits before it creates the swarm. By then the queue lists every job that started in the same second,
+# so all jobs agree on which job is the oldest.
 LISTED_WITHIN_S = 2.0
-JOIN_WITHIN_S = 30.0  # timeout for joining; then the queue is asked again which jobs run
+JOIN_WITHIN_S = 30.0  # timeout of one join attempt; the next attempt uses a fresh list of running jobs
 GIVE_UP_S = 900.0  # stop trying to join after this long, to save cluster hours
 # Join errors that retrying cannot fix.
 FATAL_JOIN_ERRORS = ("BAD_VERSION", "BAD_TICKET", "TICKET_REVOKED", "BAD_SPEC", "BAD_RULE", "TICKET_EXPIRED")
@@ -60,7 +63,7 @@ def main() -> None:
 
 
 class QueuedNode:
-    """This job's node."""
+    """The node that this job runs: creates or joins the swarm, trains, and requeues the job if necessary."""
 
     def __init__(self, swarm: QueuedSwarm, number: int) -> None:
         self.swarm = swarm
@@ -79,7 +82,7 @@ class QueuedNode:
         with self._time_limit():
             try:
                 outcome = self._run_node(experiment)
-            except SystemExit:  # told to end before there was anything to save
+            except SystemExit:  # SIGTERM arrived before the node had any state to save
                 outcome = "left"
             except RunIsFinishedError:
                 return "finished"
@@ -91,8 +94,10 @@ class QueuedNode:
     # -- Founding or joining the swarm ---------------------------------------------------------------
 
     def _run_node(self, experiment: Experiment) -> str:
-        """Found, join or rejoin the swarm, retrying until a member answers. Return the node's outcome."""
-        is_first_attempt = True  # until we have waited, only an older job can have founded the swarm
+        """Create, join or rejoin the swarm, retrying until a member answers. Return the node's outcome."""
+        # On the first attempt, only an older job can have created the swarm, so the oldest job need not try to join
+        # first. After a wait, any job may have created it.
+        is_first_attempt = True
         has_tried_joining = False
         while True:
             jobs = self._jobs()
@@ -154,7 +159,7 @@ class QueuedNode:
         return self.place.port
 
     def _jobs(self) -> Mapping[int, BatchJob]:
-        """Return the swarm's jobs, or {} if this machine may not ask the queue."""
+        """Return the swarm's jobs, or {} if this machine cannot query the batch system."""
         try:
             return list_batch_jobs(self.swarm.queue.system, self.swarm.name)
         except MachineError as error:
@@ -204,13 +209,12 @@ class QueuedNode:
 
     @contextlib.contextmanager
     def _time_limit(self) -> Iterator[None]:
-        """Within this context the node is told to leave before the job's time is over.
+        """Within this context, make the node leave the swarm shortly before the job's time limit.
 
-        Slurm sends SIGUSR1 then. PBS sends nothing, so an alarm of our own does it.
+        Slurm announces the limit with SIGUSR1. PBS sends no signal, so this process sets a SIGALRM timer instead.
         """
-        signal.signal(
-            signal.SIGTERM, _exit_on_signal
-        )  # the node has its own handler as soon as it has something to save
+        # The node replaces this handler as soon as it has state to save.
+        signal.signal(signal.SIGTERM, _exit_on_signal)
         signal.signal(signal.SIGURG, self._on_leave)
         for number in (signal.SIGUSR1, signal.SIGALRM):
             signal.signal(number, self._on_time_limit)
@@ -235,14 +239,14 @@ class QueuedNode:
             signal.raise_signal(signal.SIGTERM)
 
     def _is_preempted(self) -> bool:
-        """Return whether Slurm has taken this job's machine for a more urgent one."""
+        """Return whether Slurm has preempted this job."""
         if self.swarm.queue.system != "slurm":
             return False
         output = run_batch_command("slurm", ["scontrol", "--oneliner", "show", "job", _slurm_job_id()], is_strict=False)
         return "PreemptTime=" in output and "PreemptTime=None" not in output
 
     def _requeue(self) -> None:
-        """Put this job back into the queue, or submit one like it. Raises MachineError if neither is allowed."""
+        """Requeue this job, or else submit an identical job. Raises MachineError if neither is allowed."""
         system = SYSTEMS[self.swarm.queue.system]
         if system.requeue:
             with contextlib.suppress(MachineError):

@@ -2,6 +2,9 @@
 
 All jobs share one secret. From it they derive the swarm's key and each node's key pair, so every job knows the others'
 public keys. Addresses come from the batch system and, if the jobs share a file system, from their run folders.
+
+Each job runs one node of the swarm, the group of nodes that train together. A node joins with a ticket, which holds a
+permit and the addresses of some members ("seeds").
 """
 
 from __future__ import annotations
@@ -49,8 +52,8 @@ class QueuedSwarm(msgspec.Struct, frozen=True, kw_only=True):
     python: str  # the Python executable, as written in the job script
     secret: str  # 32 bytes, hex
     nodes: dict[int, JobPlace]  # by node number
-    folder: str  # holds nodes/nK/run; made where it is missing
-    files: dict[str, str]  # spec.toml, and recipe.toml beside it
+    folder: str  # contains each node's run folder, nodes/n<number>/run; created if it is missing
+    files: dict[str, str]  # the contents of spec.toml and recipe.toml, by file name
     data_dir: str = ""
     ticket: str = ""  # a ticket to join with, if the swarm was founded outside the cluster
 
@@ -91,7 +94,7 @@ def ticket_for_job(swarm: QueuedSwarm, node_number: int, jobs: Mapping[int, Batc
     files = dict(_swarm_files(swarm))
     external_ticket = parse_ticket(swarm.ticket) if swarm.ticket else None
     if external_ticket and not files:
-        return external_ticket  # nobody here knows the swarm's key yet
+        return external_ticket  # no job has joined yet, so the swarm's key, needed to issue a ticket, is unknown
     addresses: dict[bytes, str] = {}
     others = [job for number, job in jobs.items() if number != node_number and number in swarm.nodes and job.host]
     for job in sorted(others, key=lambda job: job.began)[:SEEDS_MAX]:
@@ -131,7 +134,7 @@ def find_proxy_detour(swarm: QueuedSwarm) -> Detour | None:
 
 
 def is_oldest_job(swarm: QueuedSwarm, node_number: int, jobs: Mapping[int, BatchJob]) -> bool:
-    """Return whether no other job has run longer. Of those that began in the same second, the lowest number is first.
+    """Return whether this is the oldest running job. Ties within one second go to the lowest node number.
 
     If `jobs` does not list this job as running, the swarm's lowest node number counts as the oldest.
     """
@@ -140,7 +143,7 @@ def is_oldest_job(swarm: QueuedSwarm, node_number: int, jobs: Mapping[int, Batch
 
 
 def has_begun(swarm: QueuedSwarm) -> bool:
-    """Return whether a node that shares our folder is, or was, in the swarm."""
+    """Return whether any node that shares this job's folder has ever been a member of the swarm."""
     return any(True for _ in _swarm_files(swarm))
 
 

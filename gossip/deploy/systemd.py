@@ -1,7 +1,8 @@
-"""Makes systemd user units: for the node of a run folder, for the queue, and for `gossip volunteer`.
+"""Generates systemd user units for a training node, for the job queue, and for `gossip volunteer`.
 
-The units keep these running across crashes, logouts and reboots. A node resumes from its folder, which holds its own
-key and the swarm's (mode 0600). So no ticket appears in the unit, on a command line, or in the environment.
+The units keep these programs running across crashes, logouts and reboots. A node resumes from its run folder, which
+holds the node's key and the key shared by its peers (mode 0600). The node therefore needs no secret join ticket in the
+unit, on its command line, or in its environment.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from gossip.runs.swarmfile import read_swarm_file
 from gossip.spec import load
 from gossip.util.web import proxy_for
 
-HEADROOM_BYTES = 512e6  # memory beyond training: compiling takes about 300 MB, once
+HEADROOM_BYTES = 512e6  # extra memory to allow a node; the one-time kernel compilation needs about 300 MB
 # Environment variables that are copied into the unit. All but HUB_SETTINGS are paths. HF_TOKEN is left out: it is
 # secret.
 HUB_SETTINGS = (
@@ -43,8 +44,8 @@ INHERITED_VARIABLES = (
     *("SSL_CERT_FILE", "SSL_CERT_DIR", "HF_HOME", *CACHES, *HUB_SETTINGS),
 )
 SYSCTLS = Path("/proc/sys")
-# Settings with which a user's systemd cannot apply PrivateUsers, nor what needs it. The first is Ubuntu 24.04's
-# default.
+# Kernel settings that forbid user namespaces. With any of them, a user's systemd cannot apply PrivateUsers or the
+# sandbox options that depend on it. The first setting is the default on Ubuntu 24.04.
 NO_USER_NAMESPACES = {
     "kernel.apparmor_restrict_unprivileged_userns": "1",
     "kernel.unprivileged_userns_clone": "0",
@@ -69,7 +70,7 @@ SystemCallFilter=@system-service
 SystemCallErrorNumber=EPERM
 """
 FILE_SANDBOX = """\
-# These make a user namespace. Where the kernel does not let users have one (status=217/USER or 226/NAMESPACE in
+# These settings need a user namespace. If the kernel does not allow that (status=217/USER or 226/NAMESPACE in
 # systemctl --user status), delete them.
 PrivateUsers=yes
 ProtectSystem=strict
@@ -123,7 +124,7 @@ def unit_name(run: RunFolder) -> str:
 
 
 def unit_text(run: RunFolder) -> str:
-    """Return the text of the unit for a run folder. Raises SpecError, such as where no node has begun in it yet."""
+    """Return the unit file's text for a run folder. Raises SpecError, for example if no node has run there yet."""
     folder = run.path.resolve()
     if read_swarm_file(folder) is None:
         hint = "; those of its nodes are under nodes/" if (folder / "nodes").is_dir() else ""
@@ -132,7 +133,9 @@ def unit_text(run: RunFolder) -> str:
         raise SpecError(f"{folder}: a unit cannot name this folder, because its name has control characters; rename it")
     variables = inherited_variables(INHERITED_VARIABLES)
     kernels = find_folder()
-    if is_temporary():  # the unit outlives this folder, and then any user could create one of that name
+    # A temporary kernel cache may be deleted while the unit still exists. Any user could then recreate the folder and
+    # put code in it.
+    if is_temporary():
         variables["NUMBA_CACHE_DIR"] = str(folder / "kernels")
     writable = [folder, cache_folder(), variables.get("NUMBA_CACHE_DIR") or kernels, *_backup_folder(folder)]
     return TEMPLATE.format(
@@ -151,7 +154,7 @@ def unit_text(run: RunFolder) -> str:
 
 
 def _backup_folder(folder: Path) -> list[Path]:
-    """Return the folder for backups that the run's spec.toml names, in a list, or [] if it names none, or a command."""
+    """Return a list with the run's backup folder, or [] if backups are off or are made by a command."""
     target = load(folder / "spec.toml").node.backup
     return [Path(target).expanduser()] if target and "{file}" not in target else []
 
@@ -178,7 +181,7 @@ RestartSec=15
 RestartPreventExitStatus=2
 # If a job runs out of memory, only that job is killed.
 OOMPolicy=continue
-# When the machine shuts down, jobs are asked to end, may save something, and are named as interrupted.
+# When the machine shuts down, jobs get SIGTERM and time to save, and are recorded as interrupted.
 KillMode=control-group
 TimeoutStopSec=30
 
@@ -220,9 +223,9 @@ OOMScoreAdjust=500
 [Install]
 WantedBy=default.target
 """
-# A weight counts only among the units of one slice, and nice only within a unit (systemd.resource-control(5),
-# sched(7)). In background.slice even an idle unit would get that slice's share, which is 30 against the 100 of
-# app.slice.
+# The unit goes into the root slice, because CPUWeight applies only among the units of one slice, and nice only within a
+# unit (systemd.resource-control(5), sched(7)). In background.slice, even an idle-priority unit would get that slice's
+# whole CPU share: a weight of 30, against 100 for app.slice.
 LOWEST_PRIORITY = """\
 # It gets the cores only while none of your other units wants them. Before version 252, systemd ignores "idle".
 Slice=-.slice
@@ -248,7 +251,8 @@ def volunteer_unit_text(folder: Path, *, has_lowest_priority: bool = True) -> st
     if is_temporary():
         variables["NUMBA_CACHE_DIR"] = str(folder / "kernels")
     writable = [folder, cache_folder(), Path(variables.get("NUMBA_CACHE_DIR") or find_folder())]
-    writable.append(identity_file().absolute().parent / "nodes")  # also without an identity: one may be made later
+    # Allow this folder even if the user has no identity file yet, because one may be created later.
+    writable.append(identity_file().absolute().parent / "nodes")
     for path in writable:
         try:
             path.mkdir(parents=True, exist_ok=True)
@@ -353,7 +357,8 @@ def inherited_variables(names: Iterable[str]) -> dict[str, str]:
     variables = {name: os.environ[name] for name in names if os.environ.get(name)}
     for name, value in variables.items():
         if name in HUB_SETTINGS:
-            variables[name] = re.sub("//.*@", "//", value.strip())  # others may read the unit, so it gets no password
+            # Remove credentials from URLs, because other users may read the unit file.
+            variables[name] = re.sub("//.*@", "//", value.strip())
         else:
             variables[name] = os.pathsep.join(
                 str(Path(path).expanduser().absolute()) for path in value.split(os.pathsep)

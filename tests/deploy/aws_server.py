@@ -1,8 +1,8 @@
 """Runs moto, a mock of AWS, and the real aws program in one process: python aws_server.py SPOOL.
 
-aws takes a second of CPU time to start, mostly to read the description of EC2, and a test calls it fifty times. This
-server reads that description once, and prints a line when it is ready. It writes a file to the folder SPOOL for every
-instance that is launched or terminated. The ports are fixed, so it needs a network namespace of its own.
+The aws program takes a second of CPU time to start, mostly to load EC2's API definition, and a test calls it fifty
+times. This server loads the definition once, and prints a line when it is ready. It writes a file to the folder SPOOL
+for every instance that is launched or terminated. The ports are fixed, so it needs a network namespace of its own.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from pathlib import Path
 
 from fake_cloud import CommandServer
 
-AWS_PORT, MOTO_PORT = 5001, 5000
+AWS_PORT = 5001
+MOTO_PORT = 5000
 
 
 def record_instance_change(spool: Path, argv: list[str], output: str) -> None:
@@ -51,7 +52,7 @@ def main(spool: Path) -> None:
             record_instance_change(spool, argv, output.getvalue())
         return output.getvalue(), errors.getvalue(), status
 
-    logging.getLogger("werkzeug").setLevel(logging.ERROR)  # its lines would end up among the errors of aws
+    logging.getLogger("werkzeug").setLevel(logging.ERROR)  # its request log would mix with the captured stderr of aws
     ThreadedMotoServer("127.0.0.1", MOTO_PORT, verbose=False).start()
     with CommandServer(aws, AWS_PORT) as server:
         print("ready", flush=True)

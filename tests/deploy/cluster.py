@@ -71,7 +71,7 @@ class Cluster:
         return result.stdout + result.stderr
 
     def private_folders(self) -> list[Path]:
-        """Return the private folders of the compute nodes, as seen from here."""
+        """Return the private folders of the compute nodes, as paths that the test process can read."""
         return [Path(f"/proc/{node.pid}/root{self._private}") for node in self.nodes]
 
     def jobs(self, state: str = "%T") -> list[str]:

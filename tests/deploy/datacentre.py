@@ -1,7 +1,7 @@
-"""A mock Amazon EC2: moto answers the real aws program, and each instance boots as a machine of laboratory.py.
+"""A mock Amazon EC2: moto answers the real aws program, and each instance is a network namespace with an sshd.
 
-An instance's sshd uses the host key and the authorized key from its first-boot script. Its public address is the one
-that moto assigned.
+The namespaces come from laboratory.py. An instance's sshd uses the host key and the authorized key from its first-boot
+script. Its public address is the one that moto assigned.
 """
 
 from __future__ import annotations
@@ -46,7 +46,10 @@ class Datacentre:
         self._is_over = threading.Event()
 
     def watch(self) -> None:
-        """Follow the spool files of aws_server.py. An instance never boots if no spare machine is left."""
+        """Poll the files in which aws_server.py records launches and terminations, and apply each change.
+
+        An instance never boots if no spare machine is left.
+        """
         while not self._is_over.wait(0.05):
             for spool_file in sorted(self._folder.glob("spool/i-*")):
                 name = spool_file.name.removesuffix(".ended")
@@ -54,7 +57,7 @@ class Datacentre:
                     if name in self.machines:
                         self._terminate(name)
                 elif self._free and name not in self.machines and not spool_file.with_name(f"{name}.ended").exists():
-                    with contextlib.suppress(ValueError):  # half written
+                    with contextlib.suppress(ValueError):  # the file is still being written; retry on the next poll
                         self._boot(name, json.loads(spool_file.read_text()))
 
     def _boot(self, name: str, launch: dict[str, str]) -> None:

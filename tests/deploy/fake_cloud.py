@@ -32,11 +32,13 @@ INITIAL_STATE: dict[str, Any] = {
     "machines": {},
     "resources": [],  # resources other than machines: firewall rules and groups
     "commands": [],
-    "refusals": [],  # [pattern of commands, what they fail with]
+    "refusals": [],  # (command pattern, error text) pairs; matching commands always fail
     "refuse_once": [],  # patterns of commands that fail the first time
     "listing_failure": [],  # if set, gcloud lists no machines, and gives this text as the reason
     "accounts": {},  # the current account of each program, if it is not the default
-    "kill_at": 0,  # kill gossip after the nth command (before it if negative), or after one with this prefix
+    # When to kill the gossip process. A number n kills it after the nth cloud command, -n just before that command, and
+    # 0 never. A string kills it after a command that starts with that string.
+    "kill_at": 0,
     "kill_all": False,  # also kill the shell that creates a machine and schedules its shutdown
 }
 
@@ -106,7 +108,8 @@ def parse_create_command(name: str, args: list[str]) -> tuple[str, dict[str, Any
     """Return the name and record of the machine that a command creates."""
     line = " ".join(args)
     if name == "az":
-        label, has_shutdown = option_value(args, "--tags").removeprefix("gossip="), False  # until vm auto-shutdown
+        label = option_value(args, "--tags").removeprefix("gossip=")
+        has_shutdown = False  # Azure needs a separate `vm auto-shutdown` command
         machine_name = option_value(args, "--name")
         place = option_value(args, "--location")
     elif name == "aws":
@@ -141,7 +144,7 @@ def execute(name: str, args: list[str], state: dict[str, Any]) -> str:
     machines = state["machines"]
     resources = state["resources"]
     line = " ".join(args)
-    account = state["accounts"].get(name, "ours")
+    account = state["accounts"].get(name, "ours")  # "ours" is the name of the default account, which owns all machines
     visible = {key: entry for key, entry in machines.items() if entry["cloud"] == name and account == "ours"}
     if name == "aws" and not option_value(args, "--region"):
         raise RefusedError('You must specify a region. You can also configure your region by running "aws configure".')

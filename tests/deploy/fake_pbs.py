@@ -1,12 +1,12 @@
 """A fake PBS batch system that implements qsub, qselect, qstat, qsig and qdel on this machine.
 
-It takes only options that both the manual pages of Torque (qsub(1B) of 2.4.16, qstat(1B) of 3.0) and those of PBS
-Professional (qsub(1B), qstat(1B) and qsig(1B) of 2020) describe. It logs every call, and runs the jobs as processes.
-While there is a file named `full`, new jobs wait.
+It accepts only options that are documented for both Torque (qsub(1B) of 2.4.16, qstat(1B) of 3.0) and PBS Professional
+(qsub(1B), qstat(1B) and qsig(1B) of 2020). It logs every call, and runs jobs as local processes. Jobs stay pending if
+they are submitted while a file named `full` exists beside the fake commands.
 
-A job starts and ends as under the real pbs_mom. Its first process is a shell that reads the script's name, and runs
-that as a command. Signals go to all processes of the job's session. Once the shell has ended, the others get SIGKILL:
-at once, or after a while (kill_delay) where qdel has sent SIGTERM.
+Jobs start and end as under the real execution daemon, pbs_mom. A job's first process is a shell that reads the script's
+path and runs it. Signals go to all processes in the job's session. Once the shell has exited, the remaining processes
+get SIGKILL immediately. After qdel, which sends SIGTERM, they first get KILL_DELAY_S to exit.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ OPTIONS = {
 }
 FOLDER = Path(__file__).parent
 MOM = "pbs_mom"  # the execution daemon; here, one process for each job
-KILL_DELAY_S = 2.0  # 10 by default
+KILL_DELAY_S = 2.0  # delay between qdel's SIGTERM and SIGKILL; the real kill_delay defaults to 10 s
 POLL_EVERY_S = 0.02
 
 

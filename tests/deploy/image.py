@@ -20,7 +20,7 @@ import pytest
 
 CHECKOUT = Path(__file__).parents[2]
 TOOLS = {"buildah": "buildah", "mmdebstrap": "mmdebstrap", "ip": "iproute2"}  # command -> Debian's package
-PYTHON = "python3,python3-venv,libstdc++6,dash,coreutils,findutils,libc-bin"  # what the image needs of its base
+PYTHON = "python3,python3-venv,libstdc++6,dash,coreutils,findutils,libc-bin"  # packages that the base image needs
 # Arguments: the root folder, the volume, the user, and the command that becomes process 1 of the new namespaces.
 ENTER = """
 mount --bind "$1" "$1"
@@ -67,7 +67,7 @@ class Store:
         Packages are unpacked but not configured, which is ten times faster.
         """
         root = self.folder / "base.tar"
-        # This machine has the signing keys for its own release.
+        # Use this machine's Debian release, because its signing keys are already installed.
         release = platform.freedesktop_os_release()["VERSION_CODENAME"]
         call("mmdebstrap", "--quiet", "--variant=extract", f"--include={PYTHON}", release, root)
         container = self.buildah("from", "scratch")
@@ -92,8 +92,8 @@ class Store:
 @dataclass(frozen=True, slots=True)
 class Image:
     root: Path
-    config: dict[str, Any]  # of the OCI image: Entrypoint, Cmd, Env, User ...
-    containers: list[Container] = field(default_factory=list)  # all that were started
+    config: dict[str, Any]  # the OCI image configuration: Entrypoint, Cmd, Env, User and so on
+    containers: list[Container] = field(default_factory=list)  # every container started from this image
 
     def new_volume(self, folder: Path) -> Path:
         """Create a folder for /data with the owner that it has in the image, as a container engine does."""

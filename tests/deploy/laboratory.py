@@ -1,4 +1,7 @@
-"""A test laboratory for `gossip deploy`: hosts that each run an sshd, and a user's machine that deploys to them."""
+"""A test laboratory for `gossip deploy`: hosts that each run an sshd, and a user's machine that deploys to them.
+
+Each machine is a network namespace on this computer.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ SSHD = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin"
 # Options that reuse the packages of this Python, because the hosts have no network to download them from.
 OFFLINE = ("--system-site-packages", "--python", sys.executable)
 SITE = Path(__file__).with_name("lab_site")  # for PYTHONPATH
-NAME = "digits"  # of the experiment, and so of the deployment
+NAME = "digits"  # name of the experiment, which also becomes the deployment's name
 
 
 def write_spec(folder: Path, shards: int) -> Path:
@@ -61,7 +64,7 @@ def preinstall(home: Path, label: str, name: str = NAME) -> None:
 
 
 class LabMachine:
-    """A machine with sshd at port 22, where `root` has a home folder of this machine's own."""
+    """A host that runs sshd on port 22, with a separate home folder for `root`."""
 
     def __init__(
         self, machine: Machine, folder: Path, authorized_keys: Path, host_key: str = "", variables: str = ""
@@ -109,7 +112,7 @@ class LabMachine:
         preinstall(self.home, self.ip, name)
 
     def forget_tickets(self) -> None:
-        """Remove the tickets from the nodes' logs, as if they had expired."""
+        """Remove the join tickets (secret invitations to the run) from the nodes' logs, as if they had expired."""
         for log in self.home.glob(".gossip/*/*/nodes/*/run/node.log"):
             lines = log.read_text().splitlines(keepends=True)
             log.write_text("".join(line for line in lines if not line.startswith("gossip node --join ")))
@@ -136,7 +139,7 @@ class LabMachine:
 
 
 def wait_for_members(**hosts_by_node: LabMachine) -> None:
-    """Wait until each of these nodes is training, in a swarm of exactly this many members."""
+    """Wait until each given node is training, and reports as many members as there are given nodes."""
 
     def is_one_swarm() -> bool:
         reports = [host.last_status(node) for node, host in hosts_by_node.items()]
@@ -250,7 +253,8 @@ def laboratory(
         other_key = make_key(folder / "other_key")
         lab = Laboratory(user, [], folder, key)
         kernels = folder / "kernels"
-        half_written = shutil.ignore_patterns("*.tmp.*", "*.pyc.*")  # by a test that runs at the same time
+        # Skip cache files that a concurrent test is still writing.
+        half_written = shutil.ignore_patterns("*.tmp.*", "*.pyc.*")
         compiled = CHECKOUT / "gossip" / "kernels" / "__pycache__"
         shutil.copytree(compiled, kernels / f"gossip-{KERNEL_SOURCES_HASH[:16]}", ignore=half_written)
         for number, machine in enumerate(others, 1):

@@ -21,7 +21,7 @@ MACHINE = "/subscriptions/0/resourceGroups/g/providers/Microsoft.Compute/virtual
 
 
 def distinct_commands(cloud: Cloud) -> list[str]:
-    """Return one command of each form, leaving out those that differ only in their values."""
+    """Return the cloud's command templates, omitting templates that differ from another only in option values."""
     limits = [cloud.schedule_shutdown, cloud.delete_by_name] if cloud.schedule_shutdown else []
     commands = (*cloud.setup, f"{cloud.create} {cloud.spot}", *limits, cloud.list, cloud.delete, *cloud.teardown)
     return list({(*command.split()[:3], *re.findall(r"--[a-z-]+", command)): command for command in commands}.values())
@@ -103,7 +103,7 @@ except HostError as error:
     ],
 )
 def test_incomplete_gcloud_listing_is_an_error(status: int, message: str, expected: str, tmp_path: Path) -> None:
-    """By default gcloud would print an empty list and succeed."""
+    """By default, gcloud reports a failed listing as an empty list with exit status 0."""
     if shutil.which("gcloud") is None:
         pytest.skip(f"needs gcloud: {PROGRAMS['gcloud']}")
     answer = {"error": {"code": status, "message": message}} if message else {"items": []}

@@ -33,7 +33,7 @@ COMPOSE = yaml.safe_load((DEPLOY / "compose.yaml").read_text())
 SKYPILOT = yaml.safe_load((DEPLOY / "skypilot.yaml").read_text())
 
 
-# -- What each tool checks ------------------------------------------------------------------------------
+# -- Validation by each file's own tool -----------------------------------------------------------------
 
 
 @pytest.mark.parametrize("manifest", [SERVICE, STATEFUL_SET], ids=lambda manifest: manifest["kind"])
@@ -96,7 +96,10 @@ def node_options_from_script(script: str, folder: Path, shell: str, **variables:
 
 
 def assert_founds_and_joins(first: dict[str, Any], other: dict[str, Any]) -> None:
-    """Assert that `first` founds a swarm with a shipped experiment, and `other` joins it with the same secret."""
+    """Assert that the options `first` start a run of a bundled experiment, and that the options `other` join it.
+
+    The "ticket" option is the value of --join, which here is the first node's address. Both nodes use the same secret.
+    """
     assert load(first["spec"]).name == "mnist-mlp" and not first["ticket"]
     assert other["spec"] is None and other["ticket"]
     assert first["secret_file"] == other["secret_file"] is not None
@@ -150,14 +153,14 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Image]:
         if container.process.poll() is None:  # its test has failed
             container.stop(signal.SIGKILL)
             container.process.wait()
-    shutil.rmtree(folder)  # a gigabyte
+    shutil.rmtree(folder)  # the image store takes about 1 GB
 
 
 @pytest.mark.xdist_group("image")
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
 def test_image_runs_the_demo(image: Image, tmp_path: Path) -> None:
-    """Built from this checkout, and run with nothing but a volume: no root, no network, no file written elsewhere."""
+    """The image needs only a volume: it runs without root privileges, a network or any other writable folder."""
     volume = image.new_volume(tmp_path)
     status, output = image.start(volume).wait(900.0)
     print(output)
@@ -170,7 +173,7 @@ def test_image_runs_the_demo(image: Image, tmp_path: Path) -> None:
 @pytest.mark.soak
 @pytest.mark.timeout(600)
 def test_stopped_container_resumes_with_the_same_key(image: Image, tmp_path: Path) -> None:
-    """Engines send SIGTERM to process 1 and grant ten seconds. Then the same command is run with the same volume."""
+    """A container engine stops a container with SIGTERM and a 10 s grace period, and restarts it on the same volume."""
     volume = image.new_volume(tmp_path)
     (volume / "test.toml").write_text(spec_text())
     run = volume / "runs" / "test"
@@ -207,4 +210,4 @@ def test_container_waiting_to_join_exits_on_sigterm(image: Image, tmp_path: Path
     container = image.start(volume, "node", "--join", "127.0.0.1:7700", "--secret", "secret")
     assert container.next_line() == "waits for the first node at 127.0.0.1:7700"
     container.stop()
-    assert container.wait(60.0)[0] == 143
+    assert container.wait(60.0)[0] == 128 + signal.SIGTERM

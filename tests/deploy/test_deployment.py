@@ -41,7 +41,7 @@ def test_deployment_creates_a_private_owner_key(tmp_path: Path) -> None:
 
 
 def test_experiment_that_names_its_owner_keeps_that_owner(tmp_path: Path) -> None:
-    """The key may be kept elsewhere."""
+    """The owner's private key may be stored elsewhere, so no new key is created."""
     state = StateFolder(tmp_path, "lab")
     assert state.with_owner_key(EXPERIMENT.owned_by("5a" * 32)).owner == "5a" * 32
     assert not state.owner_key.exists()
@@ -67,7 +67,7 @@ def test_experiment_with_initial_model_is_refused(tmp_path: Path) -> None:
 
 
 def test_commands_explain_an_unknown_deployment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """They name the existing deployments, say what to do, and create no files."""
+    """The errors list the existing deployments and say what to do. The commands create no files."""
     monkeypatch.setenv("GOSSIP_DEPLOY_STATE", str(tmp_path))
     for command in (["down"], ["add", "lab5"], ["status"], ["measure"]):
         for name, expected in (([], "no deployment in"), (["--name", "lba"], "no deployment lba in")):
@@ -96,7 +96,7 @@ def test_unreached_host_can_be_removed_from_the_plan(tmp_path: Path) -> None:
     """Once a mistyped host name is corrected, its node and shard go to the right machine."""
     deployment = Deployment(name="lab", spec_hash="", options=Options(), hosts=[], nodes=[])
     for host in parse_hostfile("lab1\nlbb2\nlab3 slots=2", "hosts"):
-        deployment.plan(host, 4)
+        deployment.plan(host, shards=4)
     deployment.mark_reached(["lab1", "lab3"])
     state = StateFolder(tmp_path, "lab")
     state.save(deployment)
@@ -107,27 +107,27 @@ def test_unreached_host_can_be_removed_from_the_plan(tmp_path: Path) -> None:
     assert len(deployment.hosts) == 3
     deployment.forget_unreached(except_for=["lab1", "lab2", "lab3"])
     for host in parse_hostfile("lab1\nlab2\nlab3 slots=2", "hosts"):
-        deployment.plan(host, 4)
+        deployment.plan(host, shards=4)
     placement = {node.name: (node.host, node.slot, node.shard) for node in deployment.nodes}
     assert placement == {"n0": ("lab1", 0, 0), "n1": ("lab2", 0, 1), "n2": ("lab3", 0, 2), "n3": ("lab3", 1, 3)}
     assert deployment.unreached == ["lab2"]
 
 
 def test_slots_of_a_host_that_never_answered_may_be_corrected() -> None:
-    """Nothing is deployed there; a host that has answered keeps its nodes."""
+    """No nodes run on such a host, so its slots may be reduced. A host that has answered must keep its nodes."""
     deployment = Deployment(name="lab", spec_hash="", options=Options(), hosts=[], nodes=[])
     for host in parse_hostfile("lab1 slots=2\nlab2 slots=2", "hosts"):
-        deployment.plan(host, 4)
+        deployment.plan(host, shards=4)
     deployment.mark_reached(["lab1"])
     reduced_hosts = parse_hostfile("lab1\nlab2", "hosts")
-    deployment.plan(reduced_hosts[1], 4)
+    deployment.plan(reduced_hosts[1], shards=4)
     assert [node.host for node in deployment.nodes] == ["lab1", "lab1", "lab2"]
     with pytest.raises(SpecError, match="2 nodes are deployed there"):
-        deployment.plan(reduced_hosts[0], 4)
+        deployment.plan(reduced_hosts[0], shards=4)
 
 
 def test_restart_after_saving_the_model_is_detected(tmp_path: Path) -> None:
-    """After `down` and another `up`, `collect` fetches the outdated model that was saved at `down`."""
+    """If a node restarts, the model that it saved earlier is outdated, and `gossip deploy collect` must know that."""
     for names, expected in ((["started", "finished"], False), (["started", "finished", "started"], True), ([], False)):
         lines = (json.dumps({"t": 1.0, "node": "n0", "event": name}) + "\n" for name in names)
         (tmp_path / "events.jsonl").write_text("".join(lines), encoding="utf-8")
@@ -135,7 +135,7 @@ def test_restart_after_saving_the_model_is_detected(tmp_path: Path) -> None:
 
 
 def test_is_going_down_detects_each_down(tmp_path: Path) -> None:
-    """When `up` checks the lock file of an earlier `down`, it must not keep it locked."""
+    """Checking for a running `gossip deploy down` must not keep its lock, or a later `down` could not take it."""
     up = StateFolder(tmp_path, "lab")
     down = StateFolder(tmp_path, "lab")
     up.path.mkdir()

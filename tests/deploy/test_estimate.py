@@ -1,4 +1,4 @@
-"""Tests the estimates of `gossip plan`, which come from real steps and printed formulas."""
+"""Tests the time, traffic and memory estimates of `gossip plan`, and the formulas that it prints for them."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ def test_printed_formulas_match_the_estimate() -> None:
     timing = result["time"]
     bytes_per_s = traffic["exchange_bytes"] * traffic["exchanges_per_s"] + traffic["membership"] + traffic["heartbeat"]
     assert traffic["up_per_hour"] == pytest.approx(3600 * bytes_per_s)
+    # Training and checkpointing together keep 7 float32 vectors, or 28 bytes per parameter.
     assert memory["working"] + memory["checkpoint"] == pytest.approx(28 * result["parameters"], rel=0.02)
     assert timing["seconds"] == pytest.approx(timing["samples"] / (2 * timing["samples_per_s"]))
     text = lines(result)
@@ -29,7 +30,7 @@ def test_printed_formulas_match_the_estimate() -> None:
 
 
 def test_traffic_falls_on_iid_data() -> None:
-    """The estimate is that of the first part of the run, and says so."""
+    """On IID data, nodes average less often later in a run. The output must say that traffic will then be lower."""
     iid = plan(load(FOLDER / "two-machines.toml", {"data.partition": "iid"}), nodes=2, seconds=0.2)
     assert iid["pace"]["slows_down"] and any("later in the run much less" in line for line in lines(iid))
     non_iid = plan(load(FOLDER / "two-machines.toml"), nodes=2, seconds=0.2)
@@ -37,7 +38,7 @@ def test_traffic_falls_on_iid_data() -> None:
 
 
 def test_upload_cap_and_latency_limit_traffic() -> None:
-    """At most four exchanges are in flight, so a round trip of one second allows four per second."""
+    """A node has at most four model exchanges in flight, so a 1 s round trip allows four exchanges per second."""
     experiment = load(FOLDER / "two-machines.toml")
     capped = plan(experiment.on_this_machine(upload="20 kB/s"), nodes=8, seconds=0.2)["traffic"]
     assert capped["up_per_s"] == pytest.approx(20_000)
@@ -60,7 +61,7 @@ def test_nodes_that_share_a_machine_share_its_cores(monkeypatch: pytest.MonkeyPa
 
 
 def test_shared_sample_is_advised_only_for_non_iid_data() -> None:
-    """There is no advice for IID data, or if a common sample is already configured."""
+    """Sharing 1% of the data among all nodes is not advised for IID data, or if sharing is already configured."""
     non_iid = {"data.partition": "classes(3)"}
     assert any('share = "1%"' in line for line in advice(load("mnist-mlp", non_iid)))
     for changes in ({"data.partition": "iid"}, non_iid | {"data.share": "5%"}):

@@ -52,11 +52,11 @@ def metadata() -> Iterator[str]:
 
 
 def start_fake_node(folder: Path) -> subprocess.Popen[bytes]:
-    """Start a process in `folder` that the watchdog takes for a node, and that exits on SIGTERM."""
+    """Start a process in `folder` whose command line looks like a node's to the watchdog. It exits on SIGTERM."""
     folder.mkdir(exist_ok=True)
     argv = [sys.executable, "-I", "-S", "-c", "import time; time.sleep(600)", "gossip", "node", "x"]
     process = subprocess.Popen(argv, cwd=folder)
-    # The kernel shows its command line only a moment after Popen has returned.
+    # The command line appears in /proc shortly after Popen returns.
     cmdline = Path(f"/proc/{process.pid}/cmdline")
     wait_until(lambda: cmdline.read_bytes().endswith(b"\0node\0x\0"), 20.0, "it has its command line")
     return process
@@ -94,7 +94,7 @@ def test_watchdog_stops_nodes_on_a_preemption_notice(
 
 
 def test_metadata_request_bypasses_the_proxy(metadata: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A proxy cannot reach this machine's metadata, and the notice would be missed in silence."""
+    """A proxy cannot reach this machine's metadata, so the watchdog would silently miss a preemption."""
     Metadata.announced = b"TRUE"
     monkeypatch.setattr("urllib.request._opener", None)  # urlopen reads the environment only once
     with socket.socket() as closed:
@@ -107,7 +107,7 @@ def test_metadata_request_bypasses_the_proxy(metadata: str, monkeypatch: pytest.
 def test_watchdog_powers_off_when_the_rental_expires(
     metadata: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It acts a minute early, so that the nodes can save."""
+    """The watchdog acts 60 s before the rental expires, so that the nodes have time to save."""
     node = start_fake_node(tmp_path / "ours")
     settings = {"folder": str(tmp_path), "ends_at": time.time() + 59, "idle_s": 0, "powers_off": True}
     thread, power_offs = start_watchdog(settings | {"notice": asdict(Notice(metadata, "."))}, monkeypatch)
@@ -116,7 +116,7 @@ def test_watchdog_powers_off_when_the_rental_expires(
 
 
 def test_power_off_retries_until_systemd_accepts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the machine would be billed until somebody noticed."""
+    """If the watchdog gave up, the machine would keep running and being billed."""
     systemctl = tmp_path / "systemctl"
     systemctl.write_text(f'#!/bin/sh\necho "$1" >> {tmp_path}/asked\n[ $(wc -l < {tmp_path}/asked) -gt 2 ]\n')
     systemctl.chmod(0o755)

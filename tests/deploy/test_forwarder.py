@@ -29,7 +29,7 @@ def port(tmp_path: Path) -> Iterator[int]:
     """Start the proxy as `gossip deploy up` does, and yield its port."""
     start_forwarder(tmp_path, Path(sys.executable), SECRET)
     record = json.loads((tmp_path / FORWARDER_FILE).read_text())
-    start_forwarder(tmp_path, Path(sys.executable), SECRET)  # `up` again
+    start_forwarder(tmp_path, Path(sys.executable), SECRET)  # a second call must reuse the running proxy
     assert json.loads((tmp_path / FORWARDER_FILE).read_text()) == record
     yield record["port"]
     stop_forwarder(tmp_path)
@@ -47,8 +47,10 @@ def send_frames(port: int, *frames: bytes) -> list[bytes]:
 
 
 def test_proxy_requires_the_password(port: int) -> None:
-    """Everybody on a login node can see its port."""
+    """Any user of the login node can connect to the proxy's port."""
+    # Offering only "no authentication" (0x00) gets "no acceptable methods" (0xff).
     assert send_frames(port, b"\x05\x01\x00") == [b"\x05\xff"]
+    # The password method (0x02) is accepted, but a wrong password gets the failure status (0x01).
     assert send_frames(port, b"\x05\x01\x02", b"\x01\x06gossip\x05wrong") == [b"\x05\x02", b"\x01\x01"]
 
 
@@ -56,16 +58,17 @@ def test_proxy_requires_the_password(port: int) -> None:
 def test_proxy_denies_loopback_destinations(port: int, kind: int, host: str) -> None:
     password = proxy_password(SECRET).encode()
     log_in = b"\x01\x06gossip" + bytes([len(password)]) + password
+    # SOCKS version 5, the CONNECT command, a reserved byte, and the address type (1 for IPv4, 4 for IPv6).
     request = bytes([5, 1, 0, kind]) + ip_address(host).packed + port.to_bytes(2)
     *_, answer = send_frames(port, b"\x05\x01\x02", log_in, request)
     assert answer[:2] == bytes([5, forwarder.DENIED])
 
 
 def test_client_survives_a_refusing_or_missing_proxy(port: int, tmp_path: Path) -> None:
-    """Only the connection ends. This matters because the login node may be restarted at any time."""
+    """The forwarded connection is closed, but the client keeps running: the login node may restart at any time."""
     target = f"127.0.0.1:{port}"
     with socket.socket() as dead_proxy:
-        dead_proxy.bind(("127.0.0.1", 0))  # and does not listen
+        dead_proxy.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused
         for client in (
             ProxyClient("127.0.0.1", port, proxy_password(SECRET)),
             ProxyClient(*dead_proxy.getsockname(), ""),

@@ -1,4 +1,7 @@
-"""End-to-end tests of `gossip deploy` with real sshd servers and real nodes, in network namespaces."""
+"""End-to-end tests of `gossip deploy` with real sshd servers and real nodes, in network namespaces.
+
+A node is one training process. It joins the other nodes with a ticket, a secret invitation that expires.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ def test_deployment_lifecycle_on_three_hosts(tmp_path: Path) -> None:
 
         for host in (first, second):
             host.forget_tickets()
-        lab.swarm("add", third.ip, "slots=1")  # with a ticket made from a living node's run folder
+        lab.swarm("add", third.ip, "slots=1")  # the logged tickets are gone, so `add` must create a new ticket
         wait_for_members(n0=first, n1=second, n2=third)
 
         poll(lambda: second.checkpoint_step("n1"), "n1 has a checkpoint")
@@ -43,13 +46,14 @@ def test_deployment_lifecycle_on_three_hosts(tmp_path: Path) -> None:
         saved_step = second.checkpoint_step("n1")
         assert nodes["n1"]["state"] == "died" and (nodes["n0"]["pid"], nodes["n2"]["pid"]) == pids
         assert "is up" in lab.swarm(*up)
-        assert (first.node_pid("n0"), third.node_pid("n2")) == pids  # what runs is left alone
-        poll(lambda: second.last_status("n1").get("step", 0) > saved_step, "n1 trains on")
+        assert (first.node_pid("n0"), third.node_pid("n2")) == pids  # running nodes were not restarted
+        poll(lambda: second.last_status("n1").get("step", 0) > saved_step, "n1 continues training")
         assert [event["step"] for event in second.events("n1", "restored")] == [saved_step]
         assert len({event["key"] for event in second.events("n1", "started")}) == 1
         wait_for_members(n0=first, n1=second, n2=third)  # the restarted node must not count as a fourth member
 
-        assert "pause: known to all 3 living members" in lab.swarm("pause")  # from the user's machine, with its own key
+        # The user's machine signs this command with the owner's key.
+        assert "pause: known to all 3 living members" in lab.swarm("pause")
         poll(lambda: third.last_status("n2")["phase"] == "paused", "n2 pauses")
         assert "known to all 3 living members" in lab.swarm("resume")
 
@@ -147,7 +151,7 @@ def test_each_host_trains_on_its_own_data_folder(tmp_path: Path) -> None:
 
 
 def test_hosts_get_features_and_need_no_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The hosts have neither the photos nor this backbone."""
+    """The hosts train on uploaded features, without the photos or the backbone that computed the features."""
     (tmp_path / "user").mkdir()
     install(monkeypatch, tmp_path / "user")  # a cache that hosts do not share
     photos = experiment_for(write_photos(tmp_path / "photos"), None, 2, {"train.samples": 20_000}, "tiny")

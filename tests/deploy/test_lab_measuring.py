@@ -54,8 +54,9 @@ def test_measure_detects_a_slow_link_and_a_closed_port(tmp_path: Path) -> None:
         assert (
             links[slow.ip, firewalled.ip]["error"] == "no answer" and links[firewalled.ip, slow.ip]["round_trip_s"] > 0
         )
-        # The firewalled host opened this connection. The bounds are loose, because the node's exchanges use part of the
-        # bandwidth, and a receiver that waited for a core finds a backlog. Without the limit it is thousands of mbit/s.
+        # This direction was measured over a connection that the firewalled host opened. The bounds around 10 mbit/s are
+        # loose. Training traffic can lower the result. A receiver that had to wait for the CPU reads buffered data in a
+        # burst, which raises the result. Without the rate limit, the result would be thousands of mbit/s.
         assert 0 < 8e-6 * links[slow.ip, firewalled.ip]["bytes_per_s"] < 30
         assert all(host["steps_per_s"] > 10 and len(host["training"]) == 1 for host in report["hosts"])
         first = report["hosts"][0]
@@ -70,5 +71,5 @@ def test_measure_detects_a_slow_link_and_a_closed_port(tmp_path: Path) -> None:
         interrupted.send_signal(signal.SIGINT)
         assert "interrupted" in interrupted.communicate(timeout=scaled_timeout(30))[0]
         assert interrupted.returncode == 130
-        wait_until(lambda: open_ports(slow) == {22, 7700}, 10.0, "nobody listens for a measurement that was given up")
+        wait_until(lambda: open_ports(slow) == {22, 7700}, 10.0, "the interrupted measurement's port is closed")
         assert is_running(slow.node_pid("n0")) and is_running(firewalled.node_pid("n1"))  # both nodes keep training

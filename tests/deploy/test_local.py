@@ -1,4 +1,7 @@
-"""Tests how the local Launcher handles the events and exits of its node processes."""
+"""Tests how the local Launcher handles the events and exits of its node processes.
+
+The first node prints a ticket, the secret text with which other nodes join. The launcher passes it on to them.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,7 @@ def run_to_end(launcher: Launcher) -> dict[str, str]:
 
 
 def test_launcher_collects_finished_nodes(make_launcher: MakeLauncher) -> None:
-    """The first node's ticket starts the second; both are survivors; events are merged into one log."""
+    """Both nodes count as having finished with a model, and their events are merged into one log."""
     launcher = make_launcher(script(TICKET_EVENT, TRAINING, FINISHED), script(FINISHED | {"node": "n1"}))
     assert run_to_end(launcher) == {"n0": "finished", "n1": "finished"}
     assert [child.name for child in launcher.survivors()] == ["n0", "n1"]
@@ -81,7 +84,10 @@ def test_launcher_collects_finished_nodes(make_launcher: MakeLauncher) -> None:
 
 
 def test_large_swarm_starts_a_few_nodes_at_a_time(make_launcher: MakeLauncher, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If forty start at once, all ask the first node for its model, and only five are ready after two minutes."""
+    """Without this limit, forty nodes all download the model from the first node.
+
+    Only five of them were then ready after two minutes.
+    """
     monkeypatch.setattr(local, "STARTING_MIN", 2)
     monkeypatch.setattr(local, "STARTING_PER_CORE", 0)
     launcher = make_launcher(
@@ -101,7 +107,10 @@ def test_large_swarm_starts_a_few_nodes_at_a_time(make_launcher: MakeLauncher, m
 
 
 def test_launcher_notifies_nodes_once_all_are_ready(make_launcher: MakeLauncher) -> None:
-    """The second node reads a ticket first. A node that fails at start does not block the others."""
+    """Each node gets "all are ready" on standard input, even if another node fails to start.
+
+    The second node reads two lines, because it gets its ticket first.
+    """
 
     def ready(*events: dict[str, Any], lines: int) -> str:
         check_input = f"assert [input() for _ in range({lines})][-1] == 'all are ready';"

@@ -1,4 +1,4 @@
-"""Tests that nodes survive a logout, even where logind kills all processes of a login."""
+"""Tests that nodes survive a logout, even if logind kills all processes of a login."""
 
 from __future__ import annotations
 
@@ -20,9 +20,8 @@ from gossip.process.errors import MachineError
 from harness.live.processes import wait_until
 
 LOGIN = "9:name=systemd:/\n0::/user.slice/user-1000.slice/session-3.scope\n"
-KILLING_SETTINGS = (
-    "KillOnlyUsers=\nKillExcludeUsers=\nKillUserProcesses=yes\n"  # systemd 252's own default, as it prints it
-)
+# The default settings of systemd 252, as loginctl prints them.
+KILLING_SETTINGS = "KillOnlyUsers=\nKillExcludeUsers=\nKillUserProcesses=yes\n"
 
 
 @pytest.mark.parametrize(
@@ -88,7 +87,11 @@ def test_desktop_process_gets_its_own_scope(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """Desktop programs are in no login's scope. Queue jobs stay in the queue's unit, which stops them at shutdown."""
+    """A process started from a desktop terminal must leave the terminal's unit, which is stopped at logout.
+
+    A process that already has its own scope stays there. So does a job in gossip-queue.service, so that the service can
+    stop it at shutdown. In every case, the user is warned unless lingering is enabled.
+    """
     for name, script in (("loginctl", f"echo Linger={linger}"), ("systemd-run", "true")):
         (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / name).chmod(0o755)
@@ -102,7 +105,7 @@ def test_desktop_process_gets_its_own_scope(
 # -- In a container with the real systemd ----------------------------------------------------------------
 
 PACKAGES = "systemd,dbus-user-session,libpam-systemd,polkitd,openssh-server,python3"
-# No apt, no manuals, and no waiting for the disk.
+# Speed up the installation by skipping apt, documentation and fsync calls.
 MINIMAL_INSTALL_OPTIONS = (
     "--variant=essential",
     "--dpkgopt=force-unsafe-io",
@@ -167,7 +170,7 @@ def container(tmp_path: Path) -> Iterator[SystemdContainer]:
         pytest.skip("needs control groups, version 2")
     root = tmp_path / "root"
     group = groups / f"gossip-test-{os.getpid()}"
-    # This machine has the signing keys for its own release.
+    # Use this machine's Debian release, because its signing keys are already installed.
     release = platform.freedesktop_os_release()["VERSION_CODENAME"]
     bootstrap = ["mmdebstrap", "--quiet", *MINIMAL_INSTALL_OPTIONS, f"--include={PACKAGES}", release, str(root)]
     result = subprocess.run(bootstrap, capture_output=True, text=True, check=False)
@@ -218,7 +221,7 @@ def prepare(root: Path, key: str) -> None:
 
 @pytest.mark.root
 @pytest.mark.slow
-@pytest.mark.timeout(1_800)  # most of it for installing Debian
+@pytest.mark.timeout(1_800)  # installing Debian takes most of this time
 def test_node_survives_logout(container: SystemdContainer) -> None:
     """If the user may not enable lingering, the error names the command for an administrator."""
     nodes = {"n0": {"port": 7700, "shard": 0, "advertise": ""}}

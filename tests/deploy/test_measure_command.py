@@ -82,11 +82,12 @@ def test_measure_reports_slow_and_unreachable_hosts(home: Path) -> None:
     )
     assert result.exit_code == 1 and "off  failed: cannot be reached" in result.output, result
     speeds = {host["host"]: round(host["steps_per_s"]) for host in report["hosts"]}
-    assert speeds == {"new": 2_000, "old": 150, "also-new": 900, "off": 0}  # two nodes on the first
+    assert speeds == {"new": 2_000, "old": 150, "also-new": 900, "off": 0}  # "new" runs two nodes
+    # Steps per unit of currency are steps per hour divided by the hourly price.
     assert report["hosts"][0]["steps_per_money"] == pytest.approx(3600 * 2_000 / 0.5)
     assert len(report["links"]) == 6  # both directions between the three reachable hosts
     assert all(link["round_trip_s"] > 0 and link["bytes_per_s"] > 0 for link in report["links"])
-    assert report["verdict"][0].startswith("old is slow: 150 steps/s a node, where 900 are usual")
+    assert report["verdict"][0].startswith("old is slow: 150 steps/s per node, against a median of 900")
     assert json.loads((home / "state" / "digits" / "measured.json").read_text()) == report
 
 

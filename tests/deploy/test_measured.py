@@ -1,4 +1,4 @@
-"""Tests the verdict, the table and the forecast that are derived from measured machines."""
+"""Tests what is derived from `gossip deploy measure`: its summary ("verdict"), its table, and a run's forecast."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ COSTS = Measured(
     step_s=0.001, slowdown=1.0, exchange_s=0.001, on_trainer_s=0.0005, offer_bytes=9_000.0, answer_bytes=6_000.0,
     blocks=0.25, with_momentum=False, steps=1_000, exchanges=100,
 )  # fmt: skip
-MBIT = 125_000.0  # bytes
+MBIT = 125_000.0  # bytes in one megabit
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,7 @@ def render_table(swarm: MeasuredSwarm, width: int = 100) -> str:
 
 def test_verdict_names_a_slow_host_and_its_share_of_steps() -> None:
     machines, _ = make_swarm(FakeHost("new"), FakeHost("other"), FakeHost("old", steps_per_s=200.0)).verdict
-    assert machines == "old is slow: 200 steps/s a node, where 1,000 are usual; it adds 9% of all steps."
+    assert machines == "old is slow: 200 steps/s per node, against a median of 1,000; it adds 9% of all steps."
 
 
 def test_verdict_names_a_fast_but_expensive_host() -> None:
@@ -98,20 +98,20 @@ def test_verdict_names_a_fast_but_expensive_host() -> None:
 
 def test_verdict_compares_speed_per_node() -> None:
     machines, _ = make_swarm(FakeHost("one"), FakeHost("four", steps_per_s=4_000.0, slots=4)).verdict
-    assert machines == "No host is slow or expensive: 1,000 to 1,000 steps/s a node."
+    assert machines == "No host is slow or expensive: 1,000 to 1,000 steps/s per node."
 
 
 def test_slow_link_is_a_bottleneck_only_below_the_required_rate() -> None:
-    """2 mbit/s are too little for a node that would send 5, and plenty for one that sends 0.1."""
+    """2 mbit/s is too slow for a node that needs 5 mbit/s, but enough for a node that needs 0.1 mbit/s."""
     labs = FakeHost("town"), FakeHost("city"), FakeHost("farm", mbit=2.0)
     assert make_swarm(*labs).verdict[1] == (
-        "The bottleneck: farm sends 2.0 mbit/s, where this experiment would use 5.0; its nodes exchange less often."
+        "The bottleneck: farm sends 2.0 mbit/s, but this experiment would use 5.0; its nodes exchange less often."
     )
     assert make_swarm(*labs, required_mbit=0.1).verdict[1].startswith("No connection is too slow: ")
 
 
 def test_verdict_for_two_hosts_names_the_path() -> None:
-    """It takes a third host to tell whose connection is slow."""
+    """With only two hosts, either host's connection could be the slow one, so neither host is blamed."""
     _, link_verdict = make_swarm(FakeHost("town"), FakeHost("farm", mbit=2.0)).verdict
     assert link_verdict.startswith("The bottleneck: town to farm carries 2.0 mbit/s")
 
@@ -121,7 +121,7 @@ def test_verdict_names_two_firewalled_hosts() -> None:
     one_closed = make_swarm(FakeHost("open"), FakeHost("home", is_closed=True))
     assert len(one_closed.verdict) == 2
     two_closed = make_swarm(FakeHost("open"), FakeHost("home", is_closed=True), FakeHost("cafe", is_closed=True))
-    assert two_closed.verdict[2] == "Neither can dial the other, so they exchange only if introduced: cafe and home."
+    assert two_closed.verdict[2] == "These hosts cannot connect to each other without NAT hole punching: cafe and home."
 
 
 # -- The table ---------------------------------------------------------------------------------------
@@ -131,8 +131,8 @@ def test_table_shows_every_link_of_a_few_hosts() -> None:
     text = render_table(
         make_swarm(FakeHost("lab1", price=0.5), FakeHost("lab2"), FakeHost("home", mbit=9.7, is_closed=True))
     )
-    assert "7.2 M" in text  # 1.00 buys two hours at 1,000 steps/s
-    assert "9.7, closed" in text and "100, 20" in text
+    assert "7.2 M" in text  # at 0.5 per hour, one unit of currency buys two hours at 1,000 steps/s
+    assert "9.7, closed" in text and "100, 20" in text  # each cell is "mbit/s, round trip in ms"
     assert max(map(len, render_table(make_swarm(FakeHost("lab1"), FakeHost("lab2")), width=60).splitlines())) <= 60
 
 
@@ -164,7 +164,8 @@ def test_forecast_adds_up_the_rates_of_unequal_hosts(tmp_path: Path) -> None:
     swarm = msgspec.structs.replace(read_measured(file), parameters=local["parameters"])
     forecast = on_machines(local, EXPERIMENT, swarm, file)
     fast, two_slots = forecast["machines"]
-    # The bounds are loose, because exchanges and evaluations also take time.
+    # With batches of 32, 500 and 2,000 steps/s per node give at most 16,000 and 64,000 samples/s. The actual rates are
+    # lower, because model averaging and evaluation also take time.
     assert two_slots["samples_per_s"] < 16_000 < fast["samples_per_s"] < 64_000
     rate = fast["samples_per_s"] + 2 * two_slots["samples_per_s"]
     assert forecast["time"]["seconds"] == pytest.approx(EXPERIMENT.train.samples / rate)

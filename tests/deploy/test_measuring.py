@@ -24,7 +24,7 @@ def listening(size: int = SIZE) -> Iterator[str]:
     with probe.open_listener(20_000, 1) as listener:
         threading.Thread(target=probe.serve, args=(listener, TOKEN.encode(), size, 3.0), daemon=True).start()
         yield f"127.0.0.1:{listener.getsockname()[1]}"
-        listener.shutdown(socket.SHUT_RDWR)  # wakes its thread
+        listener.shutdown(socket.SHUT_RDWR)  # unblocks the server thread's accept()
 
 
 @contextlib.contextmanager
@@ -72,7 +72,7 @@ def test_two_hosts_measure_their_link() -> None:
 
 
 def test_listener_rejects_a_wrong_token() -> None:
-    """Such a client gets only the challenge, and hosts with the right token are still served."""
+    """A client with a wrong token receives only the random challenge. Other clients are still served."""
     with listening() as address:
         refused = dial(address, token="guessed")
         assert refused["error"] and refused["round_trip_s"] is None
@@ -105,7 +105,7 @@ def test_listener_sends_at_most_the_configured_bytes() -> None:
 def test_listener_uses_another_port_if_nodes_occupy_all() -> None:
     """If a firewall blocks that port, the round trip is measured at a node's port instead."""
     with socket.create_server(("127.0.0.1", 0)) as node, socket.socket() as closed_socket:
-        closed_socket.bind(("127.0.0.1", 0))  # and does not listen
+        closed_socket.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused
         port = node.getsockname()[1]
         with probe.open_listener(port, 1) as listener:
             assert listener.getsockname()[1] != port

@@ -17,12 +17,15 @@ pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def test_swarm_spans_an_ssh_host_a_cluster_and_a_cloud(tmp_path: Path) -> None:
-    """The compute node reaches only its login node. The rented machine is preempted and replaced.
+    """Three nodes train together: on an ssh host, in a Slurm job, and on a rented machine.
 
-    Then `down` deletes it, `up` resumes all nodes, the run ends with one model, and no cloud resource remains.
+    A firewall lets the compute node reach only its login node, so the job must use the proxy there. The rented machine
+    is preempted and replaced. Then `down` deletes the rented machine, and `up` resumes all nodes. In the end, all nodes
+    have nearly the same accuracy, and no cloud resource remains.
     """
     with laboratory(tmp_path, 2, spare=4) as lab:
-        (lab_machine, login), compute = lab.hosts, lab.spare.pop()
+        lab_machine, login = lab.hosts
+        compute = lab.spare.pop()
         lab_machine.preinstall()
         preinstall(login.home, f"slurm_{login.ip}")
         allowed_addresses = f"{{ {login.ip}, {compute.ip}, 127.0.0.1 }}"
@@ -55,7 +58,7 @@ def test_swarm_spans_an_ssh_host_a_cluster_and_a_cloud(tmp_path: Path) -> None:
             assert cloud.instance_count() == 0
             assert cluster.jobs() == [] and not is_running(forwarder) and not record.exists()
             stopped_nodes = lab.nodes()
-            assert {node["state"] for node in stopped_nodes.values()} == {"left"}  # the rented one too
+            assert {node["state"] for node in stopped_nodes.values()} == {"left"}  # including the rented machine's node
             assert "of 3 models" in lab.swarm("collect", str(tmp_path / "collected"))
             assert not [path for path in (tmp_path / "collected").rglob("*") if path.name in ("node.key", "swarm.json")]
 

@@ -26,7 +26,10 @@ def test_doctor_warns_about_protections_that_need_linux(tmp_path: Path, monkeypa
 def test_without_proc_a_process_is_found_again_in_another_time_zone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """ps prints local time. A node that wrongly counted as ended could not be stopped."""
+    """Without /proc, a process is identified by its start time from ps, which prints local time by default.
+
+    If a change of time zone changed that identity, a running node would appear to have ended and could not be stopped.
+    """
     monkeypatch.setattr("gossip.platforms.processes.Path", lambda name: tmp_path / name.lstrip("/"))
     monkeypatch.setenv("TZ", "EAST-5")
     identity = processes.process_identity(os.getpid())
@@ -39,6 +42,6 @@ def test_without_proc_a_process_is_found_again_in_another_time_zone(
     [("http://user:hunter2@proxy.invalid:3128/", "the proxy proxy.invalid:3128"), ("user:hunter2", "a proxy")],
 )
 def test_failed_installation_names_the_proxy(proxy: str, named: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """pip's last line only says that no version was found."""
+    """With a broken proxy, pip's last error line says only that no version was found, which hides the cause."""
     monkeypatch.setenv("PIP_PROXY", proxy)
     assert proxy_note() == f"; PIP_PROXY there names {named}: check it"

@@ -1,4 +1,8 @@
-"""Tests batch queue support without a cluster: job scripts, parsing of queue output, and peer discovery."""
+"""Tests batch queue support without a cluster: job scripts, parsing of queue output, and peer discovery.
+
+Each job runs one node of a swarm, the group of nodes that train together. A node joins with a ticket, which holds a
+permit and the addresses and public keys of some members ("seeds").
+"""
 
 from __future__ import annotations
 
@@ -67,7 +71,7 @@ def test_slurm_script_has_the_hostfile_options() -> None:
 
 
 def test_pbs_script_has_the_hostfile_options() -> None:
-    """It uses the old form of -l, which Torque and PBS Professional both read."""
+    """The script uses the old "-l nodes=" syntax, which both Torque and PBS Professional accept."""
     text = make_script("pbs:login count=2 queue=flux ppn=4 hours=4 mem=8G account=nets", [1])
     options = [part.removeprefix("#PBS ") for part in text.splitlines() if part.startswith("#PBS")]
     assert options == [
@@ -143,9 +147,11 @@ Job Id: 77[5].pbs
 def test_parse_qstat_output() -> None:
     """Covers both kinds of PBS, wrapped values, unrelated jobs, completed jobs, and an array's parent entry."""
     running_job, waiting_job = parse_pbs_jobs(TORQUE, "gossip-1a2b3c4d")
-    assert running_job == BatchJob("548.moab", 12, False, "", "2018-02-22T14:27:48", "n003", 5400)
+    assert running_job == BatchJob(
+        "548.moab", number=12, is_waiting=False, reason="", began="2018-02-22T14:27:48", host="n003", limit_s=5400
+    )
     assert waiting_job == BatchJob(
-        "549.moab", 3, True, "Not Running: Not enough of the right type of nodes are available"
+        "549.moab", number=3, is_waiting=True, reason="Not Running: Not enough of the right type of nodes are available"
     )
     (task,) = parse_pbs_jobs(PROFESSIONAL, "gossip-1a2b3c4d")
     assert (task.number, task.host, task.began) == (5, "node5", "2023-02-02T04:05:06")
@@ -194,7 +200,7 @@ def test_unknown_queue_option_is_refused(word: str) -> None:
 
 
 def test_two_clusters_need_an_ordinary_host(tmp_path: Path) -> None:
-    """Otherwise each cluster would found a swarm of its own."""
+    """Jobs in different clusters cannot find each other, so each cluster would start a separate swarm."""
     state = StateFolder(tmp_path, "two")
     queues_only = "slurm:a count=2\npbs:b count=2"
     with state.exclusive_lock():
@@ -206,6 +212,7 @@ def test_two_clusters_need_an_ordinary_host(tmp_path: Path) -> None:
 
 
 def jobs_started_at(*start_times: str) -> dict[int, BatchJob]:
+    """Return one job for each start time, by node number. An empty start time gives a pending job."""
     return {
         number: BatchJob(f"1_{number}", number, not text, "", text, f"c{number}")
         for number, text in enumerate(start_times)
@@ -213,7 +220,7 @@ def jobs_started_at(*start_times: str) -> dict[int, BatchJob]:
 
 
 def test_oldest_running_job_founds_the_swarm(tmp_path: Path) -> None:
-    """Pending jobs never do. If the queue does not answer, the lowest node number does."""
+    """A pending job is never chosen. If the queue lists no jobs, the lowest node number is chosen."""
     swarm = make_swarm(tmp_path)
     for jobs, first in (
         (jobs_started_at("10:02", "10:01", "10:01"), 1),

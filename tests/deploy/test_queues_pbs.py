@@ -75,7 +75,7 @@ def calls(home: QueueHome, name: str) -> list[list[str]]:
 def test_pbs_jobs_are_submitted_once_and_all_stopped(home: QueueHome) -> None:
     """Two jobs run and one is pending. Stopping lets the running ones save, and deletes the pending one."""
     start_jobs(home, request("n0", "n1"))
-    (home.path.parent / "bin" / "full").touch()
+    (home.path.parent / "bin" / "full").touch()  # from now on, the fake PBS leaves new jobs pending
     answer = start_jobs(home, request("n0", "n1", "n2"))
     assert states(answer) == {"n0": "starting", "n1": "starting", "n2": "queued"}
     assert answer["nodes"][2]["why"] == "Not Running: No available resources on nodes"
@@ -96,7 +96,7 @@ def test_real_node_saves_when_its_job_is_stopped(home: QueueHome) -> None:
     log = home.nodes / "n0" / "run" / "events.jsonl"
 
     def has_made_a_step() -> bool:
-        """Return the first status comes before the first step, when there is nothing to save."""
+        """Return whether the node has trained. Its first status event has step 0, when there is nothing to save."""
         return log.exists() and any(event["step"] > 0 for event in read_events(log, names=("status",)))
 
     wait_until(has_made_a_step, 120.0, "it trains")

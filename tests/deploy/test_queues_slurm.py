@@ -59,12 +59,12 @@ def run_lifecycle(lab: Laboratory, login: LabMachine, cluster: Cluster, spec: Pa
     (machine,) = set(cluster.jobs("%N"))
     urgent = ("--partition=urgent", f"--nodelist={machine}", "--cpus-per-task=4", "--output=/dev/null")
     cluster.ask("sbatch", *urgent, stdin_text="#!/bin/sh\nexec sleep 600\n")
-    poll(lambda: all(login.events(node, "restored") for node in nodes), "both go on")
+    poll(lambda: all(login.events(node, "restored") for node in nodes), "both nodes resume")
     wait_for_members(**nodes)
     assert cluster.jobs("%N").count(machine) == 1
     assert all(len({event["key"] for event in login.events(node, "started")}) == 1 for node in nodes)
 
-    # One job's time is nearly over: its node leaves, saves, and is back in the queue.
+    # Shorten one job's time limit. Its node must save and exit, and the job must be requeued.
     (job,) = [job for job in cluster.jobs("%i") if job.endswith("_1")]
     earlier_finishes = len(login.events("n1", "finished"))
     run_time = re.search(r"RunTime=00:(\d+):", cluster.ask("scontrol", "--oneliner", "show", "job", job))
@@ -97,7 +97,7 @@ def run_lifecycle(lab: Laboratory, login: LabMachine, cluster: Cluster, spec: Pa
 def test_manually_submitted_jobs_form_a_swarm_without_a_shared_folder(tmp_path: Path) -> None:
     """Each compute node has its own disk, so the jobs find each other through the queue.
 
-    They read a backbone's features from the user's cache, although their own cache is elsewhere.
+    The jobs read precomputed features from the user's cache folder, although GOSSIP_CACHE points elsewhere in the jobs.
     """
     private = tmp_path / "own"
     private.mkdir()

@@ -1,6 +1,8 @@
 """Tests calls to the remote program on one host: requests, answers and failures.
 
 `ssh` is replaced by a script that prints a login banner and runs the command on this machine.
+
+A node is one training process. When it is ready, it logs a ticket: the secret text with which other nodes can join.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ def call(ssh: Ssh, action: str, python: str = sys.executable, **fields: Any) -> 
 
 
 def test_probe_of_a_fresh_host_is_empty(connect: Connect, tmp_path: Path) -> None:
-    """A probe leaves no trace."""
+    """Probing a host creates no files there."""
     inventory = call(connect(), "probe")
     assert inventory["stamp"] == {} and inventory["wheels"] == {} and inventory["nodes"] == []
     assert not (tmp_path / ".gossip").exists()
@@ -114,7 +116,7 @@ def test_host_key_advice_omits_strict_checking(connect: Connect) -> None:
 
 @pytest.mark.parametrize("shell", ["sh", "bash", "fish", "tcsh", "zsh"])
 def test_login_that_starts_another_shell_is_detected(connect: Connect, tmp_path: Path, shell: str) -> None:
-    """`exec fish` in .bashrc: that shell reads what was meant for Python, and runs none of it."""
+    """With `exec fish` in .bashrc, a shell receives the program meant for Python. It must not execute any of it."""
     if shutil.which(shell) is None:
         pytest.skip(f"needs {shell}")
     ssh = connect(f"cd {tmp_path}; cat | {shell}")  # a pipe, as from sshd
@@ -125,7 +127,7 @@ def test_login_that_starts_another_shell_is_detected(connect: Connect, tmp_path:
 
 
 def test_advice_names_the_port(connect: Connect) -> None:
-    """A command that is copied from a message reaches the same sshd."""
+    """The suggested command must include the ssh port, so that it works when copied."""
     ssh = connect("echo 'Permission denied (publickey,password).' >&2; exit 255")
     with pytest.raises(HostError, match="ssh-copy-id -p 2222 ada@lab1 installs your key there"):
         ssh.call(Host(target="ada@lab1", port=2222), "python3", {"action": "probe", "root": "~"})
@@ -340,7 +342,7 @@ def test_status_reports_only_the_ticket_of_the_current_process(connect: Connect,
     assert call(connect(), "status")["nodes"][0]["ticket"] == ""
     (run / "node.log").write_text(old_output + "gossip node --join NEW\n")
     assert call(connect(), "status")["nodes"][0]["ticket"] == "NEW"
-    (run / "node.log").write_text("anew\n")  # the log was full
+    (run / "node.log").write_text("next\n")  # the log was rotated
     assert call(connect(), "status")["nodes"][0]["ticket"] == ""
 
 

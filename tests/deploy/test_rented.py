@@ -70,10 +70,10 @@ class User:
         )
         self.set_state(kill_at=0)
         assert result.returncode == -9, (at, result.stdout, result.stderr)
-        wait_until(lambda: not self._has_processes(), 60.0, "the orders that were under way are carried out")
+        wait_until(lambda: not self._has_processes(), 60.0, "the cloud commands in progress have finished")
 
     def _has_processes(self) -> bool:
-        """Return whether a program that a killed command has started still runs. They inherit this test's PATH."""
+        """Return whether any child of a killed command is still running. Children are recognized by their PATH."""
         for environment in Path("/proc").glob("[0-9]*/environ"):
             with contextlib.suppress(OSError):
                 if bytes(self.programs) in environment.read_bytes():
@@ -88,14 +88,14 @@ def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[User]:
     monkeypatch.setattr(fleet, "QUIET_S", 0.0)  # the fake clouds list every order immediately
     monkeypatch.setattr(fleet, "POLL_EVERY_S", 0.05)
     monkeypatch.setattr(renting, "POLL_EVERY_S", 0.05)
-    monkeypatch.setattr(renting, "BOOT_TIMEOUT_S", 0.0)  # nothing boots here
-    monkeypatch.setattr(wheels, "_package_files", lambda: iter(()))  # nor is anything installed
+    monkeypatch.setattr(renting, "BOOT_TIMEOUT_S", 0.0)  # the fake machines never boot
+    monkeypatch.setattr(wheels, "_package_files", lambda: iter(()))  # nothing is installed, so an empty wheel suffices
     with fake_cloud.clouds(tmp_path / "bin") as clouds:
         yield User(tmp_path, clouds)
 
 
 def test_cloud_line_expands_to_numbered_hosts() -> None:
-    """ "gcp:22" is still an ordinary host named gcp, with a port."""
+    """A line such as "gcp:22" is still an ordinary host named gcp, with a port."""
     hosts = parse_hostfile(f"lab1\n{HOSTS}gcp:22\naws:eu-central-1 type=c7g.large hours=1 slots=2 closed", "hosts")
     names = [host.target for host in hosts]
     assert names == [
@@ -219,7 +219,7 @@ def test_up_rents_nothing_from_a_cloud_that_cannot_be_listed(user: User) -> None
 
 
 def test_dry_run_explains_why_nothing_is_rented(user: User) -> None:
-    """Either all machines exist, or a cloud that may have some does not answer."""
+    """The reason is either that all machines already exist, or that a cloud's machines could not be listed."""
     user.invoke(*user.up)
     assert "nothing to rent" in user.invoke(*user.up, "--dry-run").output
     user.set_state(refusals=[("^az ", "ERROR: Please run 'az login'")], machines={})
@@ -292,8 +292,8 @@ def test_machine_without_a_shutdown_marker_gets_a_shutdown_time(
 ) -> None:
     """The markers may be lost, or an earlier version was killed before it scheduled the shutdown.
 
-    The shutdown is scheduled once, for the end of the rental. If that has passed, half an hour is left to collect the
-    models.
+    A marker is the local file that records a scheduled shutdown. The shutdown is scheduled once, for the end of the
+    rental. If that time has passed, it is scheduled half an hour ahead, which leaves time to collect the models.
     """
     user.hosts.write_text(HOSTS.splitlines()[2])
     user.invoke(*user.up)
@@ -321,7 +321,7 @@ def test_machine_without_a_shutdown_marker_gets_a_shutdown_time(
 
 
 def test_add_rents_only_the_new_machine(user: User) -> None:
-    """It does not replace preempted machines, since it would start no nodes on them."""
+    """`add` does not replace preempted machines, because it would not start their nodes."""
     user.invoke(*user.up)
     user.set_state(machines={})
     result = user.invoke("add", "aws:eu-central-1", "type=c7a.large", "hours=1", "--yes")
@@ -431,7 +431,8 @@ def test_down_keeps_machines_if_the_cloud_does_not_answer(user: User, tmp_path: 
     user.invoke(*user.up)
     file = tmp_path / "state" / "mnist-mlp" / "state.json"
     state = json.loads(file.read_text())
-    state["unreached"], state["hosts"][0]["ssh_options"] = [], []  # its nodes run
+    state["unreached"] = []  # pretend that the host has answered before, so nodes may be running there
+    state["hosts"][0]["ssh_options"] = []  # forget its address
     file.write_text(json.dumps(state))
     user.set_state(refusals=[("^az vm list", "ERROR: (ServiceUnavailable) later")])
     down = " ".join(user.invoke("down").output.split())
@@ -493,7 +494,7 @@ def test_every_machine_gets_a_shutdown_after_a_random_kill(user: User, seed: int
 
 @pytest.mark.slow
 def test_down_aborts_a_running_up(user: User, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Somebody sees what it costs, and types down in another window."""
+    """For example, the user sees the price and runs `down` in another terminal."""
     up = subprocess.Popen(
         [sys.executable, "-m", "gossip", "deploy", *user.up],
         stdin=subprocess.DEVNULL,

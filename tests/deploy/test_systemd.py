@@ -96,7 +96,7 @@ def test_unit_can_write_to_the_backup_folder(tmp_path: Path) -> None:
 
 
 def test_unit_can_write_to_the_kernel_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise each start compiles for half a minute, or fails."""
+    """Without write access to numba's cache, every start would either compile for half a minute or fail."""
     run = make_started_run(tmp_path / "run")
     monkeypatch.delenv("NUMBA_CACHE_DIR", raising=False)
     assert f"-{find_folder()}" in writable_paths(unit_text(run))

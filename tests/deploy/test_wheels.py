@@ -14,7 +14,7 @@ from gossip.deploy.ssh.wheels import fingerprint, make_wheel
 
 @pytest.mark.slow
 def test_wheel_installs_with_pip_and_is_complete(tmp_path: Path) -> None:
-    """It holds the sources, recipes, experiments and the command. Older wheels in the folder are deleted."""
+    """The wheel holds the sources, data set descriptions, experiments and the command. Older wheels are deleted."""
     (tmp_path / "gossip_sgd-0.0.1-py3-none-any.whl").touch()
     wheel = make_wheel(tmp_path)
     assert list(tmp_path.glob("*.whl")) == [wheel]
@@ -29,7 +29,7 @@ def test_wheel_installs_with_pip_and_is_complete(tmp_path: Path) -> None:
 
 
 def test_same_sources_have_the_same_fingerprint(tmp_path: Path) -> None:
-    """Otherwise running swarms would be told that they are out of date."""
+    """An unstable fingerprint would make `gossip deploy up` report that unchanged hosts run an older version."""
     first = make_wheel(tmp_path / "first")
     second = fingerprint(make_wheel(tmp_path / "second"))
     assert fingerprint(first) == second

@@ -19,7 +19,7 @@ def parse_machines(listing: Any) -> Iterator[RentedMachine]:
 
 
 def parse_price(response: Any) -> float:
-    """Return the on-demand price in US dollars per hour. A spot machine costs no more without a higher bid."""
+    """Return the on-demand price in US dollars per hour, which is also the default cap on the spot price."""
     terms = json.loads(response["PriceList"][0])["terms"]["OnDemand"].values()
     return max(
         float(dimension["pricePerUnit"]["USD"]) for term in terms for dimension in term["priceDimensions"].values()

@@ -1,7 +1,7 @@
 """Describes a cloud provider as a table of command templates for its command line program.
 
-Commands are written as they would be typed, without the program's name. Placeholders are filled in word by word, so a
-value never becomes a second word:
+Commands are written as they would be typed, without the program's name. A template is split into arguments before its
+placeholders are filled in, so a value that contains spaces stays one argument. The placeholders are:
 
     {swarm}      the label of everything that belongs to a deployment
     {name}       a machine's name
@@ -9,7 +9,7 @@ value never becomes a second word:
     {image_project} {image_name}    the two parts of an image PROJECT/NAME
     {seconds}    a machine's maximum lifetime; {end} is the UTC time of day at which it expires
     {boot}       the file with the first-boot script; {public_key} is the file with the user's public ssh key
-    {ports}      the range that nodes listen on
+    {ports}      the port range that nodes listen on
     {ids}        the machines to delete, one argument each
 """
 
@@ -53,19 +53,20 @@ class Cloud:
 
     title: str
     program: str  # the provider's command line program, which the user installs and logs in to
-    install_url: str  # where the program comes from
+    install_url: str  # where the user can download the program
     place_term: str  # the provider's term for PLACE in a hostfile's CLOUD:PLACE, such as "zone" or "region"
     place_pattern: str  # pattern that every place of this cloud matches
     example_place: str  # a valid place, for error messages
     example_type: str
-    show_account: str  # prints, as JSON, in which account or project the program works
+    show_account: str  # command that prints the active account or project as JSON
     switch_account_hint: str  # tells the user how to switch back to {account}
     image: str
     arm_image: str
-    arm_types: str  # pattern of the types with an ARM processor
-    hours_max: float = 720.0
+    arm_types: str  # pattern that matches the machine types with an ARM processor
+    hours_max: float = 720.0  # the longest allowed rental
 
-    # Set up the firewall of a place; commands with {ports} are skipped if nodes need no open port.
+    # Commands that set up the firewall of a zone or region. Commands with {ports} are skipped if the nodes need no open
+    # port.
     setup: tuple[str, ...]
     create: str
     spot: str  # appended to `create` for a spot machine
@@ -74,10 +75,10 @@ class Cloud:
     delete_by_name: str = ""
     list: str
     partial_listing_warning: str = r"(?!)"  # pattern of the warning that the output of `list` is incomplete
-    parse_machines: Callable[[Any], Iterable[RentedMachine]]  # reads what `list` prints as JSON
+    parse_machines: Callable[[Any], Iterable[RentedMachine]]  # parses the JSON output of the `list` command
     delete: str
-    teardown: tuple[str, ...]  # undo `setup`, once no machine is left at a place
-    price: str = ""  # prints what an hour costs, where the program can tell
+    teardown: tuple[str, ...]  # commands that undo `setup` once no machine is left in a zone or region
+    price: str = ""  # command that prints the hourly price; "" if the provider has no such command
     parse_price: Callable[[Any], float] = float  # extracts the hourly price from the JSON output of `price`
 
     already_exists_error: str  # pattern of the error that something exists already
@@ -86,7 +87,7 @@ class Cloud:
     errors: tuple[tuple[str, str, str], ...]  # (pattern, code, message); {detail} is the provider's error text
     preemption_notice: Notice
     powers_off: bool  # whether a machine that powers itself off is deleted, and costs nothing more
-    expiry_note: str  # tells the user what happens to a machine that is never deleted with `down`
+    expiry_note: str  # tells the user what happens to a machine that is never deleted with `gossip deploy down`
 
 
 def build_command(cloud: Cloud, command: str, values: Mapping[str, str], ids: Sequence[str] = ()) -> list[str]:

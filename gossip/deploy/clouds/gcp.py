@@ -1,7 +1,8 @@
 """Commands for Google Cloud, through `gcloud` (cloud.google.com/sdk/gcloud/reference/compute).
 
-The limit on a machine's run time deletes it with its disk (cloud.google.com/compute/docs/instances/limit-vm-runtime).
-A machine that powered itself off would lose that limit, and its disk would be billed indefinitely.
+Each machine is created with a run-time limit, after which Google deletes the machine and its disk
+(cloud.google.com/compute/docs/instances/limit-vm-runtime). Machines must not power themselves off: the limit does not
+apply to a stopped machine, so its disk would be billed indefinitely.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Lets `gossip plan` measure an experiment whose features are not computed yet, and says how long they will take."""
+"""Lets `gossip plan` time an experiment whose input features have not been computed yet.
+
+The features are the outputs of a frozen, pretrained backbone for each image. This module also estimates how long
+computing them will take.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ def data_to_measure_on(experiment: Experiment) -> tuple[Experiment, Dataset, dic
             return experiment.on_features(recipe, ""), stand_in, pending
         experiment = features.experiment_on(prepared)
     folder = experiment.node.data_dir
-    if experiment.recipe.is_own and folder:  # a member's photos or table, as its node reads them
+    if experiment.recipe.is_own and folder:  # the user's own photos or table: convert them as a node would
         folder = str(in_form(Own(data=Path(folder)), experiment.recipe).folder)
     return experiment, load_dataset(experiment.recipe, folder), {}
 

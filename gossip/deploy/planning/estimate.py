@@ -1,8 +1,9 @@
 """Estimates what a run will cost each node: memory, disk space, traffic and time.
 
-For a few seconds two trainers in this process step on their own shards of the real data, and exchange with each other
-through the codec that nodes use. From these measurements pace.py finds how often nodes exchange, and speedup.py how
-much sooner they finish. Everything else is arithmetic, and is printed with its formulas.
+For a few seconds, two trainers in this process train on separate shards of the real data and run exchanges with each
+other. An exchange averages part of two models with two messages, an offer and an answer, which are encoded here as they
+are between real nodes. From these measurements, pace.py predicts how often nodes exchange, and speedup.py predicts the
+speed-up over a single node. The other estimates are simple formulas, which are printed with the results.
 """
 
 from __future__ import annotations
@@ -35,9 +36,9 @@ from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
 
 MEASURE_S = 5.0
-ROUND_TRIP_S = 0.04  # between two homes on one continent
-HEADER = bytes(26)  # stands for the header before a payload's body; only its length matters
-EVENT_BYTES = 220  # a line of events.jsonl
+ROUND_TRIP_S = 0.04  # default round-trip time, typical of two home connections on one continent
+HEADER = bytes(26)  # placeholder for a message header; only its length matters
+EVENT_BYTES = 220  # typical size of one line of events.jsonl
 # Memory of a node beyond what this process holds: sockets, threads and evaluations. Nodes of both MNIST experiments
 # took 24 to 28 MB.
 NODE_BYTES = 25e6
@@ -74,7 +75,9 @@ def plan(
     model = build_experiment_model(experiment, threads)
     trainers = [_trainer(experiment, model, dataset, index) for index in range(2)]
     upload_cap = experiment.node.upload_bytes_per_s
-    costs = _measure(trainers, experiment, seconds / 2, experiment.exchange.initial_blocks, 8, False)
+    costs = _measure(
+        trainers, experiment, seconds / 2, experiment.exchange.initial_blocks, every_steps=8, with_momentum=False
+    )
     pace = predict_pace(experiment, costs, round_trip_s, upload_cap)
     costs = _measure(trainers, experiment, seconds / 2, pace.blocks, pace.every_steps, pace.with_momentum)
     pace = predict_pace(experiment, costs, round_trip_s, upload_cap, share_wanted(costs, ceiling(nodes)))
@@ -155,7 +158,10 @@ def _measure(
     every_steps: int,
     with_momentum: bool,
 ) -> Measured:
-    """Let both trainers step and exchange in turns, as two nodes would, for `seconds` in all."""
+    """Alternate training steps and exchanges between the two trainers for `seconds`, and return the measured costs.
+
+    `blocks` is the fraction of the model that each exchange averages.
+    """
     timers = {"wall": 0.0, "step": 0.0, "exchange": 0.0, "trainer": 0.0}
     offers: list[int] = []
     answers: list[int] = []
@@ -213,7 +219,7 @@ def _exchange(
     started_at = phase_start = thread_time()
     request = initiator.replica.offer(index, blocks, with_moments=with_momentum, bits=bits, with_projections=False)
     picked_s = thread_time() - phase_start
-    assert request is not None, "x is finite and nothing is in flight"
+    assert request is not None, "the parameters are finite and no other exchange is in flight"
     offer = initiator.replica.encode_offer(request).body
     decoded_offer = partner.replica.decode_offer(offer)
     phase_start = thread_time()

@@ -1,6 +1,7 @@
-"""Estimates a run on the machines that `gossip deploy measure` has measured, instead of on equal ones.
+"""Estimates a run on the machines that `gossip deploy measure` has measured, instead of on identical machines.
 
-Each has its own speed, bandwidth and round trips, so each has its own pace. The arithmetic is that of estimate.py.
+Machines differ in speed, bandwidth and round-trip time, so the frequency of model averaging (the "pace") is predicted
+for each machine separately. The formulas are the same as in estimate.py.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def on_machines(estimate: dict[str, Any], experiment: Experiment, swarm: Measure
     return estimate | {
         "nodes": swarm.nodes,
         "machines": machines,
-        "speedup": None,  # known for equal machines only
+        "speedup": None,  # the speed-up can be estimated only for identical machines
         "traffic": {name: statistics.mean(traffic[name] for traffic in traffics) for name in traffics[0]},
         "time": estimate_duration(experiment, rate, swarm.nodes),
     }

@@ -14,35 +14,39 @@ BUSY_SLOWDOWN = 1.25  # a machine is reported as busy if its slowdown is at leas
 
 
 class Measured(msgspec.Struct, frozen=True, kw_only=True):
-    """What steps and exchanges cost on one machine. Seconds are CPU time; bytes are those of one exchange over TCP."""
+    """The cost, on one machine, of a training step and of an exchange.
+
+    An exchange averages part of two nodes' models with two messages, an offer and an answer. Times are CPU seconds.
+    Sizes are the bytes of one message over TCP.
+    """
 
     step_s: float
-    slowdown: float  # wall time of the steps over their CPU time: above 1 where other programs run
+    slowdown: float  # the steps' wall time divided by their CPU time; above 1 if other programs compete for the CPU
     exchange_s: float  # CPU time of one exchange, both sides together
     on_trainer_s: float  # the part of `exchange_s` during which training waits
     offer_bytes: float
     answer_bytes: float
-    blocks: float  # share of the model these exchanges offered
-    with_momentum: bool  # whether they averaged momentum too
+    blocks: float  # fraction of the model that each measured exchange averaged
+    with_momentum: bool  # whether the exchanges also averaged the optimizer's momentum
     steps: int
     exchanges: int
-    # Distance between two models, relative to their norm, if they were fully averaged after every step at a single
-    # node's peak learning rate; 0 if it was not measured.
+    # How far two nodes' models drift apart, relative to the models' norm; 0 if not measured. The value is normalized to
+    # nodes that average the whole model after every step and use a single node's peak learning rate.
     distance: float = 0.0
 
 
 class HostFigures(msgspec.Struct, frozen=True, kw_only=True):
-    """The measurements of one host. If `error` is set, the host was not measured, and they are 0 or null."""
+    """The measurements of one host. If `error` is set, measuring failed, and the measured fields are 0 or null."""
 
     host: str
     slots: int = 1  # number of nodes on the host
     error: str = ""
     training: list[str] = []  # nodes that were training on the host during the measurement
     threads: int = 0  # threads per node
-    steps_per_s: float = 0.0  # of all its nodes together
-    wanted_bytes_per_s: float = 0.0  # what a node would send with unlimited bandwidth; it receives as much
+    steps_per_s: float = 0.0  # summed over all nodes on the host
+    wanted_bytes_per_s: float = 0.0  # a node's upload rate, and equally its download rate, with unlimited bandwidth
     price_per_hour: float | None = None
-    steps_per_money: float | None = None  # steps per unit of the price's currency
+    steps_per_money: float | None = None  # cost efficiency: training steps per unit of currency, such as per dollar
     costs: Measured | None = None  # step and exchange costs of one node on the host
 
 
@@ -51,7 +55,7 @@ class LinkFigures(msgspec.Struct, frozen=True, kw_only=True):
 
     sender: str = msgspec.field(name="from")
     receiver: str = msgspec.field(name="to")
-    round_trip_s: float | None = None  # null if `from` cannot dial `to`; `error` says why
+    round_trip_s: float | None = None  # null if the sender cannot connect to the receiver; `error` says why
     error: str = ""
     bytes_per_s: float | None = None  # null if it was not measured
 
@@ -62,11 +66,11 @@ class MeasuredSwarm(msgspec.Struct, frozen=True, kw_only=True):
     version: int = VERSION
     name: str  # name of the deployment
     measured_at: float  # unix seconds
-    parameters: int  # of the model that was trained
+    parameters: int  # parameter count of the measured model
     batch: int
     hosts: list[HostFigures]
     links: list[LinkFigures]
-    verdict: list[str] = []
+    verdict: list[str] = []  # sentences that summarize the measurements
 
     @property
     def timed_hosts(self) -> list[HostFigures]:
@@ -86,9 +90,9 @@ class MeasuredSwarm(msgspec.Struct, frozen=True, kw_only=True):
         return sorted(link.round_trip_s for link in self.host_links(host) if link.round_trip_s is not None)
 
     def bandwidths(self) -> tuple[dict[str, float], dict[str, float]]:
-        """Return each host's upload and download bandwidth: its highest bytes per second to and from any other.
+        """Return two dicts by host name: upload bandwidth and download bandwidth, in bytes per second.
 
-        Hosts for which nothing was measured are left out.
+        A host's bandwidth is the highest rate measured on any of its links. Hosts without a measurement are left out.
         """
         up = dict[str, float]()
         down = dict[str, float]()

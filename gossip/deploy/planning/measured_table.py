@@ -15,12 +15,12 @@ from gossip.deploy.planning.measured import BUSY_SLOWDOWN, HostFigures, LinkFigu
 from gossip.deploy.planning.verdict import mbits
 from gossip.ui.console import Text, format_count, printable, table_that_fits
 
-MATRIX_MAX = 20  # a matrix of more hosts fits on no terminal
+MATRIX_MAX = 20  # the most hosts for which the matrix is shown; a larger matrix would not fit in a terminal
 OPTIONAL_COLUMNS = ("threads\neach", "nodes", "price\n/h", "mbit/s\ndown", "mbit/s\nup")
 
 
 def measured_table(swarm: MeasuredSwarm, console: Console) -> Group:
-    """Return the whole report. The hosts' table loses columns where the terminal is narrow."""
+    """Return the whole report. On a narrow terminal, OPTIONAL_COLUMNS are dropped from the table of hosts."""
     up, down = swarm.bandwidths()
     rows = [_row(host, up.get(host.host), down.get(host.host)) for host in swarm.hosts]
     has_price = any(host.price_per_hour for host in swarm.hosts)
@@ -39,7 +39,7 @@ def measured_table(swarm: MeasuredSwarm, console: Console) -> Group:
 def _notes(swarm: MeasuredSwarm) -> Iterator[str]:
     """Yield notes about other work that ran on the hosts while their steps were timed."""
     if training := [host.host for host in swarm.timed_hosts if host.training]:
-        yield f"nodes trained meanwhile on {', '.join(training)}"
+        yield f"nodes were training during the measurement on {', '.join(training)}"
     busy = {host.host: host.costs.slowdown for host in swarm.timed_hosts if host.costs and not host.training}
     if slowed := [f"{name} ({slowdown:.1f} times)" for name, slowdown in busy.items() if slowdown >= BUSY_SLOWDOWN]:
         yield f"busy with something else, so that steps take longer: {', '.join(slowed)}"
@@ -69,7 +69,7 @@ def _rounded(count: float) -> str:
 def _matrix(swarm: MeasuredSwarm, console: Console) -> list[RenderableType]:
     """Return a table of links from the row's host to the column's, or [] if it is too wide.
 
-    Columns have the hosts' numbers, as names may be long.
+    Columns are labelled with host numbers, because names may be long.
     """
     if len(swarm.hosts) > MATRIX_MAX:
         return []
@@ -97,7 +97,7 @@ def _ms(seconds: float) -> str:
 
 
 def _summary(links: list[LinkFigures]) -> list[str]:
-    """Describe the median and the worst link, and how many cannot be dialled."""
+    """Describe the median and the worst link, and count the connections that could not be opened."""
     links_by_name = {f"{link.sender} to {link.receiver}": link for link in links}
     round_trips = {name: link.round_trip_s for name, link in links_by_name.items() if link.round_trip_s is not None}
     rates = {name: link.bytes_per_s for name, link in links_by_name.items() if link.bytes_per_s is not None}
@@ -109,7 +109,7 @@ def _summary(links: list[LinkFigures]) -> list[str]:
     if rates:
         median = statistics.median(rates.values())
         worst = min(rates, key=lambda name: rates[name])
-        share = f"measured for {format_count(len(rates), 'way')} of {len(links):,}"
+        share = f"measured for {format_count(len(rates), 'link')} of {len(links):,}"
         lines.append(f"mbit/s      median {mbits(median)}, worst {mbits(rates[worst])}: {worst}; {share}")
     if len(round_trips) < len(links):
         lines.append(f"closed      {len(links) - len(round_trips):,} of {len(links):,} connections cannot be opened")

@@ -1,4 +1,9 @@
-"""Predicts how often a node will exchange and how much it will send, from measured costs and the pacing rules."""
+"""Predicts how often a node will average its model with a peer, and how much traffic that causes.
+
+One such averaging is an exchange: the node sends an offer with part of its model, and the peer sends an answer. The
+pace is the number of steps between exchanges, and the fraction of the model in each offer (`blocks`). It is predicted
+by applying a live node's pacing rules to measured costs.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +19,9 @@ from gossip.protocol.interface.messages import UPDATES_MAX
 from gossip.protocol.members.membership import PROBE_INTERVAL_S
 from gossip.spec import Experiment
 
-LINKS = 8  # open links that a node aims at
-PROBE_BYTES, UPDATE_BYTES = 45, 105  # size of a ping or its answer, and of each member's state in it: measured
+LINKS = 8  # number of peer connections that a node tries to keep open
+PROBE_BYTES = 45  # measured size of a membership ping, or of its reply
+UPDATE_BYTES = 105  # measured size of each member's status record that a ping carries
 EVALUATION_SHARE = 0.02  # share of a node's time that goes into evaluation on held-out samples
 
 
@@ -26,7 +32,8 @@ def share_wanted(costs: Measured, rate: float) -> float:
         costs: The measured costs and model distance.
         rate: The learning rate, as a multiple of a single node's peak rate.
     """
-    return (rate * costs.distance / DEFAULTS.scaling.distance_aim) ** 2 / 2  # peers' offers cover the other half
+    # Halved, because exchanges that peers start provide the other half of the averaging.
+    return (rate * costs.distance / DEFAULTS.scaling.distance_aim) ** 2 / 2
 
 
 def predict_pace(
@@ -68,7 +75,8 @@ def predict_pace(
 def _latency_s(costs: Measured, round_trip_s: float) -> float:
     """Return the time from an offer to its answer.
 
-    That is the round trip, both sides' CPU time, and on each side the rest of its current step, half a step on average.
+    This is the sum of the round-trip time, both nodes' CPU time, and the wait for each node to finish its current
+    training step. That wait averages half a step per node, so one step in total.
     """
     return round_trip_s + costs.exchange_s + costs.step_s
 
@@ -76,9 +84,19 @@ def _latency_s(costs: Measured, round_trip_s: float) -> float:
 def predict_traffic(costs: Measured, pace: Decision, nodes: int, cap: float, round_trip_s: float) -> dict[str, float]:
     """Predict one node's traffic in bytes per second.
 
-    A node starts as many exchanges as it answers, so upload and download are equal. It starts one every
-    `pace.every_steps` steps, unless `pace.slots` exchanges are already in flight. An exchange therefore occupies its
-    slot for a whole number of such periods.
+    A node starts as many exchanges as it answers, so upload and download are equal. It starts an exchange once per
+    period of `pace.every_steps` steps, unless `pace.slots` exchanges are already in flight. Since the next exchange can
+    start only at the end of a period, an exchange's latency is rounded up to whole periods.
+
+    Args:
+        costs: The measured costs of steps and exchanges.
+        pace: The result of `predict_pace`.
+        nodes: The number of nodes that train together.
+        cap: The upload limit in bytes per second.
+        round_trip_s: The round-trip time to peers.
+
+    Returns:
+        The traffic by purpose and in total, with the timings from which it was computed.
     """
     links = min(LINKS, nodes - 1)
     latency_s = _latency_s(costs, round_trip_s)

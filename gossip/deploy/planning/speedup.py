@@ -1,8 +1,9 @@
-"""Estimates how much sooner n machines reach the accuracy of one, and what that takes in samples and bytes.
+"""Estimates how much sooner n machines reach a single machine's accuracy, and the samples and bytes they need.
 
-It follows a run through its learning-rate schedule. At each point the rules of a node give its pace of exchanges
-(pace.py) and the factor on its learning rate (protocol/exchanging/rate_scale.py), from the distance between two models
-that was measured here. What that factor gains is an empirical law, for IID data and machines of equal speed.
+The estimate samples the learning-rate schedule at several points. For each point, it predicts how often nodes average
+their models in pairwise exchanges (pace.py), and by what factor they scale up their learning rate
+(protocol/exchanging/rate_scale.py). Both predictions use the distance between two models that was measured on this
+machine. An empirical formula, valid for IID data and equally fast machines, converts the factor into a speed-up.
 """
 
 from __future__ import annotations
@@ -20,14 +21,19 @@ from gossip.spec import Experiment
 from gossip.spec.units import duration
 from gossip.training.trainer import learning_rate_at
 
-# A swarm needs GAIN_UNSCALED x factor ** GAIN_POWER times fewer steps than one node, and at most SHARE_MAX of n times.
-# Half of the factor's gain is lost at a round trip of STALE_STEPS, since exchanges then average old models. Fitted to
-# simulated runs of LeNet on CIFAR-10 (analysis/speedup.py).
-GAIN_UNSCALED, GAIN_POWER, SHARE_MAX, STALE_STEPS = 1.5, 0.5, 0.9, 2.0
-# CPU time of both sides in a live node beyond what is measured here: network loop, threads, and caches that a step has
-# filled (analysis/bench/exchange_cost.py).
+# The gain is the number of steps that a single node needs, divided by the steps that each of n nodes needs:
+#     gain = min(EFFICIENCY_MAX * n, GAIN_UNSCALED * learning_rate_factor ** GAIN_POWER)
+# These four constants were fitted to simulated runs of LeNet on CIFAR-10 (analysis/speedup.py).
+GAIN_UNSCALED = 1.5
+GAIN_POWER = 0.5
+SHARE_MAX = 0.9
+# If a round trip lasts this many steps, exchanges average stale models, and only half of the increase in the learning
+# rate counts towards the gain.
+STALE_STEPS = 2.0
+# Extra CPU time of an exchange between live nodes, summed over both nodes, that the measurement does not include: the
+# network loop, thread switches, and cache misses after a training step (analysis/bench/exchange_cost.py).
 EXCHANGE_OVERHEAD_S = 0.0035
-ENDING_S = 1.0  # duration of the final averaging
+ENDING_S = 1.0  # duration of the model averaging after the last step
 POINTS = 10  # number of points at which the learning-rate schedule is sampled
 MARGINAL_GAIN_MIN = 0.1  # another machine is worthwhile if it adds this much to the speed-up
 NODES_MAX = 64  # the largest swarm that is considered
@@ -55,7 +61,10 @@ class Speedup:
 
 
 def estimate_speedup(experiment: Experiment, costs: Measured, nodes: int, round_trip_s: float, cap: float) -> Speedup:
-    """Estimate the speed-up over one node that needs `train.samples`. `cap` is the upload limit in bytes per second."""
+    """Estimate the speed-up over a single node that trains on `train.samples` samples.
+
+    `cap` is each node's upload limit in bytes per second.
+    """
     train = experiment.train
     alone_steps = train.samples / train.initial_batch
     alone_s = alone_steps * costs.step_s / (1 - EVALUATION_SHARE)
@@ -72,7 +81,8 @@ def estimate_speedup(experiment: Experiment, costs: Measured, nodes: int, round_
     scale = statistics.fmean(scales, rates)
     effective_scale = 1 + (scale - 1) / (1 + (round_trip_s / costs.step_s / STALE_STEPS) ** 2)
     gain = min(SHARE_MAX * nodes, GAIN_UNSCALED * effective_scale**GAIN_POWER)
-    mixings = alone_steps * statistics.fmean(step_shares)  # full-model averagings; without any, nodes gain nothing
+    # How many times the whole model is averaged during the run. The gain vanishes as this number approaches 0.
+    mixings = alone_steps * statistics.fmean(step_shares)
     steps = alone_steps / (1 + (gain - 1) * mixings / (mixings + math.log2(nodes)))
     seconds = steps * statistics.fmean(steps_s) / (1 - EVALUATION_SHARE) + ENDING_S
     samples = int(float(f"{steps * nodes * train.initial_batch:.2g}"))
@@ -95,7 +105,9 @@ def _at_schedule_point(
     """
     pace = predict_pace(experiment, costs, round_trip_s, cap, share_wanted(costs, pacing_rate * ceiling(nodes)))
     traffic = predict_traffic(costs, pace, nodes, cap, round_trip_s)
-    per_s = min(traffic["exchanges_per_s"], 1 / traffic["latency_s"] / pace.blocks)  # no block is in flight twice
+    # A parameter can be in only one unanswered exchange at a time, so a node offers at most one whole model per
+    # latency.
+    per_s = min(traffic["exchanges_per_s"], 1 / traffic["latency_s"] / pace.blocks)
     exchanges = per_s * traffic["step_s"]  # exchanges that a node starts per step; it answers as many
     unscaled_distance = rate * costs.distance / math.sqrt(2 * exchanges * pace.blocks) if exchanges else math.inf
     config = DEFAULTS.scaling.for_model(experiment.has_batch_norm)
@@ -125,8 +137,8 @@ def speedups(
 
     Returns:
         JSON data, in which "nodes_that_pay" is the size beyond which another node adds less than `MARGINAL_GAIN_MIN`.
-        None for non-IID shards, whose accuracy no single node reaches. Also None with a backbone: one node fits the
-        head sooner than a swarm, whose steps are slowed down for the exchanges.
+        None for non-IID shards, because a single node cannot reach the swarm's accuracy on them. Also None with a
+        frozen backbone: a single node fits the head sooner than a swarm, which slows its steps down for the exchanges.
     """
     if experiment.partition.kind != "iid" or experiment.model.backbone:
         return None

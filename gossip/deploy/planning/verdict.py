@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from gossip.deploy.planning.measured import MeasuredSwarm
 
 SLOW = 0.5  # a host is slow if its nodes reach less than this fraction of the median step rate
-EXPENSIVE = 1.5  # a host is expensive if a step costs more than this many times what it costs on the cheapest
+# A host is expensive if its cost per step exceeds the cheapest host's by more than this factor.
+EXPENSIVE = 1.5
 SHOWN_MAX = 3  # the most unconnected pairs that are listed by name
 
 
@@ -18,17 +19,18 @@ class _Bandwidth:
     """The measured and required bandwidth of a host's connection, or of the path between two hosts."""
 
     name: str
-    verb: str
+    verb: str  # "sends", "receives" or "carries"; follows `name` in the report
     measured: float  # bytes per second, as measured
     required: float  # bytes per second that the experiment would use
 
     @property
-    def share(self) -> float:
+    def supply_ratio(self) -> float:
+        """The measured bandwidth divided by the required bandwidth. Below 1, the connection is too slow."""
         return self.measured / max(self.required, 1e-9)
 
 
 def verdict(swarm: MeasuredSwarm) -> list[str]:
-    """Return one sentence about the machines, one about their links, and one more where some cannot connect."""
+    """Return up to three sentences: on the hosts' speed and cost, on bandwidth, and on hosts that cannot connect."""
     return [
         sentence
         for sentence in (_machine_verdict(swarm), _bandwidth_verdict(swarm), _connectivity_verdict(swarm))
@@ -55,12 +57,13 @@ def _machine_verdict(swarm: MeasuredSwarm) -> str:
         share = next(host.steps_per_s for host in swarm.timed_hosts if host.host == slowest)
         share /= sum(host.steps_per_s for host in swarm.timed_hosts)
         findings.append(
-            f"{slowest} is slow: {speed[slowest]:,.0f} steps/s a node, where {median_speed:,.0f} are usual; "
+            f"{slowest} is slow: {speed[slowest]:,.0f} steps/s per node, against a median of {median_speed:,.0f}; "
             f"it adds {share:.0%} of all steps"
         )
     steps_per_money = {host.host: host.steps_per_money for host in swarm.timed_hosts if host.steps_per_money}
     if len(steps_per_money) > 1:
-        cheapest, costliest = (choose(steps_per_money, key=lambda name: steps_per_money[name]) for choose in (max, min))
+        cheapest = max(steps_per_money, key=lambda name: steps_per_money[name])
+        costliest = min(steps_per_money, key=lambda name: steps_per_money[name])
         times = steps_per_money[cheapest] / steps_per_money[costliest]
         if times > EXPENSIVE:
             findings.append(
@@ -68,7 +71,7 @@ def _machine_verdict(swarm: MeasuredSwarm) -> str:
             )
     if findings:
         return "; ".join(findings) + "."
-    return f"No host is slow or expensive: {min(speed.values()):,.0f} to {max(speed.values()):,.0f} steps/s a node."
+    return f"No host is slow or expensive: {min(speed.values()):,.0f} to {max(speed.values()):,.0f} steps/s per node."
 
 
 def _bandwidth_verdict(swarm: MeasuredSwarm) -> str:
@@ -76,21 +79,22 @@ def _bandwidth_verdict(swarm: MeasuredSwarm) -> str:
     paths = list(_path_bandwidths(swarm))
     if not paths:
         return ""
-    slow_links = [link for link in links if link.share < 1]  # a slow link slows every path over it
-    bottleneck = min(slow_links or paths, key=lambda path: path.share)
+    # Blame a host's own connection first, because it slows down every path to or from that host.
+    slow_links = [link for link in links if link.supply_ratio < 1]
+    bottleneck = min(slow_links or paths, key=lambda path: path.supply_ratio)
     figures = f"{bottleneck.name} {bottleneck.verb} {mbits(bottleneck.measured)} mbit/s"
-    if bottleneck.share < 1:
+    if bottleneck.supply_ratio < 1:
         return (
-            f"The bottleneck: {figures}, where this experiment would use {mbits(bottleneck.required)}; "
+            f"The bottleneck: {figures}, but this experiment would use {mbits(bottleneck.required)}; "
             "its nodes exchange less often."
         )
-    return f"No connection is too slow: {figures}, and this experiment uses {mbits(bottleneck.required)} of them."
+    return f"No connection is too slow: {figures}, and this experiment needs {mbits(bottleneck.required)} mbit/s."
 
 
 def _host_bandwidths(swarm: MeasuredSwarm) -> Iterator[_Bandwidth]:
-    """Yield each host's upload and download bandwidth, with what all its nodes need.
+    """Yield each host's upload and download bandwidth, together with the bandwidth that its nodes need.
 
-    Yields nothing for two hosts, because it takes a third to tell whose connection is slow.
+    Yields nothing for fewer than three hosts: if the only path is slow, either host could be the cause.
     """
     if len(swarm.bandwidths()[0]) < 3:
         return
@@ -113,10 +117,14 @@ def _path_bandwidths(swarm: MeasuredSwarm) -> Iterator[_Bandwidth]:
 
 
 def _connectivity_verdict(swarm: MeasuredSwarm) -> str:
+    """Name the pairs of hosts in which neither can connect to the other, or return "" if there are none.
+
+    Such hosts can communicate only if a third node introduces them to each other for NAT hole punching.
+    """
     is_open = {(link.sender, link.receiver): link.round_trip_s is not None for link in swarm.links}
     closed = [path for path in is_open if path[0] < path[1] and not (is_open[path] or is_open.get(path[::-1], False))]
     if not closed:
         return ""
     names = ", ".join(" and ".join(path) for path in closed[:SHOWN_MAX])
     more = f" and {len(closed) - SHOWN_MAX} more pairs" if len(closed) > SHOWN_MAX else ""
-    return f"Neither can dial the other, so they exchange only if introduced: {names}{more}."
+    return f"These hosts cannot connect to each other without NAT hole punching: {names}{more}."

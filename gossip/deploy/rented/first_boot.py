@@ -1,7 +1,8 @@
 """Builds the shell script that a cloud runs as root when a rented machine first boots.
 
-The script starts watchdog.py, installs a host key that we already know, so that nobody can impersonate the machine, and
-installs Python's venv. It authorizes our ssh key last, so the machine is ready as soon as a login works.
+The script starts watchdog.py, installs an ssh host key, and installs Python's venv module. The host key was generated
+on the user's machine, so the first login can already verify it. The script authorizes the user's ssh key last, so a
+successful login means that the machine is ready.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from pathlib import Path
 from gossip.deploy.clouds import Cloud
 
 USER = "gossip"
-IDLE_S = 3600.0  # long enough to collect the models after a run
+IDLE_S = 3600.0  # a machine powers off after this long without a node, which leaves time to download the models
 WATCHDOG = Path(__file__).with_name("watchdog.py")
 
 SCRIPT = """\

@@ -28,7 +28,9 @@ from gossip.process.processes import run_checked
 
 PARALLEL_COMMANDS_MAX = 8  # cloud commands that run in parallel
 POLL_EVERY_S = 3.0
-QUIET_S = 30.0  # the listing must stay empty this long, so that an order still in progress can show up
+# Deletion counts as confirmed once the cloud has listed no machine for this long. The wait gives a machine that is
+# still being created time to appear.
+QUIET_S = 30.0
 DELETE_TIMEOUT_S = 900.0
 DELETE_RETRY_S = 60.0  # deletion is retried if a machine still exists after this long
 PERMANENT_ERRORS = ("login", "no program", "no rights", "other account")  # codes of errors that waiting does not fix
@@ -43,7 +45,8 @@ class Fleet:
         self.state = state
         self.deployment = deployment
         slug = re.sub(r"[^a-z0-9]+", "-", deployment.name.lower()).strip("-")
-        self.swarm = f"gossip-{slug}-{deployment.spec_hash[:8]}"  # unique: the hash covers the owner's key
+        # The label of all cloud resources. It is unique, because the hash includes the public key of the run's owner.
+        self.swarm = f"gossip-{slug}-{deployment.spec_hash[:8]}"
         self.key = state.path / "ssh_key"
         self.host_key = state.path / "host_key"
         self.accounts = Accounts(state.path)
@@ -84,7 +87,7 @@ class Fleet:
                 continue
             machine = by_name.get(self.machine_name(host))
             if error := listing_errors.get(host_place(host)):
-                if not host.ssh_options:  # else its last address is good enough
+                if not host.ssh_options:  # if the host's address is known from earlier, keep using it
                     absent[host.label] = error
             elif machine is None or not machine.is_running or not machine.address:
                 reason = "is not rented now"
@@ -126,7 +129,7 @@ class Fleet:
     def inaccessible_hosts(self) -> dict[str, HostError]:
         """Return an error, by host label, for each host in a new zone or region whose machines cannot be listed.
 
-        Nothing may be rented there, because `down` could not confirm that it was deleted.
+        Nothing may be rented there, because `gossip deploy down` could not confirm the machine's deletion.
         """
         places = {host.label: host_place(host) for host in self.hosts()}
         _, listing_errors = self._list_machines(
@@ -153,7 +156,7 @@ class Fleet:
         return list({(machine.id, machine.place): machine for machine in instances}.values()), listing_errors
 
     def _with_ssh_options(self, host: Host, machine: RentedMachine) -> Host:
-        """Return the host with the ssh options for its machine. It keeps its name, which error messages show."""
+        """Return the host with the ssh options for its machine. The host's name is unchanged, for error messages."""
         known_hosts = self.state.path / "known_hosts"
         options = (
             f"HostName={machine.address}",

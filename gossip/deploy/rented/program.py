@@ -70,7 +70,7 @@ def run(
 
 
 def machines_at(cloud: Cloud, values: Mapping[str, str]) -> list[RentedMachine]:
-    """Return all machines of a deployment at a place. Raises HostError if the cloud's answer may lack some."""
+    """Return a deployment's machines in one zone or region. Raises HostError if the listing may be incomplete."""
     result = _run_to_completion(cloud, build_command(cloud, cloud.list, values))
     if result.returncode and re.search(cloud.not_found_error, result.stderr):
         return []
@@ -110,7 +110,7 @@ def _run_to_completion(cloud: Cloud, argv: Sequence[str]) -> subprocess.Complete
 def _explain_error(cloud: Cloud, text: str, values: Mapping[str, str]) -> HostError:
     lines = [line.strip(" -") for line in text.splitlines() if line.strip(" -")]
     for pattern, code, sentence in cloud.errors:
-        if "{type}" in sentence and "type" not in values:  # the command was about no single machine
+        if "{type}" in sentence and "type" not in values:  # this message names a machine type, but the command had none
             continue
         if match := next(filter(None, (re.search(pattern, line) for line in lines)), None):
             detail = match.string
@@ -122,9 +122,8 @@ def _explain_error(cloud: Cloud, text: str, values: Mapping[str, str]) -> HostEr
         -1,
     )
     detail = lines[error_index] if lines else "it gave no reason"
-    if error_index >= 0 and re.search(
-        f":$|{cloud.partial_listing_warning}", detail
-    ):  # a heading, and the reason in the next line
+    # If the line is only a heading, the reason follows on the next line.
+    if error_index >= 0 and re.search(f":$|{cloud.partial_listing_warning}", detail):
         detail = " ".join(lines[error_index : error_index + 2])
     return HostError("refused", f"{cloud.title}: {detail}")
 
@@ -132,7 +131,7 @@ def _explain_error(cloud: Cloud, text: str, values: Mapping[str, str]) -> HostEr
 class Accounts:
     """Records, in the deployment's folder, which account of each cloud rented its machines.
 
-    Another account would list no machines, although they are still running.
+    If the user switched accounts, the cloud would list no machines, and running machines would appear to be deleted.
     """
 
     def __init__(self, folder: Path) -> None:

@@ -26,8 +26,9 @@ from gossip.deploy.ssh.hostfile import LISTEN_PORT, SLOTS_MAX, Host
 from gossip.observe import write_atomically
 from gossip.ui.console import format_count
 
-BOOT_TIMEOUT_S = 420.0  # until ssh answers: Debian starts within a minute, and may install Python's venv first
-PORTS = f"{LISTEN_PORT}-{LISTEN_PORT + SLOTS_MAX - 1}"  # where nodes listen
+# How long to wait for ssh on a new machine. Debian boots within a minute, but may then have to install Python's venv.
+BOOT_TIMEOUT_S = 420.0
+PORTS = f"{LISTEN_PORT}-{LISTEN_PORT + SLOTS_MAX - 1}"  # the port range that nodes listen on
 
 
 class Order:
@@ -42,7 +43,8 @@ class Order:
         self.cloud = cloud = CLOUDS[rental.cloud]
         self.ends_at = now + rental.hours * 3600
         self.switched_off = fleet.switched_off(host)
-        # These run before the first machine of a zone or region. Nodes without an open port only connect outwards.
+        # These commands run before the first machine of a zone or region is created. With `rental.closed`, nodes make
+        # only outgoing connections, so their ports are not opened.
         self.firewall_commands = [command for command in cloud.setup if not (rental.closed and "{ports}" in command)]
         self.create = f"{cloud.create} {cloud.spot}" if rental.spot else cloud.create
         image = rental.image or (cloud.arm_image if re.match(cloud.arm_types, rental.type) else cloud.image)
@@ -128,7 +130,7 @@ def missing(fleet: Fleet, absent: dict[str, HostError]) -> list[Host]:
 
 
 def announce(fleet: Fleet, hosts: list[Host], console: Console) -> None:
-    """Print what is about to be rented, and what it costs at most: by the hostfile's prices, else by the cloud's."""
+    """Print the machines to be rented and their maximum cost. A price in the hostfile overrides the cloud's price."""
     kinds: dict[tuple[object, ...], list[Host]] = {}
     for host in hosts:
         rental = host_rental(host)
@@ -180,7 +182,8 @@ def rent(fleet: Fleet, hosts: list[Host], calls: Calls) -> dict[str, HostError]:
     # One host sets up the firewall of each zone or region. Prefer a host that needs the nodes' ports open.
     firewall_hosts = {host_place(host): host for host in sorted(hosts, key=lambda host: not host_rental(host).closed)}
     fleet.deployment.rented_at = list({*fleet.deployment.rented_at, *firewall_hosts})
-    fleet.state.save(fleet.deployment)  # before the first order, so that `down` checks there whatever happens
+    # Save before ordering, so that `gossip deploy down` searches these zones even if this process is killed.
+    fleet.state.save(fleet.deployment)
     on_hosts = partial(calls.on_hosts, at_once=PARALLEL_COMMANDS_MAX)
     with calls.show_progress(hosts) as table:
         firewall_outcome = on_hosts(list(firewall_hosts.values()), lambda host: Order(fleet, host).open_firewall())
@@ -197,7 +200,7 @@ def rent(fleet: Fleet, hosts: list[Host], calls: Calls) -> dict[str, HostError]:
 
 
 def _wait_for_ssh(fleet: Fleet, labels: list[str], calls: Calls) -> dict[str, HostError]:
-    """Wait until the machines have an address and their first start is over. Returns the errors of the others."""
+    """Wait until the machines have booted and answer over ssh. Return an error for each machine that times out."""
     deadline = time.perf_counter() + BOOT_TIMEOUT_S
     failures = {}
     while labels:

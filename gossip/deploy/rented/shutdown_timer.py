@@ -1,8 +1,9 @@
 """Schedules the shutdown of rented machines at clouds that can only do so after a machine has been created.
 
 Creating and scheduling run in one shell process, which continues even if `gossip deploy up` is killed. A marker file
-records each scheduled shutdown. A listed machine without a marker gets its shutdown later: the shell may have been
-killed too, the markers lost, or the machine rented by an earlier version of gossip.
+records each scheduled shutdown. If a later command finds a machine without a marker, it schedules the shutdown then.
+That happens if the shell was killed too, if the markers were lost, or if an earlier version of gossip rented the
+machine.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ from pathlib import Path
 from gossip.deploy.clouds import Cloud, build_command
 from gossip.deploy.rented.program import run
 
-SHUTDOWN_LEAD_S = 1_800.0  # minimum lead time: a time of day that has just passed would take effect a day late
+# A shutdown is scheduled at least this far ahead. The cloud accepts only a time of day, so a time that had just passed
+# would take effect a day late.
+SHUTDOWN_LEAD_S = 1_800.0
 
 
 class ShutdownTimers:

@@ -1,7 +1,7 @@
 """Runs as root on a rented machine: stops its nodes before preemption, and powers it off when idle or expired.
 
-It is sent with the machine's first start (first_boot.py), before gossip is there, so it uses the standard library only.
-Its settings are a file with JSON:
+The first-boot script (first_boot.py) installs this file before gossip is installed, so it uses only the standard
+library. A node is a `gossip node` training process. The settings come from a JSON file with these keys:
 
     folder       where the nodes of this machine have their working folders
     ends_at      when the rental expires, in Unix seconds
@@ -30,7 +30,7 @@ EARLY_S = 60.0  # nodes are stopped this long before the rental expires
 
 
 def nodes(folder: str) -> list[int]:
-    """Return the process ids of the nodes that work below this folder."""
+    """Return the process ids of the nodes whose working directory is inside this folder."""
     pids = []
     for path in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
@@ -53,7 +53,8 @@ def stop_nodes(folder: str) -> None:
 def is_preempted(notice: dict) -> bool:
     """Return whether the cloud has announced the preemption of this machine."""
     headers = dict([notice["header"]]) if notice["header"][0] else {}
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # a proxy would ask about its own machine
+    # Bypass HTTP proxies: through a proxy, the metadata service would describe the proxy's machine.
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
         if notice["token_url"]:
             lifetime = {"X-aws-ec2-metadata-token-ttl-seconds": "60"}

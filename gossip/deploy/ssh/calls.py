@@ -1,4 +1,7 @@
-"""Calls the program in remote/ on all hosts of a deployment at once. If one fails, the others continue."""
+"""Runs an action on all ssh hosts of a deployment in parallel. If one host fails, the other hosts continue.
+
+The actions are implemented by the program in remote/, which is sent to the host with every call.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from gossip.errors import GossipError
 from gossip.observe import Event
 from gossip.ui.console import format_count
 
-PARALLEL_HOSTS_MAX = 32  # hosts worked on at the same time
+PARALLEL_HOSTS_MAX = 32  # the most hosts that are called concurrently
 READ_ONLY_ACTIONS = ("status", "logs", "collect")  # actions that change nothing
 
 
@@ -48,7 +51,7 @@ class Calls:
 
         Args:
             state: The deployment's local folder.
-            is_cancellable: Abort when `gossip deploy down` is started. Used by `up`.
+            is_cancellable: Abort when `gossip deploy down` is started. Used by `gossip deploy up`.
 
         Raises:
             SpecError: If the state cannot be read.
@@ -56,7 +59,7 @@ class Calls:
         self.state = state
         self.deployment = state.load()
         self._is_cancellable = is_cancellable
-        self.absent: dict[str, HostError] = {}  # why rented machines are not there, by label
+        self.absent: dict[str, HostError] = {}  # why each missing cloud machine is unavailable, by host label
         self.ssh = Ssh(self.deployment.options.ssh_options)
         self.console = Console(highlight=False)
         self.table = HostTable(self.console, ())
@@ -108,9 +111,15 @@ class Calls:
         is_shown: bool = True,
         at_once: int = PARALLEL_HOSTS_MAX,
     ) -> Outcome:
-        """Call work(host) for all hosts in parallel, and gather answers and HostErrors.
+        """Call `work(host)` for all hosts in parallel, and collect the results and HostErrors.
 
-        Any other exception, KeyboardInterrupt among them, closes all connections and is raised again.
+        Any other exception, including KeyboardInterrupt, closes all connections and is re-raised.
+
+        Args:
+            hosts: The hosts.
+            work: The function to call for each host.
+            is_shown: Show progress and failures in the progress table.
+            max_workers: The most calls that run concurrently.
         """
         self._check_cancelled()
         outcome = Outcome()
@@ -149,7 +158,7 @@ class Calls:
             outcome: The hosts' answers and errors.
             done: A participle that completes "could not be ...", such as "stopped".
             advice: Text to append to the message.
-            with_reasons: Include each host's error. Use this if they were not printed before.
+            with_reasons: Include each host's error. Use this if the errors were not printed before.
         """
         if failed := [(self.deployment.host(label).target, error) for label, error in outcome.failures.items()]:
             reasons = "".join(f"\n  {name}: {error}" for name, error in failed)

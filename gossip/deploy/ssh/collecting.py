@@ -1,6 +1,6 @@
-"""Receives the nodes' run folders from a host. Files that are already here are not sent again.
+"""Downloads the nodes' run folders (models, logs and checkpoints) from a host, skipping files already downloaded.
 
-A file gets its name only when it is complete; until then it is called NAME.part.
+A file is written as NAME.part, and renamed to NAME once it is complete.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from gossip.observe import read_events
 
 @dataclass
 class Collection:
-    """Writes the files of one host's nodes to DIR/NODE/."""
+    """A download of one host's run folders. Each node's files are written to `folder`/NODE/."""
 
     folder: Path
     nodes: list[str]
     on_progress: ProgressCallback
     checkpoints: bool = False
-    keys: bool = False  # also fetch the nodes' keys, and write to DIR/NODE/run/, so that they can resume
+    keys: bool = False  # also fetch the nodes' keys, and write to `folder`/NODE/run/, so that the nodes can resume
     bytes: int = 0  # received so far
     files: int = 0
 
@@ -41,7 +41,8 @@ class Collection:
             run = self._run(node)
             for path in sorted([*run.glob("*"), *run.glob("checkpoints/*")]):
                 name = path.relative_to(run).as_posix().removesuffix(".part")
-                if self._is_wanted(name) and path.is_file():  # NAME.part is newer than NAME; it sorts later, and wins
+                # If both NAME and NAME.part exist, the newer NAME.part sorts later and replaces the entry.
+                if self._is_wanted(name) and path.is_file():
                     files[f"{node}/{name}"] = (file_size(path), file_hash(path))
         return files
 
@@ -93,7 +94,7 @@ class Collection:
 
 
 def fetch(calls: Calls, host: Host, folder: Path, checkpoints: bool, keys: bool = False) -> Collection:
-    """Fetch what is new in a host's run folders. Raises HostError."""
+    """Download the new or changed files in a host's run folders. Raises HostError."""
     nodes = [node.name for node in calls.deployment.nodes_on(host)]
     collection = Collection(folder, nodes, partial(calls.table.set_progress, host.label), checkpoints, keys)
     request = {"have": collection.local_files(), "checkpoints": checkpoints, "keys": keys}
@@ -125,7 +126,7 @@ def fetched_result(run: Path) -> dict[str, Any]:
 
 
 def back_up_runs(calls: Calls, host: Host) -> None:
-    """Fetch all that the host's nodes need to resume elsewhere, keys too, into the state folder. Raises HostError."""
+    """Back up everything that a host's nodes need to resume on another machine, including keys. Raises HostError."""
     folder = calls.state.backups / host.label / "nodes"
     fetch(calls, host, folder, checkpoints=True, keys=True)
     for checkpoints in folder.glob("*/run/checkpoints"):
@@ -134,7 +135,7 @@ def back_up_runs(calls: Calls, host: Host) -> None:
 
 
 def restore(calls: Calls, host: Host) -> bool:
-    """Send what `back_up_runs` has fetched to the host. Returns whether there was anything. Raises HostError."""
+    """Upload the backup made by `back_up_runs` to the host. Return whether a backup existed. Raises HostError."""
     folder = calls.state.backups / host.label
     uploads = [Upload.of(path, folder) for path in sorted(folder.glob("nodes/**/*")) if path.is_file()]
     if uploads:

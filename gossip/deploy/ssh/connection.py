@@ -34,20 +34,21 @@ from gossip.errors import GossipError, SpecError
 
 CONNECT_TIMEOUT_S = 10
 KEPT_OPEN_S = 60  # an unused connection is closed after this time
-ANSWER_TIMEOUT_S = 60.0  # without any message; long actions send a heartbeat every ten seconds
+ANSWER_TIMEOUT_S = 60.0  # a call fails after this long without a message; long actions send heartbeats
 
-# Connections that may log in at the same time. From 10 on, sshd begins to refuse others (MaxStartups 10:30:100 in
-# sshd_config(5)), and behind a jump host all of them log in at the same sshd.
+# The most logins in progress at one time. By default, sshd starts refusing connections when 10 are unauthenticated
+# (MaxStartups 10:30:100 in sshd_config(5)), and all connections through a jump host share that host's sshd.
 CONNECTING_MAX = 8
-# A connection waits this long at most for a login slot. If the others take longer, they are waiting for machines that
-# are off, and keep no sshd busy.
+# After waiting this long for a login slot, a connection proceeds without one. Logins that hold a slot for longer are
+# waiting for machines that are switched off, so they put no load on any sshd.
 LOGIN_SLOT_WITHIN_S = 3.0
 PAUSES_S = (0.5, 1.0, 2.0, 4.0, 8.0)  # back-off after an sshd has refused a connection
 
-# Reads the program from standard input and runs it, if the host's Python is new enough. Python 2 can run this line too.
-# It has one line and double quotes only, because every shell takes text in single quotes as one word.
-# The first line of standard input is skipped. It is there for logins that start another shell instead of the command
-# (exec fish in .bashrc): that shell would run the program as a script, and this line makes it exit.
+# Python code that reads the program from standard input and runs it, if the host's Python is new enough. It is valid in
+# Python 2 too. It is one line without single quotes, so that it can be single-quoted as one argument in any shell. It
+# skips the first line of standard input, which is an `exit` command. That line protects hosts whose login script starts
+# another shell instead of our command (`exec fish` in .bashrc): that shell exits, instead of running the Python program
+# as a shell script.
 BOOTSTRAP = (
     'import sys; f = getattr(sys.stdin, "buffer", sys.stdin); f.readline(); s = f.read(int(f.readline())); '
     'eval(compile(s, "remote.py", "exec")) if sys.version_info >= (3, 11) else '
@@ -165,7 +166,8 @@ class Ssh:
             with contextlib.suppress(ClosedBeforeLoginError):
                 return attempt([*self.command_args(host, keep_open=number % 2 == 0), remote])
             on_progress("an sshd refused the connection: retrying")
-            self._is_closed.wait(pause_s * random.uniform(0.5, 1.5))  # random, or all would try again at the same time
+            # Random jitter keeps the refused connections from all retrying at the same time.
+            self._is_closed.wait(pause_s * random.uniform(0.5, 1.5))
         return attempt([*self.command_args(host, keep_open=False), remote])
 
     def _call_once(
@@ -182,14 +184,15 @@ class Ssh:
         head = f"exit {SHELL_STATUS}\n{len(source)}\n".encode() + source + json.dumps(request).encode() + b"\n"
         with (
             self._login_slot() as login_slot,
-            tempfile.TemporaryFile() as error_output,  # the ssh process of a kept connection would hold a pipe open
+            # Use a file: the background ssh process of a reusable connection would keep a pipe open.
+            tempfile.TemporaryFile() as error_output,
             self._ssh_process(command, error_output) as (process, stdin, stdout),
         ):
             stays_open = request.get("follow", False)  # closing standard input tells the host's program to stop
             with contextlib.suppress(ConnectionError):  # the exit status tells more about the cause
                 stdin.sendall(head)
             if not uploads and not stays_open:
-                stdin.close()  # a shell that runs instead of Python may wait for the end (fish)
+                stdin.close()  # if a shell such as fish runs instead of Python, it may wait for end of input
             is_ready = False
             other_output = deque[str](maxlen=1)
             for message in _messages(stdout, other_output):
@@ -203,7 +206,7 @@ class Ssh:
                     return message["answer"]
                 elif "error" in message:
                     raise HostError(message["error"], message["text"])
-                elif "news" in message:
+                elif "news" in message:  # a progress message
                     on_progress(message["news"])
                 elif "alive" not in message:
                     on_data(message, stdout.read)
@@ -244,7 +247,10 @@ class Ssh:
     def _ssh_process(
         self, command: Sequence[str], error_output: IO[bytes]
     ) -> Iterator[tuple[subprocess.Popen[bytes], socket.socket, IO[bytes]]]:
-        """Yields the process, its standard input and its output. These are sockets, because pipes have no timeout."""
+        """Start ssh, and yield its process, stdin and stdout.
+
+        The streams are sockets, because pipes have no timeout.
+        """
         stdin, child_stdin = socket.socketpair()
         stdout, child_stdout = socket.socketpair()
         stdin.settimeout(ANSWER_TIMEOUT_S)
@@ -277,7 +283,7 @@ class Ssh:
                     "waiting for you: check both, then run the same command again",
                 ) from error
             finally:
-                for stream in (stdin, output, stdout):  # now, so that the process ends by itself
+                for stream in (stdin, output, stdout):  # close these first, so that ssh exits by itself
                     stream.close()
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     process.wait(2.0)
@@ -318,7 +324,7 @@ def shell_word(command: str) -> str:
 
 
 def _socket_folder(options: Sequence[str]) -> str:
-    """Return the folder for the sockets of kept connections, or "" if connections are not kept.
+    """Return the folder for ssh's control sockets, which let calls reuse a connection, or "" to set no ControlPath.
 
     Its path is short, because the path of a socket has 104 characters at most. Each set of options has its own folder:
     a connection made with another key must not be reused.

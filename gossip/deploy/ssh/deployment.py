@@ -1,8 +1,11 @@
 """The state of a deployment, kept on the user's own machine in .gossip-deploy/NAME/.
 
-The folder holds state.json (mode 0600, because it contains a ticket), the owner's key, the experiment, and the wheel
-that all hosts run, so that hosts added later run the same. state.json says which nodes should run where; what really
-runs is asked from the hosts.
+A deployment is a swarm of training processes (nodes) on a set of ssh hosts. The folder holds state.json, the owner's
+key (which signs commands such as stop), the experiment, and gossip's wheel. The wheel is kept so that hosts added later
+install the same code.
+
+state.json has mode 0600 because it contains a ticket, the secret text with which a node joins the swarm. It records
+only which nodes should run where. Commands query the hosts to find out what is actually running.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ class PlannedNode(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Deployment(msgspec.Struct, kw_only=True):
-    """One swarm on its hosts."""
+    """The contents of state.json: a swarm's hosts, and the nodes planned on them."""
 
     version: int = VERSION
     name: str
@@ -59,10 +62,10 @@ class Deployment(msgspec.Struct, kw_only=True):
     options: Options
     hosts: list[Host]
     nodes: list[PlannedNode]
-    has_begun: bool = False  # a first node was started: all later ones join it
+    has_begun: bool = False  # whether the first node has been started; later nodes join its swarm
     ticket: str = ""
     unreached: list[str] = []  # labels of hosts that have never answered, so nothing is installed there
-    rented_at: list[tuple[str, str]] = []  # (cloud, place) where machines were ordered, and may still be
+    rented_at: list[tuple[str, str]] = []  # (cloud, zone or region) pairs in which rented machines may still exist
 
     def host(self, label: str) -> Host:
         return next(host for host in self.hosts if host.label == label)
@@ -74,7 +77,7 @@ class Deployment(msgspec.Struct, kw_only=True):
 
     @property
     def is_one_cluster(self) -> bool:
-        """Whether all nodes are jobs: then they need no ticket to find each other, and one of them begins the swarm."""
+        """Whether all nodes are batch jobs. Such jobs find each other without a ticket, and one creates the swarm."""
         return all(host.queue for host in self.hosts)
 
     def root_on(self, host: Host) -> str:
@@ -133,7 +136,7 @@ class StateFolder:
         self.spec = self.path / "spec.toml"
         self.wheels = self.path / "wheel"
         self.owner_key = self.path / "owner.key"
-        self.features = self.path / "features"  # of an experiment with a backbone; they are sent to the hosts
+        self.features = self.path / "features"  # precomputed backbone features, which are sent to the hosts
         self.backups = self.path / "kept"  # run folders fetched from rented machines before deletion, by host label
 
     @classmethod
@@ -142,7 +145,7 @@ class StateFolder:
         names = ", ".join(sorted(file.parent.name for file in base.glob("*/state.json")))
         if name:
             state = cls(base, name)
-            if state.path.is_dir():  # `up` makes it first of all
+            if state.path.is_dir():  # `gossip deploy up` creates the folder before it writes state.json
                 return state
             hint = f"known here: {names}" if names else "begin it with up"
             raise SpecError(f"no deployment {name} in {base}; {hint}")
@@ -178,7 +181,10 @@ class StateFolder:
             write_atomically(self.file, text, mode=0o600)
 
     def with_owner_key(self, experiment: Experiment) -> Experiment:
-        """Return the experiment with an owner: the one in its file, else the key in this folder. Raises GossipError."""
+        """Return the experiment with an owner.
+
+        If the experiment names no owner, use the key in this folder, creating it if necessary. Raises GossipError.
+        """
         experiment = experiment.as_begun(self.spec)
         if experiment.owner:
             return experiment
@@ -261,7 +267,7 @@ class StateFolder:
 
     @contextlib.contextmanager
     def going_down(self) -> Iterator[None]:
-        """Signal a running `up` to abort. The signal is a file lock, so a crash leaves none behind."""
+        """Tell a running `gossip deploy up` to abort, by holding a file lock. A crash releases the lock."""
         folder = self.path / "down"
         with contextlib.suppress(OSError):
             folder.mkdir(exist_ok=True)
@@ -273,7 +279,7 @@ class StateFolder:
                 lock.release()
 
     def is_going_down(self) -> bool:
-        """Return whether `down` is running for the deployment."""
+        """Return whether `gossip deploy down` is running for the deployment."""
         try:
             with (self.path / "down" / RunLock.NAME).open("rb") as file:
                 return is_locked(file.fileno())

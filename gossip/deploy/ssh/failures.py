@@ -1,4 +1,4 @@
-"""Explains why an ssh call failed, from its exit status and error output: one sentence, with the command that helps."""
+"""Turns a failed ssh call's exit status and error output into a one-sentence explanation with a suggested fix."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from gossip.deploy.ssh.hostfile import Host
 from gossip.errors import GossipError
 
-SHELL_STATUS = 86  # exit status where a shell ran what was meant for Python, see connection.py
+SHELL_STATUS = 86  # exit status if a shell, instead of Python, read the program that connection.py sent
 
 # (pattern of ssh's error, code, explanation), tried in this order. The output may contain a jump host's greeting, so
 # the patterns are whole phrases of ssh, not single words.
@@ -40,8 +40,8 @@ _FAILURES: tuple[tuple[str, str, str], ...] = (
     (r"^(command-line|/.+):? line [0-9]+: |Bad owner or permissions|_expand: ",
      "ssh option", "ssh does not accept its options ({detail})"),
 )  # fmt: skip
-# The connection was closed before the login. Where ssh reports nothing else, some sshd had too many connections. Behind
-# a jump host ssh prints such a line after every failure.
+# Matches ssh's messages that the connection was closed before the login. If ssh reports nothing else, an sshd had too
+# many pending connections. With a jump host, ssh adds such a message to every failure, so other messages take priority.
 _CLOSED = re.compile(
     r"(ssh|kex)_exchange_identification: .*(closed|reset|Broken pipe)|Connection (closed|reset) by .* port |"
     r"banner exchange: Connection to .*(closed|reset|Broken pipe)"
@@ -76,7 +76,8 @@ def explain_ssh_failure(host: Host, python: str, status: int, text: str, options
     last_line = lines[-1] if lines else f"exit status {status}"
     if status == 255:
         return _connection_failure(host, lines, options)
-    # fish parses its whole input before it runs any of it, so it never gets to the line with SHELL_STATUS.
+    # fish parses its whole input before running any of it, so it reports a syntax error instead of exiting with
+    # SHELL_STATUS.
     if status == SHELL_STATUS or any(line.startswith("fish: Expected") for line in lines):
         return HostError(
             "shell",
@@ -109,7 +110,7 @@ def _connection_failure(host: Host, lines: list[str], options: Sequence[str]) ->
     if len(relevant_lines) < len(lines):
         return ClosedBeforeLoginError(
             "unreachable",
-            f"its sshd or a jump host's closes the connection before a login ({lines[-1]}): it has too many at "
+            f"its sshd or a jump host's closes the connection before a login ({lines[-1]}): it has too many logins at "
             "once (MaxStartups in its sshd_config), or does not let this machine in",
         )
     return HostError("unreachable", f"ssh ended: {lines[-1] if lines else 'it gave no reason'}")

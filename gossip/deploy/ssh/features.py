@@ -1,7 +1,8 @@
-"""Gives a deployment's hosts the features that a backbone has computed on this machine.
+"""Uploads precomputed features (a frozen backbone's outputs for each photo) to a deployment's hosts.
 
-So hosts need neither the photos nor the weights. They could not compute the same features: processors differ in the
-last bits, and the recipe pins a checksum. The photos' names and previews stay here.
+The hosts then need neither the photos nor the backbone's weights. Hosts could not recompute the features themselves:
+floating-point results differ slightly between processors, and the data set's description (the recipe) requires an exact
+checksum. The photos' file names and previews are not uploaded.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ class HostTable:
             self._live.stop()
 
     def set_progress(self, host: str, text: str) -> None:
-        """Show what the host is doing now. "" stands for "connecting", which only a terminal shows."""
+        """Show what the host is doing. Empty text appears as "connecting" on a terminal, and is not logged."""
         self._set(host, "at work", text)
 
     def done(self, host: str, text: str) -> None:
@@ -53,7 +53,8 @@ class HostTable:
             return
         with self._lock:
             self._rows[host] = (state, printable(text) or "connecting")
-            # The part after the comma counts megabytes. A plain line leaves it out, so that it is printed only once.
+            # Progress text such as "copying, 1.5 of 3.0 MB" changes constantly after the comma. Plain output drops that
+            # part, so that each activity is printed only once.
             line = text.partition(", ")[0] if state == "at work" else f"{state}: {text}"
             if self._live is None and line not in (self._last_lines.get(host), ""):
                 self._last_lines[host] = line

@@ -8,7 +8,7 @@
     slurm:login.uni.edu count=16 partition=cpu hours=4       # a cluster's queue: one host, each of its nodes a job
 
 It also accepts what people paste: ssh://ada@lab2:2222, commas between words, spaces around "=", options in any case.
-This module handles text only; no name is looked up.
+This module handles text only; it does not resolve host names.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ EXPECTED = (
 # A target becomes a word of ssh's command line. So it must not look like an option, or contain anything that a shell or
 # ssh would interpret.
 _TARGET = re.compile(
-    r"(?:(?P<user>[A-Za-z0-9_][A-Za-z0-9._@+-]{0,63})@)?"  # some directories' users are ada@uni.example
+    r"(?:(?P<user>[A-Za-z0-9_][A-Za-z0-9._@+-]{0,63})@)?"  # directory services may use names like ada@uni.example
     r"(?P<host>[A-Za-z0-9](?:[A-Za-z0-9._-]{0,252}[A-Za-z0-9])?|\[[0-9A-Fa-f:.]+\]|[0-9A-Fa-f]*(?::[0-9A-Fa-f.]*){2,})"
     r"\.?(?::(?P<port>[0-9]{1,5}))?",
     re.ASCII,
@@ -59,13 +59,12 @@ _TARGET = re.compile(
 _PYTHON = re.compile(r"(?:\$HOME/|\$\{HOME\}/)?[A-Za-z0-9._~/@+=,-]+", re.ASCII)
 _PATH = re.compile(r"[\w.~/@+=,:()-]+")
 _KEYS = ("slots", "port", "listen", "advertise", "data", "python", "price")
-# gcp:europe-west4-a is a place to rent at; gcp:22 is a host of that name, and its port.
+# Matches a cloud or queue line, such as gcp:europe-west4-a. It does not match gcp:22, which is port 22 of a host "gcp".
 _RENTED = re.compile(rf"({'|'.join([*CLOUDS, *QUEUES])}):(?![0-9]+$)(.+)", re.IGNORECASE)
 # Typographic hyphens and quotation marks, which word processors and web pages use instead of the plain ones.
 _TO_ASCII = str.maketrans(dict.fromkeys("\u2010\u2011\u2012\u2013\u2212", "-") | dict.fromkeys("“”„‘’", '"'))
-_SEPARATOR = re.compile(
-    rf"[,;](?=\s|$|(?:{'|'.join([*_KEYS, *PROVIDER_OPTIONS])})\s*=)", re.IGNORECASE
-)  # other commas may be part of a path
+# A comma or semicolon separates words only before a space, the line's end or an option. Otherwise it may be in a path.
+_SEPARATOR = re.compile(rf"[,;](?=\s|$|(?:{'|'.join([*_KEYS, *PROVIDER_OPTIONS])})\s*=)", re.IGNORECASE)
 
 
 class Host(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,11 +75,11 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     port: int = 0  # ssh port; 0 leaves it to the ssh config
     listen: int = LISTEN_PORT  # the first node's port; each further node has the next one
     advertise: str = ""  # HOST or HOST:PORT; "" lets each node find its own address
-    data: str = ""  # folder on the host with data files or its own data; "" uses --data-dir
+    data: str = ""  # the folder on the host that holds the training data; "" uses --data-dir
     python: str = ""  # "" uses --python
     price: float = 0.0  # hourly price in any currency; 0 if not given
     rental: Rental | None = None  # a machine to rent
-    queue: Queue | None = None  # its nodes are jobs of this queue
+    queue: Queue | None = None  # if set, the host is a login node, and its nodes run as jobs in this queue
     ssh_options: tuple[str, ...] = ()  # `ssh -o` options for a rented machine; () while it does not exist
 
     @property
@@ -157,7 +156,7 @@ def split_host_line(line: str) -> list[str]:
 
 
 def parse_line(words: list[str], location: str, known_hosts: Sequence[Host] = ()) -> list[Host]:
-    """Parse one hostfile line into one host, or into as many as it asks to rent.
+    """Parse one hostfile line. A cloud line gives one host per rented machine, and any other line gives one host.
 
     Args:
         words: The text of the line, whole or split.

@@ -1,7 +1,8 @@
-"""Measures the hosts of a deployment: their training steps, and the links between them.
+"""Measures the training speed of a deployment's hosts, and the network links between them.
 
-First each host dials all others for the round trip. Then all time their steps. Then pairs of hosts send each other some
-megabytes, and no host is in two pairs at once. With many hosts that is done for a sample of the pairs.
+There are three phases. First, each host measures its round-trip time to every other host. Second, every host times some
+training steps. Third, pairs of hosts measure their bandwidth by sending each other a few megabytes. A host is in only
+one pair at a time, and with many hosts only a random sample of the pairs is measured.
 """
 
 from __future__ import annotations
@@ -34,13 +35,13 @@ NOT_MEASURED = {"address": "", "round_trip_s": None, "error": "not measured"}
 
 
 class _HungUpError(Exception):
-    """Ends the call of a listener, which would go on for ever."""
+    """Raised in a data callback to end the ssh call that runs a listener, which would otherwise keep running."""
 
 
 def rounds(count: int, seed: int = 1) -> list[list[tuple[int, int]]]:
     """Pair up `count` hosts in at most ROUNDS_MAX round-robin rounds. No host is in two pairs of one round.
 
-    A complete schedule has every pair once. Hosts are shuffled first, so that a truncated one is a fair sample.
+    A complete schedule has every pair once. Hosts are shuffled first, so that a truncated schedule is a fair sample.
     """
     order: list[int | None] = list(range(count))
     random.Random(seed).shuffle(order)
@@ -72,11 +73,12 @@ class Measuring:
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
         self.deployment = calls.deployment
-        # Clusters cannot be measured, because their queue chooses other machines each time.
+        # Clusters cannot be measured, because the scheduler may assign different machines to each job.
         self.hosts = [host for host in self.deployment.hosts if host.queue is None]
-        # Both by the labels of (sender, receiver):
+        # Both dicts are keyed by the host labels (sender, receiver).
         self._links: dict[tuple[str, str], LinkFigures] = {}
-        self._reached_at: dict[tuple[str, str], str] = {}  # where the sender can dial the receiver's listener
+        # The address at which the sender reached the receiver's listener, or "".
+        self._reached_at: dict[tuple[str, str], str] = {}
 
     def measure(self, flow_bytes: int) -> MeasuredSwarm:
         """Measure all hosts, and return the results.
@@ -98,7 +100,7 @@ class Measuring:
             tournament = rounds(len(listening)) if flow_bytes else []
             for number, pairs in enumerate(tournament, 1):
                 labels = [(listening[first].label, listening[second].label) for first, second in pairs]
-                self._send_in_pairs(labels, request, f"sending to others, {number} of {len(tournament)}")
+                self._send_in_pairs(labels, request, f"measuring bandwidth, {number} of {len(tournament)}")
             failures = listeners.failures | timings.failures
             figures = [_figures(host, timings.answers.get(host.label), failures.get(host.label)) for host in hosts]
             for host, host_figures in zip(hosts, figures, strict=True):
@@ -120,7 +122,7 @@ class Measuring:
 
     @contextmanager
     def _listening(self, hosts: Sequence[Host], request: dict[str, Any]) -> Iterator[Outcome]:
-        """Run a listener on every host while the context lasts. Yield each host's address or error."""
+        """Run a listener (a server for network tests) on every host. Yield each host's address or error."""
         endpoints = {host.label: Future[dict[str, Any]]() for host in hosts}
         is_over = threading.Event()
 
@@ -149,7 +151,11 @@ class Measuring:
                 is_over.set()
 
     def _addresses(self, host: Host, endpoint: dict[str, Any]) -> dict[str, Any]:
-        """Return the addresses of a host's listener, and of its first node if nodes occupy all planned ports."""
+        """Return the addresses at which other hosts should try to reach this host.
+
+        If running nodes occupy all planned ports, the listener uses another port, which a firewall may block. The first
+        node's addresses are then included as a fallback.
+        """
 
         def addresses_for(port: int) -> list[str]:
             local_addresses = [f"{address}:{port}" for address in endpoint["hosts"]]
@@ -165,11 +171,11 @@ class Measuring:
     # -- What is measured ----------------------------------------------------------------------------
 
     def _dial_all(self, hosts: Sequence[Host], listeners: Outcome, token: str) -> None:
-        """Let every host dial every other one, and record the round trips."""
+        """Measure and record the round-trip time from every host to every other host."""
         peers = [self._addresses(host, listeners.answers[host.label]) for host in hosts]
 
         def dial(host: Host) -> dict[str, Any]:
-            self._calls.table.set_progress(host.label, "dialling the others")
+            self._calls.table.set_progress(host.label, "measuring round trips")
             others = [peer for peer in peers if peer["host"] != host.label]
             return self._calls.call(host, "measure round trips", {"token": token, "peers": others})["peers"]
 
@@ -199,7 +205,7 @@ class Measuring:
         return self._calls.call(host, "measure steps", request)
 
     def _send_in_pairs(self, pairs: list[tuple[str, str]], request: dict[str, Any], progress_text: str) -> None:
-        """Let the hosts of each pair send to each other, and record the rates. Whichever of the two can dial does."""
+        """Measure each pair's bandwidth in both directions. The host that can connect to the other is the client."""
         directions = [
             (first, second) if self._reached_at[first, second] else (second, first) for first, second in pairs
         ]

@@ -2,6 +2,9 @@
 
 Hosts are independent: if one fails, the others continue. Each host is asked for its state every time, so `up` can be
 repeated after any failure.
+
+A node is one training process, and the nodes together form a swarm. A node joins the swarm with a ticket: secret text,
+issued by a running node, that holds some members' addresses and a permit that expires.
 """
 
 from __future__ import annotations
@@ -23,9 +26,9 @@ from gossip.history import COMPLETED
 from gossip.net.tickets import parse_ticket
 from gossip.ui.console import format_count
 
-READY_TIMEOUT_S = 300.0  # for a node to start: it compiles and loads its data first
-STOP_TIMEOUT_S = 60.0  # for a node to save, make a last backup and leave; then it is killed
-TICKET_LEFT_S = 300.0  # a ticket that expires sooner is not used
+READY_TIMEOUT_S = 300.0  # how long a node may take to start, including compiling kernels and loading data
+STOP_TIMEOUT_S = 60.0  # how long a node may take to save, make a last backup and leave, before it is killed
+TICKET_LEFT_S = 300.0  # a ticket must remain valid for this long to be used
 
 
 class Operations(Calls):
@@ -46,7 +49,8 @@ class Operations(Calls):
             GossipError: If no host can proceed.
         """
         wheel = self._deployed_wheel()
-        dependencies = self._wheelhouse()  # raises its errors before anything is done
+        # Called early, so that an invalid --wheelhouse fails before any host is changed.
+        dependencies = self._wheelhouse()
         new_wheel = wheel if only and wheel else make_wheel(self.state.path / "built")
         with self.show_progress(self.deployment.hosts) as table:
             available_hosts = [host for host in self.deployment.hosts if host.label not in self.absent]
@@ -83,9 +87,9 @@ class Operations(Calls):
         return inventory
 
     def _prepare(self, host: Host, inventory: dict[str, Any], wheels: list[Upload]) -> None:
-        """Send a host its features and install gossip, unless it has them.
+        """Upload the precomputed features to a host and install gossip there, skipping whatever is up to date.
 
-        `inventory` is the host's answer to "probe". `wheels` has gossip's own first, then those of the wheelhouse.
+        `inventory` is the host's answer to "probe". `wheels` lists gossip's wheel first, then the dependencies' wheels.
         """
         options = self.deployment.options
         if features := features_to_send(self.state.features, inventory["features"]):
@@ -106,7 +110,7 @@ class Operations(Calls):
         self.send(host, "install", uploads, wheels=names, stamp=stamp, offline=bool(options.wheelhouse))
 
     def _deployed_wheel(self) -> Path | None:
-        """Return the wheel that the hosts have; None before the first one."""
+        """Return the wheel that was deployed to the hosts, or None if nothing has been deployed yet."""
         return next(iter(sorted(self.state.wheels.glob("*.whl"))), None)
 
     def _choose_wheel(self, new_wheel: Path, is_alive: bool) -> Path:
@@ -136,10 +140,10 @@ class Operations(Calls):
         )
 
     def _start(self, host_status: Outcome, hosts: list[Host]) -> Outcome:
-        """Start the nodes planned on these hosts, except those that run or have finished.
+        """Start the nodes planned on these hosts, except nodes that are running or have finished.
 
-        Nodes with a saved state start first, because they can resume without others. Where there is no state and no
-        swarm yet, one node founds the swarm. Then all others start and join.
+        Nodes with a saved state start first, because they can resume without any peer. If no node has a saved state and
+        no swarm exists yet, one node creates the swarm. The remaining nodes then start and join.
         """
         running = [node for node in host_status.nodes() if node["pid"]]
         completed = [node for node in host_status.nodes() if node["state"] in COMPLETED]
@@ -158,18 +162,20 @@ class Operations(Calls):
         outcome = Outcome()
         if resuming:
             if not running and any(self.deployment.host(node.host).rental for node in to_start):
-                # Machines rented anew have new addresses, so their nodes need a ticket to find each other.
+                # Newly rented machines have new addresses, so their nodes need a ticket to find each other.
                 resuming.remove(self._start_first(sorted(resuming, key=lambda node: -saved_step[node.name]), outcome))
                 ticket = _best_ticket(outcome.nodes())
             outcome.add(self._start_all(resuming, ticket))
         elif not running:
             ticket = self._stored_ticket(host_status)
-            founders = [node for node in joining if node.host not in queues]  # jobs may wait for hours
+            # A batch job should not create the swarm, because it may stay queued for hours.
+            founders = [node for node in joining if node.host not in queues]
             if founders and not ticket:
                 joining.remove(self._start_first(founders, outcome))
         ticket = ticket or self._fresh_ticket(outcome) or _best_ticket(outcome.nodes())
         joining = [node for node in joining if node.host not in outcome.failures]
-        if any(node.host not in queues for node in joining) and not ticket:  # jobs find each other
+        # Batch jobs can find each other without a ticket.
+        if any(node.host not in queues for node in joining) and not ticket:
             raise GossipError(
                 "no node can join: none of the running nodes has a valid ticket; they are still starting,"
                 " or have a problem: see status, and try again"
@@ -197,14 +203,14 @@ class Operations(Calls):
         )
 
     def _start_all(self, nodes: list[PlannedNode], ticket: str) -> Outcome:
-        """Start these nodes, on all their hosts at once."""
+        """Start these nodes, on all their hosts in parallel."""
         hosts = [self.deployment.host(label) for label in dict.fromkeys(node.host for node in nodes)]
         return self.on_hosts(hosts, lambda host: self._start_on(host, nodes, ticket))
 
     def _start_first(self, candidates: list[PlannedNode], outcome: Outcome) -> PlannedNode:
-        """Start a swarm's first node, on the first host where that works, and return it. Each try goes to `outcome`.
+        """Try the candidates in order until one starts as the swarm's first node, and return that node.
 
-        Raises GossipError if it works on none.
+        The result of every attempt is added to `outcome`. Raises GossipError if no candidate starts.
         """
         self.deployment.has_begun = True
         self.state.save(self.deployment)
@@ -217,7 +223,7 @@ class Operations(Calls):
         raise GossipError(f"no first node: none started on {failed}, see above; fix one of them and try again")
 
     def _start_on(self, host: Host, nodes: list[PlannedNode], ticket: str) -> dict[str, Any]:
-        """Start those of the nodes that belong on this host. Raises HostError if one did not become ready."""
+        """Start the given nodes that are planned on this host. Raises HostError if a node does not become ready."""
         node_configs = {node.name: host.node_config(node.slot, node.shard) for node in nodes if node.host == host.label}
         request = {
             "nodes": node_configs,
@@ -242,7 +248,8 @@ class Operations(Calls):
     def ticket(self) -> str:
         """Return a ticket for the running swarm. Raises GossipError."""
         host_status = self.status()
-        ticket = self._fresh_ticket(host_status) or _best_ticket(host_status.nodes())  # a fresh one names more members
+        # Prefer a new ticket, which lists more members than the tickets that nodes printed at start-up.
+        ticket = self._fresh_ticket(host_status) or _best_ticket(host_status.nodes())
         if not ticket:
             raise GossipError(f"{self.deployment.name}: no running node can be reached; see status")
         return ticket
@@ -309,7 +316,7 @@ class Operations(Calls):
 
 
 def _best_ticket(nodes: Sequence[dict[str, Any]]) -> str:
-    """Return the nodes' ticket that is valid longest, or "" if none is valid for TICKET_LEFT_S."""
+    """Return the nodes' ticket that expires last, or "" if every ticket expires within TICKET_LEFT_S."""
     best = max((node["ticket"] for node in nodes if node["ticket"]), key=_seconds_left, default="")
     return best if best and _seconds_left(best) > TICKET_LEFT_S else ""
 

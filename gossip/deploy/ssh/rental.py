@@ -34,17 +34,17 @@ class Rental(msgspec.Struct, frozen=True, kw_only=True):
     type: str  # the cloud's name of a kind of machine
     hours: float  # the machine shuts down after this many hours
     spot: bool = False  # cheaper, but may be preempted
-    closed: bool = False  # no port is opened: its nodes dial others
-    image: str = ""  # "" takes Debian
+    closed: bool = False  # open no firewall port for the nodes; they make only outgoing connections
+    image: str = ""  # the operating system image; "" selects Debian
 
 
 class Queue(msgspec.Struct, frozen=True, kw_only=True):
     """A cluster's batch system. Each node of such a host is a job; the host is the login node."""
 
     system: str  # a key of QUEUES
-    cpus: int = 1  # for each node
-    hours: float = 0.0  # time limit of a job; 0 leaves it to the queue
-    options: dict[str, str] = {}  # partition, account ..., by their names in the hostfile
+    cpus: int = 1  # CPUs per job
+    hours: float = 0.0  # time limit of a job; 0 uses the queue's default
+    options: dict[str, str] = {}  # other hostfile options, such as partition and account
 
 
 def allowed_options(kind: str) -> list[str]:

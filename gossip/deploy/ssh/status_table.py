@@ -13,12 +13,12 @@ from gossip.ui.console import COLOURS, Text, format_count, format_rate, printabl
 
 COLUMNS = ("host", "node", "state", "step", "accu-\nracy", "mem-\nbers", "samples\n/s", "last\nseen")
 OPTIONAL_COLUMNS = ("last\nseen", "samples\n/s", "step", "mem-\nbers")  # left out first on a narrow terminal
-FAILED_STATES = ("died", "failed")  # states of nodes that should still run; `up` starts them again
+FAILED_STATES = ("died", "failed")  # states of nodes that ended unexpectedly; `gossip deploy up` restarts them
 NO_ERROR_MESSAGE = "no error message: killed, or its machine went down; up restarts it"
 
 
 def status_table(operations: Operations, outcome: Outcome, console: Console) -> Group:
-    """Return a table of all nodes, the swarm's progress, and the errors of nodes that should still run."""
+    """Return a table of all nodes, the swarm's progress, and the errors of nodes that ended unexpectedly."""
     rows: list[list[Any]] = []
     for host in operations.deployment.hosts:
         for node in _node_states(operations, outcome, host):
@@ -74,7 +74,7 @@ def status_json(operations: Operations, outcome: Outcome) -> dict[str, Any]:
 def _node_states(operations: Operations, outcome: Outcome, host: Host) -> list[Event]:
     """Return the state of every node planned on a host.
 
-    Where the host did not answer, the state is its error's code.
+    If the host did not answer, each node's state is the code of the host's error, such as "unreachable".
     """
     error = outcome.failures.get(host.label)
     reports = {node["node"]: node for node in outcome.answers.get(host.label, {"nodes": []})["nodes"]}

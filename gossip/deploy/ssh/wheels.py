@@ -1,4 +1,4 @@
-"""The wheels to install on hosts: one made from the gossip that runs here, and those of its dependencies."""
+"""Builds a wheel from the local copy of gossip, and finds its dependencies' wheels, for installation on hosts."""
 
 from __future__ import annotations
 
@@ -20,10 +20,12 @@ ZIP_EPOCH = (1980, 1, 1, 0, 0, 0)  # fixed timestamp, so that the same sources g
 def make_wheel(output_dir: Path) -> Path:
     """Build gossip's wheel in `output_dir`, delete other wheels there, and return its path.
 
-    Raises GossipError if gossip is not installed, and OSError if the wheel cannot be written.
+    This works from both an installed package and a source checkout. The wheel is written directly, following the binary
+    distribution format (packaging.python.org): pure Python needs no build step, and nothing is downloaded.
 
-    It works for an installed package as for a checkout, and follows the specification of binary distributions
-    (packaging.python.org). Pure Python needs no build step, and nothing is downloaded.
+    Raises:
+        GossipError: If gossip is not installed.
+        OSError: If the wheel cannot be written.
     """
     try:
         distribution = importlib.metadata.distribution(DISTRIBUTION)
@@ -56,7 +58,7 @@ def make_wheel(output_dir: Path) -> Path:
 def fingerprint(wheel: Path) -> str:
     """Return a hash of the sources in a wheel.
 
-    Its metadata is left out: a checkout's and an installed package's differ.
+    The wheel's metadata is excluded, because it differs between a source checkout and an installed package.
     """
     digest = hashlib.sha256()
     with zipfile.ZipFile(wheel) as archive:

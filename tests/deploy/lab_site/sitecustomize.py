@@ -25,9 +25,10 @@ def shorten_waits() -> None:
     from gossip.deploy.rented import fleet
     from gossip.deploy.ssh import measuring
 
-    fleet.QUIET_S, fleet.POLL_EVERY_S = 0.0, 0.5  # the mock cloud lists a machine as soon as it is ordered
-    measuring.STEPS_S = 0.5
-    measuring.FLOW_S = 1.0
+    fleet.QUIET_S = 0.0  # no need to wait for late listings: the mock cloud lists a new machine immediately
+    fleet.POLL_EVERY_S = 0.5
+    measuring.STEPS_S = 0.5  # how long training steps are timed
+    measuring.FLOW_S = 1.0  # time limit of a bandwidth test
 
 
 if sys.orig_argv[2:5] == ["-m", "gossip", "node"] or "gossip.deploy.queued_node" in sys.orig_argv:

@@ -1,7 +1,7 @@
 """The program that runs on a host. It is sent with every call, never installed, and uses the standard library only.
 
 It reads one request from standard input, a line of JSON, and any files that follow. It writes progress and one answer.
-On this machine its parts are ordinary modules. A host gets them joined into one text, because the gossip package may
+On this machine its parts are ordinary modules. A host receives them concatenated, because the gossip package may
 not be installed there yet.
 """
 
@@ -13,7 +13,8 @@ from pathlib import Path
 
 HERE = Path(__file__).parent
 PACKAGE = HERE.parents[2]
-# Each part uses only earlier ones. They share one namespace, so no two may define the same name.
+# The modules of the program. Each imports only from earlier modules in this list. After concatenation they share one
+# namespace, so no two modules may define the same name.
 PARTS = [
     PACKAGE / "history.py",  # parses events.jsonl
     *(PACKAGE / "platforms" / f"{name}.py" for name in ("locks", "processes")),

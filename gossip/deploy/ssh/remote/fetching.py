@@ -14,7 +14,8 @@ from gossip.deploy.ssh.remote.folders import CHECKPOINT, Home
 from gossip.deploy.ssh.remote.replies import Heartbeat, has_hung_up, send_reply
 from gossip.process.errors import MachineError
 
-# Files of a run folder that are sent. Its keys, swarm.json, and node.log, which holds tickets, never leave the host.
+# The files of a run folder that are sent by default. The key files, swarm.json and node.log are excluded, because they
+# contain secrets that allow joining the run.
 RESULT_FILES = (
     "run.json",
     "model.safetensors",
@@ -25,12 +26,13 @@ RESULT_FILES = (
     "recipe.toml",
     "accuracy.svg",
 )
-# Further files that a node needs to resume elsewhere with the same identity. They go only to the owner's state folder.
+# Additional files that a node needs to resume on another machine with the same identity. They are sent only on request,
+# for the backup in the deploying user's private folder.
 RESUME_FILES = ("node.key", "swarm.json", "owner.key", "init.safetensors")
 
 
 def logs(home: Home, request: dict) -> dict:
-    """Send the last lines of the nodes' logs and, with follow, new ones until the other end closes the connection."""
+    """Send the last lines of the nodes' logs. With "follow", keep sending new lines until the client disconnects."""
     nodes = [node for node in home.all_nodes() if not request["nodes"] or node.name in request["nodes"]]
     position = {}
     for node in nodes:
@@ -44,7 +46,7 @@ def logs(home: Home, request: dict) -> dict:
         for node in nodes:
             log = node.log
             if file_size(log) < position[node.name]:
-                position[node.name] = 0  # the log was full, and a new one has begun
+                position[node.name] = 0  # the log was rotated
             try:
                 with log.open("rb") as file:
                     file.seek(position[node.name])
@@ -59,10 +61,11 @@ def logs(home: Home, request: dict) -> dict:
 
 
 def collect(home: Home, request: dict) -> dict:
-    """Send the files that the other end lacks. Its request says what it has, in `client_copy`: path -> [bytes, sha256].
+    """Send the files that the deploying machine lacks.
 
-    Where a file still begins with those bytes, only the rest is sent. That is the case for event logs, which only grow,
-    and for copies that were interrupted.
+    `request["have"]` describes that machine's copies, as {path: [size in bytes, SHA-256]}. If a copy is a prefix of the
+    file on this host, only the remainder is sent. That applies to event logs, which only grow, and to interrupted
+    downloads.
     """
     for node in home.all_nodes():
         names = [*RESULT_FILES, *([newest_checkpoint(node.run)] if request["checkpoints"] else [])]

@@ -41,7 +41,7 @@ def write(path: Path, data: bytes) -> None:
 
 
 def read_json(path: Path) -> dict:
-    """Return a file's JSON object, or {} if the file is missing, or holds none."""
+    """Return a file's JSON object, or {} if the file is missing, or does not contain an object."""
     with contextlib.suppress(OSError, ValueError):
         value = json.loads(path.read_text())
         return value if isinstance(value, dict) else {}

@@ -1,4 +1,4 @@
-"""A deployment's folders on its host, and what they say about each node: whether it runs, and its progress."""
+"""Reads a deployment's folders on a host, to find out whether each node is running and how far it has trained."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from gossip.platforms.locks import lock_file
 from gossip.process.errors import MachineError
 from gossip.process.processes import last_gossip_error, last_lines, pid_from_record, wait_until
 
+# A node that is ready logs this prefix, followed by a ticket: the secret text with which other nodes can join.
 JOIN_LINE = "gossip node --join "
-STATUS_TAIL_BYTES = 65_536  # this much of the end of a node's events contains its last status
-EARLIER_ATTEMPT_S = 900.0  # how long to wait for an earlier command that still changes this deployment
+STATUS_TAIL_BYTES = 65_536  # bytes to read from the end of a node's event log to find its latest status
+EARLIER_ATTEMPT_S = 900.0  # how long to wait for another command to release the deployment's lock
 CHECKPOINT = re.compile(r"checkpoint-([0-9]{1,19})\.safetensors")
 
 
@@ -47,8 +48,8 @@ class Home:
     def exclusive_lock(self) -> Iterator[None]:
         """Lock the deployment, so that only one command at a time changes it.
 
-        The other command may be another person's, or an earlier one that still runs after its connection was lost.
-        Raises MachineError if it takes longer than EARLIER_ATTEMPT_S.
+        The lock may be held by another person's command, or by an earlier command that kept running after its
+        connection was lost. Raises MachineError if the lock is not free within EARLIER_ATTEMPT_S.
         """
         self.path.mkdir(parents=True, exist_ok=True)
         with open(self.path / "lock", "w") as lock:  # noqa: PTH123
@@ -80,7 +81,8 @@ class NodeFolder:
         self.path = path
         self.name = path.name
         self.run = path / "run"
-        # The node's own record of its process, in the run folder, does not exist until the node has its data.
+        # Identifies the process from the moment it starts. The node writes its own pid file to the run folder, but only
+        # after it has downloaded its data.
         self.process_file = path / "process.json"
         self.start_log = path / "start.log"
         self.run_log = self.run / "node.log"
@@ -98,9 +100,9 @@ class NodeFolder:
         return max((self.run_log, self.start_log), key=modified_at)
 
     def _log_start_offset(self) -> int:
-        """Return the position in the log where the output of the present process begins."""
+        """Return the position in the log where the output of the current process begins."""
         offset = self._process_record().get("log_bytes", 0) if self.log == self.run_log else 0
-        return offset if offset <= file_size(self.log) else 0  # the log was full, and a new one has begun
+        return offset if offset <= file_size(self.log) else 0  # start from 0 if the log was rotated
 
     def ticket(self) -> str:
         """Return the ticket that the node printed when it became ready; "" before that, or after log rotation."""
@@ -112,9 +114,10 @@ class NodeFolder:
         return ""
 
     def has_state(self) -> bool:
-        """Return whether the node can resume without other members: it has a checkpoint, or founded the swarm."""
+        """Return whether the node can resume without peers: it has a checkpoint, or it was the run's first node."""
         if any(CHECKPOINT.fullmatch(path.name) for path in self.run.glob("checkpoints/*")):
             return True
+        # Only the first node had no peer addresses ("seeds") to join through.
         return read_json(self.run / "swarm.json").get("seeds") == []
 
     def error_line(self) -> str:
@@ -124,7 +127,7 @@ class NodeFolder:
         return last_gossip_error(lines) or (lines[-1] if has_crashed else "")
 
     def status(self) -> dict:
-        """Return the node's state and last figures, from its process and the end of its events."""
+        """Return the node's state and latest metrics, from its process record and the end of its event log."""
         pid = self.pid()
         started_at = self._process_record().get("began", 0.0)
         history = RunHistory(self.run / "events.jsonl")
@@ -152,7 +155,7 @@ class NodeFolder:
         if pid:
             return status.get("phase", "starting")
         result = read_json(self.run / "run.json").get("result") or {}
-        # Other stored outcomes belong to an earlier process.
+        # Trust run.json only if it says that training is over. Any other outcome in it was left by an earlier process.
         if finished or result.get("outcome") in ("finished", "cut off"):
             return (finished or result).get("outcome", "finished")
         return "died" if self._process_record() else "not started"

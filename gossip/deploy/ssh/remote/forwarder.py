@@ -1,9 +1,9 @@
-"""Lets the jobs of a cluster reach members outside, where only the login node can: a small SOCKS5 proxy (RFC 1928).
+"""A small SOCKS5 proxy (RFC 1928) that lets a cluster's jobs reach outside peers through the login node.
 
 The proxy runs on the login node from `gossip deploy up` to `down`, with the deployment's Python, and uses the standard
 library only. Clients need a password that only the jobs have (RFC 1929). The traffic is encrypted between the nodes.
 
-In a job, `ProxyClient` opens a loopback port for each outside member, and forwards its connections through the proxy.
+In a job, `ProxyClient` opens a loopback port for each outside peer, and forwards its connections through the proxy.
 libzmq has a SOCKS client of its own, but 4.3.5 aborts the process if a proxy refuses or is gone.
 """
 
@@ -29,14 +29,20 @@ from gossip.process.processes import end_processes, pid_from_record, process_rec
 FORWARDER_FILE = "forwarder.json"  # holds the proxy's address and process record
 FORWARDER_CODE = "from gossip.deploy.ssh.remote import forwarder; forwarder.run_forwarder()"
 HANDSHAKE_TIMEOUT_S = 10.0
-CHECK_FILE_EVERY_S = 10.0  # a cluster may have several login nodes: `down` on another one removes our file
+# How often the proxy checks that FORWARDER_FILE still exists. `gossip deploy down` may run on another login node, from
+# which it cannot signal the proxy, so removing the file also stops the proxy.
+CHECK_FILE_EVERY_S = 10.0
 CONNECTIONS_MAX = 1_024
 PROXY_START_TIMEOUT_S = 10.0
 RELAY_BUFFER_BYTES = 1 << 16
-PORTS_MAX = 256  # forwarded loopback ports; the oldest is closed to make room
+PORTS_MAX = 256  # the most forwarded loopback ports; beyond this, the oldest port is closed
 PROXY_CONNECT_TIMEOUT_S = 10.0
 PORT_OPEN_TIMEOUT_S = 5.0
-DENIED, OK, UNREACHABLE, NOT_SUPPORTED = 2, 0, 4, 7  # answers of RFC 1928
+# Reply codes of RFC 1928.
+OK = 0
+DENIED = 2
+UNREACHABLE = 4
+NOT_SUPPORTED = 7
 
 
 def proxy_password(secret: str) -> str:
@@ -102,7 +108,7 @@ class Forwarder:
                     copies = copy_stream(reader, upstream[1]), copy_stream(upstream[0], writer)
                     await asyncio.gather(*copies, return_exceptions=True)
         except (OSError, EOFError, TimeoutError, ValueError):
-            pass  # a port scan, or a member that has gone
+            pass  # a port scan, or a peer that has disconnected
         finally:
             self._open -= 1
             writer.close()
@@ -112,19 +118,21 @@ class Forwarder:
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter] | None:
         """Authenticate a client and open the connection that it requests. Return None if either fails."""
         version, count = await reader.readexactly(2)
-        if version != 5 or 2 not in await reader.readexactly(count):
-            writer.write(b"\x05\xff")  # no way in without a password
+        if version != 5 or 2 not in await reader.readexactly(count):  # method 2 is username and password
+            writer.write(b"\x05\xff")  # "no acceptable methods": a password is required
             return None
         writer.write(b"\x05\x02")
         _, length = await reader.readexactly(2)
-        await reader.readexactly(length)
+        await reader.readexactly(length)  # the username is ignored
         password = await reader.readexactly((await reader.readexactly(1))[0])
         is_authorized = hmac.compare_digest(password, self._password)
         writer.write(b"\x01\x00" if is_authorized else b"\x01\x01")
         if not is_authorized:
             return None
         _, command, _, kind = await reader.readexactly(4)
-        if kind not in (1, 4) or command != 1:  # nodes look names up themselves, and ask for IP addresses
+        # Support only CONNECT (command 1) to an IPv4 (type 1) or IPv6 (type 4) address. Nodes resolve host names
+        # themselves.
+        if kind not in (1, 4) or command != 1:
             writer.write(_socks_reply(NOT_SUPPORTED))
             return None
         host = ipaddress.ip_address(await reader.readexactly(4 if kind == 1 else 16))
@@ -147,7 +155,7 @@ def _socks_reply(code: int) -> bytes:
 
 
 async def copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Pass bytes on until either end closes."""
+    """Copy bytes from `reader` to `writer` until either is closed."""
     try:
         while data := await reader.read(RELAY_BUFFER_BYTES):
             writer.write(data)
@@ -215,7 +223,7 @@ async def _socks_connect(
     """Ask a proxy for a connection to IP:PORT. Returns whether it succeeded. Raises OSError, EOFError."""
     ip, _, port = address.rpartition(":")
     host = ipaddress.ip_address(ip.strip("[]"))
-    writer.write(b"\x05\x01\x02")
+    writer.write(b"\x05\x01\x02")  # SOCKS version 5, offering one method: username and password
     if await reader.readexactly(2) != b"\x05\x02":
         return False
     writer.write(b"\x01\x06gossip" + bytes([len(password)]) + password.encode())

@@ -20,12 +20,12 @@ from gossip.deploy.ssh.remote.receiving import receive
 from gossip.deploy.ssh.remote.replies import HEARTBEAT_S, send_reply
 from gossip.process.errors import MachineError
 
-# Disk space of an environment, by whether it uses the dependencies of the host's Python.
+# Disk space that a virtual environment needs, keyed by whether it uses --system-site-packages.
 ENV_DISK_BYTES = {False: 450_000_000, True: 30_000_000}
 
 
 def probe(home: Home, request: dict) -> dict:
-    """Report what is installed, and the nodes. Raises MachineError if this Python cannot make environments."""
+    """Report what is installed, and each node's status. Raises MachineError if this Python cannot create a venv."""
     for module in ("venv", "ensurepip"):
         if importlib.util.find_spec(module) is None:
             version = ".".join(map(str, sys.version_info[:2]))
@@ -50,7 +50,7 @@ def install(home: Home, request: dict) -> dict:
             if old.name not in request["wheels"]:
                 old.unlink()
         if read_json(home.stamp) == request["stamp"]:
-            return {}  # an earlier command, whose connection was lost, has done it meanwhile
+            return {}  # an earlier command lost its connection, but has since completed the same installation
         system_packages = request["stamp"]["system_site_packages"]
         home.stamp.unlink(missing_ok=True)
         needed = 0 if home.python.exists() else ENV_DISK_BYTES[system_packages]
@@ -76,8 +76,8 @@ def _make_environment(home: Home, system_packages: bool) -> None:
     options = ["--system-site-packages", "--without-pip"] if system_packages else []  # pip is not needed then
     run([sys.executable, "-m", "venv", *options, str(home.env)], "no venv", "cannot make a virtual environment")
     if system_packages and sys.prefix != sys.base_prefix:
-        # This Python is in an environment itself. An environment made from it sees only the system's packages, so the
-        # packages of this one are added.
+        # This Python itself runs in a virtual environment. --system-site-packages exposes only the base installation's
+        # packages, so add the current environment's packages through a .pth file.
         (_site_packages(home) / "parent.pth").write_text("\n".join(site.getsitepackages()) + "\n")
 
 
@@ -116,7 +116,8 @@ def _install_wheels(home: Home, gossip_wheel: Path, system_packages: bool, is_of
     check = "import gossip.live.node, gossip.training.effect_stages, gossip.cli, rich, click, psutil"
     advice = "; install it there, or leave --system-site-packages out" if system_packages else ""
     run([str(home.python), "-P", "-c", check], "install failed", "gossip does not start there", advice)
-    # Compile now, while all hosts work in parallel. Later the other nodes would have to wait for the first.
+    # Compile now, on all hosts in parallel. Otherwise the first node would compile at start-up while all other nodes
+    # wait to join it.
     send_reply(news="compiling kernels")
     run([str(home.python), "-P", "-m", "gossip", "warmup"], "install failed", "gossip cannot compile there")
 
@@ -131,7 +132,12 @@ def proxy_note() -> str:
 
 
 def run(argv: list, code: str, message: str, advice: str = "") -> str:
-    """Run a command to its end, with heartbeats meanwhile. Returns its output; raises MachineError with its error."""
+    """Run a command and return its output, sending heartbeats while it runs.
+
+    Raises:
+        MachineError: If the command fails. It has this `code`, and its text consists of `message`, the command's error
+            line and `advice`.
+    """
     process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     while True:
         try:

@@ -1,7 +1,7 @@
-"""Writes the script that a batch system runs for each node of a swarm.
+"""Writes the Slurm or PBS job script that runs each node (training process) of a swarm.
 
-The script holds all that a node must know, as one line of JSON, so that it needs no folder shared with others. That
-line contains the swarm's secret. Nothing in it is ever a command: the shell hands it on as it is.
+The script embeds the node's whole configuration as one line of JSON, so jobs need no shared folder. That line contains
+the swarm's secret. It is passed in a quoted here-document, so the shell never interprets it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 from gossip.process.processes import THREAD_LIMITS
 
 LEAVE_S = 120  # a node is told to leave this long before its job's time limit
-LEAVE_SHARE = 0.25  # but no earlier than this fraction of the limit before it
+LEAVE_SHARE = 0.25  # for short jobs, LEAVE_S is capped at this fraction of the time limit
 HEREDOC_END = "END-OF-SWARM"  # cannot occur as a line of JSON
 MISSING_GOSSIP_LINES = (
     "    echo 'gossip: this Python has no gossip: install it there, or name another Python with python=' >&2",
@@ -30,7 +30,8 @@ def job_script(swarm: dict[str, Any], numbers: Sequence[int], output: str = "", 
         swarm: A `QueuedSwarm` (deploy/queued_swarm.py) as JSON data.
         numbers: The node numbers.
         output: The job's log file, in which %a stands for the node number. "" uses the batch system's default.
-        is_by_hand: The user submits the script and provides its Python, so the script checks both.
+        is_by_hand: The user will submit the script manually. The script then checks that it runs as a job, and that
+            its Python has gossip installed.
     """
     is_slurm = swarm["queue"]["system"] == "slurm"
     options = _slurm_options(swarm, numbers, output) if is_slurm else _pbs_options(swarm)
@@ -46,7 +47,7 @@ def job_script(swarm: dict[str, Any], numbers: Sequence[int], output: str = "", 
         lines += ["    exit 1", "}"]
     elif not is_slurm:
         lines += [f"#PBS -o {output.replace('%a', str(numbers[0]))}", f"#PBS -v GOSSIP_NODE={numbers[0]}"]
-    lines += ["", "umask 077  # the last line but one is the swarm's secret"]
+    lines += ["", "umask 077  # the JSON line below contains the swarm's secret"]
     if not is_slurm:
         lines.append('cd "${PBS_O_WORKDIR:-.}" || exit 1')
     lines.append(f"export {' '.join(f'{name}=1' for name in THREAD_LIMITS)}  # gossip has threads of its own")
@@ -96,8 +97,8 @@ def _pbs_options(swarm: dict[str, Any]) -> list[str]:
     queue = swarm["queue"]
     options = queue["options"]
     seconds = math.ceil(3600 * queue["hours"])
-    # PBS runs a script by the user's login shell, whatever its first line says. nodes= is the old form of a request,
-    # which both kinds of PBS take.
+    # -S is needed because PBS ignores the #! line and uses the login shell. "-l nodes=" is the old syntax for
+    # requesting resources, which both Torque and PBS Professional accept.
     lines = [f"-N {swarm['name']}", "-S /bin/bash", f"-l nodes=1:ppn={queue['cpus']}", "-r y", "-j oe"]
     if seconds:
         lines.append(f"-l walltime={seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}")

@@ -1,4 +1,6 @@
-"""Runs a host's nodes as jobs of its cluster's queue: the host is the login node, and shares its home with the others.
+"""Runs a deployment's nodes (training processes) as Slurm or PBS jobs.
+
+This code runs on the cluster's login node, which shares its home folder with the compute nodes.
 
 jobs.json in the deployment's folder (mode 0600) holds the jobs' configuration, including the swarm's secret. The list
 of jobs always comes from the queue, so no job is forgotten after an interrupted command.
@@ -31,7 +33,8 @@ from gossip.process.errors import MachineError
 from gossip.process.processes import last_lines
 
 # Interval for polling the queue. It doubles up to the maximum, because all users share the scheduler.
-POLL_FIRST_S, POLL_MAX_S = 0.25, 4.0
+POLL_FIRST_S = 0.25
+POLL_MAX_S = 4.0
 CANCEL_TIMEOUT_S = 60.0  # timeout for cancelled jobs to disappear; a job on a lost machine may stay longer
 
 
@@ -70,7 +73,7 @@ class QueueHome(Home):
         self.swarm_file = self.path / "jobs.json"
 
     def jobs(self) -> dict[int, BatchJob]:
-        """Return the jobs that wait or run now, by their nodes' numbers. Raises MachineError."""
+        """Return the pending and running jobs, by node number. Raises MachineError."""
         name = read_json(self.swarm_file).get("name")
         return list_batch_jobs(self.system, name) if name else {}
 
@@ -92,13 +95,15 @@ def probe_queue(home: QueueHome, request: dict) -> dict:
 
 
 def start_jobs(home: QueueHome, request: dict) -> dict:
-    """Submit a job for each requested node that has none, and return at once: jobs may be pending for hours."""
+    """Submit a job for each requested node that has none, and return immediately: jobs may be pending for hours."""
     node_configs = {node_number(name): config for name, config in request["nodes"].items()}
     with home.exclusive_lock():
         for number in node_configs:
             (home.nodes / f"n{number}").mkdir(parents=True, exist_ok=True)
         swarm = _write_swarm(home, request, node_configs)
-        if swarm["ticket"]:  # the swarm began outside the cluster, where only the login node may reach it
+        # A join ticket means that training started outside the cluster. Compute nodes may have no route to those peers,
+        # so run a proxy on the login node.
+        if swarm["ticket"]:
             start_forwarder(home.path, home.python, swarm["secret"])
         existing_jobs = home.jobs()
         missing = [number for number in node_configs if number not in existing_jobs]
@@ -113,7 +118,7 @@ def _write_swarm(home: QueueHome, request: dict, node_configs: dict[int, dict]) 
     previous = read_json(home.swarm_file)
     secret = previous.get("secret") or secrets.token_hex(32)
     swarm = {
-        "name": previous.get("name") or f"gossip-{secrets.token_hex(4)}",  # PBS takes 15 letters
+        "name": previous.get("name") or f"gossip-{secrets.token_hex(4)}",  # PBS allows at most 15 characters
         "queue": home.queue,
         "python": str(home.python),
         "secret": secret,
@@ -134,9 +139,10 @@ def _submit(home: QueueHome, swarm: dict, numbers: list) -> None:
 
 
 def stop_jobs(home: QueueHome, request: dict) -> dict:
-    """Cancel pending jobs, ask running ones to leave, and cancel those too after the grace period "goodbye_s".
+    """Cancel pending jobs, and ask running jobs to save and exit.
 
-    Returns when the queue has none left. A job may begin, or put itself back into the queue, while this goes on.
+    Cancel them too after `request["goodbye_s"]` seconds. This repeats until the queue lists no job, because a job may
+    start or requeue itself in the meantime.
     """
     with home.exclusive_lock():  # an interrupted `up` may still be submitting
         system = SYSTEMS[home.system]
@@ -163,5 +169,7 @@ def stop_jobs(home: QueueHome, request: dict) -> dict:
         stop_forwarder(home.path)
     if request["purge"]:
         purge(home)
-    names = [[f"n{number}" for number in sorted(set(numbers.values()))] for numbers in (signalled, killed)]
-    return {"stopped": names[0], "killed": names[1]}
+    return {
+        "stopped": [f"n{number}" for number in sorted(set(signalled.values()))],
+        "killed": [f"n{number}" for number in sorted(set(killed.values()))],
+    }

@@ -1,4 +1,4 @@
-"""Reads one request, runs it, and sends one answer. This is the last part of the program; the others define actions."""
+"""The entry point of the program that runs on an ssh host: reads one request, runs its action, and sends the answer."""
 
 from __future__ import annotations
 
@@ -34,15 +34,16 @@ ACTIONS = {
     "measure round trips": measure_round_trips,
     "measure link": measure_link,
 }
-# Actions for a request with `queue`, whose nodes are batch jobs. Logs and run folders are read without the queue.
+# These replace the entries of ACTIONS on a cluster, whose nodes are batch jobs. "logs" and "collect" only read files,
+# so they need no replacement.
 QUEUE_ACTIONS = {"probe": probe_queue, "start": start_jobs, "stop": stop_jobs, "status": status, "ticket": ticket}
 
 
 def main() -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    os.umask(0o077)  # logs hold tickets
+    os.umask(0o077)  # logs contain secret join tickets
     request = json.loads(sys.stdin.buffer.readline())
-    send_reply(ready=1)  # the other end sends its files after this
+    send_reply(ready=1)  # the deploying machine waits for this message before it uploads files
     try:
         send_reply(answer=_run_action(request))
     except MachineError as error:

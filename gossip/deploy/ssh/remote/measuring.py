@@ -1,7 +1,8 @@
 """Measures this host's training steps, and its links to the other hosts of the deployment.
 
-Each host listens while it is measured. Whoever connects gets a random challenge, and has to answer with its HMAC under
-the token that came with the request. It can then ask only for an echo, or for a limited number of bytes.
+During the measurement, each host runs a small TCP server, the listener. The listener sends each client a random
+challenge. The client must reply with the challenge's HMAC, keyed with a token that the deploying machine gave to all
+hosts. An authenticated client can request only pings, or a transfer of a limited number of bytes.
 """
 
 from __future__ import annotations
@@ -36,17 +37,21 @@ CONNECT_TIMEOUT_S = 4.0  # timeout for connecting, and for each reply of a liste
 SILENCE_S = 6.0  # a measurement is abandoned after this long without data
 DIALS_AT_ONCE = 16
 PINGS = 7
-CHALLENGE_BYTES, PROOF_BYTES, KIND_BYTES = 16, 32, 4
-ECHO, UPLOAD, DOWNLOAD = b"echo", b"take", b"give"  # client requests: a ping, an upload, a download
+CHALLENGE_BYTES = 16
+PROOF_BYTES = 32  # size of the client's HMAC-SHA256
+KIND_BYTES = 4  # size of a request code, which is one of the following three
+ECHO = b"echo"
+UPLOAD = b"take"
+DOWNLOAD = b"give"
 FLOW_BYTES = 1 << 16  # bytes per send call
 
-# Asks the installed gossip which addresses a node here would tell the others. A running swarm keeps its version, so
-# the module goes by its old name, which every version knows.
+# Python code that prints the addresses that a node on this host would advertise to its peers. The host may have an
+# older gossip installed, so the module is imported by its old name, which works in every version.
 OWN_ADDRESSES = "from gossip.live.interfaces import reachable_hosts; print(*reachable_hosts('0.0.0.0'))"
 
 
 def measure_steps(home: Home, request: dict) -> dict:
-    """Let the installed gossip time training steps: a process for each slot, all at once, as nodes share the cores.
+    """Time training steps with one concurrent `gossip plan` process per planned node, since nodes share the cores.
 
     If nodes are training on the host, only one process is used, to disturb them less.
     """
@@ -80,7 +85,7 @@ def _last_json_object(output: str) -> dict:
 
 
 def _require_gossip(home: Home) -> None:
-    if not home.stamp.exists():  # an environment alone may be half made
+    if not home.stamp.exists():  # the stamp file is written last, when the installation is complete
         raise MachineError("not installed", "gossip is not installed there yet; up does that")
 
 
@@ -88,9 +93,9 @@ def _require_gossip(home: Home) -> None:
 
 
 def measure_listen(home: Home, request: dict) -> dict:
-    """Serve the other hosts until the other end of this call hangs up.
+    """Run the listener until the deploying machine disconnects.
 
-    The port is reported twice a second. Each report gives the caller a chance to hang up.
+    The port is reported twice a second, because the deploying machine can end the call only while handling a message.
     """
     _require_gossip(home)
     argv = [str(home.python), "-P", "-c", OWN_ADDRESSES]
@@ -110,7 +115,7 @@ def measure_listen(home: Home, request: dict) -> dict:
 
 
 def open_listener(first: int, slots: int) -> socket.socket:
-    """Listen at the first free port of the host's nodes, or at one just above where nodes use them all."""
+    """Listen on the first free port among the `slots` node ports from `first`. If all are in use, take another port."""
     for port in [*range(first, min(first + slots + PORTS_BEYOND, 65_536)), 0]:
         with contextlib.suppress(OSError):
             return socket.create_server(("0.0.0.0", port), backlog=CLIENTS_MAX)
@@ -172,7 +177,8 @@ def measure_round_trips(home: Home, request: dict) -> dict:
 def round_trip_to(peer: dict, token: bytes) -> dict:
     """Measure the round-trip time to a host's listener, at the first of its addresses that answers.
 
-    If none does, time a TCP connect to its running node instead, which is all that a node allows without a key.
+    If no address answers, time a TCP connect to a node running on that host. A node would not answer pings from a
+    client without a key.
     """
     reason = "it has no address"
     for address in peer["addresses"]:
@@ -195,10 +201,10 @@ def measure_link(home: Home, request: dict) -> dict:
     token = request["token"].encode()
     try:
         with _connect(address, token, UPLOAD) as connection:
-            # What is left in our buffer when the other end has seen enough is dropped.
+            # On close, discard unsent data: the receiver may finish measuring before everything is sent.
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             reply = send_test_bytes(connection, request["bytes"], request["seconds"])
-        if len(reply) != 8:
+        if len(reply) != 8:  # the reply is the measured rate, as an 8-byte float
             raise ConnectionResetError("it was cut off")
         with _connect(address, token, DOWNLOAD) as connection:
             received, _ = measure_receive_rate(connection, request["bytes"], request["seconds"])
@@ -266,14 +272,15 @@ def send_test_bytes(connection: socket.socket, size: int, seconds: float) -> byt
 
 
 def measure_receive_rate(connection: socket.socket, size: int, seconds: float) -> tuple[float, int]:
-    """Receive `size` bytes, or for `seconds`. Returns (bytes per second, bytes of `size` that have not come).
+    """Receive until `size` bytes have arrived or `seconds` have passed. Return (bytes per second, bytes missing).
 
     Only the second half of the time is measured, because of TCP slow start and links that allow an initial burst.
     """
     connection.settimeout(SILENCE_S)
     buffer = bytearray(4 * FLOW_BYTES)
     remaining = size
-    started_at, arrivals = time.perf_counter(), list[tuple[float, int]]()  # when, and how many bytes by then
+    started_at = time.perf_counter()
+    arrivals: list[tuple[float, int]] = []  # (time, total bytes received by then)
     while remaining > 0 and (not arrivals or arrivals[-1][0] < arrivals[0][0] + seconds):
         count = connection.recv_into(buffer)
         if not count:
@@ -282,9 +289,10 @@ def measure_receive_rate(connection: socket.socket, size: int, seconds: float) -
         arrivals.append((time.perf_counter(), size - remaining))
     if not arrivals:
         raise ConnectionResetError("it hung up")
-    (first_at, _), (last_at, total) = arrivals[0], arrivals[-1]
+    first_at, _ = arrivals[0]
+    last_at, total = arrivals[-1]
     window_start, bytes_before = [arrival for arrival in arrivals if arrival[0] <= (first_at + last_at) / 2][-1]
-    if window_start == last_at:  # all came at once
+    if window_start == last_at:  # all data arrived in a single read
         window_start = started_at
         bytes_before = 0
     return (total - bytes_before) / max(last_at - window_start, 1e-6), remaining

@@ -1,4 +1,7 @@
-"""Starts and stops a host's nodes, and reports their state."""
+"""Starts and stops a host's nodes (training processes), and reports their state.
+
+A node that is ready prints a ticket: the secret text with which other nodes can join its run.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +25,9 @@ from gossip.process.processes import (
 
 
 def start(home: Home, request: dict) -> dict:
-    """Start the requested nodes that do not run, and wait until each one is ready or has ended.
+    """Start the requested nodes that are not running, and wait until each is ready or has exited.
 
-    The request's `nodes` has the port, shard and advertised address of each, by its name.
+    `request["nodes"]` maps each node's name to its port, data shard and advertised address.
     """
     with home.exclusive_lock():
         home.nodes.mkdir(parents=True, exist_ok=True)
@@ -39,10 +42,11 @@ def start(home: Home, request: dict) -> dict:
 
 
 def _start_node(home: Home, node: NodeFolder, config: dict, data_dir: str, ticket: str) -> None:
-    """Start a node in the background. Where its folder holds a run, the node resumes it with the same identity.
+    """Start a node in the background. If its folder holds a run, the node resumes that run with the same identity.
 
-    `gossip node --detach` is not used: it ends a node that has no run folder after a minute, which may be too short to
-    fetch the data, and until then there is no record by which the node could be shown or stopped.
+    `gossip node --detach` is unsuitable for two reasons. It stops a node that has no run folder after a minute,
+    although downloading the data may take longer. It also records the process only once the run folder exists, so a
+    downloading node could be neither listed nor stopped.
     """
     if node.pid():
         return
@@ -65,7 +69,7 @@ def _start_node(home: Home, node: NodeFolder, config: dict, data_dir: str, ticke
 
 
 def stop(home: Home, request: dict) -> dict:
-    """Stop all nodes: SIGTERM, then SIGKILL after the grace period "goodbye_s". This needs no run folder."""
+    """Stop all nodes, even if still starting: send SIGTERM, and SIGKILL after `request["goodbye_s"]` seconds."""
     names = {pid: node.name for node in home.all_nodes() if (pid := node.pid())}
     killed = end_processes(list(names), request["goodbye_s"], on_poll=Heartbeat())
     if request["purge"]:
@@ -74,10 +78,10 @@ def stop(home: Home, request: dict) -> dict:
 
 
 def purge(home: Home) -> None:
-    """Delete everything of the deployment on this host."""
+    """Delete all of the deployment's files on this host."""
     if home.path.exists():
         shutil.rmtree(home.path)
-    with contextlib.suppress(OSError):  # these folders may still hold those of other hosts that share this home
+    with contextlib.suppress(OSError):  # not empty if other hosts share this home folder and still have files in it
         home.path.parent.rmdir()
         home.path.parent.parent.rmdir()
 

@@ -13,11 +13,14 @@ import sys
 import time
 
 MARK = "@gossip "
-HEARTBEAT_S = 10.0  # between heartbeats; the other end gives up after a minute without a message
+HEARTBEAT_S = 10.0  # interval between heartbeats; the deploying machine gives up after a minute of silence
 
 
 def send_reply(**fields: object) -> None:
-    """Send a message. A lost connection is ignored: an installation then completes, and the next command finds it."""
+    """Send a message to the deploying machine.
+
+    A lost connection is ignored, so that an installation in progress completes and need not be repeated.
+    """
     with contextlib.suppress(OSError):
         sys.stdout.write("\n" + MARK + json.dumps(fields) + "\n")
         sys.stdout.flush()
