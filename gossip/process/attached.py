@@ -1,7 +1,7 @@
 """Runs child processes that exchange lines of text with this process, and exit when it does.
 
-Each child reads lines from its standard input, and exits when that closes. The kernel closes it however the parent
-ends. Each child has its own process group, so Ctrl-C reaches only the parent.
+Each child reads lines from its standard input, and exits when that pipe closes. The kernel closes the pipe whenever the
+parent exits, even by a crash. Each child has its own process group, so Ctrl-C reaches only the parent.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class AttachedProcesses:
 
         Waits at most `timeout_s` for the first output.
         """
-        if not self._selector.get_map():  # Windows cannot select on nothing
+        if not self._selector.get_map():  # on Windows, select() fails with an empty set of sockets
             time.sleep(max(0.0, timeout_s))
             return
         for key, _ in self._selector.select(timeout_s):
@@ -93,7 +93,7 @@ class AttachedProcesses:
 
 
 def send_line(process: subprocess.Popen[bytes], line: bytes) -> None:
-    """Write a line to a process's standard input. If it has ended, the next `AttachedProcesses.read` reports that."""
+    """Write a line to a process's standard input. Errors are ignored: `AttachedProcesses.read` reports the exit."""
     assert process.stdin is not None
     with contextlib.suppress(OSError):
         process.stdin.write(line + b"\n")

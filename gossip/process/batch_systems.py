@@ -1,9 +1,10 @@
 """Submits, lists, signals and cancels jobs in a cluster's batch system, Slurm or PBS.
 
-This module runs on the login node and in the jobs themselves. SYSTEMS holds the differences between the two. All jobs
-of a swarm share one name, by which they are found again, and each job carries the number of its node.
+This module runs on the login node and inside the jobs. SYSTEMS holds the differences between Slurm and PBS. All jobs of
+one training run share a job name, by which they are found again. Each job runs one training process, called a node (not
+to be confused with a compute node), and carries that node's number.
 
-`gossip queue` also uses it, with one job for each command (apps/queue/backends.py).
+`gossip queue` also uses this module, with one job for each command (apps/queue/backends.py).
 """
 
 from __future__ import annotations
@@ -21,18 +22,19 @@ from typing import NamedTuple
 from gossip.platforms.processes import current_account
 from gossip.process.errors import MachineError
 
-BATCH_COMMAND_TIMEOUT_S = 50.0  # allows for a busy controller; the deploying machine gives up after a minute of silence
-IDS_MAX = 100  # jobs named on one command line
+# Long enough for a busy Slurm or PBS server, but below the minute of silence after which `gossip deploy` gives up.
+BATCH_COMMAND_TIMEOUT_S = 50.0
+IDS_MAX = 100  # the most job ids on one command line
 
 
 class BatchJob(NamedTuple):
-    """A job that waits or runs."""
+    """A pending or running job."""
 
-    id: str  # as the system's commands take it
+    id: str  # the job id, in the form that the batch system's commands accept
     number: int  # the number of the job's node: 3 for n3
     is_waiting: bool
     reason: str = ""  # why it waits
-    began: str = ""  # when it started: text that sorts by time
+    began: str = ""  # start time in ISO format, which sorts chronologically
     host: str = ""  # where it runs
     limit_s: float = 0.0  # time limit; 0 if the job listing does not show it
 
@@ -42,16 +44,16 @@ class System(NamedTuple):
 
     title: str
     submit: tuple[str, ...]  # reads a script from standard input, and prints the job's id
-    leave: tuple[str, ...]  # sends a signal after which the node has all the time it needs to save
+    leave: tuple[str, ...]  # signals the node to save and exit, with no SIGKILL afterwards
     is_leave_repeated: bool  # resend `leave`: a node that is still starting misses it, and repeats are harmless
     cancel: tuple[str, ...]  # ends the job, with SIGKILL after a short delay
-    requeue: tuple[str, ...]  # lets a running job begin again later; () if only operators may
-    takes_arrays: bool  # one submission for many nodes
+    requeue: tuple[str, ...]  # puts a running job back into the queue; () if only administrators may do that
+    takes_arrays: bool  # whether to submit many nodes as one job array
     jobs: Callable[[str], list[BatchJob]]  # lists the jobs with a given name
     errors: tuple[tuple[str, str, str], ...]  # (pattern of its error, code, what to do)
     run: tuple[str, ...]  # runs a job in the foreground, which ends with this command; () if unsupported
     # How a process finds out which job it runs in:
-    own_id: str  # the variable with the job's id
+    own_id: str  # name of the environment variable that holds the job's id
     variables: re.Pattern[str]  # matches the environment variables that describe the job
     state: tuple[str, ...]  # prints the state of the job whose id follows
     is_running: re.Pattern[str]  # matches the output of `state` while the job runs
@@ -73,7 +75,7 @@ def compute_node_address(system: str, host: str) -> str:
 
 
 def run_for_jobs(system: str, argv: Sequence[str], jobs: Sequence[BatchJob]) -> None:
-    """Call one of the system's commands for these jobs. Some may have ended meanwhile: that is no error."""
+    """Run a batch command on these jobs. A failing exit status is ignored, since some jobs may have ended already."""
     for start in range(0, len(jobs), IDS_MAX):
         run_batch_command(system, [*argv, *(job.id for job in jobs[start : start + IDS_MAX])], is_strict=False)
 
@@ -243,12 +245,13 @@ def parse_pbs_jobs(text: str, name: str) -> list[BatchJob]:
 
 
 def _pbs_job(entry: str, name: str) -> Iterator[BatchJob]:
-    """Yield the job, if it has this name, waits or runs, and is the job of one node."""
+    """Parse one `qstat -f` entry. Yield its job if it has this name, is pending or running, and has a node number."""
     job_id, _, rest = entry.replace("\n\t", "").partition("\n")
     fields = dict(re.findall(r"^\s+([\w.]+) = (.*)$", rest, re.M))
     state = fields.get("job_state", "")
     start_time = fields.get("stime") or fields.get("start_time", "")
     number = re.search(r"\[(\d+)\]", job_id) or re.search(r"\bGOSSIP_NODE=(\d+)", fields.get("Variable_List", ""))
+    # Pending states are Queued, Held, Waiting and Transit. Started states are Running, Suspended (S or U) and Exiting.
     if not number or not fields.get("Job_Name", "").startswith(name) or state not in tuple("QHWTRSUE"):
         return
     is_waiting = state in tuple("QHWT")
@@ -292,7 +295,7 @@ SYSTEMS = {
     "slurm": System(
         title="Slurm",
         submit=("sbatch", "--parsable"),
-        leave=("scancel", "--quiet", "--batch", "--signal=TERM"),  # to the job's first process: that is the node
+        leave=("scancel", "--quiet", "--batch", "--signal=TERM"),  # signals only the job's first process, the node
         is_leave_repeated=False,
         cancel=("scancel", "--quiet"),
         requeue=("scontrol", "requeue"),
@@ -312,8 +315,8 @@ SYSTEMS = {
     "pbs": System(
         title="PBS",
         submit=("qsub",),
-        # qsig signals all processes of the job. The first is a shell started by PBS, which kills the others as soon as
-        # that shell ends. A shell survives SIGURG, but not SIGTERM.
+        # qsig signals all processes of the job, including the shell that PBS started. If that shell exits, PBS kills
+        # the rest of the job immediately. SIGTERM would end the shell, so use SIGURG, which shells ignore.
         leave=("qsig", "-s", "SIGURG"),
         is_leave_repeated=True,
         cancel=("qdel",),

@@ -3,8 +3,9 @@
 With KillUserProcesses=yes (logind.conf(5)), logind kills every process in a login's scope. A process survives in a
 scope of the user's own systemd manager, which keeps running if the user "lingers" (loginctl(1), systemd-run(1)).
 
-A desktop runs its programs, terminals included, as units of that manager. It stops them at the logout, and the manager
-ends 10 s later unless the user lingers (UserStopDelaySec in logind.conf(5)), whatever KillUserProcesses says.
+A desktop session runs its programs, including terminals, as units of the user's manager, and stops them at logout.
+Unless the user lingers, the manager itself exits 10 s later (UserStopDelaySec in logind.conf(5)). Both happen
+regardless of KillUserProcesses.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ def _desktop_prefix(description: str, unit: str, user: str) -> list:
     Lingering is left to the user: it would also keep all other services of a personal machine running.
     """
     prefix = []
-    if not re.fullmatch(r"run-.*\.scope|gossip-.*\.service", unit):  # these do not end with the desktop
+    if not re.fullmatch(r"run-.*\.scope|gossip-.*\.service", unit):  # these units already outlive the desktop session
         try:
             run_checked(*USER_SCOPE_PREFIX, "true")
         except OSError as error:
@@ -110,7 +111,7 @@ def _warn(description: str, reason: str) -> None:
 
 
 def _groups_and_user() -> tuple:
-    """Return our control groups and our user's name; both "" without Linux, or for a user without a name."""
+    """Return this process's cgroups and user name. Both are "" outside Linux, or if the user has no name."""
     try:
         return CGROUP_FILE.read_text(), current_account().pw_name
     except (OSError, KeyError):

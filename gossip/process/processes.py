@@ -1,7 +1,7 @@
 """Starts background processes on this machine, finds them again, and stops them.
 
-Each has its own session, so it outlives its parent and the terminal; logout.py makes it survive a logout too. A process
-is identified by its id and its start time, because the system reuses ids.
+Each process gets its own session, so it outlives its parent and the terminal; logout.py makes it survive a logout too.
+A process is identified by its id together with its start time, because the system reuses ids.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from gossip.platforms.processes import ask_to_stop, boot_id, kill_process, proce
 
 POLL_EVERY_S = 0.1  # how often `wait_until` checks its condition
 SHORT_COMMAND_TIMEOUT_S = 30.0  # default timeout of `run_checked`
-LOG_TAIL_BYTES = 16_384  # read from the end of a log, for its last lines
+LOG_TAIL_BYTES = 16_384  # how much of the end of a log `last_lines` reads
 THREAD_LIMITS = ("NUMBA_NUM_THREADS", "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
 
@@ -56,8 +56,8 @@ def env_with_thread_limit(count: int) -> dict[str, str]:
 def process_identity(pid: int) -> str:
     """Return a string that identifies a running process even across reboots, or "" if it has ended.
 
-    It does not depend on the wall clock. Clocks are adjusted, often just after a reboot, and a running process would
-    then appear to have ended.
+    The string does not depend on the wall clock. If it did, a clock adjustment, common just after a reboot, would
+    change the string and make a running process appear to have ended.
     """
     start_time = process_start_time(pid)
     return f"{boot_id()} {start_time}" if start_time else ""
@@ -74,7 +74,7 @@ def process_record(pid: int) -> dict[str, Any]:
 
 
 def pid_from_record(record: dict[str, Any]) -> int:
-    """Return the id of the recorded process, or 0 if it has ended. Earlier versions did not record the boot."""
+    """Return the id of the recorded process, or 0 if it has ended. Records of earlier versions have no boot id."""
     pid = record.get("pid", 0)
     return pid if pid and is_alive(pid, f"{record.get('boot', boot_id())} {record['born']}") else 0
 
@@ -148,7 +148,7 @@ def end_processes(
 
 
 def run_checked(*argv: str, within_s: float = SHORT_COMMAND_TIMEOUT_S) -> str:
-    """Run a short command, and return its output. Raises OSError with the last line of its errors."""
+    """Run a short command, and return its output. On failure, raise OSError with the last line of its stderr."""
     try:
         result = subprocess.run(
             argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=within_s, check=False

@@ -24,7 +24,8 @@ GRACE_S = 15  # time that a command gets to save its work after SIGTERM
 SILENCE_S = 30  # the connection counts as dead after this long without a heartbeat
 ALIVE = "alive"  # the heartbeat
 ALIVE_EVERY_S = 5.0
-# This long after a connection is lost, the remote command has certainly ended: it exceeds SILENCE_S + GRACE_S.
+# After a connection is lost, wait this long to be sure that the remote command has ended. It exceeds SILENCE_S +
+# GRACE_S.
 GONE_S = 50.0
 LOST = 255  # ssh's exit status for its own errors
 CONNECTED_S = 15.0  # if ssh fails sooner than this, it never connected
@@ -34,18 +35,18 @@ CONNECTED_S = 15.0  # if ssh fails sooner than this, it never connected
 # as one argument. It has fallbacks for a shell without `read -t` and for a system without setsid.
 _SUPERVISOR_SCRIPT = (
     'word=$1; [ -z "$2" ] || cd "$2" || exit; shift 2; export PYTHONUNBUFFERED=1; exec 3<&0 </dev/null; '
-    'trap "asked=1" TERM; '
+    'trap "stopping=1" TERM; '
     'if command -v setsid >/dev/null; then setsid "$@" 3<&- & else set -m; "$@" 3<&- & set +m; fi; job=$!; '
     "exec >/dev/null 2>&1; "
     'if [ "$word" ]; then '
-    f'limit=; if echo | (read -t 1 said); then limit="-t {SILENCE_S}"; fi; '
-    '(while read $limit said <&3 && [ "$said" = "$word" ]; do :; done; '
+    f'limit=; if echo | (read -t 1 line); then limit="-t {SILENCE_S}"; fi; '
+    '(while read $limit line <&3 && [ "$line" = "$word" ]; do :; done; '
     # Repeat the signal, since the shell may have missed it just before it began to wait.
-    "while kill -s TERM $$; do sleep 1; done) & listens=$!; fi; "
-    'status=143; [ "$asked" ] || { wait $job; status=$?; }; '
-    'if [ "$asked" ]; then trap "" TERM; kill -s TERM -- "-$job"; '
+    "while kill -s TERM $$; do sleep 1; done) & reader=$!; fi; "
+    'status=143; [ "$stopping" ] || { wait $job; status=$?; }; '
+    'if [ "$stopping" ]; then trap "" TERM; kill -s TERM -- "-$job"; '
     f'left={GRACE_S}; while kill -s 0 -- "-$job" && [ $left -gt 0 ]; do sleep 1; left=$((left - 1)); done; fi; '
-    'kill -s KILL -- "-$job"; [ -z "$listens" ] || kill $listens; exit $status'
+    'kill -s KILL -- "-$job"; [ -z "$reader" ] || kill $reader; exit $status'
 )
 # Prefer bash, because Debian's sh cannot read with a timeout.
 _CHOOSE_SHELL = 'command -v bash >/dev/null && exec bash -c "$@"; exec sh -c "$@"'
@@ -76,7 +77,7 @@ def ssh_with_heartbeats(ssh: Sequence[str]) -> list[str]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run ssh to its end. Returns its exit status."""
+    """Run ssh, sending it heartbeats until it exits, and return its exit status."""
     stop_requested = threading.Event()
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # ssh inherits this, so it survives to report the exit status
     process = subprocess.Popen(argv, stdin=subprocess.PIPE)

@@ -80,7 +80,7 @@ def test_signal_to_the_guard_kills_the_command(tmp_path: Path, number: int) -> N
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a signal be aimed at a thread by its id")
 def test_signal_to_a_secondary_thread_kills_the_command(tmp_path: Path) -> None:
-    """The main thread waits for the command, and would not wake to call a handler."""
+    """Python runs handlers on the main thread, which stays blocked if the signal is delivered to another thread."""
     argv = fifo_holder_command(tmp_path / "pipe")
     with ChildGuard() as guard:
         process = guard.start(argv)
@@ -96,7 +96,7 @@ def test_signal_to_a_secondary_thread_kills_the_command(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_close_during_startup_leaves_no_process(tmp_path: Path) -> None:
-    """The guard is closed before it runs, while it starts the command, and just afterwards."""
+    """Varying delays close the guard before its process runs, while it starts the command, and just afterwards."""
     argv = fifo_holder_command(tmp_path / "pipe")
     fifo = os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK)  # opening a FIFO for writing needs a reader
     os.set_blocking(fifo, True)
@@ -107,14 +107,17 @@ def test_close_during_startup_leaves_no_process(tmp_path: Path) -> None:
                 pass
             guard.close()
             process.communicate()
-        while os.read(fifo, 4096):  # until nobody holds the other end
+        while os.read(fifo, 4096):  # end of file means that every process that held the FIFO has exited
             pass
     os.close(fifo)
 
 
 @pytest.mark.parametrize("number", [9, signal.SIGTERM, signal.SIGSEGV])  # 9: SIGKILL
 def test_command_dies_with_its_parent(tmp_path: Path, number: int) -> None:
-    """The parent is killed and never calls `close`, so the kernel has to close the pipe."""
+    """A killed parent never calls `close`.
+
+    The guard notices anyway, because the kernel closes the pipe between them.
+    """
     argv = fifo_holder_command(tmp_path / "pipe")
     program = (
         "import sys; from gossip.platforms.child_guard import ChildGuard as G; it = G(); it.start(sys.argv[1:]).wait()"

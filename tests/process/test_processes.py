@@ -23,7 +23,7 @@ from harness.live.processes import wait_until
 
 
 def test_process_record_does_not_match_a_reused_pid() -> None:
-    """Ids are reused, and after a reboot a process with the same id may even have begun at the same moment."""
+    """The start time ("born") and the boot id must match too: after a reboot, even pid and start time may repeat."""
     process = start_in_background([sys.executable, "-c", "import time; time.sleep(600)"])
     record = process_record(process.pid)
     identity = process_identity(process.pid)
@@ -31,15 +31,14 @@ def test_process_record_does_not_match_a_reused_pid() -> None:
     try:
         # In its own session, the process survives the closing of our terminal.
         assert sys.platform == "win32" or os.getsid(process.pid) == process.pid
-        assert pid_from_record(record) == pid_from_record(earlier_version) == process.pid and is_alive(
-            process.pid, identity
-        )
+        assert pid_from_record(record) == pid_from_record(earlier_version) == process.pid
+        assert is_alive(process.pid, identity)
         assert pid_from_record(record | {"born": "1"}) == pid_from_record(record | {"boot": "another"}) == 0
     finally:
         process.kill()
     wait_until(lambda: pid_from_record(record) == 0, 10.0, "the zombie counts as ended")
     assert not is_alive(process.pid, identity) and pid_from_record({}) == 0
-    assert pid_from_record(process_record(process.pid)) == 0  # it was gone before it could be recorded
+    assert pid_from_record(process_record(process.pid)) == 0  # a record made after the process has exited
     process.wait()
 
 

@@ -68,7 +68,8 @@ def test_supervisor_stops_the_command_gracefully(tools: Path, trigger: str) -> N
 
 
 def test_lost_connection_is_reported_only_once_the_host_has_ended_the_command() -> None:
-    """Otherwise the queue could start another job on the host while this one is still running."""
+    """Otherwise `gossip queue` could start another job on the host while the previous command is still running."""
+    # The wait after a lost connection must cover the host's heartbeat timeout and its grace period.
     assert GONE_S > SILENCE_S + GRACE_S
     code = "from gossip.process import remote_process as rp; rp.CONNECTED_S, rp.GONE_S = 0, 0.3; import time; "
     code += (
