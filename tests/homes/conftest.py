@@ -49,7 +49,10 @@ def pytest_runtest_makereport(item: pytest.Item) -> Any:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call() -> Any:
-    """Skip a test whose router needs a missing program. The fixture `net` never sees a test's exceptions."""
+    """Skip a test if its simulated router needs a program that is not installed.
+
+    This must be a hook, because pytest does not pass a test's exceptions to fixtures such as `net`.
+    """
     try:
         return (yield)
     except NoMachinesError as error:

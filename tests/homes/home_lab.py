@@ -1,4 +1,8 @@
-"""Helpers that run `gossip` commands in the simulated home networks of `homelab.py`, and check their events."""
+"""Helpers that run `gossip` commands in the simulated home networks of `homelab.py`, and check their events.
+
+A node joins a run with a ticket, the secret invitation that a running node prints. An exchange is one averaging of two
+nodes' models. A meeting point is a public rendezvous server for nodes behind NAT.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,9 @@ from harness.live.netlab import NoMachinesError
 from harness.live.processes import GossipProcess, scaled_timeout, wait_until
 
 MEETING_PORT = 7701
-FIRST_EXCHANGE_S = 10.0  # from the joiner's start; a forked process has compiled kernels, and is ready at once
+# Time allowed from a joining node's start to its first exchange. It can be short, because test processes are forked
+# from a server that has already compiled the kernels.
+FIRST_EXCHANGE_S = 10.0
 EXCHANGES = ("exchange_mixed", "exchange_answered")
 
 
@@ -71,7 +77,7 @@ class Commands:
 
 
 def routes(node: GossipProcess, peer: GossipProcess) -> set[str]:
-    """Return the routes ("dialed", "punched", "relayed") of all links to `peer` that `node` has logged."""
+    """Return how `node` has connected to `peer`: "dialed" (directly), "punched" (NAT hole punching) or "relayed"."""
     key = peer.key()
     return {event["route"] for event in node.all("link_up") if event["peer"] == key}
 

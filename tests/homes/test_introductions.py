@@ -1,4 +1,8 @@
-"""Tests that a public node introduces nodes behind home routers to each other, with default options."""
+"""Tests that a public node introduces nodes behind home routers to each other, with default options.
+
+The router kinds are "masquerade" (ordinary NAT), "rst" (NAT that rejects unsolicited packets instead of dropping them),
+"double" (two layers of NAT) and "random" (NAT with random outside ports).
+"""
 
 from __future__ import annotations
 
@@ -23,4 +27,4 @@ def test_homes_link_directly_and_outlive_the_reachable_node(net: Internet, gossi
         assert routes(node, peer) == {"punched"}
     wait_for_exchange(unpunchable, first)
     assert_exchanges_survive_kill(first, *pairs)
-    assert [home.requests() for home in homes.values()] == [0] * len(homes)
+    assert [home.requests() for home in homes.values()] == [0] * len(homes)  # no router received a port-mapping request

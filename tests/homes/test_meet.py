@@ -1,4 +1,9 @@
-"""Tests that nodes behind home routers connect through a meeting point (rendezvous server)."""
+"""Tests that nodes behind home routers connect through a meeting point (rendezvous server).
+
+The router kinds are "masquerade" (ordinary NAT), "rst" (NAT that rejects unsolicited packets instead of dropping them),
+"double" (two layers of NAT) and "random" (NAT with random outside ports). A "punched" route is a direct connection made
+by NAT hole punching. A ticket is the secret text with which a node joins a run.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +23,16 @@ pytestmark = [pytest.mark.root, pytest.mark.xdist_group("homes")]
 def test_two_homes_link_directly_and_outlive_the_meeting_point(
     net: Internet, gossip: Commands, kind: str, ip: int
 ) -> None:
-    founder_home, joiner_home = net.home(kind, ip=[ip]), net.home(kind, ip=[ip])
+    founder_home = net.home(kind, ip=[ip])
+    joiner_home = net.home(kind, ip=[ip])
     point, address = gossip.meet(net.public_host([ip]))
     first = gossip.start_founder(founder_home.machines[0], "--meet", address)
     joiner = gossip.join(joiner_home.machines[0], first.ticket())
     assert_trains_soon(joiner, first)
     assert routes(joiner, first) == routes(first, joiner) == {"punched"}
     assert_exchanges_survive_kill(point, (joiner, first))
-    assert (founder_home.requests(), joiner_home.requests()) == (0, 0)
-    assert ".invalid" not in output_text(first) + output_text(joiner)
+    assert (founder_home.requests(), joiner_home.requests()) == (0, 0)  # no port-mapping requests
+    assert ".invalid" not in output_text(first) + output_text(joiner)  # internal placeholder addresses stay hidden
 
 
 def test_two_homes_with_random_ports_are_relayed(net: Internet, gossip: Commands) -> None:
@@ -54,7 +60,7 @@ def test_three_homes_outlive_the_meeting_point_and_the_first_node(net: Internet,
 
 
 def test_status_and_stop_work_from_another_home(net: Internet, gossip: Commands) -> None:
-    """The owner has access to the first node's run folder from the other home."""
+    """The commands run in a third home network. `stop` reads the owner's key from the first node's run folder."""
     _, address = gossip.meet(net.public_host())
     first = gossip.start_founder(net.home("masquerade").machines[0], "--meet", address)
     joiner = gossip.join(net.home("rst").machines[0], first.ticket())

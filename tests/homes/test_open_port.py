@@ -1,4 +1,8 @@
-"""Tests `--open-port` with a real miniupnpd, and the advice that users get without it."""
+"""Tests `--open-port` with a real miniupnpd, and the advice that users get without it.
+
+`--open-port` asks the home router to forward a port. A ticket is the secret text with which a node joins a run; it
+lists the addresses of the node that printed it.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,8 @@ pytestmark = [pytest.mark.root, pytest.mark.xdist_group("homes")]
 @pytest.mark.parametrize("protocol", MAPPING_PROTOCOLS)
 def test_open_port_connects_two_homes(net: Internet, gossip: Commands, protocol: str) -> None:
     """The router has no hairpinning, so a node on the same LAN needs the ticket's private address."""
-    founder_home, joiner_home = net.home("upnp", machines=2, protocols=[protocol]), net.home("masquerade")
+    founder_home = net.home("upnp", machines=2, protocols=[protocol])
+    joiner_home = net.home("masquerade")
     first = gossip.start_founder(founder_home.machines[0], "--open-port")
     joiner = gossip.join(joiner_home.machines[0], first.ticket())
     assert_trains_soon(joiner, first)
@@ -38,8 +43,9 @@ def test_double_nat_error_advises_meeting_point(net: Internet, gossip: Commands)
 
 
 def test_without_options_both_sides_get_advice_and_no_router_is_asked(net: Internet, gossip: Commands) -> None:
-    """The ticket names only 192.168.1.10, and in the other home that is a machine without a node."""
-    founder_home, joiner_home = net.home("upnp"), net.home("upnp", machines=2)
+    """Joining fails: the ticket lists only the private address 192.168.1.10, another machine on the joiner's LAN."""
+    founder_home = net.home("upnp")
+    joiner_home = net.home("upnp", machines=2)
     first = gossip.start_founder(founder_home.machines[0])
     joiner = gossip.join(joiner_home.machines[1], first.ticket())
     doctor = gossip.start(joiner_home.machines[1], "doctor", "--join", first.ticket())

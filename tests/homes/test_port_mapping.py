@@ -53,6 +53,7 @@ def test_two_machines_on_one_lan_get_separate_ports(net: Internet, protocol: str
     """Both machines ask for port 7700. The first learns of the router's new address when it renews its mapping."""
     home = net.home("upnp", machines=2, protocols=[protocol.lower()])
     caller = net.public_host()
+    # PCP and NAT-PMP share UDP port 5351, and differ in the version number in their first byte.
     for other, version in (("PCP", 2), ("NAT-PMP", 0)):
         if other != protocol:  # reject instead of drop, to avoid waiting for a timeout
             home.router.run("nft", f"insert rule inet router to_router udp dport 5351 @th,64,8 {version} reject")
@@ -60,10 +61,10 @@ def test_two_machines_on_one_lan_get_separate_ports(net: Internet, protocol: str
         assert next(first) == f"{home.outside}:7700 {protocol}"
         with mapper(home.machines[1]) as second:
             port = next(second).removeprefix(f"{home.outside}:").removesuffix(f" {protocol}")
-            # While miniupnpd renews a mapping by NAT-PMP, it is missing for a moment.
+            # Poll, because a mapping briefly disappears while miniupnpd renews it by NAT-PMP.
             wait_until(lambda: sorted(home.mapped_ports()) == sorted([7700, int(port)]), 10.0, "both are mapped")
             caller.run(sys.executable, "-c", CALLER, home.outside, port)
-        wait_until(lambda: home.mapped_ports() == [7700], 10.0, "the first one stays")
+        wait_until(lambda: home.mapped_ports() == [7700], 10.0, "only the first mapping remains")
 
         network = home.outside.rpartition(".")[0]
         home.router.configure(

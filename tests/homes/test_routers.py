@@ -1,4 +1,9 @@
-"""Tests that the simulated routers behave as documented, since the other tests in this folder rely on that."""
+"""Tests that the simulated routers behave as documented, since the other tests in this folder rely on that.
+
+The router kinds are "masquerade" (ordinary NAT), "rst" (NAT that rejects unsolicited packets instead of dropping them),
+"double" (two layers of NAT), "random" (NAT with random outside ports) and "upnp" (NAT with port mapping).
+`home.requests()` counts the port-mapping requests that a router has received.
+"""
 
 from __future__ import annotations
 

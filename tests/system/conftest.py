@@ -56,9 +56,8 @@ def start_node(start: Start, tmp_path: Path) -> Start:
     def start_node(*args: Any, name: str = "", prefix: tuple[str, ...] = PACED, **options: Any) -> GossipProcess:
         name = name or f"node{next(count)}"
         defaults = ("--listen", "tcp://127.0.0.1:0", "--run-dir", tmp_path / name, "--name", name)
-        return start(
-            "node", *defaults, *args, name=name, prefix=prefix, **options
-        )  # later options override the defaults
+        # Options in `args` come later, so they override the defaults.
+        return start("node", *defaults, *args, name=name, prefix=prefix, **options)
 
     return start_node
 

@@ -1,9 +1,9 @@
 """Starts `gossip` commands as forks of a process that has imported the package and loaded the kernels.
 
-A new interpreter needs more than a CPU second for that, which is more than most nodes need for the rest of a test. A
-fork is a process like any other: it has its own id, group, folder, environment and streams, takes signals, and ends
-through the interpreter's usual exit. Only what is decided at import is shared, and /proc shows this file as its
-command. The processes that a command starts itself are new interpreters.
+A new interpreter needs more than a CPU second for this start-up, which is more than most nodes use in the rest of a
+test. A fork behaves like any other process: it has its own id, process group, working directory, environment and
+streams, receives signals, and exits normally. There are two differences: values computed at import time come from the
+server, and /proc shows this file as the command. Subprocesses of a command are new interpreters.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ def _preload() -> None:
 
     warm_up()
     assert threading.active_count() == 1, "a fork would lose the other threads"
-    gc.freeze()  # or each fork's collector would copy all pages
+    gc.freeze()  # otherwise garbage collection in each fork would touch, and so copy, all memory pages
 
 
 def _serve(requests: socket.socket) -> dict[str, Any]:

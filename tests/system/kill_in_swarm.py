@@ -1,7 +1,9 @@
 """Repeatedly kills and restarts one node of a swarm, and compares the result with that of an undisturbed swarm.
 
-Both swarms run at the same time. Steps are slowed down (`paced.py`), so that two cores suffice for six processes, and
-so that the number of samples needed to outlast the kills is known. In the report, "calm" means never killed.
+A swarm is a group of processes (nodes) that train one model. Both swarms run at the same time. Steps are slowed to a
+fixed rate (`paced.py`), so that two cores suffice for six processes. The fixed rate also determines how many samples
+the run needs to last through all kills. In the report, "calm" means never killed. An incarnation is one process of the
+killed node, from a start to the next kill.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from harness.live.processes import EventTail, GossipProcess, wait_until
 
 BATCH = 32
 CYCLE_S_MAX = 20.0  # upper bound on one kill-and-restart cycle on a busy machine
-WAIT_FOR_REJOIN_SHARE = 0.5  # probability of waiting with a kill until the victim has fully rejoined
+WAIT_FOR_REJOIN_SHARE = 0.5  # probability that a kill is delayed until the victim has fully rejoined
 REJOIN_TIMEOUT_S = 30.0
 MEMBER_EVENTS = ("member_alive", "member_suspect", "member_dead", "member_left")
 
@@ -161,7 +163,7 @@ def kill_and_restart_victim(swarm: Swarm, rng: random.Random, kills: int) -> dic
 
 
 class RejoinTimes:
-    """The longest times from the victim's start of training until it exchanged, and until all saw it alive."""
+    """The longest times from resuming training until the victim averaged with a peer, and until it was seen alive."""
 
     def __init__(self) -> None:
         self.longest_to_exchange_s = self.longest_to_view_s = 0.0
@@ -192,9 +194,12 @@ class RejoinTimes:
 
 
 def _count_state_sources(events: list[Event]) -> dict[str, int]:
-    """Count the starts by where their model came from.
+    """Count the victim's starts by the source of its model.
 
-    "given_up" means that the node kept its checkpoint for lack of a donor, and "from_none" that it had none.
+    Returns:
+        The number of starts that reached training ("trained"), and how many of them used the checkpoint
+        ("from_its_own_state"), replaced an outdated checkpoint by the peers' model ("from_the_swarms"), kept the
+        checkpoint because no peer sent a model ("given_up"), or had no checkpoint ("from_none").
     """
 
     def has_event(name: str) -> Callable[[list[Event]], bool]:

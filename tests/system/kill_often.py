@@ -76,7 +76,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--kills", type=int, default=200)
     parser.add_argument("--others", type=int, default=0, help="number of undisturbed nodes in the victim's swarm")
-    parser.add_argument("--joins", action="store_true", help="with --others: the victim joins instead of founding")
+    parser.add_argument("--joins", action="store_true", help="with --others: the victim is not the first node")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--samples", type=int, default=0, help="length of the run; 0 for enough to outlast the kills")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="leave the runs in this new folder")
@@ -92,7 +92,7 @@ def main() -> None:
             report = kill_often(folder, args.kills, args.seed, args.samples or 450_000 * args.kills)
     print(json.dumps(report))
     assert report["longest_lost_s"] < scaled_timeout(CHECKPOINT_INTERVAL_S + SLACK_S), (
-        "more than an interval and a save is lost"
+        "the lost training time exceeds one checkpoint interval plus the time for a save"
     )
 
 

@@ -24,5 +24,5 @@ class PacedLazyTrainer(LazyTrainer):
 
 if __name__ == "__main__":
     node.Trainer = PacedLazyTrainer  # type: ignore[attr-defined, misc]
-    sys.argv = ["gossip", *sys.argv[4:]]
+    sys.argv = ["gossip", *sys.argv[4:]]  # drop this script's name and "PYTHON -m gossip"
     main()

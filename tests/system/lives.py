@@ -14,7 +14,7 @@ from typing import Any
 from gossip.observe import Event
 from harness.live.processes import EventTail, GossipProcess, wait_until
 
-CHECKPOINT_INTERVAL_S = 1.0  # between checkpoints
+CHECKPOINT_INTERVAL_S = 1.0
 SLACK_S = 2.0  # allowance for a save's duration, and for a late timer on a busy machine
 EARLY_KILL_SHARE = 0.2  # fraction of kills that happen during start-up, which takes about a second
 START_S = 1.5  # an early kill comes at most this long after the process started
@@ -48,7 +48,7 @@ class Incarnation:
         return self._tail.events[self._first_event :]
 
     def wait_for(self, *names: str, within_s: float = 60.0) -> Event | None:
-        """Return the first event of one of these names, or None if the run ends before."""
+        """Wait for an event with one of these names and return it, or return None if the process exits first."""
         unseen = self._tail.events[self._first_event :]
 
         def poll() -> Event | bool:
@@ -84,7 +84,7 @@ class LostWork:
 
     def __init__(self, lost_s: float, write_s: float, late_s: float, silent_s: float) -> None:
         self.lost_s = lost_s  # time since the last checkpoint's state was captured
-        self.write_s = write_s  # the longest save of this process
+        self.write_s = write_s  # duration of this process's slowest checkpoint write
         self.late_s = late_s  # the longest delay from a checkpoint being due to its being requested
         # Time from the last event to the kill. A node in a swarm logs many events a second, so a large value means that
         # it was starved of CPU time, or that a step took that long.
@@ -120,8 +120,8 @@ class LostWorkLog:
     def report(self) -> dict[str, Any]:
         """Summarize the lost time, and possible causes of the worst case: slow saves, late saves, or a stall.
 
-        Any time that these do not explain was spent waiting for a step to end and for the disk thread, or in the save
-        that the kill interrupted, which no event records.
+        These causes may not explain all of the lost time. No event records the time that a checkpoint waits for the
+        current step or for the writer thread, or the duration of a save that the kill interrupted.
         """
         worst = max(self._losses, key=lambda loss: loss.lost_s)
         return {

@@ -1,4 +1,4 @@
-"""Runs a `gossip` node that trains normally, but sends newcomers its weights multiplied by 1,000.
+"""Runs a `gossip` node that trains normally, but sends joining nodes its weights multiplied by 1,000.
 
 Use it as a prefix of the usual command line: lying_node.py PYTHON -m gossip node ...
 """
@@ -15,6 +15,7 @@ original_fragment = Replica.fragment
 
 
 def scaled_fragment(replica: Replica, index: int) -> Fragment | None:
+    """Return one part of the model download, with its quantization scales (`x_peaks`) multiplied by 1,000."""
     fragment = original_fragment(replica, index)
     if fragment is not None:
         fragment.x_peaks[:] *= 1_000
@@ -22,5 +23,5 @@ def scaled_fragment(replica: Replica, index: int) -> Fragment | None:
 
 
 Replica.fragment = scaled_fragment  # type: ignore[method-assign, assignment]
-sys.argv = ["gossip", *sys.argv[4:]]
+sys.argv = ["gossip", *sys.argv[4:]]  # drop this script's name and "PYTHON -m gossip"
 main()

@@ -46,12 +46,13 @@ def _connect_with_veth(first: Machine, second: Machine) -> None:
     for machine, other in ((first, second), (second, first)):
         name = machine.name
         ip("link", "set", name, "netns", name)
-        disable_ipv6 = f"net.ipv6.conf.{name}.disable_ipv6=1"  # no neighbour discovery in the counters
+        disable_ipv6 = f"net.ipv6.conf.{name}.disable_ipv6=1"  # keeps neighbour discovery out of the byte counters
         subprocess.run([*machine.prefix, "sysctl", "-qw", disable_ipv6], check=True, capture_output=True, text=True)
         ip("-n", name, "link", "set", "lo", "up")
         ip("-n", name, "addr", "add", f"{machine.ip}/24", "dev", name)
         ip("-n", name, "link", "set", name, "address", machine.mac, "up")
-        ip("-n", name, "route", "add", "default", "dev", name)  # how a machine finds its own public address
+        # A node uses the default route to find its own address.
+        ip("-n", name, "route", "add", "default", "dev", name)
         ip("-n", name, "neigh", "add", other.ip, "lladdr", other.mac, "dev", name)  # keeps ARP out of the counters
 
 
@@ -67,7 +68,7 @@ def machines(count: int) -> Iterator[netlab.Machines]:
 
 
 def start_on(hosts: Sequence[Machine], start_node: Start, spec: Path, *args: str, **env: str) -> list[GossipProcess]:
-    """Start a swarm with one paced node on each machine. The nodes are n0, n1, ..., and node i trains on shard i."""
+    """Start a swarm with one throttled node per machine. The nodes are n0, n1, ..., and node i trains on shard i."""
     nodes: list[GossipProcess] = []
     for number, host in enumerate(hosts):
         spec_or_ticket = ("--join", nodes[0].ticket()) if nodes else (spec,)

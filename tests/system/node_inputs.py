@@ -16,7 +16,10 @@ from harness.live.processes import (
 
 
 def spec_text(**changes: Any) -> str:
-    """Return a small experiment on glyphs; `changes` replace or add keys, as section_key=value."""
+    """Return the TOML text of a small experiment on "glyphs", a built-in data set of rendered digits.
+
+    `changes` replace or add settings. For example, `train_batch=64` sets `batch` in the section [train].
+    """
     values: dict[str, Any] = {
         "data_recipe": "glyphs",
         "data_partition": "iid",

@@ -1,4 +1,4 @@
-"""Generates small single-colour images, which a model learns in seconds, as a member's own data."""
+"""Generates folders of small single-colour images, as local training data that a model learns in seconds."""
 
 from __future__ import annotations
 

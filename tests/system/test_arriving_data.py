@@ -1,4 +1,7 @@
-"""Tests nodes that download their data from other members or a web server while they train."""
+"""Tests nodes that download their data from other members or a web server while they train.
+
+A data set is stored in files called chunks. A node logs "chunks_dealt" when it is assigned its share of the chunks.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,8 @@ from gossip.spec.experiment import recipe_to_toml
 from harness.live.processes import GossipProcess, wait_until
 
 pytestmark = pytest.mark.slow
-LONG_RUN = {
-    "train_time": "120 s",
-    "train_samples": 10**9,
-}  # longer than a test waits; an evaluation every 3 s
+# A run that outlasts these tests, and that evaluates every 3 s.
+LONG_RUN = {"train_time": "120 s", "train_samples": 10**9}
 FAST_STEPS = {"PACED_STEP_S": "0.004"}
 
 
@@ -74,7 +75,7 @@ def server(data_dir: Path) -> Iterator[Server]:
 def test_newcomer_downloads_its_data_from_a_member(
     start_node: Start, write_spec: WriteSpec, data_dir: Path, tmp_path: Path
 ) -> None:
-    """It has only a ticket, and receives its assigned chunks and all held-out samples."""
+    """The joining node starts without data. It downloads its assigned chunks and all held-out samples."""
     spec = write_spec(data_recipe=str(data_dir / "recipe.toml"), data_shards=2, **LONG_RUN)
     first = start_node(
         spec, "--json", "--data-dir", data_dir, name="first", GOSSIP_CACHE=str(tmp_path / "one"), **FAST_STEPS

@@ -1,4 +1,7 @@
-"""Tests that `gossip audit` distinguishes members that train from one that only claims to."""
+"""Tests that `gossip audit` distinguishes members that train from one that only claims to.
+
+An audit re-evaluates training work that a member presents. Its verdict is "sound", "unsound" or "unclear".
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,9 @@ from gossip.live.auditor import Auditor
 from gossip.live.find_swarm import find_swarm
 from gossip.net import tcp
 
-STEPS = 1_500  # the last quarter of them is judged
-AUDITS = 8  # maximum attempts: one audit may be unclear, since invented losses can correlate by chance
+STEPS = 1_500  # steps to train before the audit, which checks the last quarter of a member's steps
+AUDITS = 8  # maximum attempts: a verdict is unclear if fabricated losses happen to correlate with the real losses
+PARAMETERS = 101_770  # size of the test model
 
 
 @pytest.mark.slow
@@ -28,10 +32,11 @@ def test_audit_flags_a_member_that_does_not_train(start: Start, start_node: Star
     audit.wait(60.0)
     reports = {keys[report["key"][:8]]: report for report in audit.json()["members"]}
     print(reports)
-    # On a busy machine it may answer too late to be called sound.
+    # On a busy machine, the honest member may answer too late to get "sound", so "unclear" is accepted too.
     assert reports["first"]["verdict"] != "unsound" and reports["first"]["loss_correlation"] > 0.5
     assert reports["first"]["gradient_cosine"] > 0.999
-    assert all(report["bytes"] < 4 * 101_770 + 400_000 for report in reports.values())
+    # An audit downloads one float32 model, and at most 400 kB of other data.
+    assert all(report["bytes"] < 4 * PARAMETERS + 400_000 for report in reports.values())
     (work_event,) = first.all("work_shown")
     first.wait_for(
         "status", when=lambda event: event["t"] > work_event["t"] and event["step"] > reports["first"]["steps"]
@@ -45,7 +50,8 @@ def test_audit_flags_a_member_that_does_not_train(start: Start, start_node: Star
     assert (verdicts[-1], audit.wait()) == ("unsound", 1), verdicts
     assert "not the work that they claim" in audit.err.read_text()
 
-    single_audit = start("audit", first.run, "first", "--json").result(60.0)  # it may have to wait for its turn
+    # The timeout is long, because a member that was just audited may make the next audit wait.
+    single_audit = start("audit", first.run, "first", "--json").result(60.0)
     assert [report["name"] for report in single_audit["members"]] == ["first"]
     unknown_audit = start("audit", first.run, "nobody")
     assert unknown_audit.wait() == 1 and "no member has this name or key" in unknown_audit.err.read_text()
@@ -53,7 +59,7 @@ def test_audit_flags_a_member_that_does_not_train(start: Start, start_node: Star
 
 @pytest.mark.slow
 def test_auditor_reconnects_after_a_link_has_closed(start_node: Start, write_spec: WriteSpec) -> None:
-    """A member may close the link while the auditor spends minutes loading data or judging another member."""
+    """A member may close the link while the auditor spends minutes loading data or auditing another member."""
     first = start_node(write_spec(), name="first")
     first.wait_for("status", 120.0, lambda event: event["step"] > 0)
     swarm = find_swarm(str(first.run))
@@ -64,5 +70,5 @@ def test_auditor_reconnects_after_a_link_has_closed(start_node: Start, write_spe
         (link,) = auditor._transport._outgoing.links
         tcp.close_connection(link._backlog_guard.connection)
         first.wait_for("link_down", 60.0)
-        reply = auditor.fetch_work(member, 101_770)
+        reply = auditor.fetch_work(member, PARAMETERS)
     assert reply.work is not None, reply.failure_reason

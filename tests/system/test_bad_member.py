@@ -1,4 +1,7 @@
-"""Tests the defence against one malicious member with real processes, like `gossip simulate --bad`."""
+"""Tests with real processes that honest nodes still learn when one peer sends malicious model updates.
+
+`gossip simulate --bad` runs the same scenario in simulation.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,9 @@ from harness.live.bad_node import attacker_prefix
 from harness.live.processes import GossipProcess
 
 HONEST_NODES = 4
-ACCURACY_MIN = 0.8  # for the honest members' median: usually above 0.96, and 0.2 to 0.3 without the defence
+# Lower bound on the honest nodes' median accuracy. The median is usually above 0.96, but only 0.2 to 0.3 if the checks
+# on peers' updates are disabled.
+ACCURACY_MIN = 0.8
 SAMPLES = 200_000
 
 
@@ -24,7 +29,7 @@ def final_accuracy(node: GossipProcess) -> float:
 
 @pytest.mark.slow
 def test_honest_members_stay_accurate_despite_an_attacker(start_node: Start, write_spec: WriteSpec) -> None:
-    """All nodes join at once, so the attacker may be the first peer that an honest node meets."""
+    """All nodes join at the same time, so the attacker may be the first peer that an honest node meets."""
     spec = write_spec(train_samples=SAMPLES)
     first = start_node(spec, name="honest0", prefix=())
     ticket = first.ticket()
@@ -34,6 +39,7 @@ def test_honest_members_stay_accurate_despite_an_attacker(start_node: Start, wri
     ]
     attacker = start_node("--join", ticket, name="bad", prefix=attacker_prefix("flip"))
     accuracies = {node.name: final_accuracy(node) for node in honest}
+    # At least one block of the attacker's parameters must have been averaged, or the test would prove nothing.
     assert any(event["blocks_failed"] < event["blocks"] for event in attacker.all("exchange_mixed")), (
         "the attacker never exchanged"
     )

@@ -1,4 +1,4 @@
-"""Tests the control buttons of `gossip board` on a running node."""
+"""Tests the control buttons of the web dashboard, `gossip board`, on a running node."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_board_buttons_control_a_running_swarm(start_node: Start, write_spec: Wr
     assert send_command(run, "set lr", "0.01") == {"members": 1, "missing": 0}
     with pytest.raises(SpecError, match="expected one of pause, resume"):
         send_command(run, "explode")
-    mark(run, if_sick="halve")
+    mark(run, if_sick="halve")  # tell the dashboard to halve the learning rate if a health check finds a problem
     messages: list[str] = []
     watch = Watch(tmp_path / "runs", lambda title, text: messages.append(text))
     uncertain = {"event": "finding", "node": "node", "saw": "a high loss", "means": "a high rate", "try": "less"}
@@ -39,7 +39,8 @@ def test_board_buttons_control_a_running_swarm(start_node: Start, write_spec: Wr
         watch._on_event("a", finding)
     rates = [text.partition("learning rate is ")[2] for text in messages]
     assert rates == ["", "0.005 now.", "0.0025 now."], "only certain findings halve the current rate"
-    assert send_command(run, "stop")["missing"] == 0  # it may have left by now
+    assert send_command(run, "stop")["missing"] == 0  # "members" is not checked: the node may have exited
     assert node.wait(60) == 0
+    # "moments" holds the events that the dashboard shows on a run's timeline.
     commands = [event.get("name") for event in runs.refresh(run)["moments"] if event["event"] == "command"]
     assert commands == ["pause", "resume", "set lr", "set lr", "set lr", "stop"]

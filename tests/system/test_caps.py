@@ -1,6 +1,8 @@
 """Tests an upload cap and a slow link, using the network interface's own byte counters.
 
-analysis/bench/link_use.py measures how fully they are used, and tests/sim/test_pace.py checks that in virtual time.
+The traffic consists of exchanges, in which two nodes average part of their models with an offer and an answer.
+analysis/bench/link_use.py measures how much of the allowed bandwidth is used, and tests/sim/test_pace.py checks the
+same in simulation.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from namespaces import machines, start_on, two_machines
 from node_inputs import Start, WriteSpec
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
-RATE = 125_000  # 1 mbit/s
+RATE = 125_000  # bytes per second, or 1 mbit/s
 HEAVY_TRAFFIC = {"exchange_every_steps": 2, "exchange_blocks": 0.25}  # 50 exchanges/s of 18 kB: seven times RATE
 
 
@@ -30,12 +32,13 @@ def test_upload_cap_holds_at_the_interface(start_node: Start, write_spec: WriteS
     shares = [(last - first) / seconds / RATE for first, last in zip(before, after, strict=True)]
     print(f"{shares} of the cap")
     assert max(shares) <= 1.05
-    # One node may begin most exchanges; the other then sends little more than answers, which are smaller than offers.
+    # Only the busier node must use half of the cap. If it starts most exchanges, its peer sends mostly the smaller
+    # answers.
     assert max(shares) >= 0.5, "the nodes hardly exchanged, so the cap was not put to the test"
 
 
 def test_slow_links_cause_no_false_failure_detection(start_node: Start, write_spec: WriteSpec) -> None:
-    """Each link carries 1 mbit/s and queues for up to 3 s. No cap is configured, yet probes get through."""
+    """Liveness pings get through a saturated 1 mbit/s link with up to 3 s of queueing, even without an upload cap."""
     with machines(2) as hosts:
         for machine in hosts:
             machine.slow_down("1mbit")

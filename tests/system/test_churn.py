@@ -7,15 +7,16 @@ import statistics
 import pytest
 from node_inputs import Start, WriteSpec
 
-BASELINE_ACCURACY = 0.95  # with no kills, from gossip simulate --nodes 6 --step 10ms --together
+# The final accuracy if no node is killed, from `gossip simulate --nodes 6 --step 10ms --together`.
+BASELINE_ACCURACY = 0.95
 FAST_STEPS = {"PACED_STEP_S": "0.008"}
 
 
 @pytest.mark.slow
 def test_newcomer_matches_the_swarm_and_survivors_finish_after_kills(start_node: Start, write_spec: WriteSpec) -> None:
-    """A sixth node joins mid-run. Then three are killed, including the founder, and the rest reach the baseline.
+    """A sixth node joins mid-run. Then the first three nodes are killed, and the rest still reach the baseline.
 
-    analysis/bench/failures.py measures how long the survivors pause.
+    analysis/bench/failures.py measures how long such kills interrupt the surviving nodes.
     """
     nodes = [start_node(write_spec(data_shards=6, train_samples=160_000), "--shard", 0, **FAST_STEPS)]
     nodes += [start_node("--join", nodes[0].ticket(), "--shard", shard, **FAST_STEPS) for shard in range(1, 5)]
@@ -27,7 +28,7 @@ def test_newcomer_matches_the_swarm_and_survivors_finish_after_kills(start_node:
         min(node.all("evaluated"), key=lambda e: abs(e["t"] - first_eval["t"]))["accuracy"] for node in nodes
     ]
     print(f"joiner {first_eval['accuracy']:.3f} after {first_eval['step']} own steps, the others {peer_accuracies}")
-    assert statistics.fmean(peer_accuracies) >= 0.9  # otherwise matching them would prove little
+    assert statistics.fmean(peer_accuracies) >= 0.9  # matching the peers is meaningful only if they are accurate
     assert first_eval["accuracy"] >= min(peer_accuracies) - 0.02
 
     for node in nodes[:3]:

@@ -20,7 +20,7 @@ def test_demo_reaches_its_accuracy_while_nodes_leave_and_join(start: Start, tmp_
     assert outcomes == {"n0": "killed", "n1": "left", **dict.fromkeys(("n2", "n3", "n4", "n5"), "finished")}
     assert result["survivors"] == ["n2", "n3", "n4", "n5"]
     assert {node["shard"] for node in result["nodes"] if node["end"] == "finished"} == {0, 1, 2, 3}
-    assert result["accuracy_alone_max"] <= 0.35
+    assert result["accuracy_alone_max"] <= 0.35  # the baseline trains on one shard, which has only a few classes
     assert result["accuracy_min"] >= 0.96
     print({key: result[key] for key in ("accuracy_min", "accuracy_alone_max", "seconds", "seconds_total")})
 

@@ -27,14 +27,14 @@ def kill_leftover_nodes(tmp_path: Path) -> Iterator[None]:
 
 @pytest.mark.slow
 def test_detached_node_trains_stops_and_resumes(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """It is training in its own session when the command returns, accepts a newcomer, and stops gracefully."""
+    """When the command returns, the node is training in its own session. It accepts a peer, and stops gracefully."""
     founder = start("node", write_spec(), "--detach", *LOOPBACK, "--json", "--name", "a").result(60)
     run = tmp_path / founder["run"]
     pid = founder["pid"]
     assert founder["began"] == "training"
     assert running_pid(run) == pid != os.getpid()
     assert os.getsid(pid) == pid
-    assert is_private(run / "node.log"), "it holds a ticket"
+    assert is_private(run / "node.log"), "the log contains the secret join ticket"
 
     joiner = start("node", "--join", founder["ticket"], "--detach", *LOOPBACK, "--run-dir", "runs/z", "--json").result(
         60
@@ -46,7 +46,7 @@ def test_detached_node_trains_stops_and_resumes(start: Start, write_spec: WriteS
     assert start("stop", "runs/z", "--json").result(60)["result"]["outcome"] == "left"
     assert not is_running(joiner["pid"])
 
-    stop_report = start("stop", "--json").result(60)  # the only one left under runs/
+    stop_report = start("stop", "--json").result(60)  # stops the only node that still runs under runs/
     assert stop_report["pid"] == pid
     assert stop_report["result"]["steps"] > 0
     assert not is_running(pid)
@@ -81,7 +81,7 @@ def test_detach_reports_the_nodes_startup_error(start: Start, write_spec: WriteS
 
 @pytest.mark.slow
 def test_unit_command_initializes_a_run_from_an_experiment(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """`gossip unit` starts and stops the node once, and prints only a unit that resumes from its folder."""
+    """`gossip unit` runs the node once to create its folder, then prints a systemd unit that resumes from it."""
     process = start("unit", write_spec(), *LOOPBACK, "--run-dir", "kept")
     assert process.wait(60) == 0, process.diagnostics()
     unit = process.out.read_text()

@@ -1,4 +1,4 @@
-"""Tests publishing a run to a directory of runs, and joining it from there."""
+"""Tests publishing a training run in a directory (a public list of runs), and joining the run from its entry."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from harness.live.processes import ENDLESS, wait_until
 def test_published_run_can_be_listed_joined_and_removed(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
-    """The run is published to a folder and to a server. Its entry suffices to join, and goes when the run ends."""
+    """The run is published to a folder and to a server. Its entry is enough to join, and is removed at the end."""
     first = start_node(write_spec(train_samples=300_000), name="first")
     first.wait_for("evaluated", 90.0)
-    # The run began short, so that its first evaluation came early. Now extend it to outlast the test.
+    # The run was configured to be short, so that its first evaluation came early. Now extend it to outlast the test.
     assert start("set", f"samples={ENDLESS}", "--run", first.run).wait(60.0) == 0
     (tmp_path / "board").mkdir()
     with socket.create_server(("127.0.0.1", 0)) as probe:

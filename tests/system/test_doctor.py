@@ -1,4 +1,8 @@
-"""Tests `gossip doctor` with real members, ports in use, and a low limit on open files."""
+"""Tests `gossip doctor` with real members, ports in use, and a low limit on open files.
+
+A ticket is the secret text with which a node joins a run. In the findings, "dial" is a TCP connection to a member,
+"hello" is the handshake that checks the ticket, and "dial back" is the member's connection to this machine.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,7 @@ def test_doctor_passes_with_a_reachable_member(start: Start, start_node: Start, 
 def test_doctor_passes_through_a_meeting_point(
     start: Start, start_node: Start, write_spec: WriteSpec, closed_port: int
 ) -> None:
-    """Neither end accepts incoming connections, which causes no warning."""
+    """With a meeting point (rendezvous server), there is no warning even if neither side accepts connections."""
     unreachable_options = ("--advertise", f"127.0.0.1:{closed_port}")
     with MeetingPoint(0, host="127.0.0.1") as server:
         meeting_point = f"127.0.0.1:{server.port}"

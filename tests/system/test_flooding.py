@@ -1,4 +1,7 @@
-"""Tests that a member with a valid ticket cannot stall a node by flooding it."""
+"""Tests that an authorized member cannot stall a node by flooding it with messages or connections.
+
+A node logs "exchange_mixed" after an exchange, in which it averages part of its model with a peer.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from harness.live import flooding_member
 from harness.live.processes import GossipProcess
 
 HERE = Path(__file__).parent
-KINDS = ("junk", "payloads", "parts", "links")
+KINDS = ("junk", "payloads", "parts", "links")  # the attacks that flooding_member.py implements
 FLOOD_S = 300.0  # longer than a test waits; analysis/bench/flood.py measures how soon a flood is cut off
 
 
@@ -43,7 +46,7 @@ def test_members_that_flood_are_cut_off_and_training_goes_on(start_node: Start, 
             flooder = node.wait_for("link_up", when=lambda event: event["peer"] not in known_keys)["peer"]
             cutoff = node.wait_for("peer_cut_off", when=lambda event: event["peer"] not in known_keys)
             assert cutoff["peer"] == flooder, kind
-            for process in (node, member):  # an exchange begins only after further steps
+            for process in (node, member):  # a later exchange proves that the node is still training
                 process.wait_for("exchange_mixed", when=lambda event, cutoff=cutoff: event["t"] > cutoff["t"] + 0.5)
         assert f"{flooder} is cut off" in node.out.read_text() + node.err.read_text()
         known_keys.add(flooder)

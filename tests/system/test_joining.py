@@ -1,4 +1,7 @@
-"""Tests that a newcomer gets the model even if a donor, a member that sends it, dies or sends garbage."""
+"""Tests that a joining node gets the model even if a peer that serves it dies or sends corrupt weights.
+
+The model is downloaded in parts (fragments) from several peers (donors).
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,8 @@ LIAR = (sys.executable, str(Path(__file__).with_name("lying_node.py")))
 @pytest.mark.slow
 def test_download_completes_when_a_donor_is_killed(start_node: Start, write_spec: WriteSpec) -> None:
     """SIGKILL between two fragments: the rest comes from the other donor, and nothing is fetched twice."""
-    # 3.3 million parameters: 64 fragments, 6.6 MB, some tenths of a second from two donors that train meanwhile.
+    # A model of 3.3 million parameters is sent as 64 fragments, 6.6 MB in total. The download takes a few tenths of a
+    # second, which leaves time to kill a donor in the middle of it.
     spec = write_spec(model_preset="", model_layers=["dense 4096", "relu", "dense 10"], data_shards=3, train_batch=64)
     first = start_node(spec, "--shard", 0, name="first")
     second = start_node("--join", first.ticket(), "--shard", 1, name="second")
@@ -28,7 +32,7 @@ def test_download_completes_when_a_donor_is_killed(start_node: Start, write_spec
     joiner.wait_for("training")
     print(received["donors"], [event["why"] for event in joiner.all("fragment_lost")])
     assert received["donors"].get(second.key(), 0) >= 8, "the first donor was killed too late"
-    assert sum(received["donors"].values()) <= 64 + 2
+    assert sum(received["donors"].values()) <= 64 + 2  # 64 fragments, with a tolerance of two repeats
     joiner.wait_for("status", 40.0, lambda event: event["step"] > 10)
 
 

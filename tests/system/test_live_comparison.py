@@ -14,6 +14,7 @@ from harness.live.processes import is_running, wait_until
 from harness.live.timed_run import TimedRun, worst_accuracy_curve
 
 LIVE = Path(__file__).parents[2] / "analysis" / "bench" / "live.py"
+# (seconds, accuracy) pairs of two workers.
 EVALUATIONS = ([(1.0, 0.5), (2.0, 0.9), (4.0, 0.8)], [(1.5, 0.7), (3.0, 0.95)])
 
 
@@ -33,15 +34,16 @@ def namespace_pids(pid: int) -> list[int]:
 
 
 def test_swarm_accuracy_is_the_minimum_of_the_latest_evaluations() -> None:
-    """One worker's early, lucky result says nothing about the others."""
+    """At each time, the score is the lowest of the workers' latest accuracies, so one lucky worker cannot raise it."""
     assert list(worst_accuracy_curve(EVALUATIONS)) == [(1.5, 0.5), (2.0, 0.7), (3.0, 0.9), (4.0, 0.8)]
 
 
 def test_bytes_are_counted_from_the_first_step() -> None:
     """Handshakes and the initial model download are excluded."""
-    run = TimedRun(5.0, EVALUATIONS, ((-1.0, 1000.0), (1.0, 3000.0), (5.0, 7000.0)), 5.0, "done", None)
+    byte_counts = ((-1.0, 1000.0), (1.0, 3000.0), (5.0, 7000.0))  # (seconds since the first step, total bytes)
+    run = TimedRun(start_s=5.0, evaluations=EVALUATIONS, sent=byte_counts, end_s=5.0, ending="done", final=None)
     assert (run.seconds_to(0.9), run.seconds_to(0.96), run.accuracy) == (3.0, None, 0.9)
-    assert run.bytes_by(3.0) == 3000.0
+    assert run.bytes_by(3.0) == 3000.0  # interpolated: 5,000 bytes at 3 s, minus 2,000 bytes at 0 s
 
 
 @pytest.mark.slow

@@ -1,4 +1,8 @@
-"""Tests that each user mistake results in a one-line error that says what to do."""
+"""Tests that each user mistake results in a one-line error that says what to do.
+
+A ticket is the secret text with which a node joins a run. It lists the addresses and public keys of some members,
+called seeds.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,7 @@ def replace_in_file(spec: Path, *replacements: tuple[str, str]) -> None:
 def test_invalid_experiment_gives_a_one_line_error(
     write_spec: WriteSpec, old: str, new: str, expected: list[str]
 ) -> None:
-    """It names the file, key and value, and what was expected or the closest valid name."""
+    """The error names the file, key and value, and gives the expected values or the closest valid name."""
     spec = write_spec()
     replace_in_file(spec, (old, new))
     with pytest.raises(SpecError) as raised:

@@ -45,7 +45,7 @@ def test_node_byte_counts_match_the_kernels(start_node: Start, write_spec: Write
                 print(
                     machine.ip,
                     direction,
-                    f"ledger {reported:,}, kernel {kernel[direction]:,}: {reported / kernel[direction] - 1:+.3%}",
+                    f"node {reported:,}, kernel {kernel[direction]:,}: {reported / kernel[direction] - 1:+.3%}",
                 )
                 assert reported == pytest.approx(kernel[direction], rel=0.02)
 
@@ -104,5 +104,5 @@ def shorter_experiment(folder: Path) -> Path:
 
 
 def test_command_is_installed_beside_the_interpreter() -> None:
-    """The other tests call it by module; the tutorial calls it by name."""
+    """The other tests run `python -m gossip`, but the tutorial uses the `gossip` executable."""
     assert os.access(Path(sys.executable).parent / "gossip", os.X_OK)

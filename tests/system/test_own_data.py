@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 
 def draw(path: Path, is_square: bool, rng: random.Random) -> Path:
-    """Save an image of a square or a disc, with a random size. It is small, because larger ones get a larger model."""
+    """Save an image of a square or a disc. The image is small, because larger images would get a larger model."""
     side = rng.randint(29, 32)
     image = Image.new("RGB", (side, side), (250, 250, 240))
     size = rng.randint(15, 20)
@@ -64,9 +64,10 @@ def test_train_predict_and_retrain_on_an_image_folder(start: Start, tmp_path: Pa
         prediction = start("predict", result["run"], picture, "--json", **cache).result(30.0)
         assert prediction["class"] == ("square" if is_square else "disc")
 
-    spec.write_text(spec.read_text().replace("samples = ", "samples = 1"))
+    spec.write_text(spec.read_text().replace("samples = ", "samples = 1"))  # prepend a digit, to change the setting
     retraining = start(
         "train", "shapes", "--init", result["run"], "--nodes", 1, *options, "--run-dir", "again", **cache
     )
+    # "fresh" lists what was initialized randomly instead of being loaded from the first model.
     assert stop_after(retraining, tmp_path / "again", "started_from")["fresh"] == []
     assert "shapes.toml exists with other settings and is not used here" in retraining.out.read_text()

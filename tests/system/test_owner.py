@@ -1,4 +1,8 @@
-"""Tests the owner's commands on real nodes: pause, resume, set, stop, ban, rollback and status."""
+"""Tests the owner's commands on real nodes: pause, resume, set, stop, ban, rollback and status.
+
+The owner is whoever holds the key that signs these commands. By default, the first node creates that key. A ticket is
+the secret text with which a node joins a run.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ def paused_step(node: GossipProcess) -> int:
 
 @pytest.mark.slow
 def test_owner_pauses_resumes_slows_and_stops_a_swarm(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """Each command is confirmed by every node; only the founder's run folder holds the key."""
+    """Each command is confirmed by every node; only the first node's run folder holds the key."""
     nodes = start_swarm(start_node, write_spec())
     first = nodes[0]
     keys = [node for node in nodes if (node.run / "owner.key").exists()]
@@ -52,7 +56,7 @@ def test_owner_pauses_resumes_slows_and_stops_a_swarm(start: Start, start_node: 
     steps = [paused_step(node) for node in nodes]
     late = start_node("--join", first.ticket(), name="late")
     late.wait_for("paused")
-    assert [node.all("status")[-1]["step"] for node in nodes] == steps, "nobody steps"
+    assert [node.all("status")[-1]["step"] for node in nodes] == steps, "paused nodes must not train"
     late.interrupt()
     assert late.wait() == 0
     assert (late.run / "model.safetensors").exists(), "the downloaded model is saved even without a step"
@@ -60,7 +64,7 @@ def test_owner_pauses_resumes_slows_and_stops_a_swarm(start: Start, start_node: 
     ended_at = late.all("finished")[-1]["t"]
     restarted.wait_for("paused", when=lambda event: event["t"] > ended_at)
     restarted.interrupt()
-    assert restarted.wait() == 0 and restarted.all("finished")[-1]["has_model"], "also after a restart"
+    assert restarted.wait() == 0 and restarted.all("finished")[-1]["has_model"], "a restart keeps the model"
     send_command("resume")
     for node, step in zip(nodes, steps, strict=True):
         node.wait_for("status", when=lambda event, step=step: event["step"] > step)
@@ -69,7 +73,7 @@ def test_owner_pauses_resumes_slows_and_stops_a_swarm(start: Start, start_node: 
         node.wait_for("command", when=lambda event: event["sequence"] == lr_command["sequence"])
     with gossip.connect(first.run) as swarm:  # the Python API
         phases = [member["phase"] for member in swarm.members() if member["state"] == "alive"]
-        assert phases == ["training"] * 3, "the fourth has left"
+        assert phases == ["training"] * 3, "the late node must no longer be listed as alive"
         reply = swarm.stop()
         assert (reply.members, reply.missing) == (3, [])
     for node in nodes:
@@ -106,7 +110,9 @@ def test_ban_removes_a_member_permanently(start: Start, start_node: Start, write
     assert returning.wait() == 0 and returning.out.read_text().count(reason) == 1, returning.diagnostics()
     for node in (first, restarted):
         node.wait_for("status", when=lambda event: event["t"] > killed_at and event["members"] == 2)
-    closes_at = first.all("key_changed")[0]["t"] + PROOF_S  # links of unknown peers, a client's too, are closed then
+    # A ban changes the swarm's key. PROOF_S later, nodes close their links to unknown peers, which would include the
+    # `gossip status` client. Wait until that has happened.
+    closes_at = first.all("key_changed")[0]["t"] + PROOF_S
     first.wait_for("status", when=lambda event: event["t"] > closes_at + 0.1)
     report = start("status", first.run, "--json").result()
     assert [node["key"] for node in report["swarm"]["banned"]] == [reply["value"]]
@@ -125,7 +131,10 @@ def test_ban_removes_a_member_permanently(start: Start, start_node: Start, write
 def test_after_a_ban_only_members_and_new_tickets_get_in(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
-    """The banned person has an old ticket and the node's run folder. A member that was away has only its old folder."""
+    """A ban changes the swarm's key, which revokes old tickets and tickets made from the banned node's folder.
+
+    A member that was offline during the ban can still rejoin from its old run folder.
+    """
     first, second, third = start_swarm(start_node, write_spec())
     old_ticket = first.ticket()
     key = third.wait_for("started")["key"]
@@ -134,7 +143,7 @@ def test_after_a_ban_only_members_and_new_tickets_get_in(
     left_at = second.all("finished")[-1]["t"]
     reply = start("ban", first.run, key, "--json").result()
     assert third.wait() == 0, third.diagnostics()
-    wait_until(lambda: read_swarm_file(first.run).history.began == reply["sequence"], 10.0, "it keeps the new key")
+    wait_until(lambda: read_swarm_file(first.run).history.began == reply["sequence"], 10.0, "the new key is saved")
 
     by_ticket = start_node("--join", old_ticket, name="back")
     by_folder = start("ticket", third.run, "--json").result()["ticket"]
@@ -157,7 +166,7 @@ def test_after_a_ban_only_members_and_new_tickets_get_in(
 
 @pytest.mark.slow
 def test_rollback_restores_old_checkpoints_on_all_nodes(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """The nodes keep their processes. A node that was offline has trained further, but rolls back too."""
+    """Running nodes roll back without a restart. A node that was offline rolls back when it returns."""
     spec = write_spec(node_checkpoint_every_s=1.0)
     first = start_node(spec, name="first")
     second, third = (start_node(spec, "--join", first.ticket(), name=name) for name in ("second", "third"))

@@ -1,6 +1,9 @@
-"""Tests real nodes whose network is cut, restored or one-way, or whose processes pause.
+"""Tests real nodes under network partitions, firewalls that block incoming connections, and process suspension.
 
-How soon they notice is measured by analysis/bench/failures.py, and checked in virtual time by tests/sim/test_swarm.py.
+A node logs "exchange_mixed" after an exchange, in which it averages part of its model with a peer.
+
+analysis/bench/failures.py measures how quickly nodes detect these failures, and tests/sim/test_swarm.py checks the same
+in simulation.
 """
 
 from __future__ import annotations
@@ -32,9 +35,10 @@ def latest_status(node: GossipProcess) -> Event:
 @pytest.mark.root
 @pytest.mark.slow
 def test_nodes_that_only_dial_out_take_part_fully(start_node: Start, write_spec: WriteSpec) -> None:
-    """Two of four nodes drop incoming connections. One is configured not to listen, and the other finds out itself.
+    """Two of four nodes are behind firewalls. One is told not to listen, and the other detects it is unreachable.
 
-    Both start and answer exchanges. tests/sim/test_reachability.py checks that they do so as often as the rest.
+    Both nodes start and answer exchanges. tests/sim/test_reachability.py checks that they exchange as often as
+    reachable nodes.
     """
     with machines(4) as hosts:
         firewalled = hosts[2:]
@@ -89,7 +93,7 @@ def test_partitioned_swarm_merges_again(start_node: Start, write_spec: WriteSpec
             )
 
         def have_converged() -> bool:
-            """Return whether the distance |peer - own| / |own| has fallen to half of its peak after the partition."""
+            """Return whether the relative distance between peers' models is below half its peak since the partition."""
             peak = max(event["distance"] for node in nodes for event in node.all("status") if event["t"] > cut_at)
             return max(latest_status(node)["distance"] for node in nodes) < peak / 2
 

@@ -1,4 +1,9 @@
-"""Tests that a killed node resumes from its run folder with the same identity, and tests its backups."""
+"""Tests that a killed node resumes from its run folder with the same identity, and tests its backups.
+
+A node's incarnation number counts its restarts. The founder is a run's first node. A ticket is the secret text with
+which a node joins a run. A node logs "exchange_mixed" after an exchange, in which it averages part of its model with a
+peer.
+"""
 
 from __future__ import annotations
 
@@ -49,9 +54,9 @@ def kill(process: GossipProcess) -> None:
 
 @pytest.mark.slow
 def test_killed_node_resumes_from_its_checkpoint(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """The run folder alone restores the key and address. The incarnation number, steps and progress only grow.
+    """A restart from the run folder keeps the node's key and address, and continues from the checkpoint's step.
 
-    The folder's lock keeps a second process out, and is released when the first dies.
+    The folder's lock keeps a second process out, and is released when the first process dies.
     """
     first = start_node(write_spec(**SETTINGS), name="node")
     saved_step = wait_for_checkpoint(first)
@@ -124,7 +129,7 @@ def test_mismatched_run_folder_is_refused(start_node: Start, write_spec: WriteSp
 
 @pytest.mark.slow
 def test_killed_member_rejoins_with_the_same_key(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """It needs no ticket, the others recognize it, and exchanges continue."""
+    """The restarted node needs no ticket, its peer recognizes it, and exchanges continue."""
     first = start_node(write_spec(**SETTINGS), name="first")
     second = start_node("--join", first.ticket(), name="second")
     key = second.wait_for("started")["key"]
@@ -151,7 +156,7 @@ def test_killed_member_rejoins_with_the_same_key(start: Start, start_node: Start
 
 @pytest.mark.slow
 def test_corrupt_checkpoint_falls_back_to_the_older_one(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """If both are corrupt, the node fails instead of starting over.
+    """If both checkpoints are corrupt, the node fails instead of starting over.
 
     Half-written files of the killed process are removed, or they would fill the disk. The user's files stay.
     """
@@ -181,7 +186,7 @@ def test_corrupt_checkpoint_falls_back_to_the_older_one(start: Start, start_node
 
 @pytest.mark.slow
 def test_full_disk_is_reported_once_and_training_continues(start_node: Start, write_spec: WriteSpec) -> None:
-    """Files may not grow beyond 600 kB, a checkpoint needs twice that: training goes on, the model fits at the end."""
+    """A 600 kB file size limit imitates a full disk. Checkpoints need twice that, but the final model still fits."""
     limited: dict[str, Any] = {"prefix": ("bash", "-c", 'ulimit -f 600; exec "$@"', "bash", *PACED)}
     node = start_node(write_spec(**SETTINGS), name="node", **limited)
     failed = node.wait_for("checkpoint_failed")
@@ -190,7 +195,7 @@ def test_full_disk_is_reported_once_and_training_continues(start_node: Start, wr
     node.wait_for("status", when=lambda e: e["t"] > failed["t"] + 2.5 and e["step"] > step)  # two more attempts
     assert len(node.all("checkpoint_failed")) == 1
     assert node.out.read_text().count("no checkpoint could be written") == 1
-    # An attempt may be under way at any one moment.
+    # Poll, because another attempt to write a checkpoint may be in progress.
     wait_until(lambda: not list((node.run / "checkpoints").iterdir()), 10.0, "no half-written file is left")
     node.interrupt(signal.SIGTERM)
     assert node.wait() == 0
@@ -295,7 +300,7 @@ def assert_caught_up(returning: GossipProcess) -> None:
 
 @pytest.mark.slow
 def test_node_far_behind_downloads_the_swarms_model(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """Its stale model is not mixed in, and all nodes end with the same accuracy."""
+    """The restarted node's stale model is replaced, not averaged in, and all nodes end with the same accuracy."""
     first = start_node(write_spec(train_time="100 s", **SETTINGS), name="first")
     others = [start_node("--join", first.ticket(), "--json", name=name) for name in ("second", "third")]
     for node in others:

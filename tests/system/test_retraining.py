@@ -18,7 +18,10 @@ FROZEN = ["0.conv.weight", "0.conv.bias", "3.dense.weight", "3.dense.bias"]
 def test_last_layer_is_retrained_and_nothing_else(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
-    """Nodes with the file keep the frozen layers exactly. The newcomer gets them in 8 bits, and reports that."""
+    """Nodes that have the initial model file keep the frozen layers exactly.
+
+    The node without the file downloads those layers from its peers, quantized to 8 bits, and logs that it did so.
+    """
     layers = {"model_preset": "", "model_layers": LAYERS, "data_shards": 3}
     assert start_node(write_spec(train_samples=30_000, **layers), name="teacher", prefix=()).wait(60) == 0
     pretrained = read(tmp_path / "teacher" / "model.safetensors")
@@ -30,7 +33,7 @@ def test_last_layer_is_retrained_and_nothing_else(
     newcomer = start_node("--join", first.ticket(), "--shard", 2, name="newcomer")
     init_event = newcomer.wait_for("started_from", 40.0)
     assert init_event["file"] == "" and "other members send" in init_event["why"] and init_event["frozen"] > 70_000
-    assert second.wait_for("started_from", 40.0)["fresh"] == []
+    assert second.wait_for("started_from", 40.0)["fresh"] == []  # nothing was initialized randomly
     for node in (second, newcomer):
         node.wait_for("status", 40.0, lambda event: event["step"] > 300 and event["members"] == 3)
     for node in (newcomer, second, first):

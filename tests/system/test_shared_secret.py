@@ -1,4 +1,4 @@
-"""Tests swarms that form from a shared secret instead of tickets, as containers and batch jobs do."""
+"""Tests runs whose nodes join with a shared secret and an address, as containers and batch jobs do."""
 
 from __future__ import annotations
 
@@ -10,16 +10,18 @@ from pathlib import Path
 import pytest
 from node_inputs import Start, WriteSpec
 
-FAST_STEPS, SLOW_STEPS = {"PACED_STEP_S": "0.003"}, {"PACED_STEP_S": "0.05"}
+FAST_STEPS = {"PACED_STEP_S": "0.003"}
+SLOW_STEPS = {"PACED_STEP_S": "0.05"}
 
 
 @pytest.mark.slow
 def test_swarm_starts_in_any_order_and_survives_losing_the_founders_disk(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
-    """The joiner starts before the founder listens. Then the founder is lost with its disk.
+    """The joiner starts before the first node (the founder). Later the founder is killed and its files are deleted.
 
-    Its replacement founds the same swarm, is found by the joiner, and downloads the model that was trained meanwhile.
+    A replacement derives the same identity from the secret. The joiner reconnects to it, and the replacement downloads
+    the joiner's trained model.
     """
     secret = tmp_path / "secret"
     secret.write_text("0123456789abcdef" * 4)
@@ -35,7 +37,8 @@ def test_swarm_starts_in_any_order_and_survives_losing_the_founders_disk(
     first.wait()
     shutil.rmtree(first.run)
 
-    # So slow that it is found before it has trained 2 % of the run, after which it would keep its own model.
+    # The replacement trains slowly, so that the joiner reconnects before the replacement has done 2% of the run. Beyond
+    # that point, the replacement would keep its own model instead of downloading the joiner's.
     replacement = start_node(*founder_args, name="again", **SLOW_STEPS)
     replacement.wait_for("far_behind", 60.0)
     replacement.wait_for("state_received", 60.0)

@@ -1,4 +1,8 @@
-"""Tests that Ctrl-C, SIGTERM or a dead launcher stop a node promptly in every phase, and that it saves its work."""
+"""Tests that Ctrl-C, SIGTERM or a dead launcher stop a node promptly in every phase, and that it saves its work.
+
+The launcher is the `gossip train` process, which starts several nodes. A node logs "exchange_mixed" after an exchange,
+in which it averages part of its model with a peer.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,8 @@ from gossip.observe import read_events
 from gossip.platforms import IS_WINDOWS
 from harness.live.processes import GossipProcess, is_running, scaled_timeout, wait_until
 
-# The hanging operations in these tests take minutes. analysis/bench/failures.py measures actual exit times.
+# This timeout can be generous, because the operations that must not delay an exit would hang for minutes.
+# analysis/bench/failures.py measures actual exit times.
 EXIT_TIMEOUT_S = 10.0
 
 
@@ -63,7 +68,7 @@ def uncompiled_copy(folder: Path) -> str:
 
 
 def test_signal_makes_a_training_node_leave_and_save(start_node: Start, write_spec: WriteSpec) -> None:
-    """It exits with status 0, writes its model, and notifies its peers at once."""
+    """The node exits with status 0, writes its model, and notifies its peers immediately."""
     first = start_node(write_spec(), "--json", name="first")
     second = start_node("--join", first.ticket(), "--json", name="second")
     second.wait_for("exchange_mixed")
@@ -115,7 +120,7 @@ def test_step_that_takes_minutes_does_not_hold_up_ctrl_c(start_node: Start, writ
 
 @pytest.mark.slow
 def test_node_leaves_gracefully_during_final_averaging(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """Ctrl-C ends its wait for a suspended member."""
+    """Ctrl-C interrupts the final model averaging ("settling"), in which the node waits for a suspended peer."""
     first = start_node(write_spec(exchange_every_steps=4), name="first")
     second = start_node("--join", first.ticket(), name="second")
     second.wait_for("status", when=lambda event: event["step"] > 0)
@@ -130,8 +135,8 @@ def test_node_leaves_gracefully_during_final_averaging(start: Start, start_node:
 def test_ctrl_c_stops_a_swarm_gracefully(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """All nodes save, their results are combined, and no process is left.
 
-    [node] applies to every node, so each makes a backup. No command line shows a ticket. Without a terminal,
-    progress is printed as plain lines.
+    The experiment's [node] settings apply to every node, so each node makes a backup. No command line reveals the
+    secret join ticket. Without a terminal, progress is printed as plain lines.
     """
     launcher = start("train", write_spec(node_backup="copies", node_checkpoint_every_s=1), "--nodes", 2, "--json")
     pids = wait_for_node_pids(launcher, 2)
@@ -196,7 +201,7 @@ def test_no_backup_outlives_a_node_that_was_killed(start_node: Start, write_spec
 
 @pytest.mark.slow
 def test_ctrl_c_skips_the_backup_of_a_finished_run(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """Otherwise the node would wait up to ten minutes for it."""
+    """Otherwise the node would wait up to ten minutes for the backup."""
     node = start_node(write_spec(train_samples=1_000, **hanging_backup(tmp_path / "pipe")), name="node")
     with (tmp_path / "pipe").open() as fifo:
         fifo.readline()
@@ -233,7 +238,7 @@ def test_launcher_exits_immediately_while_compiling(start: Start, write_spec: Wr
 
 @pytest.mark.slow
 def test_launcher_exits_immediately_during_the_baseline(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """The models are saved by then, and no worker outlives the launcher."""
+    """After the run, the launcher trains a single-node baseline. The models are saved by then, so it can exit."""
     launcher = start("train", write_spec(train_samples=40_000), "--nodes", 2, "--alone-steps", 10**6)
     run = tmp_path / "runs" / "test"
     wait_until(lambda: (run / "model.safetensors").exists(), 30.0, "the nodes have ended")

@@ -1,4 +1,4 @@
-"""Tests that garbage from a client without a ticket neither stops training nor keeps new members out."""
+"""Tests that garbage from an unauthorized client neither stops a node's training nor keeps new members out."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import zmq
 from node_inputs import Start, WriteSpec
 
 HTTP = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"
-# ZMTP 3.1 greeting, NULL mechanism: a plain ZeroMQ peer, then a command frame that lies about its length.
+# The ZMTP 3.1 greeting of an unencrypted ZeroMQ peer (NULL mechanism).
 GREETING = b"\xff" + bytes(8) + b"\x7f" + b"\x03\x01" + b"NULL".ljust(20, b"\0") + b"\0" + bytes(31)
-LYING_FRAME = b"\x06" + (2**62).to_bytes(8, "big") + b"\x05READY"
+LYING_FRAME = b"\x06" + (2**62).to_bytes(8, "big") + b"\x05READY"  # a command frame that claims to be 2**62 bytes long
 
 
 def send_raw(port: int, data: bytes) -> None:

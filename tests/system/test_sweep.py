@@ -45,6 +45,7 @@ def test_sweep_finds_the_best_rate_and_lists_a_diverged_trial(start: Start, tmp_
     args = ("--grid", "train.learning_rate=0.0001,0.05,100", "--grid", "train.warmup=0", *SAMPLES, "--sample", "20%")
     report = wait_for_report(sweep(start, tmp_path, *args, model_preset="lenet"))
     assert [row["state"] for row in report["rows"]] == ["finished", "finished", "diverged"]
+    # "best" is a trial number, and "is_whole" means that every trial has a saved result.
     assert report["best"] == 2 and report["is_whole"] and report["rows"][0]["accuracy"] > 0.9
     assert "not finite after" in report["rows"][2]["why"]
     assert report["training_samples"] == 2160 and report["validation_samples"] == 1200
@@ -80,7 +81,7 @@ def test_interrupted_sweep_keeps_finished_trials_and_resumes(start: Start, tmp_p
 
 @pytest.mark.slow
 def test_crashed_worker_prints_its_error_last(start: Start) -> None:
-    """The sweep's table shows the worker's last line."""
+    """The error must come last, because the sweep's table shows only a failed worker's last line of output."""
     worker = start("sweep", "worker")
     assert worker.process.stdin is not None
     worker.process.stdin.write(b"{}\n")

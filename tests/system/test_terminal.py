@@ -18,11 +18,16 @@ from gossip.observe import read_events
 from harness.live.processes import GOSSIP, ONE_THREAD, wait_until
 
 COLUMNS = 80
+HIDE_CURSOR = "\x1b[?25l"
+SHOW_CURSOR = "\x1b[?25h"
 ESCAPE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
 def run_on_terminal(args: list[str], cwd: Path, until: str = "") -> tuple[str, int]:
-    """Run a command on an 80-column terminal, and return its output and exit status. Send Ctrl-C after `until`."""
+    """Run a command on an 80-column terminal, and return its output and exit status.
+
+    If `until` is given, send Ctrl-C as soon as the output contains that text.
+    """
     termios = pytest.importorskip("termios", reason="needs POSIX")
     pty = pytest.importorskip("pty", reason="needs POSIX")
     fcntl = pytest.importorskip("fcntl", reason="needs POSIX")
@@ -59,13 +64,13 @@ def run_on_terminal(args: list[str], cwd: Path, until: str = "") -> tuple[str, i
 
 
 def has_made_a_step(run: Path) -> bool:
-    """Return whether the node has made a step. It logs "training" earlier, when it has no model to save yet."""
+    """Return whether the node has made a step. The "training" event comes too early, before there is a model."""
     log = run / "events.jsonl"
     return log.exists() and any(event["event"] == "status" and event["step"] > 0 for event in read_events(log))
 
 
 def rows(screen: str) -> list[str]:
-    """Return the visible lines, except for tickets and paths, which are left unwrapped for copying."""
+    """Return the visible lines, except for join commands and paths, which are left unwrapped for copying."""
     plain = [ESCAPE.sub("", line).rsplit("\r", 1)[-1] for line in screen.replace("\r\n", "\n").split("\n")]
     return [line for line in plain if not line.startswith(("gossip node --join", "run folder", "picture"))]
 
@@ -75,8 +80,8 @@ def test_swarm_table_fits_the_terminal(write_spec: WriteSpec, tmp_path: Path) ->
     spec = write_spec(train_samples=150_000)
     screen, status = run_on_terminal(["train", str(spec), "--nodes", "2", "--alone-steps", "50", "--json"], tmp_path)
     assert status == 0, screen
-    assert "\x1b[?25l" in screen, "the table was never drawn"
-    assert screen.rindex("\x1b[?25h") > screen.rindex("\x1b[?25l"), "the cursor stayed hidden"
+    assert HIDE_CURSOR in screen, "the table was never drawn"
+    assert screen.rindex(SHOW_CURSOR) > screen.rindex(HIDE_CURSOR), "the cursor stayed hidden"
     table = rows(screen)
     assert any(line.startswith("n0") and "training" in line for line in table), screen
     *table_lines, last = [line for line in table if line.strip()]
@@ -113,15 +118,17 @@ def test_stopped_node_restores_the_cursor(write_spec: WriteSpec, tmp_path: Path)
         ["node", str(write_spec()), "--listen", "tcp://127.0.0.1:0"], tmp_path, until="training"
     )
     assert status == 0, screen
-    assert screen.rindex("\x1b[?25h") > screen.rindex("\x1b[?25l")
+    assert screen.rindex(SHOW_CURSOR) > screen.rindex(HIDE_CURSOR)
     assert "leaving: stopped by SIGINT" in screen
 
 
 @pytest.mark.slow
 def test_node_saves_its_model_after_stdout_closes(write_spec: WriteSpec, tmp_path: Path) -> None:
-    """In `gossip node ... | tee log`, Ctrl-C ends tee at once, but the node still prints while it leaves.
+    """In `gossip node ...
 
-    The run folder's name also cannot be encoded in the node's ASCII output.
+    tee log`, Ctrl-C ends tee immediately, while the node still prints during shutdown.
+
+    The test also uses a run folder whose name cannot be encoded in the node's ASCII output.
     """
     run = tmp_path / "läuft ☃"
     args = ["node", str(write_spec()), "--listen", "tcp://127.0.0.1:0", "--run-dir", str(run)]

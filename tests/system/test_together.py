@@ -1,4 +1,4 @@
-"""Tests swarms whose members each train on their own local images or table."""
+"""Tests runs in which several members train one model, each on its own local images or table."""
 
 from __future__ import annotations
 
@@ -14,11 +14,14 @@ pytestmark = pytest.mark.slow
 
 
 def test_members_with_different_classes_learn_one_model(start_node: Start, start: Start, tmp_path: Path) -> None:
-    """Class names are spelled differently, and one member has no class subfolders. The model learns all four."""
+    """The model learns all four classes, although members spell them differently and one has no class subfolders."""
     env = {"GOSSIP_CACHE": str(tmp_path / "cache")}
     draw(tmp_path / "one", {"red": 40, "green": 40})
     draw(
-        tmp_path / "two", {"green": 20, "blue": 40, "grey": 5}, {"green": "Greens", "blue": "BLUE", "grey": "brown"}, 2
+        tmp_path / "two",
+        {"green": 20, "blue": 40, "grey": 5},
+        names={"green": "Greens", "blue": "BLUE", "grey": "brown"},
+        seed=2,
     )
     (draw(tmp_path / "three", {"grey": 40}, seed=3) / "grey").rename(tmp_path / "greys")
     founder = start_node("one", "--classes", "blue,grey", "--time", "120 s", "--json", name="first", **env)
@@ -28,10 +31,12 @@ def test_members_with_different_classes_learn_one_model(start_node: Start, start
         for folder in ("two", "greys")
     ]
     joiners[1].wait_for("state_received", 60.0)
-    helper = start_node("--join", founder.ticket(), "--json", name="helper", **env)  # trains on what these two share
+    # This node has no data of its own. It trains on the samples that the two joiners share.
+    helper = start_node("--join", founder.ticket(), "--json", name="helper", **env)
     for node in (founder, *joiners, helper):
         node.wait_for("status", 60.0, lambda event: event["step"] > 100 and event["members"] == 4)
     swarm = start("status", founder.run, "--json").result()["swarm"]
+    # During the run, each member evaluates its own copy of the model. At the end, all evaluate the averaged model.
     assert (swarm["accuracy_of"], swarm["absent_classes"]) == ("own_copies", [])
     assert start("stop", "--run", founder.run, "--json").result()["missing"] == []
     results = [node.result(60.0) for node in (founder, *joiners, helper)]
@@ -67,7 +72,10 @@ def test_members_with_different_table_layouts_train_together(start_node: Start, 
 
 
 def test_private_member_trains_with_another(start_node: Start, start: Start, tmp_path: Path) -> None:
-    """The private member evaluates on its real rows, which it never shares. No assertion depends on the noise."""
+    """A member with differential privacy evaluates on its real rows, which it never shares.
+
+    No assertion depends on the random privacy noise.
+    """
     env = {"GOSSIP_CACHE": str(tmp_path / "cache"), "XDG_STATE_HOME": str(tmp_path / "state")}
     first_table, second_table = (write_patients(str(tmp_path / f"{n}.csv"), seed=n) for n in (1, 2))
     founder = start_node(first_table, "--time", "10 min", "--json", name="first", **env)
@@ -78,7 +86,7 @@ def test_private_member_trains_with_another(start_node: Start, start: Start, tmp
     founder_result, private_result = (node.result(60.0) for node in (founder, member))
     assert (private_result["epsilon"], private_result["delta"], "epsilon" in founder_result) == (8, 1e-6, False)
     assert "with epsilon 8 and delta 1e-06" in " ".join(member.out.read_text().split())
-    assert founder_result["looked_at"] < 160, "a fifth of its own rows"
+    assert founder_result["looked_at"] < 160, "the evaluation must use only the held-out fifth of the first node's rows"
     evaluation = start("eval", member.run, "--json", **env).result(60.0)
     assert evaluation["accuracy"] == pytest.approx(private_result["own_accuracy"])
     assert evaluation["samples"] < 160

@@ -1,4 +1,8 @@
-"""Tests that a local swarm of processes learns, and reports its result as text and JSON."""
+"""Tests that a local swarm of processes learns, and reports its result as text and JSON.
+
+A ticket is the secret text with which a node joins a run. "accuracy_alone_max" is the best accuracy of a baseline that
+trains on one node's data without any averaging.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +88,8 @@ def test_short_run_includes_all_nodes_and_ends_near_its_sample_budget(
     result = start("train", write_spec(train_samples=200_000), "--nodes", 4, "--alone-steps", 0, "--json").result(60)
     assert [node["end"] for node in result["nodes"]] == ["finished"] * 4
     assert all(node["steps"] for node in result["nodes"])
-    # Each node extrapolates its peers' counts from their last reports, so the run ends early if a peer slows down.
+    # The total is approximate. Each node extrapolates its peers' sample counts from their last reports, so it
+    # overestimates the total, and ends the run early, if a peer slows down.
     assert result["samples"] == pytest.approx(200_000, rel=0.2)
     check_result(result)
 
