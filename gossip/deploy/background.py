@@ -155,7 +155,7 @@ def start_detached(args: Sequence[str], ticket: str = "") -> DetachedNode:
         GossipError: If the node fails to start, with the node's own message.
     """
     reader, writer = os.pipe()
-    number, popen_options = pass_to_child(writer)
+    child_fd, popen_options = pass_to_child(writer)
     command = [
         *survive_logout_prefix_or_warn("this node"),
         sys.executable,
@@ -164,7 +164,7 @@ def start_detached(args: Sequence[str], ticket: str = "") -> DetachedNode:
         "node",
         *args,
         "--detached",
-        str(number),
+        str(child_fd),
     ]
     if ticket:
         command += ["--join", "-"]

@@ -30,7 +30,7 @@ from gossip.spec import Experiment
 
 LIBZMQ_MIN = (4, 3, 5)
 PYTHON_MIN = (3, 11)
-BARE_BYTES = 250e6  # memory of a node with a small model: 160 to 220 MB were measured
+BASE_MEMORY_BYTES = 250e6  # memory of a node with a small model: 160 to 220 MB were measured
 # A running backbone (a frozen, pretrained feature extractor) needs about this many times the size of its weights: for
 # the weights file, for a copy rearranged for the kernels, and for the activations.
 BACKBONE_COPIES = 3
@@ -141,7 +141,7 @@ def _memory(experiment: Experiment | None) -> Finding:
 def memory_needed(experiment: Experiment | None) -> float:
     """Estimate one node's memory in bytes as `gossip plan` does. Without an experiment, assume a small model."""
     if experiment is None:
-        return BARE_BYTES
+        return BASE_MEMORY_BYTES
     from gossip.training.building import build_experiment_model
 
     recipe = experiment.recipe
@@ -153,7 +153,7 @@ def memory_needed(experiment: Experiment | None) -> float:
         experiment = experiment.on_features(experiment.recipe_trained_on, "")
     # AdamW keeps one more float32 vector than SGD, and checkpointing copies that vector: 8 more bytes per parameter.
     bytes_per_parameter = 36.2 if experiment.train.optimizer == "adamw" else 28.2
-    return BARE_BYTES + data + bytes_per_parameter * build_experiment_model(experiment).dim
+    return BASE_MEMORY_BYTES + data + bytes_per_parameter * build_experiment_model(experiment).dim
 
 
 def backbone_to_run(experiment: Experiment) -> Backbone | None:

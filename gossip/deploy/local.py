@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from gossip.deploy.local_result import add_up
+from gossip.deploy.local_result import combine_results
 from gossip.errors import GossipError, cause
 from gossip.history import COMPLETED, NodeHistory
 from gossip.identity.owner import OwnerKey
@@ -163,7 +163,7 @@ class Launcher:
         nodes = [child for child in self.children.values() if child.name not in self._unadmitted]
         survivors = self.survivors()
         steps = 0 if self.was_stopped else alone_steps
-        result = add_up(self.experiment, self.run_folder, nodes, survivors, steps)
+        result = combine_results(self.experiment, self.run_folder, nodes, survivors, steps)
         result |= {"seconds_total": round(time.perf_counter() - started_at, 2)}
         self.run_folder.note(result=result)
         return result

@@ -12,7 +12,7 @@ from gossip.runs import RunFolder
 from gossip.spec import Experiment
 
 
-def add_up(
+def combine_results(
     experiment: Experiment,
     run: RunFolder,
     nodes: Sequence[NodeHistory],

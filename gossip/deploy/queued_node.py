@@ -26,7 +26,7 @@ from gossip.deploy.background import DetachedConsole
 from gossip.deploy.queued_swarm import QueuedSwarm, find_proxy_detour, has_begun, is_oldest_job, ticket_for_job
 from gossip.deploy.ssh.remote.files import file_size, write
 from gossip.deploy.ssh.remote.folders import NodeFolder
-from gossip.deploy.ssh.remote.job_script import job_script, seconds_before_the_end
+from gossip.deploy.ssh.remote.job_script import job_script, stop_margin_s
 from gossip.errors import GossipError, NetworkError, RunIsFinishedError
 from gossip.history import COMPLETED
 from gossip.identity.key_files import create_secret
@@ -39,7 +39,7 @@ from gossip.spec import Experiment
 
 # How long a job waits before it creates the swarm. By then the queue lists every job that started in the same second,
 # so all jobs agree on which job is the oldest.
-LISTED_WITHIN_S = 2.0
+QUEUE_LISTING_DELAY_S = 2.0
 JOIN_WITHIN_S = 30.0  # timeout of one join attempt; the next attempt uses a fresh list of running jobs
 GIVE_UP_S = 900.0  # stop trying to join after this long, to save cluster hours
 # Join errors that retrying cannot fix.
@@ -103,13 +103,13 @@ class QueuedNode:
             jobs = self._jobs()
             ticket = ticket_for_job(self.swarm, self.number, jobs)
             has_state = self.folder.has_state()
-            may_found = not has_state and not self.swarm.ticket and is_oldest_job(self.swarm, self.number, jobs)
-            founds_swarm = may_found and (
+            may_create_swarm = not has_state and not self.swarm.ticket and is_oldest_job(self.swarm, self.number, jobs)
+            creates_swarm = may_create_swarm and (
                 not ticket or has_tried_joining or (is_first_attempt and not has_begun(self.swarm))
             )
-            if founds_swarm and time.perf_counter() < self._started_at + LISTED_WITHIN_S:
-                time.sleep(LISTED_WITHIN_S)
-            elif founds_swarm:
+            if creates_swarm and time.perf_counter() < self._started_at + QUEUE_LISTING_DELAY_S:
+                time.sleep(QUEUE_LISTING_DELAY_S)
+            elif creates_swarm:
                 self._remove_stale_run()
                 return self._run_with_ticket(experiment, "")
             elif not (ticket or has_state):
@@ -222,7 +222,7 @@ class QueuedNode:
             job = self._jobs().get(self.number)
             limit_s = 3600 * self.swarm.queue.hours or (job.limit_s if job else 0.0)
             if limit_s:
-                signal.setitimer(signal.ITIMER_REAL, limit_s - seconds_before_the_end(limit_s / 3600))
+                signal.setitimer(signal.ITIMER_REAL, limit_s - stop_margin_s(limit_s / 3600))
         try:
             yield
         finally:

@@ -33,7 +33,7 @@ from gossip.process.batch_systems import BatchJob, compute_node_address
 from gossip.runs.swarmfile import SwarmFile, read_swarm_file
 from gossip.spec.addresses import join_addresses
 
-PROXY_WITHIN_S = 2.0  # timeout for connecting to the proxy on the login node
+PROXY_TIMEOUT_S = 2.0  # timeout for connecting to the proxy on the login node
 
 
 class JobPlace(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,7 +125,7 @@ def find_proxy_detour(swarm: QueuedSwarm) -> Detour | None:
     for host in filter(None, [*proxy["hosts"], login] if proxy else []):
         with (
             contextlib.suppress(OSError),
-            socket.create_connection((host, proxy["port"]), PROXY_WITHIN_S) as connection,
+            socket.create_connection((host, proxy["port"]), PROXY_TIMEOUT_S) as connection,
         ):
             return Detour(
                 ProxyClient(connection.getpeername()[0], proxy["port"], proxy_password(swarm.secret)).forward_port

@@ -20,9 +20,11 @@ import pytest
 
 CHECKOUT = Path(__file__).parents[2]
 TOOLS = {"buildah": "buildah", "mmdebstrap": "mmdebstrap", "ip": "iproute2"}  # command -> Debian's package
-PYTHON = "python3,python3-venv,libstdc++6,dash,coreutils,findutils,libc-bin"  # packages that the base image needs
+BASE_PACKAGES = (
+    "python3,python3-venv,libstdc++6,dash,coreutils,findutils,libc-bin"  # packages that the base image needs
+)
 # Arguments: the root folder, the volume, the user, and the command that becomes process 1 of the new namespaces.
-ENTER = """
+ENTER_SCRIPT = """
 mount --bind "$1" "$1"
 mount --bind /dev "$1/dev"
 mount -t proc proc "$1/proc"
@@ -69,7 +71,7 @@ class Store:
         root = self.folder / "base.tar"
         # Use this machine's Debian release, because its signing keys are already installed.
         release = platform.freedesktop_os_release()["VERSION_CODENAME"]
-        call("mmdebstrap", "--quiet", "--variant=extract", f"--include={PYTHON}", release, root)
+        call("mmdebstrap", "--quiet", "--variant=extract", f"--include={BASE_PACKAGES}", release, root)
         container = self.buildah("from", "scratch")
         self.buildah("add", "--quiet", container, root, "/")
         root.unlink()
@@ -108,7 +110,7 @@ class Image:
         variables = ["env", "--ignore-environment", f"--chdir={self.config['WorkingDir']}", *self.config["Env"]]
         program = [*self.config["Entrypoint"], *(args or self.config["Cmd"])]
         namespaces = [f"--{kind}" for kind in ("mount", "pid", "net", "ipc", "uts")]
-        enter = ["sh", "-ec", ENTER, "enter", self.root, volume, self.config["User"]]
+        enter = ["sh", "-ec", ENTER_SCRIPT, "enter", self.root, volume, self.config["User"]]
         command = ["unshare", *namespaces, "--fork", "--kill-child", *enter, *variables, *program]
         container = Container(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
         self.containers.append(container)

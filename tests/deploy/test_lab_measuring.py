@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from laboratory import LabMachine, Laboratory, laboratory, write_spec
-from namespaces import firewall, open_up
+from namespaces import firewall, remove_firewall
 
 from harness.live.processes import is_running, scaled_timeout, wait_until
 
@@ -63,7 +63,7 @@ def test_measure_detects_a_slow_link_and_a_closed_port(tmp_path: Path) -> None:
         assert first["steps_per_money"] == pytest.approx(3600 * first["steps_per_s"] / 0.5)
         wait_until(lambda: open_ports(slow) == {22, 7700}, 10.0, "the measurement port is closed")
 
-        open_up(firewalled.machine)
+        remove_firewall(firewalled.machine)
         interrupted = lab.start("measure")
         assert interrupted.stdout is not None
         while "timing its steps" not in (line := interrupted.stdout.readline()):

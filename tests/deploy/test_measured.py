@@ -42,20 +42,20 @@ class FakeHost:
     slots: int = 1
 
 
-def make_swarm(*labs: FakeHost, required_mbit: float = 5.0) -> MeasuredSwarm:
+def make_swarm(*fake_hosts: FakeHost, required_mbit: float = 5.0) -> MeasuredSwarm:
     """Return the measurements of these hosts. `required_mbit` is the bandwidth that one node would use."""
     hosts = [
         HostFigures(
-            host=lab.name,
-            slots=lab.slots,
+            host=host.name,
+            slots=host.slots,
             threads=1,
-            steps_per_s=lab.steps_per_s,
+            steps_per_s=host.steps_per_s,
             wanted_bytes_per_s=required_mbit * MBIT,
-            price_per_hour=lab.price,
-            steps_per_money=3600 * lab.steps_per_s / lab.price if lab.price else None,
+            price_per_hour=host.price,
+            steps_per_money=3600 * host.steps_per_s / host.price if host.price else None,
             costs=COSTS,
         )
-        for lab in labs
+        for host in fake_hosts
     ]
     links = [
         LinkFigures(
@@ -65,8 +65,8 @@ def make_swarm(*labs: FakeHost, required_mbit: float = 5.0) -> MeasuredSwarm:
             error="no answer" if receiver.is_closed else "",
             bytes_per_s=None if sender.is_closed and receiver.is_closed else min(sender.mbit, receiver.mbit) * MBIT,
         )
-        for sender in labs
-        for receiver in labs
+        for sender in fake_hosts
+        for receiver in fake_hosts
         if sender != receiver
     ]
     swarm = MeasuredSwarm(name="digits", measured_at=0.0, parameters=44_426, batch=32, hosts=hosts, links=links)
@@ -103,11 +103,11 @@ def test_verdict_compares_speed_per_node() -> None:
 
 def test_slow_link_is_a_bottleneck_only_below_the_required_rate() -> None:
     """2 mbit/s is too slow for a node that needs 5 mbit/s, but enough for a node that needs 0.1 mbit/s."""
-    labs = FakeHost("town"), FakeHost("city"), FakeHost("farm", mbit=2.0)
-    assert make_swarm(*labs).verdict[1] == (
+    fake_hosts = FakeHost("town"), FakeHost("city"), FakeHost("farm", mbit=2.0)
+    assert make_swarm(*fake_hosts).verdict[1] == (
         "The bottleneck: farm sends 2.0 mbit/s, but this experiment would use 5.0; its nodes exchange less often."
     )
-    assert make_swarm(*labs, required_mbit=0.1).verdict[1].startswith("No connection is too slow: ")
+    assert make_swarm(*fake_hosts, required_mbit=0.1).verdict[1].startswith("No connection is too slow: ")
 
 
 def test_verdict_for_two_hosts_names_the_path() -> None:
@@ -145,8 +145,8 @@ def test_table_marks_a_busy_host() -> None:
 
 
 def test_table_summarizes_the_links_of_many_hosts() -> None:
-    labs = [FakeHost(f"lab{number}") for number in range(39)]
-    text = render_table(make_swarm(*labs, FakeHost("farm", mbit=1.0, is_closed=True)))
+    fake_hosts = [FakeHost(f"lab{number}") for number in range(39)]
+    text = render_table(make_swarm(*fake_hosts, FakeHost("farm", mbit=1.0, is_closed=True)))
     assert "round trip  median 20 ms" in text
     assert "median 100, worst 1.0: " in text and "farm" in text
     assert "39 of 1,560 connections cannot be opened" in text

@@ -219,7 +219,7 @@ def jobs_started_at(*start_times: str) -> dict[int, BatchJob]:
     }
 
 
-def test_oldest_running_job_founds_the_swarm(tmp_path: Path) -> None:
+def test_oldest_running_job_creates_the_swarm(tmp_path: Path) -> None:
     """A pending job is never chosen. If the queue lists no jobs, the lowest node number is chosen."""
     swarm = make_swarm(tmp_path)
     for jobs, first in (

@@ -138,7 +138,7 @@ def test_call_retries_a_busy_sshd(
     connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refusals: int
 ) -> None:
     """sshd refuses connections while ten others log in. If all retries fail, the error names that limit."""
-    monkeypatch.setattr(ssh_module, "PAUSES_S", (0.0, 0.0, 0.0))
+    monkeypatch.setattr(ssh_module, "RETRY_DELAYS_S", (0.0, 0.0, 0.0))
     busy = f"""echo again >> {tmp_path}/asked
 if [ $(wc -l < {tmp_path}/asked) -le {refusals} ]; then
     echo 'Jump host of the institute. Invalid users are refused, idle connections closed!' >&2
@@ -160,7 +160,7 @@ fi
 def test_concurrent_logins_are_limited(connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """All logins may go through one jump host, whose sshd accepts only ten at once."""
     monkeypatch.setattr(ssh_module, "CONNECTING_MAX", 2)
-    monkeypatch.setattr(ssh_module, "LOGIN_SLOT_WITHIN_S", 60.0)  # on a busy machine a login takes seconds
+    monkeypatch.setattr(ssh_module, "LOGIN_SLOT_TIMEOUT_S", 60.0)  # on a busy machine a login takes seconds
     log = tmp_path / "logins"
     ssh = connect(f"echo 1 >> {log}; {sys.executable} -c ''; echo -1 >> {log}\n{RUN_LOCALLY}")
     with ThreadPoolExecutor(5) as pool:

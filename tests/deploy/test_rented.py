@@ -85,7 +85,7 @@ class User:
 def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[User]:
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}{os.pathsep}{os.environ['PATH']}")
     monkeypatch.setenv("GOSSIP_DEPLOY_STATE", str(tmp_path / "state"))
-    monkeypatch.setattr(fleet, "QUIET_S", 0.0)  # the fake clouds list every order immediately
+    monkeypatch.setattr(fleet, "DELETE_CONFIRM_S", 0.0)  # the fake clouds list every order immediately
     monkeypatch.setattr(fleet, "POLL_EVERY_S", 0.05)
     monkeypatch.setattr(renting, "POLL_EVERY_S", 0.05)
     monkeypatch.setattr(renting, "BOOT_TIMEOUT_S", 0.0)  # the fake machines never boot

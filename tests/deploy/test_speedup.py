@@ -13,8 +13,8 @@ from gossip.deploy.planning.measured import Measured
 from gossip.deploy.planning.speedup import estimate_speedup, speedup_lines, speedups
 from gossip.spec import load
 
-SCALED = load("mnist-lenet")  # scales its learning rate with the number of nodes
-LENET = Measured(
+EXPERIMENT = load("mnist-lenet")  # scales its learning rate with the number of nodes
+LENET_COSTS = Measured(
     step_s=0.02,
     slowdown=1.0,
     exchange_s=0.001,
@@ -30,31 +30,31 @@ LENET = Measured(
 
 
 def test_speedup_and_samples_grow_with_diminishing_returns() -> None:
-    result = speedups(SCALED, LENET, nodes=8, round_trip_s=0.001, cap=math.inf)
+    result = speedups(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, cap=math.inf)
     assert result is not None
     times, samples = ([entry[key] for entry in result["by_nodes"]] for key in ("times", "samples"))
     assert times == sorted(times) and 1.5 < times[0] < 2 and times[-1] < 8
-    assert samples == sorted(samples) and samples[0] > SCALED.train.samples
+    assert samples == sorted(samples) and samples[0] > EXPERIMENT.train.samples
     assert 4 < result["nodes_that_pay"] < 16  # the size beyond which another node barely helps
     assert any(f"samples = {result['samples']:_}" in line for line in speedup_lines(result, "1 MB"))
 
 
 def test_slow_connection_or_no_scaling_gains_less() -> None:
-    fast = estimate_speedup(SCALED, LENET, nodes=8, round_trip_s=0.001, cap=math.inf)
-    slow = estimate_speedup(SCALED, LENET, nodes=8, round_trip_s=0.001, cap=20_000)
+    fast = estimate_speedup(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, cap=math.inf)
+    slow = estimate_speedup(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, cap=20_000)
     unscaled = estimate_speedup(
-        load("mnist-lenet", {"train.scaling": "none"}), LENET, nodes=8, round_trip_s=0.001, cap=math.inf
+        load("mnist-lenet", {"train.scaling": "none"}), LENET_COSTS, nodes=8, round_trip_s=0.001, cap=math.inf
     )
     assert 1 < unscaled.times < slow.times < 0.8 * fast.times
-    assert estimate_speedup(SCALED, LENET, nodes=8, round_trip_s=0.08, cap=math.inf).times < 0.8 * fast.times
+    assert estimate_speedup(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.08, cap=math.inf).times < 0.8 * fast.times
     assert slow.bytes_sent / slow.seconds == pytest.approx(20_000, rel=0.15)
 
 
 def test_no_speedup_without_exchanges_or_for_a_short_run() -> None:
     short = load("mnist-lenet", {"train.samples": 1_000})
     for result in (
-        speedups(SCALED, LENET, nodes=8, round_trip_s=0.001, cap=125),
-        speedups(short, LENET, nodes=8, round_trip_s=0.001, cap=math.inf),
+        speedups(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, cap=125),
+        speedups(short, LENET_COSTS, nodes=8, round_trip_s=0.001, cap=math.inf),
     ):
         assert result is not None and result["times"] <= 1
         assert speedup_lines(result, "1 MB")[0].startswith("speed-up none")
@@ -66,15 +66,15 @@ def test_round_trip_option_accepts_a_unit(text: str) -> None:
 
 
 def test_smaller_model_distance_needs_fewer_bytes() -> None:
-    close_models = msgspec.structs.replace(LENET, distance=0.002)
+    close_models = msgspec.structs.replace(LENET_COSTS, distance=0.002)
     assert (
-        estimate_speedup(SCALED, close_models, nodes=8, round_trip_s=0.001, cap=math.inf).bytes_sent
-        < estimate_speedup(SCALED, LENET, nodes=8, round_trip_s=0.001, cap=math.inf).bytes_sent / 4
+        estimate_speedup(EXPERIMENT, close_models, nodes=8, round_trip_s=0.001, cap=math.inf).bytes_sent
+        < estimate_speedup(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, cap=math.inf).bytes_sent / 4
     )
 
 
 def test_no_speedup_estimate_for_non_iid_shards() -> None:
-    assert speedups(load("mnist-mlp"), LENET, nodes=8, round_trip_s=0.001, cap=math.inf) is None
+    assert speedups(load("mnist-mlp"), LENET_COSTS, nodes=8, round_trip_s=0.001, cap=math.inf) is None
 
 
 def test_plan_prints_the_speedup_from_its_measurements() -> None:
@@ -89,7 +89,11 @@ def test_no_speedup_is_promised_with_a_backbone() -> None:
     """With a frozen backbone, a swarm throttles its steps so that averaging keeps up. One node is then faster."""
     assert (
         speedups(
-            load("mnist-lenet", {"model.backbone": "dinov2-small"}), LENET, nodes=8, round_trip_s=0.001, cap=math.inf
+            load("mnist-lenet", {"model.backbone": "dinov2-small"}),
+            LENET_COSTS,
+            nodes=8,
+            round_trip_s=0.001,
+            cap=math.inf,
         )
         is None
     )

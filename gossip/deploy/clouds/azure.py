@@ -26,7 +26,7 @@ def parse_machines(listing: Any) -> Iterator[RentedMachine]:
         yield RentedMachine(vm["name"], vm["id"], vm["location"], address, is_running, created_at)
 
 
-RULE = "network nsg rule create --resource-group {swarm} --nsg-name {place} --protocol Tcp "
+CREATE_FIREWALL_RULE = "network nsg rule create --resource-group {swarm} --nsg-name {place} --protocol Tcp "
 AZURE = Cloud(
     title="Microsoft Azure",
     program="az",
@@ -44,8 +44,8 @@ AZURE = Cloud(
     setup=(
         "group create --name {swarm} --location {place} --tags gossip={swarm}",
         "network nsg create --resource-group {swarm} --name {place} --location {place}",
-        RULE + "--name ssh --priority 900 --destination-port-ranges 22",
-        RULE + "--name nodes --priority 910 --destination-port-ranges {ports}",
+        CREATE_FIREWALL_RULE + "--name ssh --priority 900 --destination-port-ranges 22",
+        CREATE_FIREWALL_RULE + "--name nodes --priority 910 --destination-port-ranges {ports}",
     ),
     create="vm create --resource-group {swarm} --name {name} --location {place} --size {type} --image {image} "
     "--admin-username azureuser --ssh-key-values {public_key} --custom-data {boot} --nsg {place} "

@@ -82,13 +82,13 @@ def plan(
     costs = _measure(trainers, experiment, seconds / 2, pace.blocks, pace.every_steps, pace.with_momentum)
     pace = predict_pace(experiment, costs, round_trip_s, upload_cap, share_wanted(costs, ceiling(nodes)))
     state_bytes = sum(array.nbytes for array in trainers[0].state_in_place().arrays.values())
-    working_bytes = state_bytes + trainers[0].gradient.nbytes
+    training_state_bytes = state_bytes + trainers[0].gradient.nbytes
     data_bytes = dataset.nbytes
     traffic = predict_traffic(costs, pace, nodes, upload_cap, round_trip_s)
     memory = {
         "bare": baseline_bytes + int(NODE_BYTES),
         "data": data_bytes,
-        "working": working_bytes,
+        "working": training_state_bytes,
         "checkpoint": state_bytes,
         "exchanges": int(OPEN_MAX * 2 * (costs.offer_bytes + costs.answer_bytes)),
     }
@@ -114,7 +114,7 @@ def plan(
         "measured": msgspec.to_builtins(costs),
         "pace": {"every_steps": pace.every_steps, "blocks": pace.blocks, "why": pace.why, "slows_down": slows_down},
         "memory": memory
-        | {"total": sum(memory.values()), "per_parameter": round((working_bytes + state_bytes) / model.dim, 1)},
+        | {"total": sum(memory.values()), "per_parameter": round((training_state_bytes + state_bytes) / model.dim, 1)},
         "disk": disk,
         "traffic": traffic,
         "time": estimate_duration(experiment, samples_per_s(experiment, traffic), nodes),
@@ -168,7 +168,7 @@ def _measure(
     initiator, partner = trainers
     steps = 0
     index = sum(trainer.replica.counts.offers for trainer in trainers)
-    longest_s = seconds / len(trainers) / (WARM_UP_EXCHANGES + 1)
+    phase_s_max = seconds / len(trainers) / (WARM_UP_EXCHANGES + 1)
     started_at = time.perf_counter()
     while time.perf_counter() < started_at + seconds or len(offers) <= WARM_UP_EXCHANGES:
         for trainer in trainers:
@@ -178,7 +178,7 @@ def _measure(
             for _ in range(every_steps):
                 trainer.step()
                 steps += 1
-                if time.perf_counter() > phase_start + longest_s:  # slow steps must leave time for enough exchanges
+                if time.perf_counter() > phase_start + phase_s_max:  # slow steps must leave time for enough exchanges
                     break
             timers["wall"] += time.perf_counter() - phase_start
             timers["step"] += thread_time() - cpu_start
@@ -218,18 +218,18 @@ def _exchange(
     """Run one exchange, encoding and decoding both messages. Return the wire sizes of the offer and the answer."""
     started_at = phase_start = thread_time()
     request = initiator.replica.offer(index, blocks, with_moments=with_momentum, bits=bits, with_projections=False)
-    picked_s = thread_time() - phase_start
+    offer_s = thread_time() - phase_start
     assert request is not None, "the parameters are finite and no other exchange is in flight"
     offer = initiator.replica.encode_offer(request).body
     decoded_offer = partner.replica.decode_offer(offer)
     phase_start = thread_time()
     reply, _ = partner.replica.respond(decoded_offer)
-    mixed_s = thread_time() - phase_start
+    respond_s = thread_time() - phase_start
     answer = partner.replica.encode_answer(reply).body
     decoded_answer = initiator.replica.decode_answer(index, answer)
     phase_start = thread_time()
     initiator.replica.apply(index, decoded_answer)
-    timers["trainer"] += picked_s + mixed_s + thread_time() - phase_start
+    timers["trainer"] += offer_s + respond_s + thread_time() - phase_start
     timers["exchange"] += thread_time() - started_at
     return message_bytes((HEADER, offer)), message_bytes((HEADER, answer))
 

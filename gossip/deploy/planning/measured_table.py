@@ -109,8 +109,8 @@ def _summary(links: list[LinkFigures]) -> list[str]:
     if rates:
         median = statistics.median(rates.values())
         worst = min(rates, key=lambda name: rates[name])
-        share = f"measured for {format_count(len(rates), 'link')} of {len(links):,}"
-        lines.append(f"mbit/s      median {mbits(median)}, worst {mbits(rates[worst])}: {worst}; {share}")
+        coverage = f"measured for {format_count(len(rates), 'link')} of {len(links):,}"
+        lines.append(f"mbit/s      median {mbits(median)}, worst {mbits(rates[worst])}: {worst}; {coverage}")
     if len(round_trips) < len(links):
         lines.append(f"closed      {len(links) - len(round_trips):,} of {len(links):,} connections cannot be opened")
     return lines

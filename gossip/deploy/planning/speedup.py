@@ -26,15 +26,15 @@ from gossip.training.trainer import learning_rate_at
 # These four constants were fitted to simulated runs of LeNet on CIFAR-10 (analysis/speedup.py).
 GAIN_UNSCALED = 1.5
 GAIN_POWER = 0.5
-SHARE_MAX = 0.9
+EFFICIENCY_MAX = 0.9
 # If a round trip lasts this many steps, exchanges average stale models, and only half of the increase in the learning
 # rate counts towards the gain.
 STALE_STEPS = 2.0
 # Extra CPU time of an exchange between live nodes, summed over both nodes, that the measurement does not include: the
 # network loop, thread switches, and cache misses after a training step (analysis/bench/exchange_cost.py).
 EXCHANGE_OVERHEAD_S = 0.0035
-ENDING_S = 1.0  # duration of the model averaging after the last step
-POINTS = 10  # number of points at which the learning-rate schedule is sampled
+FINAL_AVERAGING_S = 1.0  # duration of the model averaging after the last step
+SCHEDULE_POINTS = 10  # number of points at which the learning-rate schedule is sampled
 MARGINAL_GAIN_MIN = 0.1  # another machine is worthwhile if it adds this much to the speed-up
 NODES_MAX = 64  # the largest swarm that is considered
 
@@ -70,21 +70,21 @@ def estimate_speedup(experiment: Experiment, costs: Measured, nodes: int, round_
     alone_s = alone_steps * costs.step_s / (1 - EVALUATION_SHARE)
     if nodes == 1:
         return Speedup(1, 1.0, alone_s, train.samples, 0, 1.0)
-    rates = [learning_rate_at((point + 0.5) / POINTS, 1.0, train.warmup) for point in range(POINTS)]
+    rates = [learning_rate_at((point + 0.5) / SCHEDULE_POINTS, 1.0, train.warmup) for point in range(SCHEDULE_POINTS)]
     # During warm-up, nodes exchange as often as the peak learning rate requires.
-    pacing_rate = [1.0 if point + 0.5 < train.warmup * POINTS else rate for point, rate in enumerate(rates)]
+    pacing_rate = [1.0 if point + 0.5 < train.warmup * SCHEDULE_POINTS else rate for point, rate in enumerate(rates)]
     points = [
         _at_schedule_point(experiment, costs, nodes, round_trip_s, cap, *pair)
         for pair in zip(rates, pacing_rate, strict=True)
     ]
-    scales, steps_s, step_bytes, step_shares = zip(*points, strict=True)
+    scales, steps_s, step_bytes, averaged_fractions = zip(*points, strict=True)
     scale = statistics.fmean(scales, rates)
     effective_scale = 1 + (scale - 1) / (1 + (round_trip_s / costs.step_s / STALE_STEPS) ** 2)
-    gain = min(SHARE_MAX * nodes, GAIN_UNSCALED * effective_scale**GAIN_POWER)
+    gain = min(EFFICIENCY_MAX * nodes, GAIN_UNSCALED * effective_scale**GAIN_POWER)
     # How many times the whole model is averaged during the run. The gain vanishes as this number approaches 0.
-    mixings = alone_steps * statistics.fmean(step_shares)
-    steps = alone_steps / (1 + (gain - 1) * mixings / (mixings + math.log2(nodes)))
-    seconds = steps * statistics.fmean(steps_s) / (1 - EVALUATION_SHARE) + ENDING_S
+    full_averagings = alone_steps * statistics.fmean(averaged_fractions)
+    steps = alone_steps / (1 + (gain - 1) * full_averagings / (full_averagings + math.log2(nodes)))
+    seconds = steps * statistics.fmean(steps_s) / (1 - EVALUATION_SHARE) + FINAL_AVERAGING_S
     samples = int(float(f"{steps * nodes * train.initial_batch:.2g}"))
     return Speedup(nodes, alone_s / seconds, seconds, samples, round(steps * statistics.fmean(step_bytes)), scale)
 
@@ -107,8 +107,8 @@ def _at_schedule_point(
     traffic = predict_traffic(costs, pace, nodes, cap, round_trip_s)
     # A parameter can be in only one unanswered exchange at a time, so a node offers at most one whole model per
     # latency.
-    per_s = min(traffic["exchanges_per_s"], 1 / traffic["latency_s"] / pace.blocks)
-    exchanges = per_s * traffic["step_s"]  # exchanges that a node starts per step; it answers as many
+    exchanges_per_s = min(traffic["exchanges_per_s"], 1 / traffic["latency_s"] / pace.blocks)
+    exchanges = exchanges_per_s * traffic["step_s"]  # exchanges that a node starts per step; it answers as many
     unscaled_distance = rate * costs.distance / math.sqrt(2 * exchanges * pace.blocks) if exchanges else math.inf
     config = DEFAULTS.scaling.for_model(experiment.has_batch_norm)
     scale = _scale(unscaled_distance, nodes, config) if experiment.train.scaling == "members" else 1.0

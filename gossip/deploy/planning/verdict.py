@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 from gossip.deploy.planning.measured import MeasuredSwarm
 
-SLOW = 0.5  # a host is slow if its nodes reach less than this fraction of the median step rate
+SLOW_HOST_RATIO = 0.5  # a host is slow if its nodes reach less than this fraction of the median step rate
 # A host is expensive if its cost per step exceeds the cheapest host's by more than this factor.
-EXPENSIVE = 1.5
+EXPENSIVE_HOST_RATIO = 1.5
 SHOWN_MAX = 3  # the most unconnected pairs that are listed by name
 
 
@@ -53,21 +53,21 @@ def _machine_verdict(swarm: MeasuredSwarm) -> str:
     findings = []
     median_speed = statistics.median_high(speed.values())
     slowest = min(speed, key=lambda name: speed[name])
-    if speed[slowest] < SLOW * median_speed:
-        share = next(host.steps_per_s for host in swarm.timed_hosts if host.host == slowest)
-        share /= sum(host.steps_per_s for host in swarm.timed_hosts)
+    if speed[slowest] < SLOW_HOST_RATIO * median_speed:
+        step_fraction = next(host.steps_per_s for host in swarm.timed_hosts if host.host == slowest)
+        step_fraction /= sum(host.steps_per_s for host in swarm.timed_hosts)
         findings.append(
             f"{slowest} is slow: {speed[slowest]:,.0f} steps/s per node, against a median of {median_speed:,.0f}; "
-            f"it adds {share:.0%} of all steps"
+            f"it adds {step_fraction:.0%} of all steps"
         )
-    steps_per_money = {host.host: host.steps_per_money for host in swarm.timed_hosts if host.steps_per_money}
-    if len(steps_per_money) > 1:
-        cheapest = max(steps_per_money, key=lambda name: steps_per_money[name])
-        costliest = min(steps_per_money, key=lambda name: steps_per_money[name])
-        times = steps_per_money[cheapest] / steps_per_money[costliest]
-        if times > EXPENSIVE:
+    cost_efficiency = {host.host: host.steps_per_money for host in swarm.timed_hosts if host.steps_per_money}
+    if len(cost_efficiency) > 1:
+        cheapest = max(cost_efficiency, key=lambda name: cost_efficiency[name])
+        costliest = min(cost_efficiency, key=lambda name: cost_efficiency[name])
+        cost_ratio = cost_efficiency[cheapest] / cost_efficiency[costliest]
+        if cost_ratio > EXPENSIVE_HOST_RATIO:
             findings.append(
-                f"{costliest} is expensive: a step there costs {times:.1f} times what it costs on {cheapest}"
+                f"{costliest} is expensive: a step there costs {cost_ratio:.1f} times what it costs on {cheapest}"
             )
     if findings:
         return "; ".join(findings) + "."
@@ -82,13 +82,13 @@ def _bandwidth_verdict(swarm: MeasuredSwarm) -> str:
     # Blame a host's own connection first, because it slows down every path to or from that host.
     slow_links = [link for link in links if link.supply_ratio < 1]
     bottleneck = min(slow_links or paths, key=lambda path: path.supply_ratio)
-    figures = f"{bottleneck.name} {bottleneck.verb} {mbits(bottleneck.measured)} mbit/s"
+    description = f"{bottleneck.name} {bottleneck.verb} {mbits(bottleneck.measured)} mbit/s"
     if bottleneck.supply_ratio < 1:
         return (
-            f"The bottleneck: {figures}, but this experiment would use {mbits(bottleneck.required)}; "
+            f"The bottleneck: {description}, but this experiment would use {mbits(bottleneck.required)}; "
             "its nodes exchange less often."
         )
-    return f"No connection is too slow: {figures}, and this experiment needs {mbits(bottleneck.required)} mbit/s."
+    return f"No connection is too slow: {description}, and this experiment needs {mbits(bottleneck.required)} mbit/s."
 
 
 def _host_bandwidths(swarm: MeasuredSwarm) -> Iterator[_Bandwidth]:

@@ -30,7 +30,7 @@ PARALLEL_COMMANDS_MAX = 8  # cloud commands that run in parallel
 POLL_EVERY_S = 3.0
 # Deletion counts as confirmed once the cloud has listed no machine for this long. The wait gives a machine that is
 # still being created time to appear.
-QUIET_S = 30.0
+DELETE_CONFIRM_S = 30.0
 DELETE_TIMEOUT_S = 900.0
 DELETE_RETRY_S = 60.0  # deletion is retried if a machine still exists after this long
 PERMANENT_ERRORS = ("login", "no program", "no rights", "other account")  # codes of errors that waiting does not fix
@@ -116,11 +116,11 @@ class Fleet:
                 problem = f"{machine.name} has no shutdown time, and none can be set: {error}"
                 print(f"gossip: {problem}; it is billed until you run `down`", file=sys.stderr)
 
-        due = [
+        unscheduled = [
             machine for machine in machines if machine.place in clouds and not self.shutdown_timers.has(machine.name)
         ]
         with ThreadPoolExecutor(PARALLEL_COMMANDS_MAX) as pool:
-            list(pool.map(schedule, [machine for machine in due if machine.name not in self._without_shutdown]))
+            list(pool.map(schedule, [machine for machine in unscheduled if machine.name not in self._without_shutdown]))
 
     def switched_off(self, host: Host) -> list[str]:
         """Return the ids of stopped machines that must be deleted before this host can be rented again."""
@@ -185,7 +185,7 @@ class Fleet:
     # -- Deleting machines ---------------------------------------------------------------------------
 
     def delete_all(self, report: Callable[[str], None]) -> None:
-        """Delete all machines and their shared resources, and wait until none has been listed for QUIET_S.
+        """Delete all machines and their shared resources, and wait until none has been listed for DELETE_CONFIRM_S.
 
         Args:
             report: Called with each progress message.
@@ -195,24 +195,24 @@ class Fleet:
         """
         deleted_at = dict[tuple[str, str], float]()
         deadline = time.perf_counter() + DELETE_TIMEOUT_S
-        quiet_since = 0.0
+        empty_since = 0.0
         while self.deployment.rented_at:
             machines, errors = self._list_machines(self.deployment.rented_at)
             now = time.perf_counter()
-            due = [
+            to_delete = [
                 machine
                 for machine in machines
                 if now - deleted_at.get((machine.id, machine.place), -DELETE_RETRY_S) >= DELETE_RETRY_S
             ]
-            deleted_at |= {(machine.id, machine.place): now for machine in due}
-            if due:
-                report(f"deleting {', '.join(sorted(machine.name for machine in due))}")
-            errors |= self._delete(due)
+            deleted_at |= {(machine.id, machine.place): now for machine in to_delete}
+            if to_delete:
+                report(f"deleting {', '.join(sorted(machine.name for machine in to_delete))}")
+            errors |= self._delete(to_delete)
             if not machines and not errors:
                 errors = self._delete_shared_resources()
-            is_quiet = not machines and not errors
-            quiet_since = (quiet_since or now) if is_quiet else 0.0
-            if is_quiet and now - quiet_since >= QUIET_S:
+            is_empty = not machines and not errors
+            empty_since = (empty_since or now) if is_empty else 0.0
+            if is_empty and now - empty_since >= DELETE_CONFIRM_S:
                 self.deployment.rented_at = []
                 self.accounts.forget()
                 break

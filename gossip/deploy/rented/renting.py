@@ -184,7 +184,7 @@ def rent(fleet: Fleet, hosts: list[Host], calls: Calls) -> dict[str, HostError]:
     fleet.deployment.rented_at = list({*fleet.deployment.rented_at, *firewall_hosts})
     # Save before ordering, so that `gossip deploy down` searches these zones even if this process is killed.
     fleet.state.save(fleet.deployment)
-    on_hosts = partial(calls.on_hosts, at_once=PARALLEL_COMMANDS_MAX)
+    on_hosts = partial(calls.on_hosts, max_workers=PARALLEL_COMMANDS_MAX)
     with calls.show_progress(hosts) as table:
         firewall_outcome = on_hosts(list(firewall_hosts.values()), lambda host: Order(fleet, host).open_firewall())
 

@@ -109,7 +109,7 @@ class Calls:
         work: Callable[[Host], Any],
         *,
         is_shown: bool = True,
-        at_once: int = PARALLEL_HOSTS_MAX,
+        max_workers: int = PARALLEL_HOSTS_MAX,
     ) -> Outcome:
         """Call `work(host)` for all hosts in parallel, and collect the results and HostErrors.
 
@@ -124,7 +124,7 @@ class Calls:
         self._check_cancelled()
         outcome = Outcome()
         pending = {}
-        with ThreadPoolExecutor(at_once) as pool:
+        with ThreadPoolExecutor(max_workers) as pool:
             try:
                 for host in hosts:
                     if is_shown:

@@ -41,8 +41,8 @@ ANSWER_TIMEOUT_S = 60.0  # a call fails after this long without a message; long 
 CONNECTING_MAX = 8
 # After waiting this long for a login slot, a connection proceeds without one. Logins that hold a slot for longer are
 # waiting for machines that are switched off, so they put no load on any sshd.
-LOGIN_SLOT_WITHIN_S = 3.0
-PAUSES_S = (0.5, 1.0, 2.0, 4.0, 8.0)  # back-off after an sshd has refused a connection
+LOGIN_SLOT_TIMEOUT_S = 3.0
+RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0, 8.0)  # back-off after an sshd has refused a connection
 
 # Python code that reads the program from standard input and runs it, if the host's Python is new enough. It is valid in
 # Python 2 too. It is one line without single quotes, so that it can be single-quoted as one argument in any shell. It
@@ -162,12 +162,12 @@ class Ssh:
         if is_local:
             return attempt([sys.executable, "-c", BOOTSTRAP])
         remote = f"{shell_word(python)} -c {shlex.quote(BOOTSTRAP)}"
-        for number, pause_s in enumerate(PAUSES_S):
+        for number, delay_s in enumerate(RETRY_DELAYS_S):
             with contextlib.suppress(ClosedBeforeLoginError):
                 return attempt([*self.command_args(host, keep_open=number % 2 == 0), remote])
             on_progress("an sshd refused the connection: retrying")
             # Random jitter keeps the refused connections from all retrying at the same time.
-            self._is_closed.wait(pause_s * random.uniform(0.5, 1.5))
+            self._is_closed.wait(delay_s * random.uniform(0.5, 1.5))
         return attempt([*self.command_args(host, keep_open=False), remote])
 
     def _call_once(
@@ -239,7 +239,7 @@ class Ssh:
     def _login_slot(self) -> contextlib.ExitStack:
         """Acquire one of the slots that limit concurrent logins. Closing the returned stack releases it."""
         slot = contextlib.ExitStack()
-        if self._login_slots.acquire(timeout=LOGIN_SLOT_WITHIN_S):
+        if self._login_slots.acquire(timeout=LOGIN_SLOT_TIMEOUT_S):
             slot.callback(self._login_slots.release)
         return slot
 

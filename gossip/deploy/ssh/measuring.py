@@ -27,14 +27,14 @@ from gossip.deploy.ssh.hostfile import Host
 from gossip.errors import GossipError
 from gossip.spec.addresses import is_address
 
-STEPS_S = 4.0  # how long training steps are timed
+STEP_TIMING_S = 4.0  # how long training steps are timed
 FLOW_S = 3.0  # time limit of a bandwidth test in one direction
 ROUNDS_MAX = 11  # rounds of bandwidth tests: all pairs of up to 12 hosts, otherwise 11 partners for each host
 ROUND_TRIP_S = 0.04  # assumed if no other host can be reached, as in gossip plan
 NOT_MEASURED = {"address": "", "round_trip_s": None, "error": "not measured"}
 
 
-class _HungUpError(Exception):
+class _StopListeningError(Exception):
     """Raised in a data callback to end the ssh call that runs a listener, which would otherwise keep running."""
 
 
@@ -78,7 +78,7 @@ class Measuring:
         # Both dicts are keyed by the host labels (sender, receiver).
         self._links: dict[tuple[str, str], LinkFigures] = {}
         # The address at which the sender reached the receiver's listener, or "".
-        self._reached_at: dict[tuple[str, str], str] = {}
+        self._listener_addresses: dict[tuple[str, str], str] = {}
 
     def measure(self, flow_bytes: int) -> MeasuredSwarm:
         """Measure all hosts, and return the results.
@@ -95,17 +95,19 @@ class Measuring:
         request: dict[str, Any] = {"token": secrets.token_hex(16), "bytes": flow_bytes, "seconds": FLOW_S}
         with self._calls.show_progress(self.deployment.hosts) as table, self._listening(hosts, request) as listeners:
             listening = [host for host in hosts if host.label in listeners.answers]
-            self._dial_all(listening, listeners, request["token"])
+            self._measure_round_trips(listening, listeners, request["token"])
             timings = self._calls.on_hosts(listening, self._time_steps)
-            tournament = rounds(len(listening)) if flow_bytes else []
-            for number, pairs in enumerate(tournament, 1):
+            schedule = rounds(len(listening)) if flow_bytes else []
+            for number, pairs in enumerate(schedule, 1):
                 labels = [(listening[first].label, listening[second].label) for first, second in pairs]
-                self._send_in_pairs(labels, request, f"measuring bandwidth, {number} of {len(tournament)}")
+                self._measure_bandwidth(labels, request, f"measuring bandwidth, {number} of {len(schedule)}")
             failures = listeners.failures | timings.failures
-            figures = [_figures(host, timings.answers.get(host.label), failures.get(host.label)) for host in hosts]
-            for host, host_figures in zip(hosts, figures, strict=True):
-                if not host_figures.error:
-                    table.done(host.label, f"{host_figures.steps_per_s:,.0f} steps/s")
+            measurements = [
+                _host_measurements(host, timings.answers.get(host.label), failures.get(host.label)) for host in hosts
+            ]
+            for host, measurement in zip(hosts, measurements, strict=True):
+                if not measurement.error:
+                    table.done(host.label, f"{measurement.steps_per_s:,.0f} steps/s")
         if not timings.answers:
             raise GossipError("no host could be measured, see above; fix one of them and try again")
         plan = next(iter(timings.answers.values()))["plans"][0]
@@ -114,7 +116,7 @@ class Measuring:
             measured_at=round(time.time(), 1),
             parameters=plan["parameters"],
             batch=plan["time"]["batch"],
-            hosts=figures,
+            hosts=measurements,
             links=list(self._links.values()),
         )
 
@@ -131,7 +133,7 @@ class Measuring:
 
             def on_data(message: dict[str, Any], read: object) -> None:
                 if is_over.is_set():
-                    raise _HungUpError
+                    raise _StopListeningError
                 if not endpoint.done():
                     endpoint.set_result(message)
 
@@ -170,7 +172,7 @@ class Measuring:
 
     # -- What is measured ----------------------------------------------------------------------------
 
-    def _dial_all(self, hosts: Sequence[Host], listeners: Outcome, token: str) -> None:
+    def _measure_round_trips(self, hosts: Sequence[Host], listeners: Outcome, token: str) -> None:
         """Measure and record the round-trip time from every host to every other host."""
         peers = [self._addresses(host, listeners.answers[host.label]) for host in hosts]
 
@@ -182,7 +184,7 @@ class Measuring:
         answers = self._calls.on_hosts(hosts, dial).answers
         for first, second in permutations(hosts, 2):
             result = answers.get(first.label, {}).get(second.label, NOT_MEASURED)
-            self._reached_at[first.label, second.label] = result["address"]
+            self._listener_addresses[first.label, second.label] = result["address"]
             self._links[first.label, second.label] = LinkFigures(
                 sender=host_display_name(first),
                 receiver=host_display_name(second),
@@ -195,7 +197,7 @@ class Measuring:
         request = {
             "slots": host.slots,
             "nodes": len(self.deployment.nodes),
-            "seconds": STEPS_S,
+            "seconds": STEP_TIMING_S,
             "round_trip_s": statistics.median(
                 [seconds for seconds in round_trips if seconds is not None] or [ROUND_TRIP_S]
             ),
@@ -204,16 +206,16 @@ class Measuring:
         }
         return self._calls.call(host, "measure steps", request)
 
-    def _send_in_pairs(self, pairs: list[tuple[str, str]], request: dict[str, Any], progress_text: str) -> None:
+    def _measure_bandwidth(self, pairs: list[tuple[str, str]], request: dict[str, Any], progress_text: str) -> None:
         """Measure each pair's bandwidth in both directions. The host that can connect to the other is the client."""
         directions = [
-            (first, second) if self._reached_at[first, second] else (second, first) for first, second in pairs
+            (first, second) if self._listener_addresses[first, second] else (second, first) for first, second in pairs
         ]
-        server_by_client = dict(direction for direction in directions if self._reached_at[direction])
+        server_by_client = dict(direction for direction in directions if self._listener_addresses[direction])
 
         def send(host: Host) -> dict[str, Any]:
             self._calls.table.set_progress(host.label, progress_text)
-            address = self._reached_at[host.label, server_by_client[host.label]]
+            address = self._listener_addresses[host.label, server_by_client[host.label]]
             return self._calls.call(host, "measure link", request | {"address": address})
 
         outcome = self._calls.on_hosts(
@@ -233,7 +235,7 @@ def host_display_name(host: Host) -> str:
     return f"{host.target}:{host.port}" if host.port else host.target
 
 
-def _figures(host: Host, answer: dict[str, Any] | None, error: HostError | None) -> HostFigures:
+def _host_measurements(host: Host, answer: dict[str, Any] | None, error: HostError | None) -> HostFigures:
     """Combine the `gossip plan` results of a host's timing processes into its measurements."""
     price = host.price or None
     if answer is None:

@@ -28,7 +28,7 @@ from gossip.ui.console import format_count
 
 READY_TIMEOUT_S = 300.0  # how long a node may take to start, including compiling kernels and loading data
 STOP_TIMEOUT_S = 60.0  # how long a node may take to save, make a last backup and leave, before it is killed
-TICKET_LEFT_S = 300.0  # a ticket must remain valid for this long to be used
+TICKET_VALIDITY_MIN_S = 300.0  # a ticket must remain valid for this long to be used
 
 
 class Operations(Calls):
@@ -316,9 +316,9 @@ class Operations(Calls):
 
 
 def _best_ticket(nodes: Sequence[dict[str, Any]]) -> str:
-    """Return the nodes' ticket that expires last, or "" if every ticket expires within TICKET_LEFT_S."""
+    """Return the nodes' ticket that expires last, or "" if every ticket expires within TICKET_VALIDITY_MIN_S."""
     best = max((node["ticket"] for node in nodes if node["ticket"]), key=_seconds_left, default="")
-    return best if best and _seconds_left(best) > TICKET_LEFT_S else ""
+    return best if best and _seconds_left(best) > TICKET_VALIDITY_MIN_S else ""
 
 
 def _seconds_left(ticket: str) -> float:

@@ -25,9 +25,9 @@ def shorten_waits() -> None:
     from gossip.deploy.rented import fleet
     from gossip.deploy.ssh import measuring
 
-    fleet.QUIET_S = 0.0  # no need to wait for late listings: the mock cloud lists a new machine immediately
+    fleet.DELETE_CONFIRM_S = 0.0  # no need to wait for late listings: the mock cloud lists a new machine immediately
     fleet.POLL_EVERY_S = 0.5
-    measuring.STEPS_S = 0.5  # how long training steps are timed
+    measuring.STEP_TIMING_S = 0.5  # how long training steps are timed
     measuring.FLOW_S = 1.0  # time limit of a bandwidth test
 
 

@@ -19,7 +19,7 @@ from gossip.process.processes import last_gossip_error, last_lines, pid_from_rec
 # A node that is ready logs this prefix, followed by a ticket: the secret text with which other nodes can join.
 JOIN_LINE = "gossip node --join "
 STATUS_TAIL_BYTES = 65_536  # bytes to read from the end of a node's event log to find its latest status
-EARLIER_ATTEMPT_S = 900.0  # how long to wait for another command to release the deployment's lock
+LOCK_TIMEOUT_S = 900.0  # how long to wait for another command to release the deployment's lock
 CHECKPOINT = re.compile(r"checkpoint-([0-9]{1,19})\.safetensors")
 
 
@@ -49,13 +49,13 @@ class Home:
         """Lock the deployment, so that only one command at a time changes it.
 
         The lock may be held by another person's command, or by an earlier command that kept running after its
-        connection was lost. Raises MachineError if the lock is not free within EARLIER_ATTEMPT_S.
+        connection was lost. Raises MachineError if the lock is not free within LOCK_TIMEOUT_S.
         """
         self.path.mkdir(parents=True, exist_ok=True)
         with open(self.path / "lock", "w") as lock:  # noqa: PTH123
             if not _try_lock(lock):
                 send_reply(news="waiting for an earlier attempt that still runs there")
-                if not wait_until(lambda: _try_lock(lock), EARLIER_ATTEMPT_S, Heartbeat()):
+                if not wait_until(lambda: _try_lock(lock), LOCK_TIMEOUT_S, Heartbeat()):
                     raise MachineError("busy", "an earlier installation still runs there after 15 minutes")
             yield
 

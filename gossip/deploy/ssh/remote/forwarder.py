@@ -117,8 +117,8 @@ class Forwarder:
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter] | None:
         """Authenticate a client and open the connection that it requests. Return None if either fails."""
-        version, count = await reader.readexactly(2)
-        if version != 5 or 2 not in await reader.readexactly(count):  # method 2 is username and password
+        version, method_count = await reader.readexactly(2)
+        if version != 5 or 2 not in await reader.readexactly(method_count):  # method 2 is username and password
             writer.write(b"\x05\xff")  # "no acceptable methods": a password is required
             return None
         writer.write(b"\x05\x02")
@@ -129,13 +129,13 @@ class Forwarder:
         writer.write(b"\x01\x00" if is_authorized else b"\x01\x01")
         if not is_authorized:
             return None
-        _, command, _, kind = await reader.readexactly(4)
+        _, command, _, address_type = await reader.readexactly(4)
         # Support only CONNECT (command 1) to an IPv4 (type 1) or IPv6 (type 4) address. Nodes resolve host names
         # themselves.
-        if kind not in (1, 4) or command != 1:
+        if address_type not in (1, 4) or command != 1:
             writer.write(_socks_reply(NOT_SUPPORTED))
             return None
-        host = ipaddress.ip_address(await reader.readexactly(4 if kind == 1 else 16))
+        host = ipaddress.ip_address(await reader.readexactly(4 if address_type == 1 else 16))
         host = getattr(host, "ipv4_mapped", None) or host  # ::ffff:127.0.0.1 is this machine, too
         port = int.from_bytes(await reader.readexactly(2))
         if host.is_loopback or host.is_unspecified or host.is_link_local:

@@ -14,8 +14,8 @@ from typing import Any
 
 from gossip.process.processes import THREAD_LIMITS
 
-LEAVE_S = 120  # a node is told to leave this long before its job's time limit
-LEAVE_SHARE = 0.25  # for short jobs, LEAVE_S is capped at this fraction of the time limit
+STOP_MARGIN_S = 120  # a node is told to leave this long before its job's time limit
+STOP_MARGIN_FRACTION = 0.25  # for short jobs, STOP_MARGIN_S is capped at this fraction of the time limit
 HEREDOC_END = "END-OF-SWARM"  # cannot occur as a line of JSON
 MISSING_GOSSIP_LINES = (
     "    echo 'gossip: this Python has no gossip: install it there, or name another Python with python=' >&2",
@@ -70,9 +70,9 @@ def _submission(is_slurm: bool, numbers: Sequence[int]) -> tuple[str, str]:
     return "${PBS_ARRAY_INDEX:-${PBS_ARRAYID:-}}", submit_command
 
 
-def seconds_before_the_end(hours: float) -> int:
+def stop_margin_s(hours: float) -> int:
     """Return how long before its job's time limit a node leaves. `hours` is that limit, or 0 if unknown."""
-    return min(LEAVE_S, int(3600 * hours * LEAVE_SHARE)) if hours else LEAVE_S
+    return min(STOP_MARGIN_S, int(3600 * hours * STOP_MARGIN_FRACTION)) if hours else STOP_MARGIN_S
 
 
 def _slurm_options(swarm: dict[str, Any], numbers: Sequence[int], output: str) -> list[str]:
@@ -89,7 +89,7 @@ def _slurm_options(swarm: dict[str, Any], numbers: Sequence[int], output: str) -
         *([f"--time={math.ceil(60 * queue['hours'])}"] if queue["hours"] else []),
         *(f"--{name}={value}" for name, value in options.items()),
         "--requeue",
-        f"--signal=B:USR1@{seconds_before_the_end(queue['hours'])}",
+        f"--signal=B:USR1@{stop_margin_s(queue['hours'])}",
     ]
 
 

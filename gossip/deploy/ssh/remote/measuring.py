@@ -30,12 +30,12 @@ from gossip.deploy.ssh.remote.replies import Heartbeat, has_hung_up, send_reply
 from gossip.process.errors import MachineError
 from gossip.process.processes import wait_until
 
-PORTS_BEYOND = 8  # extra ports to try if running nodes occupy all the planned ones
+EXTRA_PORTS = 8  # extra ports to try if running nodes occupy all the planned ones
 LISTEN_MAX_S = 3600.0  # a listener exits after this long, even if the caller stays connected
 CLIENTS_MAX = 64  # connections that a listener serves at the same time
 CONNECT_TIMEOUT_S = 4.0  # timeout for connecting, and for each reply of a listener
 SILENCE_S = 6.0  # a measurement is abandoned after this long without data
-DIALS_AT_ONCE = 16
+PARALLEL_CONNECTS_MAX = 16
 PINGS = 7
 CHALLENGE_BYTES = 16
 PROOF_BYTES = 32  # size of the client's HMAC-SHA256
@@ -43,11 +43,11 @@ KIND_BYTES = 4  # size of a request code, which is one of the following three
 ECHO = b"echo"
 UPLOAD = b"take"
 DOWNLOAD = b"give"
-FLOW_BYTES = 1 << 16  # bytes per send call
+SEND_BUFFER_BYTES = 1 << 16  # bytes per send call
 
 # Python code that prints the addresses that a node on this host would advertise to its peers. The host may have an
 # older gossip installed, so the module is imported by its old name, which works in every version.
-OWN_ADDRESSES = "from gossip.live.interfaces import reachable_hosts; print(*reachable_hosts('0.0.0.0'))"
+PRINT_ADDRESSES_CODE = "from gossip.live.interfaces import reachable_hosts; print(*reachable_hosts('0.0.0.0'))"
 
 
 def measure_steps(home: Home, request: dict) -> dict:
@@ -98,7 +98,7 @@ def measure_listen(home: Home, request: dict) -> dict:
     The port is reported twice a second, because the deploying machine can end the call only while handling a message.
     """
     _require_gossip(home)
-    argv = [str(home.python), "-P", "-c", OWN_ADDRESSES]
+    argv = [str(home.python), "-P", "-c", PRINT_ADDRESSES_CODE]
     address_query = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     with open_listener(request["listen"], request["slots"]) as listener:
         token = request["token"].encode()
@@ -116,7 +116,7 @@ def measure_listen(home: Home, request: dict) -> dict:
 
 def open_listener(first: int, slots: int) -> socket.socket:
     """Listen on the first free port among the `slots` node ports from `first`. If all are in use, take another port."""
-    for port in [*range(first, min(first + slots + PORTS_BEYOND, 65_536)), 0]:
+    for port in [*range(first, min(first + slots + EXTRA_PORTS, 65_536)), 0]:
         with contextlib.suppress(OSError):
             return socket.create_server(("0.0.0.0", port), backlog=CLIENTS_MAX)
     raise MachineError("no port", f"no port is free there from {first} on")
@@ -156,7 +156,7 @@ def _serve_client(connection: socket.socket, token: bytes, size: int, seconds: f
         rate, remaining = measure_receive_rate(connection, size, seconds)
         connection.sendall(struct.pack("!d", rate))
         # A connection that is closed with unread data is reset, and the client might never read the rate.
-        while remaining > 0 and (count := len(connection.recv(FLOW_BYTES))):
+        while remaining > 0 and (count := len(connection.recv(SEND_BUFFER_BYTES))):
             remaining -= count
     elif kind == DOWNLOAD:
         send_test_bytes(connection, size, seconds)
@@ -168,7 +168,7 @@ def _serve_client(connection: socket.socket, token: bytes, size: int, seconds: f
 def measure_round_trips(home: Home, request: dict) -> dict:
     """Measure the round-trip time to every other host, or report why it cannot be reached."""
     token = request["token"].encode()
-    with ThreadPoolExecutor(DIALS_AT_ONCE) as pool:
+    with ThreadPoolExecutor(PARALLEL_CONNECTS_MAX) as pool:
         futures = {peer["host"]: pool.submit(round_trip_to, peer, token) for peer in request["peers"]}
         wait_until(lambda: all(future.done() for future in futures.values()), math.inf, Heartbeat())
     return {"peers": {name: future.result() for name, future in futures.items()}}
@@ -259,7 +259,7 @@ def read_exactly(connection: socket.socket, size: int) -> bytes:
 def send_test_bytes(connection: socket.socket, size: int, seconds: float) -> bytes:
     """Send up to `size` random bytes, which no link can compress, until the other end replies. Returns the reply."""
     connection.setblocking(False)
-    payload = os.urandom(FLOW_BYTES)
+    payload = os.urandom(SEND_BUFFER_BYTES)
     remaining = size
     deadline = time.perf_counter() + seconds + 2 * SILENCE_S
     while (left_s := deadline - time.perf_counter()) > 0:
@@ -277,7 +277,7 @@ def measure_receive_rate(connection: socket.socket, size: int, seconds: float) -
     Only the second half of the time is measured, because of TCP slow start and links that allow an initial burst.
     """
     connection.settimeout(SILENCE_S)
-    buffer = bytearray(4 * FLOW_BYTES)
+    buffer = bytearray(4 * SEND_BUFFER_BYTES)
     remaining = size
     started_at = time.perf_counter()
     arrivals: list[tuple[float, int]] = []  # (time, total bytes received by then)
