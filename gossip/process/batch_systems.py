@@ -53,7 +53,7 @@ class System(NamedTuple):
     errors: tuple[tuple[str, str, str], ...]  # (pattern of its error, code, what to do)
     run: tuple[str, ...]  # runs a job in the foreground, which ends with this command; () if unsupported
     # How a process finds out which job it runs in:
-    own_id: str  # name of the environment variable that holds the job's id
+    job_id_variable: str  # name of the environment variable that holds the job's id
     variables: re.Pattern[str]  # matches the environment variables that describe the job
     state: tuple[str, ...]  # prints the state of the job whose id follows
     is_running: re.Pattern[str]  # matches the output of `state` while the job runs
@@ -166,7 +166,9 @@ def without_stale_job_variables(variables: Mapping[str, str], is_elsewhere: bool
     """
     environment = dict(variables)
     for name, system in SYSTEMS.items():
-        if system.own_id in environment and (is_elsewhere or not _is_enclosing_job(name, environment[system.own_id])):
+        if system.job_id_variable in environment and (
+            is_elsewhere or not _is_enclosing_job(name, environment[system.job_id_variable])
+        ):
             environment = {name: value for name, value in environment.items() if not system.variables.match(name)}
     return environment
 
@@ -174,7 +176,7 @@ def without_stale_job_variables(variables: Mapping[str, str], is_elsewhere: bool
 def _is_enclosing_job(name: str, job: str) -> bool:
     """Return whether this process was started within that job, which still runs."""
     system = SYSTEMS[name]
-    if os.environ.get(system.own_id) != job:
+    if os.environ.get(system.job_id_variable) != job:
         return False
     with contextlib.suppress(MachineError):
         return system.is_running.search(run_batch_command(name, [*system.state, job], is_strict=False)) is not None
@@ -303,7 +305,7 @@ SYSTEMS = {
         jobs=_slurm_jobs,
         errors=SLURM_ERRORS,
         run=("srun", "--unbuffered"),
-        own_id="SLURM_JOB_ID",
+        job_id_variable="SLURM_JOB_ID",
         # From srun(1), salloc(1) and sbatch(1). The exceptions are user settings, which do not describe a job.
         variables=re.compile(
             r"(SLURMD?|SRUN|PMI|PMIX)_"
@@ -326,7 +328,7 @@ SYSTEMS = {
         jobs=_pbs_jobs,
         errors=PBS_ERRORS,
         run=(),
-        own_id="PBS_JOBID",
+        job_id_variable="PBS_JOBID",
         # From qsub(1B). The exceptions are the user settings of pbs.conf(8B).
         variables=re.compile(r"PBS_(?!(CONF_FILE|DEFAULT|SERVER|EXEC|HOME|PRIMARY|SECONDARY)$)"),
         state=("qstat", "-f"),

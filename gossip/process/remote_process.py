@@ -27,8 +27,8 @@ ALIVE_EVERY_S = 5.0
 # After a connection is lost, wait this long to be sure that the remote command has ended. It exceeds SILENCE_S +
 # GRACE_S.
 GONE_S = 50.0
-LOST = 255  # ssh's exit status for its own errors
-CONNECTED_S = 15.0  # if ssh fails sooner than this, it never connected
+SSH_ERROR_STATUS = 255  # ssh's exit status for its own errors
+CONNECT_MAX_S = 15.0  # if ssh fails sooner than this, it never connected
 
 # The supervisor script. Its arguments are the heartbeat to expect on standard input (ALIVE, or "" for none), the
 # working directory (or ""), and the command. It is one line without single quotes, so that every login shell accepts it
@@ -86,7 +86,7 @@ def main(argv: Sequence[str]) -> int:
     threading.Thread(target=_send_heartbeats, args=(process.stdin, stop_requested), daemon=True).start()
     started_at = time.perf_counter()
     status = process.wait()
-    if status == LOST and time.perf_counter() > started_at + CONNECTED_S:
+    if status == SSH_ERROR_STATUS and time.perf_counter() > started_at + CONNECT_MAX_S:
         time.sleep(GONE_S)  # callers rely on the remote command having ended when this returns
     return status
 

@@ -27,11 +27,11 @@ def test_process_record_does_not_match_a_reused_pid() -> None:
     process = start_in_background([sys.executable, "-c", "import time; time.sleep(600)"])
     record = process_record(process.pid)
     identity = process_identity(process.pid)
-    earlier_version = {name: record[name] for name in ("pid", "born")}
+    record_without_boot_id = {name: record[name] for name in ("pid", "born")}
     try:
         # In its own session, the process survives the closing of our terminal.
         assert sys.platform == "win32" or os.getsid(process.pid) == process.pid
-        assert pid_from_record(record) == pid_from_record(earlier_version) == process.pid
+        assert pid_from_record(record) == pid_from_record(record_without_boot_id) == process.pid
         assert is_alive(process.pid, identity)
         assert pid_from_record(record | {"born": "1"}) == pid_from_record(record | {"boot": "another"}) == 0
     finally:
