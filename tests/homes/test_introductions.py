@@ -16,7 +16,9 @@ from harness.live.homelab import Internet
 pytestmark = [pytest.mark.root, pytest.mark.xdist_group("homes")]
 
 
-def test_homes_link_directly_and_outlive_the_reachable_node(net: Internet, gossip: Commands) -> None:
+def test_nodes_behind_nat_connect_directly_and_continue_without_the_public_node(
+    net: Internet, gossip: Commands
+) -> None:
     """Hole punching fails for the router with random ports, so that node keeps its link to the public node."""
     homes = {kind: net.home(kind) for kind in ("masquerade", "rst", "double", "random")}
     first = gossip.start_founder(net.public_host())

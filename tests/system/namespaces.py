@@ -81,7 +81,7 @@ def start_on(hosts: Sequence[Machine], start_node: Start, spec: Path, *args: str
 
 def firewall(machine: Machine, incoming: str, outgoing: str = "") -> None:
     """Replace the machine's firewall with these nft rules."""
-    open_up(machine)
+    remove_firewall(machine)
     chains = [
         f"chain {hook} {{ type filter hook {hook} priority 0; {rule}; }}"
         for hook, rule in (("input", incoming), ("output", outgoing))
@@ -108,7 +108,7 @@ def outbound_only(machine: Machine) -> None:
     firewall(machine, "tcp flags & (syn | ack) == syn drop")
 
 
-def open_up(machine: Machine) -> None:
+def remove_firewall(machine: Machine) -> None:
     """Remove the machine's firewall."""
     subprocess.run([*machine.prefix, "nft", "delete table inet gossip"], check=False, capture_output=True)
 

@@ -84,19 +84,19 @@ def test_newcomer_downloads_its_data_from_a_member(
         "--json", "--join", first.ticket(), name="joiner", GOSSIP_CACHE=str(tmp_path / "two"), **FAST_STEPS
     )
     joiner.wait_for("chunks_dealt", 40.0)
-    count = (data_dir / "manifest.json").read_text().count('"part": "train"')
+    train_chunk_count = (data_dir / "manifest.json").read_text().count('"part": "train"')
 
     def assigned() -> int:
         return sum(node.all("chunks_dealt")[-1]["chunks"] for node in (first, joiner))
 
-    wait_until(lambda: assigned() == count, 40.0, "each chunk has one reader")
+    wait_until(lambda: assigned() == train_chunk_count, 40.0, "each chunk has one reader")
     wait_until_accurate(first, joiner)
-    chunks = len(list((data_dir / "chunks").iterdir()))
-    expected_chunks = joiner.all("chunks_dealt")[-1]["chunks"] + chunks - count
+    total_chunk_count = len(list((data_dir / "chunks").iterdir()))
+    expected_chunks = joiner.all("chunks_dealt")[-1]["chunks"] + total_chunk_count - train_chunk_count
     wait_until(
         lambda: len(list((tmp_path / "two").rglob("*.bin"))) >= expected_chunks, 40.0, "the newcomer has its chunks"
     )
-    assert len(list((tmp_path / "two").rglob("*.bin"))) < 0.9 * chunks
+    assert len(list((tmp_path / "two").rglob("*.bin"))) < 0.9 * total_chunk_count
     assert not list((tmp_path / "one").rglob("*.bin")), "files in --data-dir must not be copied"
 
 

@@ -19,7 +19,7 @@ from harness.live.processes import GossipProcess
 pytestmark = pytest.mark.root
 
 
-def test_node_byte_counts_match_the_kernels(start_node: Start, write_spec: WriteSpec) -> None:
+def test_node_byte_counts_match_the_interface_counters(start_node: Start, write_spec: WriteSpec) -> None:
     """Two real nodes train over encrypted links. Their counts agree with the interface's counters within 2 %."""
     spec = write_spec(train_learning_rate=0.01, train_warmup=0.0)
     with two_machines() as (first_machine, second_machine):

@@ -12,7 +12,7 @@ import signal
 import time
 
 import pytest
-from namespaces import cut_off, machines, open_up, outbound_only, start_on
+from namespaces import cut_off, machines, outbound_only, remove_firewall, start_on
 from node_inputs import Start, WriteSpec
 
 from gossip.observe import Event
@@ -85,7 +85,7 @@ def test_partitioned_swarm_merges_again(start_node: Start, write_spec: WriteSpec
 
         healed_at = time.time()
         for host in hosts[:2]:
-            open_up(host)
+            remove_firewall(host)
         wait_for_members(nodes, 4, 30)
         for node in nodes:
             node.wait_for(
