@@ -98,7 +98,19 @@ def test_verdict_names_a_fast_but_expensive_host() -> None:
 
 def test_verdict_compares_speed_per_node() -> None:
     machines, _ = make_swarm(FakeHost("one"), FakeHost("four", steps_per_s=4_000.0, slots=4)).verdict
-    assert machines == "No host is slow or expensive: 1,000 to 1,000 steps/s per node."
+    assert machines == "No host is slow: 1,000 to 1,000 steps/s per node."
+
+
+@pytest.mark.parametrize(
+    ("first_price", "second_price", "expected"),
+    [(None, None, "No host is slow: "), (0.1, None, "No host is slow: "), (0.1, 0.1, "No host is slow or expensive: ")],
+)
+def test_verdict_mentions_cost_only_if_two_hosts_have_prices(
+    first_price: float | None, second_price: float | None, expected: str
+) -> None:
+    """A host is expensive only relative to another host, so a single price allows no conclusion."""
+    machines, _ = make_swarm(FakeHost("first", price=first_price), FakeHost("second", price=second_price)).verdict
+    assert machines.startswith(expected)
 
 
 def test_slow_link_is_a_bottleneck_only_below_the_required_rate() -> None:

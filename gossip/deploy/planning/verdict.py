@@ -61,7 +61,8 @@ def _machine_verdict(swarm: MeasuredSwarm) -> str:
             f"it adds {step_fraction:.0%} of all steps"
         )
     cost_efficiency = {host.host: host.steps_per_money for host in swarm.timed_hosts if host.steps_per_money}
-    if len(cost_efficiency) > 1:
+    can_compare_costs = len(cost_efficiency) > 1
+    if can_compare_costs:
         cheapest = max(cost_efficiency, key=lambda name: cost_efficiency[name])
         costliest = min(cost_efficiency, key=lambda name: cost_efficiency[name])
         cost_ratio = cost_efficiency[cheapest] / cost_efficiency[costliest]
@@ -71,7 +72,8 @@ def _machine_verdict(swarm: MeasuredSwarm) -> str:
             )
     if findings:
         return "; ".join(findings) + "."
-    return f"No host is slow or expensive: {min(speed.values()):,.0f} to {max(speed.values()):,.0f} steps/s per node."
+    criteria = "slow or expensive" if can_compare_costs else "slow"
+    return f"No host is {criteria}: {min(speed.values()):,.0f} to {max(speed.values()):,.0f} steps/s per node."
 
 
 def _bandwidth_verdict(swarm: MeasuredSwarm) -> str:
