@@ -1,4 +1,8 @@
-"""Tests that a public node introduces nodes behind home routers to each other, with default options."""
+"""Tests that a public node introduces nodes behind home routers to each other, with default options.
+
+The router kinds are "masquerade" (ordinary NAT), "rst" (NAT that rejects unsolicited packets instead of dropping them),
+"double" (two layers of NAT) and "random" (NAT with random outside ports).
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,9 @@ from harness.live.homelab import Internet
 pytestmark = [pytest.mark.root, pytest.mark.xdist_group("homes")]
 
 
-def test_homes_link_directly_and_outlive_the_reachable_node(net: Internet, gossip: Commands) -> None:
+def test_nodes_behind_nat_connect_directly_and_continue_without_the_public_node(
+    net: Internet, gossip: Commands
+) -> None:
     """Hole punching fails for the router with random ports, so that node keeps its link to the public node."""
     homes = {kind: net.home(kind) for kind in ("masquerade", "rst", "double", "random")}
     first = gossip.start_founder(net.public_host())
@@ -23,4 +29,4 @@ def test_homes_link_directly_and_outlive_the_reachable_node(net: Internet, gossi
         assert routes(node, peer) == {"punched"}
     wait_for_exchange(unpunchable, first)
     assert_exchanges_survive_kill(first, *pairs)
-    assert [home.requests() for home in homes.values()] == [0] * len(homes)
+    assert [home.requests() for home in homes.values()] == [0] * len(homes)  # no router received a port-mapping request

@@ -1,4 +1,7 @@
-"""Tests nodes that download their data from other members or a web server while they train."""
+"""Tests nodes that download their data from other members or a web server while they train.
+
+A data set is stored in files called chunks. A node logs "chunks_dealt" when it is assigned its share of the chunks.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,8 @@ from gossip.spec.experiment import recipe_to_toml
 from harness.live.processes import GossipProcess, wait_until
 
 pytestmark = pytest.mark.slow
-LONG_RUN = {
-    "train_time": "120 s",
-    "train_samples": 10**9,
-}  # longer than a test waits; an evaluation every 3 s
+# A run that outlasts these tests, and that evaluates every 3 s.
+LONG_RUN = {"train_time": "120 s", "train_samples": 10**9}
 FAST_STEPS = {"PACED_STEP_S": "0.004"}
 
 
@@ -74,7 +75,7 @@ def server(data_dir: Path) -> Iterator[Server]:
 def test_newcomer_downloads_its_data_from_a_member(
     start_node: Start, write_spec: WriteSpec, data_dir: Path, tmp_path: Path
 ) -> None:
-    """It has only a ticket, and receives its assigned chunks and all held-out samples."""
+    """The joining node starts without data. It downloads its assigned chunks and all held-out samples."""
     spec = write_spec(data_recipe=str(data_dir / "recipe.toml"), data_shards=2, **LONG_RUN)
     first = start_node(
         spec, "--json", "--data-dir", data_dir, name="first", GOSSIP_CACHE=str(tmp_path / "one"), **FAST_STEPS
@@ -83,19 +84,19 @@ def test_newcomer_downloads_its_data_from_a_member(
         "--json", "--join", first.ticket(), name="joiner", GOSSIP_CACHE=str(tmp_path / "two"), **FAST_STEPS
     )
     joiner.wait_for("chunks_dealt", 40.0)
-    count = (data_dir / "manifest.json").read_text().count('"part": "train"')
+    train_chunk_count = (data_dir / "manifest.json").read_text().count('"part": "train"')
 
     def assigned() -> int:
         return sum(node.all("chunks_dealt")[-1]["chunks"] for node in (first, joiner))
 
-    wait_until(lambda: assigned() == count, 40.0, "each chunk has one reader")
+    wait_until(lambda: assigned() == train_chunk_count, 40.0, "each chunk has one reader")
     wait_until_accurate(first, joiner)
-    chunks = len(list((data_dir / "chunks").iterdir()))
-    expected_chunks = joiner.all("chunks_dealt")[-1]["chunks"] + chunks - count
+    total_chunk_count = len(list((data_dir / "chunks").iterdir()))
+    expected_chunks = joiner.all("chunks_dealt")[-1]["chunks"] + total_chunk_count - train_chunk_count
     wait_until(
         lambda: len(list((tmp_path / "two").rglob("*.bin"))) >= expected_chunks, 40.0, "the newcomer has its chunks"
     )
-    assert len(list((tmp_path / "two").rglob("*.bin"))) < 0.9 * chunks
+    assert len(list((tmp_path / "two").rglob("*.bin"))) < 0.9 * total_chunk_count
     assert not list((tmp_path / "one").rglob("*.bin")), "files in --data-dir must not be copied"
 
 

@@ -1,8 +1,9 @@
 """Estimates what a run will cost each node: memory, disk space, traffic and time.
 
-For a few seconds two trainers in this process step on their own shards of the real data, and exchange with each other
-through the codec that nodes use. From these measurements pace.py finds how often nodes exchange, and speedup.py how
-much sooner they finish. Everything else is arithmetic, and is printed with its formulas.
+For a few seconds, two trainers in this process train on separate shards of the real data and run exchanges with each
+other. An exchange averages part of two models with two messages, an offer and an answer, which are encoded here as they
+are between real nodes. From these measurements, pace.py predicts how often nodes exchange, and speedup.py predicts the
+speed-up over a single node. The other estimates are simple formulas, which are printed with the results.
 """
 
 from __future__ import annotations
@@ -35,9 +36,9 @@ from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
 
 MEASURE_S = 5.0
-ROUND_TRIP_S = 0.04  # between two homes on one continent
-HEADER = bytes(26)  # stands for the header before a payload's body; only its length matters
-EVENT_BYTES = 220  # a line of events.jsonl
+ROUND_TRIP_S = 0.04  # default round-trip time, typical of two home connections on one continent
+HEADER = bytes(26)  # placeholder for a message header; only its length matters
+EVENT_BYTES = 220  # typical size of one line of events.jsonl
 # Memory of a node beyond what this process holds: sockets, threads and evaluations. Nodes of both MNIST experiments
 # took 24 to 28 MB.
 NODE_BYTES = 25e6
@@ -74,18 +75,20 @@ def plan(
     model = build_experiment_model(experiment, threads)
     trainers = [_trainer(experiment, model, dataset, index) for index in range(2)]
     upload_cap = experiment.node.upload_bytes_per_s
-    costs = _measure(trainers, experiment, seconds / 2, experiment.exchange.initial_blocks, 8, False)
+    costs = _measure(
+        trainers, experiment, seconds / 2, experiment.exchange.initial_blocks, every_steps=8, with_momentum=False
+    )
     pace = predict_pace(experiment, costs, round_trip_s, upload_cap)
     costs = _measure(trainers, experiment, seconds / 2, pace.blocks, pace.every_steps, pace.with_momentum)
     pace = predict_pace(experiment, costs, round_trip_s, upload_cap, share_wanted(costs, ceiling(nodes)))
     state_bytes = sum(array.nbytes for array in trainers[0].state_in_place().arrays.values())
-    working_bytes = state_bytes + trainers[0].gradient.nbytes
+    training_state_bytes = state_bytes + trainers[0].gradient.nbytes
     data_bytes = dataset.nbytes
     traffic = predict_traffic(costs, pace, nodes, upload_cap, round_trip_s)
     memory = {
         "bare": baseline_bytes + int(NODE_BYTES),
         "data": data_bytes,
-        "working": working_bytes,
+        "working": training_state_bytes,
         "checkpoint": state_bytes,
         "exchanges": int(OPEN_MAX * 2 * (costs.offer_bytes + costs.answer_bytes)),
     }
@@ -111,7 +114,7 @@ def plan(
         "measured": msgspec.to_builtins(costs),
         "pace": {"every_steps": pace.every_steps, "blocks": pace.blocks, "why": pace.why, "slows_down": slows_down},
         "memory": memory
-        | {"total": sum(memory.values()), "per_parameter": round((working_bytes + state_bytes) / model.dim, 1)},
+        | {"total": sum(memory.values()), "per_parameter": round((training_state_bytes + state_bytes) / model.dim, 1)},
         "disk": disk,
         "traffic": traffic,
         "time": estimate_duration(experiment, samples_per_s(experiment, traffic), nodes),
@@ -155,14 +158,17 @@ def _measure(
     every_steps: int,
     with_momentum: bool,
 ) -> Measured:
-    """Let both trainers step and exchange in turns, as two nodes would, for `seconds` in all."""
+    """Alternate training steps and exchanges between the two trainers for `seconds`, and return the measured costs.
+
+    `blocks` is the fraction of the model that each exchange averages.
+    """
     timers = {"wall": 0.0, "step": 0.0, "exchange": 0.0, "trainer": 0.0}
     offers: list[int] = []
     answers: list[int] = []
     initiator, partner = trainers
     steps = 0
     index = sum(trainer.replica.counts.offers for trainer in trainers)
-    longest_s = seconds / len(trainers) / (WARM_UP_EXCHANGES + 1)
+    phase_s_max = seconds / len(trainers) / (WARM_UP_EXCHANGES + 1)
     started_at = time.perf_counter()
     while time.perf_counter() < started_at + seconds or len(offers) <= WARM_UP_EXCHANGES:
         for trainer in trainers:
@@ -172,7 +178,7 @@ def _measure(
             for _ in range(every_steps):
                 trainer.step()
                 steps += 1
-                if time.perf_counter() > phase_start + longest_s:  # slow steps must leave time for enough exchanges
+                if time.perf_counter() > phase_start + phase_s_max:  # slow steps must leave time for enough exchanges
                     break
             timers["wall"] += time.perf_counter() - phase_start
             timers["step"] += thread_time() - cpu_start
@@ -212,18 +218,18 @@ def _exchange(
     """Run one exchange, encoding and decoding both messages. Return the wire sizes of the offer and the answer."""
     started_at = phase_start = thread_time()
     request = initiator.replica.offer(index, blocks, with_moments=with_momentum, bits=bits, with_projections=False)
-    picked_s = thread_time() - phase_start
-    assert request is not None, "x is finite and nothing is in flight"
+    offer_s = thread_time() - phase_start
+    assert request is not None, "the parameters are finite and no other exchange is in flight"
     offer = initiator.replica.encode_offer(request).body
     decoded_offer = partner.replica.decode_offer(offer)
     phase_start = thread_time()
     reply, _ = partner.replica.respond(decoded_offer)
-    mixed_s = thread_time() - phase_start
+    respond_s = thread_time() - phase_start
     answer = partner.replica.encode_answer(reply).body
     decoded_answer = initiator.replica.decode_answer(index, answer)
     phase_start = thread_time()
     initiator.replica.apply(index, decoded_answer)
-    timers["trainer"] += picked_s + mixed_s + thread_time() - phase_start
+    timers["trainer"] += offer_s + respond_s + thread_time() - phase_start
     timers["exchange"] += thread_time() - started_at
     return message_bytes((HEADER, offer)), message_bytes((HEADER, answer))
 

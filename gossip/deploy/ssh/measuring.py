@@ -1,7 +1,8 @@
-"""Measures the hosts of a deployment: their training steps, and the links between them.
+"""Measures the training speed of a deployment's hosts, and the network links between them.
 
-First each host dials all others for the round trip. Then all time their steps. Then pairs of hosts send each other some
-megabytes, and no host is in two pairs at once. With many hosts that is done for a sample of the pairs.
+There are three phases. First, each host measures its round-trip time to every other host. Second, every host times some
+training steps. Third, pairs of hosts measure their bandwidth by sending each other a few megabytes. A host is in only
+one pair at a time, and with many hosts only a random sample of the pairs is measured.
 """
 
 from __future__ import annotations
@@ -26,21 +27,21 @@ from gossip.deploy.ssh.hostfile import Host
 from gossip.errors import GossipError
 from gossip.spec.addresses import is_address
 
-STEPS_S = 4.0  # how long training steps are timed
+STEP_TIMING_S = 4.0  # how long training steps are timed
 FLOW_S = 3.0  # time limit of a bandwidth test in one direction
 ROUNDS_MAX = 11  # rounds of bandwidth tests: all pairs of up to 12 hosts, otherwise 11 partners for each host
 ROUND_TRIP_S = 0.04  # assumed if no other host can be reached, as in gossip plan
 NOT_MEASURED = {"address": "", "round_trip_s": None, "error": "not measured"}
 
 
-class _HungUpError(Exception):
-    """Ends the call of a listener, which would go on for ever."""
+class _StopListeningError(Exception):
+    """Raised in a data callback to end the ssh call that runs a listener, which would otherwise keep running."""
 
 
 def rounds(count: int, seed: int = 1) -> list[list[tuple[int, int]]]:
     """Pair up `count` hosts in at most ROUNDS_MAX round-robin rounds. No host is in two pairs of one round.
 
-    A complete schedule has every pair once. Hosts are shuffled first, so that a truncated one is a fair sample.
+    A complete schedule has every pair once. Hosts are shuffled first, so that a truncated schedule is a fair sample.
     """
     order: list[int | None] = list(range(count))
     random.Random(seed).shuffle(order)
@@ -72,11 +73,12 @@ class Measuring:
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
         self.deployment = calls.deployment
-        # Clusters cannot be measured, because their queue chooses other machines each time.
+        # Clusters cannot be measured, because the scheduler may assign different machines to each job.
         self.hosts = [host for host in self.deployment.hosts if host.queue is None]
-        # Both by the labels of (sender, receiver):
+        # Both dicts are keyed by the host labels (sender, receiver).
         self._links: dict[tuple[str, str], LinkFigures] = {}
-        self._reached_at: dict[tuple[str, str], str] = {}  # where the sender can dial the receiver's listener
+        # The address at which the sender reached the receiver's listener, or "".
+        self._listener_addresses: dict[tuple[str, str], str] = {}
 
     def measure(self, flow_bytes: int) -> MeasuredSwarm:
         """Measure all hosts, and return the results.
@@ -93,17 +95,19 @@ class Measuring:
         request: dict[str, Any] = {"token": secrets.token_hex(16), "bytes": flow_bytes, "seconds": FLOW_S}
         with self._calls.show_progress(self.deployment.hosts) as table, self._listening(hosts, request) as listeners:
             listening = [host for host in hosts if host.label in listeners.answers]
-            self._dial_all(listening, listeners, request["token"])
+            self._measure_round_trips(listening, listeners, request["token"])
             timings = self._calls.on_hosts(listening, self._time_steps)
-            tournament = rounds(len(listening)) if flow_bytes else []
-            for number, pairs in enumerate(tournament, 1):
+            schedule = rounds(len(listening)) if flow_bytes else []
+            for number, pairs in enumerate(schedule, 1):
                 labels = [(listening[first].label, listening[second].label) for first, second in pairs]
-                self._send_in_pairs(labels, request, f"sending to others, {number} of {len(tournament)}")
+                self._measure_bandwidth(labels, request, f"measuring bandwidth, {number} of {len(schedule)}")
             failures = listeners.failures | timings.failures
-            figures = [_figures(host, timings.answers.get(host.label), failures.get(host.label)) for host in hosts]
-            for host, host_figures in zip(hosts, figures, strict=True):
-                if not host_figures.error:
-                    table.done(host.label, f"{host_figures.steps_per_s:,.0f} steps/s")
+            measurements = [
+                _host_measurements(host, timings.answers.get(host.label), failures.get(host.label)) for host in hosts
+            ]
+            for host, measurement in zip(hosts, measurements, strict=True):
+                if not measurement.error:
+                    table.done(host.label, f"{measurement.steps_per_s:,.0f} steps/s")
         if not timings.answers:
             raise GossipError("no host could be measured, see above; fix one of them and try again")
         plan = next(iter(timings.answers.values()))["plans"][0]
@@ -112,7 +116,7 @@ class Measuring:
             measured_at=round(time.time(), 1),
             parameters=plan["parameters"],
             batch=plan["time"]["batch"],
-            hosts=figures,
+            hosts=measurements,
             links=list(self._links.values()),
         )
 
@@ -120,7 +124,7 @@ class Measuring:
 
     @contextmanager
     def _listening(self, hosts: Sequence[Host], request: dict[str, Any]) -> Iterator[Outcome]:
-        """Run a listener on every host while the context lasts. Yield each host's address or error."""
+        """Run a listener (a server for network tests) on every host. Yield each host's address or error."""
         endpoints = {host.label: Future[dict[str, Any]]() for host in hosts}
         is_over = threading.Event()
 
@@ -129,7 +133,7 @@ class Measuring:
 
             def on_data(message: dict[str, Any], read: object) -> None:
                 if is_over.is_set():
-                    raise _HungUpError
+                    raise _StopListeningError
                 if not endpoint.done():
                     endpoint.set_result(message)
 
@@ -149,7 +153,11 @@ class Measuring:
                 is_over.set()
 
     def _addresses(self, host: Host, endpoint: dict[str, Any]) -> dict[str, Any]:
-        """Return the addresses of a host's listener, and of its first node if nodes occupy all planned ports."""
+        """Return the addresses at which other hosts should try to reach this host.
+
+        If running nodes occupy all planned ports, the listener uses another port, which a firewall may block. The first
+        node's addresses are then included as a fallback.
+        """
 
         def addresses_for(port: int) -> list[str]:
             local_addresses = [f"{address}:{port}" for address in endpoint["hosts"]]
@@ -164,19 +172,19 @@ class Measuring:
 
     # -- What is measured ----------------------------------------------------------------------------
 
-    def _dial_all(self, hosts: Sequence[Host], listeners: Outcome, token: str) -> None:
-        """Let every host dial every other one, and record the round trips."""
+    def _measure_round_trips(self, hosts: Sequence[Host], listeners: Outcome, token: str) -> None:
+        """Measure and record the round-trip time from every host to every other host."""
         peers = [self._addresses(host, listeners.answers[host.label]) for host in hosts]
 
         def dial(host: Host) -> dict[str, Any]:
-            self._calls.table.set_progress(host.label, "dialling the others")
+            self._calls.table.set_progress(host.label, "measuring round trips")
             others = [peer for peer in peers if peer["host"] != host.label]
             return self._calls.call(host, "measure round trips", {"token": token, "peers": others})["peers"]
 
         answers = self._calls.on_hosts(hosts, dial).answers
         for first, second in permutations(hosts, 2):
             result = answers.get(first.label, {}).get(second.label, NOT_MEASURED)
-            self._reached_at[first.label, second.label] = result["address"]
+            self._listener_addresses[first.label, second.label] = result["address"]
             self._links[first.label, second.label] = LinkFigures(
                 sender=host_display_name(first),
                 receiver=host_display_name(second),
@@ -189,7 +197,7 @@ class Measuring:
         request = {
             "slots": host.slots,
             "nodes": len(self.deployment.nodes),
-            "seconds": STEPS_S,
+            "seconds": STEP_TIMING_S,
             "round_trip_s": statistics.median(
                 [seconds for seconds in round_trips if seconds is not None] or [ROUND_TRIP_S]
             ),
@@ -198,16 +206,16 @@ class Measuring:
         }
         return self._calls.call(host, "measure steps", request)
 
-    def _send_in_pairs(self, pairs: list[tuple[str, str]], request: dict[str, Any], progress_text: str) -> None:
-        """Let the hosts of each pair send to each other, and record the rates. Whichever of the two can dial does."""
+    def _measure_bandwidth(self, pairs: list[tuple[str, str]], request: dict[str, Any], progress_text: str) -> None:
+        """Measure each pair's bandwidth in both directions. The host that can connect to the other is the client."""
         directions = [
-            (first, second) if self._reached_at[first, second] else (second, first) for first, second in pairs
+            (first, second) if self._listener_addresses[first, second] else (second, first) for first, second in pairs
         ]
-        server_by_client = dict(direction for direction in directions if self._reached_at[direction])
+        server_by_client = dict(direction for direction in directions if self._listener_addresses[direction])
 
         def send(host: Host) -> dict[str, Any]:
             self._calls.table.set_progress(host.label, progress_text)
-            address = self._reached_at[host.label, server_by_client[host.label]]
+            address = self._listener_addresses[host.label, server_by_client[host.label]]
             return self._calls.call(host, "measure link", request | {"address": address})
 
         outcome = self._calls.on_hosts(
@@ -227,7 +235,7 @@ def host_display_name(host: Host) -> str:
     return f"{host.target}:{host.port}" if host.port else host.target
 
 
-def _figures(host: Host, answer: dict[str, Any] | None, error: HostError | None) -> HostFigures:
+def _host_measurements(host: Host, answer: dict[str, Any] | None, error: HostError | None) -> HostFigures:
     """Combine the `gossip plan` results of a host's timing processes into its measurements."""
     price = host.price or None
     if answer is None:

@@ -1,7 +1,8 @@
 """Measures this host's training steps, and its links to the other hosts of the deployment.
 
-Each host listens while it is measured. Whoever connects gets a random challenge, and has to answer with its HMAC under
-the token that came with the request. It can then ask only for an echo, or for a limited number of bytes.
+During the measurement, each host runs a small TCP server, the listener. The listener sends each client a random
+challenge. The client must reply with the challenge's HMAC, keyed with a token that the deploying machine gave to all
+hosts. An authenticated client can request only pings, or a transfer of a limited number of bytes.
 """
 
 from __future__ import annotations
@@ -29,24 +30,28 @@ from gossip.deploy.ssh.remote.replies import Heartbeat, has_hung_up, send_reply
 from gossip.process.errors import MachineError
 from gossip.process.processes import wait_until
 
-PORTS_BEYOND = 8  # extra ports to try if running nodes occupy all the planned ones
+EXTRA_PORTS = 8  # extra ports to try if running nodes occupy all the planned ones
 LISTEN_MAX_S = 3600.0  # a listener exits after this long, even if the caller stays connected
 CLIENTS_MAX = 64  # connections that a listener serves at the same time
 CONNECT_TIMEOUT_S = 4.0  # timeout for connecting, and for each reply of a listener
 SILENCE_S = 6.0  # a measurement is abandoned after this long without data
-DIALS_AT_ONCE = 16
+PARALLEL_CONNECTS_MAX = 16
 PINGS = 7
-CHALLENGE_BYTES, PROOF_BYTES, KIND_BYTES = 16, 32, 4
-ECHO, UPLOAD, DOWNLOAD = b"echo", b"take", b"give"  # client requests: a ping, an upload, a download
-FLOW_BYTES = 1 << 16  # bytes per send call
+CHALLENGE_BYTES = 16
+PROOF_BYTES = 32  # size of the client's HMAC-SHA256
+KIND_BYTES = 4  # size of a request code, which is one of the following three
+ECHO = b"echo"
+UPLOAD = b"take"
+DOWNLOAD = b"give"
+SEND_BUFFER_BYTES = 1 << 16  # bytes per send call
 
-# Asks the installed gossip which addresses a node here would tell the others. A running swarm keeps its version, so
-# the module goes by its old name, which every version knows.
-OWN_ADDRESSES = "from gossip.live.interfaces import reachable_hosts; print(*reachable_hosts('0.0.0.0'))"
+# Python code that prints the addresses that a node on this host would advertise to its peers. The host may have an
+# older gossip installed, so the module is imported by its old name, which works in every version.
+PRINT_ADDRESSES_CODE = "from gossip.live.interfaces import reachable_hosts; print(*reachable_hosts('0.0.0.0'))"
 
 
 def measure_steps(home: Home, request: dict) -> dict:
-    """Let the installed gossip time training steps: a process for each slot, all at once, as nodes share the cores.
+    """Time training steps with one concurrent `gossip plan` process per planned node, since nodes share the cores.
 
     If nodes are training on the host, only one process is used, to disturb them less.
     """
@@ -80,7 +85,7 @@ def _last_json_object(output: str) -> dict:
 
 
 def _require_gossip(home: Home) -> None:
-    if not home.stamp.exists():  # an environment alone may be half made
+    if not home.stamp.exists():  # the stamp file is written last, when the installation is complete
         raise MachineError("not installed", "gossip is not installed there yet; up does that")
 
 
@@ -88,12 +93,12 @@ def _require_gossip(home: Home) -> None:
 
 
 def measure_listen(home: Home, request: dict) -> dict:
-    """Serve the other hosts until the other end of this call hangs up.
+    """Run the listener until the deploying machine disconnects.
 
-    The port is reported twice a second. Each report gives the caller a chance to hang up.
+    The port is reported twice a second, because the deploying machine can end the call only while handling a message.
     """
     _require_gossip(home)
-    argv = [str(home.python), "-P", "-c", OWN_ADDRESSES]
+    argv = [str(home.python), "-P", "-c", PRINT_ADDRESSES_CODE]
     address_query = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     with open_listener(request["listen"], request["slots"]) as listener:
         token = request["token"].encode()
@@ -110,8 +115,8 @@ def measure_listen(home: Home, request: dict) -> dict:
 
 
 def open_listener(first: int, slots: int) -> socket.socket:
-    """Listen at the first free port of the host's nodes, or at one just above where nodes use them all."""
-    for port in [*range(first, min(first + slots + PORTS_BEYOND, 65_536)), 0]:
+    """Listen on the first free port among the `slots` node ports from `first`. If all are in use, take another port."""
+    for port in [*range(first, min(first + slots + EXTRA_PORTS, 65_536)), 0]:
         with contextlib.suppress(OSError):
             return socket.create_server(("0.0.0.0", port), backlog=CLIENTS_MAX)
     raise MachineError("no port", f"no port is free there from {first} on")
@@ -151,7 +156,7 @@ def _serve_client(connection: socket.socket, token: bytes, size: int, seconds: f
         rate, remaining = measure_receive_rate(connection, size, seconds)
         connection.sendall(struct.pack("!d", rate))
         # A connection that is closed with unread data is reset, and the client might never read the rate.
-        while remaining > 0 and (count := len(connection.recv(FLOW_BYTES))):
+        while remaining > 0 and (count := len(connection.recv(SEND_BUFFER_BYTES))):
             remaining -= count
     elif kind == DOWNLOAD:
         send_test_bytes(connection, size, seconds)
@@ -163,7 +168,7 @@ def _serve_client(connection: socket.socket, token: bytes, size: int, seconds: f
 def measure_round_trips(home: Home, request: dict) -> dict:
     """Measure the round-trip time to every other host, or report why it cannot be reached."""
     token = request["token"].encode()
-    with ThreadPoolExecutor(DIALS_AT_ONCE) as pool:
+    with ThreadPoolExecutor(PARALLEL_CONNECTS_MAX) as pool:
         futures = {peer["host"]: pool.submit(round_trip_to, peer, token) for peer in request["peers"]}
         wait_until(lambda: all(future.done() for future in futures.values()), math.inf, Heartbeat())
     return {"peers": {name: future.result() for name, future in futures.items()}}
@@ -172,7 +177,8 @@ def measure_round_trips(home: Home, request: dict) -> dict:
 def round_trip_to(peer: dict, token: bytes) -> dict:
     """Measure the round-trip time to a host's listener, at the first of its addresses that answers.
 
-    If none does, time a TCP connect to its running node instead, which is all that a node allows without a key.
+    If no address answers, time a TCP connect to a node running on that host. A node would not answer pings from a
+    client without a key.
     """
     reason = "it has no address"
     for address in peer["addresses"]:
@@ -195,10 +201,10 @@ def measure_link(home: Home, request: dict) -> dict:
     token = request["token"].encode()
     try:
         with _connect(address, token, UPLOAD) as connection:
-            # What is left in our buffer when the other end has seen enough is dropped.
+            # On close, discard unsent data: the receiver may finish measuring before everything is sent.
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             reply = send_test_bytes(connection, request["bytes"], request["seconds"])
-        if len(reply) != 8:
+        if len(reply) != 8:  # the reply is the measured rate, as an 8-byte float
             raise ConnectionResetError("it was cut off")
         with _connect(address, token, DOWNLOAD) as connection:
             received, _ = measure_receive_rate(connection, request["bytes"], request["seconds"])
@@ -253,7 +259,7 @@ def read_exactly(connection: socket.socket, size: int) -> bytes:
 def send_test_bytes(connection: socket.socket, size: int, seconds: float) -> bytes:
     """Send up to `size` random bytes, which no link can compress, until the other end replies. Returns the reply."""
     connection.setblocking(False)
-    payload = os.urandom(FLOW_BYTES)
+    payload = os.urandom(SEND_BUFFER_BYTES)
     remaining = size
     deadline = time.perf_counter() + seconds + 2 * SILENCE_S
     while (left_s := deadline - time.perf_counter()) > 0:
@@ -266,14 +272,15 @@ def send_test_bytes(connection: socket.socket, size: int, seconds: float) -> byt
 
 
 def measure_receive_rate(connection: socket.socket, size: int, seconds: float) -> tuple[float, int]:
-    """Receive `size` bytes, or for `seconds`. Returns (bytes per second, bytes of `size` that have not come).
+    """Receive until `size` bytes have arrived or `seconds` have passed. Return (bytes per second, bytes missing).
 
     Only the second half of the time is measured, because of TCP slow start and links that allow an initial burst.
     """
     connection.settimeout(SILENCE_S)
-    buffer = bytearray(4 * FLOW_BYTES)
+    buffer = bytearray(4 * SEND_BUFFER_BYTES)
     remaining = size
-    started_at, arrivals = time.perf_counter(), list[tuple[float, int]]()  # when, and how many bytes by then
+    started_at = time.perf_counter()
+    arrivals: list[tuple[float, int]] = []  # (time, total bytes received by then)
     while remaining > 0 and (not arrivals or arrivals[-1][0] < arrivals[0][0] + seconds):
         count = connection.recv_into(buffer)
         if not count:
@@ -282,9 +289,10 @@ def measure_receive_rate(connection: socket.socket, size: int, seconds: float) -
         arrivals.append((time.perf_counter(), size - remaining))
     if not arrivals:
         raise ConnectionResetError("it hung up")
-    (first_at, _), (last_at, total) = arrivals[0], arrivals[-1]
+    first_at, _ = arrivals[0]
+    last_at, total = arrivals[-1]
     window_start, bytes_before = [arrival for arrival in arrivals if arrival[0] <= (first_at + last_at) / 2][-1]
-    if window_start == last_at:  # all came at once
+    if window_start == last_at:  # all data arrived in a single read
         window_start = started_at
         bytes_before = 0
     return (total - bytes_before) / max(last_at - window_start, 1e-6), remaining
