@@ -3,6 +3,10 @@
 `import gossip` exports these names. Nothing here writes to standard output or installs signal handlers: a
 KeyboardInterrupt stops all nodes that were started and propagates to the caller. Errors are raised as GossipError with
 a one-sentence message. docs/python.md has examples.
+
+A swarm is the group of nodes, called members, that train one model together. An experiment holds the settings of a
+training run. A ticket is the secret text with which a node joins a swarm. The owner holds the key that signs commands
+such as pause, stop and ban.
 """
 
 from __future__ import annotations
@@ -71,9 +75,9 @@ class Run:
 
     @property
     def accuracy(self) -> float | None:
-        """The saved model's accuracy on all held-out samples, 0 to 1; None where nothing was really trained.
+        """The saved model's accuracy on all held-out samples, 0 to 1; None if no real model was trained.
 
-        Where members have data of their own, `result["untested"]` names the classes that it leaves out.
+        If members train on their own data, `result["untested"]` lists the classes that the accuracy does not cover.
         """
         if best_node_model := self.result.get("saved_instead"):
             return float(best_node_model["accuracy"])
@@ -87,7 +91,7 @@ class Run:
 
     @property
     def balanced_accuracy(self) -> float | None:
-        """The mean of the classes' accuracies, 0 to 1; None where it was not measured."""
+        """The mean of the classes' accuracies, 0 to 1; None if it was not measured."""
         return self.result.get("balanced_accuracy")
 
     @property
@@ -125,7 +129,7 @@ class Run:
         ]
 
     def moments(self) -> list[dict[str, Any]]:
-        """Return a single learning curve for the whole swarm.
+        """Return a single learning curve for the whole swarm, as its metrics at successive moments in time.
 
         Returns:
             One record each time all live nodes have been evaluated again. Its keys are `seconds` of training, `samples`
@@ -162,7 +166,8 @@ def experiment(
             a pair (samples, labels), or a DataFrame. Structured arrays and lists of named rows are read like a
             DataFrame.
         changes: Values to override, by key: `{"train.samples": 100_000}`. With your own data, this may be the labels
-            instead; a table with a label column needs none. After a path, a string has the meaning of `--label`.
+            instead; a table with a label column needs none. If `source` is a path, a string says where the labels are,
+            as for `--label`.
         nodes: The number of shards into which your own data are split.
         backbone: A frozen, pretrained network before the layers: its name, a folder with its weights, or "none". By
             default, one is chosen for your own photos.
@@ -187,7 +192,8 @@ def experiment(
         if changes or backbone:
             raise SpecError("changes cannot be combined with an Experiment; give them when you create it")
         return with_current_data(source, _print_to_stderr)
-    if changes is not None and not isinstance(changes, Mapping):  # they are labels, or the name of their column
+    # If `changes` is not a mapping, it holds the labels or the name of the label column.
+    if changes is not None and not isinstance(changes, Mapping):
         if isinstance(changes, str) and isinstance(source, str | Path) and is_own_data(Path(source)):
             return experiment_for(Path(source), changes, nodes, None, backbone, read_options)
         if isinstance(source, str | Path) or (isinstance(source, Mapping) and "data" in source):
@@ -393,11 +399,11 @@ def simulate(
         backbone: The frozen, pretrained network, as for `experiment`.
         preset: The network: "lan", "wan", "home", "hostile", or a `Conditions`.
         seed: The random seed. The same seed gives the same run.
-        step_s: The duration of a training step. Default: that on the reference machine.
+        step_s: The duration of a training step. Default: an estimate for the project's benchmark machine.
         time_s: The limit on virtual time.
         workload: "real", "quadratic" (a very cheap objective), or "none" (nodes only exchange messages).
-        together: Whether all nodes start at once, instead of joining.
-        bad: Malicious nodes, such as "3:flip" (docs/simulate.md). Only the accuracies of the other nodes count.
+        together: Whether all nodes start at the same time, instead of joining a running swarm.
+        bad: Malicious nodes, such as "3:flip" (docs/simulate.md). The result covers only the honest nodes.
         rule: A `gossip.rule.Rule`: the update rule and codec of all nodes.
         folder: The run's folder. Default: runs/NAME.
         data_dir: A folder that holds the data files.
@@ -452,10 +458,12 @@ def run_simulation(
     Args:
         build_workload: Returns the experiment, and the user's training loops if any. Called after validation.
         count: The name of the argument with the number of nodes, and its value.
+        network_overrides: Fields of `Conditions` that override the preset.
         **plan_fields: Fields of `Plan`. All other arguments are those of `simulate`.
     """
+    argument_name, node_count = count
     plan = Plan(
-        nodes=_checked_count(count[1], count[0]),
+        nodes=_checked_count(node_count, argument_name),
         conditions=_conditions(preset, figures),
         step_s=None if step_s is None else _checked_seconds("step_s", step_s),
         time_s=_checked_seconds("time_s", time_s),
@@ -524,7 +532,7 @@ def connect(where: str | Path, owner_key: str | Path | None = None) -> Swarm:
 
 
 class Swarm:
-    """A connection to a running swarm, made by `connect`. Commands reach every living node within seconds."""
+    """A connection to a running swarm, made by `connect`. Commands reach every running node within seconds."""
 
     def __init__(self, where: str, owner_key: Path | None) -> None:
         self._location = find_swarm(where)

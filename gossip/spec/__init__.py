@@ -1,4 +1,4 @@
-"""The experiment file: its sections, the units and addresses in them, and the checked whole, an `Experiment`."""
+"""Parses and validates experiment files, the TOML files that hold the settings of a training run."""
 
 from gossip.spec.experiment import (
     SECTIONS,

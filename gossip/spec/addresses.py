@@ -2,6 +2,9 @@
 
 A node may be reachable at several addresses: they are separated by commas, the best first. This module handles text
 only; no name is looked up.
+
+A meeting point is a publicly reachable host that connects nodes behind routers. A ticket is the secret text with which
+a node joins a training run. It lists the addresses of some participating nodes, called members.
 """
 
 from __future__ import annotations
@@ -15,10 +18,14 @@ from gossip.protocol.connections.targets import parse_ip_address
 from gossip.protocol.interface.messages import ADDRESS_CHARS_MAX
 from gossip.protocol.interface.routes import meeting_point_address, parse_meeting_point
 
-ADDRESSES_MAX = 4  # per node; together they have ADDRESS_CHARS_MAX characters at most
-MEETING_POINTS_MAX = ADDRESSES_MAX - 1  # per node: each takes the place of an address
-MEETING_PORT = 7701  # of a meeting point that is named without a port
-NONE = "none"  # instead of an address: nobody can dial this node, it only dials others
+# The maximum number of addresses per node. Their combined length is also limited, to ADDRESS_CHARS_MAX characters.
+ADDRESSES_MAX = 4
+# The maximum number of meeting points per node. Each meeting point counts as one of the node's addresses.
+MEETING_POINTS_MAX = ADDRESSES_MAX - 1
+# The default port of a meeting point.
+MEETING_PORT = 7701
+# Used in place of an address by a node that makes outgoing connections but accepts no incoming connections.
+NONE = "none"
 ADDRESS_EXPECTED = (
     f"HOST:PORT of at most {ADDRESS_CHARS_MAX} characters, like 192.0.2.7:7700 or [2001:db8::7]:7700, "
     "with a port from 1 to 65535"
@@ -33,8 +40,8 @@ REACHABILITY_ADVICE = (
     "--listen PORT --advertise ROUTER:PORT; then use its new ticket"
 )
 
-# Addresses come from peers and tickets too. Only a host name or number and a port may reach libzmq, whose own syntax
-# also has wildcards, interface names and "source;destination".
+# Addresses come from peers and tickets too. Only a host name or IP address and a port may reach libzmq, whose own
+# syntax also has wildcards, interface names and "source;destination".
 _HOST = r"\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?"
 _ADDRESS = re.compile(rf"(?P<host>{_HOST}):(?P<port>[0-9]{{1,5}})", re.ASCII)
 # A link-local IPv6 address needs its interface after a "%". Interface names are valid on this machine only, so they
@@ -47,7 +54,7 @@ _PRIVATE_DOMAINS = (".local", ".home.arpa", ".internal", ".lan", ".localdomain",
 
 
 def is_address(text: str) -> bool:
-    """Return whether `text` reads HOST:PORT, with an IPv6 host in brackets."""
+    """Return whether `text` has the form HOST:PORT, with an IPv6 host in brackets."""
     match = _ADDRESS.fullmatch(text) if len(text) <= ADDRESS_CHARS_MAX else None
     return match is not None and 1 <= int(match["port"]) <= _PORT_MAX
 
@@ -137,7 +144,8 @@ def is_private(address: str) -> bool:
 def are_lan_only(addresses: Iterable[str]) -> bool:
     """Return whether all members are reachable only from their LAN. False if all use loopback addresses.
 
-    A global IPv6 address beside a private one does not count: home routers block connections to it (RFC 6092).
+    A member that has a private address and a global IPv6 address still counts as LAN-only, because home routers block
+    incoming IPv6 connections (RFC 6092).
     """
     members = [address_list.split(",") for address_list in addresses if address_list]
     is_single_machine = all(
@@ -187,18 +195,21 @@ def _bare(text: str) -> str:
 
 
 def is_advertisable(text: str) -> bool:
-    """Return whether `text` may stand after --advertise."""
+    """Return whether `text` is a valid value for --advertise."""
     normalised = normalise_addresses(text)
     return normalised == NONE or are_addresses(normalised)
 
 
 def is_listenable(text: str) -> bool:
-    """Return whether `text` may stand after --listen."""
+    """Return whether `text` is a valid value for --listen."""
     normalised = normalise_endpoint(text)
     return normalised == NONE or is_endpoint(normalised)
 
 
 def is_endpoint(text: str) -> bool:
-    """Return whether `text` reads tcp://HOST:PORT; port 0 picks a free one. libzmq would take 99999 as another port."""
+    """Return whether `text` has the form tcp://HOST:PORT. Port 0 selects any free port.
+
+    The port's range is checked here, because libzmq would silently wrap a number such as 99999 to a different port.
+    """
     match = _ENDPOINT.fullmatch(text) if len(text) <= len("tcp://") + ADDRESS_CHARS_MAX else None
     return match is not None and int(match["port"]) <= _PORT_MAX

@@ -1,7 +1,11 @@
-"""Checks the keys backbone and backbone_sha256 of [model] against an experiment's recipe, and fills them in.
+"""Validates and fills in the experiment settings model.backbone and model.backbone_sha256.
 
-Where the recipe describes features, it decides both, so a node can train on the features of a backbone that its version
-does not have. Where it describes pixels, the catalog decides, and `features.py` computes the features before a run.
+A backbone is a frozen, pretrained network that turns photos into feature vectors. A recipe describes a data set: its
+source, shape and classes.
+
+If the recipe describes precomputed features, both settings are taken from the recipe. A node can therefore train on the
+features of a backbone that its version of gossip does not know. If the recipe describes images, the backbone is looked
+up in the built-in catalog, and `features.py` computes the features before the run.
 """
 
 from __future__ import annotations
@@ -22,13 +26,23 @@ from gossip.spec.head import NORMALISATION, suggested_head
 from gossip.spec.sections import ModelSpec, TrainSpec
 
 IMAGE_LAYERS = ("conv", "maxpool", "avgpool")
-STOPPING_KEYS = ("time", "target_accuracy", "plateau", "early_stop_after")  # keys of [train] that hold for any model
+# The stopping criteria in [train]. They do not depend on the model, so they are kept when the model is replaced.
+STOPPING_KEYS = ("time", "target_accuracy", "plateau", "early_stop_after")
 
 
 def with_backbone_of(recipe: Recipe, model: ModelSpec, train: TrainSpec, base_dir: Path | None) -> ModelSpec:
-    """Return the section with the backbone's name and checksum; both are "" for none. Raises SpecError naming the key.
+    """Return the [model] section with the backbone's name and checksum filled in, or with "" if there is no backbone.
 
-    base_dir: the folder to which a folder of weights is relative; None where the section came from a peer.
+    Args:
+        recipe: The description of the data set.
+        model: The experiment's [model] section.
+        train: The experiment's [train] section.
+        base_dir: The folder against which a relative path to weights is resolved.
+
+    None if a peer sent the experiment.
+
+    Raises:
+        SpecError: If a setting is incompatible with the backbone. The message names the setting.
     """
     name, sha256 = (
         _backbone_for_features(recipe, model, base_dir)
@@ -55,7 +69,7 @@ def with_backbone_of(recipe: Recipe, model: ModelSpec, train: TrainSpec, base_di
 
 
 def image_layer_of(model: ModelSpec) -> str:
-    """Return the first of its layers that needs an image; "" for none."""
+    """Return the model's first layer that needs an image as input, or "" if there is no such layer."""
     texts: Sequence[str] = PRESETS.get(model.preset, model.layers)
     return next((text for text in texts if text.strip().startswith(IMAGE_LAYERS)), "")
 
@@ -63,8 +77,9 @@ def image_layer_of(model: ModelSpec) -> str:
 def recipe_of_features(pixels: Recipe, backbone: Backbone, train_samples: int) -> Recipe:
     """Predict the recipe of a data set's features, except for its name and manifest.
 
-    If `train_samples` is a subset, the held-out images are subsampled by the same fraction, but to no fewer than
-    min(1000, train_samples). Otherwise their features would take most of the time.
+    If `train_samples` is less than the full training set, the held-out images are subsampled by the same fraction, but
+    to no fewer than min(1000, train_samples). Without subsampling, computing the held-out features would take most of
+    the time.
     """
     share = round(pixels.test_samples * train_samples / pixels.train_samples)
     held_out = min(pixels.test_samples, max(share, min(1000, train_samples), len(pixels.classes)))
@@ -85,7 +100,8 @@ def recipe_of_features(pixels: Recipe, backbone: Backbone, train_samples: int) -
 def with_head(table: dict[str, Any], features: Recipe, shards: int) -> dict[str, Any]:
     """Replace an experiment's model and training settings with those suggested for a linear head."""
     head = suggested_head(features, shards)
-    head["exchange"]["momentum"] = "off"  # a file must keep the hash it had in version 0.4.0, for its runs to resume
+    # A run can resume only if its experiment's hash is unchanged, so this setting keeps its value from version 0.4.0.
+    head["exchange"]["momentum"] = "off"
     head["train"] |= {key: value for key, value in table.get("train", {}).items() if key in STOPPING_KEYS}
     return table | {section: values for section, values in head.items() if section != "data"}
 

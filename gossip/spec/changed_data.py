@@ -1,6 +1,8 @@
-"""Keeps a saved experiment up to date with the folder or table that it was made for.
+"""Updates a saved experiment when the user's data folder or table has changed.
 
-Such an experiment names a prepared copy in the cache, and that copy records its source.
+An experiment holds the settings of a training run. It does not refer to the user's files directly, but to a prepared
+copy in the cache, which is converted to the binary format that training reads. The copy has a recipe, which describes
+its shape and classes, and an `Origin`, which records the files that it was made from.
 """
 
 from __future__ import annotations
@@ -32,7 +34,8 @@ def with_current_data(
 ) -> Experiment:
     """Return the experiment with its current data, which are prepared again if they have changed.
 
-    A run's spec.toml has its own copy of the recipe, and keeps the data of that run.
+    An experiment loaded from an existing run's spec.toml is not updated, because a run keeps the data that it started
+    with.
 
     Args:
         experiment: The saved experiment.
@@ -63,7 +66,7 @@ def with_current_data(
             replace(origin.options, size=None),
             reading=read_options,
         )
-    else:  # the layers were chosen for this size
+    else:  # keep the image size, because the model's layers were chosen for it
         options = replace(origin.options, size=recipe.shape[:2])
         preparation = plan_preparation(
             path, origin.label, options, backbone=recipe.backbone or NONE, reading=read_options

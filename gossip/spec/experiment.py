@@ -1,8 +1,11 @@
 """Reads and checks an experiment: one TOML file that says what a swarm trains, and how.
 
-All nodes of a swarm must share everything outside `[node]`: its canonical form is hashed, and nodes with different
-hashes refuse each other. `[node]` holds the settings of one machine. An error in the file raises one SpecError, which
-names the file, the key, the value and what was expected.
+All nodes must agree on the settings outside `[node]`. These settings are serialised as JSON, called the canonical form.
+That form is hashed, and nodes with different hashes refuse each other. `[node]` holds the settings of one machine. An
+error in the file raises one SpecError, which names the file, the key, the value and what was expected.
+
+A swarm is the group of nodes that train one model together. A recipe describes a data set: its source, shape and
+classes. A backbone is a frozen, pretrained network that turns photos into feature vectors.
 """
 
 from __future__ import annotations
@@ -42,10 +45,11 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-NAME_MAX = 64  # characters of an experiment's name
-CANONICAL_BYTES_MAX = 49_152  # the whole spec travels to a joiner in one frame; room for the names of 2,000 classes
+NAME_MAX = 64  # the maximum length of an experiment's name, in characters
+# The size limit of the canonical form, which a joining node receives in one message. It fits 2,000 class names.
+CANONICAL_BYTES_MAX = 49_152
 
-# Section, key and default of the keys that the first version lacks.
+# The settings that were added after the first release, as (section, key, default).
 ADDED_KEYS = (
     ("data", "share", ""),
     ("model", "torch", ()),
@@ -56,7 +60,7 @@ ADDED_KEYS = (
     ("train", "class_weights", "auto"),
     ("train", "steps_per_s", 0.0),
 )
-# Section, key and reader of the values that have a unit.
+# The settings whose values have a unit, as (section, key, parser).
 QUANTITIES = (
     ("train", "time", parse_duration),
     ("train", "early_stop_after", parse_duration),
@@ -67,7 +71,7 @@ QUANTITIES = (
 
 
 class Experiment(msgspec.Struct, frozen=True, kw_only=True):
-    """A whole experiment, checked. `load` reads a file; `from_canonical` reads what a peer sent."""
+    """A validated experiment. Use `load` to read it from a file, or `from_canonical` if a peer sent it."""
 
     name: str
     seed: int
@@ -90,7 +94,11 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def trains_while_data_arrives(self) -> bool:
-        """Whether chunks are assigned to live members as they arrive. Other partitions need all labels first."""
+        """Whether training can start while the data set's files (chunks) are still being downloaded.
+
+        This needs an IID partition of the full data set. Other partitions can be computed only once all labels are
+        known.
+        """
         is_whole = self.sample.is_all and self.data.share == ""
         return self.recipe.is_chunked and self.partition.kind == "iid" and is_whole
 
@@ -108,12 +116,15 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         return recipe_of_features(self.recipe, find_backbone(self.model.backbone), sampled)
 
     def on_features(self, recipe: Recipe, path: str) -> Experiment:
-        """Return a copy that trains on computed features. It clears data.sample, which they already reflect."""
+        """Return a copy that trains on computed features.
+
+        The copy's data.sample is cleared, because the features were computed only for the selected subset.
+        """
         data = msgspec.structs.replace(self.data, recipe=path, sample="")
         return msgspec.structs.replace(self, recipe=recipe, data=data, note="")
 
     def with_features_of(self, swarms: Experiment) -> Experiment:
-        """Adopt the features of the swarm's experiment `swarms` if this one needs them. Otherwise return self.
+        """Return a copy that uses the features of `swarm_experiment`, or self if they are not needed or do not match.
 
         Members share one copy of the features, because locally computed ones would differ in their last bits.
         """
@@ -132,7 +143,12 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
 
         With data.share, every shard also includes the same shared subset.
 
-        labels: uint16[n], of all training samples. Raises SpecError for a shard out of range.
+        Args:
+            shard: The index of the shard, the part of the data that one node trains on.
+            labels: uint16[n], the labels of all training samples.
+
+        Raises:
+            SpecError: If the shard index is out of range.
         """
         classes = len(self.recipe.classes)
         sampled = self.sample.take(labels, classes, self.seed)
@@ -161,14 +177,16 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         for section, key, default in ADDED_KEYS:
             if (shared[section][key] or default) == default:
                 del shared[section][key]
-        shared["model"]["init"] = ""  # a path too; `init_sha256` identifies the file
+        shared["model"]["init"] = ""  # this path is private too; `init_sha256` identifies the file
         shared["layers"] = [layer.text for layer in self.layers]
         return _canonical_json(shared)
 
     def to_toml(self, recipe: str = "", init: str = "") -> str:
         """Return the experiment as TOML that `load` reads, with defaults written out.
 
-        recipe, init: values for data.recipe and model.init that replace the experiment's own.
+        Args:
+            recipe: If not empty, replaces data.recipe.
+            init: If not empty, replaces model.init.
         """
         lines = [f"name = {toml_value(self.name)}", f"seed = {self.seed}", f"owner = {toml_value(self.owner)}"]
         for section in SECTIONS:
@@ -195,10 +213,13 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         return not self.model.torch and any(layer.kind == "batchnorm" for layer in self.layers)
 
     def as_begun(self, stored: Path) -> Experiment:
-        """Return a copy for resuming an older run, with the [train] keys that its version lacked reset to defaults.
+        """Return a copy that can resume a run started by an older version of gossip.
 
-        Shipped and suggested experiments have gained those keys, and the same command must still resume their runs.
-        stored: the run's copy of its experiment, from `to_toml`; it need not exist.
+        Built-in and suggested experiments set some [train] keys that older versions did not have. Those keys are reset
+        to their defaults, so that the command that started the run still yields the same experiment.
+
+        Args:
+            stored: The experiment file that the run saved. If it is missing or unreadable, nothing is reset.
         """
         try:
             stored_train = tomllib.loads(read_text(stored)).get("train", {})
@@ -278,16 +299,21 @@ def _toml_lines(values: dict[str, Any]) -> list[str]:
     return [f"{key} = {toml_value(value)}" for key, value in values.items() if value not in ("", [], ())]
 
 
-# Setting one of these keys removes the other one: a model has either a preset or layers, and a checksum is of one
-# backbone.
+# Overriding a key on the left removes the [model] key on the right. A model has either a preset or layers, and the old
+# checksum does not match a new backbone.
 CONFLICTING_KEYS = {"model.preset": "layers", "model.layers": "preset", "model.backbone": "backbone_sha256"}
 
 
 def load(path: str | Path, changes: Mapping[str, Any] | None = None) -> Experiment:
-    """Read and check an experiment file. path: as for `find_experiment`. Raises SpecError, one line.
+    """Read and validate an experiment file.
 
-    changes: values that replace the file's, by key, such as {"train.batch": 64}. Where they add model.backbone to a
-    chain of convolutions or to an experiment that gossip comes with, the suggested head replaces [model] and [train].
+    Args:
+        path: The file's path, or the name of a built-in experiment.
+        changes: Overrides by key, such as {"train.batch": 64}. If they add model.backbone to a convolutional model or a
+            built-in experiment, [model] and [train] are replaced by the defaults for a linear classification head.
+
+    Raises:
+        SpecError: If the file is unreadable or invalid. The message is one line.
     """
     path = find_experiment(path)
     return parse(read_text(path), path, changes)
@@ -296,7 +322,7 @@ def load(path: str | Path, changes: Mapping[str, Any] | None = None) -> Experime
 def find_experiment(name_or_path: str | Path) -> Path:
     """Return the path of an experiment file, given as a path or as the name of an experiment that gossip comes with.
 
-    A file of that name in the working folder comes first. Raises SpecError where a name is unknown.
+    A file of that name in the working folder takes precedence. Raises SpecError if the name is unknown.
     """
     path = Path(name_or_path)
     if path.suffix == ".toml" or len(path.parts) != 1 or path.is_file():
@@ -346,10 +372,16 @@ def from_table(
     source: str = "the experiment",
     beside: Path = Path(),
 ) -> Experiment:
-    """Return the experiment with these values, nested as in an experiment file: {"data": {"recipe": "mnist"}, ...}.
+    """Build and validate an experiment from a dictionary.
 
-    changes: as for `load`. source: its name in errors. beside: the folder to which paths in it are relative.
-    Raises SpecError.
+    Args:
+        table: The settings, nested as in an experiment file: {"data": {"recipe": "mnist"}, ...}.
+        changes: Overrides, as for `load`.
+        source: The name of the experiment in error messages.
+        beside: The folder against which relative paths in the settings are resolved.
+
+    Raises:
+        SpecError: If a setting is invalid.
     """
     flat = dict(by_dotted_key(changes or {}))
     head = with_suggested_head(table, flat, source, beside)
@@ -367,9 +399,15 @@ def from_table(
 def with_suggested_head(
     table: Mapping[str, Any], changes: Mapping[str, Any], source: str, beside: Path = Path()
 ) -> dict[str, Any] | None:
-    """Return the values with the suggested head, where the changes put a backbone before a model of pixels; else None.
+    """Replace an image model with a linear classification head, if `changes` adds a backbone to the experiment.
 
-    changes: by dotted key. Raises SpecError.
+    The arguments are as for `from_table`, but `changes` must be flat, with dotted keys such as "model.backbone".
+
+    Returns:
+        The new settings, or None if the model is kept.
+
+    Raises:
+        SpecError: If a setting is invalid.
     """
     if str(changes.get("model.backbone") or NONE).lower() == NONE or {"model.layers", "model.preset"} & {*changes}:
         return None
@@ -388,7 +426,7 @@ def with_suggested_head(
 
 
 def _apply_changes(table: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of the values, with the changes by dotted key."""
+    """Return a copy of `table` with the overrides applied. They have dotted keys such as "train.batch"."""
     table = {key: dict(value) if isinstance(value, Mapping) else value for key, value in table.items()}
     table.setdefault("name", "experiment")
     for key, value in changes.items():

@@ -1,7 +1,10 @@
-"""Computes the features for an experiment that has a recipe of pixels and a backbone.
+"""Computes the features for an experiment that combines an image data set with a backbone.
 
-Reading such an experiment computes nothing: it `lacks_features`. Whatever trains calls `with_features` first. Other
-machines get the features from this one, because two processors do not compute the same bits.
+A backbone is a frozen, pretrained network that turns photos into feature vectors. An experiment holds the settings of a
+training run.
+
+Loading an experiment does not compute its features, so callers must call `with_features` before training. Other
+machines download the features from this machine, because different CPUs do not produce bit-identical results.
 """
 
 from __future__ import annotations

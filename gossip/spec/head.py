@@ -1,8 +1,8 @@
 """Default settings for a classification head on a frozen backbone: input scale, layers and hyperparameters.
 
-The head is logistic regression. A few hundred steps fit it, even where members have different classes, if exchanges
-keep up with them. So steps are paced, and exchanges are as frequent as a budget of bytes allows.
-`python analysis/bench/pretrained.py` measures the result.
+The head is logistic regression. It converges in a few hundred steps, even if the nodes have different classes, provided
+that the nodes average their models often enough. So the step rate is limited, and the nodes average in pairs (an
+exchange) as often as an upload budget allows. `python analysis/bench/pretrained.py` measures the result.
 """
 
 from __future__ import annotations
@@ -15,24 +15,33 @@ from gossip.data.recipes import Recipe
 # Mean and standard deviation for normalising features. Features have unit norm, so these do not depend on the data.
 # This scale keeps the learning rate near that of other models, for which training/retention.py is tuned.
 NORMALISATION = (0.0,), (0.1,)
-STEPS, EPOCHS, BATCH = 600, 20, 64  # each node takes STEPS steps, or more if EPOCHS epochs need them
+STEPS = 600  # each node takes at least this many steps
+EPOCHS = 20  # all nodes together make at least this many passes over the data
+BATCH = 64
 STEPS_PER_S = 50.0  # without a limit, a node would finish before it has connected to its peers
-# A node's upload budget for STEPS steps, and the cost per parameter of one offer plus one answer.
-BUDGET_BYTES, BYTES_PER_PARAMETER = 2.6e6, 0.8
-# The upper limit wins over the budget: every 25 steps, ten members with MobileNetV3 and 102 classes lost 6 points.
+# The bytes that a node may upload during STEPS steps, and the bytes per parameter of both messages of an exchange.
+BUDGET_BYTES = 2.6e6
+BYTES_PER_PARAMETER = 0.8
+# Bounds on the number of steps between exchanges. The maximum applies even if it exceeds the upload budget: with an
+# exchange every 25 steps, ten nodes with MobileNetV3 and 102 classes lost 6 points of accuracy.
 EVERY_STEPS_MIN, EVERY_STEPS_MAX = 2, 8
-# A class has 1 / classes of the gradient, so the rate grows with the classes and the decay falls. Higher rates let
-# members with one class each drift apart. With less decay, few photos do not overcome the random initial weights.
+# Each class receives 1 / classes of the gradient, so more classes need a higher learning rate and less weight decay.
+# With higher learning rates than these, the models of nodes that have one class each drift apart.
 RATE_PER_CLASS, RATE_MIN, RATE_MAX = 0.002, 0.01, 0.1
-DECAY_TIMES_CLASSES, DECAY_TIMES_PHOTOS, DECAY_MAX = 0.4, 40.0, 0.05
+# The weight decay is inversely proportional to the number of classes or of photos, whichever gives less. With weaker
+# decay, a head that is trained on few photos stays dominated by its random initial weights.
+DECAY_TIMES_CLASSES = 0.4
+DECAY_TIMES_PHOTOS = 40.0
+DECAY_MAX = 0.05
 
-# Members with their own photos train for a set time. Others have a minute to join, in which the head converges.
+# If each node trains on its own local photos, the run is limited by time instead of by samples. Early stopping is off
+# for the first minute, so that other nodes can join. The head converges within that minute.
 OWN_STEPS_PER_S = 20.0
 OWN_TIMING = {"time": "4 min", "early_stop_after": "1 min", "warmup": 0.04}
 
 
 def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
-    """Return the sections of an experiment for a recipe with a backbone, except [data]."""
+    """Return the [model], [train] and [exchange] settings for the data set of features that `recipe` describes."""
     classes = len(recipe.classes)
     photos = recipe.train_samples
     exchanges = BUDGET_BYTES / (BYTES_PER_PARAMETER * classes * (math.prod(recipe.shape) + 1))

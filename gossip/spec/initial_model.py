@@ -1,8 +1,8 @@
-"""Starting from a trained model: the keys init (a model file) and freeze (parameters that stay fixed) of [model].
+"""Handles the fine-tuning settings: model.init (a trained model file) and model.freeze (parameters that stay fixed).
 
-The experiment names the file by a path relative to its own. The swarm shares only the file's SHA-256. A node that joins
-with a ticket alone lacks the file, and needs none: it gets its state from other members, frozen layers in 8 bits. A
-node that has the file restores these exactly.
+The path in model.init is relative to the experiment file. The nodes of a run share only the model file's SHA-256. A
+node that joins without the file downloads all parameters from its peers, with frozen layers quantized to 8 bits. A node
+that has the file restores the exact values of the frozen layers from it.
 """
 
 from __future__ import annotations
@@ -26,10 +26,16 @@ if TYPE_CHECKING:
 
 
 def validate_initial_model(model: ModelSpec, layers: Sequence[Layer], beside: Path | None) -> ModelSpec:
-    """Return the section with init as an absolute path and its SHA-256 filled in.
+    """Validate the [model] section, and return it with `init` as an absolute path and `init_sha256` filled in.
 
-    beside: the folder to which init is relative; None where the section came from a peer. Raises SpecError naming the
-    key: the file is no model, does not fit the layers or has another SHA-256, or a pattern of freeze matches nothing.
+    Args:
+        model: The experiment's [model] section.
+        layers: The layers of the model to train.
+        base_dir: The folder against which `init` is resolved. None if a peer sent the experiment.
+
+    Raises:
+        SpecError: If the file is not a model, does not fit the layers or has a different SHA-256, or if a `freeze`
+            pattern matches nothing. The message names the setting.
     """
     if model.freeze:
         from gossip.models.freezing import frozen_parameters

@@ -1,8 +1,11 @@
 """Prepares the data for swarms in which each member trains on local data that stay on its machine.
 
-Members share only a description of the inputs, called the form: a recipe of the format "own", with the classes, and
-the image size and colours or a table's columns and scales. The first member's data define the form (`begin_with`).
-Every other member converts its data to it locally (`in_form`).
+A swarm is the group of nodes, called members, that train one model together. Members share only a description of the
+model's inputs, called the form: the classes, and either the image size and colours or a table's columns and scales. The
+form is stored as a `Recipe` (a data set description) whose format is "own", meaning that it lists no files. The first
+member's data define the form (`begin_with`). Every other member converts its data to it locally (`in_form`).
+
+To prepare data means to convert them to the binary files that training reads.
 """
 
 from __future__ import annotations
@@ -69,8 +72,9 @@ DEFAULT_TIME_LIMIT = "10 min"  # the longest that a run takes, unless the user s
 JOIN_TIME = "2 min"  # no early stop before this, so that others can join; the learning rate has peaked by then
 QUESTIONS_MAX = 5  # ask about at most this many unmatched labels; more suggest unrelated data
 UNLIMITED_SAMPLES = 10**12  # never reached: the time ends the run
-# Used if the first table has a constant column. Dividing by its deviation would make other members' features so large
-# that the model stays at chance. The smaller inputs need larger weights, hence less weight decay.
+# These two settings apply if the first member's table has a constant column, whose scale is therefore unknown.
+# Normalising by that table's standard deviation could make other members' features so large that the model never beats
+# random guessing, so 1.0 is used instead. The resulting smaller inputs need larger weights, so weight decay is reduced.
 UNKNOWN_SCALE_STD = (1.0,)
 UNKNOWN_SCALE_DECAY_DIVISOR = 4
 PUBLIC_GUESS_NOTICE = "taken as public, and guessed from your data (--schema avoids that):"
@@ -89,8 +93,9 @@ class Own:
 
     data: Path | tuple[Any, Any]
     label: str = ""  # the table's column with the classes; "" for the swarm's label column
-    answers: Mapping[str, str] = field(default_factory=dict)  # the swarm's class for a label, "" for none of them
-    # An earlier start's answers; may name absent labels.
+    # The user's mapping from local labels to the swarm's classes. "" means that the swarm has no matching class.
+    answers: Mapping[str, str] = field(default_factory=dict)
+    # The same mapping, saved when the node last ran. It may contain labels that are no longer in the data.
     earlier_answers: Mapping[str, str] = field(default_factory=dict)
     # For the first member after a restart: the command that begins a new swarm with these data.
     new_run_command: str = ""
@@ -98,7 +103,8 @@ class Own:
     report: Report = _ignore
     backbone: str = ""  # the value of --backbone; when joining, it must match the swarm's
     say: Callable[[str], object] = _ignore  # receives messages for the user, such as the chosen backbone
-    budget: Budget | None = None  # if set, synthetic samples are prepared in place of the real ones
+    # The differential privacy budget. If it is set, synthetic samples are prepared in place of the real samples.
+    budget: Budget | None = None
     reading: ReadOptions = INFER  # --schema and --group
 
     @property
@@ -123,7 +129,7 @@ class Own:
 
     @property
     def read_options(self) -> ReadOptions:
-        """The user's `reading`, made private if there is a budget."""
+        """The user's --schema and --group options, marked as private if there is a differential privacy budget."""
         return replace(self.reading, is_private=self.budget is not None)
 
     def open(
@@ -135,7 +141,7 @@ class Own:
             label: The label column, unless this member has named one.
             classes: The classes that are known in advance.
             columns: The swarm's features.
-            announce: Whether to `say` which guesses about private data are treated as public.
+            announce: Whether to tell the user which properties were inferred from private data and will be public.
 
         Returns:
             The data, and a cache key that changes with them.
@@ -163,11 +169,11 @@ class Own:
 
 
 def check_before_joining(own: Own) -> None:
-    """Check a member's schema, and announce what is guessed from its private data, before it connects.
+    """Before connecting, validate a member's schema, and tell the user what is inferred from private data.
 
     Raises:
         SpecError: If the schema is invalid.
-        UnstableGuessError: If a single private sample decides a guess.
+        UnstableGuessError: If an inferred property depends on a single private sample, and so could reveal it.
     """
     if own.reading.schema or own.budget is None:
         return
@@ -175,7 +181,9 @@ def check_before_joining(own: Own) -> None:
         own.open("", ["unknown until the swarm answers"], announce=True)
     except UnstableGuessError:
         raise
-    except DataError:  # the swarm's label and classes may resolve it; otherwise it is raised again then
+    except DataError:
+        # The data may be readable once the swarm's label column and classes are known. If they are not, the same
+        # error is raised after joining.
         return
 
 
@@ -250,7 +258,8 @@ def prepare_founder_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
         classes = [*schema.classes, *further_classes(classes, schema.classes)]
     class_by_label = {label: label for label in (schema or original_source).classes}
     source = original_source
-    if own.budget and not schema:  # publish the declared spelling, since the data's could identify a sample
+    # Publish class names as the user declared them, because an unusual spelling in the data could identify a sample.
+    if own.budget and not schema:
         class_by_label = _public_class_names(original_source.classes, classes)
         source = replace(
             original_source, items=[item._replace(label=class_by_label[item.label]) for item in original_source.items]

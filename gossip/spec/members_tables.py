@@ -1,7 +1,9 @@
 """Encodes a member's table with the swarm's columns, and reports the values that the encoding loses.
 
-All members see the swarm's recipe, which lists the category values ("words") of the first member's table. So this
-module also removes the words that could identify a row.
+A swarm is the group of nodes, called members, that train one model together. Each member has its own table. The first
+member's table defines the columns and ranges that all members use. They are listed in the swarm's recipe (its data set
+description), together with the values of categorical columns, which are called words here. All members see the recipe,
+so this module also removes the words that could identify a row.
 """
 
 from __future__ import annotations
@@ -39,24 +41,27 @@ from gossip.util.column_format import ColumnFormat
 
 PUBLIC_NAME_ROWS_MIN = 5  # a word is shown to other members only if this many rows have it
 CATEGORY_COVERAGE_MIN = 0.8  # a column is kept only if such frequent words cover this share of its rows
-# Values far outside the swarm's range are reported if they reach both this share and this number of rows. Fewer are the
-# outliers that any table has, and they are kept as they are.
+# Values far outside the swarm's range are reported if they occur in at least this fraction and this number of rows.
+# Below these thresholds they are considered ordinary outliers, and are kept unchanged.
 OUTLIER_SHARE_MIN = 0.02
 OUTLIER_ROWS_MIN = 3
 # Swarms that store features as uint8 clip them. This is reported if enough values are clearly outside the range.
-CLIP_MARGIN = 0.1  # how far outside, as a fraction of the range's width
-CLIPPED_SHARE_MIN = 0.05  # the share of rows
+# A value is clearly outside if its distance from the range exceeds this fraction of the range's width.
+CLIP_MARGIN = 0.1
+CLIPPED_SHARE_MIN = 0.05  # the fraction of rows that must be clearly outside
 MISMATCH_WARNING = "columns unlike the swarm's; in another unit, or in other words?"
 COLUMNS_BYTES_MAX = 40_000  # limits the features added for constant columns, so the recipe fits into the experiment
-# A column that was constant in the first table needs this spread in one feature. Models learnt from 0.16, but not 0.04.
+# If a column was constant in the first member's table, at least one of its scaled features must span this range (max -
+# min) for the model to learn from it. In trials, a range of 0.16 was enough and 0.04 was not.
 LEARNABLE_SPREAD_MIN = 0.1
 
 
 def without_rare_words(source: Source) -> Source:
     """Return the table without the words and columns that could reveal single rows to other members.
 
-    A word is kept only if several rows share it, and a column only if such words fill most of it. This drops remarks
-    and addresses. Constant columns get features for the values that other members may have. Ranges are rounded.
+    A word is kept only if several rows share it, and a column only if such words fill most of it. This drops free-text
+    comments and addresses. Constant columns get features for the values that other members may have. Ranges are
+    rounded.
 
     Raises:
         DataError: If no column is left.
@@ -156,7 +161,7 @@ def unsupported_by_swarm(source: Source, recipe: Recipe) -> list[str]:
 
 
 def select_cells(source: Source, rows: Sequence[int]) -> dict[str, Sequence[str]]:
-    """Return the cells of these items of a table, by title."""
+    """Return the cells in the given rows of a table, keyed by column title."""
     assert source.cells is not None
     return {title: [texts[row] for row in rows] for title, texts in source.cells().items()}
 
@@ -181,7 +186,7 @@ def _merge_fields(
             continue
         local_field = source.fields.get(title, Field())
         swarm_format = formats.get(feature, ColumnFormat(feature))
-        # A guessed missing-value code within the swarm's range is a value that is merely unusual here.
+        # A number that was guessed to mean "missing" is treated as a real value if it lies within the swarm's range.
         codes = [code for code in local_field.missing if row_by_row or not low <= parse_numbers([code])[0] <= high]
         fields[title] = msgspec.structs.replace(
             fields[title],
@@ -218,10 +223,10 @@ def encode_rows_for_swarm(
         rows: The items to encode.
         recipe: The swarm's recipe, with its columns.
         name: The table's name in errors.
-        options: With a schema or privacy, no row affects how another one is encoded.
+        options: How the table is read. With a schema or differential privacy, each row is encoded independently.
 
     Raises:
-        DataError: If the table lacks a column, or has words or an unrelated unit in place of all its numbers.
+        DataError: If the table lacks a column, or a numeric column holds only text or has an incompatible unit.
     """
     assert recipe.columns
     row_by_row = options.is_private or options.schema is not None

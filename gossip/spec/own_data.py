@@ -2,6 +2,9 @@
 
 The suggestion is a starting point that learns something in minutes on a few cores, written as an experiment file that
 the user can keep and change.
+
+To prepare data means to convert them to the binary files that training reads. A recipe describes a data set: its
+source, shape and classes. A backbone is a frozen, pretrained network that turns photos into feature vectors.
 """
 
 from __future__ import annotations
@@ -44,24 +47,28 @@ SCHEMA = "schema.toml"
 ORIGIN = "origin.json"
 LABEL_PREFIX = "classes are the column "  # for a table, the first line of the warnings file begins with this
 SAMPLES_MIN, SAMPLES_MAX = 20_000, 2_000_000  # bounds on the samples that the whole swarm trains on
-TABLE_SAMPLES_MIN = 100_000  # a second of training; tables are often small (analysis/bench/tables.py)
-# Each node trains on a minimum of pictures, up to a cap for the swarm. With half as many, in larger batches, nodes
-# with different classes were 7 points worse. Group normalisation did not help them (analysis/bench/pictures.py).
+# Tables are often small, so they get a higher minimum. It takes about a second to train (analysis/bench/tables.py).
+TABLE_SAMPLES_MIN = 100_000
+# A run on images trains on at least PICTURES_PER_NODE_MIN samples per node, but this minimum never exceeds
+# PICTURES_MIN_CAP in total. With half as many samples and larger batches, nodes with different classes lost 7 points of
+# accuracy, even with group normalisation (analysis/bench/pictures.py).
 PICTURES_PER_NODE_MIN = 10_000
 PICTURES_MIN_CAP = 100_000
 EPOCHS = 40
 BATCH = 32
 SMALL_DATASET_BATCH = 16  # for data sets that are trained on for more than EPOCHS epochs
 WEIGHT_DECAY = 0.003
-# A weighted class with few rows for each feature is memorised, unless the decay is stronger. With more rows that
-# would only blur the class's boundary (analysis/bench/skewed.py).
+# The model overfits an upweighted class that has fewer than RARE_ROWS_PER_FEATURE rows per feature, so such tables get
+# stronger weight decay. For larger classes, strong decay only blurs the decision boundary (analysis/bench/skewed.py).
 RARE_CLASS_WEIGHT_DECAY = 0.03
 RARE_ROWS_PER_FEATURE = 25
+# The stronger weight decay is used only for tables with at most this many classes.
 FEW_CLASSES = 10
-# Without a majority class, class weights help only if the smallest class has this many samples. Else they add noise:
-# the glass table loses several points (analysis/bench/tables.py).
+# Without a majority class, class weights help only if the smallest class has this many samples. Otherwise they add
+# noise: the Glass data set loses several points of accuracy (analysis/bench/tables.py).
 NO_MAJORITY_CLASS_SIZE_MIN = 20
-TRUNK_INPUT_SIDE = 32  # pixels: larger images are halved first
+# Extra layers halve an image until its shorter side has at most this many pixels.
+TRUNK_INPUT_SIDE = 32
 CONV_SIDE_MIN = 9  # smaller images cannot be halved twice and then take a 3 by 3 convolution
 
 
@@ -75,7 +82,9 @@ class Prepared:
     is_cached: bool
     warning_lines: tuple[str, ...] = ()  # warnings about the data, one line each
     label: str = ""  # the label column, if the data are a table of features
-    # Only for a member's data: the swarm's class for each label, and the classes, columns and categories that it lacks.
+    # These two fields are set only if the data were converted to join an existing group of nodes (a swarm). They hold
+    # the swarm's class for each local label, and the local classes, columns and categories that the swarm's model
+    # lacks.
     class_by_label: Mapping[str, str] = field(default_factory=dict)
     unsupported_by_swarm: tuple[str, ...] = ()
 
@@ -163,7 +172,7 @@ class Preparation:
             options = replace(options, size=None, is_grey=None, normalisation=options.normalisation or NORMALISATION)
         self.planned: Plan = plan(source, options, classes)
         full_key = msgspec.json.encode((cache_key.hex(), self.planned.shape, options))
-        if self.planned.dtype == "float32":  # earlier versions prepared the same table as pixels
+        if self.planned.dtype == "float32":  # do not reuse a uint8 copy that an earlier version cached
             full_key += b"float32"
         self.name = name if folder else f"{name[:50]}-{hashlib.sha256(full_key).hexdigest()[:8]}"
         self.folder = folder or cache_folder() / self.name
@@ -265,7 +274,8 @@ def experiment_for(
     backbone, changes = extract_backbone(changes, backbone)
     if isinstance(source, Path):
         name = name_of(source.expanduser().resolve())
-        if is_prepared(source):  # the experiment's backbone is checked against it, or applied to it
+        # If the prepared data are features, they must come from the requested backbone. Images are passed through it.
+        if is_prepared(source):
             refuse_options_for_prepared(source, reading)
             changes |= {"model.backbone": backbone} if backbone else {}
             return from_table(suggest_settings(open_prepared(source), name, nodes), changes, name)
@@ -375,7 +385,7 @@ def _class_imbalance_settings(data: Prepared) -> dict[str, Any]:
     has_majority = 2 * max(samples) > sum(samples)
     if not has_majority and rarest < NO_MAJORITY_CLASS_SIZE_MIN:
         return {}
-    if data.recipe.backbone:  # a head's decay is strong already
+    if data.recipe.backbone:  # the classification head's default weight decay is already strong
         return {"class_weights": "balanced"}
     is_rare = has_majority and data.is_table and rarest < RARE_ROWS_PER_FEATURE * data.recipe.shape[1]
     # Strong decay harms a model that must separate many classes, and one of many classes is nearly always small.

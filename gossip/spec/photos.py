@@ -1,4 +1,7 @@
-"""Chooses a backbone for the user's photos, and wraps a data source so that it yields their features."""
+"""Chooses a backbone for the user's photos, and wraps a data source so that it yields their features.
+
+A backbone is a frozen, pretrained network that turns photos into feature vectors.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +24,15 @@ from gossip.platforms.limits import available_cores
 
 PHOTO_SIDE_MIN = 64  # images whose median shorter side has fewer pixels get no backbone by default
 EXTRACTION_BUDGET_S = 600.0  # a backbone that needs longer for the photos is chosen only if none is faster
-SAMPLE_SIZE = 50  # photos sampled to estimate the image size and the cache hit rate
-CACHE_LOOKUPS_MAX = 500  # photos that a time estimate looks up in the cache
-TIMED_PHOTOS = 7  # uncached photos that a time estimate processes
-TIMED_SIDE, TIMINGS = 384, 5  # matrix size and repetitions of the CPU benchmark
+# The number of photos that are sampled to estimate the image size and the cache hit rate.
+SAMPLE_SIZE = 50
+# To estimate the extraction time, at most this many photos are looked up in the cache.
+CACHE_LOOKUPS_MAX = 500
+# To estimate the extraction time, at most this many uncached photos are processed and timed.
+TIMED_PHOTOS = 7
+# The CPU benchmark multiplies square matrices of this size, this many times.
+TIMED_SIDE = 384
+TIMINGS = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +44,7 @@ class Choice:
 
 
 def choose(source: Source, requested: str = "") -> Choice:
-    """Return the backbone for these data, with its weights on this machine. Raises GossipError.
+    """Choose the backbone for these data, and download its weights if necessary. Raises GossipError.
 
     `requested` is a backbone's name, a folder with its weights, "none", or "" for the best one that is fast enough.
     The choice never depends on whether a download succeeds.
@@ -89,7 +97,7 @@ def _starts_from(backbone: Backbone) -> str:
 
 
 def are_photos(source: Source) -> bool:
-    """Return whether it holds pictures that are large enough for a backbone to be the default."""
+    """Return whether the source holds images that are large enough for a backbone to be the default."""
     if source.columns or source.dtype != "uint8":
         return False
     sides = [min(shape[:2]) for shape in source.shapes(SAMPLE_SIZE)]
@@ -97,7 +105,7 @@ def are_photos(source: Source) -> bool:
 
 
 def expected_seconds(source: Source, backbone: Backbone) -> float:
-    """About how long all cores take for the features that are not cached yet. Needs no weights."""
+    """Estimate the seconds needed to compute the uncached features on all cores, without loading the backbone."""
     numbers = source.sampled(SAMPLE_SIZE)
     uncached = sum(map(_Features(source.reader, backbone).is_new, numbers))
     return uncached / len(numbers) * len(source.items) * backbone.gflop / (gflops() * available_cores())
@@ -123,7 +131,8 @@ def forecast_of_features(source: Source) -> str:
             source.reader.pixels(number, source.reader.shape(number), "photo")
         timings.append(time.perf_counter() - began)
     to_do = round(len(uncached) / len(looked_up) * count)
-    seconds = max(1, round(statistics.median_low(timings) * to_do / available_cores()))  # the first may compile kernels
+    # Use the median, because the first photo's time may include compiling kernels.
+    seconds = max(1, round(statistics.median_low(timings) * to_do / available_cores()))
     about = "about " if len(looked_up) < count else ""
     subject = "their features" if to_do == count else f"the features of {about}{to_do:,} of them"
     duration = f"{seconds} s" if seconds < 120 else f"{seconds / 60:,.0f} min"
@@ -145,7 +154,7 @@ def gflops() -> float:
 
 
 def with_backbone(source: Source, backbone: Backbone) -> Source:
-    """Return the same items, read as the features that the backbone computes of them. These are cached."""
+    """Return a source that yields each photo's backbone features instead of its pixels. The features are cached."""
     reader = _Features(source.reader, backbone)
     photos = Photos(source.reader, backbone.name, backbone.sha256, reader.load, reader.is_new)
     return replace(source, reader=reader, dtype="float32", photos=photos)

@@ -49,4 +49,5 @@ def _parse_clock_time(day: str | None, minute: str, second: str | None, now: flo
 
 def _duration_s(text: str) -> float:
     amount = text.removesuffix("ago").rstrip()
+    # `parse_duration` does not know the unit "m", so extend "20m" to "20min".
     return parse_duration(f"{amount}in" if re.fullmatch(r"[0-9. ]+m", amount) else amount)

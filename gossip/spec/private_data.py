@@ -1,7 +1,11 @@
-"""Prepares the synthetic samples of a private member as a data set of their own, which is all that its node reads.
+"""Replaces a node's data with differentially private synthetic samples.
 
-A file beside them states the guarantee, and where the real held-out samples are. Those are read only to test a
-finished model, for this machine's user.
+A release consists of noised statistics of the real data and the synthetic samples generated from them. This module
+writes those samples as a separate prepared data set (the binary files that training reads), and the node trains only on
+that data set. A JSON file in the same folder records the privacy guarantee and the location of the real held-out
+samples. The real samples are read only to evaluate the finished model, and only the local user sees the result.
+
+A swarm is the group of nodes, called members, that train one model together.
 """
 
 from __future__ import annotations
@@ -47,7 +51,8 @@ class Guarantee:
     epsilon: float
     delta: float
     real: str  # the name of the cache folder with the real samples
-    group: str = ""  # the column whose groups are protected as a whole
+    # If set, all samples with the same value in this column, such as a patient ID, are protected together.
+    group: str = ""
     has_schema: bool = False
     allowed_epsilon: float | None = None  # --total-epsilon
 
@@ -65,12 +70,16 @@ class Guarantee:
         return load_dataset(prepared.recipe, str(prepared.folder), parts=("test",))
 
     def as_json(self) -> dict[str, float | str]:
-        """Return the keys that a run's result gets."""
+        """Return the privacy fields for a run's JSON result."""
         group = {"privacy_group": self.group} if self.group else {}
         return {"epsilon": self.epsilon, "delta": self.delta, **group}
 
     def for_model(self) -> Privacy:
-        """Return what a model file states. The exact total would reveal whether the ledger recognised a sample."""
+        """Return the guarantee to record in a model file, with the user's limit on epsilon if there is one.
+
+        The epsilon actually spent depends on whether any sample was part of an earlier release, so publishing it would
+        leak that fact.
+        """
         return Privacy(self.allowed_epsilon or self.epsilon, self.delta, self.group)
 
     def lines(self) -> list[str]:
@@ -173,7 +182,8 @@ def prepare_synthetic_data(
     source, classes = request.source, request.classes
     if not (source.photos or source.cells) or source.dtype != "float32":
         raise privacy_unsupported_error("a model that learns from pixels")
-    real = prepare(with_split(source), b"private") if source.photos else None  # shows the backbone's progress
+    # Prepare photos before making the release, so that the user sees the progress of the feature extraction.
+    real = prepare(with_split(source), b"private") if source.photos else None
     release, total = make_or_reuse_release(request, notify)
     if lost_classes := sorted({*source.classes} - {*release.labels}):
         notify(f"warning: too rare for this budget, and not learnt from your data: {', '.join(lost_classes)}")
@@ -189,7 +199,7 @@ def prepare_synthetic_data(
         report_rare_words(source, release.columns)
         source = encode_with_columns(source, release.columns)
     real = real or prepare(with_split(source), msgspec.json.encode(("private", release.columns)))
-    # The folder's name becomes the experiment's, so it must depend only on the release.
+    # The cache key determines the folder's name, which other members see. So the key must not depend on real samples.
     cache_key = hashlib.sha256(release.features).digest() + msgspec.json.encode(
         (classes, source.label, *source.formats)
     )
@@ -205,7 +215,8 @@ def prepare_synthetic_data(
 def _as_source(release: Release, real: Source, classes: Sequence[str]) -> Source:
     """Wrap a release as a source. Only the label column's name, number formats and backbone come from `real`."""
     features = np.frombuffer(release.features, "<f4").reshape(len(release.labels), -1).astype(np.float64)
-    indices = np.flatnonzero(np.isin(release.labels, classes))  # noise may have added a class of an earlier swarm
+    # A reused release may contain classes of an earlier run that only noise has populated. Drop those samples.
+    indices = np.flatnonzero(np.isin(release.labels, classes))
     features = features[indices]
     photos = real.photos
     train_count = len(indices) - min(HELD_OUT_ROWS, len(indices) // 5)

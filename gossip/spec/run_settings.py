@@ -1,13 +1,14 @@
-"""Translates an experiment into the settings of the protocol core, for live and simulated nodes alike."""
+"""Converts an experiment (the user's settings) to the `RunSettings` that real and simulated nodes read."""
 
 from __future__ import annotations
 
 from gossip.protocol.settings import RunSettings
 from gossip.spec.experiment import Experiment
 
-# Bits per parameter in the final averaging of models with running statistics. These vary widely in magnitude, and a
-# block's quantization step follows its largest value. At 4 bits, four members with one or two classes each ended with
-# variances up to 80 % apart, and some misclassified an entire class.
+# Bits per parameter when the nodes average their models after the last step, if the model has running statistics (as in
+# batch normalisation). These statistics vary widely in magnitude, and each block of 256 values is quantized with a step
+# size set by its largest value. At 4 bits, four nodes with one or two classes each ended with running variances up to
+# 80 % apart, and some nodes misclassified an entire class.
 LAST_BITS = 8
 
 

@@ -1,7 +1,9 @@
 """The sections of an experiment file: keys, types, ranges and defaults.
 
-Rules that span several sections, and the texts of errors, are in gossip.spec.experiment. A `description` is what an
-error says was expected. `make reference` joins it with the key's line in a docstring. These keys precede all sections:
+Rules that span several sections, and the texts of errors, are in gossip.spec.experiment. Each key's `description`
+completes the error message "expected ...". `make reference` builds the manual from these descriptions and the
+docstrings below. A swarm is the group of nodes, called members, that train one model together. In an exchange, two
+nodes average some blocks (256 parameters each) of their models. These keys precede all sections:
 
 name: The name of the run and of its folder.
 seed: The random seed of the initial model, the shards and all other random choices.
@@ -88,7 +90,7 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     samples: The length of the run.
     time: The time limit. Time in which no node trains, as after Ctrl-Z, does not count.
     target_accuracy: Ends the run when a majority of the nodes have reached this accuracy.
-    plateau: Ends the run at once when a majority of the nodes stop improving. A full run has up to 40 evaluations.
+    plateau: Ends the run immediately when a majority of the nodes stop improving. A full run has up to 40 evaluations.
     early_stop_after: Early stopping that lowers the learning rate first, and works with non-IID data too.
     steps_per_s: Slows the built-in trainer down, so that exchanges keep up with a tiny model.
     batch: The number of samples in a step. With `"auto"`, each node chooses it by its speed.
@@ -158,7 +160,7 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     ] = ()
     # Nodes that begin at the full learning rate drift apart in their first steps, and need the rest of the run to agree
     # again. This warm-up gains 0.4 to 0.7 point of accuracy for gossip and for local SGD, and 0.2 for all-reduce, whose
-    # models cannot drift apart. Runs that are five times as long gain 0.1 to 0.2 point.
+    # models cannot drift apart. In runs that are five times as long, the gain is 0.1 to 0.2 point.
     warmup: Annotated[float, Meta(ge=0, lt=1, description="the share of the run, 0 to below 1")] = 0.2
 
     @property
@@ -168,7 +170,7 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
     @property
     def early_stop_after_s(self) -> float:
-        """The run time from which on the run ends once the common model stops improving; inf for never."""
+        """The seconds of training after which early stopping is enabled, or inf if it is never enabled."""
         return parse_duration(self.early_stop_after) if self.early_stop_after else math.inf
 
     @property
@@ -193,16 +195,16 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
     @property
     def shared_momentum(self) -> float:
-        """The momentum coefficient, where nodes can average their momentum; 0 where the optimizer has none."""
+        """The coefficient of the momentum that nodes can average, or 0 for AdamW, whose momentum is not averaged."""
         return 0.0 if self.optimizer == "adamw" else self.momentum
 
 
 class ExchangeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How often, how much of the model and how exactly two nodes average.
+    """How often two nodes average their models, which fraction of the parameters they send, and at what precision.
 
     method: The quantization of exchanged values. `"auto"` means 4 bits.
-    every_steps: The period between exchanges. With `"auto"`, each node follows the update rule and its measured costs.
-    blocks: The size of an exchange. With `"auto"`, each node chooses it together with the period.
+    every_steps: The period between exchanges. With `"auto"`, each node derives it from the update rule and its costs.
+    blocks: The fraction of the model in one exchange. With `"auto"`, each node chooses it together with the period.
     momentum: `"auto"` averages projections of the momentum, or the second moments of `adamw`; `"off"` neither.
         `"on"` averages each offered block's momentum instead, at 2 bits. So does `"auto"` with `scaling = "members"`,
         while exchanges are at most 4 steps apart.
@@ -248,13 +250,14 @@ class ExchangeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 class NodeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Settings of one machine. They are never hashed and never sent. A command's options override them.
 
-    listen: Where the first node accepts connections; `0.0.0.0` includes IPv6. Others use a free port, or `--listen`.
+    listen: Where the first node accepts connections; `0.0.0.0` includes IPv6. Later nodes use a free port or
+    `--listen`.
     advertise: The addresses at which others reach this node, if they differ from `listen`.
     data_dir: Where gossip looks for the data set first.
     data_memory: Limits the chunks of data that this node keeps in memory.
     data_disk: Limits the chunks of data that this node stores. A chunk that no other member has is never deleted.
     upload: Caps the bandwidth of this node's uploads.
-    backup: A folder gets the model and the newest checkpoint. A command, like `rclone copy {file} remote:`, the model.
+    backup: A folder for the model and newest checkpoint, or a command to copy the model: `rclone copy {file} remote:`.
     threads: The number of training threads.
     checkpoint_every_s: How often the node saves its state. A crash loses about this much training at most.
     """
@@ -290,19 +293,19 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def endpoint(self) -> str:
         """Where to listen: tcp://HOST:PORT, or "none".
 
-        0.0.0.0, which stored experiments and scripts name, becomes "*": every IPv4 and IPv6 address. libzmq falls back
-        to IPv4 on a system without IPv6.
+        Saved experiments and scripts use the host 0.0.0.0. It is replaced by "*", which means every IPv4 and IPv6
+        address. libzmq falls back to IPv4 on a system without IPv6.
         """
         return normalise_endpoint(self.listen).replace("//0.0.0.0:", "//*:")
 
     @property
     def announced(self) -> str:
-        """The address to tell others: "" for the one listened on, "none" for a node that they cannot dial."""
+        """The address to advertise: "" to use the listening address, or "none" if peers cannot connect to this node."""
         return NONE if self.endpoint == NONE else self.advertise
 
     @property
     def data_folder(self) -> str:
-        """`data_dir` as an absolute path, for whoever runs in another folder; "" for none."""
+        """`data_dir` as an absolute path, for processes with a different working directory; "" for none."""
         return self.data_dir and str(Path(self.data_dir).expanduser().absolute())
 
     @property

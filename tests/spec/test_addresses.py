@@ -1,4 +1,7 @@
-"""Tests for validating and normalising addresses."""
+"""Tests for validating and normalising addresses.
+
+A meeting point is a publicly reachable host that connects nodes behind routers.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ def test_a_node_may_have_several_addresses(text: str) -> None:
     "text", ["", ",", "a:1,", "a:1 b:1", "a:1,a", "a:1,b:1,c:1,d:1,e:1", f"a:1,{'h' * 124}:1", "*:1"]
 )
 def test_invalid_address_list_is_rejected(text: str) -> None:
-    """A membership update has room for 128 characters, and only hosts and ports may reach libzmq."""
+    """The protocol limits an address list to 128 characters, and libzmq's wildcard syntax must not be accepted."""
     assert not are_addresses(text) and not is_advertisable(text)
 
 

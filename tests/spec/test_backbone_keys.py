@@ -1,4 +1,8 @@
-"""model.backbone and its checksum in experiments."""
+"""Tests for the experiment settings model.backbone and model.backbone_sha256.
+
+A backbone is a frozen, pretrained network that turns photos into feature vectors. A recipe describes a data set: its
+source, shape and classes.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from gossip.errors import SpecError
 
 
 def feature_experiment(folder: Path, changes: dict[str, Any] | None = None, sha256: str = "a" * 64) -> spec.Experiment:
-    """Return an experiment on the features of a backbone that the catalog lacks."""
+    """Return an experiment on the features of a backbone that this version of gossip does not know."""
     recipe = Recipe(
         name="photos",
         format="float-own",
@@ -60,7 +64,7 @@ def test_settings_incompatible_with_features_are_rejected(
 
 
 def test_an_experiment_without_a_backbone_does_not_mention_one() -> None:
-    """Released versions read both forms, and refuse keys that they do not know."""
+    """Older versions reject unknown keys, so neither the saved TOML nor the JSON sent to peers may mention a backbone."""
     plain, none = spec.load("mnist-mlp"), spec.load("mnist-mlp", {"model.backbone": "none"})
     assert plain == none
     assert "backbone" not in none.to_toml() + none.canonical().decode()

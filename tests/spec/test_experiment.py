@@ -1,4 +1,8 @@
-"""Tests for experiment files: parsing, the canonical form that a swarm shares, and error messages."""
+"""Tests for experiment files: parsing, the canonical form that a swarm shares, and error messages.
+
+An experiment holds the settings of a training run. A swarm is the group of nodes that train one model together. The
+canonical form of an experiment is the JSON text of the settings that all nodes must share.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ def write_spec(tmp_path: Path, text: str, name: str = "small.toml") -> Path:
 
 
 def with_node(experiment: Experiment, **settings: str) -> Experiment:
-    """Return the same experiment on a machine with other settings of its own."""
+    """Return a copy of the experiment with different machine-specific [node] settings."""
     return msgspec.structs.replace(experiment, node=msgspec.structs.replace(experiment.node, **settings))
 
 
@@ -48,7 +52,7 @@ def test_omitted_keys_have_defaults_and_the_name_comes_from_the_file(tmp_path: P
 
 
 def test_owner_changes_the_hash_and_can_be_stripped(tmp_path: Path) -> None:
-    """Swarms of different owners must differ, but the original file must still be recognised."""
+    """The owner's public key is part of the hash, but a joining node may have the original file without that key."""
     experiment = load(write_spec(tmp_path, SMALL))
     owned = experiment.owned_by("0f" * 32)
     assert owned.hash != experiment.hash
@@ -210,11 +214,11 @@ def test_momentum_averaging_changes_the_hash(tmp_path: Path) -> None:
     assert load(write_spec(tmp_path, text.format("on"))).hash != load(write_spec(tmp_path, text.format("off"))).hash
 
 
-# -- Part of the data, and changes from outside ----------------------------------------------------------
+# -- Subsampling and overrides ---------------- ----------------------------------------------------------
 
 
 def test_subsample_is_sharded_and_changes_the_hash(tmp_path: Path) -> None:
-    """Two nodes that sample differently would train on each other's data, so it is another experiment."""
+    """Nodes with different subsamples would have overlapping shards, so their experiment hashes must differ."""
     full = load(write_spec(tmp_path, SMALL))
     subsampled = load(write_spec(tmp_path, SMALL), {"data.sample": "10%"})
     assert subsampled.hash != full.hash

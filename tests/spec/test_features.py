@@ -1,4 +1,8 @@
-"""Experiments with a recipe of pixels and a backbone, and the commands that take them."""
+"""Tests for experiments that apply a backbone to an image data set, and for the commands that accept them.
+
+A backbone is a frozen, pretrained network that turns photos into feature vectors. `Network.calls` counts the images
+that the tests' tiny backbone has processed.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,11 @@ FILE = Path("colours.toml")
 
 @pytest.fixture(autouse=True)
 def pixels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In the working folder: photos/, the same prepared as pixels/ (24 to train on, 6 held out), and FILE."""
+    """Create the test files in the working folder.
+
+    photos/ holds 30 images. pixels/ holds the same images as a prepared data set, with 24 for training and 6 held out.
+    FILE is an experiment on that data set.
+    """
     install(monkeypatch, tmp_path)
     monkeypatch.chdir(tmp_path)
     plan_preparation(write_photos(Path("photos")), folder=tmp_path / "pixels").run()
@@ -72,6 +80,7 @@ def test_features_keep_the_split_and_are_computed_once() -> None:
 
 def test_only_the_sample_is_computed() -> None:
     ready = with_features(spec.load(FILE, {"data.sample": 3}))
+    # Three training images and three held-out images are processed.
     assert Network.calls == 3 + 3 and ready.sample.is_all
     assert Counter(load_dataset(ready.recipe).train_labels.tolist()) == {0: 1, 1: 1, 2: 1}
 
@@ -145,7 +154,7 @@ def test_a_job_script_names_the_folder_of_the_features() -> None:
 
 @pytest.mark.slow
 def test_simulate_and_lr_find_train_on_features() -> None:
-    """This includes a backbone that is the default for photos, or is asked for with a folder of prepared pixels."""
+    """The backbone may come from the experiment file, from the default for photos, or from --backbone."""
     assert gossip.simulate(FILE, nodes=2).accuracy == 1
     assert run("lr-find", str(FILE))["samples"] == 24
     for data in (["photos"], ["pixels", "--backbone", "tiny"]):
@@ -158,6 +167,7 @@ def test_a_sweep_computes_its_sample_and_promotes_the_backbone() -> None:
     FILE.write_text(SPEC.replace('backbone = "tiny"', 'layers = ["conv 4 3x3", "relu", "dense classes"]'))
     args = "--backbone tiny --grid train.learning_rate=0.01,0.03 --sample 50% --samples 1000 --jobs 1"
     sweep = run("sweep", str(FILE), *args.split())
+    # Half of the 24 training images and all 6 held-out images are processed. "is_whole" means that the sweep finished.
     assert sweep["is_whole"] and sweep["rows"][0]["accuracy"] == 1 and Network.calls == 12 + 6
     assert CliRunner().invoke(cli, ["sweep", "promote", sweep["folder"], "best.toml"]).exit_code == 0
     best = spec.load("best.toml")

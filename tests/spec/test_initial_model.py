@@ -1,4 +1,7 @@
-"""Tests for the keys model.init and model.freeze."""
+"""Tests for the fine-tuning settings model.init (a trained model file) and model.freeze (parameters to keep fixed).
+
+The canonical form of an experiment is the JSON text of the settings that all nodes must share.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +48,7 @@ def test_model_is_initialised_from_the_file(tmp_path: Path, experiment: Experime
     x = write_model(tmp_path / "trained.safetensors")
     assert build_experiment_model(experiment).init(5).tobytes() == x.tobytes()
     fields = initial_model.started_from_fields(experiment.model, experiment.recipe, build_experiment_model(experiment))
+    # "fresh" lists the parameters that the file lacks, and "other" lists the metadata that differ from the file's.
     assert fields["fresh"] == [] and fields["frozen"] == 0 and fields["other"] == ["normalisation", "classes"]
 
 
@@ -71,7 +75,7 @@ def test_the_digest_is_shared_and_the_path_is_not(tmp_path: Path, experiment: Ex
 
 
 def test_newcomer_without_the_file_reports_it_missing(experiment: Experiment) -> None:
-    """Its random initial weights are replaced by the model that it downloads from peers."""
+    """A joining node does not need the file, because it downloads the model from its peers."""
     received = from_canonical(experiment.canonical())
     assert received.hash == experiment.hash and received.model.init == ""
     model = build_experiment_model(received)

@@ -1,4 +1,8 @@
-"""Tests of encoding a joining member's table with the columns of the first member's table."""
+"""Tests of encoding a joining member's table with the columns of the first member's table.
+
+A swarm is the group of nodes, called members, that train one model together. Each member has its own table. The swarm's
+recipe describes the columns and ranges that all members use.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,7 @@ def test_a_class_beyond_the_first_members_range_is_learnt(swarm: Experiment, tmp
 
 
 def test_compatible_table_gives_no_warnings(swarm: Experiment, tmp_path: Path) -> None:
-    """A constant ward column is not reported as left out either, because the swarm uses it."""
+    """The second table has only one ward. That constant column causes no warning, because the swarm's model uses it."""
     assert in_form(write_clinic(tmp_path / "same.csv", 40, 3), swarm.recipe).warning_lines == ()
     assert in_form(write_clinic(tmp_path / "older.csv", 90, 4, ("south",)), swarm.recipe).warning_lines == ()
 
@@ -80,7 +84,7 @@ def test_legacy_recipe_encodes_as_uint8_and_reports_clipping(swarm: Experiment, 
 
 
 def test_trainer_accepts_shared_features_unless_nan_or_huge(swarm: Experiment, tmp_path: Path) -> None:
-    """Unlike a pixel, a peer's float can be NaN, which would end the run of whoever trains on it."""
+    """Features from a peer are floats and may be NaN or huge. Training on such values would make the model diverge."""
     local_data = load_dataset(swarm.recipe, swarm.node.data_dir)
     peer_data = load_as_member(swarm, write_clinic(tmp_path / "all.csv", 90, 2))
     trainer = Trainer(

@@ -1,4 +1,4 @@
-"""Tests of the experiment that is suggested for a user's arrays."""
+"""Tests for the model and training settings that are suggested for a user's arrays."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ def test_suggested_model_accepts_every_image_size(side: int) -> None:
 
 @pytest.mark.parametrize(("nodes", "samples"), [(1, 20_000), (4, 40_000), (256, 100_000)])
 def test_small_dataset_training_length_grows_with_nodes(nodes: int, samples: int) -> None:
-    """Four nodes with different classes were 7 points worse with half of the samples, in larger batches."""
+    """Each node needs enough steps to converge.
+
+    With half as many samples and larger batches, four nodes with different classes lost 7 points of accuracy.
+    """
     images = np.random.RandomState(1).randint(0, 256, (12, 10, 10, 3), np.uint8)
     train = experiment_for(images, LABELS, nodes).train
     assert (train.samples, train.batch, train.weight_decay) == (samples, 16, 0.003)

@@ -47,7 +47,7 @@ def test_clock_text_includes_the_date_unless_it_is_today() -> None:
 
 @pytest.mark.posix("tzset")
 def test_yesterday_is_not_24_hours_ago_when_summer_time_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A rollback to "23:30" would go to half past midnight."""
+    """The day on which daylight saving time ends has 25 hours, so subtracting 24 hours would turn 23:30 into 00:30."""
     try:
         with monkeypatch.context() as zone:
             zone.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")

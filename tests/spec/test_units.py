@@ -27,7 +27,7 @@ def test_duration_is_parsed_in_common_units(text: str, seconds: float) -> None:
     ],
 )
 def test_data_rate_distinguishes_bits_from_bytes(text: str, bytes_per_s: float) -> None:
-    """Eight times too much would empty a volunteer's data plan."""
+    """Reading bits as bytes would let a node upload eight times as much as its user allowed."""
     assert parse_data_rate(text) == bytes_per_s
 
 
