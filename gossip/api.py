@@ -113,12 +113,12 @@ class Run:
             and `loss`. A metric that was not measured is None.
         """
         nodes = RunFolder(self.folder).history().nodes.values()
-        began_at = min((node.joined_at for node in nodes if node.joined_at is not None), default=0.0)
+        started_at = min((node.joined_at for node in nodes if node.joined_at is not None), default=0.0)
         points = [point for node in nodes for point in node.points if "swarm_samples" in point]
         return [
             {
                 "node": point["node"],
-                "seconds": round(point["t"] - began_at, 3),
+                "seconds": round(point["t"] - started_at, 3),
                 "samples": point["swarm_samples"],
                 "bytes_sent": point["bytes_sent"],
                 "accuracy": point.get("accuracy"),
@@ -444,7 +444,7 @@ def run_simulation(
     build_workload: Callable[[PolicyConfig], tuple[Experiment, UserLoops | None]],
     count: tuple[str, int],
     preset: str | Conditions,
-    figures: Mapping[str, Any],
+    network_overrides: Mapping[str, Any],
     *,
     step_s: float | None,
     time_s: float,
@@ -464,7 +464,7 @@ def run_simulation(
     argument_name, node_count = count
     plan = Plan(
         nodes=_checked_count(node_count, argument_name),
-        conditions=_conditions(preset, figures),
+        conditions=_conditions(preset, network_overrides),
         step_s=None if step_s is None else _checked_seconds("step_s", step_s),
         time_s=_checked_seconds("time_s", time_s),
         tuning=_tuning(rule),
@@ -720,10 +720,10 @@ def _tuning(rule: Rule | None) -> Tuning:
     return replace(DEFAULT_TUNING, policy=replace(DEFAULT_TUNING.policy, rule=rule))
 
 
-def _conditions(preset: str | Conditions, figures: Mapping[str, Any]) -> Conditions:
+def _conditions(preset: str | Conditions, overrides: Mapping[str, Any]) -> Conditions:
     if isinstance(preset, str) and preset not in PRESETS:
         raise SpecError(f"preset={preset!r}: expected one of {', '.join(PRESETS)}")
     field_names = [setting.name for setting in fields(Conditions)]
-    if unknown := [name for name in figures if name not in field_names]:
+    if unknown := [name for name in overrides if name not in field_names]:
         raise SpecError(f"{unknown[0]}: unknown network setting; expected one of {', '.join(field_names)}")
-    return replace(PRESETS[preset] if isinstance(preset, str) else preset, **figures)
+    return replace(PRESETS[preset] if isinstance(preset, str) else preset, **overrides)

@@ -112,14 +112,18 @@ def normalise_meeting_points(values: str | Iterable[str], option: str = "--meet"
 
 
 def _normalise_meeting_point(text: str, option: str) -> str:
-    host_port = _bare(text)
+    host_port = _strip_url_syntax(text)
     if parse_ip_address(f"{host_port}:0") is not None and ":" in host_port:  # an IPv6 address without a port
         host_port = f"[{host_port.strip('[]')}]"
     point = _normalise_address(host_port if re.search(r":[^]]*$", host_port) else f"{host_port}:{MEETING_PORT}")
     host = point.rpartition(":")[0]
-    is_number = host.startswith("[") or host.replace(".", "").isdigit()
+    looks_like_ip = host.startswith("[") or host.replace(".", "").isdigit()
     ip = parse_ip_address(point)
-    if not is_address(point) or host == NONE or (is_number and (ip is None or ip.is_unspecified or ip.is_multicast)):
+    if (
+        not is_address(point)
+        or host == NONE
+        or (looks_like_ip and (ip is None or ip.is_unspecified or ip.is_multicast))
+    ):
         raise SpecError(
             f"{option} {text[:80]!r}: expected HOST or HOST:PORT of a machine that runs `gossip meet`, like "
             f'meet.example.org or [2001:db8::7]:{MEETING_PORT}; or "{NONE}" alone'
@@ -175,7 +179,7 @@ def normalise_endpoint(text: str) -> str:
 
     Text that is not an endpoint is returned unchanged.
     """
-    host_port = _bare(text)
+    host_port = _strip_url_syntax(text)
     if host_port.lower() == NONE:
         return NONE
     normalised = f"tcp://*:{host_port.removeprefix(':')}" if _PORT.fullmatch(host_port) else f"tcp://{host_port}"
@@ -183,13 +187,13 @@ def normalise_endpoint(text: str) -> str:
 
 
 def _normalise_address(text: str) -> str:
-    host, colon, port = _bare(text).lower().rpartition(":")
+    host, colon, port = _strip_url_syntax(text).lower().rpartition(":")
     if host.startswith("["):
         host = re.sub(r"%[^]]*", "", host)  # the interface, whose name is valid on this machine only
     return f"{host.removesuffix('.')}{colon}{port}"
 
 
-def _bare(text: str) -> str:
+def _strip_url_syntax(text: str) -> str:
     """Strip spaces, a URL scheme and a trailing slash from a pasted address."""
     return re.sub(r"^(tcp|https?)://", "", text.strip(), flags=re.IGNORECASE).removesuffix("/")
 

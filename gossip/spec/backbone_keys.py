@@ -74,20 +74,22 @@ def image_layer_of(model: ModelSpec) -> str:
     return next((text for text in texts if text.strip().startswith(IMAGE_LAYERS)), "")
 
 
-def recipe_of_features(pixels: Recipe, backbone: Backbone, train_samples: int) -> Recipe:
+def recipe_of_features(image_recipe: Recipe, backbone: Backbone, train_samples: int) -> Recipe:
     """Predict the recipe of a data set's features, except for its name and manifest.
 
     If `train_samples` is less than the full training set, the held-out images are subsampled by the same fraction, but
     to no fewer than min(1000, train_samples). Without subsampling, computing the held-out features would take most of
     the time.
     """
-    share = round(pixels.test_samples * train_samples / pixels.train_samples)
-    held_out = min(pixels.test_samples, max(share, min(1000, train_samples), len(pixels.classes)))
+    scaled_test_samples = round(image_recipe.test_samples * train_samples / image_recipe.train_samples)
+    held_out = min(
+        image_recipe.test_samples, max(scaled_test_samples, min(1000, train_samples), len(image_recipe.classes))
+    )
     return Recipe(
-        name=pixels.name,
+        name=image_recipe.name,
         format="float-own",  # the format of features that needs no files
         shape=(1, backbone.features, 1),
-        classes=pixels.classes,
+        classes=image_recipe.classes,
         mean=NORMALISATION[0],
         std=NORMALISATION[1],
         train_samples=train_samples,

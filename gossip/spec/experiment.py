@@ -99,8 +99,8 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         This needs an IID partition of the full data set. Other partitions can be computed only once all labels are
         known.
         """
-        is_whole = self.sample.is_all and self.data.share == ""
-        return self.recipe.is_chunked and self.partition.kind == "iid" and is_whole
+        uses_full_dataset = self.sample.is_all and self.data.share == ""
+        return self.recipe.is_chunked and self.partition.kind == "iid" and uses_full_dataset
 
     @property
     def lacks_features(self) -> bool:
@@ -123,17 +123,17 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         data = msgspec.structs.replace(self.data, recipe=path, sample="")
         return msgspec.structs.replace(self, recipe=recipe, data=data, note="")
 
-    def with_features_of(self, swarms: Experiment) -> Experiment:
+    def with_features_of(self, swarm_experiment: Experiment) -> Experiment:
         """Return a copy that uses the features of `swarm_experiment`, or self if they are not needed or do not match.
 
         Members share one copy of the features, because locally computed ones would differ in their last bits.
         """
         local_key, swarm_key = (
             (recipe.backbone_sha256, recipe.classes, recipe.train_samples)
-            for recipe in (self.recipe_trained_on, swarms.recipe)
+            for recipe in (self.recipe_trained_on, swarm_experiment.recipe)
         )
         return (
-            self.on_features(swarms.recipe, swarms.data.recipe)
+            self.on_features(swarm_experiment.recipe, swarm_experiment.data.recipe)
             if self.lacks_features and local_key == swarm_key
             else self
         )
@@ -469,7 +469,7 @@ def from_canonical(text: bytes) -> Experiment:
     return experiment
 
 
-def _experiment(table: dict[str, Any], beside: Path | None = None, recipe: Recipe | None = None) -> Experiment:
+def _experiment(table: dict[str, Any], base_dir: Path | None = None, recipe: Recipe | None = None) -> Experiment:
     _refuse_unknown(table, (*TOP_LEVEL, *SECTIONS), "")
     top = {key: _field(table[key], kind, key) for key, kind in TOP_LEVEL.items() if key in table}
     top.setdefault("seed", 1)
@@ -498,11 +498,11 @@ def _experiment(table: dict[str, Any], beside: Path | None = None, recipe: Recip
         model = msgspec.structs.replace(model, layers=("dense classes",))
     if sum(map(bool, (model.preset, model.layers, model.torch))) != 1:
         raise SpecError("[model] expects either preset or layers, one of the two")
-    if beside is not None and data.recipe.endswith(".toml"):
-        data = sections["data"] = msgspec.structs.replace(data, recipe=str((beside / data.recipe).resolve()))
+    if base_dir is not None and data.recipe.endswith(".toml"):
+        data = sections["data"] = msgspec.structs.replace(data, recipe=str((base_dir / data.recipe).resolve()))
     with _error_prefix(f"data.recipe = {data.recipe!r}: "):
-        recipe = recipe or find_recipe(data.recipe, beside)
-    model = sections["model"] = with_backbone_of(recipe, model, train, beside)
+        recipe = recipe or find_recipe(data.recipe, base_dir)
+    model = sections["model"] = with_backbone_of(recipe, model, train, base_dir)
     with _error_prefix(f"data.partition = {data.partition!r}: "):
         parse_partition(data.partition).check(len(recipe.classes), data.shards)
     with _error_prefix(f"data.sample = {data.sample!r}: "):
@@ -516,7 +516,7 @@ def _experiment(table: dict[str, Any], beside: Path | None = None, recipe: Recip
         f"model.preset = {model.preset!r}: " if model.preset else f"model.layers = {list(model.layers)}: "
     ):
         layers = experiment.layers
-    experiment = msgspec.structs.replace(experiment, model=validate_initial_model(model, layers, beside))
+    experiment = msgspec.structs.replace(experiment, model=validate_initial_model(model, layers, base_dir))
     if len(experiment.canonical()) > CANONICAL_BYTES_MAX:
         raise SpecError(f"the spec and its recipe exceed {CANONICAL_BYTES_MAX} bytes; shorten them")
     return experiment

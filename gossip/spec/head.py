@@ -60,6 +60,6 @@ def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
     }
 
 
-def timing_of_members(has_time: bool) -> dict[str, Any]:
+def timing_for_local_data(has_time: bool) -> dict[str, Any]:
     """Return the [train] timing for members with their own photos. `has_time` means that the user set a duration."""
     return {"steps_per_s": OWN_STEPS_PER_S} | ({} if has_time else OWN_TIMING)

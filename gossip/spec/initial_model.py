@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from gossip.models.model import Model
 
 
-def validate_initial_model(model: ModelSpec, layers: Sequence[Layer], beside: Path | None) -> ModelSpec:
+def validate_initial_model(model: ModelSpec, layers: Sequence[Layer], base_dir: Path | None) -> ModelSpec:
     """Validate the [model] section, and return it with `init` as an absolute path and `init_sha256` filled in.
 
     Args:
@@ -46,9 +46,9 @@ def validate_initial_model(model: ModelSpec, layers: Sequence[Layer], beside: Pa
             raise SpecError(f"model.freeze = {list(model.freeze)}: {error}") from error
     if not model.init:
         return model
-    if beside is None:
+    if base_dir is None:
         raise SpecError(f"model.init = {model.init!r}: a path of another machine; a swarm shares a file's digest only")
-    path = (beside / model.init).resolve()
+    path = (base_dir / model.init).resolve()
     resolved = msgspec.structs.replace(model, init=str(path), init_sha256=_digest(path))
     if model.init_sha256 not in ("", resolved.init_sha256):
         raise SpecError(

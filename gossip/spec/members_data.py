@@ -45,7 +45,7 @@ from gossip.privacy.ledger import was_released
 from gossip.privacy.release import Request
 from gossip.protocol.interface.messages import SHARED_BYTES_MAX
 from gossip.spec.experiment import Experiment, from_table, name_of, recipe_to_toml
-from gossip.spec.head import timing_of_members
+from gossip.spec.head import timing_for_local_data
 from gossip.spec.members_tables import (
     encode_rows_for_swarm,
     has_unknown_scale,
@@ -168,17 +168,17 @@ class Own:
         return source, key
 
 
-def check_before_joining(own: Own) -> None:
+def check_before_joining(local_data: Own) -> None:
     """Before connecting, validate a member's schema, and tell the user what is inferred from private data.
 
     Raises:
         SpecError: If the schema is invalid.
         UnstableGuessError: If an inferred property depends on a single private sample, and so could reveal it.
     """
-    if own.reading.schema or own.budget is None:
+    if local_data.reading.schema or local_data.budget is None:
         return
     try:
-        own.open("", ["unknown until the swarm answers"], announce=True)
+        local_data.open("", ["unknown until the swarm answers"], announce=True)
     except UnstableGuessError:
         raise
     except DataError:
@@ -187,7 +187,9 @@ def check_before_joining(own: Own) -> None:
         return
 
 
-def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: Mapping[str, Any] = {}) -> Experiment:
+def begin_with(
+    local_data: Own, classes: Sequence[str] = (), time: str = "", changes: Mapping[str, Any] = {}
+) -> Experiment:
     """Create the experiment of a new swarm from its first member's data.
 
     Args:
@@ -203,11 +205,11 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     Raises:
         GossipError: If the data or the settings cannot be used.
     """
-    if time and own.budget:
+    if time and local_data.budget:
         parse_duration(time)  # validate first, so that a typo does not spend privacy budget
-    backbone, changes = extract_backbone(changes, own.backbone)
-    prepared = prepare_founder_data(replace(own, backbone=backbone), classes)
-    name = prepared.kind if own.path else own.short_name  # members must not see the file's name
+    backbone, changes = extract_backbone(changes, local_data.backbone)
+    prepared = prepare_founder_data(replace(local_data, backbone=backbone), classes)
+    name = prepared.kind if local_data.path else local_data.short_name  # members must not see the file's name
     recipe = prepared.recipe
     columns = manifest_in(prepared.folder).columns
     form = Recipe(
@@ -234,7 +236,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
         "early_stop_after": "" if time else JOIN_TIME,
     }
     if recipe.backbone:
-        settings["train"] |= timing_of_members(has_time=bool(time))
+        settings["train"] |= timing_for_local_data(has_time=bool(time))
     if has_unknown_scale(columns):
         settings["train"]["weight_decay"] /= UNKNOWN_SCALE_DECAY_DIVISOR
     settings["train"].pop("class_weights", None)  # "auto": each member decides by its own data
@@ -242,7 +244,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
     return from_table(settings, changes, name)
 
 
-def prepare_founder_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
+def prepare_founder_data(local_data: Own, classes: Sequence[str] = ()) -> Prepared:
     """Prepare the data of a swarm's first member, which define its form.
 
     Args:
@@ -252,35 +254,35 @@ def prepare_founder_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
     Raises:
         GossipError: If the data cannot be read or released, or there is only one class.
     """
-    original_source, cache_key = own.open("", classes, announce=True)
-    schema = own.reading.schema
+    original_source, cache_key = local_data.open("", classes, announce=True)
+    schema = local_data.reading.schema
     if schema:
         classes = [*schema.classes, *further_classes(classes, schema.classes)]
     class_by_label = {label: label for label in (schema or original_source).classes}
     source = original_source
     # Publish class names as the user declared them, because an unusual spelling in the data could identify a sample.
-    if own.budget and not schema:
+    if local_data.budget and not schema:
         class_by_label = _public_class_names(original_source.classes, classes)
         source = replace(
             original_source, items=[item._replace(label=class_by_label[item.label]) for item in original_source.items]
         )
-    extra_classes = classes if own.budget or schema else further_classes(classes, source.classes)
+    extra_classes = classes if local_data.budget or schema else further_classes(classes, source.classes)
     all_classes = natural_sorted({*source.classes, *extra_classes})
     if len(all_classes) < 2:
         raise SpecError(
-            f"{own.name}: only the class {all_classes[0]}; name those that others will bring: --classes "
+            f"{local_data.name}: only the class {all_classes[0]}; name those that others will bring: --classes "
             f"{all_classes[0]},OTHER"
         )
-    if own.budget and not schema:
-        check_public_names(source, classes, own.name)
-        own.say(
+    if local_data.budget and not schema:
+        check_public_names(source, classes, local_data.name)
+        local_data.say(
             f"{PUBLIC_GUESS_NOTICE} the classes {', '.join(all_classes)}"
             + (f" in the column {source.label}" if source.label else "")
         )
-    source, features_key = _choose_features(own, source)
+    source, features_key = _choose_features(local_data, source)
     cache_key += features_key + msgspec.json.encode(all_classes)
     return _prepare_real_or_synthetic(
-        own, source, cache_key, DEFAULTS, all_classes, (original_source, class_by_label), is_founder=True
+        local_data, source, cache_key, DEFAULTS, all_classes, (original_source, class_by_label), is_founder=True
     )
 
 
@@ -290,23 +292,23 @@ def _public_class_names(labels: Sequence[str], classes: Sequence[str]) -> dict[s
     return {label: name or re.sub(r"^(-?\d+)\.0$", r"\1", label) for label, name in declared_names}
 
 
-def _choose_features(own: Own, source: Source) -> tuple[Source, bytes]:
+def _choose_features(local_data: Own, source: Source) -> tuple[Source, bytes]:
     """Attach a backbone to photos, or drop a table's rare values. Return the source and a suffix for its cache key."""
     # Private photos get a fixed backbone, because the automatic choice would reveal their number.
-    has_private_photos = own.budget and (not source.columns if own.reading.schema else are_photos(source))
+    has_private_photos = local_data.budget and (not source.columns if local_data.reading.schema else are_photos(source))
     default_backbone = next(iter(BACKBONES)) if has_private_photos else ""
-    choice = choose(source, own.backbone or default_backbone)
+    choice = choose(source, local_data.backbone or default_backbone)
     if choice.note:
-        own.say(choice.note)
+        local_data.say(choice.note)
     if choice.backbone:
         return with_backbone(source, choice.backbone), b""
-    if source.columns and not own.budget:
+    if source.columns and not local_data.budget:
         source = without_rare_words(source)
         return source, msgspec.json.encode(source.columns)
     return source, b""
 
 
-def in_form(own: Own, recipe: Recipe) -> Prepared:
+def in_form(local_data: Own, recipe: Recipe) -> Prepared:
     """Convert a member's data to the swarm's classes and input format, and prepare them in this machine's cache.
 
     Args:
@@ -317,26 +319,32 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
         DataError: If the data do not fit the recipe.
         SpecError: If the member asks for another backbone than the swarm's.
     """
-    _refuse_other_backbone(own, recipe)
-    if isinstance(own.data, Path) and is_prepared(own.data) and not own.budget:
-        refuse_options_for_prepared(own.data, own.reading)
-        return _open_matching_prepared(own.data, recipe)
-    source, cache_key = own.open(recipe.label or "", recipe.classes, recipe.columns or ())
-    labels = (own.reading.schema or source).classes
-    _check_same_task(own, source, recipe)
-    earlier_answers = {label: own.earlier_answers[label] for label in labels if label in own.earlier_answers}
-    class_by_label = _match_classes(replace(own, answers={**earlier_answers, **own.answers}), labels, recipe)
+    _refuse_other_backbone(local_data, recipe)
+    if isinstance(local_data.data, Path) and is_prepared(local_data.data) and not local_data.budget:
+        refuse_options_for_prepared(local_data.data, local_data.reading)
+        return _open_matching_prepared(local_data.data, recipe)
+    source, cache_key = local_data.open(recipe.label or "", recipe.classes, recipe.columns or ())
+    labels = (local_data.reading.schema or source).classes
+    _check_same_task(local_data, source, recipe)
+    earlier_answers = {
+        label: local_data.earlier_answers[label] for label in labels if label in local_data.earlier_answers
+    }
+    class_by_label = _match_classes(
+        replace(local_data, answers={**earlier_answers, **local_data.answers}), labels, recipe
+    )
     unsupported = [
-        f"class {label}" for label, name in class_by_label.items() if not name and not same_class(label, [*own.answers])
+        f"class {label}"
+        for label, name in class_by_label.items()
+        if not name and not same_class(label, [*local_data.answers])
     ]
-    if own.new_run_command and recipe.columns and not own.budget:
+    if local_data.new_run_command and recipe.columns and not local_data.budget:
         unsupported += unsupported_by_swarm(source, recipe)
-    converted_source = _convert_source(own, source, recipe, class_by_label)
+    converted_source = _convert_source(local_data, source, recipe, class_by_label)
     height, width, channels = recipe.shape
     options = ImageOptions((height, width), channels == 1, recipe.fit, normalisation=(recipe.mean, recipe.std))
     cache_key += msgspec.json.encode((class_by_label, recipe.classes, recipe.columns or (), recipe.formats or ()))
     prepared = _prepare_real_or_synthetic(
-        own, converted_source, cache_key, options, recipe.classes, (source, class_by_label), is_founder=False
+        local_data, converted_source, cache_key, options, recipe.classes, (source, class_by_label), is_founder=False
     )
     return replace(prepared, class_by_label=class_by_label, unsupported_by_swarm=tuple(unsupported))
 
@@ -352,22 +360,22 @@ def _open_matching_prepared(folder: Path, recipe: Recipe) -> Prepared:
     return prepared
 
 
-def _check_same_task(own: Own, source: Source, recipe: Recipe) -> None:
+def _check_same_task(local_data: Own, source: Source, recipe: Recipe) -> None:
     """Raise DataError if the swarm trains on another kind of data, or its first member has changed the label column."""
     if bool(source.columns) != bool(recipe.columns):
         local_kind, swarm_kind = ("a table", "pictures") if source.columns else ("pictures", "tables")
-        raise DataError(f"{own.name}: {local_kind}, but this swarm trains on {swarm_kind}")
-    if own.new_run_command and source.label != recipe.label and source.cells and recipe.label in source.cells():
-        raise DataError(f"--label {own.label}: this swarm learns the column {recipe.label}{own.remedy}")
+        raise DataError(f"{local_data.name}: {local_kind}, but this swarm trains on {swarm_kind}")
+    if local_data.new_run_command and source.label != recipe.label and source.cells and recipe.label in source.cells():
+        raise DataError(f"--label {local_data.label}: this swarm learns the column {recipe.label}{local_data.remedy}")
 
 
-def _convert_source(own: Own, source: Source, recipe: Recipe, class_by_label: Mapping[str, str]) -> Source:
+def _convert_source(local_data: Own, source: Source, recipe: Recipe, class_by_label: Mapping[str, str]) -> Source:
     """Keep the samples of the swarm's classes, relabel them, and apply its columns or backbone. Raises DataError."""
     kept_indices = [index for index, item in enumerate(source.items) if class_by_label[item.label]]
     if not kept_indices:
         raise DataError(
-            f"{own.name}: no class that this swarm has; yours: {', '.join(source.classes[:20])}; the swarm's: "
-            f"{', '.join(recipe.classes[:20])}; say which are the same with --as YOURS=THEIRS" + own.remedy
+            f"{local_data.name}: no class that this swarm has; yours: {', '.join(source.classes[:20])}; the swarm's: "
+            f"{', '.join(recipe.classes[:20])}; say which are the same with --as YOURS=THEIRS" + local_data.remedy
         )
     unmatched_labels = [item.label for item in source.items if not class_by_label[item.label]]
     source.diagnostics.leave_out("left out, since the swarm does not have their class", *unmatched_labels)
@@ -375,9 +383,11 @@ def _convert_source(own: Own, source: Source, recipe: Recipe, class_by_label: Ma
     reader: Reader = Selection([source.reader] * len(kept_indices), kept_indices)
     if recipe.columns:
         try:
-            reader = Pixels(encode_rows_for_swarm(source, kept_indices, recipe, own.name, own.read_options))
+            reader = Pixels(
+                encode_rows_for_swarm(source, kept_indices, recipe, local_data.name, local_data.read_options)
+            )
         except DataError as error:
-            raise DataError(str(error) + own.remedy) from error
+            raise DataError(str(error) + local_data.remedy) from error
     cells = partial(select_cells, source, kept_indices) if source.cells else None
     converted_source = Source(
         items,
@@ -395,17 +405,17 @@ def _convert_source(own: Own, source: Source, recipe: Recipe, class_by_label: Ma
     return converted_source
 
 
-def _refuse_other_backbone(own: Own, recipe: Recipe) -> None:
+def _refuse_other_backbone(local_data: Own, recipe: Recipe) -> None:
     """Raise SpecError if the member asks for another backbone than the swarm's, as their features are incompatible."""
-    if not own.backbone:
+    if not local_data.backbone:
         return
-    backbone = requested_backbone(own.backbone)
+    backbone = requested_backbone(local_data.backbone)
     requested_name = backbone.name if backbone else NONE
     swarm_backbone = recipe.backbone or NONE
     if requested_name != swarm_backbone:
         raise SpecError(
-            f"--backbone {own.backbone}: this swarm's backbone is {swarm_backbone}, not {requested_name}, and all "
-            "members must have the same; leave the option out" + own.remedy
+            f"--backbone {local_data.backbone}: this swarm's backbone is {swarm_backbone}, not {requested_name}, and all "
+            "members must have the same; leave the option out" + local_data.remedy
         )
 
 
@@ -443,31 +453,33 @@ def count_samples_by_class(prepared: Prepared) -> dict[str, int]:
     return {name: sum(split_counts) for name, *split_counts in counts if any(split_counts)}
 
 
-def _match_classes(own: Own, labels: Sequence[str], recipe: Recipe) -> Mapping[str, str]:
+def _match_classes(local_data: Own, labels: Sequence[str], recipe: Recipe) -> Mapping[str, str]:
     """Map each label to the swarm's class, or to "" for none. Asks the user if in doubt, or raises DataError."""
-    matches = match_labels(labels, recipe.classes, own.answers)
-    unmatched_labels = [label for label, name in matches.names.items() if not name and label not in own.answers]
-    if own.ask is not None and (matches.unsure or len(unmatched_labels) <= QUESTIONS_MAX):
+    matches = match_labels(labels, recipe.classes, local_data.answers)
+    unmatched_labels = [label for label, name in matches.names.items() if not name and label not in local_data.answers]
+    if local_data.ask is not None and (matches.unsure or len(unmatched_labels) <= QUESTIONS_MAX):
         suggestions = {**matches.unsure, **dict.fromkeys(unmatched_labels, "")}
-        user_answers = {label: own.ask(label, suggestion, recipe.classes) for label, suggestion in suggestions.items()}
-        return match_labels(labels, recipe.classes, {**own.answers, **user_answers}).names
+        user_answers = {
+            label: local_data.ask(label, suggestion, recipe.classes) for label, suggestion in suggestions.items()
+        }
+        return match_labels(labels, recipe.classes, {**local_data.answers, **user_answers}).names
     if not matches.unsure:
         return matches.names
     (label, suggestion), *_ = matches.unsure.items()
     if not suggestion:
         raise DataError(
-            f"{own.name}: is your class {label} one of this swarm's: {', '.join(recipe.classes[:20])}? If so, add "
+            f"{local_data.name}: is your class {label} one of this swarm's: {', '.join(recipe.classes[:20])}? If so, add "
             f'--as "{label}=THEIRS"; to leave its samples out: --as "{label}="'
         )
     answers = " ".join(f'--as "{label}={suggestion}"' for label, suggestion in matches.unsure.items() if suggestion)
     raise DataError(
-        f"{own.name}: is your class {label} what this swarm calls {suggestion}? If so, add {answers}; to leave its "
+        f"{local_data.name}: is your class {label} what this swarm calls {suggestion}? If so, add {answers}; to leave its "
         f'samples out: --as "{label}="'
     )
 
 
 def _prepare_real_or_synthetic(
-    own: Own,
+    local_data: Own,
     source: Source,
     cache_key: bytes,
     options: ImageOptions,
@@ -482,12 +494,16 @@ def _prepare_real_or_synthetic(
     """
 
     def prepare(real: Source, key_suffix: bytes = b"") -> Prepared:
-        preparation = Preparation(real, own.short_name, cache_key + key_suffix, options, classes=classes)
-        return preparation.result(own.say if real.photos else None, own.report)
+        preparation = Preparation(real, local_data.short_name, cache_key + key_suffix, options, classes=classes)
+        return preparation.result(local_data.say if real.photos else None, local_data.report)
 
-    if own.budget is None:
-        if was_released(own.path):
-            own.say(f"warning: {own.name} had --epsilon in an earlier run; this one has none, and is not private")
+    if local_data.budget is None:
+        if was_released(local_data.path):
+            local_data.say(
+                f"warning: {local_data.name} had --epsilon in an earlier run; this one has none, and is not private"
+            )
         return prepare(source)
-    request = Request(source, classes, own.budget, own.path, own.reading, *original, is_founder=is_founder)
-    return prepare_synthetic_data(request, prepare, own.say)
+    request = Request(
+        source, classes, local_data.budget, local_data.path, local_data.reading, *original, is_founder=is_founder
+    )
+    return prepare_synthetic_data(request, prepare, local_data.say)

@@ -63,7 +63,7 @@ WEIGHT_DECAY = 0.003
 RARE_CLASS_WEIGHT_DECAY = 0.03
 RARE_ROWS_PER_FEATURE = 25
 # The stronger weight decay is used only for tables with at most this many classes.
-FEW_CLASSES = 10
+STRONG_DECAY_CLASSES_MAX = 10
 # Without a majority class, class weights help only if the smallest class has this many samples. Otherwise they add
 # noise: the Glass data set loses several points of accuracy (analysis/bench/tables.py).
 NO_MAJORITY_CLASS_SIZE_MIN = 20
@@ -285,11 +285,11 @@ def experiment_for(
         refuse_unused_options(opened_source, reading, name)
         preparation = Preparation(opened_source, name, cache_key, backbone=backbone)
     data = preparation.cached_result() or preparation.run()
-    account = load_file_summary(data.folder)
-    if any(omission.reason not in ROUTINE_REASONS for omission in account.left_out) or (
+    file_summary = load_file_summary(data.folder)
+    if any(omission.reason not in ROUTINE_REASONS for omission in file_summary.left_out) or (
         data.is_table and data.warning_lines
     ):
-        warnings.warn("\n".join(account.lines(data.warning_lines)), DataWarning, stacklevel=2)
+        warnings.warn("\n".join(file_summary.lines(data.warning_lines)), DataWarning, stacklevel=2)
     return from_table(suggest_settings(data, name, nodes), changes, name)
 
 
@@ -389,7 +389,7 @@ def _class_imbalance_settings(data: Prepared) -> dict[str, Any]:
         return {"class_weights": "balanced"}
     is_rare = has_majority and data.is_table and rarest < RARE_ROWS_PER_FEATURE * data.recipe.shape[1]
     # Strong decay harms a model that must separate many classes, and one of many classes is nearly always small.
-    needs_strong_decay = is_rare and len(samples) <= FEW_CLASSES
+    needs_strong_decay = is_rare and len(samples) <= STRONG_DECAY_CLASSES_MAX
     return {
         "class_weights": "balanced",
         "weight_decay": RARE_CLASS_WEIGHT_DECAY if needs_strong_decay else WEIGHT_DECAY,

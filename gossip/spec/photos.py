@@ -31,8 +31,8 @@ CACHE_LOOKUPS_MAX = 500
 # To estimate the extraction time, at most this many uncached photos are processed and timed.
 TIMED_PHOTOS = 7
 # The CPU benchmark multiplies square matrices of this size, this many times.
-TIMED_SIDE = 384
-TIMINGS = 5
+BENCHMARK_MATRIX_SIZE = 384
+BENCHMARK_REPEATS = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +58,7 @@ def choose(source: Source, requested: str = "") -> Choice:
                 f"--backbone {requested}: a backbone reads photos, but these data are a table; leave it out"
             )
         weights.fetch(backbone)
-        return Choice(backbone, _starts_from(backbone))
+        return Choice(backbone, _backbone_notice(backbone))
     if not are_photos(source):
         return Choice()
     candidates = [*BACKBONES.values()]
@@ -81,7 +81,7 @@ def choose(source: Source, requested: str = "") -> Choice:
         ]
         alternatives.append(f"--backbone {NONE} trains from nothing, which is far less accurate on photos")
         raise weights.WeightsError("; ".join([str(error), *alternatives])) from error
-    return Choice(backbone, f"{_starts_from(backbone)}{reason}; --backbone {NONE} trains from nothing")
+    return Choice(backbone, f"{_backbone_notice(backbone)}{reason}; --backbone {NONE} trains from nothing")
 
 
 def requested_backbone(requested: str) -> Backbone | None:
@@ -92,7 +92,7 @@ def requested_backbone(requested: str) -> Backbone | None:
         raise SpecError(f"--backbone {requested}: {str(error).removeprefix(f'{requested}: ')}") from error
 
 
-def _starts_from(backbone: Backbone) -> str:
+def _backbone_notice(backbone: Backbone) -> str:
     return f"starting from the pretrained network {backbone.name} ({backbone.repository}, {backbone.licence})"
 
 
@@ -106,9 +106,9 @@ def are_photos(source: Source) -> bool:
 
 def expected_seconds(source: Source, backbone: Backbone) -> float:
     """Estimate the seconds needed to compute the uncached features on all cores, without loading the backbone."""
-    numbers = source.sampled(SAMPLE_SIZE)
-    uncached = sum(map(_Features(source.reader, backbone).is_new, numbers))
-    return uncached / len(numbers) * len(source.items) * backbone.gflop / (gflops() * available_cores())
+    indices = source.sampled(SAMPLE_SIZE)
+    uncached = sum(map(_Features(source.reader, backbone).is_new, indices))
+    return uncached / len(indices) * len(source.items) * backbone.gflop / (gflops() * available_cores())
 
 
 def forecast_of_features(source: Source) -> str:
@@ -120,21 +120,21 @@ def forecast_of_features(source: Source) -> str:
     count = len(source.items)
     assert photos is not None
     looked_up = range(0, count, -(-count // CACHE_LOOKUPS_MAX))
-    uncached = [number for number in looked_up if photos.is_new(number)]
+    uncached = [index for index in looked_up if photos.is_new(index)]
     if not uncached:
         return f"{count:,} photos; reading their features by {photos.backbone} from the cache"
     photos.load()
     timings = []
-    for number in uncached[:: -(-len(uncached) // TIMED_PHOTOS)]:
-        began = time.perf_counter()
+    for index in uncached[:: -(-len(uncached) // TIMED_PHOTOS)]:
+        started_at = time.perf_counter()
         with contextlib.suppress(DataError, OSError):  # reported when they are prepared
-            source.reader.pixels(number, source.reader.shape(number), "photo")
-        timings.append(time.perf_counter() - began)
-    to_do = round(len(uncached) / len(looked_up) * count)
+            source.reader.pixels(index, source.reader.shape(index), "photo")
+        timings.append(time.perf_counter() - started_at)
+    uncached_count = round(len(uncached) / len(looked_up) * count)
     # Use the median, because the first photo's time may include compiling kernels.
-    seconds = max(1, round(statistics.median_low(timings) * to_do / available_cores()))
+    seconds = max(1, round(statistics.median_low(timings) * uncached_count / available_cores()))
     about = "about " if len(looked_up) < count else ""
-    subject = "their features" if to_do == count else f"the features of {about}{to_do:,} of them"
+    subject = "their features" if uncached_count == count else f"the features of {about}{uncached_count:,} of them"
     duration = f"{seconds} s" if seconds < 120 else f"{seconds / 60:,.0f} min"
     return (
         f"{count:,} photos; computing {subject} with {photos.backbone}, once, in about {duration}; "
@@ -144,13 +144,13 @@ def forecast_of_features(source: Source) -> str:
 
 def gflops() -> float:
     """Measure one core's GFLOP/s. This uses CPU time, so other programs do not affect the result."""
-    matrix = np.ones((TIMED_SIDE, TIMED_SIDE), np.float32)
+    matrix = np.ones((BENCHMARK_MATRIX_SIZE, BENCHMARK_MATRIX_SIZE), np.float32)
     seconds = []
-    for _ in range(TIMINGS):
-        began = time.process_time()
+    for _ in range(BENCHMARK_REPEATS):
+        started_at = time.process_time()
         np.matmul(matrix, matrix.copy())
-        seconds.append(time.process_time() - began)
-    return 2 * TIMED_SIDE**3 / 1e9 / max(statistics.median(seconds), 1e-4)
+        seconds.append(time.process_time() - started_at)
+    return 2 * BENCHMARK_MATRIX_SIZE**3 / 1e9 / max(statistics.median(seconds), 1e-4)
 
 
 def with_backbone(source: Source, backbone: Backbone) -> Source:
@@ -175,25 +175,25 @@ class _Features:
         except DataError as error:
             raise GossipError(str(error)) from error
 
-    def is_new(self, number: int) -> bool:
+    def is_new(self, index: int) -> bool:
         """Return whether a photo is readable and its features are not cached."""
         try:
-            return self._cache.get(self.content(number)) is None
+            return self._cache.get(self.content(index)) is None
         except DataError:
             return False
 
-    def shape(self, number: int) -> Shape:
+    def shape(self, index: int) -> Shape:
         return 1, self._backbone.features, 1
 
-    def content(self, number: int) -> bytes:
-        return self._photos.content(number)
+    def content(self, index: int) -> bytes:
+        return self._photos.content(index)
 
-    def pixels(self, number: int, shape: Shape, fit: Fit) -> NDArray[np.float32]:
+    def pixels(self, index: int, shape: Shape, fit: Fit) -> NDArray[np.float32]:
         """Return a photo's features, computing and caching them if needed. Raises OSError if caching fails."""
-        content = self.content(number)
+        content = self.content(index)
         features = self._cache.get(content)
         if features is None:
-            pixels = self._photos.pixels(number, self._backbone.shape, "photo")
+            pixels = self._photos.pixels(index, self._backbone.shape, "photo")
             self.load()
             features = self._extractor.features(pixels)
             self._cache.put(content, features)

@@ -9,7 +9,7 @@ from gossip.spec.experiment import Experiment
 # batch normalisation). These statistics vary widely in magnitude, and each block of 256 values is quantized with a step
 # size set by its largest value. At 4 bits, four nodes with one or two classes each ended with running variances up to
 # 80 % apart, and some nodes misclassified an entire class.
-LAST_BITS = 8
+FINAL_AVERAGING_BITS = 8
 
 
 def run_settings(experiment: Experiment, fragments: int) -> RunSettings:
@@ -24,7 +24,7 @@ def run_settings(experiment: Experiment, fragments: int) -> RunSettings:
         every_steps=exchange.initial_every_steps,
         blocks=exchange.initial_blocks,
         bits=exchange.bits,
-        last_bits=LAST_BITS if _has_running_statistics(experiment) else exchange.bits,
+        last_bits=FINAL_AVERAGING_BITS if _has_running_statistics(experiment) else exchange.bits,
         average_momentum=exchange.momentum,
         momentum=train.shared_momentum,
         has_second_moments=train.optimizer == "adamw",

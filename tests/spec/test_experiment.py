@@ -95,7 +95,7 @@ def test_preset_equals_its_explicit_layers(tmp_path: Path) -> None:
     assert written_out.layers == preset.layers
 
 
-def test_a_recipe_beside_the_experiment_is_found_from_anywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recipe_path_is_relative_to_the_experiment_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "own.toml").write_text((CHECKOUT / "datasets" / "glyphs.toml").read_text())
     path = write_spec(tmp_path, SMALL.replace('"glyphs"', '"own.toml"'))
     monkeypatch.chdir("/")
@@ -247,13 +247,13 @@ def test_shared_subset_is_added_to_every_shard(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("sample", ['"0%"', '"130%"', "9", "12_001", "true", '"some"'])
-def test_an_impossible_sample_is_refused_before_anything_starts(tmp_path: Path, sample: str) -> None:
+def test_invalid_subsample_size_is_rejected_on_load(tmp_path: Path, sample: str) -> None:
     text = SMALL.replace("[model]", f"sample = {sample}\n[model]")
     with pytest.raises(SpecError, match=r"small.toml: data.sample = .*: .*expected"):
         load(write_spec(tmp_path, text))
 
 
-def test_a_sample_smaller_than_the_shards_is_refused(tmp_path: Path) -> None:
+def test_subsample_with_fewer_samples_than_shards_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="50 samples leave some of 100 shards empty; expected fewer shards"):
         load(write_spec(tmp_path, SMALL), {"data.sample": 50, "data.shards": 100})
 
@@ -297,7 +297,7 @@ def test_huge_file_is_rejected_without_reading_it(tmp_path: Path) -> None:
         load(tmp_path / "model.toml")
 
 
-def test_a_swarms_spec_without_a_name_is_refused() -> None:
+def test_canonical_form_without_a_name_is_rejected() -> None:
     """There is no file name to use as a default."""
     table = json.loads(EXPERIMENT.canonical())
     del table["name"]

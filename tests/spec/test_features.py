@@ -78,7 +78,7 @@ def test_features_keep_the_split_and_are_computed_once() -> None:
         np.testing.assert_array_equal(row, Extractor(TINY).features(images.test_images[number]))
 
 
-def test_only_the_sample_is_computed() -> None:
+def test_features_are_computed_only_for_the_subsample() -> None:
     ready = with_features(spec.load(FILE, {"data.sample": 3}))
     # Three training images and three held-out images are processed.
     assert Network.calls == 3 + 3 and ready.sample.is_all
@@ -124,7 +124,7 @@ def test_a_peer_cannot_make_a_node_compute_features() -> None:
 
 
 @pytest.mark.slow
-def test_plan_and_doctor_compute_nothing() -> None:
+def test_plan_and_doctor_commands_do_not_compute_features() -> None:
     before = run("plan", str(FILE), "--seconds", "0.1")
     assert before["features"]["photos"] == 30 and Network.calls == 0
     assert memory_needed(spec.load(FILE)) > memory_needed(None) and _backbone(spec.load(FILE)).verdict == "ok"
@@ -135,7 +135,7 @@ def test_plan_and_doctor_compute_nothing() -> None:
 
 
 @pytest.mark.slow
-def test_plan_and_doctor_take_a_swarm_of_members_photos() -> None:
+def test_plan_and_doctor_accept_an_experiment_with_per_node_photos() -> None:
     """`gossip deploy measure` runs this plan on each host."""
     swarm = begin_with(Own(data=Path("photos")), (), "")
     Path("recipe.toml").write_text(spec.recipe_to_toml(swarm.recipe))
@@ -163,7 +163,7 @@ def test_simulate_and_lr_find_train_on_features() -> None:
 
 
 @pytest.mark.slow
-def test_a_sweep_computes_its_sample_and_promotes_the_backbone() -> None:
+def test_sweep_extracts_only_its_subsample_and_best_experiment_keeps_the_backbone() -> None:
     FILE.write_text(SPEC.replace('backbone = "tiny"', 'layers = ["conv 4 3x3", "relu", "dense classes"]'))
     args = "--backbone tiny --grid train.learning_rate=0.01,0.03 --sample 50% --samples 1000 --jobs 1"
     sweep = run("sweep", str(FILE), *args.split())

@@ -22,17 +22,17 @@ from gossip.spec import Experiment, from_canonical, initial_model, load
 from gossip.training.building import build_experiment_model
 
 RECIPE = find_recipe("glyphs")
-CHAIN = ("conv 4 5x5 stride 2", "relu", "dense 16", "relu", "dense classes")
+LAYER_SPECS = ("conv 4 5x5 stride 2", "relu", "dense 16", "relu", "dense classes")
 
 
 def write_model(path: Path, classes: int = 10, seed: int = 1) -> np.ndarray:
-    layers = resolve_layers(CHAIN, RECIPE.shape, classes)
+    layers = resolve_layers(LAYER_SPECS, RECIPE.shape, classes)
     x = np.random.default_rng(seed).standard_normal(list(parameter_layout(layers).values())[-1].end, np.float32)
     path.write_bytes(pack(layers, [f"class {n}" for n in range(classes)], (0.25,), (0.5,), x))
     return x
 
 
-def write_spec(folder: Path, extra: str = 'init = "trained.safetensors"', chain: tuple[str, ...] = CHAIN) -> Path:
+def write_spec(folder: Path, extra: str = 'init = "trained.safetensors"', chain: tuple[str, ...] = LAYER_SPECS) -> Path:
     path = folder / "again.toml"
     path.write_text(f'[data]\nrecipe = "glyphs"\n[model]\nlayers = {json.dumps(chain)}\n{extra}\n')
     return path
@@ -119,16 +119,24 @@ def test_run_without_the_file_can_be_reloaded(tmp_path: Path, experiment: Experi
 @pytest.mark.parametrize(
     ("extra", "chain", "expected"),
     [
-        ('init = "none.safetensors"', CHAIN, r"model\.init = '.*none\.safetensors': cannot be read \(No such file"),
-        ('init = "again.toml"', CHAIN, r"again\.toml: not a safetensors file"),
+        (
+            'init = "none.safetensors"',
+            LAYER_SPECS,
+            r"model\.init = '.*none\.safetensors': cannot be read \(No such file",
+        ),
+        ('init = "again.toml"', LAYER_SPECS, r"again\.toml: not a safetensors file"),
         ('init = "trained.safetensors"', ("dense classes",), "has different layers: 5 of them, expected 1"),
-        ('init = "trained.safetensors"', (CHAIN[0], "relu", "dense 17", *CHAIN[3:]), 'layer 3 is "dense 16", expected'),
-        ('init = "trained.safetensors"\ninit_sha256 = "' + "0" * 64 + '"', CHAIN, "the file has changed"),
-        ('init_sha256 = "abc"', CHAIN, r"model\.init_sha256 = 'abc': expected 64 hex digits"),
-        ('freeze = ["cnov*"]', CHAIN, r"model\.freeze = \['cnov\*'\]: 'cnov\*' matches no parameter; there are"),
-        ('freeze = ["*"]', CHAIN, r"model\.freeze = .*leaves nothing to learn"),
-        ("freeze = [1]", CHAIN, r"model\.freeze = \[1\]: expected a list of patterns"),
-        ('freeze = "conv"', CHAIN, r"model\.freeze = 'conv': expected a list of patterns"),
+        (
+            'init = "trained.safetensors"',
+            (LAYER_SPECS[0], "relu", "dense 17", *LAYER_SPECS[3:]),
+            'layer 3 is "dense 16", expected',
+        ),
+        ('init = "trained.safetensors"\ninit_sha256 = "' + "0" * 64 + '"', LAYER_SPECS, "the file has changed"),
+        ('init_sha256 = "abc"', LAYER_SPECS, r"model\.init_sha256 = 'abc': expected 64 hex digits"),
+        ('freeze = ["cnov*"]', LAYER_SPECS, r"model\.freeze = \['cnov\*'\]: 'cnov\*' matches no parameter; there are"),
+        ('freeze = ["*"]', LAYER_SPECS, r"model\.freeze = .*leaves nothing to learn"),
+        ("freeze = [1]", LAYER_SPECS, r"model\.freeze = \[1\]: expected a list of patterns"),
+        ('freeze = "conv"', LAYER_SPECS, r"model\.freeze = 'conv': expected a list of patterns"),
     ],
 )
 def test_error_names_the_file_and_key(tmp_path: Path, extra: str, chain: tuple[str, ...], expected: str) -> None:
