@@ -111,14 +111,17 @@ def test_invalid_arguments_raise_a_one_line_error(call: Any, message: str) -> No
 
 
 def test_simulation_reports_nodes_that_never_exchanged(tmp_path: Path) -> None:
-    """The warning must be in the result, because the API prints nothing."""
+    """The run ends before the nodes average their models.
+
+    The API prints nothing, so the warning must appear in the result, under the key "deviations".
+    """
     short = {"train.samples": 2_000}
     short_run = gossip.simulate(DIGITS, short, nodes=3, preset="home", step_s=0.001, folder=tmp_path / "hasty")
     assert any("never exchanged with another" in sentence for sentence in short_run.result["deviations"])
 
 
 def test_changes_may_be_nested(tmp_path: Path) -> None:
-    """Other keys in the same section keep their values."""
+    """Overriding one key with a nested dictionary must keep the other keys of that section."""
     for changes in ({"train.batch": 64}, {"train": {"batch": np.int64(64)}}):
         train = gossip.experiment(DIGITS, changes).train
         assert (train.batch, train.samples, train.learning_rate) == (64, 40_000, 0.03)
@@ -132,7 +135,7 @@ def test_curves_reports_a_missing_event_log(run: gossip.Run, tmp_path: Path) -> 
 
 @pytest.mark.slow
 def test_documented_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run the code blocks in order with fewer samples, skipping those that need a running swarm."""
+    """Run the code blocks in order with fewer samples, skipping those that need running nodes."""
     pyplot = pytest.importorskip("matplotlib.pyplot")
     pyplot.switch_backend("agg")
     monkeypatch.chdir(tmp_path)
@@ -141,7 +144,8 @@ def test_documented_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     blocks = re.findall(r"^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     names: dict[str, Any] = {}
     for block in blocks:
-        if "gossip.connect" not in block:  # tests/system/test_owner.py speaks with a living swarm
+        # tests/system/test_owner.py tests `gossip.connect` against running nodes.
+        if "gossip.connect" not in block:
             small = block.replace("400_000", "40_000").replace("nodes=20", "nodes=3")
             exec(compile(small, "docs/python.md", "exec"), names)
     assert len(blocks) >= 6 and names["labels"]

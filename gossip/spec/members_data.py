@@ -193,7 +193,7 @@ def begin_with(
     """Create the experiment of a new swarm from its first member's data.
 
     Args:
-        own: The first member's data.
+        local_data: The first member's data.
         classes: Further classes that other members may have.
         time: The duration of the run. With "", it ends when the model stops improving: after `JOIN_TIME` at the
             earliest and `DEFAULT_TIME_LIMIT` at the latest, or sooner with a backbone.
@@ -248,7 +248,7 @@ def prepare_founder_data(local_data: Own, classes: Sequence[str] = ()) -> Prepar
     """Prepare the data of a swarm's first member, which define its form.
 
     Args:
-        own: The first member's data.
+        local_data: The first member's data.
         classes: Further classes that other members may have.
 
     Raises:
@@ -312,7 +312,7 @@ def in_form(local_data: Own, recipe: Recipe) -> Prepared:
     """Convert a member's data to the swarm's classes and input format, and prepare them in this machine's cache.
 
     Args:
-        own: The member's data. A folder that is already prepared is used as it is.
+        local_data: The member's data. A folder that is already prepared is used as it is.
         recipe: The swarm's recipe, of the format "own".
 
     Raises:

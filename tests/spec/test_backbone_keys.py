@@ -64,7 +64,7 @@ def test_settings_incompatible_with_features_are_rejected(
 
 
 def test_an_experiment_without_a_backbone_does_not_mention_one() -> None:
-    """Older versions reject unknown keys, so neither the saved TOML nor the JSON sent to peers may mention a backbone."""
+    """Older versions reject unknown keys in both the saved TOML and the JSON that is sent to peers."""
     plain, none = spec.load("mnist-mlp"), spec.load("mnist-mlp", {"model.backbone": "none"})
     assert plain == none
     assert "backbone" not in none.to_toml() + none.canonical().decode()
