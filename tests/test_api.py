@@ -78,7 +78,7 @@ def test_predict_accepts_arrays_and_files(run: gossip.Run) -> None:
         model.evaluate(images, [1, 2, 10])
 
 
-def test_predict_inverts_a_file_like_the_command(run: gossip.Run, tmp_path: Path) -> None:
+def test_predict_inverts_dark_on_light_image_files(run: gossip.Run, tmp_path: Path) -> None:
     """A dark digit on paper must be inverted for a model that was trained on light digits."""
     pixels = np.full((28, 28), 255, np.uint8)
     pixels[6:22, 13:15] = 0
@@ -120,7 +120,7 @@ def test_simulation_reports_nodes_that_never_exchanged(tmp_path: Path) -> None:
     assert any("never exchanged with another" in sentence for sentence in short_run.result["deviations"])
 
 
-def test_changes_may_be_nested(tmp_path: Path) -> None:
+def test_experiment_overrides_may_be_nested(tmp_path: Path) -> None:
     """Overriding one key with a nested dictionary must keep the other keys of that section."""
     for changes in ({"train.batch": 64}, {"train": {"batch": np.int64(64)}}):
         train = gossip.experiment(DIGITS, changes).train
