@@ -1,1 +1,1 @@
-"""Numba kernels: plain arrays in and out. The tests compare each with the same formula in NumPy."""
+"""Numba kernels that operate on plain arrays. The tests compare each kernel with a NumPy reference."""

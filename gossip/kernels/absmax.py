@@ -11,9 +11,14 @@ from gossip.kernels.compiling import kernel
 def quantise(x, peaks, levels):
     """Quantise `x`: levels = round(127 x / peak), where peak = max |x| over the block.
 
-    x: float32[blocks * width]. Overwritten: peaks float32[blocks], levels int8[blocks * width], -127..127.
-    The maximum is taken on the integer bits, which order like the magnitudes: that is 9 times as fast as a maximum of
-    floats. A NaN or an infinity in x therefore gives a peak that is not finite, and levels of 0.
+    The maximum is computed on the floats' bit patterns as integers. Without the sign bit, these sort in the same order
+    as the magnitudes, and an integer maximum is 9 times as fast. A block with a NaN or an infinity gets a non-finite
+    peak, and levels of 0.
+
+    Args:
+        x: float32[blocks * width].
+        peaks: Output, float32[blocks].
+        levels: Output, int8[blocks * width], from -127 to 127.
     """
     width = x.size // peaks.size
     bits = x.view(np.int32)

@@ -1,7 +1,8 @@
-"""Kernels for the anchors of outer momentum (rule/outer_momentum.py).
+"""Kernels that store the reference values (anchors) for outer momentum (rule/outer_momentum.py).
 
-An anchor is a block's reference position, from which its movement is measured. It is stored as integers with one scale
-for each block. All kernels share these arguments:
+Outer momentum acts on the change of the parameters between two averaging steps. To measure that change, each block (256
+consecutive parameters) keeps an anchor: a copy of its earlier values, stored as integers with one scale per block. All
+kernels share these arguments:
 
     levels: int16[all blocks, BLOCK], the quantised anchors.
     scales: float32[all blocks], 0 for a block without an anchor.
@@ -52,7 +53,10 @@ def step(levels, scales, max_level, blocks, values, momentum, change):
 
 @kernel
 def add(levels, scales, max_level, blocks, update, update_scales):
-    """Add update[n, BLOCK] times `update_scales`, float32[n], to the anchors of those `blocks` that have one."""
+    """Add update[n, BLOCK] times `update_scales`, float32[n], to the anchors of `blocks`.
+
+    Blocks without an anchor are skipped.
+    """
     values = np.empty(BLOCK, np.float32)
     for n in range(blocks.size):
         block, scale = blocks[n], scales[blocks[n]]

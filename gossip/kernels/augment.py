@@ -1,7 +1,7 @@
 """Copies training images into a batch, with random horizontal flips and random padded crops.
 
-The random numbers for a sample are a function of a key, the number of steps before, and its place in the batch. So a
-node that continues from a checkpoint gets the same images as if it had not stopped.
+The random numbers for a sample are a function of a seed (`key`), the step number, and the sample's position in the
+batch. So a node that continues from a checkpoint gets the same images as if it had not stopped.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import numpy as np
 from gossip.kernels.compiling import kernel
 from gossip.kernels.momentum import derive_dither_key, splitmix64
 
+# The increment of the splitmix64 generator: 2^64 divided by the golden ratio.
 GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
 
@@ -21,8 +22,8 @@ def augment(images, indices, is_flipped, margin, border, key, step, out):
     Args:
         images: uint8[n, height, width, channels], C-contiguous.
         indices: int64[batch]. Not bounds-checked.
-        is_flipped: Whether to mirror each image with a probability of 1/2.
-        margin: The largest shift in each direction, in pixels, from 0 to the shorter side.
+        random_flip: Whether to mirror each image with a probability of 1/2.
+        max_shift: The largest shift in each direction, in pixels, from 0 to the shorter side.
         border: uint8[channels], the colour of pixels from outside the image.
         key: uint64, the random seed.
         step: uint64, the number of the training step.

@@ -1,8 +1,11 @@
-"""Packs small numbers into bits, and unpacks them: lattice symbols as nibbles or bit planes, levels as bit planes.
+"""Packs small integers into bits for sending over the network, and unpacks them.
 
-Levels, the displacements of an exchange, have a plane for each bit of their magnitudes, and one sign bit for each level
-that is not 0. Bits fill bytes from the little end. Eight numbers are processed at once, as the bytes of a 64-bit word.
-NumPy takes several times as long, and holds the GIL meanwhile.
+Symbols are unsigned quantised parameters. They are packed as nibbles or as bit planes, where plane b holds bit b of
+every number. Levels are signed quantised updates. They are packed as bit planes of their magnitudes, plus one sign bit
+for each non-zero level.
+
+Bytes are filled starting with the least significant bit. Eight numbers are processed together, as the bytes of a 64-bit
+word. NumPy takes several times as long for the same work, and holds the GIL meanwhile.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from gossip.kernels.compiling import kernel
 
 _ONES = np.uint64(0x0101010101010101)  # the lowest bit of each byte
 _GATHER = np.uint64(0x0102040810204080)  # multiplying by this moves the lowest bit of byte i to bit i of the top byte
+# Shift amounts, typed as uint64 so that Numba keeps the results unsigned. _TOP selects the top byte.
 _FOUR, _SEVEN, _EIGHT, _TOP = (np.uint64(bits) for bits in (4, 7, 8, 56))
 _BYTE = np.uint64(255)
 _NIBBLE = np.uint64(15)

@@ -1,6 +1,7 @@
-"""Blocks, the units of an exchange: BLOCK consecutive coordinates of a flat float32 vector, padded with zeros.
+"""Basic operations on blocks, the units in which nodes send and average their models.
 
-Selecting individual parameters instead of blocks gives no better models for the same number of bytes.
+A block is BLOCK consecutive values of the flat float32 parameter vector. The last block is padded with zeros. Sending
+individually selected parameters instead of blocks does not improve the model for the same number of bytes.
 """
 
 from __future__ import annotations
@@ -9,15 +10,19 @@ import numpy as np
 
 from gossip.kernels.compiling import kernel
 
-BLOCK = 256  # coordinates
-MAGNITUDE_MAX = 2.0**20  # a block with a larger coordinate, or a NaN, is unreadable: never offered, never mixed
+BLOCK = 256  # the number of parameters in a block
+# A block that contains a NaN or a larger magnitude is invalid. It is never sent to peers or averaged.
+MAGNITUDE_MAX = 2.0**20
 
 _MAGNITUDE_BITS = int(np.float32(MAGNITUDE_MAX).view(np.int32))
 
 
 @kernel
 def in_blocks(values):
-    """Return a view with one row per block. Slicing each block would cost as much as several loops over it."""
+    """Return a view with one row per block.
+
+    Indexing rows is faster than slicing, since creating a slice costs as much as several passes over a block.
+    """
     return values.reshape((values.size // BLOCK, BLOCK))
 
 
@@ -25,8 +30,8 @@ def in_blocks(values):
 def is_readable(bits, n):
     """Return whether block `n` is finite and within MAGNITUDE_MAX. `bits` views the floats as int32[blocks, BLOCK].
 
-    The maximum is taken on the integer bits: they order like the magnitudes, put infinity and NaN on top, and
-    the loop vectorises.
+    Without the sign bit, the bit patterns sort in the same order as the magnitudes, and infinity and NaN sort highest.
+    Comparing them as integers lets the loop vectorise.
     """
     largest = np.int32(0)
     for c in range(BLOCK):

@@ -1,8 +1,8 @@
 """Finds the folder in which compiled kernels are kept.
 
-Numba takes the first of these that it can write to: $NUMBA_CACHE_DIR, __pycache__ beside the source, the user's cache
-folder. Without any of them (a read-only image, a user without a home) it refuses to compile. Then `find_folder` makes a
-temporary one, which all processes that we start share.
+Numba uses the first writable folder among $NUMBA_CACHE_DIR, __pycache__ next to the source, and the user's cache
+folder. If no folder is writable (in a read-only container, or for a user without a home), Numba refuses to compile.
+`find_folder` then creates a temporary folder, which child processes also use.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from gossip.platforms.folders import is_own_temporary, user_temporary
 
 TEMPORARY_NAME = "gossip-kernels"
 TEMPORARY_MAX = 100  # numeric suffixes to try, since other users may have taken some of the names
-REMEDY = "set NUMBA_CACHE_DIR to a folder that stays and that you can write to"
+REMEDY = "set NUMBA_CACHE_DIR to a permanent folder that you can write to"
 
 
 def find_folder() -> Path:
@@ -33,7 +33,8 @@ def find_folder() -> Path:
     """
     try:
         Path.home()
-    except RuntimeError:  # the user is unknown to the machine: Numba would make a folder named ~ in the current one
+    except RuntimeError:
+        # The user has no home folder, so Numba would create a folder named "~" in the working directory.
         os.environ["HOME"] = "/"  # as Docker does
     try:
         return Path(FunctionCache(find_folder).cache_path)
@@ -44,7 +45,9 @@ def find_folder() -> Path:
 
 
 def shared_folder(sources: str) -> Path | None:
-    """Return a cache folder that all installations of the same sources share. Numba would use one per path.
+    """Return a cache folder that all installations of the same sources share.
+
+    By default, Numba uses a separate folder for each installation path.
 
     Args:
         sources: The hexadecimal SHA-256 of the kernels' sources.
@@ -73,7 +76,7 @@ def warn_if_cache_is_temporary() -> None:
     if is_temporary():
         print(
             f"compiled kernels are kept in {_configured_folder()}; "
-            "whenever that is gone, a start takes half a minute longer: "
+            "if that folder is deleted, the next start takes half a minute longer: "
             f"to avoid it, {REMEDY}",
             file=sys.stderr,
         )
@@ -86,8 +89,7 @@ def _configured_folder() -> Path:
 def _temporary_folder() -> Path:
     """Return a temporary folder that only this user can write to, since the code in it is executed.
 
-    Everybody may make folders in /tmp. One with our name that belongs to another user, or that others can enter, is
-    skipped.
+    Any user can create folders in /tmp. So an existing folder is skipped if another user owns it or has access to it.
     """
     with contextlib.suppress(OSError):
         for number in range(TEMPORARY_MAX):

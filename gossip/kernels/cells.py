@@ -12,7 +12,8 @@ from gossip.kernels.compiling import kernel
 # Bit flags that describe the contents of a column.
 HAS_NUMBERS = 1
 HAS_TEXT = 2
-HAS_COMMA, HAS_UNCLEAR_COMMA = 4, 8  # 1,5 has a decimal comma, but 1,234 may also mean 1234
+HAS_COMMA = 4  # a number with a decimal comma, such as 1,5
+HAS_UNCLEAR_COMMA = 8  # a number such as 1,234, whose comma may be a decimal mark or a thousands separator
 
 _QUOTE, _NEWLINE, _RETURN, _SPACE, _TAB = (np.uint8(ord(char)) for char in '"\n\r \t')
 _POINT, _COMMA, _PLUS, _MINUS, _E = (np.uint8(ord(char)) for char in ".,+-e")
@@ -146,7 +147,7 @@ def read_numbers(text, separator, decimal_mark, missing_codes, numbers, columns)
                 continue
             end = _cell_end(text, pos, separator)
             if end < 0 or (column + 1 < columns.size) != (end < size and text[end] == separator):
-                # An empty line has no separators either, but is skipped rather than refused.
+                # The row is malformed, unless it is an empty line, which is skipped.
                 if column or end < 0 or _trim(text, pos, end)[0] < _trim(text, pos, end)[1]:
                     return -1
                 pos = end + 1

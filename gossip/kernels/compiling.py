@@ -5,12 +5,12 @@ functions that it calls: after an edit or an upgrade of conv.py, a cached step.p
 here a change of any source in this folder makes all functions compile again. Several nodes may compile at the same
 time: see `CacheFile`.
 
-Kernels use loops where an array would be assigned to a slice of another: Numba would compile a message about shapes
-that do not fit, with all of its text formatting, and that takes seconds.
+Kernels copy arrays with loops instead of slice assignments. For a slice assignment, Numba also compiles the string
+formatting of a shape mismatch error, which takes seconds.
 
-The machine code of a kernel contains that of all kernels it calls, again at every level. A large function that is
-called from many places is `shared` instead: compiled once, and linked by its name. The first start with an
-empty cache then takes 9 s of CPU time instead of 35 (analysis/bench/compile.py measures it).
+Each kernel's machine code includes a copy of every kernel that it calls, directly or indirectly. A large function that
+is called from many places is `shared` instead: compiled once, and linked by its name. The first start with an empty
+cache then takes 9 s of CPU time instead of 35 (analysis/bench/compile.py measures it).
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ find_folder()
 def kernel(function=None, *, fastmath=False):
     """Compile on first call, and keep the machine code on disk until a source changes. Calls release the GIL.
 
-    fastmath: what the compiler may change in floating-point arithmetic, as for numba.njit.
+    `fastmath` selects the allowed floating-point optimisations, as for numba.njit.
     """
     if function is None:
         return partial(kernel, fastmath=fastmath)
@@ -70,7 +70,7 @@ def shared(*arguments):
     return declare
 
 
-_declared: dict[str, Any] = {}  # symbol -> CFunc; deleting that would free the machine code
+_declared: dict[str, Any] = {}  # symbol -> CFunc; holding the reference keeps the machine code loaded
 _linked: set[str] = set()
 
 
@@ -123,10 +123,10 @@ def _link(symbol, compiled) -> None:
 class CacheFile(IndexDataCacheFile):
     """A function's machine code on disk. Several processes may compile the function at the same time.
 
-    Numba numbers the files of a function's signatures, and enters a number into the index before it writes the file.
-    Two processes can take the same number, and a third can load what older sources have left under it, and crash. Here
-    a file is named after its signature, and written before it is entered into the index. At worst an entry is lost, and
-    the function is compiled again.
+    Numba stores each signature in a numbered file, and adds the number to an index before it writes the file. So two
+    processes can pick the same number. A reader can also follow a new index entry to a stale file from older sources,
+    and crash. Here a file is named after its signature, and written before it is entered into the index. At worst an
+    entry is lost, and the function is compiled again.
     """
 
     def __init__(self, cache_path, filename_base, source_stamp) -> None:
@@ -134,9 +134,9 @@ class CacheFile(IndexDataCacheFile):
         self._prebuilt = IndexDataCacheFile(PREBUILT_CACHE, filename_base, source_stamp)
 
     def load(self, key):
-        """Return the machine code from the cache, or from beside the source.
+        """Return the machine code from the cache folder, or else from __pycache__ next to the source.
 
-        `gossip warmup` leaves it there when an image is built that is read-only later.
+        `gossip warmup` writes to __pycache__ when it runs during the build of a read-only container image.
         """
         return super().load(key) or self._prebuilt.load(key)
 
@@ -180,7 +180,7 @@ def _load(cache, signature, target_context):
     Numba's own loader first imports all of its implementations, from linear algebra to dictionaries. That costs 20 MB
     and half of a node's time for loading kernels. Numba still imports them before it compiles anything.
     """
-    rtsys.initialize(target_context)  # counts references to arrays
+    rtsys.initialize(target_context)  # start Numba's runtime, which does reference counting for arrays
     with cache._guard_against_spurious_io_errors():
         overload = cache._load_overload(signature, target_context)
         if overload is not None:

@@ -6,7 +6,13 @@ under it. The micro-kernel (tile.py) therefore covers kernel columns and channel
 its outer loop. At the image's border only the part of the kernel inside the image is computed, so no padded copy is
 made.
 
-`layer` is a row of table.py's table. `grads` are d loss / d value.
+`layer` is a record with the layer's sizes (table.py), and `row` or `layer_row` points to that record. Names that end in
+`grads` hold gradients of the loss with respect to activations. A tap is one position in the convolution kernel.
+
+Samples are processed in groups of 16, with one sample in each lane of a SIMD vector. `start` selects what a result is
+added to: ZEROS, BIASES, or the existing contents of the output (ADD). `finish` selects how the result is stored:
+unchanged (PLAIN), after a ReLU (RELU), or zeroed where the forward activation is not positive (MASKED, the backward
+pass of a ReLU).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Makes a thread flush denormals (float32 values below 1.2e-38) to zero.
 
-Without weight decay, the momentum of a dead ReLU unit shrinks by a tenth every step, and stays denormal after 800
-steps. That affects 2 to 3 % of LeNet's momentum on MNIST, and costs 1 % of a step on a Zen 4 core. Other x86 cores need
-100 cycles or more for each operation on a denormal.
+Without weight decay, the momentum of a dead ReLU unit shrinks by a tenth every step, and is denormal from about step
+800 onwards. That affects 2 to 3 % of LeNet's momentum on MNIST, and costs 1 % of a step on a Zen 4 core. Other x86
+cores need 100 cycles or more for each operation on a denormal.
 """
 
 from __future__ import annotations

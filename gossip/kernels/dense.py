@@ -2,7 +2,13 @@
 
 inputs, outputs and their gradients (d loss / d value) are float32[feature][16] per group of samples; groups are
 `group_stride` floats apart. Weights are float32[outputs][inputs], read in place from the parameter vector. `layer` is
-a row of table.py's table, in which `channels` is the number of inputs, and `out_channels` that of outputs.
+a record with the layer's sizes (table.py), and `row` points to that record. `layer.channels` is the number of inputs,
+and `layer.out_channels` is the number of outputs.
+
+Samples are processed in groups of 16, with one sample in each lane of a SIMD vector. `start` selects what a result is
+added to: ZEROS, BIASES, or the existing contents of the output (ADD). `finish` selects how the result is stored:
+unchanged (PLAIN), after a ReLU (RELU), or zeroed where the forward activation is not positive (MASKED, the backward
+pass of a ReLU).
 """
 
 from __future__ import annotations
@@ -29,6 +35,8 @@ def add_gradient(
 
     If the last vector would reach beyond the row, the tile is computed in `edge_buffer`, ROWS * VECTORS * 16 numbers of
     scratch, and then copied.
+
+    `out`, `left` and `right` and their strides have the same meaning as in `tile.multiply`.
     """
     vectors = -(-columns // LANES)
     if columns == vectors * LANES:

@@ -1,18 +1,25 @@
-"""The arithmetic of one exchange between two nodes: i, which makes the offer, and j, which answers it.
+"""Kernels for an exchange, in which two nodes average parts of their models with two compressed messages.
 
-    i: measure     how far each block moved since it was last mixed, and how wide its range must be at least
-    i: encode      each coordinate of an offered block as a few bits of a lattice integer, and a 16-bit check per block
-    j: answer      read these relative to j's own values, move half way to i's, and say by how much
-    i: apply       move by the very same amounts the other way, so that the sum over both nodes is kept
+A block is 256 consecutive values of the model's flat parameter vector. The sender makes an offer, and its partner
+answers:
 
-Values are quantised to integers on a lattice, and only the lowest `bits` bits (3 to 8) are sent. A block's range R
-(ranges.py) is the largest difference at which j can still decode it. The lattice's *step* is s = R / 2^(bits - 1). The
-sent bits wrap around every 2^bits steps, and j infers the number of *wraps* from its own values. Displacements are
-integer multiples (*levels*) of s / 2, so they are as precise as the sent values. With multiples of s, two thirds of the
-parameters would not move at all, and nodes would stay twice as far apart. The finer answers cost a tenth more bytes.
+1. `measure` (sender): compute how far each block has moved since it was last averaged ("mixed").
+2. `encode` (sender): quantise the offered blocks to a few bits per value, with a 16-bit checksum per block.
+3. `answer` (partner): decode the offer, move halfway towards the sender's values, and return that update.
+4. `apply` (sender): subtract the same update, so that the sum of the two models is unchanged.
 
-`ref` holds each block's values when it was last mixed. `x` and `ref` may hold only some blocks of the model: `blocks`
-are indices in the model, and `rows` the corresponding indices in `x`.
+Values are rounded to integer multiples of a *step* s (a lattice). Only the lowest `bits` bits (3 to 8) of each integer
+are sent, as a *symbol*. The partner infers the missing high bits, the number of *wraps*, from its own values. This
+works if the two nodes' values differ by less than the block's *range* R = s * 2^(bits - 1). ranges.py adapts R between
+a floor and a ceiling, and encodes it as a one-byte *code*. A *gap* is a decoded value minus the partner's own value.
+
+Updates (displacements) are integer multiples (*levels*) of s / 2, so they are as precise as the sent values. With
+multiples of s, answers would be a tenth smaller, but two thirds of the parameters would not move at all, and the nodes
+would stay twice as far apart.
+
+`ref` holds each block's values when it was last averaged. `x` and `ref` may hold only some blocks of the model:
+`blocks` are indices in the model, and `rows` are the corresponding indices in `x`. A block is unreadable if it contains
+a NaN or a magnitude above MAGNITUDE_MAX.
 """
 
 from __future__ import annotations
@@ -41,8 +48,9 @@ def _check_weights() -> np.ndarray:
     """Return the checksum's weights, int64[BLOCK]: murmur3's finaliser of 512..767, made odd.
 
     A plain sum would miss many decoding errors, because one wrap too many and one too few cancel. These weights detect
-    every error of up to 128 wraps in one coordinate, and of one wrap each in two coordinates. A test checks them all.
-    The inputs 0..255 would not work: the finaliser maps 0 to 0, so errors in the first coordinate would go undetected.
+    every error of up to 128 wraps in one coordinate, and of one wrap each in two coordinates. A test enumerates all
+    such errors. The inputs 0..255 would not work: the finaliser maps 0 to 0, so errors in the first coordinate would go
+    undetected.
     """
     weights = []
     for h in range(2 * BLOCK, 3 * BLOCK):
@@ -60,7 +68,9 @@ _CHECK_WEIGHTS_32 = CHECK_WEIGHTS.astype(np.uint32).view(np.int32)  # only sums 
 # Adding this to an integer-valued float64 within 2^51 puts the integer's low 32 bits into the low mantissa bits.
 _INTEGER_BIAS = 1.5 * 2.0**52
 
-SMALL_SHARE_USUAL = 1 / 3  # expected fraction of gaps below half a step, for Gaussian differences and a fitting range
+# The expected fraction of gaps below half a step, if the differences are Gaussian and the range is well adapted.
+SMALL_SHARE_USUAL = 1 / 3
+# `dead_zone` multiplies the excess over that fraction by this factor.
 DEAD_ZONE_SLOPE = 0.7
 
 
@@ -160,8 +170,8 @@ def decode_block(y, row, symbols, n, inverse_step, modulus, wraps, gaps):
 def dead_zone(gaps):
     """Return how far to shrink gaps before rounding: 0 to 0.47 steps, more if many gaps are below half a step.
 
-    Where most true differences are far below a step, a gap just above half a step is mostly the offer's rounding error.
-    Following it would put two members further apart than they were.
+    If most true differences are far below a step, a gap just above half a step is mostly the offer's rounding error.
+    Moving by that gap would put the two nodes further apart than they were.
     """
     small_count = np.int32(0)
     for c in range(BLOCK):
@@ -173,7 +183,7 @@ def dead_zone(gaps):
 def halve(gaps, modulus, towards_zero, levels, n):
     """Write levels[n]: half of each gap, in half steps, rounded and clipped to |level| < 2^(bits - 1).
 
-    towards_zero: by how many steps each gap is shortened first, below 0.5. Returns the sum of gap^2.
+    Each gap is first shortened by `towards_zero` steps, which must be below 0.5. Returns the sum of gap^2.
     """
     squares = 0.0
     level_max = np.int32(0.5 * modulus - 1)
@@ -314,7 +324,7 @@ def apply(x, ref, rows, ranges, median, bits, blocks, codes, levels, answer_code
         rows, blocks: int32[n], the offered blocks.
         ranges: float32[all blocks], updated in place.
         median: Our median range.
-        bits, codes: From our offer, however old it is. They define the step s.
+        bits, codes: The values sent in the offer, even if the ranges have changed since. They define the step s.
         levels, answer_codes, failed: The peer's answer, as `answer` writes it.
 
     Returns:

@@ -1,17 +1,17 @@
 """The vector type of all layer kernels: sixteen float32 numbers, one per sample.
 
 A group of 16 samples lies in memory as float32[feature][16], the sample innermost. One load reads the same feature
-of 16 samples, so every layer is scalar code over features, convolution, pooling and normalisation included, for any
-number of channels. No layer needs padding, im2col, or a special case for few channels. LLVM keeps such a vector in one
-register of AVX-512, two of AVX or four of NEON.
+of 16 samples, so each layer can be written as if it processed a single sample. This holds for convolution, pooling and
+normalisation too, with any number of channels. No layer needs padding, im2col, or a special case for few channels. LLVM
+keeps such a vector in one register of AVX-512, two of AVX or four of NEON.
 
 This has two costs. The values of a layer for 16 samples seldom fit into a core's second-level cache, while those of one
-sample would; and a batch whose size is no multiple of 16 leaves lanes idle. The gain outweighs both:
+sample would; and a batch whose size is not a multiple of 16 leaves lanes idle. The gain outweighs both:
 analysis/bench/trainer.py compares a step with PyTorch's.
 
-Kernels address memory by pointers: at(array, number) is the address of array[number], and `feature` below counts
-vectors from there. Nothing is checked. There is no fast-math: a NaN or an infinity is passed on to the loss, where it
-is noticed.
+Kernels address memory by pointers: at(array, number) is the address of array[number], and a `feature` argument is an
+offset from a pointer, in 16-float vectors. There are no bounds checks. There is no fast-math: a NaN or an infinity is
+passed on to the loss, where it is noticed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Softmax cross-entropy of the last layer's outputs, the logits, and its gradients (d loss / d logit)."""
+"""Softmax cross-entropy of the last layer's outputs, the logits, and its gradients (d loss / d logit).
+
+Samples are processed in groups of 16, with one sample in each lane of a SIMD vector. The logit of class c for the
+sample in `lane` is logits[c * LANES + lane].
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,8 @@ from gossip.kernels.lanes import LANES, at
 def softmax_loss(last_layer, labels, indices, smoothing, grad_scale, values):
     """Return the summed cross-entropy of the samples, and write its gradients times `grad_scale` to `values`.
 
-    NaN if a logit is not finite or a label is not a class.
+    `values` holds the activations and their gradients, with one row per group. `last_layer` gives the offsets of the
+    logits and their gradients in a row. The result is NaN if a logit is not finite or a label is out of range.
     """
     loss = 0.0
     for group in range(-(-indices.size // LANES)):

@@ -1,4 +1,4 @@
-"""Projects a model's weight matrices onto a few directions each, for rule/low_rank.py.
+"""Projects a model's weight matrices onto a few directions each, for low-rank compression (rule/low_rank.py).
 
 The kernels share these arguments:
 
@@ -16,9 +16,8 @@ import numpy as np
 
 from gossip.kernels.compiling import kernel
 
-RESIDUAL_NORM_MIN = (
-    1e-4  # a direction is linearly dependent if less than this fraction of its norm survives Gram-Schmidt
-)
+# A direction counts as linearly dependent if less than this fraction of its norm remains after Gram-Schmidt.
+RESIDUAL_NORM_MIN = 1e-4
 
 
 @kernel(fastmath={"reassoc", "contract"})

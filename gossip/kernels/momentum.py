@@ -1,13 +1,15 @@
 """Quantises momentum to 2 bits: the scale of a block in one byte, and one of four levels for each coordinate.
 
-The scale S is the block's largest magnitude, rounded up, and the levels are -S, -S/3, S/3 and S. Sender and receiver
-draw the same random number u for every coordinate. The sender adds it before it rounds, and the receiver subtracts it
-(subtractive dither, Roberts 1962; Schuchman 1964). The received value is then unbiased, and its error has a
-variance of step^2 / 12 whatever the momentum. Rounding up or down at random is as unbiased, but near 0, where most
-coordinates are, its variance is three times as large, which costs accuracy.
+Nodes send their optimizer's momentum to peers in blocks of 256 values, to average ("mix") it. The scale S is the
+block's largest magnitude, rounded up, and the levels are -S, -S/3, S/3 and S. Sender and receiver draw the same random
+number u for every coordinate. The sender adds it before it rounds, and the receiver subtracts it (subtractive dither,
+Roberts 1962; Schuchman 1964). The received value is then unbiased, and its error has a variance of step^2 / 12 whatever
+the momentum. Stochastic rounding is also unbiased, but near 0, where most coordinates are, its variance is
+three times as large, which costs accuracy.
 
-A block without momentum has code 0, and is not averaged. Nor is a coordinate that is exactly 0, because no gradient
-ever reached it (padding, a dead unit): no level is 0, so that it would get nothing but noise.
+The byte that encodes the scale is called the code. A block without momentum has code 0, and is not averaged.
+Coordinates that are exactly 0 (padding, dead units) are not averaged either. None of the four levels is 0, so averaging
+would only add noise to those coordinates.
 """
 
 from __future__ import annotations
@@ -24,13 +26,15 @@ from gossip.kernels.ranges import CODE_OF_ONE, CODES_PER_OCTAVE, RANGE_CODE_MAX,
 BLOCK_BYTES = BLOCK // 8  # bytes in one bit plane of a block
 REFUSE_MULTIPLE = 8.0  # a peer's scale above this multiple of our largest magnitude is refused, see `mix`
 
+# The constants of the splitmix64 random number generator.
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 _MIX_1 = np.uint64(0xBF58476D1CE4E5B9)
 _MIX_2 = np.uint64(0x94D049BB133111EB)
 _SHIFT_1 = np.uint64(30)
 _SHIFT_2 = np.uint64(27)
 _SHIFT_3 = np.uint64(31)
-# A coordinate's two bits, in a byte of its own while a block is computed: loops over single bits do not vectorise.
+# Flags for a coordinate's two bits: the level is positive, and the level is -S or S. Each coordinate's flags occupy a
+# full byte during the computation, because loops over single bits do not vectorise.
 _POSITIVE = 1
 _OUTER = 2
 
@@ -146,18 +150,18 @@ def dither(word):
 def scale_code(peak):
     """Return the smallest code, 1..RANGE_CODE_MAX, whose scale 2 ** (code / 4 - 30) covers `peak`; 0 below 2^-30.
 
-    Rounded up, not to the nearest: a scale below the largest coordinate would clip that, which is a bias.
-    peak: at most MAGNITUDE_MAX. Momentum below 2^-30 is too small to change a float32 weight.
+    The scale is rounded up, because a smaller scale would clip the largest coordinate and so bias it. `peak` must be at
+    most MAGNITUDE_MAX. Momentum below 2^-30 is too small to change a float32 weight.
     """
     if peak < 2.0 ** (-CODE_OF_ONE // CODES_PER_OCTAVE):
         return 0
     code = min(max(math.ceil(CODES_PER_OCTAVE * math.log2(peak) + CODE_OF_ONE), 1), RANGE_CODE_MAX)
-    return code + 1 if RANGES[code] < peak and code < RANGE_CODE_MAX else code  # where log2 rounds down
+    return code + 1 if RANGES[code] < peak and code < RANGE_CODE_MAX else code  # in case log2 rounded down
 
 
 @kernel
 def largest_magnitude(x):
-    """Return max |x| of a block, float32[BLOCK]. The result is not finite if any coordinate is not.
+    """Return max |x| of a block, float32[BLOCK]. The result is not finite if any coordinate is NaN or infinite.
 
     Computed on the integer bits, as in `gossip.kernels.blocks.is_readable`.
     """

@@ -1,11 +1,11 @@
 """A step of Muon: Nesterov's momentum, orthogonalised for each matrix of weights (Jordan et al. 2024, "Muon: an
 optimizer for hidden layers in neural networks").
 
-A few directions dominate a layer's gradient. Orthogonalising gives all of them about the same weight. The result is
+A few directions dominate a layer's gradient. Orthogonalising gives all directions about the same weight. The result is
 scaled to the norm of Nesterov's step (grafting: Agarwal et al. 2020, arXiv 2002.11803), so both optimizers take the
 same learning rate and weight decay.
 
-The products are computed here, not by NumPy: the threads of its BLAS would compete with the trainer's.
+Matrix products do not use NumPy, because its BLAS threads would compete with the training threads.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ import numpy as np
 
 from gossip.kernels.compiling import kernel
 
-MATRIX = np.dtype([("start", np.int64), ("rows", np.int64), ("columns", np.int64)])  # in x, row by row
+# The location of a row-major weight matrix in the flat parameter vector.
+MATRIX = np.dtype([("start", np.int64), ("rows", np.int64), ("columns", np.int64)])
 # Jordan's Newton-Schulz iteration. It maps singular values above 1/500 of the norm to between 0.68 and 1.21.
 ITERATIONS = 5
 LINEAR = 3.4445
@@ -76,7 +77,8 @@ def orthogonalise(values, rows, columns):
     gram = product(wide, wide)
     total_factor = polynomial(gram)
     factor = total_factor
-    for _ in range(ITERATIONS - 1):  # all of these are symmetric, and commute
+    # `product` transposes its second argument. That has no effect here, as these matrices are symmetric and commute.
+    for _ in range(ITERATIONS - 1):
         gram = product(product(factor, gram), factor)
         factor = polynomial(gram)
         total_factor = product(factor, total_factor)

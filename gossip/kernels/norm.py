@@ -1,19 +1,24 @@
-"""Batch and group normalisation, optionally with a sum with an earlier tensor and a relu in the same pass.
+"""Batch and group normalisation, optionally fused with a residual addition and a ReLU.
 
 See Ioffe & Szegedy (arXiv 1502.03167) and Wu & He (arXiv 1803.08494). Images are float32[pixel][channel][16] for each
 group of 16 samples, and groups are `group_stride` floats apart. `lane_mask`, float32[groups][16], is 1 for a sample and
-0 for an idle lane, which must neither count nor get gradients. `grads` are d loss / d value.
+0 for an unused SIMD lane, which is excluded from the statistics and gets no gradient. `grads` are d loss / d value.
 
 Batch normalisation needs the whole batch. `cache`, float32[CACHE_ROWS][channels], holds the batch's mean, 1 /
 sqrt(variance + epsilon), three temporary factors, and r and d (see below). The running statistics are in the parameter
 vector. Their "gradient" is their difference from this batch's statistics, and the optimizer moves them by a fixed
 fraction of it. A forward and backward pass therefore writes only to the gradient, even with several threads, and
-exchanges average the statistics like any other parameter.
+nodes average the statistics with their peers like any other parameter.
 
 A normalised value is multiplied by r, and d is added. They are 1 and 0, except in batch renormalisation (Ioffe 2017,
-arXiv 1702.03275): there they turn the value into what the running statistics would give, and count as constants.
+arXiv 1702.03275): there, r and d correct the value as if it had been normalised with the running statistics. No
+gradient flows through r and d.
 
 Group normalisation is computed for each sample alone, so its `cache` has one value per lane.
+
+`row` points to a record with the layer's sizes (table.py). `start` selects what a result is added to: ZEROS, BIASES, or
+the existing contents of the output (ADD). `finish` selects how the result is stored: unchanged (PLAIN), after a ReLU
+(RELU), or zeroed where the forward activation is not positive (MASKED, the backward pass of a ReLU).
 """
 
 from __future__ import annotations
@@ -44,8 +49,11 @@ from gossip.kernels.table import LAYER, fields
 from gossip.kernels.tile import ADD, MASKED, RELU, SIZE
 
 EPSILON = 1e-5
-CACHE_ROWS, R, D = 7, 5, 6  # the number of rows in `cache`, and the row indices of r and d
-R_MAX, D_MAX = 3.0, 5.0  # as in the paper: beyond them, running statistics are taken to be out of date
+CACHE_ROWS = 7  # the number of rows in `cache`
+R = 5  # the row of `cache` that holds r
+D = 6  # the row of `cache` that holds d
+# The clipping limits of r and d, from the paper. Larger corrections suggest that the running statistics are stale.
+R_MAX, D_MAX = 3.0, 5.0
 SUMS = types.CPointer(types.float64)
 
 
@@ -53,8 +61,9 @@ SUMS = types.CPointer(types.float64)
 def batch_statistics(row, groups, group_stride, lane_mask, inputs, sums):
     """Write to sums, float64[2][channels], the sum of every channel's values and that of their squares.
 
-    Values are added in float32 along a row of the image, and in float64 from there on. A mean far from 0 costs digits:
-    gradients are 2e-6 off if it is 10 deviations away, 7e-6 if it is 30.
+    Values are added in float32 along a row of the image, and in float64 from there on. A mean far from 0 reduces
+    precision: the error of the gradients is 2e-6 if the mean is 10 standard deviations from 0, and 7e-6 at 30 standard
+    deviations.
     """
     layer = fields(row)
     channels, width = layer.channels, layer.width
@@ -102,7 +111,10 @@ def batchnorm_begin(row, samples, sums, statistics, statistics_gradient, cache):
 
 @shared(LAYER, POINTER, POINTER)
 def batchnorm_use_running(row, statistics, cache):
-    """Copy the running statistics to `cache` for evaluation. Variances that exchanges rounded below 0 become 0."""
+    """Copy the running statistics to `cache` for evaluation.
+
+    Quantised averaging with peers can make a variance slightly negative, so variances are clamped to 0.
+    """
     layer = fields(row)
     for c in range(layer.channels):
         cache[c] = statistics[c]
@@ -201,7 +213,7 @@ def batchnorm_backward(
 def groupnorm_forward(row, finish, scales, biases, cache, inputs, shortcut, outputs):
     """Apply group normalisation to 16 samples. `layer.parts` is the number of channel groups.
 
-    kept: float32[2][layer.parts][16], overwritten with the mean and 1 / deviation of every part and sample.
+    `cache`, float32[2][layer.parts][16], receives the mean and 1 / std of each channel group and sample.
     """
     layer = fields(row)
     part_channels = layer.channels // layer.parts

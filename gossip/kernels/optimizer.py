@@ -1,7 +1,7 @@
-"""Optimizer steps, gradient descent with momentum and AdamW, and gradient clipping.
+"""Kernels for SGD with momentum, AdamW and gradient clipping.
 
-The parameter vector is divided into segments, which SEGMENT records describe. Trainable parameters follow the
-optimizer. Running statistics move a fixed fraction of the way to the batch's statistics (norm.py). Values outside all
+The parameter vector is divided into segments, which SEGMENT records describe. The optimizer updates the trainable
+parameters. Running statistics move a fixed fraction of the way to the batch's statistics (norm.py). Values outside all
 segments, which are frozen layers and trailing padding, do not change. `x`, `gradient` and the optimizer's state arrays
 are float32[>= dim].
 """
@@ -58,7 +58,8 @@ def nesterov(x, gradient, momentum, rate, coefficient, decay):
 def adamw(segments, x, gradient, mean, square, step, rate, beta1, beta2, epsilon, decay):
     """Adam with decoupled weight decay (Loshchilov & Hutter, ICLR 2019, arXiv 1711.05101): x shrinks by rate * decay.
 
-    mean, square: moving averages of the gradient and of its square. step: counts from 1, to correct their bias.
+    `mean` and `square` are the moving averages of the gradient and of its square. `step` is the step number for bias
+    correction, starting at 1.
     """
     shrink, step_size = np.float32(1 - rate * decay), np.float32(rate / (1 - beta1**step))
     bias_correction2 = np.float32(1 / math.sqrt(1 - beta2**step))
@@ -84,7 +85,7 @@ def adam(x, gradient, mean, square, shrink, rate, bias_correction2, beta1, beta2
 
 @kernel
 def move_statistics(x, gradient):
-    """Move running statistics towards the batch's: their gradient is the difference."""
+    """Update batch-norm running statistics. Here `gradient` holds the running value minus the batch's value."""
     for i in range(x.size):
         x[i] -= np.float32(STATISTIC_RATE) * gradient[i]
 

@@ -1,7 +1,10 @@
 """Max and mean pooling, for one group of 16 samples.
 
-Images are float32[row][column][channel][16]. `layer` is a row of table.py's table; its `kernel` is the side of the
-square window. `grads` are d loss / d value.
+Images are float32[row][column][channel][16]. The last axis holds the 16 samples, one per SIMD lane. `layer_row` points
+to a record with the layer's sizes (table.py), in which `kernel` is the side of the square window.
+
+In the backward passes, `start == ADD` accumulates into `input_grads` instead of overwriting it. `finish == MASKED` also
+applies the backward pass of a preceding ReLU, by zeroing the gradient where the input is not positive.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from gossip.kernels.tile import ADD, MASKED, SIZE
 def maxpool_forward(layer_row, inputs, outputs):
     """Compute max pooling.
 
-    outputs[y, x, c] = the largest of inputs[y * kernel + row, x * kernel + column, c]; NaN if one is NaN.
+    outputs[y, x, c] = the largest of inputs[y * kernel + row, x * kernel + column, c]; NaN if any input is NaN.
     """
     layer = fields(layer_row)
     for y in range(layer.out_height):

@@ -1,7 +1,11 @@
-"""Adapts each block's range: the largest difference between two nodes at which one can decode the other's offer.
+"""Adapts the quantisation range of each block (256 consecutive parameters) of the model.
 
-Each node has a range for every block. It should be wide enough that few exchanges fail, but no wider, since the step of
-the lattice grows with it (exchange.py). On the wire a range is one byte, its code.
+In an exchange, two nodes average ("mix") some blocks. One node sends an offer with only the low bits of its quantised
+values, and its partner infers the high bits from its own values (exchange.py). A block's range is the largest
+difference between the two nodes' values at which the partner can still decode the block.
+
+A range should be wide enough that decoding rarely fails, but no wider, because the quantisation step grows with the
+range. In messages, a range is encoded as one byte, called its code.
 """
 
 from __future__ import annotations
@@ -14,8 +18,8 @@ from gossip.kernels.blocks import BLOCK
 from gossip.kernels.compiling import kernel
 
 # R = 2 ** (code / 4 - 30): quarter octaves from 2^-29.75 (far below float32's resolution of a weight) to 2^20. Code 0
-# means in a fragment that the block has never moved, and in an offer that the node has lost the block and asks for the
-# peer's values.
+# is special. In a model download, it means that the block has never changed. In an offer, it means that the sender has
+# no valid values for the block, and asks for the partner's values.
 RANGE_CODE_MAX = 200
 CODES_PER_OCTAVE = 4
 CODE_OF_ONE = 120
@@ -23,12 +27,13 @@ RANGE_MIN = 2.0**-29.75
 RANGE_MAX = 2.0**20
 INITIAL_RANGE = 2.0**-20  # initial range of a block that is exchanged before it has ever moved
 
-DRIFT_MULTIPLE = 8.0  # see `range_floor`
-CEILING_MULTIPLE = 16.0  # see `range_ceiling`
-LARGE_SHARE_WANTED = 0.001  # tau in `next_range`
+DRIFT_MULTIPLE = 8.0  # a range is at least this multiple of the block's rms change since it was last averaged
+CEILING_MULTIPLE = 16.0  # a range stops growing at this multiple of the median range or of the block's rms
+# The target fraction of coordinates in which two nodes differ by more than half the range (tau in `next_range`).
+LARGE_SHARE_WANTED = 0.001
 GROWTH_MAX = 1.1  # largest factor by which a range grows in one exchange
-FAILURE_GROWTH = 1.5  # see `range_after_failure`
-REFUSE_CODES = 12  # a range that exceeds ours by more than this many codes (a factor of 8) is refused
+FAILURE_GROWTH = 1.5  # after a decoding failure, the range becomes this multiple of the offer's range
+REFUSE_CODES = 12  # a range that exceeds the local range by more than this many codes (a factor of 8) is refused
 # A range up to 8 times this fraction of a block's rms, so twice the rms, is always accepted.
 ACCEPTED_RMS_FRACTION = 0.25
 
@@ -40,7 +45,7 @@ def _ranges() -> np.ndarray:
 
 
 RANGES = _ranges()
-# The factor of `next_range` for g = 0, precomputed because three blocks in four need it.
+# The factor in step 2 of `next_range` if `large_share` is 0. It is precomputed, as that holds for 3 in 4 blocks.
 _SHRINK_FACTOR = (0.002 / (LARGE_SHARE_WANTED + 0.002)) ** 0.3
 
 
@@ -60,15 +65,15 @@ def range_codes(ranges, codes):
 
 @kernel
 def next_range(local_range, peer_range, large_share, floor, ceiling):
-    """Return a block's range after a successful mix. This feedback keeps failures rare and the lattice fine.
+    """Return a block's range after a successful mix. This feedback keeps failures rare and quantisation steps small.
 
     1. Take the geometric mean of both ranges, or the larger one if they differ by more than a factor of 3. A range
        that is too wide costs precision, but one that is too narrow makes the exchange fail.
-    2. Multiply by ((g + 0.002) / (tau + 0.002)) ** 0.3, at most 1.5, which steers g towards tau. At tau, one
-       coordinate of a block differs by more than half the range in every fourth exchange. A multiple of the standard
-       deviation would collapse, because the tails are heavy. A larger tau makes more blocks of non-IID members fail,
-       which costs accuracy (analysis/exchange_convergence.py). Ranges must not shrink faster: if they halve with each
-       exchange, they are close to 0 by the time of a slow node's last exchanges.
+    2. Multiply by ((g + 0.002) / (tau + 0.002)) ** 0.3, at most 1.5, where g is `large_share` and tau is its target.
+       At the target, a block has one such coordinate in every fourth exchange. The differences are heavy-tailed, so a
+       range based on their standard deviation would become too narrow. With a larger tau, more blocks fail on non-IID
+       data, which costs accuracy (analysis/exchange_convergence.py). Ranges must not shrink faster than this: if they
+       halved with each exchange, they would be close to 0 before a slow node has made its last exchanges.
     3. Limit growth to 1.1 times our range, *after* steps 1 and 2. Otherwise two nodes that adopt each other's
        maximum in turn would diverge, and a single peer could inflate our range without bound.
     4. Stop growth at the ceiling. A range above it may only shrink.
@@ -117,8 +122,8 @@ def range_floor(drift):
 def range_ceiling(median, squared_norm):
     """Return the range at which growth stops: 16 times the larger of our median range and the block's rms.
 
-    It keeps a peer that fails on purpose from widening our ranges until nothing is mixed. The median alone would
-    exclude layers with large weights for good: their nodes differ by more, so that every exchange fails.
+    It keeps a peer that fails on purpose from widening our ranges until nothing is mixed. The median alone would be too
+    low for layers with large weights. Nodes differ more in those layers, so every exchange of them would fail.
     """
     return CEILING_MULTIPLE * max(median, math.sqrt(squared_norm / BLOCK))
 

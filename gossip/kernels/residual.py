@@ -1,9 +1,14 @@
 """Kernels for residual connections, and for a ReLU that cannot be fused into another layer.
 
-He et al., "Deep Residual Learning for Image Recognition" (CVPR 2016, arXiv 1512.03385). If the earlier tensor is
-larger, only every `stride`-th row and column of it is added. Channels that it lacks stay as they are (the paper's
-option A, which has no parameters). Images are float32[row][column][channel][16], one group of samples. `layer` is a row
-of table.py's table: its input is the earlier tensor, `shortcut`.
+He et al., "Deep Residual Learning for Image Recognition" (CVPR 2016, arXiv 1512.03385). If the shortcut tensor is
+larger than the output, only every `stride`-th row and column is added. If it has fewer channels, it is padded with
+zeros (the paper's option A, which has no parameters). Images are float32[row][column][channel][16], where the last axis
+holds 16 samples. `row` points to a record with the layer's sizes (table.py). Its `height`, `width` and `channels`
+describe the shortcut tensor, and its `padding` is the first output channel to which the shortcut is added.
+
+`start` selects what a result is added to: ZEROS, BIASES, or the existing contents of the output (ADD). `finish` selects
+how the result is stored: unchanged (PLAIN), after a ReLU (RELU), or zeroed where the forward activation is not positive
+(MASKED, the backward pass of a ReLU).
 """
 
 from __future__ import annotations

@@ -1,12 +1,14 @@
 """Computes the loss and the gradient in one compiled call, by interpreting the model's layer table.
 
 The table has one TABLE_ROW per layer, so the same compiled and cached code serves every model. A batch is processed
-layer by layer, in micro-batches of a few groups of 16 samples (lanes.py). A ReLU or a residual sum is fused into the
-preceding layer's store in the forward pass, and into the following layer's store in the backward pass. Nothing is
-allocated.
+layer by layer, in micro-batches of a few groups of 16 samples (lanes.py). A ReLU or a residual sum needs no pass of its
+own: it is applied while the preceding layer writes its outputs, and its backward pass while the following layer writes
+its input gradients. Nothing is allocated.
 
-`grads` are d loss / d value, for the values of every tensor. The last group may have lanes without a sample: they hold
-zeros, and their gradients are 0.
+`x` is the flat parameter vector, and `gradient` is its gradient. Names that end in `grads` hold gradients with respect
+to activations. Table fields that end in `_at` are offsets, and `at(array, offset)` returns a pointer. A team is the set
+of threads that share a batch. Each sample of a group occupies one SIMD lane. The last group may have lanes without a
+sample: they hold zeros, and their gradients are 0.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ class Samples(NamedTuple):
 class Workspace(NamedTuple):
     """One thread's working memory, sized by gossip.models.execution_plan. Every step overwrites it."""
 
-    values: np.ndarray  # float32[groups, ...], all tensors and their gradients, 16 numbers a feature
+    values: np.ndarray  # float32[groups, ...], all tensors and their gradients, with 16 floats per feature
     lane_mask: np.ndarray  # float32[groups, 16]: 1 for a sample, 0 for an idle lane
     prepared: np.ndarray  # float32: flipped and Winograd-transformed weights, and batch statistics
     scratch: np.ndarray  # float32
@@ -127,7 +129,7 @@ def evaluate(table, x, samples, workspace, predictions):
 def gather(samples, micro_batch, workspace):
     """Normalise the samples of a micro-batch, and transpose them into the input tensor [group, feature, lane].
 
-    Pixels and float32 features come in one type of array, so that a step is compiled once for both.
+    float32 features are passed as raw bytes in a uint8 array, so that they share one compiled version with pixels.
     """
     features = samples.scale.size
     values = workspace.values
@@ -299,6 +301,7 @@ def backward(table, x, gradient, is_first, count, batch, workspace):
                 grads = at(workspace.values, begin + layer.output_grads_at)
                 shortcut_grads = at(workspace.values, begin + layer.other_grads_at)
                 residual.shortcut_backward(row, layer.other_start, layer.other_finish, shortcut, grads, shortcut_grads)
+            # The kinds after CONV are pooling, ReLU, normalisation and residual sums.
             if layer.kind > CONV and layer.kind != BATCHNORM:
                 backward_group(row, x, gradient, begin, workspace.values)
 
@@ -390,7 +393,7 @@ def backward_batchnorm(row, x, gradient, count, batch, workspace):
             r, d = cache[norm.R * layer.channels + c], cache[norm.D * layer.channels + c]
             gradient[layer.weights_at + c] += r * sums[layer.channels + c] + d * sums[c]
             gradient[layer.biases_at + c] += sums[c]
-    if layer.keeps_statistics:  # these are constants, so they have no part in the gradients
+    if layer.keeps_statistics:  # frozen statistics are constants, so no gradient flows through them
         workspace.sums[: 2 * layer.channels] = 0
     if layer.needs_input_grads:
         norm.batchnorm_backward(

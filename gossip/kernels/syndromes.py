@@ -1,11 +1,14 @@
-"""Replaces the highest bits of a block's 256 lattice symbols by 32 parity bits, their syndrome.
+"""Compresses a block of 256 quantised values by replacing their highest bits with 32 parity bits (a syndrome).
 
-Without its highest bit a symbol is read correctly only within half the range, which nearly all values are. The few
-others appear on the opposite side, close to the limit. So the receiver knows where its errors can be, and solves for
-them (ordered statistics decoding, Fossorier & Lin 1995; syndromes for data that the receiver nearly has, Wyner 1974).
+A sender transmits only the low bits of each quantised parameter, called a symbol. The receiver picks the matching value
+that is nearest to its own parameter (exchange.py). This is correct if the two parameters differ by less than a limit,
+the range. Dropping a symbol's highest bit halves that limit, which is still enough for nearly all values. A value that
+slightly exceeds the halved limit wraps around, and so decodes close to the opposite limit. The receiver therefore
+treats the values closest to a limit as suspects, and uses the syndrome to find which suspects are wrong (ordered
+statistics decoding, Fossorier & Lin 1995; syndrome coding with side information, Wyner 1974).
 
-The block's check in exchange.py covers only what lies above the symbols. So 16 more parity bits are folded into it, and
-a wrong solution then fails like any other wrong reading.
+The block checksum in exchange.py covers only the bits above the symbols. So 16 more parity bits are XORed into that
+checksum, and a wrong correction is then detected like any other decoding error.
 """
 
 from __future__ import annotations
@@ -21,8 +24,10 @@ SYNDROME_BITS = 32  # parity bits that are sent
 # The columns of the parity-check matrix, 48 bits each. Any random words would work.
 COLUMNS = CHECK_WEIGHTS | CHECK_WEIGHTS[::-1] >> 16 << SYNDROME_BITS
 SYNDROME_MASK = 2**SYNDROME_BITS - 1
-SUSPECTS = 36  # values that may be corrected; a few more than 32, since some columns depend on the others
-MARGINS = 64  # buckets for a value's distance from the decoding limit; a power of two
+# The number of values that may be corrected. It exceeds 32 because some parity-check columns are linearly dependent.
+SUSPECTS = 36
+# A margin is a value's distance from the decoding limit. Margins are sorted into this many buckets, a power of two.
+MARGINS = 64
 
 
 @kernel
@@ -46,11 +51,16 @@ def compute(symbols, bits, syndromes, checks):
 
 @kernel
 def restore(y, rows, bits, codes, syndromes, checks, symbols):
-    """Recover the highest bit of each symbol in place, from our own values `y` and the syndromes.
+    """Recover the highest bit of each symbol in place, from the receiver's parameters and the syndromes.
 
-    y: float32[dim]. rows: int32[n], where y has the blocks. codes: uint8[n], their ranges. syndromes: uint32[n].
-    checks: uint16[n]; `compute`'s change is undone where all bits are right.
-    symbols: uint8[n * BLOCK], below 2^(bits - 1) before the call, and below 2^bits after it.
+    Args:
+        y: float32[dim], the receiver's parameters.
+        rows: int32[n], the indices of the blocks in `y`.
+        bits: Bits per symbol, including the highest bit.
+        codes: uint8[n], each block's range as an index into RANGES.
+        syndromes: uint32[n], from `compute`.
+        checks: uint16[n], the checksums. The XOR of `compute` is undone for each block that is recovered correctly.
+        symbols: uint8[n * BLOCK], below 2^(bits - 1) before the call, and below 2^bits after it.
     """
     y = in_blocks(y)
     symbols = in_blocks(symbols)
@@ -95,7 +105,7 @@ def argsort_margins(margins, order):
 def solve(suspects, mismatch):
     """Find the earliest suspects whose columns add up to `mismatch`, by Gaussian elimination modulo 2.
 
-    Returns a bit for each of the first SUSPECTS; 0 if there is no solution among them.
+    Returns a bit mask in which bit i is set if suspects[i] is wrong, or 0 if there is no solution.
     """
     reduced = np.empty(SUSPECTS, np.int64)
     combinations = np.empty(SUSPECTS, np.int64)

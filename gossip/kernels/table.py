@@ -18,14 +18,21 @@ TABLE_ROW = np.dtype(
         for name in (
             *("kind", "layer_index"),  # the operation, and the zero-based index of its layer
             *("has_relu", "adds"),  # whether a relu, or a sum with `other`, is applied when the outputs are stored
-            *("weights_at", "biases_at", "parameters_end", "statistics_at"),  # in x; biases_at: -1 for none
-            *("input_at", "output_at", "other_at", "cache_at"),  # in `values`, from the start of a group
-            *("input_grads_at", "output_grads_at", "other_grads_at"),  # likewise
+            # Offsets in the flat parameter vector. biases_at is -1 if the layer has no biases.
+            *("weights_at", "biases_at", "parameters_end", "statistics_at"),
+            # Offsets of activations and their gradients, within the workspace memory of one group of 16 samples.
+            *("input_at", "output_at", "other_at", "cache_at"),
+            *("input_grads_at", "output_grads_at", "other_grads_at"),
+            # Whether to compute the gradients of the parameters, of the input, and of the shortcut.
             *("needs_gradient", "needs_input_grads", "needs_other_grads"),
             "keeps_statistics",  # a frozen batch normalisation: uses its running statistics in training, too
-            "renormalises",  # how far a batch normalisation is batch renormalisation in this step, in per cent
-            *("start", "finish", "other_start", "other_finish"),  # how gradients are written: constants of tile.py
-            *("prepared_at", "winograd"),  # in prepared; winograd: 0, 2 or 4, the m of F(m x m, kernel x kernel)
+            # The strength of batch renormalisation in this step, from 0 (plain batch normalisation) to 100.
+            "renormalises",
+            # Whether the gradients of the input and the shortcut overwrite or accumulate (start), and whether a ReLU
+            # mask is applied to them (finish). The values are constants of tile.py.
+            *("start", "finish", "other_start", "other_finish"),
+            "prepared_at",  # the offset of transformed weights or batch statistics in `Workspace.prepared`
+            "winograd",  # the m of Winograd's F(m x m, kernel x kernel): 2 or 4, or 0 for direct convolution
             *("height", "width", "channels", "kernel", "stride", "padding", "out_height", "out_width", "out_channels"),
             "parts",  # number of channel groups in a group normalisation
         )
@@ -37,7 +44,7 @@ LAYER = types.CPointer(_RECORD)
 
 @intrinsic
 def row_address(typing_context, table, index):
-    """Return the address of table[index]; not checked."""
+    """Return the address of table[index], without a bounds check."""
 
     def emit(context, builder, signature, args):
         data = context.make_array(signature.args[0])(context, builder, args[0]).data

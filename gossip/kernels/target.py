@@ -1,7 +1,7 @@
 """Finds the vector registers of the CPU that Numba compiles for: how many there are, and how many float32 each holds.
 
 A small function is compiled for that CPU, and its assembly shows which registers LLVM uses. That works for unknown
-CPUs, and for another one than this machine's (NUMBA_CPU_NAME=haswell with an empty NUMBA_CPU_FEATURES).
+CPUs, and when compiling for a different CPU (NUMBA_CPU_NAME=haswell with an empty NUMBA_CPU_FEATURES).
 """
 
 from __future__ import annotations

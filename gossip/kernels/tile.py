@@ -3,15 +3,15 @@
     tile[r, v] += sum over runs and steps of left[r] * right[v]
 
 left[r] is one number, right[v] a vector of 16 samples (lanes.py), and the tile is `rows` by `vectors` of such
-vectors. All heavy computations are this one loop with different strides: a dense layer and a convolution forward, both
-backward, their weight gradients, and the products in Winograd's convolution. `runs` is the outer loop (over the rows of
-a convolution's kernel, say), `steps` the inner one. All strides are free.
+vectors. All heavy computations are this one loop with different strides: the forward and backward passes of dense
+layers and convolutions, their weight gradients, and the products in Winograd's convolution. `runs` is the outer loop
+(over the rows of a convolution's kernel, say), `steps` the inner one. The caller chooses all strides.
 
 The LLVM code is written out because Numba's vectoriser keeps accumulators in memory. ROWS and VECTORS are chosen so
-that the tile fills the registers of the CPU the code is compiled for: 8 by 2 vectors are 16 of AVX-512's 32 registers
-and reach its peak; AVX2 holds a vector in two of its 16, NEON in four of its 32. tests/kernels/test_target.py checks
-the assembly for each. The products of a number are added in the same order whatever the tile's size, so that every CPU
-with a fused multiply-add gets the same bits.
+that the tile fills the registers of the CPU the code is compiled for: a tile of 8 by 2 vectors uses 16 of AVX-512's 32
+registers and reaches peak throughput. On AVX2 a vector needs two of the 16 registers, and on NEON four of the 32.
+tests/kernels/test_target.py checks the assembly for each CPU. The terms of each sum are added in the same order
+whatever the tile's size, so that every CPU with a fused multiply-add gets the same bits.
 """
 
 from __future__ import annotations
@@ -33,10 +33,13 @@ def tile_size(register_floats, registers):
 
 
 ROWS, VECTORS = tile_size(REGISTER_FLOATS, REGISTERS)
-ZEROS, BIASES, ADD = range(3)  # `start`, initial values of a tile: 0, a bias per row, or the present output
-PLAIN, RELU, MASKED = range(3)  # `finish`, how it is stored: unchanged, max(0, value), or 0 where the mask is not > 0
+# The values of `start`, which initialises a tile: with zeros, with one bias per row, or with the existing output.
+ZEROS, BIASES, ADD = range(3)
+# The values of `finish`, which says how a tile is stored: unchanged, after a ReLU, or zeroed unless the mask is > 0.
+PLAIN, RELU, MASKED = range(3)
 
 SIZE = types.intp
+# The types and names of the arguments of `multiply`, in order.
 _TYPES = (*(SIZE,) * 4, POINTER, *(SIZE,) * 2, *(POINTER,) * 2, *(POINTER, *(SIZE,) * 3) * 2, *(SIZE,) * 2)
 _PARAMETERS = (
     *("rows", "vectors", "start", "finish"),
@@ -214,10 +217,18 @@ def multiply(
     right, right_gap, right_step, right_run,
     runs, steps,
 ):  # fmt: skip
-    """Compute one tile. Pointers are from lanes.at(), and strides count numbers. Nothing is checked.
+    """Compute one tile. Pointers come from `lanes.at`, and strides are in floats. There are no bounds checks.
 
-    rows: 1 to ROWS. vectors: 1 to VECTORS. runs, steps: at least 1. start, finish: constants above. bias and mask are
-    read for BIASES and MASKED only; the mask has the strides of out.
+    Args:
+        rows, vectors: The size of the tile, from 1 to ROWS and from 1 to VECTORS.
+        start: ZEROS, BIASES or ADD.
+        finish: PLAIN, RELU or MASKED.
+        out, out_row, out_gap: The output, and its strides between rows and between vectors.
+        bias: One float per row. It is read only if `start` is BIASES.
+        mask: Has the same strides as `out`. It is read only if `finish` is MASKED.
+        left, left_row, left_step, left_run: The scalar operand, and its strides between rows, steps and runs.
+        right, right_gap, right_step, right_run: The vector operand, and its strides between vectors, steps and runs.
+        runs, steps: The iteration counts of the outer and the inner loop, each at least 1.
     """
     _multiply(
         rows, vectors, start, finish,

@@ -1,7 +1,7 @@
-"""Dot products and norms with which the defence (mixing/trust.py) assesses a peer's update, in one pass.
+"""Dot products and norms of a peer's model update, which mixing/trust.py uses to detect malicious peers.
 
-An update adds levels[n] * scales[n] to block blocks[n]. `blocks` is int32[n], `levels` int8[n, BLOCK], and `scales`
-float32[n].
+A block is 256 consecutive parameters. Updates are quantised: an update adds levels[n] * scales[n] to block blocks[n].
+`blocks` is int32[n], `levels` int8[n, BLOCK], and `scales` float32[n].
 """
 
 from __future__ import annotations

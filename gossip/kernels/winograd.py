@@ -10,8 +10,8 @@ That takes 36 products instead of 144 (m = 4), or 16 instead of 36 (m = 2). The 
 with flipped weights, and the weights' gradient is G^T [ (A gradients A^T) * (B^T patch B) ] G, summed over patches
 and samples. `grads` are d loss / d value.
 
-Kernels of 5 x 5 (`taps` is 3 or 5) take the patches of m = 4, which then overlap by 4 and give 2 by 2 pixels: 36
-products instead of 100.
+`taps` is the side of the kernel, 3 or 5. Kernels of 5 x 5 use the same 6 by 6 patches as m = 4, which then overlap by 4
+and give 2 by 2 pixels: 36 products instead of 100.
 
 Every one of these transforms is M X M^T for a small constant matrix M (winograd_transforms.py). The numbers of channels
 and filters must be multiples of 16, because weights are transformed 16 channels at a time.
@@ -25,6 +25,11 @@ m = 4 loses precision, because its matrices hold numbers up to 8. Relative to di
 
 models/winograd_accuracy.py measures this error before any m is used. tests/kernels/test_winograd.py has the command
 that prints the table.
+
+Samples are processed in groups of 16, with one sample in each lane of a SIMD vector. `start` selects what a result is
+added to: ZEROS, BIASES, or the existing contents of the output (ADD). `finish` selects how the result is stored:
+unchanged (PLAIN), after a ReLU (RELU), or zeroed where the forward activation is not positive (MASKED, the backward
+pass of a ReLU).
 """
 
 from __future__ import annotations
@@ -50,7 +55,9 @@ from gossip.kernels.lanes import (
 from gossip.kernels.table import LAYER, fields
 from gossip.kernels.tile import ADD, BIASES, MASKED, PLAIN, RELU, SIZE, VECTORS, ZEROS, multiply
 
-TILES = 2  # patches whose products are added to the weights' gradient at once: its sums are loaded half as often
+# The number of patches that are accumulated into the weight gradient together. With two, the partial sums are loaded
+# from memory half as often.
+TILES = 2
 
 
 @kernel
@@ -178,7 +185,8 @@ def winograd(
         for y in range(0, out_height, m):
             for x in range(0, out_width, m * VECTORS):
                 count = min(VECTORS, -(-(out_width - x) // m))
-                patch_stride = channels * count * LANES + LANES  # an odd number of cache lines
+                # Pad the strides to an odd number of cache lines, to avoid cache set conflicts.
+                patch_stride = channels * count * LANES + LANES
                 pixel_stride = filters * count * LANES + LANES
                 patches = scratch
                 pixels = ptr_add(scratch, elements * patch_stride)

@@ -1,8 +1,8 @@
 """The transforms of Winograd's convolution, M X M^T for small constant matrices M, written out as LLVM code.
 
-Lavin & Gray, "Fast Algorithms for Convolutional Neural Networks" (CVPR 2016, arXiv 1509.09308), section 4; the
-numbers in names are the m of F(m x m, 3 x 3), but 5 stands for F(2 x 2, 5 x 5). X is a square of vectors at any
-strides: pixels, or weights.
+Lavin & Gray, "Fast Algorithms for Convolutional Neural Networks" (CVPR 2016, arXiv 1509.09308), section 4. In names,
+the suffixes 2 and 4 are the m of F(m x m, 3 x 3), and the suffix 5 stands for F(2 x 2, 5 x 5). X is a square matrix of
+pixels or weights with arbitrary strides. Each of its elements is a SIMD vector of 16 floats.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ _A5 = ((1, 1, 1, 1, 1, 0), (0, 1, -1, 2, -2, 1))
 
 
 def _make_transform(matrix):
-    """Return an intrinsic that computes target = matrix source matrix^T on vectors.
+    """Return an intrinsic that computes target = matrix @ source @ matrix^T on SIMD vectors.
 
-    f(source, row, column, row_first, row_end, column_first, column_end, target, target_row, target_column)
-    row, column, target_row, target_column: distances of neighbours, in numbers. Elements outside the given rows and
-    columns count as 0 and are not read.
+    The intrinsic's arguments `row` and `column` are the strides of `source`, and `target_row` and `target_column` are
+    the strides of `target`, in floats. Source elements outside range(row_first, row_end) and range(column_first,
+    column_end) count as 0 and are not read.
     """
     size = types.intp
 
@@ -101,7 +101,7 @@ def _make_transform(matrix):
 
 
 def _apply(builder, matrix, vectors):
-    """Emit matrix @ vectors. Two rows that differ only in signs share their partial sums, as s + d and s - d."""
+    """Emit matrix @ vectors. Two rows that differ only in signs share their partial sums, to save operations."""
     result = {}
     for index, row in enumerate(matrix):
         if index in result:
@@ -148,6 +148,7 @@ def _transposed(matrix):
     return tuple(zip(*matrix, strict=True))
 
 
+# The transforms of input patches, weights, output pixels, output gradients (grads) and the weight gradient (gradient).
 patch2 = _make_transform(_B2)
 patch4 = _make_transform(_B4)
 weights2 = _make_transform(_G2)

@@ -18,14 +18,9 @@ import numpy as np
 
 PAGE = mmap.PAGESIZE
 PROT_NONE = 0
-POISONED = (
-    "values",
-    "lane_mask",
-    "prepared",
-    "scratch",
-    "sums",
-)  # workspace arrays whose initial contents must not matter
-_mappings: list[mmap.mmap] = []  # alive as long as the process
+# The workspace arrays whose initial contents must not matter. They are filled with NaN.
+POISONED = ("values", "lane_mask", "prepared", "scratch", "sums")
+_mappings: list[mmap.mmap] = []  # keeps the memory mapped until the process exits
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mprotect.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 

@@ -1,6 +1,9 @@
 """A slow, plain reference implementation of the model in float64 NumPy, against which the kernels are tested.
 
 Activations are float64[n, height, width, channels]; a dense layer gives height = width = 1.
+
+`x` is the flat vector of all model parameters. The layer "mark NAME" saves an activation, and "add NAME" adds it back
+as a residual connection.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ import numpy as np
 from gossip.models.layers import Layer
 from gossip.models.layout import named_parameters, parameter_layout
 
-EPSILON = 1e-5  # of normalisations, as everywhere
+EPSILON = 1e-5  # added to the variance in normalisation layers; the kernels use the same value
 NamedArrays = Mapping[str, np.ndarray]
 
 
@@ -176,7 +179,10 @@ def normalise(layer: Layer, inputs: np.ndarray, running: NamedArrays | None = No
 def norm_grads(
     layer: Layer, inputs: np.ndarray, params: NamedArrays, grads: np.ndarray, param_grads: NamedArrays
 ) -> np.ndarray:
-    """The input's gradients; fills the gradient of weight and bias, and how far the running statistics are off."""
+    """Return the gradients of a normalisation layer's input, and write its parameter gradients to `param_grads`.
+
+    The "gradient" of a running statistic is its difference from the batch's statistic.
+    """
     normalised, deviation = normalise(layer, inputs)
     param_grads["bias"][:] = grads.sum(axis=(0, 1, 2))
     param_grads["weight"][:] = (grads * normalised).sum(axis=(0, 1, 2))
@@ -206,7 +212,10 @@ def norm_axes(layer: Layer) -> tuple[int, ...]:
 
 
 def shortcut_indices(layers: Sequence[Layer]) -> list[int]:
-    """Return, for each "add" layer, the index of its shortcut's activation. The latest mark of a name counts."""
+    """Return, for each "add" layer, the index of its shortcut's activation.
+
+    If several "mark" layers have the same name, the most recent layer is used.
+    """
     latest_marks: dict[str, int] = {}
     indices = []
     for number, layer in enumerate(layers):

@@ -25,6 +25,7 @@ def main(path: str) -> None:
         gradient, momentum = np.zeros((2, model.dim), np.float32)
         for _ in range(5):
             model.loss_and_grad(x, images, labels, gradient)
+            # Learning rate 0.01, momentum 0.9, weight decay 1e-3, without Nesterov momentum.
             optimizer.sgd(model.segments, x, gradient, momentum, 0.01, 0.9, 1e-3, False)
         results[chain] = x
     np.savez(path, **results)

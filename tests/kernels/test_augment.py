@@ -7,7 +7,9 @@ import pytest
 
 from gossip.kernels.augment import augment, sample_random_bits
 
-BORDER = np.array([7, 120, 250], np.uint16)  # the types are the trainer's, or the kernel would be compiled again
+# The padding colour and the random seed. They have the dtypes that the trainer uses, to avoid compiling the kernel
+# again.
+BORDER = np.array([7, 120, 250], np.uint16)
 KEY = np.uint64(0xC0FFEE)
 
 
@@ -41,7 +43,7 @@ def reference(images: np.ndarray, indices: np.ndarray, is_flipped: bool, margin:
 
 @pytest.mark.parametrize("shape", [(1, 1, 1), (5, 4, 1), (28, 28, 1), (6, 9, 3), (32, 32, 3)])
 @pytest.mark.parametrize("margin", [0, 1, 4])
-@pytest.mark.parametrize("is_flipped", [False, True])
+@pytest.mark.parametrize("random_flip", [False, True])
 def test_augment_matches_numpy_reference(shape: tuple[int, int, int], margin: int, is_flipped: bool) -> None:
     margin = min(margin, min(shape[:2]) // 2)
     images = random_images(11, shape)

@@ -1,4 +1,8 @@
-"""Tests bit packing and 8-bit absmax quantisation against NumPy. Each test's id holds its seed."""
+"""Tests bit packing and 8-bit absmax quantisation against NumPy. Each test's id holds its seed.
+
+Levels are small signed integers, and symbols are small unsigned integers. Bit plane b holds bit b of every number. A
+peak is the largest magnitude in a block of 256 values.
+"""
 
 from __future__ import annotations
 

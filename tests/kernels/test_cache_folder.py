@@ -31,7 +31,10 @@ def temp_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.slow
 def test_cache_falls_back_to_temporary_folder(tmp_path: Path, temp_folder: Path) -> None:
-    """Numba alone would fail with "no locator available". Plain files block the usual folders, even for root."""
+    """Numba alone would fail with "no locator available".
+
+    The test puts files in place of the usual cache folders, because permissions would not stop root.
+    """
     shutil.copytree(Path(gossip.__file__).parent, tmp_path / "gossip", ignore=shutil.ignore_patterns("__pycache__"))
     (tmp_path / "gossip" / "kernels" / "__pycache__").touch()
     environment = {
@@ -41,7 +44,7 @@ def test_cache_falls_back_to_temporary_folder(tmp_path: Path, temp_folder: Path)
     stderr_outputs = [
         subprocess.run(
             [sys.executable, "-c", COMPILE],
-            cwd=tmp_path,  # where this copy is found first
+            cwd=tmp_path,  # so that Python imports the copied package
             env=environment,
             capture_output=True,
             text=True,
@@ -50,7 +53,7 @@ def test_cache_falls_back_to_temporary_folder(tmp_path: Path, temp_folder: Path)
         for _ in range(2)
     ]
     assert stderr_outputs[0].count("\n") == 1 and "NUMBA_CACHE_DIR" in stderr_outputs[0]
-    assert stderr_outputs[1] == "", "the second finds what the first has compiled"
+    assert stderr_outputs[1] == "", "the second process must reuse the kernel that the first process compiled"
     (folder,) = temp_folder.iterdir()
     assert folder.stat().st_mode & 0o777 == 0o700
 

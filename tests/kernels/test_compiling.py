@@ -16,7 +16,7 @@ from gossip.training.warmup import warm_up
 
 
 def test_cache_is_stamped_with_every_kernel_source() -> None:
-    """Numba alone would stamp it with step.py, and an upgraded conv.py would go unnoticed."""
+    """By default, Numba checks only the kernel's own file, and would miss a change in a kernel that it calls."""
     warm_up()
     cache = step.loss_and_grad._cache
     index = compiling.kernel_cache_path(step.loss_and_grad) / cache._cache_file._index_name
@@ -57,7 +57,10 @@ def test_concurrent_reader_never_loads_stale_code(tmp_path: Path) -> None:
 
 
 def test_concurrent_writers_do_not_overwrite_each_others_code(tmp_path: Path) -> None:
-    """Both have read the index before either has written: one entry is lost, but none leads to the other's code."""
+    """Two writers both read the index before either updates it.
+
+    One writer's index entry is lost, but no entry may point to the other writer's machine code.
+    """
 
     class SlowWriter(compiling.CacheFile):
         def _save_index(self, overloads: dict[str, str]) -> None:

@@ -22,9 +22,9 @@ def momentum_after(momentum: float) -> float:
     return float(vector[0])
 
 
-@pytest.mark.skipif(not IS_X86, reason="x86 alone is slow with denormals, and has the register")
+@pytest.mark.skipif(not IS_X86, reason="denormals are slow, and are flushed, only on x86")
 def test_flush_denormals_zeroes_tiny_momentum_in_calling_thread_only() -> None:
-    """Otherwise it would stay a denormal for ever, and slow every step down."""
+    """Without flushing, decaying momentum would stay denormal and slow down every step."""
     results: list[float] = []
 
     def run_in_thread() -> None:
@@ -36,4 +36,4 @@ def test_flush_denormals_zeroes_tiny_momentum_in_calling_thread_only() -> None:
     thread.start()
     thread.join()
     assert results == [pytest.approx(0.9e-40, rel=1e-4), 0.0, 0.0, pytest.approx(0.9e-30)]
-    assert momentum_after(1e-40) > 0, "another thread keeps its arithmetic"
+    assert momentum_after(1e-40) > 0, "other threads must not flush denormals"

@@ -1,6 +1,15 @@
 """Tests the exchange kernels against NumPy references and their documented guarantees, at several bit widths.
 
 A failing case is replayed by its id, which holds the seed: pytest "tests/kernels/...::test_name[4-seed]".
+
+In an exchange, two nodes average parts of their models: one node sends an offer with its compressed values, and its
+partner answers with the update that it has applied. `x` holds the sender's parameters, and `y` those of the partner
+(the responder). A block is 256 consecutive values of the model's flat parameter vector.
+
+Values are rounded to multiples of a step s. The low bits of each integer (the symbol) are sent, and the high bits (the
+wraps) are inferred. A block's range is the largest difference between the two nodes' values at which the partner can
+still decode the block. A code is a range encoded as one byte. Levels are the update in units of s / 2, and `ref` holds
+the parameters after the last exchange.
 """
 
 from __future__ import annotations
@@ -37,6 +46,7 @@ def encode(x: np.ndarray, block_ranges: np.ndarray, blocks: np.ndarray, bits: in
 
 
 def answer(y, ref, block_ranges, median, blocks, codes, checks, symbols, bits=4, is_pinned=None):
+    """Run `exchange.answer`. The last result is its totals, starting with the counts of failed and refused blocks."""
     levels, failed = np.empty(blocks.size * BLOCK, np.int8), np.empty(blocks.size, np.bool_)
     answer_codes = np.empty(blocks.size, np.uint8)
     sums = exchange.answer(
@@ -89,7 +99,10 @@ def test_encode_writes_low_bits_and_checksum(seed: int, bits: int) -> None:
 
 
 def test_answer_does_not_read_a_lost_block() -> None:
-    """A range code of 0 marks a lost block. Neither values nor ranges may change, whatever the symbols are."""
+    """A range code of 0 means that the sender has no valid values for the block.
+
+    Neither values nor ranges may change, whatever the symbols are.
+    """
     y = np.zeros(BLOCK, np.float32)
     ranges = np.ones(1, np.float32)
     block = np.zeros(1, np.int32)
@@ -126,8 +139,8 @@ def test_answer_moves_the_responder_by_exactly_its_levels(seed: int, bits: int) 
     k, expected = reference_decode(before, codes, symbols, bits)
     sent, _ = reference_encode(x, codes, bits)
     was_misread = (k != sent).any(1)
-    too_wide = codes > [ranges.range_code(max(size, median)) + 12 for size in old_ranges]
-    assert np.array_equal(failed, was_misread | too_wide), "every wrong reading is caught, no right one is lost"
+    too_wide = codes > [ranges.range_code(max(size, median)) + ranges.REFUSE_CODES for size in old_ranges]
+    assert np.array_equal(failed, was_misread | too_wide), "only misdecoded or refused blocks must fail"
     expected[failed] = 0
     assert np.array_equal(levels.reshape(-1, BLOCK), expected)
     assert np.array_equal(y.reshape(-1, BLOCK), before.reshape(-1, BLOCK) + levels_to_updates(levels, codes, bits))
@@ -192,7 +205,7 @@ def test_answer_moves_at_most_half_the_range(seed: int, bits: int) -> None:
     k, _ = reference_decode(y, codes, symbols, bits)
     checks = reference_checksum(k >> bits).astype(np.uint16)
     levels, _, failed, _ = answer(y, y.copy(), block_ranges, 1.0, blocks, codes, checks, symbols, bits)
-    assert not failed.any(), "the liar knew our values and made the checks fit"
+    assert not failed.any(), "the checksums were forged from y, so they must pass"
     assert np.abs(levels).max() == 2 ** (bits - 1) - 1
     rounding = 2 * np.spacing(np.maximum(np.abs(before), np.abs(y))).reshape(-1, BLOCK)
     assert np.all(np.abs(y - before).reshape(-1, BLOCK) <= RANGES[codes][:, None] / 2 + rounding)
@@ -200,7 +213,7 @@ def test_answer_moves_at_most_half_the_range(seed: int, bits: int) -> None:
 
 @for_each_bit_width
 def test_kernels_give_the_same_result_on_gathered_rows(bits: int) -> None:
-    """A device store holds only the blocks of one message, while ranges and drift belong to the whole model."""
+    """For a model on a GPU, only one message's blocks are copied out, but ranges and drift cover all blocks."""
     blocks = np.array([1, 4, 5], np.int32)
     results = []
     for stored_blocks, rows in ((slice(None), blocks), (blocks, np.arange(3, dtype=np.int32))):
@@ -283,14 +296,15 @@ def test_measure_raises_ranges_to_eight_times_local_drift() -> None:
     blocks = np.arange(3, dtype=np.int32)
     exchange.measure(x, ref, blocks, block_ranges, drift, blocks)
     assert drift == pytest.approx(BLOCK * np.array([0.25, 0.0625, 0]), rel=1e-5)
-    assert block_ranges == pytest.approx([4, 7, 0], rel=1e-5), "lifted; already wider; never moved"
+    assert block_ranges == pytest.approx([4, 7, 0], rel=1e-5), "only block 0 needs a wider range"
 
 
 def test_refused_range_moves_nothing_and_shrinks_to_the_widest_accepted() -> None:
-    """Otherwise all peers would permanently refuse a node that drifted while it was alone."""
+    """A node that trained alone has wide ranges. Unless they shrink, peers would refuse its offers forever."""
     y = np.zeros(BLOCK, np.float32)
     x = np.full(BLOCK, 3, np.float32)
     block = np.zeros(1, np.int32)
+    # The offer's range is more than 8 times the responder's range of 1, so it is refused.
     codes, checks, symbols = encode(x, np.array([8.1 * 1.2], np.float32), block)
     responder_ranges = np.ones(1, np.float32)
     _, answer_codes, failed, sums = answer(y, y.copy(), responder_ranges, 1.0, block, codes, checks, symbols)
@@ -305,7 +319,8 @@ def test_refused_range_moves_nothing_and_shrinks_to_the_widest_accepted() -> Non
         1,
         1,
     )
-    assert offerer_ranges[0] == 8 and np.array_equal(ref, x), "8 x the peer's; and our drift until now is forgotten"
+    assert offerer_ranges[0] == 8, "the range must be 8 times the responder's range"
+    assert np.array_equal(ref, x), "the reference must be reset to the current parameters"
     codes, checks, symbols = encode(x, offerer_ranges, block)
     assert not answer(y, y.copy(), responder_ranges, 1.0, block, codes, checks, symbols)[2][0]
 

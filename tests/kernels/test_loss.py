@@ -1,4 +1,7 @@
-"""Tests the softmax cross-entropy kernel against a float64 reference."""
+"""Tests the softmax cross-entropy kernel against a float64 reference.
+
+Samples are processed in groups of 16, with one sample in each lane of a SIMD vector.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,10 @@ def test_large_logits_do_not_overflow() -> None:
 @pytest.mark.parametrize("bad_value", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("index", [0, 1, 2])
 def test_non_finite_logit_gives_non_finite_loss(bad_value: float, index: int) -> None:
-    """The trainer checks only the loss. -inf for another class than the label is a valid probability of 0."""
+    """The trainer detects divergence from the loss alone.
+
+    The exception is a logit of -inf for an incorrect class, which just means a probability of 0.
+    """
     logits = np.array([1, 2, 3], np.float32)
     logits[index] = bad_value
     loss, _ = run_loss(logits, 1)

@@ -1,6 +1,10 @@
 """Tests 2-bit momentum against NumPy references, and that it is unbiased and never grows through mixing.
 
 A failing case is replayed by its id, which holds the seed: pytest "tests/kernels/...::test_name[seed]".
+
+Mixing means averaging a node's momentum with a peer's quantised momentum. Each block of 256 values has a scale S, which
+is encoded as a one-byte code. Each value has two bits: its sign, and whether its magnitude is S ("outer") or S / 3. The
+key seeds the dither, the noise that is added before rounding.
 """
 
 from __future__ import annotations
@@ -129,7 +133,7 @@ def test_dither_is_determined_by_key() -> None:
     assert all(np.array_equal(a, b) for a, b in zip(first, repeat, strict=True))
     for other in others:
         differing = np.unpackbits(first[2] ^ other[2]).mean()
-        assert 0.1 < differing < 0.5, "the small coordinates' signs are drawn anew"
+        assert 0.1 < differing < 0.5, "a different key must flip the signs of some small coordinates"
 
 
 def test_scale_is_never_below_the_largest_coordinate() -> None:
@@ -167,7 +171,7 @@ def test_mix_refuses_scale_above_eight_times_local_peak() -> None:
 
 
 def test_zero_momentum_is_neither_sent_nor_changed() -> None:
-    """Padding must stay 0, and a unit no gradient ever reached shall not be moved by rounding noise."""
+    """Quantisation noise must not move padding, or units that have never received a gradient."""
     momentum = random_momentum(7)
     quantised = quantise(random_momentum(8))
     momentum[:BLOCK] = 0

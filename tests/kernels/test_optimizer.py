@@ -7,7 +7,8 @@ import pytest
 
 from gossip.kernels import optimizer
 
-# Trained, frozen (in no segment), trained, running statistics, padding.
+# The test vector has 128 values: 0-39 and 50-89 are trained, and 90-99 are batch-norm running statistics. The values
+# 40-49 (frozen) and 100-127 (padding) are in no segment.
 SEGMENTS = np.array(
     [(0, 40, optimizer.TRAINED), (50, 90, optimizer.TRAINED), (90, 100, optimizer.STATISTIC)], optimizer.SEGMENT
 )
@@ -48,7 +49,10 @@ def kernel_step(name: str, x, gradient, state, step: int) -> None:
 
 @pytest.mark.parametrize("reference_step", [heavy_ball, nesterov, adamw])
 def test_step_updates_each_segment_by_its_kind(reference_step) -> None:
-    """Weights follow the optimizer, and statistics move by a tenth of their "gradient". Other values stay fixed."""
+    """The optimizer updates the weights, and leaves frozen values and padding unchanged.
+
+    A running statistic's "gradient" is its difference from the batch's statistic. A step subtracts a tenth of it.
+    """
     x = random_vectors(1, 1)[0]
     state = np.zeros((2, 128), np.float32)
     expected = x.astype(np.float64)

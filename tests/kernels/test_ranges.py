@@ -1,4 +1,9 @@
-"""Tests the encoding of block ranges, and how they adapt after an exchange."""
+"""Tests how quantisation ranges are encoded as one byte (a code), and how they adapt.
+
+A node sends blocks of quantised parameters to a partner, to average them. A block's range is the largest difference
+between the two nodes' values at which the partner can still decode the block. `large_share` is the fraction of values
+that differed by more than half the range. Its target is 0.001.
+"""
 
 from __future__ import annotations
 
@@ -39,4 +44,5 @@ def test_ranges_stay_within_encodable_limits() -> None:
     assert ranges.range_after_failure(RANGE_MAX, RANGE_MAX, 1e30) == RANGE_MAX
     codes = np.empty(3, np.uint8)
     ranges.range_codes(np.array([0, 1, RANGE_MAX], np.float32), codes)
+    # A range R has the code 4 * log2(R) + 120. Code 0 is reserved for a range of 0.
     assert codes.tolist() == [0, 120, RANGE_CODE_MAX]

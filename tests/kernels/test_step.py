@@ -1,4 +1,8 @@
-"""Tests the training kernels against a NumPy reference, and that reference against finite differences."""
+"""Tests the training kernels against a NumPy reference, and that reference against finite differences.
+
+`x` is the flat vector of all model parameters. The layer "mark NAME" saves an activation, and "add NAME" adds it back
+as a residual connection.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,7 @@ from gossip.kernels import optimizer, step
 from gossip.models.layers import Layer, Shape, preset_layers, resolve_layers
 from gossip.models.model import Model, build_model
 
+# The test models by name, as (layers, input shape, number of classes).
 CHAINS: dict[str, tuple[tuple[str, ...], Shape, int]] = {
     "mlp": (preset_layers("mlp"), (28, 28, 1), 10),
     "lenet": (preset_layers("lenet"), (28, 28, 1), 10),
@@ -70,7 +75,7 @@ def random_parameters(model: Model, seed: int) -> np.ndarray:
 def assert_same_gradient(
     model: Model, gradient: np.ndarray, expected: np.ndarray, context: str, tolerance: float = 1e-4
 ) -> None:
-    """Compare each parameter's gradient. Near-zero gradients are compared relative to the norm of the whole one."""
+    """Compare each parameter's gradient. Near-zero gradients are compared relative to the norm of the full gradient."""
     floor = 1e-2 * np.linalg.norm(expected)
     for name, slot in model.layout.items():
         actual, reference = gradient[slot.start : slot.end], expected[slot.start : slot.end]
@@ -149,18 +154,18 @@ SMOOTH_LAYERS = {
     "avgpool all": ("avgpool all",),
     "batchnorm": ("batchnorm",),
     "groupnorm": ("groupnorm 2",),
-    "groupnorm of one part": ("groupnorm 1",),
+    "groupnorm with one group": ("groupnorm 1",),
     "add": ("mark a", "conv 8 3x3 same stride 2 nobias", "add a"),
-    "add behind a norm": ("mark a", "batchnorm", "add a", "mark b", "groupnorm 3", "add b"),
+    "add after a norm": ("mark a", "batchnorm", "add a", "mark b", "groupnorm 3", "add b"),
 }
 NON_SMOOTH_LAYERS = {
     "relu": ("relu",),
-    "relu behind a norm": ("batchnorm", "relu"),
-    "relu behind a sum": ("mark a", "groupnorm 2", "add a", "relu"),
-    "relu of a winograd": ("conv 16 3x3 same", "relu", "conv 16 3x3 same", "relu"),
+    "relu after a norm": ("batchnorm", "relu"),
+    "relu after a sum": ("mark a", "groupnorm 2", "add a", "relu"),
+    "relu after a winograd conv": ("conv 16 3x3 same", "relu", "conv 16 3x3 same", "relu"),
     "relu by itself": ("maxpool 2", "relu"),
     "maxpool": ("maxpool 2",),
-    "maxpool of all": ("maxpool 10",),
+    "global maxpool": ("maxpool 10",),
 }
 
 
@@ -208,7 +213,7 @@ def distance_to_kinks(layers: Sequence[Layer], values: Sequence[np.ndarray]) -> 
 
 @pytest.mark.parametrize("winograd", [0, 4])
 def test_resnet20_without_relus_matches_reference(winograd: int) -> None:
-    """With ReLUs in nineteen convolutions, rounding would always flip the sign of some input."""
+    """ReLUs are removed because, in 19 layers, float32 rounding would always flip the sign of some ReLU's input."""
     texts = tuple(text for text in preset_layers("resnet20") if text != "relu")
     model = build_model(resolve_layers(texts, (12, 12, 3), 10), [0.5] * 3, [0.3] * 3, batch=17, winograd=winograd)
     images, labels = random_samples(1, (12, 12, 3), 10, 17)
@@ -303,7 +308,7 @@ def test_sgd_step_matches_heavy_ball_formula() -> None:
 
 
 def test_trailing_padding_stays_zero() -> None:
-    """Vectors are padded to a multiple of 256 for exchanges, and training must not change the padding."""
+    """Vectors are padded to a multiple of 256 for sending to peers, and training must not change the padding."""
     model, shape, classes = build_chain("one dense")
     images, labels = random_samples(2, shape, classes, 20)
     indices = np.arange(20)
@@ -340,7 +345,7 @@ def count_step_allocations(chain: str, batch: int) -> tuple[int, int]:
 def test_step_allocates_nothing() -> None:
     """Numba wraps each array argument of the two calls in a small handle; the step itself takes no memory."""
     counts = {count_step_allocations(chain, batch) for chain in CHAINS for batch in (8, 40)}
-    assert len(counts) == 1, "depends on the model or the batch"
+    assert len(counts) == 1, "the number of allocations depends on the model or the batch"
     allocated, freed = counts.pop()
     assert allocated == freed <= 20
 

@@ -1,4 +1,7 @@
-"""Tests the micro-kernel's assembly for several CPUs, and that different CPUs compute the same results."""
+"""Tests the micro-kernel's assembly for several CPUs, and that different CPUs compute the same results.
+
+The micro-kernel computes one tile of a matrix product: a few rows of 16-float vectors that stay in registers.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ def target_machine(triple: str, cpu: str) -> llvm.TargetMachine:
     try:
         return llvm.Target.from_triple(triple).create_target_machine(cpu=cpu, opt=3)
     except RuntimeError:
-        pytest.skip(f"this LLVM knows no {triple}")
+        pytest.skip(f"this LLVM does not support {triple}")
 
 
 def tile_ir(rows: int, vectors: int) -> str:
@@ -84,7 +87,7 @@ def test_register_probe_parses_apple_assembly() -> None:
 def run_on(cpu: str, folder: Path) -> dict[str, np.ndarray]:
     """Run other_cpu.py compiled for `cpu` and return its results. "" selects this CPU and its cached code.
 
-    An empty NUMBA_CPU_FEATURES means those of the CPU named, not of this one.
+    NUMBA_CPU_FEATURES is set to "" so that Numba uses the instruction sets of `cpu` instead of the host's.
     """
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(HERE), str(HERE.parents[1])])}
     if cpu:
@@ -101,6 +104,7 @@ def run_on(cpu: str, folder: Path) -> dict[str, np.ndarray]:
 @pytest.mark.parametrize(
     ("cpu", "expected_tile"),
     [
+        # expected_tile is [rows, vectors, has FMA].
         pytest.param("haswell", [6, 1, True], marks=pytest.mark.slow, id="haswell"),
         pytest.param("x86-64", [2, 1, False], marks=pytest.mark.soak, id="x86-64"),
     ],

@@ -1,4 +1,11 @@
-"""Tests the micro-kernel against float64, for every tile size, start and finish mode, and padded strides."""
+"""Tests the micro-kernel against float64, for every tile size, start and finish mode, and padded strides.
+
+The micro-kernel computes one tile of a matrix product, `rows` by `vectors` SIMD vectors of 16 floats. It sums over an
+outer loop (`runs`) and an inner loop (`steps`). Names that end in _row, _gap, _run and _step are the strides between
+rows, vectors, runs and steps. `start` selects what a result is added to: ZEROS, BIASES, or the existing contents of the
+output (ADD). `finish` selects how the result is stored: unchanged (PLAIN), after a ReLU (RELU), or zeroed where the
+forward activation is not positive (MASKED, the backward pass of a ReLU).
+"""
 
 from __future__ import annotations
 
@@ -73,7 +80,7 @@ def test_multiply_matches_reference(rows: int, vectors: int) -> None:
             rows, vectors, start, finish, out, out_row, out_gap, bias, mask,
             left, left_row, left_step, left_run, right, right_gap, right_step, right_run, runs, steps,
         )  # fmt: skip
-        context = f"start {start}, finish {finish}, {runs} runs of {steps} steps, spread {padding}"
+        context = f"start {start}, finish {finish}, {runs} runs of {steps} steps, padding {padding}"
         np.testing.assert_allclose(out[out_indices], expected, rtol=1e-5, atol=1e-5, err_msg=context)
         is_outside = np.ones(out.size, bool)
         is_outside[out_indices] = False

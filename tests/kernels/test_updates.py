@@ -1,4 +1,8 @@
-"""Tests the kernels that assess a peer's update against NumPy in float64."""
+"""Compares the dot products and norms of a peer's model update with a float64 NumPy reference.
+
+An update adds `levels * scales` to some blocks of 256 parameters. `direction` is a moving average of the peer's
+updates. To save memory, it tracks only every `stride`-th block and every TRACKED_STRIDE-th value.
+"""
 
 import numpy as np
 import pytest

@@ -1,4 +1,6 @@
-"""Tests F(2x2, 3x3), F(4x4, 3x3) and F(2x2, 5x5) against float64, on images that patches do not tile evenly.
+"""Tests Winograd convolutions against a float64 reference, on image sizes that are not multiples of the patch size.
+
+The variants are F(m x m, 3 x 3) for m = 2 and 4, and F(2 x 2, 5 x 5). m = 0 selects direct convolution.
 
 To print the error of each variant:
 python -c "from gossip.models import winograd_accuracy as w; import gossip.kernels.compiling as k;
@@ -14,6 +16,7 @@ from test_step import assert_matches_reference, random_samples
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
 
+# The allowed relative error of the gradient, for each m.
 TOLERANCE = {2: 1e-5, 4: 1e-4}
 
 

@@ -48,7 +48,10 @@ TRANSFORMS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TRANSFORMS)
 def test_transform_computes_m_x_m_transposed(name: str) -> None:
-    """Elements outside the given rows and columns must count as 0. They hold NaN, so reading one would show."""
+    """Elements outside the given rows and columns must count as 0.
+
+    They hold NaN, so reading them would make the result NaN.
+    """
     transform = getattr(winograd_transforms, name)
     matrix = np.array(TRANSFORMS[name])
     rows_out, size = matrix.shape
@@ -61,6 +64,7 @@ def test_transform_computes_m_x_m_transposed(name: str) -> None:
         )  # fmt: skip
 
     rng = np.random.default_rng(1)
+    # Each tuple bounds the valid elements: (first row, end row, first column, end column).
     for edges in ((0, size, 0, size), (1, size, 0, size - 1), (0, 1, 1, 2), (size - 1, size, 0, size), (0, 0, 0, size)):
         square = rng.standard_normal((size, size, LANES), np.float32)
         inside = np.zeros((size, size), bool)
