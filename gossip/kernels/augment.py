@@ -16,7 +16,7 @@ GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
 
 @kernel
-def augment(images, indices, is_flipped, margin, border, key, step, out):
+def augment(images, indices, random_flip, max_shift, border, key, step, out):
     """Write randomly flipped and shifted copies of `images[indices]` to `out`.
 
     Args:
@@ -31,12 +31,12 @@ def augment(images, indices, is_flipped, margin, border, key, step, out):
     """
     height, width, channels = images.shape[1:]
     pixels, out_pixels = images.reshape(-1), out.reshape(-1)
-    shift_count = np.uint64(2 * margin + 1)
+    shift_count = np.uint64(2 * max_shift + 1)
     for i in range(indices.size):
         draw = sample_random_bits(key, step, i)
-        shift_y = np.int64((draw >> np.uint64(32)) % shift_count) - margin
-        shift_x = np.int64((draw & np.uint64(0xFFFFFFFF)) % shift_count) - margin
-        is_mirrored = is_flipped and (draw >> np.uint64(63)) == np.uint64(1)
+        shift_y = np.int64((draw >> np.uint64(32)) % shift_count) - max_shift
+        shift_x = np.int64((draw & np.uint64(0xFFFFFFFF)) % shift_count) - max_shift
+        is_mirrored = random_flip and (draw >> np.uint64(63)) == np.uint64(1)
         first, end = max(0, -shift_x), min(width, width - shift_x)  # columns of `out` that have a source
         for y in range(height):
             row = (i * height + y) * width

@@ -21,7 +21,7 @@ from gossip.errors import GossipError
 from gossip.platforms.folders import is_own_temporary, user_temporary
 
 TEMPORARY_NAME = "gossip-kernels"
-TEMPORARY_MAX = 100  # numeric suffixes to try, since other users may have taken some of the names
+NAME_ATTEMPTS_MAX = 100  # numeric suffixes to try, since other users may have taken some of the names
 REMEDY = "set NUMBA_CACHE_DIR to a permanent folder that you can write to"
 
 
@@ -92,7 +92,7 @@ def _temporary_folder() -> Path:
     Any user can create folders in /tmp. So an existing folder is skipped if another user owns it or has access to it.
     """
     with contextlib.suppress(OSError):
-        for number in range(TEMPORARY_MAX):
+        for number in range(NAME_ATTEMPTS_MAX):
             path = Path(f"{user_temporary(TEMPORARY_NAME)}-{number}")
             with contextlib.suppress(FileExistsError):
                 path.mkdir(mode=0o700)

@@ -49,7 +49,7 @@ def kernel(function=None, *, fastmath=False):
     if function is None:
         return partial(kernel, fastmath=fastmath)
     compiled = njit(cache=True, nogil=True, fastmath=fastmath)(function)
-    _stamp(compiled)
+    _install_cache_file(compiled)
     return compiled
 
 
@@ -62,7 +62,7 @@ def shared(*arguments):
     def declare(function):
         compiled = CFunc(function, (tuple(arguments), types.void), locals={}, options={})
         compiled.enable_caching()
-        _stamp(compiled)
+        _install_cache_file(compiled)
         name = f"gossip_{function.__name__}_{KERNEL_SOURCES_HASH[:16]}"
         _declared[name] = compiled
         return types.ExternalFunction(name, types.void(*arguments))
@@ -164,7 +164,7 @@ class CacheFile(IndexDataCacheFile):
         return {}
 
 
-def _stamp(compiled) -> None:
+def _install_cache_file(compiled) -> None:
     """Give a compiled function our cache file, which is invalidated when any kernel's source changes."""
     # Numba has no public interface for this. tests/kernels/test_compiling.py fails if these names change.
     cache = compiled._cache

@@ -69,7 +69,7 @@ _CHECK_WEIGHTS_32 = CHECK_WEIGHTS.astype(np.uint32).view(np.int32)  # only sums 
 _INTEGER_BIAS = 1.5 * 2.0**52
 
 # The expected fraction of gaps below half a step, if the differences are Gaussian and the range is well adapted.
-SMALL_SHARE_USUAL = 1 / 3
+EXPECTED_SMALL_GAP_FRACTION = 1 / 3
 # `dead_zone` multiplies the excess over that fraction by this factor.
 DEAD_ZONE_SLOPE = 0.7
 
@@ -176,7 +176,7 @@ def dead_zone(gaps):
     small_count = np.int32(0)
     for c in range(BLOCK):
         small_count = np.int32(small_count + (abs(gaps[c]) < 0.5))
-    return DEAD_ZONE_SLOPE * max(0.0, small_count / BLOCK - SMALL_SHARE_USUAL)
+    return DEAD_ZONE_SLOPE * max(0.0, small_count / BLOCK - EXPECTED_SMALL_GAP_FRACTION)
 
 
 @kernel(fastmath={"reassoc", "contract"})

@@ -21,8 +21,11 @@ def softmax_loss(last_layer, labels, indices, smoothing, grad_scale, values):
     """
     loss = 0.0
     for group in range(-(-indices.size // LANES)):
-        begin = group * values.shape[1]
-        logits, grads = at(values, begin + last_layer.output_at), at(values, begin + last_layer.output_grads_at)
+        group_offset = group * values.shape[1]
+        logits, grads = (
+            at(values, group_offset + last_layer.output_at),
+            at(values, group_offset + last_layer.output_grads_at),
+        )
         for lane in range(LANES):
             sample = group * LANES + lane
             if sample < indices.size:

@@ -37,58 +37,64 @@ def _add(target, factor, source):
 @kernel
 def project(shapes, x, directions, projections):
     """Write P = Q X^T to `projections`, for every matrix."""
-    q = p = 0
-    for t in range(len(shapes)):
-        start, rows, columns, rank = shapes[t]
+    q_offset = p_offset = 0
+    for matrix_index in range(len(shapes)):
+        start, rows, columns, rank = shapes[matrix_index]
         for i in range(rows):
             row = x[start + i * columns : start + (i + 1) * columns]
             for k in range(rank):
-                projections[p + k * rows + i] = _dot(row, directions[q + k * columns : q + (k + 1) * columns])
-        q, p = q + rank * columns, p + rank * rows
+                projections[p_offset + k * rows + i] = _dot(
+                    row, directions[q_offset + k * columns : q_offset + (k + 1) * columns]
+                )
+        q_offset, p_offset = q_offset + rank * columns, p_offset + rank * rows
 
 
 @kernel
 def add_product(shapes, x, directions, projections):
     """Add P^T Q to every matrix X, in place."""
-    q = p = 0
-    for t in range(len(shapes)):
-        start, rows, columns, rank = shapes[t]
+    q_offset = p_offset = 0
+    for matrix_index in range(len(shapes)):
+        start, rows, columns, rank = shapes[matrix_index]
         for i in range(rows):
             row = x[start + i * columns : start + (i + 1) * columns]
             for k in range(rank):
-                _add(row, projections[p + k * rows + i], directions[q + k * columns : q + (k + 1) * columns])
-        q, p = q + rank * columns, p + rank * rows
+                _add(
+                    row,
+                    projections[p_offset + k * rows + i],
+                    directions[q_offset + k * columns : q_offset + (k + 1) * columns],
+                )
+        q_offset, p_offset = q_offset + rank * columns, p_offset + rank * rows
 
 
 @kernel
 def power_step(shapes, x, directions):
     """Returns Q X^T X, which is nearer to the leading right singular vectors of X than Q is."""
-    q = 0
+    q_offset = 0
     result = np.zeros_like(directions)
-    for t in range(len(shapes)):
-        start, rows, columns, rank = shapes[t]
+    for matrix_index in range(len(shapes)):
+        start, rows, columns, rank = shapes[matrix_index]
         for i in range(rows):
             row = x[start + i * columns : start + (i + 1) * columns]
-            for offset in range(q, q + rank * columns, columns):
+            for offset in range(q_offset, q_offset + rank * columns, columns):
                 _add(result[offset : offset + columns], _dot(row, directions[offset : offset + columns]), row)
-        q += rank * columns
+        q_offset += rank * columns
     return result
 
 
 @kernel
 def orthonormalise(shapes, directions):
     """Gram-Schmidt on each Q, in place. A direction that depends on earlier ones, or is not finite, becomes 0."""
-    q = 0
-    for t in range(len(shapes)):
-        _, _, columns, rank = shapes[t]
-        for offset in range(q, q + rank * columns, columns):
+    q_offset = 0
+    for matrix_index in range(len(shapes)):
+        _, _, columns, rank = shapes[matrix_index]
+        for offset in range(q_offset, q_offset + rank * columns, columns):
             direction = directions[offset : offset + columns]
             initial_norm = math.sqrt(_dot(direction, direction))
-            for previous_offset in range(q, offset, columns):
+            for previous_offset in range(q_offset, offset, columns):
                 previous = directions[previous_offset : previous_offset + columns]
                 _add(direction, -_dot(direction, previous), previous)
             norm = math.sqrt(_dot(direction, direction))
             is_independent = RESIDUAL_NORM_MIN * initial_norm < norm < math.inf
             for c in range(columns):
                 direction[c] = direction[c] / norm if is_independent else 0.0
-        q += rank * columns
+        q_offset += rank * columns

@@ -30,7 +30,7 @@ INITIAL_RANGE = 2.0**-20  # initial range of a block that is exchanged before it
 DRIFT_MULTIPLE = 8.0  # a range is at least this multiple of the block's rms change since it was last averaged
 CEILING_MULTIPLE = 16.0  # a range stops growing at this multiple of the median range or of the block's rms
 # The target fraction of coordinates in which two nodes differ by more than half the range (tau in `next_range`).
-LARGE_SHARE_WANTED = 0.001
+LARGE_SHARE_TARGET = 0.001
 GROWTH_MAX = 1.1  # largest factor by which a range grows in one exchange
 FAILURE_GROWTH = 1.5  # after a decoding failure, the range becomes this multiple of the offer's range
 REFUSE_CODES = 12  # a range that exceeds the local range by more than this many codes (a factor of 8) is refused
@@ -46,7 +46,7 @@ def _ranges() -> np.ndarray:
 
 RANGES = _ranges()
 # The factor in step 2 of `next_range` if `large_share` is 0. It is precomputed, as that holds for 3 in 4 blocks.
-_SHRINK_FACTOR = (0.002 / (LARGE_SHARE_WANTED + 0.002)) ** 0.3
+_SHRINK_FACTOR = (0.002 / (LARGE_SHARE_TARGET + 0.002)) ** 0.3
 
 
 @kernel
@@ -90,7 +90,7 @@ def next_range(local_range, peer_range, large_share, floor, ceiling):
         new_range = max(local_range, peer_range)
     else:
         new_range = math.sqrt(local_range * peer_range)
-    factor = _SHRINK_FACTOR if large_share == 0.0 else ((large_share + 0.002) / (LARGE_SHARE_WANTED + 0.002)) ** 0.3
+    factor = _SHRINK_FACTOR if large_share == 0.0 else ((large_share + 0.002) / (LARGE_SHARE_TARGET + 0.002)) ** 0.3
     new_range *= min(factor, 1.5)
     new_range = min(new_range, GROWTH_MAX * local_range)
     new_range = min(new_range, max(local_range, ceiling))

@@ -258,11 +258,11 @@ def forward_batchnorm(row, x, gradient, count, batch, workspace):
 
 
 @kernel
-def forward_group(row, x, begin, values):
+def forward_group(row, x, group_offset, values):
     """Run the forward pass of a pooling, group normalisation, sum or ReLU layer on one group of 16 samples."""
     layer = fields(row)
-    inputs, outputs = at(values, begin + layer.input_at), at(values, begin + layer.output_at)
-    shortcut = at(values, begin + layer.other_at)
+    inputs, outputs = at(values, group_offset + layer.input_at), at(values, group_offset + layer.output_at)
+    shortcut = at(values, group_offset + layer.other_at)
     finish = RELU if layer.has_relu else PLAIN
     if layer.kind == MAXPOOL:
         pool.maxpool_forward(row, inputs, outputs)
@@ -271,7 +271,7 @@ def forward_group(row, x, begin, values):
     elif layer.kind == GROUPNORM:
         scales = at(x, layer.weights_at)
         biases = at(x, layer.biases_at)
-        cache = at(values, begin + layer.cache_at)
+        cache = at(values, group_offset + layer.cache_at)
         norm.groupnorm_forward(row, finish, scales, biases, cache, inputs, shortcut, outputs)
     elif layer.kind == SUM:
         residual.sum_forward(row, finish, inputs, shortcut, outputs)
@@ -295,15 +295,15 @@ def backward(table, x, gradient, is_first, count, batch, workspace):
         elif layer.kind == CONV:
             backward_conv(row, gradient, -(-count // LANES), workspace)
         for group in range(-(-count // LANES)):
-            begin = group * workspace.values.shape[1]
+            group_offset = group * workspace.values.shape[1]
             if layer.adds and layer.needs_other_grads:
-                shortcut = at(workspace.values, begin + layer.other_at)
-                grads = at(workspace.values, begin + layer.output_grads_at)
-                shortcut_grads = at(workspace.values, begin + layer.other_grads_at)
+                shortcut = at(workspace.values, group_offset + layer.other_at)
+                grads = at(workspace.values, group_offset + layer.output_grads_at)
+                shortcut_grads = at(workspace.values, group_offset + layer.other_grads_at)
                 residual.shortcut_backward(row, layer.other_start, layer.other_finish, shortcut, grads, shortcut_grads)
             # The kinds after CONV are pooling, ReLU, normalisation and residual sums.
             if layer.kind > CONV and layer.kind != BATCHNORM:
-                backward_group(row, x, gradient, begin, workspace.values)
+                backward_group(row, x, gradient, group_offset, workspace.values)
 
 
 @kernel
@@ -404,16 +404,19 @@ def backward_batchnorm(row, x, gradient, count, batch, workspace):
 
 
 @kernel
-def backward_group(row, x, gradient, begin, values):
+def backward_group(row, x, gradient, group_offset, values):
     """Backpropagate through a pooling, group normalisation, sum or ReLU layer, for one group of 16 samples."""
     layer = fields(row)
-    inputs, outputs = at(values, begin + layer.input_at), at(values, begin + layer.output_at)
-    grads, input_grads = at(values, begin + layer.output_grads_at), at(values, begin + layer.input_grads_at)
+    inputs, outputs = at(values, group_offset + layer.input_at), at(values, group_offset + layer.output_at)
+    grads, input_grads = (
+        at(values, group_offset + layer.output_grads_at),
+        at(values, group_offset + layer.input_grads_at),
+    )
     if layer.kind == GROUPNORM:
         if layer.needs_gradient or layer.needs_input_grads:
             norm.groupnorm_backward(
                 row, layer.start, layer.finish, layer.needs_input_grads, at(x, layer.weights_at),
-                at(values, begin + layer.cache_at), inputs, grads, input_grads,
+                at(values, group_offset + layer.cache_at), inputs, grads, input_grads,
                 at(gradient, layer.weights_at), at(gradient, layer.biases_at),
             )  # fmt: skip
             if not layer.needs_gradient:

@@ -43,13 +43,13 @@ def guarded(array: np.ndarray, at_end: bool) -> np.ndarray:
 
 def train(seed: int, at_end: bool) -> None:
     """Check that two steps and an evaluation give the same results in guarded memory as in ordinary memory."""
-    from test_step import random_chain, random_parameters, random_samples
+    from test_step import random_architecture, random_parameters, random_samples
 
     from gossip.kernels import optimizer
     from gossip.models.model import build_model
 
     rng = np.random.default_rng(seed)
-    layers, shape, classes = random_chain(rng)
+    layers, shape, classes = random_architecture(rng)
     count = int(rng.integers(1, 71))
     options: dict[str, Any] = {"batch": count, "winograd": int(rng.choice([0, 2, 4]))}
     print(seed, [layer.text for layer in layers], shape, count, options, flush=True)

@@ -19,15 +19,15 @@ def random_images(count: int, shape: tuple[int, int, int], seed: int = 0) -> np.
     return images
 
 
-def run_kernel(images: np.ndarray, indices: np.ndarray, is_flipped: bool, margin: int, step: int = 3) -> np.ndarray:
+def run_kernel(images: np.ndarray, indices: np.ndarray, random_flip: bool, margin: int, step: int = 3) -> np.ndarray:
     out = np.zeros((len(indices) + 1, *images.shape[1:]), np.uint8)
     border = BORDER[: images.shape[3]]
-    augment(images, indices, is_flipped, margin, border, KEY, np.uint64(step), out)
+    augment(images, indices, random_flip, margin, border, KEY, np.uint64(step), out)
     assert not out[-1].any(), "the kernel wrote past the end of the batch"
     return out[:-1]
 
 
-def reference(images: np.ndarray, indices: np.ndarray, is_flipped: bool, margin: int, step: int = 3) -> np.ndarray:
+def reference(images: np.ndarray, indices: np.ndarray, random_flip: bool, margin: int, step: int = 3) -> np.ndarray:
     """Pad, crop and flip the images in NumPy."""
     height, width, channels = images.shape[1:]
     outputs = []
@@ -37,18 +37,18 @@ def reference(images: np.ndarray, indices: np.ndarray, is_flipped: bool, margin:
         padded = np.broadcast_to(BORDER[:channels], (height + 2 * margin, width + 2 * margin, channels)).copy()
         padded[margin : margin + height, margin : margin + width] = images[index]
         crop = padded[down : down + height, right : right + width]
-        outputs.append(crop[:, ::-1] if is_flipped and draw >> 63 else crop)
+        outputs.append(crop[:, ::-1] if random_flip and draw >> 63 else crop)
     return np.array(outputs)
 
 
 @pytest.mark.parametrize("shape", [(1, 1, 1), (5, 4, 1), (28, 28, 1), (6, 9, 3), (32, 32, 3)])
 @pytest.mark.parametrize("margin", [0, 1, 4])
 @pytest.mark.parametrize("random_flip", [False, True])
-def test_augment_matches_numpy_reference(shape: tuple[int, int, int], margin: int, is_flipped: bool) -> None:
+def test_augment_matches_numpy_reference(shape: tuple[int, int, int], margin: int, random_flip: bool) -> None:
     margin = min(margin, min(shape[:2]) // 2)
     images = random_images(11, shape)
     indices = np.random.default_rng(1).integers(0, 11, 60)
-    assert (run_kernel(images, indices, is_flipped, margin) == reference(images, indices, is_flipped, margin)).all()
+    assert (run_kernel(images, indices, random_flip, margin) == reference(images, indices, random_flip, margin)).all()
 
 
 def test_shifts_and_flips_are_uniform() -> None:

@@ -15,7 +15,7 @@ from gossip.kernels.cache_folder import shared_folder
 from gossip.training.warmup import warm_up
 
 
-def test_cache_is_stamped_with_every_kernel_source() -> None:
+def test_cache_key_covers_all_kernel_source_files() -> None:
     """By default, Numba checks only the kernel's own file, and would miss a change in a kernel that it calls."""
     warm_up()
     cache = step.loss_and_grad._cache

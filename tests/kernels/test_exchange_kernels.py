@@ -98,7 +98,7 @@ def test_encode_writes_low_bits_and_checksum(seed: int, bits: int) -> None:
     assert np.array_equal(checks, expected)
 
 
-def test_answer_does_not_read_a_lost_block() -> None:
+def test_answer_skips_a_block_with_range_code_zero() -> None:
     """A range code of 0 means that the sender has no valid values for the block.
 
     Neither values nor ranges may change, whatever the symbols are.

@@ -21,7 +21,7 @@ from gossip.models.layers import Layer, Shape, preset_layers, resolve_layers
 from gossip.models.model import Model, build_model
 
 # The test models by name, as (layers, input shape, number of classes).
-CHAINS: dict[str, tuple[tuple[str, ...], Shape, int]] = {
+ARCHITECTURES: dict[str, tuple[tuple[str, ...], Shape, int]] = {
     "mlp": (preset_layers("mlp"), (28, 28, 1), 10),
     "lenet": (preset_layers("lenet"), (28, 28, 1), 10),
     "one dense": (("dense classes",), (3, 2, 2), 3),
@@ -55,7 +55,7 @@ def random_samples(seed: int, shape: Shape, classes: int, count: int) -> tuple[n
 
 
 def build_chain(chain: str, **options: Any) -> tuple[Model, Shape, int]:
-    texts, shape, classes = CHAINS[chain]
+    texts, shape, classes = ARCHITECTURES[chain]
     channels = range(shape[2])
     mean, std = [0.1 + 0.2 * c for c in channels], [0.3 + 0.1 * c for c in channels]
     return build_model(resolve_layers(texts, shape, classes), mean, std, **options), shape, classes
@@ -83,7 +83,7 @@ def assert_same_gradient(
         assert error <= tolerance, f"{name}: relative error {error:.1e}; {context}"
 
 
-@pytest.mark.parametrize("chain", CHAINS)
+@pytest.mark.parametrize("chain", ARCHITECTURES)
 def test_reference_matches_finite_differences(chain: str) -> None:
     """In float64, a central difference is accurate to about 1e-8."""
     model, shape, classes = build_chain(chain)
@@ -109,10 +109,10 @@ def test_reference_matches_finite_differences(chain: str) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 15, 16, 33, 70])
-@pytest.mark.parametrize("chain", CHAINS)
+@pytest.mark.parametrize("chain", ARCHITECTURES)
 def test_kernels_match_reference(chain: str, count: int) -> None:
     """The sample counts cover full and partly filled vectors, and one or several micro-batches."""
-    batch = max(count, 4) if "batchnorm" in CHAINS[chain][0] else 16
+    batch = max(count, 4) if "batchnorm" in ARCHITECTURES[chain][0] else 16
     model, shape, classes = build_chain(chain, batch=batch, smoothing=0.1)
     images, labels = random_samples(count, shape, classes, batch if batch < 16 else count)
     assert_matches_reference(
@@ -223,7 +223,7 @@ def test_resnet20_without_relus_matches_reference(winograd: int) -> None:
 # -- Random architectures --- ------------------------------------------------------------------------------
 
 
-def random_chain(rng: np.random.Generator) -> tuple[tuple[Layer, ...], Shape, int]:
+def random_architecture(rng: np.random.Generator) -> tuple[tuple[Layer, ...], Shape, int]:
     """Draw up to nine layers and keep the valid ones. This covers odd sizes, 1x1 images and image-sized kernels."""
     shape = (int(rng.integers(1, 11)), int(rng.integers(1, 11)), int(rng.integers(1, 6)))
     classes = int(rng.integers(2, 8))
@@ -259,7 +259,7 @@ def random_layer(rng: np.random.Generator) -> str:
 def test_random_architectures_match_reference(seed: int) -> None:
     """Covers combinations of layers and batch sizes that no preset has."""
     rng = np.random.default_rng(seed)
-    layers, shape, classes = random_chain(rng)
+    layers, shape, classes = random_architecture(rng)
     has_batchnorm = any(layer.kind == "batchnorm" for layer in layers)
     count = int(rng.integers(20 if has_batchnorm else 1, 71))
     model = build_model(
@@ -344,7 +344,7 @@ def count_step_allocations(chain: str, batch: int) -> tuple[int, int]:
 
 def test_step_allocates_nothing() -> None:
     """Numba wraps each array argument of the two calls in a small handle; the step itself takes no memory."""
-    counts = {count_step_allocations(chain, batch) for chain in CHAINS for batch in (8, 40)}
+    counts = {count_step_allocations(chain, batch) for chain in ARCHITECTURES for batch in (8, 40)}
     assert len(counts) == 1, "the number of allocations depends on the model or the batch"
     allocated, freed = counts.pop()
     assert allocated == freed <= 20

@@ -103,9 +103,9 @@ def test_plain_chain_needs_gradient_memory_for_only_two_layers() -> None:
 @pytest.mark.parametrize("seed", range(60))
 def test_live_tensors_are_never_overwritten_in_random_models(seed: int) -> None:
     """Replays the kernels' reads and writes, and tracks which tensor owns each memory location."""
-    from test_step import random_chain
+    from test_step import random_architecture
 
-    layers, *_ = random_chain(np.random.default_rng(seed))
+    layers, *_ = random_architecture(np.random.default_rng(seed))
     table, sizes = plan(layers, parameter_layout(layers), 32, lambda channels, filters: 4)
     steps = operations(layers, parameter_layout(layers))
     owner = np.full(sizes.values, -1)

@@ -14,7 +14,7 @@ GREY = (28, 28, 1)
 COLOUR = (32, 32, 3)
 SMALL = (8, 8, 3)
 CLASSES = 10
-CHAINS = {
+ARCHITECTURES = {
     "dense": ("dense 40", "relu", "dense classes"),
     "direct": ("conv 6 3x3", "relu", "maxpool 2", "dense classes"),
     "winograd": ("conv 16 3x3 same", "relu", "conv 16 5x5 same", "avgpool 2", "dense classes"),
@@ -34,17 +34,17 @@ def micro_batch_size(model: Model) -> int:
 
 @pytest.mark.parametrize("threads", [1, 3])
 @pytest.mark.parametrize("batch", [128, 203])
-@pytest.mark.parametrize("chain", CHAINS)
+@pytest.mark.parametrize("chain", ARCHITECTURES)
 def test_micro_batches_give_gradient_of_whole_batch(
     chain: str, batch: int, threads: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With 203 samples every thread has several micro-batches, and the short last one must weigh less."""
     monkeypatch.setattr(models, "MULTITHREAD_PRODUCTS_MIN", 0)
     monkeypatch.setattr(execution_plan, "L2_CACHE_FLOATS", 0)
-    split_model = make_model(CHAINS[chain], SMALL, batch, threads)
+    split_model = make_model(ARCHITECTURES[chain], SMALL, batch, threads)
     monkeypatch.setattr(execution_plan, "L2_CACHE_FLOATS", 2**40)
     monkeypatch.setattr(execution_plan, "GROUPS_MAX", batch)
-    unsplit_model = make_model(CHAINS[chain], SMALL, batch)
+    unsplit_model = make_model(ARCHITECTURES[chain], SMALL, batch)
     assert micro_batch_size(split_model) <= 32 and micro_batch_size(unsplit_model) >= batch
 
     rng = np.random.default_rng(batch)

@@ -22,7 +22,7 @@ from gossip.models.portable import PortableModel, pack
 from gossip.models.presets import PRESETS
 
 IMAGES = 3
-CHAINS: dict[str, tuple[str, ...]] = {
+ARCHITECTURES: dict[str, tuple[str, ...]] = {
     **PRESETS,
     "strides": ("conv 4 5x5 same stride 3", "relu", "conv 6 3x3 stride 2 nobias", "avgpool 5", "dense classes"),
     "norms": (
@@ -63,7 +63,7 @@ def log_probabilities(portable: PortableModel, images: np.ndarray) -> np.ndarray
     )
 
 
-@pytest.mark.parametrize("name", CHAINS)
+@pytest.mark.parametrize("name", ARCHITECTURES)
 def test_onnxruntime_output_matches_our_kernels(name: str, tmp_path: Path) -> None:
     """Outputs agree within 1e-4 for any batch size. Non-square images would reveal swapped rows and columns."""
     runtime = pytest.importorskip("onnxruntime", reason="onnxruntime is not installed: the export is not checked")
@@ -71,7 +71,7 @@ def test_onnxruntime_output_matches_our_kernels(name: str, tmp_path: Path) -> No
     from gossip.models.onnx import save_onnx
 
     shapes = {"lenet": (28, 28, 1), "mlp": (9, 28, 1), "autograd-convnet": (28, 28, 1), "cifar": (16, 24, 3)}
-    portable = random_model(CHAINS[name], shapes.get(name, (32, 32, 3)))
+    portable = random_model(ARCHITECTURES[name], shapes.get(name, (32, 32, 3)))
     save_onnx(portable, tmp_path / "model.onnx")
     session = runtime.InferenceSession(tmp_path / "model.onnx", providers=["CPUExecutionProvider"])
     images = np.random.default_rng(1).integers(0, 256, (IMAGES, *portable.shape), np.uint8)

@@ -15,7 +15,7 @@ from gossip.models import model as models
 from gossip.models.layers import resolve_layers
 from gossip.models.model import Model, build_model
 
-CHAINS = {
+ARCHITECTURES = {
     "dense": ("dense 40", "relu", "dense classes"),
     "conv": ("conv 16 3x3 same", "relu", "conv 16 3x3 same", "maxpool 2", "dense classes"),
     "normalised": (
@@ -34,7 +34,7 @@ def _always_use_threads(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def make_model(chain: str, threads: int) -> Model:
-    layers = resolve_layers(CHAINS[chain], SHAPE, CLASSES)
+    layers = resolve_layers(ARCHITECTURES[chain], SHAPE, CLASSES)
     return build_model(layers, (0.5,) * 3, (0.3,) * 3, batch=80, threads=threads)
 
 
@@ -48,7 +48,7 @@ def loss_and_gradient(model: Model, batch: int) -> tuple[float, np.ndarray]:
 
 @pytest.mark.parametrize("batch", [1, 16, 17, 40, 80])
 @pytest.mark.parametrize("threads", [2, 3, 5])
-@pytest.mark.parametrize("chain", CHAINS)
+@pytest.mark.parametrize("chain", ARCHITECTURES)
 def test_multi_threaded_gradient_matches_single_threaded(chain: str, threads: int, batch: int) -> None:
     """Batch normalisation must use the statistics of the whole batch, not those of one thread's part."""
     single_threaded = loss_and_gradient(make_model(chain, 1), batch)
@@ -57,7 +57,7 @@ def test_multi_threaded_gradient_matches_single_threaded(chain: str, threads: in
     assert np.linalg.norm(multi_threaded[1] - single_threaded[1]) <= 2e-6 * np.linalg.norm(single_threaded[1])
 
 
-@pytest.mark.parametrize("chain", CHAINS)
+@pytest.mark.parametrize("chain", ARCHITECTURES)
 def test_multi_threaded_gradient_is_bitwise_reproducible(chain: str) -> None:
     """Partial sums are added in the order of the threads, whichever finishes first."""
     model = make_model(chain, 3)
