@@ -18,7 +18,7 @@ multiples of s, answers would be a tenth smaller, but two thirds of the paramete
 would stay twice as far apart.
 
 `ref` holds each block's values when it was last averaged. `x` and `ref` may hold only some blocks of the model:
-`blocks` are indices in the model, and `rows` are the corresponding indices in `x`. A block is unreadable if it contains
+`blocks` are indices in the model, and `rows` are the corresponding indices in `x`. A block is invalid if it contains
 a NaN or a magnitude above MAGNITUDE_MAX.
 """
 
@@ -82,7 +82,7 @@ def measure(x, ref, rows, ranges, drift, blocks):
         x, ref: float32[dim].
         rows, blocks: int32[n], the blocks to measure.
         ranges: float32[all blocks], updated in place. A block that never moved keeps 0.
-        drift: Output, float32[all blocks]: |x - ref|^2, or -1 for an unreadable block.
+        drift: Output, float32[all blocks]: |x - ref|^2, or -1 for an invalid block.
     """
     x, ref = in_blocks(x), in_blocks(ref)
     words = x.view(np.int32)
@@ -126,7 +126,7 @@ def encode(x, rows, ranges, bits, blocks, codes, checks, symbols):
 
     Args:
         x: float32[dim].
-        rows, blocks: int32[n], the blocks to encode. They must be readable.
+        rows, blocks: int32[n], the blocks to encode. They must be valid.
         ranges: float32[all blocks]. 0 means INITIAL_RANGE.
         bits: Bits per coordinate.
         codes: Output, uint8[n]: the range codes, which define s.
@@ -229,8 +229,9 @@ def answer(
     move us further than the range we accept. The displacement is (s k' - y) / 2 in levels of s / 2. Any part that is
     clipped remains as a difference between the nodes.
 
-    A block fails, and does not move, if its checksum is wrong, it is unreadable, its code is 0, or it is refused. It is
-    refused if its range exceeds 8 times the largest of our range, our median range, and a quarter of its rms.
+    A block fails, and does not move, if its checksum is wrong, its local values are invalid, its code is 0, or it is
+    refused. It is refused if its range exceeds 8 times the largest of our range, our median range, and a quarter of its
+    rms.
 
     Args:
         y, ref: float32[dim], updated in place.
@@ -266,7 +267,8 @@ def answer(
         offer_range = RANGES[codes[n]]
         step = 2.0 * offer_range / modulus
         block_squares = squared_norm(y, row)
-        readable = block_squares < MAGNITUDE_MAX or is_readable(words, row)  # a small sum rules out a large number
+        # If the squared norm is small, no value can be too large, so the full check is skipped.
+        readable = block_squares < MAGNITUDE_MAX or is_readable(words, row)
         floor = range_floor(squared_distance(y, ref, row)) if readable else 0.0
         local_range = range_in_use(ranges[block], floor)
         ceiling = range_ceiling(median, block_squares)

@@ -124,7 +124,9 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, recipe=recipe, data=data, note="")
 
     def with_features_of(self, swarm_experiment: Experiment) -> Experiment:
-        """Return a copy that uses the features of `swarm_experiment`, or self if they are not needed or do not match.
+        """Return a copy that uses the features that the swarm has already computed.
+
+        `swarms` is the swarm's experiment. If this experiment needs no features or different features, return self.
 
         Members share one copy of the features, because locally computed ones would differ in their last bits.
         """

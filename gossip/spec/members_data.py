@@ -6,6 +6,8 @@ form is stored as a `Recipe` (a data set description) whose format is "own", mea
 member's data define the form (`begin_with`). Every other member converts its data to it locally (`in_form`).
 
 To prepare data means to convert them to the binary files that training reads.
+
+The class `Own` holds a member's own, local data.
 """
 
 from __future__ import annotations
@@ -414,8 +416,8 @@ def _refuse_other_backbone(local_data: Own, recipe: Recipe) -> None:
     swarm_backbone = recipe.backbone or NONE
     if requested_name != swarm_backbone:
         raise SpecError(
-            f"--backbone {local_data.backbone}: this swarm's backbone is {swarm_backbone}, not {requested_name}, and all "
-            "members must have the same; leave the option out" + local_data.remedy
+            f"--backbone {local_data.backbone}: this swarm's backbone is {swarm_backbone}, not {requested_name}, "
+            "and all members must have the same; leave the option out" + local_data.remedy
         )
 
 
@@ -468,13 +470,13 @@ def _match_classes(local_data: Own, labels: Sequence[str], recipe: Recipe) -> Ma
     (label, suggestion), *_ = matches.unsure.items()
     if not suggestion:
         raise DataError(
-            f"{local_data.name}: is your class {label} one of this swarm's: {', '.join(recipe.classes[:20])}? If so, add "
-            f'--as "{label}=THEIRS"; to leave its samples out: --as "{label}="'
+            f"{local_data.name}: is your class {label} one of this swarm's: {', '.join(recipe.classes[:20])}? "
+            f'If so, add --as "{label}=THEIRS"; to leave its samples out: --as "{label}="'
         )
     answers = " ".join(f'--as "{label}={suggestion}"' for label, suggestion in matches.unsure.items() if suggestion)
     raise DataError(
-        f"{local_data.name}: is your class {label} what this swarm calls {suggestion}? If so, add {answers}; to leave its "
-        f'samples out: --as "{label}="'
+        f"{local_data.name}: is your class {label} what this swarm calls {suggestion}? If so, add {answers}; "
+        f'to leave its samples out: --as "{label}="'
     )
 
 

@@ -54,8 +54,8 @@ def random_samples(seed: int, shape: Shape, classes: int, count: int) -> tuple[n
     return rng.integers(0, 256, (count, *shape), np.uint8), rng.integers(0, classes, count, np.uint8)
 
 
-def build_chain(chain: str, **options: Any) -> tuple[Model, Shape, int]:
-    texts, shape, classes = ARCHITECTURES[chain]
+def build_chain(architecture: str, **options: Any) -> tuple[Model, Shape, int]:
+    texts, shape, classes = ARCHITECTURES[architecture]
     channels = range(shape[2])
     mean, std = [0.1 + 0.2 * c for c in channels], [0.3 + 0.1 * c for c in channels]
     return build_model(resolve_layers(texts, shape, classes), mean, std, **options), shape, classes
@@ -83,10 +83,10 @@ def assert_same_gradient(
         assert error <= tolerance, f"{name}: relative error {error:.1e}; {context}"
 
 
-@pytest.mark.parametrize("chain", ARCHITECTURES)
-def test_reference_matches_finite_differences(chain: str) -> None:
+@pytest.mark.parametrize("architecture", ARCHITECTURES)
+def test_reference_matches_finite_differences(architecture: str) -> None:
     """In float64, a central difference is accurate to about 1e-8."""
-    model, shape, classes = build_chain(chain)
+    model, shape, classes = build_chain(architecture)
     images, labels = random_samples(5, shape, classes, 3)
     normalised = normalise_images(shape, images)
     x = random_parameters(model, 5).astype(np.float64)
@@ -109,14 +109,14 @@ def test_reference_matches_finite_differences(chain: str) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 15, 16, 33, 70])
-@pytest.mark.parametrize("chain", ARCHITECTURES)
-def test_kernels_match_reference(chain: str, count: int) -> None:
+@pytest.mark.parametrize("architecture", ARCHITECTURES)
+def test_kernels_match_reference(architecture: str, count: int) -> None:
     """The sample counts cover full and partly filled vectors, and one or several micro-batches."""
-    batch = max(count, 4) if "batchnorm" in ARCHITECTURES[chain][0] else 16
-    model, shape, classes = build_chain(chain, batch=batch, smoothing=0.1)
+    batch = max(count, 4) if "batchnorm" in ARCHITECTURES[architecture][0] else 16
+    model, shape, classes = build_chain(architecture, batch=batch, smoothing=0.1)
     images, labels = random_samples(count, shape, classes, batch if batch < 16 else count)
     assert_matches_reference(
-        model, images, labels, normalise_images(shape, images), f"chain {chain!r}, {count} samples"
+        model, images, labels, normalise_images(shape, images), f"architecture {architecture!r}, {count} samples"
     )
 
 
@@ -322,11 +322,11 @@ def test_trailing_padding_stays_zero() -> None:
         assert not long[model.dim :].any()
 
 
-def count_step_allocations(chain: str, batch: int) -> tuple[int, int]:
+def count_step_allocations(architecture: str, batch: int) -> tuple[int, int]:
     """Return the numbers of allocations and frees during one step."""
     from numba.core.runtime import _nrt_python, rtsys
 
-    model, shape, classes = build_chain(chain)
+    model, shape, classes = build_chain(architecture)
     images, labels = random_samples(3, shape, classes, batch)
     x = random_parameters(model, 3)
     gradient, momentum = np.zeros((2, model.dim), np.float32)
@@ -344,7 +344,7 @@ def count_step_allocations(chain: str, batch: int) -> tuple[int, int]:
 
 def test_step_allocates_nothing() -> None:
     """Numba wraps each array argument of the two calls in a small handle; the step itself takes no memory."""
-    counts = {count_step_allocations(chain, batch) for chain in ARCHITECTURES for batch in (8, 40)}
+    counts = {count_step_allocations(architecture, batch) for architecture in ARCHITECTURES for batch in (8, 40)}
     assert len(counts) == 1, "the number of allocations depends on the model or the batch"
     allocated, freed = counts.pop()
     assert allocated == freed <= 20
@@ -377,10 +377,10 @@ def test_large_logits_do_not_overflow() -> None:
 
 
 @pytest.mark.parametrize("poison", [np.nan, np.inf, -np.inf])
-@pytest.mark.parametrize("chain", ["mlp", "lenet", "pool before relu"])
-def test_non_finite_parameter_gives_non_finite_loss(chain: str, poison: float) -> None:
+@pytest.mark.parametrize("architecture", ["mlp", "lenet", "pool before relu"])
+def test_non_finite_parameter_gives_non_finite_loss(architecture: str, poison: float) -> None:
     """The trainer looks at the loss only: neither relu nor pooling may swallow a NaN on its way there."""
-    model, shape, classes = build_chain(chain)
+    model, shape, classes = build_chain(architecture)
     images, labels = random_samples(8, shape, classes, 17)
     x = random_parameters(model, 8)
     x[model.layout[next(iter(model.layout))].start] = poison

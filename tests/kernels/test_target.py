@@ -115,8 +115,8 @@ def test_training_result_is_independent_of_cpu(cpu: str, expected_tile: list[int
         pytest.skip("needs an x86-64 with AVX2")
     other_results, native_results = run_on(cpu, tmp_path), run_on("", tmp_path)
     assert other_results.pop("tile").tolist() == expected_tile
-    for chain, x in other_results.items():
+    for architecture, x in other_results.items():
         if cpu == "haswell":
-            assert np.array_equal(native_results[chain], x), chain
+            assert np.array_equal(native_results[architecture], x), architecture
         else:
-            np.testing.assert_allclose(native_results[chain], x, rtol=1e-3, atol=1e-4, err_msg=chain)
+            np.testing.assert_allclose(native_results[architecture], x, rtol=1e-3, atol=1e-4, err_msg=architecture)
