@@ -27,7 +27,7 @@ def in_blocks(values):
 
 
 @kernel
-def is_readable(bits, n):
+def is_valid_block(bits, n):
     """Return whether block `n` is finite and within MAGNITUDE_MAX. `bits` views the floats as int32[blocks, BLOCK].
 
     Without the sign bit, the bit patterns sort in the same order as the magnitudes, and infinity and NaN sort highest.

@@ -28,7 +28,7 @@ import math
 
 import numpy as np
 
-from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX, in_blocks, is_readable, squared_distance, squared_norm
+from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX, in_blocks, is_valid_block, squared_distance, squared_norm
 from gossip.kernels.compiling import kernel
 from gossip.kernels.ranges import (
     ACCEPTED_RMS_FRACTION,
@@ -88,7 +88,7 @@ def measure(x, ref, rows, ranges, drift, blocks):
     words = x.view(np.int32)
     for n in range(blocks.size):
         block, row = blocks[n], rows[n]
-        if is_readable(words, row):
+        if is_valid_block(words, row):
             drift[block] = squared_distance(x, ref, row)
             if drift[block] > 0.0:
                 ranges[block] = range_in_use(ranges[block], range_floor(drift[block]))
@@ -268,22 +268,22 @@ def answer(
         step = 2.0 * offer_range / modulus
         block_squares = squared_norm(y, row)
         # If the squared norm is small, no value can be too large, so the full check is skipped.
-        readable = block_squares < MAGNITUDE_MAX or is_readable(words, row)
-        floor = range_floor(squared_distance(y, ref, row)) if readable else 0.0
+        is_valid = block_squares < MAGNITUDE_MAX or is_valid_block(words, row)
+        floor = range_floor(squared_distance(y, ref, row)) if is_valid else 0.0
         local_range = range_in_use(ranges[block], floor)
         ceiling = range_ceiling(median, block_squares)
         # The first comparison below is enough for most blocks, and saves them a logarithm.
         widest = max(local_range, median, ACCEPTED_RMS_FRACTION * math.sqrt(block_squares / BLOCK))
         refused = offer_range > 4.0 * widest and codes[n] > range_code(widest) + REFUSE_CODES
-        if readable and not refused:
+        if is_valid and not refused:
             decode_block(y, row, symbols, n, 1.0 / step, modulus, wraps, gaps)
-        failed[n] = not readable or refused or codes[n] == 0 or checksum(wraps) != checks[n]
+        failed[n] = not is_valid or refused or codes[n] == 0 or checksum(wraps) != checks[n]
         if failed[n]:
             levels[n] = 0
             failures += 1
             if refused:
                 refusals += 1
-            if readable and not refused:
+            if is_valid and not refused:
                 local_range = range_after_failure(local_range, offer_range, ceiling)
         else:
             gap_squares += step * step * halve(gaps, modulus, dead_zone(gaps) if use_dead_zone else 0.0, levels, n)
@@ -292,7 +292,7 @@ def answer(
                 levels[n] = 0
             update_squares += move(y, ref, row, levels, n, 0.5 * step)
             squares += block_squares
-        if readable:
+        if is_valid:
             ranges[block] = local_range
         answer_codes[n] = range_code(local_range)
     return failures, refusals, gap_squares, squares, update_squares
@@ -344,7 +344,7 @@ def apply(x, ref, rows, ranges, median, bits, blocks, codes, levels, answer_code
     for n in range(blocks.size):
         block, row = blocks[n], rows[n]
         block_squares = squared_norm(x, row)
-        if not (block_squares < MAGNITUDE_MAX or is_readable(words, row)):
+        if not (block_squares < MAGNITUDE_MAX or is_valid_block(words, row)):
             failures += 1
             continue
         offer_range = RANGES[codes[n]]

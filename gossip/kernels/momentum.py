@@ -163,7 +163,7 @@ def scale_code(peak):
 def largest_magnitude(x):
     """Return max |x| of a block, float32[BLOCK]. The result is not finite if any coordinate is NaN or infinite.
 
-    Computed on the integer bits, as in `gossip.kernels.blocks.is_readable`.
+    Computed on the integer bits, as in `gossip.kernels.blocks.is_valid_block`.
     """
     bits = x.view(np.int32)
     largest = np.int32(0)

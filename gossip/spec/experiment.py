@@ -123,7 +123,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         data = msgspec.structs.replace(self.data, recipe=path, sample="")
         return msgspec.structs.replace(self, recipe=recipe, data=data, note="")
 
-    def with_features_of(self, swarm_experiment: Experiment) -> Experiment:
+    def with_features_of(self, swarms: Experiment) -> Experiment:
         """Return a copy that uses the features that the swarm has already computed.
 
         `swarms` is the swarm's experiment. If this experiment needs no features or different features, return self.
@@ -132,10 +132,10 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         """
         local_key, swarm_key = (
             (recipe.backbone_sha256, recipe.classes, recipe.train_samples)
-            for recipe in (self.recipe_trained_on, swarm_experiment.recipe)
+            for recipe in (self.recipe_trained_on, swarms.recipe)
         )
         return (
-            self.on_features(swarm_experiment.recipe, swarm_experiment.data.recipe)
+            self.on_features(swarms.recipe, swarms.data.recipe)
             if self.lacks_features and local_key == swarm_key
             else self
         )
