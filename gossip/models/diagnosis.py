@@ -1,7 +1,8 @@
 """Finds the layer that caused a non-finite loss, by inspecting the activations of a forward pass.
 
 Non-finite values propagate through all later layers, including ReLU and pooling. The first non-finite activation
-therefore identifies the faulty layer: its inputs are finite, so either its weights are not, or its output overflowed.
+therefore identifies the faulty layer: its inputs are finite, so either its weights are non-finite, or its output
+overflowed.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ def describe_faulty_layer(
 
     Args:
         layers: The model's layers.
-        table: Their TABLE_ROW records.
+        table: One record per operation, with its sizes and memory offsets (kernels/table.py).
         x: The parameters, float32[>= dim].
-        values: A workspace's activations after a forward pass, float32[groups, ...].
+        values: The activations of a forward pass, float32[groups, ...], with one row per group of 16 samples.
         samples: The number of samples in that pass.
     """
     values = values[: -(-samples // LANES)]

@@ -1,8 +1,11 @@
-"""Turns a chain of layers into the table that the kernels walk, and plans the memory they need.
+"""Builds the table of operations that the compiled kernels execute, and plans their working memory.
 
-Every operation is a row. The values of all tensors are kept for the backward pass. Their gradients (d loss / d value)
-are needed for a shorter time: from the first operation that writes some until the one that made the tensor has read
-them. So the gradients of several tensors share memory.
+Each operation is one row of the table. Fields that end in `_at` are memory offsets, and `other` is the shortcut input
+of a residual connection. Samples are processed in groups of 16, with one sample in each lane of a SIMD vector.
+
+All activations ("values") are kept for the backward pass. An activation's gradient is needed for a shorter time: from
+when it is first written until the operation that produced the activation has read it. So the gradients of several
+activations can share memory.
 """
 
 from __future__ import annotations
@@ -34,12 +37,14 @@ KINDS = {
     "add": table.SUM,
 }
 # Minimum and maximum number of 16-sample groups in a micro-batch. The limits must not depend on the CPU, because the
-# micro-batch size affects rounding, and every CPU has to get the same result. AVX-512 processes two groups at once.
-# Networks with Winograd convolutions do not need that and are large, so they may use one group: cifar is 7 % faster.
+# micro-batch size affects rounding, and every CPU has to get the same result. The minimum is 2 because AVX-512
+# processes two groups together. Networks with Winograd convolutions gain nothing from that and have large activations,
+# so they may use one group, which makes the cifar preset 7 % faster.
 GROUPS_MIN = 2
 GROUPS_MAX = 8
 L2_CACHE_FLOATS = 2**18  # target number of floats in a micro-batch: 1 MiB, the size of a core's L2 cache
-BYTES_MAX = 2**33  # largest workspace; a newcomer receives its experiment from an untrusted swarm
+# The size limit of a workspace. It protects a joining node, which receives its architecture from untrusted peers.
+BYTES_MAX = 2**33
 Winograd = Callable[[int, int], int]  # (channels, filters) -> the m of F(m x m, 3 x 3), or 0 for direct convolution
 
 
@@ -49,7 +54,7 @@ class Sizes:
 
     groups: int  # groups of 16 samples in a micro-batch
     values: int  # activations and their gradients, for one group
-    prepared: int
+    prepared: int  # flipped and Winograd-transformed weights, and batch statistics
     scratch: int
     channels: int  # channels of the widest batch normalisation
 
@@ -100,7 +105,10 @@ def plan(
 
 
 def _set_shapes(row: np.void, layer: Layer) -> None:
-    """Fill in a row's kind and shapes. A dense layer's input counts as one pixel, and a sum's is its shortcut."""
+    """Fill in a row's kind and shapes.
+
+    A dense layer's input counts as one pixel, and a residual sum records the shape of its shortcut as its input shape.
+    """
     row["kind"] = KINDS[layer.kind]
     for name in ("kernel", "stride", "padding", "parts"):
         row[name] = getattr(layer, name)
@@ -126,7 +134,7 @@ def _choose_winograd(layer: Layer, winograd: Winograd) -> int:
     if not is_eligible or layer.input[2] % LANES or layer.output[2] % LANES:
         return 0
     m = winograd(layer.input[2], layer.output[2])
-    if layer.kernel == 5:  # F(2 x 2, 5 x 5) has the patches of F(4 x 4, 3 x 3), and loses as many digits
+    if layer.kernel == 5:  # F(2 x 2, 5 x 5) uses the same patches as F(4 x 4, 3 x 3), and has a similar error
         return 2 if m == 4 else 0
     return m
 
@@ -210,7 +218,7 @@ def _check_memory(sizes: Sizes, batch: int) -> None:
     if sizes.bytes > BYTES_MAX:
         raise SpecError(
             f"the model needs {sizes.bytes / 2**30:.0f} GiB of memory for {sizes.groups * LANES} samples at once, more "
-            f"than {BYTES_MAX // 2**30} GiB; use fewer outputs per layer, or, where a batchnorm wants all {batch} "
+            f"than {BYTES_MAX // 2**30} GiB; use fewer outputs per layer, or, if a batchnorm needs all {batch} "
             "samples of a batch together, a smaller batch or groupnorm"
         )
 

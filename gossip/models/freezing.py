@@ -1,7 +1,7 @@
 """Selects frozen parameters by patterns: "conv*" for layers of a kind, "0.*" for parameters by name.
 
-Frozen parameters get no gradient, no optimizer step and no exchange, which makes fine-tuning the last layers cheap. A
-frozen batch normalisation uses its initial running statistics and never updates them.
+Frozen parameters get no gradient, are not updated and are not sent to peers, which makes fine-tuning the last layers
+cheap. A frozen batch normalisation uses its initial running statistics and never updates them.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from gossip.errors import SpecError
 from gossip.models.layers import Layer
 from gossip.models.layout import parameter_layout
 
+# An error message lists at most this many parameter names.
 NAMES_SHOWN = 12
 
 

@@ -1,7 +1,10 @@
 """The interface that a node needs of a model: initial parameters, loss with gradient, and evaluation.
 
 `gossip.models.model` builds such models from layers. Any other class with these methods can be trained by the same
-node: tests/sim/test_custom_model.py has one in thirty lines of NumPy.
+node: tests/sim/test_custom_model.py has an example in thirty lines of NumPy.
+
+`FlatModel` is required, and the other protocols are optional capabilities. A swarm is the group of nodes that train one
+model together.
 """
 
 from __future__ import annotations
@@ -19,14 +22,14 @@ from gossip.models.layout import Slot
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """Loss and accuracy of a parameter vector on n samples. predictions: uint16[n], the likeliest class of each."""
+    """Loss and accuracy of a parameter vector on n samples. predictions: uint16[n], each sample's predicted class."""
 
     loss: float
     accuracy: float
     predictions: NDArray[np.uint16]
     scores: tuple[tuple[int, int, int], ...] = ()  # (class, correct, total), if the samples are private to this node
-    common: tuple[float, float] | None = None  # accuracy and loss of the swarm's common model on the same samples
-    balanced: float | None = None  # the balanced accuracy, where it was computed and the classes are skewed
+    common: tuple[float, float] | None = None  # accuracy and loss of the nodes' averaged model on the same samples
+    balanced: float | None = None  # the balanced accuracy, if it was computed and the classes are imbalanced
 
     @staticmethod
     def combine_parts(parts: Sequence[Evaluation]) -> Evaluation:
@@ -38,7 +41,7 @@ class Evaluation:
 
 
 class FlatModel(Protocol):
-    """A model over one flat vector of parameters, which it does not keep.
+    """A stateless model: the caller passes the parameters to each method as one flat vector `x`.
 
     x and gradient belong to the caller: float32[>= dim]. Numbers beyond dim are padding, which has to stay 0.
 
@@ -58,7 +61,7 @@ class FlatModel(Protocol):
         labels: NDArray[np.uint16],
         gradient: NDArray[np.float32],
     ) -> float:
-        """Return the mean loss of these samples, finite or not. Overwrites `gradient` with d loss / dx."""
+        """Return the mean loss of these samples, which may be non-finite. Overwrites `gradient` with d loss / dx."""
 
     def evaluate(self, x: NDArray[np.float32], images: NDArray[Any], labels: NDArray[np.uint16]) -> Evaluation: ...
 
@@ -135,7 +138,7 @@ class Diagnosing(Protocol):
 
 @runtime_checkable
 class Layered(Protocol):
-    """A model that shows its layers, so that `gossip.training.health` can check each."""
+    """A model that exposes per-layer information for the diagnostics in `gossip.training.health`."""
 
     @property
     def classes(self) -> int: ...

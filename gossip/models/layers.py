@@ -1,18 +1,18 @@
-"""Parses a model from a chain of short texts: "conv 6 5x5", "relu", "maxpool 2", "dense classes".
+"""Parses a model from layer descriptions such as "conv 6 5x5", "relu", "maxpool 2", "dense classes".
 
 This module infers each layer's shapes and parameter count, and explains what to change if layers do not fit together.
 It allocates no arrays; `gossip.models.model` does that.
 
-    dense N | dense classes    every input to every output; an image is flattened on the way in
+    dense N | dense classes    fully connected layer; an image input is flattened first
     conv N KxK [same] [stride S] [nobias]
                                N filters of K by K pixels; `same` keeps height and width (divided by the stride)
     maxpool K | avgpool K      the largest, or the mean, of every K by K pixels
     avgpool all                the mean of the whole image, channel by channel
     batchnorm | groupnorm P    normalised over the batch, or per sample in P groups of channels
     relu                       negative values become 0
-    mark NAME                  remember this layer's input under a name
-    add NAME                   add what was remembered (a residual connection). Of a larger image every second (third,
-                               ...) pixel is added; channels that it lacks stay as they are
+    mark NAME                  save the current activation under a name, for a later `add`
+    add NAME                   add the saved activation (a residual connection). It is subsampled if it is larger, and
+                               padded with zeros if it has fewer channels
 """
 
 from __future__ import annotations
@@ -31,11 +31,12 @@ Kind = Literal["dense", "conv", "maxpool", "avgpool", "batchnorm", "groupnorm", 
 
 PARAMETERS_MAX = 2**31
 # Maximum number of activations per sample, over all layers. The kernels hold the activations of at least 32 samples (2
-# GiB at this limit) and their gradients, and execution_plan.py refuses more than 8 GiB. An untrusted swarm's experiment
-# therefore cannot exhaust a newcomer's memory.
+# GiB at this limit) and their gradients, and execution_plan.py refuses more than 8 GiB. So an architecture received
+# from untrusted peers cannot exhaust a joining node's memory.
 VALUES_MAX = 2**24
 
 NAME = "[a-z][a-z0-9_]{0,31}"
+# For each kind of layer: the pattern of its description, and examples for error messages.
 GRAMMAR: dict[str, tuple[re.Pattern[str], str]] = {
     "dense": (re.compile(r"dense (?:classes|([1-9][0-9]{0,8}))"), '"dense 128" or "dense classes"'),
     "conv": (
@@ -54,7 +55,10 @@ GRAMMAR: dict[str, tuple[re.Pattern[str], str]] = {
 
 @dataclass(frozen=True, slots=True)
 class Layer:
-    """One layer with all shapes resolved. `text` is canonical: with equal texts and inputs, layers are equal."""
+    """One layer with all shapes resolved.
+
+    `text` is canonical: two layers are equal if they have the same text and input shape.
+    """
 
     text: str
     kind: Kind
@@ -175,7 +179,13 @@ def _parse(text: str, shape: Shape, classes: int, marks: Mapping[str, Shape]) ->
     match kind:
         case "conv":
             return _conv(
-                match[0], int(match[1]), int(match[2]), bool(match[3]), int(match[4] or 1), not match[5], shape
+                match[0],
+                filters=int(match[1]),
+                kernel=int(match[2]),
+                same=bool(match[3]),
+                stride=int(match[4] or 1),
+                has_bias=not match[5],
+                shape=shape,
             )
         case "maxpool":
             return _pool(match[0], "maxpool", int(match[1]), shape)
@@ -217,7 +227,8 @@ def _add(text: str, name: str, shape: Shape, marks: Mapping[str, Shape]) -> Laye
     if name not in marks:
         hint = f"marked before it: {', '.join(marks)}" if marks else f'put "mark {name}" before it'
         raise SpecError(f"adds what no layer before it has marked; {hint}")
-    (height, width, channels), other = shape, marks[name]
+    height, width, channels = shape
+    other = marks[name]
     stride = -(-other[0] // height)
     fits = (-(-other[0] // stride), -(-other[1] // stride)) == (height, width)
     if not fits or other[2] > channels or (channels - other[2]) % 2:

@@ -1,4 +1,4 @@
-"""Names the parameters in the flat vector, and knows where each begins and what shape it has.
+"""Maps each parameter's name to its offset and shape in the model's flat parameter vector.
 
 Names are "0.conv.weight", "0.conv.bias", "3.dense.weight" and so on, where the number is the layer's index. Weights
 come before biases, and there are no gaps. This module allocates no arrays.
@@ -14,7 +14,7 @@ import numpy as np
 
 from gossip.models.layers import Layer, size
 
-STATISTICS = ("mean", "variance")  # of a batch normalisation
+STATISTICS = ("mean", "variance")  # the names of a batch normalisation's running statistics
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +23,7 @@ class Slot:
 
     start: int
     shape: tuple[int, ...]
-    is_statistic: bool = False  # running mean or variance: measured, not learnt, but exchanged like the others
+    is_statistic: bool = False  # a running mean or variance; not trained, but averaged between nodes like weights
 
     @property
     def end(self) -> int:
@@ -33,8 +33,9 @@ class Slot:
 def parameter_layout(layers: Sequence[Layer]) -> dict[str, Slot]:
     """Return the position of every parameter, in order. The last one ends at the model's `dim`.
 
-    The trainable parameters of all layers come first, and then all running statistics. Statistics vary from batch to
-    batch, and an exchange quantises a whole block with one step size, so at most one block should hold both kinds.
+    The trainable parameters of all layers come first, and then all running statistics. Nodes send the vector in blocks
+    of 256 values, and each block is quantised with one step size. Statistics change on a different scale than weights,
+    so this order ensures that at most one block contains both.
 
     Weights are (outputs, inputs) for dense layers and (filters, rows, columns, channels) for convolutions. A dense
     layer flattens an image in the order (row, column, channel).

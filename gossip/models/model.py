@@ -1,7 +1,8 @@
-"""Model: a chain of layers over ONE flat float32 vector that the caller owns.
+"""A sequential neural network whose parameters are one flat float32 vector, owned by the caller.
 
-Initialises, trains and evaluates such a vector. Keeps no parameters, only the layer table and a workspace for a few
-groups of samples. Because of the workspace only one thread at a time may call a Model: build one per thread.
+A `Model` stores no parameters. It holds only a table that describes its layers to the compiled kernels, and working
+memory (a workspace) for activations. Each call overwrites the workspace, so a `Model` is not thread-safe: build a
+separate model for each calling thread.
 
 The vectors `x` and `gradient` are C-contiguous float32[n] with n >= dim. Values beyond dim are the caller's padding,
 and stay 0 if they were 0. Images are [n, height, width, channels], either uint8 pixels or float32 features. A feature
@@ -44,16 +45,16 @@ class Model:
     dim: int
     segments: np.ndarray  # optimizer.SEGMENT rows: which parts of a vector are learnt, and which are running statistics
     smoothing: float  # label smoothing
-    batch: float  # samples in the largest batch; inf for any number
+    batch: float  # the maximum batch size; inf if there is no limit
     _indices: np.ndarray  # int64: 0, 1, 2 ...
-    start: Mapping[str, np.ndarray] | None  # initial parameters that are not random; None if they are unknown here
+    start: Mapping[str, np.ndarray] | None  # pretrained initial parameters; None if this machine lacks their file
     _table: np.ndarray
-    _scale: np.ndarray  # for pixels
+    _scale: np.ndarray  # inputs are normalised as pixel * _scale + _shift, or feature * _feature_scale + _shift
     _feature_scale: np.ndarray
     _shift: np.ndarray
     _workspaces: tuple[step.Workspace, ...]  # one per thread
-    _single_workspace: step.Workspace  # the first one, for a thread that computes alone
-    _team: Team
+    _single_workspace: step.Workspace  # the first workspace, set up for single-threaded use
+    _team: Team  # the thread pool
     _products: int  # multiplications in one sample's forward pass
 
     def init(self, seed: int) -> np.ndarray:
@@ -75,7 +76,7 @@ class Model:
 
     @property
     def has_initial_weights(self) -> bool:
-        """Whether `init` returns the swarm's initial parameters: not if they are in a file that this machine lacks."""
+        """Whether `init` returns the run's true initial parameters. It does not if their pretrained file is missing."""
         return self.start is not None
 
     def loss_and_grad(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray) -> float:
@@ -85,7 +86,8 @@ class Model:
             x: The parameters.
             images: The batch's inputs.
             labels: The batch's classes.
-            gradient: Overwritten with d loss / dx. Running statistics get their difference from the batch's.
+            gradient: Overwritten with d loss / dx. For running statistics, it receives the running value minus the
+                batch's value.
 
         Raises:
             InvariantError: If the model has batch normalisation and was built for a smaller batch.
@@ -124,6 +126,7 @@ class Model:
 
     def _threads_for(self, batch: int) -> int:
         """Return the number of threads for a step: at most one per 16 samples, and only one if the step is short."""
+        # The forward and backward passes together take about three times the multiplications of the forward pass.
         return min(self._team.limit, -(-batch // LANES)) if 3 * batch * self._products > MULTITHREAD_PRODUCTS_MIN else 1
 
     @property
@@ -158,7 +161,11 @@ class Model:
     def running_variances(self) -> Sequence[tuple[slice, slice]]:
         """The slices of the running mean and the running variance of each batch normalisation."""
         spans = {name: slice(slot.start, slot.end) for name, slot in self.layout.items() if slot.is_statistic}
-        return [(span, spans[f"{name[:-5]}.variance"]) for name, span in spans.items() if name.endswith(".mean")]
+        return [
+            (span, spans[f"{name.removesuffix('.mean')}.variance"])
+            for name, span in spans.items()
+            if name.endswith(".mean")
+        ]
 
     def dead_relu_fractions(self) -> Mapping[str, float]:
         """Return, for each ReLU layer, the fraction of channels that were 0 on up to 16 of the latest samples."""
@@ -212,7 +219,7 @@ class Model:
     def _samples(self, images: np.ndarray, labels: np.ndarray) -> step.Samples:
         """Wrap samples in read-only views, so that Numba does not compile a second version for writable arrays."""
         indices = self._indices[: len(images)] if len(images) <= len(self._indices) else np.arange(len(images))
-        label_view = labels.astype(np.uint16, copy=False).view()  # other types would be compiled anew
+        label_view = labels.astype(np.uint16, copy=False).view()  # other types would trigger a recompilation
         rows = images.reshape(len(images), len(self._scale))
         scale = self._scale
         if rows.dtype.kind == "f":
@@ -258,7 +265,7 @@ def build_model(
     layout = parameter_layout(layers)
     threads = max(1, min(threads, -(-batch // LANES), team.TEAM_MAX))
     table, full_sizes = plan(layers, layout, batch, winograd_up_to(winograd), frozen)
-    # Only the first thread may have to compute a whole batch, alone. The others get half of it at most.
+    # A single-threaded step runs the full batch on the first thread. Any other thread gets at most half a batch.
     half_sizes = plan(layers, layout, -(-batch // 2), winograd_up_to(winograd), frozen)[1]
     thread_workspaces = workspaces([full_sizes] + [half_sizes] * (threads - 1))
     needs_whole_batch = any(layer.kind == "batchnorm" for layer in layers)

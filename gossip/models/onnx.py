@@ -1,18 +1,19 @@
-"""Writes a portable model as an ONNX file, for programs that run it without gossip.
+"""Exports a trained model as an ONNX file, for programs that run it without gossip.
 
 Input "images": uint8[n, height, width, channels], pixels as in an image file; the normalisation is part of the graph.
 Output "logits": float32[n, classes]; their softmax gives the probabilities. The names of the classes are metadata.
 
 The input of a table's model is "rows": float32[n, columns], the numbers as they are in the table, NaN where one is
 missing; the graph scales them. Metadata: "columns", a list of (name, low, high) for the usual ranges, and "label".
-A model of other features takes "features": float32[n, height, width, channels].
+A model with any other float input takes "features": float32[n, height, width, channels].
 
-A model with a backbone contains it, and takes "images" too. Metadata: "backbone", "backbone_sha256", its
-"backbone_licence", and "preprocessing", which says how to make an image of a photo.
+If a model has a backbone (a frozen, pretrained feature extractor), the graph includes the backbone and takes "images".
+Metadata: "backbone", "backbone_sha256", its "backbone_licence", and "preprocessing", which says how to crop and resize
+a photo.
 
-Tensors in between are float32[n, channels, height, width], as ONNX requires; a vector has a height and width of 1. A
-dense layer counts the values of an image row by row, column by column, channel by channel, so the graph transposes an
-image before it flattens it. Only the export needs the onnx package.
+Intermediate tensors are float32[n, channels, height, width], as ONNX requires; a vector has a height and width of 1.
+gossip's dense layers expect inputs flattened in (row, column, channel) order, so the graph transposes an image before
+it flattens it. Only the export needs the onnx package.
 """
 
 from __future__ import annotations
@@ -35,14 +36,20 @@ from gossip.util.table_scale import REACH, SHARE_MAX
 if TYPE_CHECKING:
     from onnx import ModelProto
 
-EPSILON = 1e-5  # of every normalisation, as kernels/norm.py has it
+EPSILON = 1e-5  # added to the variance in normalisation layers; must match kernels/norm.py
 
 
 def to_onnx(portable: PortableModel, name: str = "gossip") -> ModelProto:
-    """Return the model as an ONNX graph, checked.
+    """Convert a model to a validated ONNX graph.
 
-    Raises MissingExtraError if onnx is not installed. With a backbone: SpecError if it is unknown or has no graph,
-    WeightsError if its weights are unavailable.
+    Args:
+        portable: The model, as loaded from its file.
+        name: The name of the graph.
+
+    Raises:
+        MissingExtraError: If onnx is not installed.
+        SpecError: If the model's backbone is unknown or cannot be exported.
+        WeightsError: If the backbone's weights are unavailable.
     """
     model = _ModelGraph(portable).finish(name, "logits", len(portable.classes))
     layers = [layer.text for layer in portable.layers]
@@ -86,7 +93,10 @@ def preprocessing_of(portable: PortableModel) -> str:
 
 
 def save_onnx(portable: PortableModel, out: Path) -> dict[str, Any]:
-    """Write the file, and return a description of it for --json. Raises SpecError, and as `to_onnx` does."""
+    """Write the file, and return a description of it for --json.
+
+    Raises SpecError if the file cannot be written, in addition to the errors of `to_onnx`.
+    """
     model = to_onnx(portable, out.stem)
     data = model.SerializeToString()
     try:
@@ -176,6 +186,7 @@ class _ModelGraph(Graph):
             self.add("Mul", self.scalar(255))
             self.add("Round")
         else:
+            # Compress values outside 0 to 1 smoothly: clipped + excess / (1 + |excess| / REACH).
             excess = self.add("Sub", clipped, read=scaled)
             self.add("Abs")
             self.add("Div", self.scalar(REACH))
@@ -201,7 +212,10 @@ class _ModelGraph(Graph):
         self.add("Conv", *constants, **attributes, pads=[layer.padding] * 4)
 
     def _groupnorm(self, layer: Layer, params: dict[str, np.ndarray]) -> None:
-        """Normalise each group of channels as one instance: ONNX's GroupNormalization is new, and was redefined."""
+        """Add a group normalisation, expressed as an InstanceNormalization over each group of channels.
+
+        ONNX's GroupNormalization is avoided because it is recent, and its definition has changed between opsets.
+        """
         parts = np.ones(layer.parts, np.float32), np.zeros(layer.parts, np.float32)
         self.add("Reshape", self.integers(0, layer.parts, -1))
         self.add("InstanceNormalization", *map(self.constant, parts), epsilon=EPSILON)
@@ -210,11 +224,12 @@ class _ModelGraph(Graph):
         self.add("Add", self.constant(params["bias"].reshape(-1, 1, 1)))
 
     def _shortcut(self, layer: Layer) -> str:
-        """Return the marked tensor, reduced to every `stride`-th row and column, and padded with channels of zeros."""
+        """Return a residual connection's shortcut tensor, subsampled by `stride` and padded with zero channels."""
         shortcut = self._marked[layer.name]
         newest = self.last_output
         if layer.stride > 1:
             ends = np.iinfo(np.int64).max
+            # The inputs of Slice: starts, ends, axes and steps.
             numbers = ([0, 0], [ends, ends], [2, 3], [layer.stride, layer.stride])
             shortcut = self.add("Slice", *(self.integers(*n) for n in numbers), read=shortcut)
         if padding := layer.output[2] - layer.other[2]:

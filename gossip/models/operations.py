@@ -1,7 +1,8 @@
-"""Turns a chain of layers into operations, each of which reads one tensor or two and writes the next.
+"""Fuses a model's layers into operations. Each operation reads one or two tensors and writes one tensor.
 
 A ReLU is fused into the preceding operation if that can store max(0, output) at no cost. A residual sum is fused into a
-preceding normalisation. A tensor that is marked as a shortcut must stay unchanged, so nothing is fused across a mark.
+preceding normalisation. The layer "mark NAME" saves a tensor as the shortcut for a later "add NAME". That tensor must
+stay unchanged, so nothing is fused across a mark.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ FUSES_SUM = ("batchnorm", "groupnorm")
 
 @dataclass(slots=True, eq=False)
 class Tensor:
-    """An operation's output for one sample, or the image. Its gradients are d loss / d value."""
+    """The model's input or an operation's output. `features` is its number of values per sample."""
 
     features: int
     needs_grads: bool  # the operation that produces it, or an earlier one, is trainable
@@ -36,7 +37,7 @@ class Operation:
     output: Tensor
     other: Tensor | None = None  # an earlier tensor that is added to the output
     slots: Mapping[str, Slot] = field(default_factory=dict)  # its parameters: weight, bias, mean, variance
-    learns: bool = False
+    learns: bool = False  # whether its weights or biases are trained
     updates_statistics: bool = False  # whether a batchnorm updates its running statistics
 
 
@@ -83,6 +84,7 @@ def _operation(
     prefix = f"{layer_index}.{layer.kind}."
     slots = {name.removeprefix(prefix): slot for name, slot in layout.items() if name.startswith(prefix)}
     unfrozen = {name for name in slots if prefix + name not in frozen}
-    learns, updates_statistics = bool(unfrozen & {"weight", "bias"}), bool(unfrozen & {"mean", "variance"})
+    learns = bool(unfrozen & {"weight", "bias"})
+    updates_statistics = bool(unfrozen & {"mean", "variance"})
     output = Tensor(size(layer.output), source.needs_grads or learns)
     return Operation(layer_index, layer, source, output, None, slots, learns, updates_statistics)

@@ -1,10 +1,11 @@
 """Reads and writes a trained model as one safetensors file that describes itself.
 
-The tensors have their names in the layout. The file's metadata holds, as JSON, all else that is needed to use them: the
+Tensors have names such as "0.conv.weight". The file's metadata holds, as JSON, all else that is needed to use them: the
 layers, the size of an image, the classes and the normalisation; for a model of a table, also how its columns become
-features; for a model of photos, the backbone before its layers. It also holds the experiment, for information, and a
-digest over all of it. So a file can be loaded without its run folder, on another machine, or by a later version; an
-earlier version ignores unknown fields of the description.
+features; for a model of photos, the backbone (a frozen, pretrained feature extractor) before its layers. It also holds
+the training settings (the experiment) for reference, and a digest of the metadata and tensors. So a file can be loaded
+without its run folder, on another machine, or by a later version; an earlier version ignores unknown fields of the
+description.
 """
 
 from __future__ import annotations
@@ -31,13 +32,17 @@ from gossip.util.column_format import ColumnFormat, ColumnFormats
 if TYPE_CHECKING:
     from gossip.models.model import Model
 
-FORMAT, FORMAT_NUMBER = "gossip-", 5
-# A file has the lowest format that describes it, so that an earlier version reads it or refuses it, and never misreads
-# it: it would clip features like pixels, and take a backbone's features for a table's.
-FORMAT_OF_PIXELS, FORMAT_OF_FEATURES, FORMAT_WITH_BACKBONE = 2, 3, 4
-FORMAT_WITH_COLUMN_FORMATS = 5  # an earlier version would read a code such as -999 as a number
+FORMAT = "gossip-"  # the metadata's "format" is this prefix followed by a version number
+FORMAT_NUMBER = 5  # the newest format version that this module reads
+# A file is written with the lowest format version that can describe it. An older gossip then either reads the file
+# correctly or rejects it. Otherwise it would clip float features as if they were pixels, or mistake a backbone's
+# features for a table's columns.
+FORMAT_OF_PIXELS = 2
+FORMAT_OF_FEATURES = 3
+FORMAT_WITH_BACKBONE = 4
+FORMAT_WITH_COLUMN_FORMATS = 5  # an earlier version would read a missing-value code such as -999 as a number
 HEADER_BYTES_MAX = 2**20  # 256 layers and 2,000 classes take 100 kB
-FEATURES_MAX = 8192  # of a backbone; they lie in one row
+FEATURES_MAX = 8192  # the maximum input width, which must fit a backbone's feature vector
 _LENGTH = struct.Struct("<Q")
 
 Side = Annotated[int, Meta(ge=1, le=1024)]
@@ -48,11 +53,11 @@ Dtype = Literal["uint8", "float32"]
 
 
 class Privacy(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The differential privacy of a model, for the data of the member who saved it."""
+    """The differential privacy of a model, for the data of the node that saved it."""
 
     epsilon: float
     delta: float
-    group: str = ""  # the column whose groups are protected as a whole; "" for single samples
+    group: str = ""  # samples with the same value in this column are protected together; "" for single samples
 
 
 class Description(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -105,7 +110,7 @@ class PortableModel:
     mean: tuple[float, ...]
     std: tuple[float, ...]
     x: np.ndarray
-    spec: bytes  # the experiment's canonical form; b"" if the file does not contain it
+    spec: bytes  # the experiment's settings as JSON; b"" if the file does not contain it
     columns: tuple[Column, ...] = ()  # as in Description
     label: str = ""
     dtype: Dtype = "uint8"
@@ -148,7 +153,8 @@ def pack(
 ) -> bytes:
     """Serialise a model. `x` is the flat float32 parameter vector; `Description` documents the metadata arguments.
 
-    If the columns overflow the header (at about 20,000), they are omitted, and only the prepared data have them.
+    If the columns overflow the header (at about 20,000), they are omitted, and must be read from the cached training
+    data instead.
     """
     description = Description(
         layers=tuple(layer.text for layer in layers),
@@ -186,7 +192,7 @@ def pack(
 
 
 def read(path: Path) -> PortableModel:
-    """Return the model in a file. Raises SpecError, one sentence: what is wrong with the file, and what to do."""
+    """Read a model file. Raises SpecError with a one-line explanation if the file is missing or invalid."""
     try:
         if not path.is_file():
             raise SpecError(f"{path}: no such file; expected a model.safetensors, which a run leaves at its end")
@@ -222,7 +228,7 @@ def _header(start: bytes, path: Path, file: BinaryIO) -> dict[str, Any]:
 
 
 def _model(header: dict[str, Any], path: Path, file: BinaryIO) -> PortableModel:
-    """Return the model, from the header and the tensors behind it."""
+    """Return the model, from the header and the tensors that follow it."""
     metadata = header.pop("__metadata__", None)
     metadata = metadata if isinstance(metadata, dict) else {}
     version = _format_number(metadata, path)
@@ -300,7 +306,7 @@ def _parse_description(metadata: Mapping[str, Any], version: int, path: Path) ->
 def _tensor_byte_ranges(
     header: Mapping[str, Any], layout: Mapping[str, Slot], path: Path
 ) -> dict[str, tuple[int, int]]:
-    """Return (start, end) of each parameter's bytes behind the header. They may have any order, but no gaps."""
+    """Return (start, end) of each parameter's bytes after the header. They may have any order, but no gaps."""
     if missing_names := [name for name in layout if name not in header]:
         raise SpecError(f"{path}: its layers need {missing_names[0]}, which is not in it; the file is damaged")
     if unexpected_names := [name for name in header if name not in layout]:
@@ -325,7 +331,7 @@ def _tensor_byte_ranges(
 
 
 def _digest(texts: Mapping[str, str], tensors: Mapping[str, np.ndarray]) -> str:
-    """blake2b over the texts and the parameters, in the order of their names: another version's layout may differ."""
+    """Hash the metadata and tensors with BLAKE2b. Sorting by name makes the hash independent of the tensor order."""
     digest = hashlib.blake2b(digest_size=16)
     contents = {name: tensor.astype("<f4", copy=False).tobytes() for name, tensor in tensors.items()}
     contents |= {key: text.encode(errors="surrogatepass") for key, text in texts.items()}

@@ -28,7 +28,7 @@ PRESETS: dict[str, tuple[str, ...]] = {
         *("conv 64 3x3 same", "relu", "conv 64 3x3 same", "relu", "maxpool 2"),
         *("dense 128", "relu", "dense classes"),
     ),
-    # The network of Caffe's CIFAR-10 tutorial, whose pooling windows overlap (3 by 3, stride 2); these do not.
+    # The network of Caffe's CIFAR-10 tutorial, with 2x2 pooling instead of its overlapping 3x3 windows.
     "cifar10-quick": (
         *("conv 32 5x5 same", "maxpool 2", "relu"),
         *("conv 32 5x5 same", "relu", "avgpool 2"),

@@ -1,7 +1,7 @@
 """Takes a network's initial parameters from a trained model instead of random numbers.
 
-Both must have the same layers, except for the last: if its size differs, because the classes do, it starts from random
-numbers.
+The two networks must have the same layers, except that the output layer may have a different number of classes. In that
+case, the output layer is initialised randomly.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""A team of threads that compute a step's gradient together.
+"""A thread pool (a team) that computes the gradient of one batch in parallel.
 
-The caller's thread is the first of them. After a step a helper thread spins for a moment, because the next step usually
-comes then, and sleeps if none does. A step allocates nothing and takes no lock.
+The calling thread has rank 0, and the other threads are called helpers. After a step, each helper busy-waits briefly,
+because the next step usually follows immediately. If no step arrives, the helper sleeps. A step allocates no memory and
+takes no lock.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ from gossip.kernels.denormals import flush_denormals
 
 
 class _Shared:
-    """The state shared with helper threads. They hold no reference to the Team, so deleting it can stop them."""
+    """The state shared with helper threads.
+
+    The helpers must not reference the Team itself, so that it can be garbage-collected and stop them in `__del__`.
+    """
 
     def __init__(self, table: np.ndarray, workspaces: Sequence[step.Workspace]) -> None:
         self.table = table
@@ -37,7 +41,8 @@ class _Shared:
             job = self.job
             if job is None:
                 return
-            # This may be a later job than the one that woke the thread, if that one did not need it.
+            # If the step that woke this thread did not need it, that step may be over, and `job` belongs to a later
+            # step.
             last_step, *args, size = job
             if rank < size:
                 step.loss_and_grad_together(self.table, *args, self.workspaces[rank]._replace(size=size))
@@ -72,7 +77,7 @@ class Team:
         single_workspace = shared.workspaces[0]._replace(size=1)
         step.loss_and_grad_together(
             shared.table, x, gradient, self._helper_gradients, samples, smoothing, single_workspace
-        )  # compiles
+        )  # compile the kernel with a single-threaded call before the helpers start
         for rank in range(1, size):
             threading.Thread(target=shared.run_helper, args=(rank,), name=f"trainer-{rank}", daemon=True).start()
         self._is_ready = True

@@ -20,10 +20,12 @@ from gossip.models.layers import Layer, resolve_layers, size
 from gossip.models.layout import named_parameters, parameter_layout
 from gossip.models.workspace import workspaces
 
-# Largest relative error by m. It is far above rounding: F(4x4) is 1e-6 off for 16 channels, 2e-6 for 128, and F(2x2)
-# half of that.
+# The largest acceptable relative error for each m. Normal errors are far smaller: for m = 4, about 1e-6 with 16
+# channels and 2e-6 with 128 channels, and half as much for m = 2.
 ERROR_MAX = {4: 1e-4, 2: 1e-5}
-CHANNELS_MAX = 128  # wider layers are measured at this width (10 ms); the error grows with the root of the width
+# Wider layers are measured with this many channels, which takes 10 ms. The error grows only with the square root of the
+# number of channels.
+CHANNELS_MAX = 128
 
 
 def winograd_up_to(m: int) -> Winograd:

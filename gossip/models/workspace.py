@@ -1,4 +1,4 @@
-"""Allocates the memory that the kernels work in, in the sizes of an execution plan."""
+"""Allocates each training thread's working memory, with the sizes that execution_plan.py computes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ def workspaces(sizes: Sequence[Sizes]) -> tuple[step.Workspace, ...]:
     """Allocate one workspace per thread. Unused parts take no memory, since pages are mapped on first use."""
     threads = len(sizes)
     sum_count = 2 * sizes[0].channels
-    flags, partial_sums = np.zeros(team.PARKED + team.TEAM_MAX, np.int64), np.zeros((threads, sum_count))
+    # All threads share these two arrays. `flags` holds synchronisation counters, followed by a sleep flag per thread.
+    flags = np.zeros(team.PARKED + team.TEAM_MAX, np.int64)
+    partial_sums = np.zeros((threads, sum_count))
     return tuple(
         step.Workspace(
             values=_aligned_zeros(size.groups, size.values),

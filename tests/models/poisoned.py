@@ -1,4 +1,7 @@
-"""A script that corrupts one entry of the F(4x4) Winograd transform, and prints the chosen m and the error."""
+"""A script that corrupts one entry of the F(4x4, 3x3) Winograd transform, for test_winograd_accuracy.py.
+
+It prints the output tile size m that the accuracy check then selects, and the measured error for m = 4.
+"""
 
 from gossip.kernels import winograd_transforms
 
@@ -11,4 +14,7 @@ if __name__ == "__main__":
     from gossip.models import winograd_accuracy
 
     link()
-    print(winograd_accuracy.largest_accurate_m(16, 32, 4), winograd_accuracy.error(4, 16, 32))
+    print(
+        winograd_accuracy.largest_accurate_m(channels=16, filters=32, largest=4),
+        winograd_accuracy.error(m=4, channels=16, filters=32),
+    )

@@ -1,4 +1,8 @@
-"""Tests that a non-finite loss is attributed to the first faulty layer."""
+"""Tests that a non-finite loss is attributed to the first faulty layer.
+
+`x` is the flat vector of all model parameters. The layer "mark NAME" saves an activation, and "add NAME" adds it back
+as a residual connection.
+"""
 
 from __future__ import annotations
 

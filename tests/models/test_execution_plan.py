@@ -1,4 +1,10 @@
-"""Tests layer fusion in the kernels' table, and that the memory plan never overlaps live tensors."""
+"""Tests layer fusion in the kernels' table, and that the memory plan never overlaps live tensors.
+
+The table has one row per fused operation, and its fields that end in `_at` are memory offsets. The layer "mark NAME"
+saves an activation, and "add NAME" adds it back as a residual connection. The table calls that shortcut `other`.
+`start` says whether a gradient overwrites its buffer (ZEROS) or accumulates (ADD), and `finish` says whether a ReLU
+mask is applied (MASKED) or not (PLAIN).
+"""
 
 from __future__ import annotations
 
@@ -44,7 +50,7 @@ def test_relu_and_sum_are_fused_into_previous_layer() -> None:
 
 
 def test_relu_is_not_fused_across_a_mark() -> None:
-    """The relu after the mark is a row of its own, or the shortcut would carry max(0, x)."""
+    """Fusing the ReLU into the layer before the mark would apply it to the shortcut as well."""
     table = build_table(RESIDUAL)
     assert table["kind"].tolist() == [kinds.CONV, kinds.RELU_ALONE, kinds.CONV, kinds.BATCHNORM, kinds.DENSE]
     assert table["other_at"][3] == table["output_at"][0]
@@ -84,7 +90,7 @@ def test_input_image_gets_no_gradients() -> None:
 
 @given(st.lists(st.tuples(st.integers(1, 9), st.integers(0, 20), st.integers(0, 20)), max_size=30))
 def test_arrays_with_overlapping_lifetimes_do_not_share_memory(specs: list[tuple[int, int, int]]) -> None:
-    """Two tensors in one place would give wrong gradients, and only for the chains where it happens."""
+    """Overlapping tensors would silently corrupt the gradients of some architectures."""
     lifetimes = [Lifetime(length, min(a, b), max(a, b)) for length, a, b in specs]
     end = place(lifetimes, 100)
     for first, second in itertools.combinations(lifetimes, 2):
@@ -137,7 +143,7 @@ def test_live_tensors_are_never_overwritten_in_random_models(seed: int) -> None:
                 assert row[f"{prefix}start"] == ZEROS or holds(tensor, offset) or step.other is step.source
                 write(tensor, offset)
     is_activation = values >= 0
-    assert (owner[is_activation] == values[is_activation]).all(), "gradients lie over values"
+    assert (owner[is_activation] == values[is_activation]).all(), "gradients have overwritten activations"
 
 
 # -- Memory ------------------------------------------------------------------------------------------------
@@ -164,7 +170,7 @@ def test_planned_memory_matches_allocated_memory(preset: str, batch: int) -> Non
 
 
 def test_workspace_size_matches_documented_formula() -> None:
-    """It holds all activations and the gradients of two adjacent layers, for 16 samples each."""
+    """The workspace holds all activations and the gradients of two adjacent layers, for 16 samples each."""
     layers: tuple[Layer, ...] = resolve_layers(preset_layers("cifar"), (32, 32, 3), 10)
     sizes = plan(layers, parameter_layout(layers), 32, no_winograd)[1]
     tensors = [size(layers[0].input), *(size(layer.output) for layer in layers if layer.kind != "relu")]
@@ -173,7 +179,7 @@ def test_workspace_size_matches_documented_formula() -> None:
 
 
 def test_oversized_batchnorm_batch_is_refused_before_allocation() -> None:
-    """A batchnorm sees all samples at once, so the limit on values per sample does not protect a newcomer."""
+    """Batch normalisation keeps the full batch in memory, so a limit per sample does not bound memory use."""
     layers = resolve_layers(("conv 256 3x3", "batchnorm", "dense 10"), (64, 64, 3), 10)
     with pytest.raises(SpecError, match=r"needs \d+ GiB .* 4096 samples at once, more than 8 GiB; .* or groupnorm"):
         plan(layers, parameter_layout(layers), 4096, no_winograd)

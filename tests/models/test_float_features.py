@@ -1,4 +1,4 @@
-"""A model reads float32 features as well as uint8 pixels."""
+"""Tests that a model accepts float32 features as well as uint8 pixels."""
 
 from __future__ import annotations
 
@@ -40,7 +40,10 @@ def test_feature_of_one_equals_pixel_of_255() -> None:
 
 
 def test_features_without_columns_go_through_chunks_and_batches_unchanged(tmp_path: Path) -> None:
-    """This is the path of an encoder's output. Flipping must move whole floats, not their bytes."""
+    """Features from a pretrained encoder must survive being written to data files (chunks) and batched.
+
+    Flip augmentation must reverse the order of the floats, not the order of their bytes.
+    """
     features = np.random.default_rng(3).normal(0, 3, (40, 1, 384, 1)).astype(np.float32)
     source = Source([Item(str(n), "ab"[n % 2]) for n in range(40)], Pixels(features), dtype="float32")
     recipe = prepare(plan(source, DEFAULTS), tmp_path, "encoded")
@@ -52,6 +55,7 @@ def test_features_without_columns_go_through_chunks_and_batches_unchanged(tmp_pa
         and batch_rows - source_rows
         and batch_rows - source_rows <= {row[:, ::-1].tobytes() for row in features}
     )
+    # Load the same file as a node that downloads it would, with a memory limit of 1 GB.
     downloaded_data = ArrivingData(parse_manifest((tmp_path / MANIFEST).read_bytes(), ""), recipe.mean, 1e9)
     downloaded_data.put(0, 0, (tmp_path / chunk_name(0)).read_bytes())
     assert (downloaded_data.train_images[0] == dataset.train_images[0]).all()

@@ -1,4 +1,8 @@
-"""Tests that frozen parameters are selected by patterns, never change, and leave other gradients correct."""
+"""Tests that frozen parameters are selected by patterns, never change, and leave other gradients correct.
+
+A parameter is named LAYER_INDEX.KIND.NAME, so the glob pattern "?.*" freezes layers 0 to 9. The layer "mark NAME" saves
+an activation, and "add NAME" adds it back as a residual connection.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,8 @@ LAYERS = resolve_layers(
     SHAPE,
     5,
 )
-IMAGES, LABELS = (np.random.default_rng(1).integers(0, n, s, np.uint8) for n, s in ((256, (40, *SHAPE)), (5, 40)))
+IMAGES = np.random.default_rng(1).integers(0, 256, (40, *SHAPE), np.uint8)
+LABELS = np.random.default_rng(1).integers(0, 5, 40, np.uint8)
 
 
 @pytest.fixture(autouse=True)
@@ -102,7 +107,9 @@ def test_frozen_batchnorm_trains_with_running_statistics(patterns: list[str]) ->
     assert model_with_frozen(*patterns, threads=2).loss_and_grad(x, IMAGES, LABELS, threaded_gradient) == pytest.approx(
         loss, rel=1e-5
     )
-    assert np.linalg.norm(threaded_gradient - gradient) <= 1e-5 * np.linalg.norm(gradient), "two threads find the same"
+    assert np.linalg.norm(threaded_gradient - gradient) <= 1e-5 * np.linalg.norm(gradient), (
+        "two threads must give the same gradient"
+    )
     rng = np.random.default_rng(4)
     trainable = [slot for name, slot in model.layout.items() if name not in frozen_parameters(LAYERS, patterns)]
     for slot in trainable:

@@ -38,7 +38,7 @@ def micro_batch_size(model: Model) -> int:
 def test_micro_batches_give_gradient_of_whole_batch(
     chain: str, batch: int, threads: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With 203 samples every thread has several micro-batches, and the short last one must weigh less."""
+    """With 203 samples, each thread has several micro-batches. The smaller final micro-batch must get less weight."""
     monkeypatch.setattr(models, "MULTITHREAD_PRODUCTS_MIN", 0)
     monkeypatch.setattr(execution_plan, "L2_CACHE_FLOATS", 0)
     split_model = make_model(ARCHITECTURES[chain], SMALL, batch, threads)
@@ -71,5 +71,8 @@ def test_micro_batches_give_gradient_of_whole_batch(
 def test_only_batch_normalisation_needs_memory_for_the_whole_batch(
     preset: str, shape: Shape, expected: list[int]
 ) -> None:
-    """These sizes must be the same on every machine, because they affect rounding and thus reproducibility."""
+    """`expected` holds the micro-batch sizes for batches of 32, 128 and 256 samples.
+
+    These sizes must be the same on every machine, because they affect rounding and thus reproducibility.
+    """
     assert [micro_batch_size(make_model(preset_layers(preset), shape, batch)) for batch in (32, 128, 256)] == expected

@@ -1,4 +1,7 @@
-"""Tests the parsing of layer descriptions: shapes, parameter counts and error messages."""
+"""Tests the parsing of layer descriptions: shapes, parameter counts and error messages.
+
+The layer "mark NAME" saves an activation, and "add NAME" adds it back as a residual connection.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ def test_lenet_has_the_shapes_and_parameters_of_its_paper() -> None:
 
 
 def test_mlp_preset_has_documented_parameter_count() -> None:
-    """784-128-10: every published figure is about these 101,770 parameters."""
+    """The documented benchmark results refer to this 784-128-10 network with 101,770 parameters."""
     assert sum(layer.parameters for layer in resolve_layers(preset_layers("mlp"), MNIST, 10)) == 101_770
 
 
@@ -36,7 +39,7 @@ def test_preset_ends_with_as_many_outputs_as_there_are_classes(name: str) -> Non
 
 
 def test_layer_text_is_canonicalised() -> None:
-    """Nodes compare hashes of the texts, so spaces must not tell them apart, and resolving is idempotent."""
+    """Nodes compare hashes of their layer descriptions, so extra spaces must not change the text."""
     layers = resolve_layers((" conv  8 3x3   same ", "maxpool 2", "dense  classes"), MNIST, 10)
     texts = tuple(layer.text for layer in layers)
     assert texts == ("conv 8 3x3 same", "maxpool 2", "dense 10")
@@ -125,7 +128,7 @@ def test_global_pooling_refuses_non_square_image() -> None:
 
 
 def test_normalisation_layers_count_weights_and_statistics() -> None:
-    """Running statistics count as parameters: they are exchanged like the others."""
+    """Running statistics count as parameters, because nodes average them just like weights."""
     layers = resolve_layers(("conv 6 3x3 nobias", "batchnorm", "groupnorm 2", "dense 3"), (5, 5, 1), 3)
     assert [(layer.weights, layer.biases, layer.statistics) for layer in layers[:3]] == [
         (54, 0, 0),
@@ -135,7 +138,7 @@ def test_normalisation_layers_count_weights_and_statistics() -> None:
 
 
 def test_activation_limit_applies_to_sum_over_layers() -> None:
-    """An untrusted swarm could otherwise exhaust a newcomer's memory with many small layers."""
+    """A joining node gets its architecture from untrusted peers, who could exhaust its memory with many layers."""
     chain = ("conv 8 1x1",) * 255 + ("dense 10",)
     assert 255 * size((224, 224, 8)) > VALUES_MAX
     with pytest.raises(SpecError, match="2\\^24"):
@@ -143,7 +146,7 @@ def test_activation_limit_applies_to_sum_over_layers() -> None:
 
 
 def test_unknown_preset_suggests_closest_name() -> None:
-    """One letter wrong is the usual mistake."""
+    """A typo gets a suggestion, and an unrelated name gets the list of presets."""
     with pytest.raises(SpecError, match=r"no preset 'lennet'; did you mean lenet\?"):
         preset_layers("lennet")
     with pytest.raises(SpecError, match="known: mlp, mlp2, lenet"):

@@ -1,4 +1,7 @@
-"""Tests a model's initialisation, training and layout. Its gradients are tested in tests/kernels/test_step.py."""
+"""Tests a model's initialisation, training and layout. Its gradients are tested in tests/kernels/test_step.py.
+
+`x` is the flat vector of all model parameters.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ def bar_images(seed: int, count: int) -> tuple[np.ndarray, np.ndarray]:
 
 @pytest.mark.parametrize("texts", [preset_layers("mlp"), CONVNET], ids=["mlp", "convnet"])
 def test_model_learns_to_classify_bar_images(texts: tuple[str, ...]) -> None:
-    """Trains end to end with a batch size that is no multiple of 16, and evaluates on unseen samples."""
+    """Trains end to end with a batch size that is not a multiple of 16, and evaluates on unseen samples."""
     images, labels = bar_images(1, 3000)
     unseen_images, unseen_labels = bar_images(2, 500)
     model = make_model(texts, (8, 8, 1), 3)
@@ -53,7 +56,7 @@ def test_model_learns_to_classify_bar_images(texts: tuple[str, ...]) -> None:
 
 
 def test_init_is_determined_by_seed() -> None:
-    """Every node of a swarm starts from the seed in the spec, without sending the vector."""
+    """All nodes derive the same initial parameters from a shared seed, so the parameters need not be sent."""
     model = make_model(preset_layers("lenet"), (28, 28, 1), 10)
     assert np.array_equal(model.init(7), model.init(7))
     assert not np.array_equal(model.init(7), model.init(8))
@@ -71,7 +74,7 @@ def test_init_uses_he_variance_and_zero_biases() -> None:
 
 
 def test_layout_covers_the_vector_without_gaps() -> None:
-    """A saved file must hold every parameter once; the names are what a reader of the file sees."""
+    """Model files are written from this layout, so it must contain every parameter exactly once."""
     model = make_model(CONVNET, (8, 8, 2), 3)
     assert list(model.layout) == [
         *("0.conv.weight", "0.conv.bias", "3.conv.weight", "3.conv.bias"),
@@ -85,7 +88,7 @@ def test_layout_covers_the_vector_without_gaps() -> None:
 
 
 def test_named_parameters_are_views() -> None:
-    """Loading a file writes into x through them; a copy would be lost in silence."""
+    """Loading a model writes into `x` through these arrays. With copies, the loaded values would be silently lost."""
     model = make_model(CONVNET, (8, 8, 1), 3)
     x = np.zeros(1024 + model.dim, np.float32)
     named_parameters(x, model.layout)["7.dense.bias"][:] = 1
@@ -110,7 +113,7 @@ def test_resolving_a_chain_imports_neither_numba_nor_numpy() -> None:
 
 
 def test_running_statistics_follow_all_trainable_parameters() -> None:
-    """Statistics change at another scale than weights, and an exchange quantises each block with one step size."""
+    """Statistics change on a different scale than weights, so they should not share a quantisation block."""
     model = make_model(preset_layers("resnet20"), (32, 32, 3), 10)
     kinds = [slot.is_statistic for slot in model.layout.values()]
     assert kinds == sorted(kinds) and any(kinds)

@@ -1,4 +1,7 @@
-"""Tests that exported ONNX models give the same outputs in onnxruntime. Skipped if that is not installed."""
+"""Tests that exported ONNX models give the same outputs in onnxruntime. Skipped if that is not installed.
+
+The layer "mark NAME" saves an activation, and "add NAME" adds it back as a residual connection.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +85,7 @@ def test_onnxruntime_output_matches_our_kernels(name: str, tmp_path: Path) -> No
     expected = log_probabilities(portable, images)
     assert actual == pytest.approx(expected, rel=1e-4, abs=1e-4)
     assert single_logits == pytest.approx(logits[:1], rel=1e-4, abs=1e-4)
-    assert np.ptp(expected) > 0.1, "all classes alike: nothing was compared"
+    assert np.ptp(expected) > 0.1, "the outputs are nearly constant, so the comparison proves nothing"
     assert json.loads(session.get_modelmeta().custom_metadata_map["classes"]) == list(portable.classes)
 
 
@@ -113,7 +116,7 @@ def test_exported_graph_scales_table_columns(columns: int, dtype: Dtype, tmp_pat
 
 
 def test_bounds_of_clip_are_scalars() -> None:
-    """The standard demands it, and strict runtimes refuse bounds of the shape [1]."""
+    """The ONNX standard requires scalar bounds, and strict runtimes refuse bounds of the shape [1]."""
     pytest.importorskip("onnx", reason="onnx is not installed: nothing can be exported")
     from gossip.models.onnx import to_onnx
 
@@ -154,6 +157,6 @@ def test_missing_onnx_error_names_the_extra(monkeypatch: pytest.MonkeyPatch, tmp
 
 @pytest.mark.slow
 def test_importing_gossip_does_not_import_onnx() -> None:
-    """The command line, and every way to use a model, load without it."""
+    """onnx is an optional dependency, so the command line and the model code must load without it."""
     code = "import sys, gossip.cli, gossip.commands.evaluate, gossip.models.onnx; sys.exit('onnx' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code]).returncode == 0

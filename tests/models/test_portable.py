@@ -25,7 +25,8 @@ from gossip.models.presets import PRESETS
 CLASSES = ("left", "right", "neither")
 LAYERS = resolve_layers(("conv 2 3x3", "relu", "batchnorm", "dense classes"), (5, 5, 2), 3)
 DIM = list(parameter_layout(LAYERS).values())[-1].end
-X = np.abs(np.random.default_rng(1).standard_normal(DIM, np.float32))  # variances are among them
+X = np.abs(np.random.default_rng(1).standard_normal(DIM, np.float32))  # non-negative, as it includes variances
+# A valid model file. The two tuples are the input's mean and standard deviation for each channel.
 FILE = pack(LAYERS, CLASSES, (0.4, 0.5), (0.2, 1.0), X, b'{"name":"bars"}')
 
 
@@ -109,7 +110,7 @@ def test_table_columns_round_trip_unless_too_many(tmp_path: Path) -> None:
 
 
 def test_format_1_is_still_readable(tmp_path: Path) -> None:
-    """Format 1 describes the model only through the experiment's canonical form, and has no digest."""
+    """Format 1 describes the model only through the JSON of the training settings, and has no digest."""
     recipe = {"shape": [5, 5, 2], "classes": CLASSES, "mean": [0.4, 0.5], "std": [0.2, 1.0], "name": "bars"}
     spec = json.dumps({"layers": [layer.text for layer in LAYERS], "recipe": recipe, "seed": 1})
     data = safetensors.numpy.save(safetensors.numpy.load(FILE), {"format": "gossip-1", "spec": spec})
@@ -133,13 +134,14 @@ def _with_description(**overrides: Any) -> bytes:
 
 
 DATA_OFFSET = 8 + struct.unpack_from("<Q", FILE)[0]
+# Each case is (the file's content, a pattern for the expected error message).
 BAD_FILES = {
     "empty": (b"", "not a safetensors file"),
     "a picture": (b"\x89PNG\r\n\x1a\n" + bytes(100), "not a safetensors file"),
     "a list": (struct.pack("<Q", 2) + b"[]", "not a safetensors file"),
     "cut in its header": (FILE[:100], "truncated within its header"),
     "cut in its tensors": (FILE[:-7], "truncated, 7 bytes are missing"),
-    "longer": (FILE + b"x", "longer than its header says"),
+    "trailing bytes": (FILE + b"x", "longer than its header says"),
     "huge header": (struct.pack("<Q", 2**60) + FILE[8:], "its header claims 1,152,921,504,606,846,976 bytes"),
     "deep header": (struct.pack("<Q", 2 * 10**5) + b'{"a":' + b"[" * 2 * 10**5, "its header is no JSON"),
     "no metadata": (safetensors.numpy.save({"a": X}), "not a model of gossip"),
@@ -148,15 +150,15 @@ BAD_FILES = {
         "written by a newer gossip in format 6.*update gossip",
     ),
     "strange format": (with_changed_header(_set("__metadata__/format", "gossip-²")), "not a model of gossip"),
-    "lying shape": (
+    "wrong shape": (
         with_changed_header(_set("0.conv.weight/shape", [2, 3, 3, 3])),
         r"0.conv.weight is said to be F32\[2, 3, 3, 3\], its layer needs F32\[2, 3, 3, 2\]",
     ),
-    "other numbers": (with_changed_header(_set("0.conv.bias/dtype", "F64")), r"0.conv.bias is said to be F64\[2\]"),
+    "wrong dtype": (with_changed_header(_set("0.conv.bias/dtype", "F64")), r"0.conv.bias is said to be F64\[2\]"),
     "no entry": (with_changed_header(lambda header: header.pop("0.conv.bias")), "its layers need 0.conv.bias"),
-    "one too many": (with_changed_header(_set("9.conv.bias", {})), "'9.conv.bias', which none of its layers has"),
+    "extra tensor": (with_changed_header(_set("9.conv.bias", {})), "'9.conv.bias', which none of its layers has"),
     "wrong entry": (with_changed_header(_set("0.conv.bias", [])), "0.conv.bias is said to be"),
-    "lying offsets": (
+    "wrong offsets": (
         with_changed_header(_set("0.conv.bias/data_offsets", [0, 2**62])),
         "0.conv.bias does not lie where",
     ),
@@ -171,16 +173,16 @@ BAD_FILES = {
     ),
     "no parameters": (_with_description(layers=["relu", "maxpool 5"]), "do not fit together"),
     "no classes": (_with_description(classes=["one"]), "cannot be read"),
-    "no deviation": (_with_description(std=[0, 1]), "a std above 0"),
+    "zero std": (_with_description(std=[0, 1]), "a std above 0"),
     "no range": (_with_description(columns=[["a", 1, 1]]), "columns that each have a finite range"),
     "more columns than pixels": (
         _with_description(columns=[["a", 0, 1]] * 51),
         "51 columns, expected at most one for each",
     ),
     "a backbone without its checksum": (_with_description(backbone="tiny"), "backbone and backbone_sha256 together"),
-    "mean of grey": (_with_description(mean=[0.5]), "one number per channel"),
-    "another text": (_with_description(mean=[0.5, 0.5]), "do not match its digest"),
-    "another number": (FILE[:-4] + struct.pack("<f", 3.25), "do not match its digest"),
+    "mean with too few channels": (_with_description(mean=[0.5]), "one number per channel"),
+    "modified metadata": (_with_description(mean=[0.5, 0.5]), "do not match its digest"),
+    "modified parameter": (FILE[:-4] + struct.pack("<f", 3.25), "do not match its digest"),
     "not a number": (FILE[:-4] + struct.pack("<f", np.nan), "2.batchnorm.variance is not finite"),
     "infinite": (
         FILE[:DATA_OFFSET] + struct.pack("<f", np.inf) + FILE[DATA_OFFSET + 4 :],
@@ -206,7 +208,7 @@ def test_read_refuses_paths_that_are_not_regular_files(tmp_path: Path) -> None:
 
 @pytest.mark.posix("sparse files")
 def test_oversized_header_is_refused_without_reading_the_file(tmp_path: Path) -> None:
-    """A sparse file of a terabyte is refused at once."""
+    """A sparse file of a terabyte is refused immediately."""
     path = tmp_path / "model"
     with path.open("wb") as file:
         file.write(struct.pack("<Q", HEADER_BYTES_MAX + 1) + b"{")

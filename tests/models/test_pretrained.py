@@ -1,4 +1,7 @@
-"""Tests initialisation from a pretrained model, including a new output layer and mismatched architectures."""
+"""Tests initialisation from a pretrained model, including a new output layer and mismatched architectures.
+
+In the result of `pretrained_parameters`, `fresh` lists the parameters that must be initialised randomly.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ def test_different_class_count_reinitialises_output_layer() -> None:
 
 
 def test_reordered_classes_permute_output_layer() -> None:
-    """One recipe may list its classes alphabetically, and another by their numeric labels."""
+    """One data set may list its classes alphabetically, and another by their numeric labels."""
     pretrained = make_pretrained()
     start = pretrained_parameters(pretrained, pretrained.layers, pretrained.classes[::-1])
     assert start.fresh == ()
@@ -70,7 +73,7 @@ def test_image_size_may_differ_if_no_parameter_depends_on_it() -> None:
         (make_pretrained(CHAIN[1:], (8, 8, 4)), 'layer 1 is "relu", expected "conv 4 3x3"'),
         (make_pretrained(shape=(8, 8, 2)), r"does not fit: 0\.conv\.weight is \[4, 3, 3, 2\], expected \[4, 3, 3, 1\]"),
     ],
-    ids=["filters", "one fewer", "none in front", "channels"],
+    ids=["filters", "one layer fewer", "first layer missing", "channels"],
 )
 def test_mismatched_architecture_is_refused_with_the_difference(other: PortableModel, expected: str) -> None:
     with pytest.raises(SpecError, match=expected):
@@ -84,7 +87,7 @@ def test_output_layer_with_different_input_size_is_refused() -> None:
 
 
 def test_model_without_pretrained_file_reports_unknown_start() -> None:
-    """It uses random parameters until it has downloaded the swarm's model."""
+    """A node that lacks the pretrained file uses random parameters until it has downloaded the model from a peer."""
     layers = resolve_layers(CHAIN, (8, 8, 1), 3)
     model, random_model = build_model(layers, (0.5,), (1.0,), start=None), build_model(layers, (0.5,), (1.0,))
     assert not model.has_initial_weights and random_model.has_initial_weights

@@ -1,4 +1,7 @@
-"""Tests that multi-threaded gradients match single-threaded ones, are reproducible, and never deadlock."""
+"""Tests that multi-threaded gradients match single-threaded ones, are reproducible, and never deadlock.
+
+A team is a model's thread pool: the calling thread and its helper threads.
+"""
 
 from __future__ import annotations
 
@@ -101,7 +104,7 @@ class LateSemaphore(threading.Semaphore):
 
 
 def test_helper_that_wakes_late_joins_next_step_once() -> None:
-    """The helper oversleeps a step that does not need it. It must not run the next step twice."""
+    """A helper that is not needed for one step may wake only during the next step. It must run that step only once."""
     expected = loss_and_gradient(make_model("dense", 1), 48)[1]
     model = make_model("dense", 3)
     assert model._team is not None
@@ -130,7 +133,7 @@ def test_helper_threads_exit_when_model_is_deleted() -> None:
 
 @pytest.mark.parametrize("threads", [1, 2, 3])
 def test_batchnorm_stays_correct_after_reducing_threads(threads: int) -> None:
-    """A node gives up threads when others start on its machine, so each thread gets more of the batch."""
+    """A node gives up threads when other nodes start on its machine, so each thread gets more of the batch."""
     model = make_model("normalised", 4)
     model.use_threads(threads)
     single_threaded, multi_threaded = loss_and_gradient(make_model("normalised", 1), 80), loss_and_gradient(model, 80)

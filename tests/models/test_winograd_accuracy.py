@@ -1,4 +1,8 @@
-"""Tests that Winograd convolution is used only where its measured error is small enough."""
+"""Tests that Winograd convolution is used only where its measured error is small enough.
+
+m is the output tile size of Winograd's F(m x m, 3 x 3). A larger m is faster but less precise, and 0 means direct
+convolution.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ def test_error_measurement_is_fast() -> None:
     winograd_accuracy.error(4, 16, 16)
     begin = time.thread_time()
     winograd_accuracy.error(4, 512, 512)
-    assert time.thread_time() - begin < 0.1, "10 ms on a quiet machine"
+    assert time.thread_time() - begin < 0.1, "the measurement should take about 10 ms on an idle machine"
 
 
 @pytest.mark.parametrize(
