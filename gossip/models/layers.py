@@ -228,15 +228,24 @@ def _add(text: str, name: str, shape: Shape, marks: Mapping[str, Shape]) -> Laye
         hint = f"marked before it: {', '.join(marks)}" if marks else f'put "mark {name}" before it'
         raise SpecError(f"adds what no layer before it has marked; {hint}")
     height, width, channels = shape
-    other = marks[name]
-    stride = -(-other[0] // height)
-    fits = (-(-other[0] // stride), -(-other[1] // stride)) == (height, width)
-    if not fits or other[2] > channels or (channels - other[2]) % 2:
+    shortcut_shape = marks[name]
+    stride = -(-shortcut_shape[0] // height)
+    fits = (-(-shortcut_shape[0] // stride), -(-shortcut_shape[1] // stride)) == (height, width)
+    if not fits or shortcut_shape[2] > channels or (channels - shortcut_shape[2]) % 2:
         raise SpecError(
-            f"cannot add {_format_shape(other)} to {_format_shape(shape)}; the marked output may be 1, 2, 3 ... times "
+            f"cannot add {_format_shape(shortcut_shape)} to {_format_shape(shape)}; the marked output may be 1, 2, 3 ... times "
             "as high and wide, with the same number of channels or an even number fewer"
         )
-    return Layer(text, "add", shape, shape, padding=(channels - other[2]) // 2, stride=stride, name=name, other=other)
+    return Layer(
+        text,
+        "add",
+        shape,
+        shape,
+        padding=(channels - shortcut_shape[2]) // 2,
+        stride=stride,
+        name=name,
+        other=shortcut_shape,
+    )
 
 
 def _pool(text: str, kind: Kind, kernel: int, shape: Shape) -> Layer:

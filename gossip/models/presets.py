@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 
-def _residual_20() -> tuple[str, ...]:
+def _resnet20() -> tuple[str, ...]:
     """ResNet-20 for CIFAR-10 (He et al. 2015, arXiv 1512.03385, section 4.2), shortcuts without parameters."""
-    texts = ["conv 16 3x3 same nobias", "batchnorm", "relu"]
+    layers = ["conv 16 3x3 same nobias", "batchnorm", "relu"]
     for filters in (16, 32, 64):
         for block in range(3):
             stride = " stride 2" if filters > 16 and block == 0 else ""
-            texts += ["mark shortcut", f"conv {filters} 3x3 same{stride} nobias", "batchnorm", "relu"]
-            texts += [f"conv {filters} 3x3 same nobias", "batchnorm", "add shortcut", "relu"]
-    return (*texts, "avgpool all", "dense classes")
+            layers += ["mark shortcut", f"conv {filters} 3x3 same{stride} nobias", "batchnorm", "relu"]
+            layers += [f"conv {filters} 3x3 same nobias", "batchnorm", "add shortcut", "relu"]
+    return (*layers, "avgpool all", "dense classes")
 
 
 PRESETS: dict[str, tuple[str, ...]] = {
@@ -35,7 +35,7 @@ PRESETS: dict[str, tuple[str, ...]] = {
         *("conv 64 5x5 same", "relu", "avgpool 2"),
         *("dense 64", "dense classes"),
     ),
-    "resnet20": _residual_20(),
+    "resnet20": _resnet20(),
     # The convnet of the HIPS autograd examples, with relu instead of tanh.
     "autograd-convnet": (
         *("conv 6 5x5", "maxpool 2", "conv 16 5x5", "maxpool 2"),

@@ -18,14 +18,16 @@ from gossip.models.portable import PortableModel
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Start:
+class PretrainedInit:
     """Pretrained initial parameters by name. `fresh` lists the parameters that are initialised randomly instead."""
 
     parameters: dict[str, np.ndarray]
     fresh: tuple[str, ...]
 
 
-def pretrained_parameters(pretrained: PortableModel, layers: Sequence[Layer], classes: Sequence[str] = ()) -> Start:
+def pretrained_parameters(
+    pretrained: PortableModel, layers: Sequence[Layer], classes: Sequence[str] = ()
+) -> PretrainedInit:
     """Take a network's initial parameters from a pretrained model.
 
     Args:
@@ -58,7 +60,7 @@ def pretrained_parameters(pretrained: PortableModel, layers: Sequence[Layer], cl
     if tuple(classes) != pretrained.classes and sorted(classes) == sorted(pretrained.classes):
         rows = [pretrained.classes.index(class_name) for class_name in classes]
         parameters |= {name: value[rows] for name, value in parameters.items() if name.startswith(head_prefix)}
-    return Start(parameters, fresh)
+    return PretrainedInit(parameters, fresh)
 
 
 def _first_difference(texts: Sequence[str], expected_texts: Sequence[str]) -> str:

@@ -15,7 +15,7 @@ from gossip.models.layers import resolve_layers
 from gossip.models.layout import named_parameters
 from gossip.models.model import Model, build_model
 
-TEXTS = (
+LAYER_SPECS = (
     *("conv 16 3x3 same", "batchnorm", "relu", "mark a", "conv 16 3x3 same nobias", "groupnorm 4", "add a", "relu"),
     *("maxpool 2", "conv 16 3x3 same", "relu", "dense 20", "relu", "dense classes"),
 )
@@ -23,7 +23,7 @@ TEXTS = (
 
 def model_and_batch() -> tuple[Model, np.ndarray, np.ndarray, np.ndarray]:
     rng = np.random.default_rng(1)
-    model = build_model(resolve_layers(TEXTS, (8, 8, 1), 10), (0.5,), (0.25,), batch=40)
+    model = build_model(resolve_layers(LAYER_SPECS, (8, 8, 1), 10), (0.5,), (0.25,), batch=40)
     images = rng.integers(0, 256, (40, 8, 8, 1), np.uint8)
     labels = rng.integers(0, 10, 40).astype(np.uint8)
     return model, model.init(3), images, labels

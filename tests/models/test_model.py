@@ -106,7 +106,7 @@ def test_evaluating_in_parts_matches_evaluating_at_once() -> None:
     assert full_evaluation.loss == pytest.approx((37 * parts[0].loss + 63 * parts[1].loss) / 100)
 
 
-def test_resolving_a_chain_imports_neither_numba_nor_numpy() -> None:
+def test_layer_parser_imports_neither_numba_nor_numpy() -> None:
     """`gossip check` reads spec files; it should not wait for a compiler to load."""
     code = "import sys, gossip.models.layers; sys.exit('numpy' in sys.modules or 'numba' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code]).returncode == 0

@@ -24,7 +24,7 @@ from gossip.models.layout import named_parameters, parameter_layout
 from gossip.models.portable import PortableModel, pack
 from gossip.models.presets import PRESETS
 
-IMAGES = 3
+IMAGE_COUNT = 3
 ARCHITECTURES: dict[str, tuple[str, ...]] = {
     **PRESETS,
     "strides": ("conv 4 5x5 same stride 3", "relu", "conv 6 3x3 stride 2 nobias", "avgpool 5", "dense classes"),
@@ -77,7 +77,7 @@ def test_onnxruntime_output_matches_our_kernels(name: str, tmp_path: Path) -> No
     portable = random_model(ARCHITECTURES[name], shapes.get(name, (32, 32, 3)))
     save_onnx(portable, tmp_path / "model.onnx")
     session = runtime.InferenceSession(tmp_path / "model.onnx", providers=["CPUExecutionProvider"])
-    images = np.random.default_rng(1).integers(0, 256, (IMAGES, *portable.shape), np.uint8)
+    images = np.random.default_rng(1).integers(0, 256, (IMAGE_COUNT, *portable.shape), np.uint8)
     (logits,) = session.run(["logits"], {"images": images})
     (single_logits,) = session.run(["logits"], {"images": images[:1]})
     actual = logits.astype(np.float64) - logits.max(1, keepdims=True)
@@ -103,7 +103,7 @@ def test_exported_graph_scales_table_columns(columns: int, dtype: Dtype, tmp_pat
     save_onnx(replace(portable, columns=scales, label="sort", dtype=dtype), tmp_path / "model.onnx")
     session = runtime.InferenceSession(tmp_path / "model.onnx", providers=["CPUExecutionProvider"])
     highs = np.array([high for _, _, high in scales])
-    levels = rng.integers(-20, 280, (IMAGES, columns)) + 0.2  # in units of 1/255, away from rounding boundaries
+    levels = rng.integers(-20, 280, (IMAGE_COUNT, columns)) + 0.2  # in units of 1/255, away from rounding boundaries
     rows = (lows + levels / 255 * (highs - lows)).astype(np.float32)
     rows[0, :3], rows[1, :2] = np.nan, (1e30, -1e6)
     (logits,) = session.run(["logits"], {"rows": rows})

@@ -15,10 +15,10 @@ from gossip.models.model import build_model
 from gossip.models.portable import PortableModel
 from gossip.models.pretrained import pretrained_parameters
 
-CHAIN = ("conv 4 3x3", "relu", "avgpool all", "dense 6", "relu", "dense classes")
+LAYER_SPECS = ("conv 4 3x3", "relu", "avgpool all", "dense 6", "relu", "dense classes")
 
 
-def make_pretrained(texts: tuple[str, ...] = CHAIN, shape: Shape = (8, 8, 1), classes: int = 3) -> PortableModel:
+def make_pretrained(texts: tuple[str, ...] = LAYER_SPECS, shape: Shape = (8, 8, 1), classes: int = 3) -> PortableModel:
     """Return a stand-in for a trained model, with random parameters."""
     layers = resolve_layers(texts, shape, classes)
     x = np.random.default_rng(1).standard_normal(list(parameter_layout(layers).values())[-1].end, np.float32)
@@ -36,7 +36,7 @@ def test_same_architecture_loads_all_parameters() -> None:
 def test_different_class_count_reinitialises_output_layer() -> None:
     """The new layer comes from the seed, so it is the same on every node."""
     pretrained = make_pretrained()
-    layers = resolve_layers(CHAIN, (8, 8, 1), 7)
+    layers = resolve_layers(LAYER_SPECS, (8, 8, 1), 7)
     start = pretrained_parameters(pretrained, layers)
     assert start.fresh == ("5.dense.weight", "5.dense.bias")
     model = build_model(layers, (0.5,), (1.0,), start=start.parameters)
@@ -59,25 +59,27 @@ def test_reordered_classes_permute_output_layer() -> None:
 
 
 def test_image_size_may_differ_if_no_parameter_depends_on_it() -> None:
-    assert pretrained_parameters(make_pretrained(shape=(12, 12, 1)), resolve_layers(CHAIN, (8, 8, 1), 3)).fresh == ()
+    assert (
+        pretrained_parameters(make_pretrained(shape=(12, 12, 1)), resolve_layers(LAYER_SPECS, (8, 8, 1), 3)).fresh == ()
+    )
 
 
 @pytest.mark.parametrize(
     ("other", "expected"),
     [
         (
-            make_pretrained(("conv 5 3x3", *CHAIN[1:])),
+            make_pretrained(("conv 5 3x3", *LAYER_SPECS[1:])),
             'has different layers: layer 1 is "conv 5 3x3", expected "conv 4 3x3"',
         ),
-        (make_pretrained((*CHAIN[:4], "dense classes")), 'layer 5 is "dense 3"|5 of them, expected 6'),
-        (make_pretrained(CHAIN[1:], (8, 8, 4)), 'layer 1 is "relu", expected "conv 4 3x3"'),
+        (make_pretrained((*LAYER_SPECS[:4], "dense classes")), 'layer 5 is "dense 3"|5 of them, expected 6'),
+        (make_pretrained(LAYER_SPECS[1:], (8, 8, 4)), 'layer 1 is "relu", expected "conv 4 3x3"'),
         (make_pretrained(shape=(8, 8, 2)), r"does not fit: 0\.conv\.weight is \[4, 3, 3, 2\], expected \[4, 3, 3, 1\]"),
     ],
     ids=["filters", "one layer fewer", "first layer missing", "channels"],
 )
 def test_mismatched_architecture_is_refused_with_the_difference(other: PortableModel, expected: str) -> None:
     with pytest.raises(SpecError, match=expected):
-        pretrained_parameters(other, resolve_layers(CHAIN, (8, 8, 1), 3))
+        pretrained_parameters(other, resolve_layers(LAYER_SPECS, (8, 8, 1), 3))
 
 
 def test_output_layer_with_different_input_size_is_refused() -> None:
@@ -86,9 +88,9 @@ def test_output_layer_with_different_input_size_is_refused() -> None:
         pretrained_parameters(make_pretrained(chain, (12, 12, 1)), resolve_layers(chain, (8, 8, 1), 5))
 
 
-def test_model_without_pretrained_file_reports_unknown_start() -> None:
+def test_model_without_pretrained_file_has_no_initial_weights() -> None:
     """A node that lacks the pretrained file uses random parameters until it has downloaded the model from a peer."""
-    layers = resolve_layers(CHAIN, (8, 8, 1), 3)
+    layers = resolve_layers(LAYER_SPECS, (8, 8, 1), 3)
     model, random_model = build_model(layers, (0.5,), (1.0,), start=None), build_model(layers, (0.5,), (1.0,))
     assert not model.has_initial_weights and random_model.has_initial_weights
     assert np.array_equal(model.init(1), random_model.init(1))
