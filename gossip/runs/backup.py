@@ -1,11 +1,11 @@
 """Backs up a run, to a folder or through a command of the user's.
 
-`[node] backup` names either a folder or a command that contains {file}. A folder gets a small run folder of its own,
-which `gossip eval` reads. A command is run without a shell; {file} becomes the path of a model file,
-RUN/backup/model.safetensors.
+The setting `[node] backup` names either a folder or a command that contains {file}. A target folder receives the run's
+settings, model and newest checkpoint, in the layout that `gossip eval` reads. A command is run without a shell; {file}
+becomes the path of a model file, RUN/backup/model.safetensors.
 
 A backup is made on a separate thread, from a checkpoint that is already on disk: neither training nor the next
-checkpoint waits for it. It holds no secrets: no key, no swarm.json, nothing of [node].
+checkpoint waits for it. It holds no secrets: key files, swarm.json and the machine's [node] settings are left out.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from gossip.util.atomic_files import write_atomically
 
 EVERY_S = 600.0  # minimum time between two backups
 COMMAND_TIMEOUT_S = 600.0
-KILL_WAIT_S = 0.5  # wait for a killed command to end
+KILL_WAIT_S = 0.5  # how long to wait for a killed command to exit
 SHUTDOWN_TIMEOUT_S = 4.0  # time allowed for the final backup after a stop request, since a user is waiting
 SHUTDOWN_TIMEOUT_MIN_S = 1.0  # the final backup gets at least this long, even if saving the node's files was slow
 POLL_EVERY_S = 0.1  # how often the wait for the last backup checks whether the node was told to stop
-FOLDER = "backup"  # in the run's folder: holds the model file for a command
-ERROR_CHARS_MAX = 300  # characters of a command's error that are reported
+FOLDER = "backup"  # the subfolder of the run in which the model file for a backup command is written
+ERROR_CHARS_MAX = 300  # a command's error message is truncated to this length
 
-# Called after each backup with "", or why it failed.
+# Called after each backup with an error message, or with "" on success.
 DoneCallback = Callable[[str], None]
-# Returns when the node was told to stop (seconds, monotonic); None while it was not.
+# Returns the monotonic time, in seconds, at which the node was asked to stop, or None if it has not been asked.
 StopRequestTime = Callable[[], float | None]
 
 
@@ -76,9 +76,14 @@ class Backup:
             self._post(path)
 
     def last(self, path: Path, asked_at: StopRequestTime = lambda: None) -> str:
-        """Make the last backup, when the node ends, and wait for it. Returns "", or why the backup was given up.
+        """Make the final backup when the node exits, and wait for it for up to COMMAND_TIMEOUT_S.
 
-        It may take COMMAND_TIMEOUT_S; once the node was told to stop, only `SHUTDOWN_TIMEOUT_S` from then on.
+        Args:
+            path: The checkpoint to back up.
+            stop_requested_at: Polled during the wait. After a stop request, the backup gets only SHUTDOWN_TIMEOUT_S.
+
+        Returns:
+            An error message if the backup timed out, or else "".
         """
         self._post(path)
         self._mailbox.put(None)
@@ -111,7 +116,7 @@ class Backup:
             try:
                 self._make(read_checkpoint(path))
             except (GossipError, OSError, ValueError) as error:
-                if not self._is_aborted:  # `last` has reported that
+                if not self._is_aborted:  # `last` reports aborted backups
                     self._on_done(str(error))
             else:
                 self._on_done("")

@@ -2,7 +2,7 @@
 
 The tensors are the trainer's arrays. All other state is stored as JSON under the metadata key "notes". A digest covers
 both. Files are written atomically. The newest two are kept, so a damaged file costs only one checkpoint interval. A
-live node also keeps some older ones, to which the swarm's owner can roll back.
+real (not simulated) node also keeps some older checkpoints, so that the run can be rolled back.
 """
 
 from __future__ import annotations
@@ -31,20 +31,21 @@ if TYPE_CHECKING:
     import numpy as np
 
 FORMAT = "gossip-checkpoint-1"
+# The number of most recent checkpoints that are always kept.
 KEPT = 2
-# Further checkpoints of a live node. With one every minute they reach back 34 hours or more, and each is at most three
-# times as old as the next.
+# The maximum number of older checkpoints that are kept in addition. With one save a minute, they cover at least 34
+# hours, and each checkpoint is at most three times as old as the next newer checkpoint.
 OLDER_MAX = 12
 OLDER_GAP_S = 30.0  # minimum time between two older checkpoints
 OLDER_GAP_SHARE = 0.5  # the gap must also be this fraction of the later checkpoint's age
 OLDER_DISK_SHARE = 0.05  # fraction of the free disk space that older checkpoints may use
-PIECE_BYTES = 4 * 2**20  # copied, hashed and written at a time
-HEADER_BYTES_MAX = 16 * 2**20  # ample: the notes of 4,096 members are below 1 MiB
+PIECE_BYTES = 4 * 2**20  # tensors are copied, hashed and written in parts of this size
+HEADER_BYTES_MAX = 16 * 2**20  # the metadata takes less than 1 MiB even with 4,096 nodes
 _LONG_BITS = 8 * struct.calcsize("l")  # 32 on Windows
 DTYPES = {"f": "F32", "i": "I32", "q": "I64", "l": f"I{_LONG_BITS}", "B": "U8"}  # buffer formats -> safetensors' names
 
 _LENGTH = struct.Struct("<Q")
-# deploy/ssh/remote/folders.py knows this name too: what runs on a host imports nothing of ours.
+# deploy/ssh/remote/folders.py duplicates this file name pattern, because it runs on hosts without importing gossip.
 _NAME = re.compile(r"checkpoint-(\d{1,19})\.safetensors")
 
 
@@ -67,12 +68,19 @@ class Checkpoints:
         self._older_max = older_max
 
     def save(self, step: int, arrays: Mapping[str, Any], notes: Mapping[str, Any]) -> Path:
-        """Write a checkpoint, then delete all but the newest KEPT and some older ones. Returns its path.
+        """Write a checkpoint, and then delete the old checkpoints that are no longer needed.
 
-        arrays: C-contiguous buffers of float32, int32, int64 or uint8 (numpy's or array's). Another thread may change
-        them meanwhile: the file then mixes old and new values, and is valid all the same.
+        Args:
+            step: The training step, which becomes part of the file name.
+            arrays: C-contiguous buffers of float32, int32, int64 or uint8. Another thread may modify them during the
+                call. The file then mixes old and new values, but is still valid.
+            notes: All other state, as JSON-compatible data.
 
-        Raises OSError, and leaves the other checkpoints untouched; with EFBIG where the notes are too long for `load`.
+        Returns:
+            The path of the new file.
+
+        Raises:
+            OSError: If writing fails, or (with EFBIG) if `notes` is too large to load. Existing checkpoints are kept.
         """
         path = self.folder / f"checkpoint-{step}.safetensors"
         buffers = {name: memoryview(array) for name, array in sorted(arrays.items())}
@@ -86,13 +94,13 @@ class Checkpoints:
         return path
 
     def forget_older(self) -> None:
-        """Delete all but the newest KEPT: the run is over."""
+        """Delete all but the KEPT most recent checkpoints. Call this when the run has ended."""
         self._older_max = 0
         self._prune(self.paths()[KEPT:])
 
     def _prune(self, older: list[Path]) -> None:
         """Apply the retention policy to `older`, which is sorted newest first."""
-        with contextlib.suppress(OSError):  # what is left does no harm; the next save tries again
+        with contextlib.suppress(OSError):  # leftover files are harmless, and the next save tries again
             files = [(path, path.stat()) for path in reversed(older)]
             ages = [time.time() - status.st_mtime for _, status in files]
             retained = select_retained(ages, self._older_max)
@@ -146,7 +154,7 @@ class Checkpoints:
     def remove_temporary_files(self) -> None:
         """Delete the temporary files of processes that were killed while they wrote. Call it with the run's lock held.
 
-        Files that were set aside are deleted too, as soon as there are KEPT others again.
+        Files that `set_aside` renamed are deleted too, once there are KEPT valid checkpoints again.
         """
         has_enough = len(self.paths()) >= KEPT
         for path in self._files():
@@ -161,9 +169,10 @@ class Checkpoints:
 
 
 def select_retained(ages: Sequence[float], count: int) -> list[int]:
-    """Return the indices of checkpoints to keep, at most `count`. ages: in seconds, falling.
+    """Return the indices of at most `count` checkpoints to keep, given their ages in seconds, oldest first.
 
-    The gaps between them grow with their age. Applied after every save, it always leaves some of each age.
+    The required gap between retained checkpoints grows with their age. Calling this after every save therefore leaves
+    checkpoints at roughly exponentially spaced ages.
     """
     retained: list[int] = []
     for index, age in enumerate(ages):
@@ -193,7 +202,7 @@ def read_notes(path: Path) -> dict[str, Any]:
 
 
 def read_checkpoint(path: Path) -> Checkpoint:
-    """Read one checkpoint and verify its digest. Raises SpecError: what is wrong with the file."""
+    """Read one checkpoint and verify its digest. Raises SpecError if the file is unreadable or damaged."""
     import safetensors
     import safetensors.numpy
 

@@ -1,6 +1,6 @@
 """Reports class imbalance, classes that are never predicted, and models that do not beat the majority baseline.
 
-Every result gets these keys and sentences from here: that of a node, of a swarm, and of `gossip eval`.
+The results of single nodes, of complete runs and of `gossip eval` all include this report. "Skewed" means imbalanced.
 """
 
 from __future__ import annotations
@@ -15,13 +15,16 @@ from numpy.typing import NDArray
 from gossip.protocol.interface.class_balance import balanced_accuracy, is_skewed
 from gossip.util.text import join_first_names
 
-CLASS_SAMPLES_MIN = 3  # needed to report a class as never predicted; fewer may all be missed by chance
-SIGMAS = 2.0  # standard errors by which a model has to beat the majority class
+# A class is reported as never predicted only if it has this many samples. With fewer, missing all may be bad luck.
+CLASS_SAMPLES_MIN = 3
+# A model must beat the majority baseline by this many standard errors.
+SIGMAS = 2.0
 SIGNIFICANCE_LEVEL = 0.05  # false-positive rate of the test for class imbalance
+# A warning lists at most this many classes.
 NAMES_SHOWN = 5
 
 Counts = Mapping[str, tuple[int, int]]
-"""By class, how many held-out samples a model gets right, and how many there are."""
+"""Maps each class name to (correctly classified held-out samples, all held-out samples)."""
 
 
 def counts_of(labels: NDArray[np.uint16], predictions: NDArray[np.uint16], classes: Sequence[str]) -> Counts:
@@ -32,7 +35,7 @@ def counts_of(labels: NDArray[np.uint16], predictions: NDArray[np.uint16], class
 
 
 def class_report(counts: Counts) -> dict[str, Any]:
-    """Return a result's keys `balanced_accuracy` and `class_report` (docs/data.md); none without any sample.
+    """Return a result's keys `balanced_accuracy` and `class_report` (docs/data.md), or {} without samples.
 
     Classes with 0 samples are named as untested. The report's `notes` are warnings for the user, if any.
     """
@@ -60,7 +63,7 @@ def score_to_rank(result: Mapping[str, Any]) -> float:
 
 
 def class_notes(result: Mapping[str, Any]) -> list[str]:
-    """Return the sentences of a result's report; none for a result without one."""
+    """Return the warnings in a result's class report, or [] if the result has no report."""
     return list(result.get("class_report", {}).get("notes", ()))
 
 
@@ -70,9 +73,9 @@ def class_lines(result: Mapping[str, Any]) -> list[str]:
 
 
 def _are_skewed(samples: Sequence[int]) -> bool:
-    """Return whether held-out counts are skewed, and differ more than those of equal classes do by chance.
+    """Return whether the held-out class counts are more imbalanced than random sampling would explain.
 
-    A member holds out each sample by chance, so of 20 in each class it may hold out 1 here and 6 there. This is a
+    Samples are held out at random, so two classes of 20 samples each may get 1 and 6 held-out samples. This is a
     binomial test of the smallest count against the largest, with Bonferroni's correction for all pairs of classes.
     """
     if not is_skewed(samples):
@@ -86,7 +89,8 @@ def _are_skewed(samples: Sequence[int]) -> bool:
 def _beats_majority(counts: Sequence[tuple[int, int]]) -> bool:
     """Return whether the accuracy or the balanced accuracy is significantly above the majority baseline's.
 
-    Either will do: a model that was trained with class weights gives up accuracy to find the rare classes.
+    One of the two metrics is enough, because a model that was trained with class weights gives up accuracy to find the
+    rare classes.
     """
     variances = [correct / samples * (1 - correct / samples) for correct, samples in counts]
     sizes = [samples for _, samples in counts]

@@ -1,6 +1,7 @@
-"""Tells a supervisor what its node has sent and received before the node writes events, as while it downloads data.
+"""Reports a node's network traffic to its supervisor process before the node starts its event log.
 
-The supervisor makes a file beside the run's folder. The node keeps two numbers in it until the supervisor deletes it.
+A node may download a lot of data during that time. The supervisor creates a file next to the run's folder. The node
+keeps writing its total bytes sent and received to that file, until the supervisor deletes the file.
 """
 
 from __future__ import annotations
@@ -28,14 +29,16 @@ class EarlyTraffic:
             self._path.write_bytes(_line((0, 0)))
 
     def read(self) -> tuple[int, int]:
-        """Return the bytes sent and received since the node's process began; zeros where that is unknown."""
+        """Return the bytes sent and received since the node's process started, or (0, 0) if unknown."""
         try:
             sent, received, checksum = map(int, self._path.read_bytes().split())
         except (OSError, ValueError):
             return 0, 0
-        return (sent, received) if checksum == sent + received else (0, 0)  # else it was read in the middle of a write
+        # A wrong checksum means that the file was read in the middle of a write.
+        return (sent, received) if checksum == sent + received else (0, 0)
 
     def end(self) -> None:
+        """Delete the file, which tells the node to stop reporting."""
         with contextlib.suppress(OSError):
             self._path.unlink()
 
@@ -46,10 +49,11 @@ class EarlyTraffic:
 
         def report() -> None:
             with contextlib.suppress(OSError), os.fdopen(open_descriptor(self._path, os.O_RDWR), "r+b", 0) as file:
-                written, is_last = b"", False
+                written = b""
+                is_last = False
                 while not is_last and os.fstat(file.fileno()).st_nlink:
                     is_last = stop_event.wait(WRITE_EVERY_S)
-                    with contextlib.suppress(RuntimeError):  # a counter was added while they were summed
+                    with contextlib.suppress(RuntimeError):  # another thread added a counter during `totals()`
                         if (line := _line(totals())) != written:
                             file.seek(0)
                             file.write(line)

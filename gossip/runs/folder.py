@@ -1,7 +1,10 @@
 """Writes and reads a run's folder, runs/NAME/.
 
-It holds spec.toml, run.json (commit, machine, versions, the canonical spec, the result), events.jsonl,
+It holds spec.toml, run.json (commit, machine, versions, the settings shared by all nodes, the result), events.jsonl,
 model.safetensors and accuracy.svg.
+
+spec.toml holds the run's settings (the experiment). The fields of run.json are called notes. A recipe describes a data
+set: its source, shape and classes. A swarm is the group of nodes that train one model together.
 """
 
 from __future__ import annotations
@@ -114,11 +117,11 @@ class RunFolder:
 
     @property
     def name(self) -> str:
-        """The run's name: that of the folder, or of the launcher's folder where this is one of its nodes'."""
+        """The run's name. It is the folder's name, or RUN for a node's subfolder RUN/nodes/NODE."""
         return self.path.parents[1].name if self.path.parent.name == "nodes" else self.path.name
 
     def with_nodes(self) -> list[Path]:
-        """Return this folder, then those of the nodes that a launcher has started in it."""
+        """Return this folder, followed by the subfolders of the local nodes in nodes/."""
         return [self.path, *sorted(self.path.glob("nodes/*/"))]
 
     @property
@@ -127,7 +130,7 @@ class RunFolder:
 
     @property
     def node_key(self) -> Path:
-        """The node's identity: its CURVE secret key. The file is absent where --key names another one."""
+        """The file with the node's CURVE secret key. It does not exist if --key names a different file."""
         return self.path / "node.key"
 
     @property
@@ -138,7 +141,10 @@ class RunFolder:
 
     @property
     def owner_key(self) -> Path:
-        """The secret key that signs the owner's commands. Only the run that founded the swarm has this file."""
+        """The secret key that signs commands such as pause, stop and ban.
+
+        Only the run that founded the swarm has this file.
+        """
         return self.path / "owner.key"
 
     @property
@@ -147,6 +153,7 @@ class RunFolder:
 
     @property
     def picture(self) -> Path:
+        """The plot of the run's accuracy."""
         return self.path / "accuracy.svg"
 
     def experiment(self) -> Experiment:
@@ -282,7 +289,10 @@ def _encoded(text: str) -> bytes:
 
 
 def load_parameters(path: Path, model: Model) -> np.ndarray:
-    """Return the parameters in a model file, float32[model.dim]. Raises SpecError: what is wrong, or does not fit."""
+    """Return the parameters in a model file, float32[model.dim].
+
+    Raises SpecError if the file is invalid or has a different architecture than `model`.
+    """
     from gossip.models import portable
 
     saved_model = portable.read(path)
@@ -309,7 +319,7 @@ def _environment() -> dict[str, Any]:
 
 
 def _commit() -> str | None:
-    """Return the checkout's commit; None where gossip does not run from one."""
+    """Return the current git commit, or None if gossip is not running from a git checkout."""
     command = ["git", "-C", str(Path(__file__).parent), "rev-parse", "HEAD"]
     try:
         return subprocess.run(command, capture_output=True, text=True, timeout=5, check=True).stdout.strip()

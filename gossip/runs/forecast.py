@@ -32,7 +32,7 @@ FACTORS: dict[bool, tuple[tuple[float, float, float, float], ...]] = {
         (1.0, 1.0, 1.0, 1.0),
     ),
 }
-PROGRESS_MIN = 0.05  # no forecast is made before this
+PROGRESS_MIN = 0.05  # no forecast is made until this fraction of the run is complete
 
 
 def forecast(log: RunHistory, is_iid: bool = True) -> dict[str, Any] | None:
@@ -43,8 +43,8 @@ def forecast(log: RunHistory, is_iid: bool = True) -> dict[str, Any] | None:
         is_iid: Whether all nodes have the same data distribution.
 
     Returns:
-        "ends_in_s", "accuracy" as [low, likely, high], and "sent", the final bytes of all nodes. A value that cannot be
-        estimated is None. The whole result is None if the run has ended or has only just begun.
+        "ends_in_s", "accuracy" as [low, likely, high], and "sent", the total bytes that all nodes will have sent. A
+        value that cannot be estimated is None. The whole result is None if the run has ended or has only just begun.
     """
     running = [node.metrics for node in log.nodes.values() if node.status and not node.end]
     if not running:
@@ -56,7 +56,9 @@ def forecast(log: RunHistory, is_iid: bool = True) -> dict[str, Any] | None:
     sent = sum(node.get("bytes_sent", 0) for node in running)
     accuracies = [node["accuracy"] for node in running if "accuracy" in node]
     accuracy_range = None
-    if accuracies and not log.accuracy_note:  # local models' accuracies do not predict the averaged model's
+    # `accuracy_note` is set if the accuracies are those of local models, which do not predict the averaged model's
+    # accuracy.
+    if accuracies and not log.accuracy_note:
         mean = sum(accuracies) / len(accuracies)
         accuracy_range = [
             round(max(0.0, 1 - (1 - mean) * factor), 4) for factor in reversed(factors_at(progress, is_iid))

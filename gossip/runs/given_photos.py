@@ -1,4 +1,8 @@
-"""Converts inputs for a model with a backbone to features. Accepts files, arrays of any size, or ready features."""
+"""Converts the inputs of `predict` to backbone features.
+
+A backbone is a frozen, pretrained network that turns photos into feature vectors. The inputs may be image files, pixel
+arrays of any size, or precomputed features.
+"""
 
 from __future__ import annotations
 
@@ -31,13 +35,15 @@ def _are_features(values: NDArray[Any], count: int) -> bool:
     """Return whether an array holds feature vectors of size `count`. Raises DataError for malformed features."""
     if values.dtype.kind != "f" or not values.size:
         return False
+    # The shapes [1, features, 1] and [n, 1, features, 1] always mean features.
     if values.shape[-3::2] == (1, 1) and values.ndim in (3, 4):
         if values.shape[-2] != count or not np.isfinite(values).all():
             raise DataError(f"features: {list(values.shape)}, expected [n, 1, {count}, 1], and only finite numbers")
         return True
     if values.ndim > 2 or values.shape[-1:] != (count,):
         return False
-    norms = np.linalg.norm(values.astype(np.float32, copy=False), axis=-1)  # a grey photo may be as wide
+    # A greyscale photo could have the same shape as a batch of features, but only features have rows of unit norm.
+    norms = np.linalg.norm(values.astype(np.float32, copy=False), axis=-1)
     return bool((abs(norms - 1) < NORM_TOLERANCE).all())
 
 

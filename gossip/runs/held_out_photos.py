@@ -1,4 +1,8 @@
-"""Loads evaluation data for a model with a backbone: the features of held-out photos, and their thumbnails."""
+"""Loads evaluation data for a model with a backbone: the features of held-out photos, and their thumbnails.
+
+A backbone is a frozen, pretrained network that turns photos into feature vectors. A recipe describes a data set: its
+source, shape and classes. To prepare data means to convert them to the binary files that training reads.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +28,11 @@ from gossip.runs.trained_model import TrainedModel
 from gossip.spec.own_data import is_prepared
 
 NO_PHOTOS = "photos cannot be shown, because this machine has only their features; the one that prepared them can"
+# An error message lists at most this many classes.
 CLASSES_SHOWN = 20
 
 Previews = Callable[[int, Shape], NDArray[np.uint8] | None]
-"""Gives a held-out photo by its number, in this shape; None where this machine does not have it."""
+"""Takes a held-out photo's index and a shape. Returns the thumbnail, or None if this machine lacks the photo."""
 
 
 def previews_of(recipe: Recipe, data_dir: str, dataset: Dataset) -> Previews:
@@ -50,7 +55,7 @@ def previews_of(recipe: Recipe, data_dir: str, dataset: Dataset) -> Previews:
 
 
 def are_new_photos(path: Path, recipe: Recipe | None) -> bool:
-    """Return whether a path may hold labelled photos, and is not just the place of the recipe's prepared files."""
+    """Return whether `path` may hold new labelled photos, rather than the prepared files of the training data."""
     if is_prepared(path) or not is_own_data(path):
         return False
     manifest_file = (

@@ -1,4 +1,4 @@
-"""Reads a table with labels that a model has not seen, such as adult.test, as samples to evaluate it on."""
+"""Loads a new labelled table, such as a separate test file, for evaluating a trained model."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ def held_out_table(path: Path, trained: TrainedModel, recipe: Recipe) -> tuple[D
         )
     unknown_labels = (item.label for item in source.items if not names[item.label])
     source.diagnostics.add("rows of classes that the model does not know, left out", *unknown_labels)
+    # Describe the model's inputs as a data set without files (the "own" formats), so that the table can be encoded in
+    # the same way as the table of a node that joins a run. `trained.found` is the content of the model file.
     kind = "float-own" if recipe.dtype == "float32" else "own"
     target_recipe = replace(recipe, format=kind, files=(), columns=trained.columns, formats=trained.found.formats)
     rows = encode_rows_for_swarm(source, row_indices, target_recipe, path.name, options)
-    items, class_indices = (
-        [source.items[number] for number in row_indices],
-        {name: n for n, name in enumerate(recipe.classes)},
-    )
+    items = [source.items[index] for index in row_indices]
+    class_indices = {name: index for index, name in enumerate(recipe.classes)}
     labels = np.array([class_indices[names[item.label]] for item in items], np.uint16)
     dataset = Dataset(rows[:0], labels[:0], rows, labels, test_names=tuple(item.name for item in items))
     return dataset, source.diagnostics.lines()

@@ -1,6 +1,8 @@
-"""Lists the runs of a folder with their settings and latest figures, a thousand of them in well under a second.
+"""Lists the training runs under a folder, with their settings and latest metrics.
 
-A run is a folder with run.json, at most three folders down. What was read is kept until the run's files change.
+A run is a folder that contains run.json, at most three levels deep. Each run's row is cached until its files change,
+and listing a thousand runs takes well under a second. A job of `gossip queue` has such a folder too, and may start a
+training run in a second folder.
 """
 
 from __future__ import annotations
@@ -18,7 +20,8 @@ from gossip.runs.run_row import Row, read_object, read_row, time_of
 from gossip.util.atomic_files import write_atomically
 
 DEPTH_MAX = 3
-SILENT_S = 15.0  # a run whose last event is older has stopped without reporting it
+# A run counts as stopped if it has logged no event for this long.
+SILENT_S = 15.0
 PREPARING_S = 900.0  # how long a run may prepare its data before it must log an event
 MARKS = "board.json"  # the user's tags and note for a run
 EVENTS = [path.name for path in (*older_files(Path("events.jsonl")), Path("events.jsonl"))]
@@ -40,7 +43,7 @@ class Listing:
         folders = {path.relative_to(self.folder).as_posix(): path for path in _runs(self.folder, DEPTH_MAX)}
         entries = {name: self._read(name, path) for name, path in folders.items()}
         rows = {name: _with_state_now(row) for name, (_, row) in entries.items()}
-        self._cache = entries  # only now: other threads may ask for a run meanwhile
+        self._cache = entries  # replace the cache in one step, because other threads may be reading it
         self._run_by_job = self._trained_by_jobs(rows)
         for job, run in self._run_by_job.items():
             rows[run] = _merge_job(rows[run], rows.pop(job))
@@ -53,7 +56,7 @@ class Listing:
         return _merge_job(row, self._current_row(job)) if job else row
 
     def job_of(self, name: str) -> str:
-        """Return the id of the queue's job that trains a run, as of the last `rows`; "" where none does."""
+        """Return the id of the queue's job that trains a run, as of the last `rows`, or "" if there is no such job."""
         return next((job for job, run in self._run_by_job.items() if run == name), "")
 
     def shown_as(self, name: str) -> str:
@@ -76,14 +79,14 @@ class Listing:
     def _findings_in(self, file: str) -> int:
         """Count the "finding" events in a log, reading only the bytes appended since the last call."""
         try:
-            stat = os.stat(file)  # noqa: PTH116 - a thousand runs have three thousand of them
+            stat = os.stat(file)  # noqa: PTH116 - creating a Path for each of thousands of logs is slow
             key = stat.st_dev, stat.st_ino
             offset, count = self._findings.get(key, (0, 0))
             if stat.st_size < offset:  # the inode was reused by a new file
                 offset = count = 0
             if stat.st_size > offset:
                 self._findings[key] = stat.st_size, count + _count(FINDING, file, offset, stat.st_size)
-        except (OSError, ValueError):  # ValueError: a shorter file has just taken its place
+        except (OSError, ValueError):  # ValueError: the log was just replaced by a shorter file
             return 0
         return self._findings.get(key, (0, 0))[1]
 
@@ -101,7 +104,7 @@ class Listing:
 
     def path(self, name: str) -> Path | None:
         """Return the folder of a run by its id; None unless it is one of this folder's runs."""
-        relative = Path(name)  # links in the folder are followed, as in the list: runs may lie on another disk
+        relative = Path(name)  # symlinks are allowed, as in `rows`, because a run may be on another disk
         if not name or relative.is_absolute() or ".." in relative.parts:
             return None
         return self.folder / relative if (self.folder / relative / "run.json").is_file() else None
@@ -158,7 +161,8 @@ def _merge_job(run: Row, job: Row) -> Row:
     """Merge a queue job's command, annotations and state into the row of its run."""
     overrides = {"command": job["command"], "job": job["id"], "note": run["note"] or job["note"]}
     overrides["tags"] = list(dict.fromkeys([*run["tags"], *job["tags"]]))
-    was_ended = job["state"] in ("cancelled", "interrupted") and run["outcome"] not in COMPLETED  # so its nodes left
+    # If the job was aborted, the run's outcome is only a consequence of that, so the job's state is shown.
+    was_ended = job["state"] in ("cancelled", "interrupted") and run["outcome"] not in COMPLETED
     if was_ended or (not run["outcome"] and job["state"] != "finished"):
         overrides["state"] = run["state"] if job["state"] == "running" and run["state"] == "preparing" else job["state"]
     return run | overrides
@@ -169,6 +173,7 @@ def _with_state_now(row: Row) -> Row:
     if row["outcome"]:
         return row | {"state": row["outcome"]}
     now = time.time()
+    # "last" is the modification time of the event log, and "noted" is the modification time of run.json.
     if not row["last"] and not row["command"]:
         return row | {"state": "preparing" if now - row["noted"] < PREPARING_S else "stopped"}
     return row | {"state": "running" if now - row["last"] < SILENT_S else "stopped"}

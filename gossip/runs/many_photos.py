@@ -45,9 +45,9 @@ def read_all(read: Callable[[int], Inputs], count: int, report: Report) -> Gener
 
 
 def cached_features(photos: Reader, extractor: Extractor) -> Callable[[int], NDArray[np.float32]]:
-    """Return a function that gives a photo's features by its number. Raises DataError if the weights cannot be loaded.
+    """Return a function that gives a photo's features by its index. Raises DataError if the weights cannot be loaded.
 
-    The features are cached, so an interrupted command goes on where it stopped.
+    The features are cached, so an interrupted command resumes where it stopped.
     """
     extractor.load()  # fail here, so that missing weights are not reported as unreadable photos
     cache = FeatureCache(extractor.backbone)

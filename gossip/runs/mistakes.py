@@ -1,6 +1,6 @@
 """Analyses a model's errors on held-out samples: its confusion matrix, and its most confident mistakes.
 
-Those are worth inspecting. Often the label is wrong, or the sample shows what the model lacks.
+Confident mistakes often reveal a wrong label or a weakness of the model.
 """
 
 from __future__ import annotations
@@ -21,11 +21,16 @@ from gossip.data.store import Dataset
 from gossip.runs.trained_model import TrainedModel
 
 MISTAKES_MAX = 100  # number of mistakes that are described in full
-VALUES_REPORTED = 3  # misleading cells reported per row of a table
+# For each misclassified table row, at most this many misleading cells are reported.
+VALUES_REPORTED = 3
 EFFECT_RATIO_MAX = 5  # a cell is reported if its effect is at least a fifth of the largest
-SCALED_MAX = 100  # in multiples of a column's range; larger values cannot be decoded accurately
-REFERENCE_ROWS = 16  # rows from which replacement values are taken
-PERTURBED_ROWS_MAX = 2_000  # per mistake; without a limit, a wide table would take seconds
+# Decoded values are clamped to this multiple of their column's range, because larger values cannot be decoded
+# accurately.
+SCALED_MAX = 100
+# To measure a cell's effect, it is replaced with the values from this many other rows.
+REFERENCE_ROWS = 16
+# At most this many modified rows are evaluated per mistake. Without a limit, a wide table would take seconds.
+PERTURBED_ROWS_MAX = 2_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +108,7 @@ def examine(trained: TrainedModel, dataset: Dataset, labels: NDArray[np.uint16],
 
 
 def _features_by_column(columns: Sequence[Column]) -> dict[str, list[int]]:
-    """For each column of the table, the indices of the features that it became; {} for pictures."""
+    """Map each table column to the indices of the features that encode it. The result is {} for images."""
     names = [name for name, _, _ in columns]
     indices_by_column: dict[str, list[int]] = {}
     for index, name in enumerate(names):
@@ -151,7 +156,8 @@ def _decode_cell(title: str, columns: Sequence[Column], row: Inputs, indices: Se
         return "missing" if categories[0] == "nothing" else categories[0]
     lower, upper = (0, 1) if full_scale == 255 else (-SCALED_MAX, SCALED_MAX)
     scaled = min(max(position_in_range(float(row[indices[0]]) / full_scale), lower), upper)
-    step = 1 / 255 / 2 if full_scale == 255 else 1e-5 * max(1, abs(scaled)) ** 2  # no more digits than are stored
+    # Round to the precision of the stored feature, so that the text shows no meaningless digits.
+    step = 1 / 255 / 2 if full_scale == 255 else 1e-5 * max(1, abs(scaled)) ** 2
     text = f"{round(low + scaled * (high - low), -ceil(log10((high - low) * step))) + 0.0:.15g}"
     if scaled == lower:
         return f"{text} or less"

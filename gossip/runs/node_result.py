@@ -1,4 +1,8 @@
-"""Builds the result of a node's run, the fields of its `finished` event. Live and simulated nodes share it."""
+"""Builds a node's final result, which real and simulated nodes log in their `finished` event.
+
+A swarm is the group of nodes, called members, that train one model together. In an exchange, two members average some
+blocks (256 parameters each) of their models.
+"""
 
 from __future__ import annotations
 
@@ -29,11 +33,20 @@ def node_result(
     longest_gap_s: float,
     failed_share: float,
 ) -> dict[str, Any]:
-    """Return the result as plain data.
+    """Return a node's result as JSON-compatible data.
 
-    outcome: finished, left or failed; the first becomes "cut off" where the node has lost all links. steps, samples:
-    this node's own. accuracy: a fraction, on `looked_at` held-out samples; the result has None if there is no model.
-    failed_share: share of the recently exchanged blocks that failed.
+    Args:
+        name: The node's name.
+        node: The node's protocol state.
+        ledger: The node's traffic counters.
+        outcome: "finished", "left" or "failed". "finished" becomes "cut off" if the node has lost all connections.
+        why: The reason for the outcome, if any.
+        steps: The number of steps that this node took.
+        samples: The number of samples that this node trained on.
+        accuracy: The held-out accuracy, from 0 to 1. It is reported as None if the node has no trained model.
+        looked_at: The number of held-out samples that were evaluated.
+        longest_gap_s: The longest time between two training steps.
+        failed_share: The fraction of recently exchanged blocks that could not be averaged.
     """
     traffic = ledger.totals()
     is_trained = steps > 0 or node.lifecycle.has_swarm_model
@@ -74,8 +87,10 @@ def pooled_accuracy_fields(
 ) -> dict[str, Any]:
     """Return the accuracy fields of a result, pooled over the held-out samples of all members.
 
-    counts: by class, how many of everybody's held-out samples the model gets right, and how many there are.
-    own_accuracy: on this member's own samples.
+    Args:
+        counts: Maps each class index to (correct, total), summed over all members.
+        classes: The class names.
+        own_accuracy: The accuracy on this member's held-out samples.
     """
     samples = sum(total for _, total in counts.values())
     return {
@@ -100,15 +115,16 @@ def with_own_data(
         scores: The members' evaluation counts.
         classes: The class names.
         own_accuracy: The accuracy on this member's held-out samples.
-        own: The classes of those samples.
+        local_classes: The classes that occur in this member's held-out samples.
         unsent: This member's counts, if it withheld them for privacy.
 
     Returns:
         The fields of `pooled_accuracy_fields` if the averaged model was evaluated, and always these:
 
         - "accuracy_of": "common_model", or "own_copy" if this member missed the final evaluation.
-        - "untested": For each class that was not fully evaluated, the number of missing samples, how many of them their
-          members' local models last classified correctly, and whether other samples of the class were evaluated.
+        - "untested": For each class that was not fully evaluated, the number of samples that were left out ("samples"),
+          how many of these a member's local model got right at its last evaluation ("last_right"), and whether any
+          other samples of the class were evaluated ("in_part").
         - "worse_on_own": The classes with far lower accuracy on this member's samples than on the others'.
     """
     counts = scores.final(unsent)

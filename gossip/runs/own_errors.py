@@ -1,6 +1,7 @@
-"""Finds the classes in which the common model does far worse on one member's samples than on everybody else's.
+"""Finds the classes for which the averaged model is much less accurate on one member's data than on the others'.
 
-The accuracy over all members hides that from a small member, for example one whose labels are swapped.
+Members are the nodes that train a model together, each on its own data. A member with few samples barely affects the
+overall accuracy, so it would otherwise not notice a problem such as swapped labels.
 """
 
 from __future__ import annotations
@@ -16,13 +17,15 @@ GAP = 0.3  # minimum accuracy gap to report; smaller gaps are normal, because me
 FALSE_ALARMS = 0.001  # false-positive rate per member, over all of its classes
 
 Worse = dict[str, dict[str, int]]
-"""By class: `correct` and `samples` of this member, `others_correct` and `others_samples` of the rest."""
+"""Maps a class name to this member's counts ("right", "samples") and the other members' ("others_right", ...)."""
 
 
 def worse_on_own(local: Counts, pooled: Counts, classes: Sequence[str]) -> Worse:
-    """Return the classes whose local accuracy is significantly lower, by at least GAP. `pooled` includes `local`.
+    """Return the classes whose local accuracy is significantly lower, by at least ACCURACY_GAP_MIN.
 
-    A class that no other member has tested is never among them.
+    `pooled` includes `local`.
+
+    Both map a class index to (correct, total). Classes that no other member has evaluated are skipped.
     """
     shared = [label for label in local if label < len(classes) and pooled[label][1] > local[label][1]]
     worse_classes = {}

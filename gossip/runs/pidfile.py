@@ -1,7 +1,7 @@
 """Writes and reads RUN/node.pid, the process id of the node that runs in a run folder.
 
-The process that wrote the file holds a lock on it. A file without a lock was left behind by a killed process, even
-where another process has the same id by now.
+The process that wrote the file holds a lock on it. A file without a lock was left behind by a killed process, even if
+its process id has since been reused.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ NAME = "node.pid"
 
 
 class PidFile:
-    """This process's node.pid, for as long as the context lasts. Errors of the disk are ignored."""
+    """A context manager that creates and locks node.pid, and removes it on exit. I/O errors are ignored."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / NAME
@@ -39,7 +39,7 @@ class PidFile:
 
 
 def running_pid(folder: Path) -> int:
-    """Return the id of the process that runs this folder's node; 0 where none does."""
+    """Return the id of the process that runs this folder's node, or 0 if the node is not running."""
     try:
         with (folder / NAME).open("rb") as file:
             return int(file.read(32) or 0) if is_locked(file.fileno()) else 0

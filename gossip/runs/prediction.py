@@ -10,8 +10,8 @@ from numpy.typing import NDArray
 
 from gossip.data.sources.differences import Difference, Kind
 
-EXAMPLES_MAX = 3  # cells and rows, as examples
-CHARS_MAX = 40  # of a cell
+EXAMPLES_MAX = 3  # a warning shows at most this many example cells and row numbers
+CHARS_MAX = 40  # example cells are truncated to this length
 # For each kind of problem in a cell: its short description, and a template for the explanation.
 CELL_MESSAGES: dict[Kind, tuple[str, str]] = {
     "unknown word": ("unknown word", "the model knows {}"),
@@ -33,8 +33,9 @@ COLUMN_MESSAGES: dict[Kind, str] = {
 class Prediction(tuple[list[str], NDArray[np.float32]]):
     """The pair (predicted class of each sample, probabilities as float32[n, classes]).
 
-    `differences` lists how a table's rows differ from the training data. `is_of_members` is true if members trained
-    the model on their own tables; only the first member's value ranges are known then.
+    `differences` lists how a table's rows differ from the training data. `is_of_members` is true if several nodes
+    (members) trained the model, each on its own table. In that case, the model records only the value ranges of the
+    first member's table.
     """
 
     differences: Sequence[Difference] = ()
@@ -42,7 +43,7 @@ class Prediction(tuple[list[str], NDArray[np.float32]]):
 
     @property
     def problems(self) -> list[list[str]]:
-        """For each sample, what makes its answer unreliable, such as "ward: unknown word"; mostly []."""
+        """For each sample, the reasons why its prediction may be unreliable, such as "city: unknown word"."""
         problems_by_row: list[list[str]] = [[] for _ in self[0]]
         for difference in self.differences:
             for row in difference.rows:
@@ -50,7 +51,7 @@ class Prediction(tuple[list[str], NDArray[np.float32]]):
         return problems_by_row
 
     def report(self) -> list[str]:
-        """Return lines that count the problems, by column and kind; [] where there are none."""
+        """Return lines that count the problems, by column and kind, or [] if there are no problems."""
         notices = [
             f"{difference.column}: {COLUMN_MESSAGES[difference.kind].format(difference.expected)}"
             for difference in self.differences

@@ -1,4 +1,7 @@
-"""The result of a run of many nodes: its figures, its model, and each shard's accuracy when trained alone."""
+"""Builds the result of a multi-node run: its metrics, its averaged model, and a single-node baseline.
+
+Survivors are the nodes that were still running at the end. A shard is the part of the data that one node trains on.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +27,11 @@ from gossip.spec import Experiment
 from gossip.training.building import build_experiment_model
 from gossip.training.trainer import Trainer
 
-UNSORTED = "unsorted"  # kind of the bytes of nodes that ended without reporting their traffic by kind
+# Traffic is reported by message kind. This kind is used for nodes that ended without reporting such a breakdown.
+UNSORTED = "unsorted"
 
-# Models count as diverged if their average is this much less accurate than the worst of them. After final averaging,
-# the accuracies are normally within one percentage point.
+# Models count as diverged if their average is this much less accurate than the worst of them. After the nodes have
+# averaged their models at the end of a run, the accuracies are normally within one percentage point.
 DIVERGED_ACCURACY_GAP = 0.05
 
 
@@ -44,7 +48,10 @@ def format_start_time(histories: Sequence[NodeHistory]) -> str:
 def aggregate_results(
     experiment: Experiment, run: RunFolder, histories: Sequence[NodeHistory], survivors: Sequence[NodeHistory]
 ) -> dict[str, Any]:
-    """Aggregate the nodes' metrics, and write each node's to run.json. Raises GossipError if none finished."""
+    """Aggregate the nodes' metrics, and write the per-node metrics to run.json.
+
+    Raises GossipError if no node finished.
+    """
     began_at = began_training(histories)
     nodes = [_node_result(history, began_at) for history in histories]
     run.note(nodes=nodes)
@@ -183,10 +190,10 @@ def _compression_by_kind(histories: Sequence[NodeHistory]) -> dict[str, dict[str
 def accuracy_alone(
     experiment: Experiment, dataset: Dataset, survivors: Sequence[NodeHistory], steps_max: int
 ) -> dict[str, Any]:
-    """Measure the held-out accuracy of the survivors' shards without the swarm.
+    """Measure the baseline: the held-out accuracy of a model that is trained on only one survivor's shard.
 
-    Each shard is trained for as many steps as its node took, steps_max at most; 0 trains nothing. Shards are trained in
-    parallel, on as many threads as there are cores.
+    Each shard is trained for as many steps as its node took, but at most `steps_max`. A limit of 0 skips the baseline.
+    Shards are trained in parallel, on as many threads as there are cores.
     """
     results = {
         history.shard: history.result["steps"] for history in survivors if history.result and history.result["steps"]

@@ -1,4 +1,7 @@
-"""Builds one run's row in the list of runs, from run.json and the tail of its event log."""
+"""Builds one run's row in the list of runs, from run.json and the tail of its event log.
+
+A folder may also belong to a job of `gossip queue`, whose command can start a training run in another folder.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +19,16 @@ from gossip.platforms.files import read_file
 
 RESULT_DELAY_MAX_S = 3.0  # maximum time between a node's last event and the result in run.json
 HIDDEN_SETTINGS = {"recipe", "layers", "owner", "seed"}  # settings that are long, or different in every run
-NODE_BYTES, TAIL_BYTES = 6 << 10, 24 << 10  # size of the log tail to read: per node, and in total
-LOSS_BYTES = 4 << 20  # read back where the tail has no loss: before 0.3.0 none was written while a run was paused
-OUTPUT_BYTES = 64 << 10  # read from the start of a job's output, where gossip prints the run's folder
-CANCELLED, CUT_OFF = "cancelled", "the machine or its supervisor was stopped while it ran"  # the queue's reasons
+# This many bytes per node are read from the end of the event log, up to a total of TAIL_BYTES.
+NODE_BYTES = 6 << 10
+TAIL_BYTES = 24 << 10
+# If that tail contains no loss, this many bytes are read instead. Versions before 0.3.0 logged no loss while paused.
+LOSS_BYTES = 4 << 20
+# This many bytes at the start of a job's output are searched for the run folder that gossip prints.
+OUTPUT_BYTES = 64 << 10
+# The reasons that the job queue records for a cancelled job and for an interrupted job.
+CANCELLED = "cancelled"
+CUT_OFF = "the machine or its supervisor was stopped while it ran"
 
 _decode = msgspec.json.Decoder(dict[str, Any]).decode
 Row = dict[str, Any]
@@ -51,7 +60,7 @@ def read_row(path: Path, name: str) -> Row:
         "settings": dict(_flatten({key: value for key, value in spec.items() if key != "name"})),
         "command": job.get("command", ""),
         "last": time_of(f"{path}/events.jsonl") / 1e9,
-        "findings": 0,
+        "findings": 0,  # the number of health warnings, which `Listing` fills in
         "outcome": outcome,
         "has_model": (path / "model.safetensors").is_file(),
         "is_of_table": _is_tabular(spec),
@@ -70,6 +79,7 @@ def read_row(path: Path, name: str) -> Row:
         if job and result:
             ended = metadata_mtime
         else:
+            # A simulation logs virtual times, so the log file's modification time is used for it.
             ended = log.last if log.last > REAL_TIME_MIN_S else row["last"]
         row["seconds"] = round(max(0.0, ended - row["began"]), 1)
     return row
@@ -112,10 +122,10 @@ def _is_tabular(spec: Mapping[str, Any]) -> bool:
 
 
 def _trained_by(path: Path, job: Mapping[str, Any]) -> str:
-    """Return the folder of the run that a job trains, where its command is gossip's; "" where it does not."""
+    """Return the folder of the training run that a queue job started, or "" if the job does not run gossip."""
     try:
         words = shlex.split(str(job.get("command", "")))
-        if not any(Path(word).name == "gossip" for word in words[:3]):  # also after python -m
+        if not any(Path(word).name == "gossip" for word in words[:3]):  # also matches `python -m gossip`
             return ""
         with (path / "output.log").open("rb") as file:
             printed = file.read(OUTPUT_BYTES)
@@ -137,7 +147,7 @@ def _read_log_tail(events: Path, max_bytes: int) -> RunHistory:
 
 
 def read_object(path: Path) -> dict[str, Any]:
-    """Return the JSON object in a file; {} where it is missing or damaged."""
+    """Return the JSON object in a file; {} if the file is missing or damaged."""
     try:
         return _decode(read_file(path))
     except (OSError, msgspec.DecodeError):
@@ -152,7 +162,7 @@ def _as_dict(value: Any) -> dict[str, Any]:
 def time_of(path: str) -> int:
     """Return a file's modification time in nanoseconds, or 0 if it does not exist."""
     try:
-        return os.stat(path).st_mtime_ns  # noqa: PTH116 - a Path for each file takes as long as all the rest
+        return os.stat(path).st_mtime_ns  # noqa: PTH116 - creating Path objects would double the listing's time
     except OSError:
         return 0
 

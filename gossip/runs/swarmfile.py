@@ -1,8 +1,11 @@
-"""Writes and reads swarm.json: what a node needs to find its swarm again and be let in.
+"""Writes and reads swarm.json, which holds what a node needs to rejoin its swarm after a restart.
 
-It holds the swarm's secret key. So only the file's owner may read it (mode 0600), and it never leaves the folder: it is
-in no backup, no log and no message. It is written before an incarnation number is used, and whenever the known members
-change. It is read by a node that starts again, and by clients that send the owner's commands.
+A swarm is the group of nodes, called members, that train one model together. The owner holds the key that signs
+commands such as pause, stop and ban.
+
+The file contains the swarm's secret key. So it has mode 0600, and is never included in backups, logs or messages. It is
+written whenever the known members change, and before the node uses a new incarnation number (a counter that lets peers
+recognise its newest state). Restarting nodes read the file, and so do clients that send the owner's commands.
 """
 
 from __future__ import annotations
@@ -20,11 +23,12 @@ from gossip.util.text import decode
 
 NAME = "swarm.json"
 FORMAT = 1
-ENDPOINTS_MAX = 16  # members remembered; all are dialed at once, and one that still answers is enough
+# The maximum number of members to store. A restarting node dials them all in parallel, and needs only one to answer.
+ENDPOINTS_MAX = 16
 
 
 class Endpoint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A member to dial: its address (HOST:PORT, or several with commas, as in its Update) and public key in hex."""
+    """A member to dial: its address (HOST:PORT, or several with commas) and public key in hex."""
 
     address: str
     key: str
@@ -34,7 +38,7 @@ class Endpoint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return bytes.fromhex(self.key)
 
 
-Door = Endpoint  # its name up to version 0.3.0
+Door = Endpoint  # a backward-compatible alias: the class had this name up to version 0.3.0
 
 
 class KeyHistory(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,7 +46,7 @@ class KeyHistory(msgspec.Struct, frozen=True, kw_only=True):
 
     began: int = 0  # sequence number of the ban that `swarm_key` came with; 0 for the swarm's first key
     signature: str = ""  # the owner's signature of `swarm_key`
-    earlier: tuple[tuple[str, int], ...] = ()  # keys before it, each with the number of its ban, latest first
+    earlier: tuple[tuple[str, int], ...] = ()  # previous keys as (key, its `began`), newest first
     commands: tuple[tuple[int, str, str, str], ...] = ()  # sequence number, name, value, signature in hex
     met: dict[str, float] = {}  # a member's public key -> when this node first met it, as Unix time
 
@@ -63,22 +67,25 @@ class SwarmFile(msgspec.Struct, frozen=True, kw_only=True):
     """The content of swarm.json. Keys and hashes are hex text."""
 
     format: int = FORMAT
-    swarm_id: str  # 8 bytes; follows from the swarm's first key, and reveals nothing about it
-    swarm_key: str  # 32 bytes, secret: it admits anybody who has it. The latest one: a ban changes it
-    spec_hash: str  # 8 bytes
+    swarm_id: str  # 8 bytes; derived from the swarm's first key without revealing that key
+    swarm_key: str  # 32 bytes; the current secret key, which lets anybody join. Each ban replaces it
+    spec_hash: str  # 8 bytes; the hash of the run's shared settings
     key: str  # this node's own public key
     address: str = ""  # where others dial this node; "" before it has listened, or if it only dials out
-    incarnation: int = 0  # the last one used; the next start takes a higher one
-    seeds: tuple[Endpoint, ...] = ()  # the members that the ticket named
+    incarnation: int = 0  # the last incarnation number used; the next start uses a higher number
+    seeds: tuple[Endpoint, ...] = ()  # the members listed in the ticket (invitation) that this node joined with
     history: KeyHistory = KeyHistory()  # since version 0.3.0
-    members: tuple[Endpoint, ...] = ()  # those last known to be alive and dialable, ENDPOINTS_MAX at most
+    members: tuple[Endpoint, ...] = ()  # up to ENDPOINTS_MAX members that were last known to be reachable
 
     @property
     def swarm_key_bytes(self) -> bytes:
         return bytes.fromhex(self.swarm_key)
 
     def kept_keys(self, unix_s: float = 0.0) -> SavedSwarmKeys:
-        """Return the keys, for a node whose clock shows 0 at `unix_s`. Raises ValueError where they are malformed."""
+        """Decode the stored keys and commands. Raises ValueError if they are malformed.
+
+        `unix_s` is the Unix time that corresponds to 0 on the node's own clock.
+        """
         key, history = self.swarm_key_bytes, self.history
         signature = bytes.fromhex(history.signature)
         return SavedSwarmKeys(
@@ -110,7 +117,7 @@ class SwarmFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_swarm_file(folder: Path) -> SwarmFile | None:
-    """Return the content of the folder's swarm.json; None where there is none. Raises SpecError, one sentence."""
+    """Return the content of the folder's swarm.json; None if it does not exist. Raises SpecError if it is invalid."""
     path = folder / NAME
     try:
         data = read_file(path)

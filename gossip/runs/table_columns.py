@@ -1,4 +1,8 @@
-"""Looks up how a table's columns were encoded as features, in the prepared data on this machine."""
+"""Looks up how a table's columns were encoded as features, in the prepared data on this machine.
+
+To prepare data means to convert them to the binary files that training reads. A recipe describes a data set: its
+source, shape and classes. The manifest lists the prepared files and the table's columns.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +20,11 @@ from gossip.util.column_format import ColumnFormat
 def local_table_columns(recipe: Recipe, data_dir: str = "") -> tuple[tuple[Column, ...], str]:
     """Return the feature columns and the label column's name, or ((), "") for images and if they are unknown.
 
-    The name is known only where the table was prepared, not where its chunks came from other machines.
+    The label column's name is known only on the machine that prepared the table, not on machines that downloaded it.
     """
     if recipe.backbone:
         return (), ""
-    if recipe.columns:  # of a swarm whose members each have their own table
+    if recipe.columns:  # if each node has its own table, the recipe itself lists the columns
         return recipe.columns, recipe.label or ""
     manifest = find_local_manifest(recipe, data_dir)
     if manifest is None or recipe.shape != (*table_image_size(len(manifest.columns)), 1):  # the samples were resized

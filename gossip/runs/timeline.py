@@ -1,4 +1,4 @@
-"""The progress of a whole swarm over a run: time, samples, bytes and accuracy, read from its events."""
+"""Builds one learning curve for all nodes of a run from its event log: time, samples, traffic and accuracy."""
 
 from __future__ import annotations
 
@@ -9,30 +9,34 @@ from gossip.history import COMPLETED, Event, drop_unmeasured
 
 
 class Moment(NamedTuple):
-    """The whole swarm at one time. Accuracies are fractions, from the latest evaluation of each living node."""
+    """One point of the curve. Accuracies are from 0 to 1, and come from each running node's latest evaluation."""
 
-    seconds: float  # of training; time in which no node ran does not count
+    seconds: float  # training time, excluding periods in which no node ran
     samples: int  # sum of the nodes' own counts, because their estimates of the total lag behind
-    bytes_sent: int  # by all nodes, killed ones included
+    bytes_sent: int  # the total of all nodes, including killed nodes
     accuracy_mean: float
     accuracy_min: float
 
 
 def moments_of(events: Iterable[Event], figure: str = "accuracy") -> list[Moment]:
-    """Return the swarm's learning curve: a point whenever all live nodes have been re-evaluated, and a final one.
+    """Return the run's learning curve, with a point each time all running nodes have been evaluated again.
 
-    The last one has the accuracies, on all held-out samples, of the nodes that finished. Where all nodes were stopped
-    it has those of the nodes that left last. A killed node counts again once it is back and has been evaluated.
+    A final point holds the accuracies of the nodes that finished, on all held-out samples. If the run was stopped
+    before any node finished, that point uses the nodes that left last. A killed node is excluded until it has restarted
+    and been evaluated again.
 
-    figure: the field of the events that takes the place of the accuracy, such as "held_out_loss".
+    Args:
+        events: The run's events, in order.
+        metric: The event field to report in the points' accuracy fields, such as "held_out_loss".
     """
     clock = _TrainingClock()
     now = 0.0
     moments: list[Moment] = []
-    samples: dict[str, int] = {}  # by node, as everything below
+    # The following collections are keyed by node name.
+    samples: dict[str, int] = {}
     bytes_sent: dict[str, int] = {}
-    accuracy: dict[str, float] = {}  # of living nodes, at their latest evaluation
-    evaluated: set[str] = set()  # since the last moment
+    accuracy: dict[str, float] = {}  # the latest accuracy of each running node
+    evaluated: set[str] = set()  # the nodes that were evaluated since the last point
     finished: dict[str, float] = {}
     left: dict[str, float] = {}  # accuracies of the nodes that have left since the latest evaluation
 
@@ -50,12 +54,16 @@ def moments_of(events: Iterable[Event], figure: str = "accuracy") -> list[Moment
                 counts[node] = max(counts.get(node, 0), event[key])
         if name in ("killed", "failed") or (name == "finished" and event.get("outcome") not in COMPLETED):
             accuracy.pop(node, None)
+            # "looked_at" is the number of held-out samples that were evaluated.
             if event.get("looked_at") and figure in drop_unmeasured(event):
-                now, left[node] = seconds, event[figure]
+                now = seconds
+                left[node] = event[figure]
         elif name == "finished" and figure in drop_unmeasured(event):
-            now, finished[node] = seconds, event[figure]
+            now = seconds
+            finished[node] = event[figure]
         elif name == "evaluated" and figure in drop_unmeasured(event):
-            now, accuracy[node] = seconds, event[figure]
+            now = seconds
+            accuracy[node] = event[figure]
             evaluated.add(node)
             left.clear()
             if evaluated >= accuracy.keys():

@@ -1,4 +1,8 @@
-"""Opens a trained model by its run or its file, and predicts or evaluates with it."""
+"""Loads a trained model from a run folder or a model file, for prediction and evaluation.
+
+A backbone is a frozen, pretrained network that turns photos into feature vectors. A recipe describes a data set: its
+source, shape and classes.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ class TrainedModel:
 
     path: Path  # the run's folder, or the file
     found: PortableModel  # the content of the model file
-    recipe: Recipe | None  # the data it was trained on; None where the file does not name it
+    recipe: Recipe | None  # the data it was trained on; None if the file does not name it
     data_dir: str = ""
 
     @property
@@ -67,12 +71,18 @@ class TrainedModel:
 
     @property
     def privacy(self) -> dict[str, Any] | None:
-        """With --epsilon: the `epsilon`, `delta` and any `group` for the data of the member who saved it; else None."""
+        """The differential privacy guarantee (`epsilon`, `delta` and optionally `group`), or None without --epsilon.
+
+        The guarantee covers the data of the node that saved the model.
+        """
         return msgspec.to_builtins(self.found.privacy)
 
     @cached_property
     def extractor(self) -> Extractor:
-        """Runs the backbone, whose weights it loads for the first photo. Raises SpecError if this version lacks it."""
+        """The backbone's feature extractor, which loads its weights on first use.
+
+        Raises SpecError if this version of gossip does not know the backbone.
+        """
         try:
             return Extractor(find_backbone(self.backbone, self.found.backbone_sha256))
         except SpecError as error:
@@ -92,12 +102,12 @@ class TrainedModel:
         """The name and typical range of each feature of a tabular model; () for images or if unknown."""
         if self.found.columns or self.recipe is None:
             return self.found.columns
-        return local_table_columns(self.recipe, self.data_dir)[0]  # a file of an earlier version does not have them
+        return local_table_columns(self.recipe, self.data_dir)[0]  # older model files do not store the columns
 
     @property
     def is_of_table(self) -> bool:
         """Whether the model was trained on tabular data instead of images."""
-        # A row of up to 1,024 numbers lies in one line of pixels.
+        # A table row of up to 1,024 features is stored as an image of height 1.
         return not self.backbone and (bool(self.columns) or self.shape[0] == 1)
 
     @property
@@ -183,7 +193,7 @@ class TrainedModel:
         batch, differences = self._as_batch(images)
         label_array = np.asarray(labels)
         if differences:
-            self.predict(images)  # warns
+            self.predict(images)  # called only to issue its DataWarning
         if label_array.shape != (len(batch),) or not ((label_array >= 0) & (label_array < len(self.classes))).all():
             raise DataError(
                 f"labels: expected {len(batch)} whole numbers from 0 to {len(self.classes) - 1}, one per image"
@@ -194,7 +204,7 @@ class TrainedModel:
         """Encode a table's rows, and list how they differ from the training data. Raises DataError."""
         if isinstance(inputs, str | Path):
             if is_picture(str(inputs)):
-                self.read(inputs)  # raises
+                self.read(inputs)  # raises DataError, because a tabular model cannot read images
             return new_rows(
                 read_table_rows(Path(inputs), DataDiagnostics()),
                 self.columns,
@@ -206,7 +216,7 @@ class TrainedModel:
         titles = [*dict.fromkeys(source_title(name, names) for name in names)]
         inputs = [*inputs] if isinstance(inputs, Iterator) else inputs
         headers, column_values = extract_columns(inputs)
-        if headers:  # it may have other columns, too, in any order
+        if headers:  # named columns may be in any order, and extra columns are allowed
             return new_columns(
                 resolve_titles(headers, titles),
                 column_values,
@@ -295,8 +305,8 @@ def model_file(name: str | Path) -> Path:
 def is_dark_on_light(pixels: np.ndarray) -> bool:
     """Return whether the drawing is darker than the image's border.
 
-    Sums the cubed differences from the border's colour. Cubes keep the sign; they let strokes outweigh many pixels of
-    faint shade, and a few of glare.
+    Sums the cubed differences from the border's colour. Cubing keeps the sign and emphasises large differences, so pen
+    strokes outweigh both a large faint shadow and a few pixels of glare.
     """
     return bool(((pixels.astype(float) - background_colour(pixels)) ** 3).sum() < 0)
 
@@ -304,7 +314,8 @@ def is_dark_on_light(pixels: np.ndarray) -> bool:
 def _trained_on_light_digits(recipe: Recipe | None) -> bool:
     """Return whether the training images are known to be digits light on dark: true for glyphs and MNIST only.
 
-    The recipe's mean does not prove it: another recipe may have copied it from one of these two.
+    The check does not use the recipe's mean pixel value, because a user's recipe may have copied that value from MNIST
+    or glyphs (the built-in synthetic digits).
     """
     if recipe is None:
         return False

@@ -21,6 +21,7 @@ from gossip.spec.sections import NodeSpec
 
 EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-machines.toml")
 MODEL = build_model(EXPERIMENT.layers, EXPERIMENT.recipe.mean, EXPERIMENT.recipe.std)
+# The length of the parameter vector, padded to a multiple of 256 as in a real checkpoint.
 PADDED = -(-MODEL.dim // 256) * 256
 SECRET = "curl -u me:password"
 
@@ -43,12 +44,13 @@ class BackupFixture:
         return self.run.checkpoints.save(step, {"x": x}, {"node": {}})
 
     def back_up(self, step: int, now: float) -> str:
+        """Save a checkpoint and back it up. Return the error message, or "" on success."""
         self.backup.on_checkpoint(self.save(step), now)
         return self.results.get(timeout=30)
 
 
 def test_folder_backup_is_a_readable_run_without_secrets(tmp_path: Path) -> None:
-    """It has the experiment, metadata, model and newest checkpoint, but no keys or [node] settings."""
+    """A backup has the run's settings, metadata, model and newest checkpoint, but no keys or machine settings."""
     fixture = BackupFixture(tmp_path, str(tmp_path / "backup"))
     assert fixture.back_up(1, 0.0) == ""
     assert fixture.back_up(2, EVERY_S) == ""
@@ -101,7 +103,7 @@ def test_aborted_command_leaves_no_process(tmp_path: Path) -> None:
         asked_at = time.perf_counter() - SHUTDOWN_TIMEOUT_S
         assert "it was not done within" in fixture.backup.last(fixture.save(2), lambda: asked_at)
         assert reader.read() == ""
-    assert fixture.results.empty(), "only `last` reports the timeout"
+    assert fixture.results.empty(), "the timeout must be returned by `Backup.last`, not passed to the callback"
 
 
 @pytest.mark.slow

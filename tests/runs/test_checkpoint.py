@@ -1,4 +1,7 @@
-"""Tests for checkpoints: exact round trips, retention, corruption, and atomicity when a save fails."""
+"""Tests for checkpoints: exact round trips, retention, corruption, and atomicity when a save fails.
+
+A checkpoint holds arrays, such as the flat parameter vector "x", and JSON metadata called notes.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +90,7 @@ def test_round_trip_is_exact_and_two_checkpoints_are_kept(checkpoints: Checkpoin
 
 
 def test_retention_gaps_grow_with_age(tmp_path: Path) -> None:
-    """With one save a minute, the owner can still roll back an attack that is noticed a day later."""
+    """With one save a minute, a user can still roll back an attack that is noticed a day later."""
     saved: list[int] = []
     for now in range(0, 3 * 86_400, 60):
         older = [saved[index] for index in select_retained([now - save_time for save_time in saved[:-1]], OLDER_MAX)]
@@ -98,7 +101,11 @@ def test_retention_gaps_grow_with_age(tmp_path: Path) -> None:
 
 
 def pass_time_after(step: int, checkpoints: Checkpoints) -> None:
-    """Make the files older. Step 2 is far too close to step 1 to be kept, and step 3 is far enough from it."""
+    """Simulate the time that passes after saving `step`, by moving the files' modification times back.
+
+    Checkpoint 2 follows checkpoint 1 after only a second, so it will be pruned. Checkpoint 3 follows 20 minutes later,
+    so it will be kept.
+    """
     seconds = {1: 1, 2: 1200}.get(step, 60)
     for path in checkpoints.paths():
         os.utime(path, (path.stat().st_mtime - seconds,) * 2)
@@ -119,7 +126,10 @@ def test_a_live_node_keeps_older_checkpoints_until_the_run_is_over(tmp_path: Pat
 def test_older_checkpoints_take_a_twentieth_of_the_free_space_at_most(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room: float, steps: list[int]
 ) -> None:
-    """`room` is that budget, in checkpoints. The oldest are deleted first, and the newest two always stay."""
+    """`room` is the number of checkpoints that fit into 5 % of the free space.
+
+    The oldest checkpoints are deleted first, and the newest two are always kept.
+    """
     checkpoints = Checkpoints(tmp_path / "checkpoints", OLDER_MAX)
     size = checkpoints.save(1, arrays(1), NOTES).stat().st_size
     usage = shutil.disk_usage(tmp_path)._replace(free=round(20 * room * size))
@@ -239,6 +249,7 @@ def make_trainer(order_seed: int = 3, **changed: Any) -> Trainer:
 
 
 def exchange(initiator: Trainer, other: Trainer) -> None:
+    """Average 30 % of the two trainers' parameters, as two nodes would."""
     assert (
         replica.exchange(initiator.replica, other.replica, 0.3, with_moments=True, with_projections=False) is not None
     )
@@ -252,7 +263,7 @@ def exact_state(trainer: Trainer) -> dict[str, Any]:
 
 
 def test_resumed_trainer_matches_an_uninterrupted_one(checkpoints: Checkpoints) -> None:
-    """This covers parameters, momentum, batches across epochs, a newcomer's warm-up, and exchanges."""
+    """This covers parameters, momentum, batches across epochs, warm-up after joining, and averaging with a peer."""
     trainer, peer = make_trainer(), make_trainer(order_seed=4)
     trainer.progress = 0.1
     trainer.begin(20)
@@ -282,7 +293,10 @@ def test_resumed_trainer_matches_an_uninterrupted_one(checkpoints: Checkpoints) 
 
 
 def test_automatic_batch_size_is_restored() -> None:
-    """Otherwise a slow node's first steps would take too long, and a fast node would drift from its peers."""
+    """Each node adapts its batch size to its speed, and must not fall back to the default after a restart.
+
+    With the default, a slow node's steps would take too long, and a fast node's model would drift from its peers'.
+    """
     trainer = make_trainer(batch="auto")
     trainer.batch = 96
     restored = make_trainer(batch="auto")
@@ -304,7 +318,7 @@ def test_restore_rejects_an_incompatible_state() -> None:
         make_trainer().restore(TrainerState(state.arrays, {"order_seed": 3}))
 
 
-# -- Disks that cannot do everything --------------------------------------------------------------------
+# -- File systems without dir fsync --------------------------------------------------------------------
 
 
 def test_old_checkpoints_are_deleted_without_directory_fsync(
@@ -328,7 +342,7 @@ def test_old_checkpoints_are_deleted_without_directory_fsync(
 
 
 class Disk:
-    """A disk that fails at its k-th operation, and counts them."""
+    """Counts file operations, and makes operation number `fails_at` fail with ENOSPC."""
 
     def __init__(self, fails_at: int, monkeypatch: pytest.MonkeyPatch) -> None:
         self.operations = 0
@@ -401,7 +415,7 @@ def test_failed_save_preserves_the_previous_checkpoint(checkpoints: Checkpoints)
                 total = fails_at
                 break
         loaded, errors = checkpoints.load()
-        # Only the very last operation, syncing the folder, comes after the rename: the new file is whole then.
+        # Only the very last operation, syncing the folder, comes after the rename: the new file is then complete.
         assert loaded is not None and not errors and loaded.step in (1, 2)
         assert not [path for path in checkpoints.folder.iterdir() if path not in checkpoints.paths()]
         if loaded.step == 2:
@@ -442,7 +456,7 @@ def test_full_disk_preserves_the_previous_checkpoint(tmp_path: Path) -> None:
         ballast = tmp_path / "ballast"
         failed = 0
         for kilobytes in range(0, 1800, 4):
-            with suppress(OSError):  # as much as there is room for
+            with suppress(OSError):  # fill the disk as far as possible
                 ballast.write_bytes(bytes(1024 * kilobytes))
             try:
                 checkpoints.save(2 + kilobytes, big, NOTES)
@@ -478,7 +492,7 @@ while True:
 
 
 def kill_often(folder: Path, kills: int, seed: int, workers: int = 8) -> None:
-    """Start processes that do nothing but save, kill each at a random moment, and load what is there, each time."""
+    """Repeatedly kill processes that save checkpoints in a loop, and check that a valid checkpoint remains."""
     rng = random.Random(seed)
     worker_dirs = [folder / f"lane{number}" for number in range(workers)]
     for worker_dir in worker_dirs:
@@ -500,7 +514,7 @@ def kill_often(folder: Path, kills: int, seed: int, workers: int = 8) -> None:
             saver = savers[worker_dir]
             try:
                 saver.wait(rng.uniform(0.0, 0.02))  # a save takes some milliseconds
-                pytest.fail("it ended by itself")
+                pytest.fail("the saving process exited before it was killed")
             except subprocess.TimeoutExpired:
                 saver.kill()
             saver.communicate()
@@ -512,7 +526,7 @@ def kill_often(folder: Path, kills: int, seed: int, workers: int = 8) -> None:
             assert loaded is not None and loaded.step >= last[worker_dir]
             assert all((array == loaded.step).all() for array in loaded.arrays.values())
             last[worker_dir] = loaded.step
-    assert interrupted_saves > kills // 10, "hardly any of them was killed while it wrote: this proves nothing"
+    assert interrupted_saves > kills // 10, "too few processes were killed during a write for the test to be meaningful"
 
 
 @pytest.mark.slow

@@ -1,4 +1,7 @@
-"""Tests for the warnings about class imbalance and about models that do not beat the majority baseline."""
+"""Tests for the warnings about class imbalance and about models that do not beat the majority baseline.
+
+The input of `class_report` maps each class to (correct predictions, held-out samples). "Skewed" means imbalanced.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ def test_chance_accuracy_and_missed_classes_are_reported_without_skew() -> None:
 
 
 def test_ordinary_results_have_no_warnings() -> None:
-    """This includes mild skew, a tiny test set, and a member that holds out a single class."""
+    """This includes mild skew, a tiny test set, and a test set with a single class."""
     assert not class_notes(class_report({"died": (95, 110), "survived": (45, 68)}))
     assert not class_notes(class_report({"a": (2, 2), "b": (2, 2), "c": (0, 2), "d": (2, 2)}))
     assert not class_notes(class_report({"cat": (40, 40)}))
@@ -57,14 +60,14 @@ def test_pooled_accuracy_includes_a_class_report() -> None:
 
 
 def test_models_are_ranked_by_balanced_accuracy_if_classes_are_skewed() -> None:
-    """Results of earlier versions have no report."""
+    """A result from an older version has no class report, and is ranked by its plain accuracy."""
     majority = {"accuracy": 0.95, **class_report({"ill": (0, 30), "well": (570, 570)})}
     useful = {"accuracy": 0.7, **class_report({"ill": (21, 30), "well": (399, 570)})}
     assert score_to_rank(majority) < score_to_rank(useful) < score_to_rank({"accuracy": 0.8})
 
 
 def test_sampling_noise_is_not_reported_as_skew() -> None:
-    """Members hold out each photo with a chance of a fifth, and one of each class at least."""
+    """Balanced classes get unequal test counts, because each sample is held out at random with probability 0.2."""
 
     def is_skewed(*samples: int) -> bool:
         return class_report({str(n): (count, count) for n, count in enumerate(samples)})["class_report"]["is_skewed"]

@@ -1,4 +1,8 @@
-"""Tests for writing and reading a run's folder, including errors for damaged files."""
+"""Tests for writing and reading a run's folder, including errors for damaged files.
+
+An experiment holds the settings of a training run. A recipe describes a data set: its source, shape and classes. `note`
+and `notes` write and read the fields of run.json.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ def test_metadata_updates_accumulate(run: RunFolder) -> None:
     run.note(result={"steps": 3})
     run.note(nodes=[1, 2])
     assert (run.notes()["result"], run.notes()["nodes"]) == ({"steps": 3}, [1, 2])
-    assert not [path.name for path in run.path.iterdir() if path.name.startswith(".")], "a temporary file stayed"
+    assert not [path.name for path in run.path.iterdir() if path.name.startswith(".")], "a temporary file was left"
 
 
 def test_model_round_trip_is_exact(run: RunFolder) -> None:
@@ -98,7 +102,7 @@ def test_create_reports_an_unwritable_folder(tmp_path: Path) -> None:
 
 
 def test_create_does_not_overwrite_a_run(tmp_path: Path) -> None:
-    """An existing folder without a run is accepted, since a launcher creates those for its nodes."""
+    """An existing folder without a run is accepted, because `gossip train` creates its nodes' folders first."""
     (tmp_path / "nodes" / "n0").mkdir(parents=True)
     RunFolder.create(EXPERIMENT, tmp_path / "nodes" / "n0").note(result=3)
     with pytest.raises(SpecError, match="holds a run already; choose another --run-dir or remove it"):
@@ -131,7 +135,7 @@ CUSTOM_CLASSES = ("0", "[/x]", '"', "\\", "\x7f", "\x1b", "🐢", "a\nb", "#", "
 
 
 def test_custom_recipe_is_stored_with_the_run(tmp_path: Path) -> None:
-    """This holds both for the recipe's author and for a member that received it from the swarm."""
+    """This holds both for the recipe's author and for a node that received the recipe from a peer."""
     recipe = msgspec.structs.replace(find_recipe("glyphs"), name="mine", classes=CUSTOM_CLASSES)
     folder = tmp_path / "🐢 \x7f"
     folder.mkdir()
@@ -172,7 +176,7 @@ def test_run_json_is_plain_json(run: RunFolder) -> None:
 
 
 def test_data_folder_is_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`gossip eval RUN` needs it to find the user's files."""
+    """`gossip eval RUN` needs the data folder to find the user's files."""
     monkeypatch.chdir(tmp_path)
     experiment = from_table({"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}, "node": {"data_dir": "mine"}})
     for data_dir, expected in (("", tmp_path / "mine"), ("other", tmp_path / "other")):

@@ -1,4 +1,7 @@
-"""Tests for the state and metrics that the list of runs shows."""
+"""Tests for the state and metrics that the list of runs shows.
+
+A finding is a health warning in a run's event log. A job is a command run by `gossip queue`.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,8 @@ FINDING = {"event": "finding", "kind": "no progress", "saw": "a", "means": "b", 
 def write(run: Path, *events: dict[str, Any], **metadata: Any) -> Path:
     run.mkdir(parents=True, exist_ok=True)
     add(run / "events.jsonl", *events)
-    (run / "run.json").write_text(json.dumps(metadata))  # last: events long after a result would mean a restart
+    # Write run.json last, because events that are much newer than the result would look like a restart.
+    (run / "run.json").write_text(json.dumps(metadata))
     return run
 
 
@@ -74,7 +78,7 @@ def test_job_state_follows_its_result(tmp_path: Path, result: dict[str, Any], st
     ("ends", "has_result", "state"),
     [
         (["finished", "killed"], True, "finished"),
-        (["left", "left"], True, "stopped"),  # by Ctrl-C: there is a model all the same
+        (["left", "left"], True, "stopped"),  # stopped by Ctrl-C, which still saves a result
         (["failed", "killed"], False, "failed"),
     ],
 )
@@ -88,7 +92,10 @@ def test_local_swarm_state_follows_its_nodes(tmp_path: Path, ends: list[str], ha
     ("counted", "samples", "progress"), [(500, 1_003, 1.0), (500, 520, 0.52), (1_000, 1_100, 0.55)]
 )
 def test_progress_uses_the_final_sample_count(tmp_path: Path, counted: int, samples: int, progress: float) -> None:
-    """The last status may be a second old, and the owner may have stopped the run or changed its length."""
+    """`counted` is the sample count in the last status event, at 50 % progress, and `samples` is the final count.
+
+    The cases are a run that finished, a run that was stopped early, and a run whose length was doubled.
+    """
     spec, result = {"train": {"samples": 1_000}}, {"outcome": "finished", "swarm_samples": samples}
     write(tmp_path / "a", status(swarm_samples=counted), finished(), spec=spec, result=result)
     assert only_row(tmp_path)["progress"] == progress
@@ -117,6 +124,7 @@ def test_findings_are_counted_across_log_rotation(tmp_path: Path) -> None:
 
 
 def test_long_history_keeps_its_findings(tmp_path: Path) -> None:
+    """`RunHistory.moments` is a bounded list of notable events. Trimming it must drop other events before findings."""
     others = [{"event": "member_dead", "peer": "ab"}] * 10
     run = write(tmp_path / "a", *[event for _ in range(MOMENTS_MAX // 4) for event in (FINDING, *others)])
     log = RunHistory(run / "events.jsonl")
@@ -127,12 +135,12 @@ def test_long_history_keeps_its_findings(tmp_path: Path) -> None:
 
 @pytest.mark.posix("gossip queue")
 def test_queue_job_is_merged_with_its_run(tmp_path: Path) -> None:
-    """The job has a folder for what it prints, beside that of the run."""
+    """A job has its own folder for its output, next to the run's folder. The two must appear as one row."""
     runs = tmp_path / "runs"
     metadata = {"command": "gossip train x.toml", "folder": str(tmp_path), "began": 5.0}
     job = write(runs / "gossip", {"event": "started"}, job=metadata)
     listing = Listing(runs)
-    assert [row["id"] for row in listing.rows()] == ["gossip"], "as long as it prepares"
+    assert [row["id"] for row in listing.rows()] == ["gossip"], "the job is listed alone until its run exists"
     mark(job, tags=["best"])
     (job / "output.log").write_text("# Made for x\nrun folder runs/x\n  0%\n")
     write(runs / "x", status())
@@ -142,9 +150,9 @@ def test_queue_job_is_merged_with_its_run(tmp_path: Path) -> None:
     write(job, job=metadata, result={"outcome": "failed", "why": "cancelled"})
     assert listing.rows()[0]["state"] == "cancelled", "the run itself wrote no result"
     write(runs / "x", nodes=[{"end": "failed"}])
-    assert listing.rows()[0]["state"] == "cancelled", "its nodes failed because of that"
+    assert listing.rows()[0]["state"] == "cancelled", "the nodes failed only because the job was cancelled"
     write(runs / "x", result={"outcome": "finished"})
-    assert listing.rows()[0]["state"] == "finished", "it was over by then"
+    assert listing.rows()[0]["state"] == "finished", "the run finished before the job was cancelled"
 
 
 def test_job_with_several_runs_is_listed_separately(tmp_path: Path) -> None:
@@ -165,7 +173,7 @@ def test_unmeasured_metrics_are_omitted(tmp_path: Path) -> None:
     add(run / "events.jsonl", {"event": "evaluated", "accuracy": 0.5, "held_out_loss": 3.0, "looked_at": 0})
     log = RunHistory(run / "events.jsonl")
     log.update()
-    assert "held_out_loss" not in log.metrics, "it is the loss with which the loop trains"
+    assert "held_out_loss" not in log.metrics, "with no held-out samples evaluated, the value is a training loss"
 
 
 def test_accuracy_ignores_killed_nodes(tmp_path: Path) -> None:
@@ -184,7 +192,7 @@ def test_run_without_events_is_preparing_until_the_timeout(tmp_path: Path) -> No
 
 
 def test_paused_run_is_shown_as_paused(tmp_path: Path) -> None:
-    """Before the first step nodes are in the same phase, and only wait for each other."""
+    """Nodes also report "paused" while they wait for each other before the first step. That is shown as running."""
     run = write(tmp_path / "a", status(phase="paused", samples=0))
     assert shown_state(only_row(tmp_path)) == "running"
     add(run / "events.jsonl", status(phase="paused"))

@@ -43,7 +43,7 @@ def examine_age_model(table: Path) -> Examination:
 
 
 def test_examine_finds_the_mislabelled_row(table: Path) -> None:
-    """The age is reported as misleading. The ward has no effect, so it is omitted."""
+    """The age is reported as misleading. The column "ward" has no effect, so it is omitted."""
     examination = examine_age_model(table)
     assert examination.confusion.tolist() == [[19, 0], [1, 20]]
     [mistake] = examination.mistakes

@@ -18,7 +18,7 @@ HOLDER_SCRIPT += "with PidFile(Path(sys.argv[1])): print('ready', flush=True); s
 
 
 def test_a_process_that_was_killed_is_not_running(tmp_path: Path) -> None:
-    """Its file remains, and the pid may have been reused."""
+    """A killed process leaves node.pid behind, and its pid may have been reused."""
     assert running_pid(tmp_path) == 0
     with subprocess.Popen(
         [sys.executable, "-c", HOLDER_SCRIPT, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE

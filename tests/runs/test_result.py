@@ -1,4 +1,7 @@
-"""Tests for aggregating the nodes' results, and for the single-shard baseline."""
+"""Tests for aggregating the nodes' results, and for the single-shard baseline.
+
+A shard is the part of the data that one node trains on. The baseline trains on one shard without any peers.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +99,7 @@ def test_traffic_and_compression_are_summed_over_nodes() -> None:
 
 
 def test_model_mean_accumulates_in_float64() -> None:
-    """Half of float32's digits would be lost in a long sum of equal numbers."""
+    """Summing 1,000 models in float32 would round away the low bits of the parameters."""
     models = [np.full(4, 1.0 + 2.0**-23, np.float32)] * 1000
     mean = result._mean(models)
     assert mean.dtype == np.float32

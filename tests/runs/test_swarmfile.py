@@ -1,4 +1,8 @@
-"""Tests for swarm.json: round trips, permissions, and errors for damaged files."""
+"""Tests for swarm.json: round trips, permissions, and errors for damaged files.
+
+The file lets a node rejoin its swarm, the group of nodes (members) that train one model. Seeds are the members that the
+node first connected to. When the swarm's owner bans a member, the swarm's secret key is replaced.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,7 @@ from gossip.protocol.interface.messages import Command, SwarmKey
 from gossip.protocol.run_state.swarm_keys import EarlierKey, SavedSwarmKeys
 from gossip.runs.swarmfile import Endpoint, KeyHistory, SwarmFile, read_swarm_file, write_swarm_file
 
+# The public keys of this node and of three peers.
 OWN, A, B, C = ((letter * 32).encode().hex() for letter in "oabc")
 FILE = SwarmFile(
     swarm_id=bytes(8).hex(),
@@ -52,6 +57,7 @@ def test_file_from_0_1_0_has_an_empty_key_history(tmp_path: Path) -> None:
 
 def test_key_history_round_trips_after_a_ban(tmp_path: Path) -> None:
     """The old key authenticates members that were offline. The owner's signature lets them accept the new one."""
+    # A ban with sequence number 7, and the new key that comes with it. The 64-byte values are dummy signatures.
     ban = Command(7, "ban", A, b"s" * 64)
     key = SwarmKey(7, b"n" * 32, b"t" * 64)
     write_swarm_file(tmp_path, FILE.after_ban(ban, key))
