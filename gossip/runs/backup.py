@@ -62,7 +62,7 @@ class Backup:
         self._folder_name = folder_name
         self._on_done = on_done
         self._due_at = -math.inf
-        self._mailbox: queue.SimpleQueue[Path | None] = queue.SimpleQueue()
+        self._pending: queue.SimpleQueue[Path | None] = queue.SimpleQueue()
         self._is_busy = threading.Event()
         self._is_aborted = False  # no further command is started
         self._guard: ChildGuard | None = None  # closing it kills the running command
@@ -73,9 +73,9 @@ class Backup:
         """A checkpoint was written: back it up if a backup is due. now: seconds, monotonic."""
         if now >= self._due_at and not self._is_busy.is_set():
             self._due_at = now + EVERY_S
-            self._post(path)
+            self._enqueue(path)
 
-    def last(self, path: Path, asked_at: StopRequestTime = lambda: None) -> str:
+    def last(self, path: Path, stop_requested_at: StopRequestTime = lambda: None) -> str:
         """Make the final backup when the node exits, and wait for it for up to COMMAND_TIMEOUT_S.
 
         Args:
@@ -85,36 +85,34 @@ class Backup:
         Returns:
             An error message if the backup timed out, or else "".
         """
-        self._post(path)
-        self._mailbox.put(None)
-        began = time.perf_counter()
+        self._enqueue(path)
+        self._pending.put(None)
+        started_at = time.perf_counter()
         while self._thread.is_alive():
-            stop_time = asked_at()
+            stop_time = stop_requested_at()
             deadline = (
-                began + COMMAND_TIMEOUT_S
+                started_at + COMMAND_TIMEOUT_S
                 if stop_time is None
-                else max(stop_time + SHUTDOWN_TIMEOUT_S, began + SHUTDOWN_TIMEOUT_MIN_S)
+                else max(stop_time + SHUTDOWN_TIMEOUT_S, started_at + SHUTDOWN_TIMEOUT_MIN_S)
             )
-            left_s = deadline - time.perf_counter()
-            if left_s <= 0:
+            remaining_s = deadline - time.perf_counter()
+            if remaining_s <= 0:
                 self._is_aborted = True
                 if self._guard is not None:
                     self._guard.close()
                 self._thread.join(KILL_WAIT_S)
-                return (
-                    f"it was not done within {time.perf_counter() - (began if stop_time is None else stop_time):.0f} s"
-                )
-            self._thread.join(min(left_s, POLL_EVERY_S))
+                return f"it was not done within {time.perf_counter() - (started_at if stop_time is None else stop_time):.0f} s"
+            self._thread.join(min(remaining_s, POLL_EVERY_S))
         return ""
 
-    def _post(self, path: Path) -> None:
+    def _enqueue(self, path: Path) -> None:
         self._is_busy.set()
-        self._mailbox.put(path)
+        self._pending.put(path)
 
     def _work(self) -> None:
-        while (path := self._mailbox.get()) is not None:
+        while (path := self._pending.get()) is not None:
             try:
-                self._make(read_checkpoint(path))
+                self._back_up(read_checkpoint(path))
             except (GossipError, OSError, ValueError) as error:
                 if not self._is_aborted:  # `last` reports aborted backups
                     self._on_done(str(error))
@@ -122,7 +120,7 @@ class Backup:
                 self._on_done("")
             self._is_busy.clear()
 
-    def _make(self, checkpoint: Checkpoint) -> None:
+    def _back_up(self, checkpoint: Checkpoint) -> None:
         x = checkpoint.arrays["x"]
         if "{file}" in self._target:
             copy = RunFolder(self._run.path / FOLDER)  # not the run's own model file, which may be newer

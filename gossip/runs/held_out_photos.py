@@ -45,9 +45,9 @@ def previews_of(recipe: Recipe, data_dir: str, dataset: Dataset) -> Previews:
         else None
     )
 
-    def preview(number: int, shape: Shape) -> NDArray[np.uint8] | None:
+    def preview(index: int, shape: Shape) -> NDArray[np.uint8] | None:
         try:
-            return read_image(jpeg, shape, fit="photo") if read_jpeg and (jpeg := read_jpeg(number)) else None
+            return read_image(jpeg, shape, fit="photo") if read_jpeg and (jpeg := read_jpeg(index)) else None
         except DataError:
             return None
 
@@ -76,24 +76,24 @@ def held_out_photos(path: Path, trained: TrainedModel, report: Report) -> tuple[
     source = open_source(path, classes=trained.classes)
     if source.columns or source.dtype != "uint8":
         raise DataError(f"{path}: a table, but the model was trained on photos; expected a folder for each class")
-    test_indices = [number for number, item in enumerate(source.items) if item.is_held_out]
+    test_indices = [index for index, item in enumerate(source.items) if item.is_held_out]
     candidates = test_indices or range(len(source.items))
     names = {label: same_class(label, trained.classes) for label in source.classes}
-    indices = [number for number in candidates if names[source.items[number].label]]
+    indices = [index for index in candidates if names[source.items[index].label]]
     if not indices:
         actual, expected = (", ".join(value[:CLASSES_SHOWN]) for value in (source.classes, trained.classes))
         raise DataError(f"{path}: has the classes {actual}; expected some of {expected}")
-    unknown_labels = (source.items[number].label for number in candidates if not names[source.items[number].label])
+    unknown_labels = (source.items[index].label for index in candidates if not names[source.items[index].label])
     source.diagnostics.leave_out("photos of classes that the model does not know", *unknown_labels)
     features = cached_features(source.reader, trained.extractor)
     results = dict(
         zip(indices, read_all(lambda position: features(indices[position]), len(indices), report), strict=True)
     )
-    samples = {number: value for number, value in results.items() if not isinstance(value, str)}
+    samples = {index: value for index, value in results.items() if not isinstance(value, str)}
     if not samples:
         raise DataError(f"{path}: none of its photos can be read; {results[indices[0]]}")
     source.diagnostics.leave_out(UNREADABLE, *(source.items[n].name for n in indices if n not in samples))
-    items = [source.items[number] for number in samples]
+    items = [source.items[index] for index in samples]
     images = np.stack([*samples.values()])
     labels = np.array([trained.classes.index(names[item.label]) for item in items], np.uint16)
     dataset = Dataset(images[:0], labels[:0], images, labels, test_names=tuple(item.name for item in items))

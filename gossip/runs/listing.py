@@ -162,8 +162,8 @@ def _merge_job(run: Row, job: Row) -> Row:
     overrides = {"command": job["command"], "job": job["id"], "note": run["note"] or job["note"]}
     overrides["tags"] = list(dict.fromkeys([*run["tags"], *job["tags"]]))
     # If the job was aborted, the run's outcome is only a consequence of that, so the job's state is shown.
-    was_ended = job["state"] in ("cancelled", "interrupted") and run["outcome"] not in COMPLETED
-    if was_ended or (not run["outcome"] and job["state"] != "finished"):
+    was_aborted = job["state"] in ("cancelled", "interrupted") and run["outcome"] not in COMPLETED
+    if was_aborted or (not run["outcome"] and job["state"] != "finished"):
         overrides["state"] = run["state"] if job["state"] == "running" and run["state"] == "preparing" else job["state"]
     return run | overrides
 

@@ -24,9 +24,9 @@ PREFETCH_PER_CORE = 8  # photos queued per core, so that one large file does not
 def read_all(read: Callable[[int], Inputs], count: int, report: Report) -> Generator[Inputs | str, None, None]:
     """Yield read(0) to read(count - 1) in order. If a call raises DataError, yield its message instead."""
 
-    def attempt(number: int) -> Inputs | str:
+    def attempt(index: int) -> Inputs | str:
         try:
-            return read(number)
+            return read(index)
         except DataError as error:
             return str(error)
 
@@ -52,11 +52,11 @@ def cached_features(photos: Reader, extractor: Extractor) -> Callable[[int], NDA
     extractor.load()  # fail here, so that missing weights are not reported as unreadable photos
     cache = FeatureCache(extractor.backbone)
 
-    def features(number: int) -> NDArray[np.float32]:
-        content = photos.content(number)
+    def features(index: int) -> NDArray[np.float32]:
+        content = photos.content(index)
         vector = cache.get(content)
         if vector is None:
-            vector = extractor.features(photos.pixels(number, extractor.backbone.shape, "photo"))
+            vector = extractor.features(photos.pixels(index, extractor.backbone.shape, "photo"))
             with suppress(OSError):  # a full or read-only disk only costs time
                 cache.put(content, vector)
         return vector

@@ -107,7 +107,11 @@ def pooled_accuracy_fields(
 
 
 def with_own_data(
-    scores: Scores, classes: Sequence[str], own_accuracy: float, own: Collection[int], unsent: Counts | None = None
+    scores: Scores,
+    classes: Sequence[str],
+    own_accuracy: float,
+    local_classes: Collection[int],
+    unsent: Counts | None = None,
 ) -> dict[str, Any]:
     """Return the accuracy fields for a swarm whose members have their own data.
 
@@ -129,7 +133,7 @@ def with_own_data(
     """
     counts = scores.final(unsent)
     missing = scores.missing()
-    tested = counts or own
+    tested = counts or local_classes
     untested = {}
     for label, name in enumerate(classes):
         correct, samples = missing.get(label, (0, 0))

@@ -13,14 +13,14 @@ from gossip.protocol.run_state.scores import Counts
 from gossip.runs.class_report import NAMES_SHOWN
 from gossip.util.text import join_first_names
 
-GAP = 0.3  # minimum accuracy gap to report; smaller gaps are normal, because members' data differ
-FALSE_ALARMS = 0.001  # false-positive rate per member, over all of its classes
+ACCURACY_GAP_MIN = 0.3  # minimum accuracy gap to report; smaller gaps are normal, because members' data differ
+FALSE_POSITIVE_RATE = 0.001  # false-positive rate per member, over all of its classes
 
-Worse = dict[str, dict[str, int]]
+WorseClasses = dict[str, dict[str, int]]
 """Maps a class name to this member's counts ("right", "samples") and the other members' ("others_right", ...)."""
 
 
-def worse_on_own(local: Counts, pooled: Counts, classes: Sequence[str]) -> Worse:
+def worse_on_own(local: Counts, pooled: Counts, classes: Sequence[str]) -> WorseClasses:
     """Return the classes whose local accuracy is significantly lower, by at least ACCURACY_GAP_MIN.
 
     `pooled` includes `local`.
@@ -32,8 +32,8 @@ def worse_on_own(local: Counts, pooled: Counts, classes: Sequence[str]) -> Worse
     for label in shared:
         correct, samples = local[label]
         others_correct, others_samples = pooled[label][0] - correct, pooled[label][1] - samples
-        has_large_gap = others_correct / others_samples - correct / samples >= GAP
-        if has_large_gap and _p_value(correct, samples, *pooled[label]) < FALSE_ALARMS / len(shared):
+        has_large_gap = others_correct / others_samples - correct / samples >= ACCURACY_GAP_MIN
+        if has_large_gap and _p_value(correct, samples, *pooled[label]) < FALSE_POSITIVE_RATE / len(shared):
             counts = {
                 "right": correct,
                 "samples": samples,
@@ -44,7 +44,7 @@ def worse_on_own(local: Counts, pooled: Counts, classes: Sequence[str]) -> Worse
     return worse_classes
 
 
-def worse_notes(worse: Worse) -> list[str]:
+def worse_notes(worse: WorseClasses) -> list[str]:
     """Return warnings for the user about the classes in `worse`."""
     if not worse:
         return []

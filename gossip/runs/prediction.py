@@ -70,9 +70,9 @@ class Prediction(tuple[list[str], NDArray[np.float32]]):
                 if difference.kind != "missing"
                 else ""
             )
-            s = "s" if len(difference.rows) > 1 else ""
+            plural = "s" if len(difference.rows) > 1 else ""
             lines.append(
-                f"  {difference.column}: {problem} ({len(difference.rows):,} row{s}{cells}; row{s} {rows}); "
+                f"  {difference.column}: {problem} ({len(difference.rows):,} row{plural}{cells}; row{plural} {rows}); "
                 f"{explanation.format(difference.expected)}"
             )
         if self.is_of_members and any(

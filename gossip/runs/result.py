@@ -35,14 +35,14 @@ UNSORTED = "unsorted"
 DIVERGED_ACCURACY_GAP = 0.05
 
 
-def began_training(histories: Sequence[NodeHistory]) -> float:
+def training_start_time(histories: Sequence[NodeHistory]) -> float:
     """Return when the first node began to train, or when the first node started if none trained."""
     return min((s.joined_at for s in histories if s.joined_at is not None), default=min(s.began_at for s in histories))
 
 
 def format_start_time(histories: Sequence[NodeHistory]) -> str:
     """Format the start of training as local time."""
-    return time.strftime("%Y-%m-%d %H:%M", time.localtime(began_training(histories)))
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(training_start_time(histories)))
 
 
 def aggregate_results(
@@ -52,8 +52,8 @@ def aggregate_results(
 
     Raises GossipError if no node finished.
     """
-    began_at = began_training(histories)
-    nodes = [_node_result(history, began_at) for history in histories]
+    started_at = training_start_time(histories)
+    nodes = [_node_result(history, started_at) for history in histories]
     run.note(nodes=nodes)
     if not survivors:
         ends = "; ".join(
@@ -67,7 +67,7 @@ def aggregate_results(
         "accuracy_mean": statistics.fmean(accuracies) if accuracies else None,
         "accuracy_min": min(accuracies, default=None),
         "accuracy_of_mean_model": None,
-        "seconds": round(max(history.ended_at or 0.0 for history in survivors) - began_at, 2),
+        "seconds": round(max(history.ended_at or 0.0 for history in survivors) - started_at, 2),
         "samples": sum(node["samples"] for node in nodes),
         "survivors": [history.name for history in survivors],
         "failed": [history.name for history in histories if history.end == "failed"],  # not those killed on purpose
@@ -136,26 +136,26 @@ def _mean(models: Sequence[np.ndarray]) -> np.ndarray:
     return np.asarray(np.mean(list(models), axis=0, dtype=np.float64), np.float32)
 
 
-def _node_result(history: NodeHistory, began_at: float) -> dict[str, Any]:
+def _node_result(history: NodeHistory, started_at: float) -> dict[str, Any]:
     """Return one node's entry in the result. Times are seconds since the first node began to train."""
-    figures = history.metrics
+    metrics = history.metrics
     ended_early = history.end not in COMPLETED and history.ended_at is not None
     return {
         "id": history.name,
         "shard": history.shard,
         "end": history.end,
         "why": history.why,
-        "cut_off_from": figures.get("cut_off_from", 0),
-        "steps": figures.get("step", 0),
-        "samples": figures.get("samples", 0),
-        "accuracy": figures.get("accuracy"),
-        "bytes_sent": figures.get("bytes_sent", 0),
-        "bytes_received": figures.get("bytes_received", 0),
-        "exchanges": figures.get("exchanges", 0),
-        "exchanges_failed": figures.get("exchanges_failed", 0),
-        "longest_gap_s": figures.get("longest_gap_s", 0.0),
-        "joined_at": round(history.joined_at - began_at, 3) if history.joined_at is not None else None,
-        "left": round(history.ended_at - began_at, 3) if ended_early and history.ended_at else None,
+        "cut_off_from": metrics.get("cut_off_from", 0),
+        "steps": metrics.get("step", 0),
+        "samples": metrics.get("samples", 0),
+        "accuracy": metrics.get("accuracy"),
+        "bytes_sent": metrics.get("bytes_sent", 0),
+        "bytes_received": metrics.get("bytes_received", 0),
+        "exchanges": metrics.get("exchanges", 0),
+        "exchanges_failed": metrics.get("exchanges_failed", 0),
+        "longest_gap_s": metrics.get("longest_gap_s", 0.0),
+        "joined_at": round(history.joined_at - started_at, 3) if history.joined_at is not None else None,
+        "left": round(history.ended_at - started_at, 3) if ended_early and history.ended_at else None,
     }
 
 

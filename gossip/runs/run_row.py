@@ -69,9 +69,9 @@ def read_row(path: Path, name: str) -> Row:
         "trains": _trained_by(path, job),
         "noted": metadata_mtime,
     }
-    figures = log.metrics
-    logged_metrics = {name: figures.get(name) for name in ("progress", "accuracy", "loss")}
-    logged_metrics["samples"] = figures.get("swarm_samples")
+    metrics = log.metrics
+    logged_metrics = {name: metrics.get(name) for name in ("progress", "accuracy", "loss")}
+    logged_metrics["samples"] = metrics.get("swarm_samples")
     row |= {key: value for key, value in logged_metrics.items() if value is not None and row.get(key) is None}
     if result and row["samples"]:  # the last status may be a second older than the end
         row["progress"] = log.progress(row["samples"], _as_dict(spec.get("train")).get("samples"))

@@ -18,7 +18,7 @@ class Moment(NamedTuple):
     accuracy_min: float
 
 
-def moments_of(events: Iterable[Event], figure: str = "accuracy") -> list[Moment]:
+def moments_of(events: Iterable[Event], metric: str = "accuracy") -> list[Moment]:
     """Return the run's learning curve, with a point each time all running nodes have been evaluated again.
 
     A final point holds the accuracies of the nodes that finished, on all held-out samples. If the run was stopped
@@ -55,15 +55,15 @@ def moments_of(events: Iterable[Event], figure: str = "accuracy") -> list[Moment
         if name in ("killed", "failed") or (name == "finished" and event.get("outcome") not in COMPLETED):
             accuracy.pop(node, None)
             # "looked_at" is the number of held-out samples that were evaluated.
-            if event.get("looked_at") and figure in drop_unmeasured(event):
+            if event.get("looked_at") and metric in drop_unmeasured(event):
                 now = seconds
-                left[node] = event[figure]
-        elif name == "finished" and figure in drop_unmeasured(event):
+                left[node] = event[metric]
+        elif name == "finished" and metric in drop_unmeasured(event):
             now = seconds
-            finished[node] = event[figure]
-        elif name == "evaluated" and figure in drop_unmeasured(event):
+            finished[node] = event[metric]
+        elif name == "evaluated" and metric in drop_unmeasured(event):
             now = seconds
-            accuracy[node] = event[figure]
+            accuracy[node] = event[metric]
             evaluated.add(node)
             left.clear()
             if evaluated >= accuracy.keys():
@@ -77,7 +77,7 @@ class _TrainingClock:
     """Seconds since the first node began to train, less the time in which no node ran."""
 
     def __init__(self) -> None:
-        self._began_at: float | None = None
+        self._started_at: float | None = None
         self._running: set[str] = set()
         self._ended_at = 0.0  # when a node last stopped running; 0 for never
         self._latest_at = 0.0
@@ -90,12 +90,12 @@ class _TrainingClock:
             self._ended_at = self._latest_at
         self._latest_at = at
         if name == "training":
-            if self._began_at is None:
-                self._began_at = at
+            if self._started_at is None:
+                self._started_at = at
             elif self._ended_at and not self._running:
-                self._began_at += at - self._ended_at
+                self._started_at += at - self._ended_at
             self._running.add(node)
-        elif self._began_at is not None and name in ("killed", "failed", "finished"):
+        elif self._started_at is not None and name in ("killed", "failed", "finished"):
             self._running.discard(node)
             self._ended_at = at
-        return None if self._began_at is None else at - self._began_at
+        return None if self._started_at is None else at - self._started_at

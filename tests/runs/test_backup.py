@@ -100,8 +100,8 @@ def test_aborted_command_leaves_no_process(tmp_path: Path) -> None:
     fixture.backup.on_checkpoint(fixture.save(1), 0.0)
     with pipe.open() as reader:
         assert reader.readline() == "ready\n"
-        asked_at = time.perf_counter() - SHUTDOWN_TIMEOUT_S
-        assert "it was not done within" in fixture.backup.last(fixture.save(2), lambda: asked_at)
+        stop_requested_at = time.perf_counter() - SHUTDOWN_TIMEOUT_S
+        assert "it was not done within" in fixture.backup.last(fixture.save(2), lambda: stop_requested_at)
         assert reader.read() == ""
     assert fixture.results.empty(), "the timeout must be returned by `Backup.last`, not passed to the callback"
 
@@ -112,14 +112,14 @@ def test_stop_request_shortens_the_wait_for_the_final_backup(tmp_path: Path) -> 
     fixture = BackupFixture(tmp_path, "sh -c 'sleep 120; true' {file}")
     poll_times: list[float] = []
 
-    def asked_at() -> float | None:
+    def stop_requested_at() -> float | None:
         """Report no stop request at the first poll, and an already overdue one from then on."""
         poll_times.append(time.perf_counter() - SHUTDOWN_TIMEOUT_S)
         return poll_times[1] if len(poll_times) > 1 else None
 
-    began = time.perf_counter()
-    assert "it was not done within" in fixture.backup.last(fixture.save(1), asked_at)
-    assert time.perf_counter() - began < 30
+    started_at = time.perf_counter()
+    assert "it was not done within" in fixture.backup.last(fixture.save(1), stop_requested_at)
+    assert time.perf_counter() - started_at < 30
 
 
 @pytest.mark.parametrize(

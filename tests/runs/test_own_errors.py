@@ -21,7 +21,7 @@ from gossip.runs.own_errors import worse_on_own
 CLASSES = ("sick", "well")
 
 
-def result(own: tuple[Score, ...], others: tuple[Score, ...], *, are_final: bool = True) -> dict[str, Any]:
+def member_result(own: tuple[Score, ...], others: tuple[Score, ...], *, are_final: bool = True) -> dict[str, Any]:
     """Return the accuracy fields of a member with the scores `own`, whose only peer reports the scores `others`."""
     membership = Membership(b"a" * 32, "h:1", random.Random(1))
     peer = b"b" * 32
@@ -35,13 +35,13 @@ def result(own: tuple[Score, ...], others: tuple[Score, ...], *, are_final: bool
 def test_only_the_member_with_swapped_labels_is_warned() -> None:
     swapped = ((0, 0, 8), (1, 0, 14))
     others = ((0, 160, 166), (1, 76, 77))
-    fields = result(swapped, others)
+    fields = member_result(swapped, others)
     assert fields["worse_on_own"]["well"] == {"right": 0, "samples": 14, "others_right": 76, "others_samples": 77}
     counts, causes = class_notes(fields)[-2:]
     assert "sick (0 of 8 right, against 160 of 166)" in counts and "swapped" in causes
-    assert not result(others, swapped)["worse_on_own"]
+    assert not member_result(others, swapped)["worse_on_own"]
     # Scores that are not final come from each member's local model, so they cannot be compared.
-    assert not result(swapped, others, are_final=False)["worse_on_own"]
+    assert not member_result(swapped, others, are_final=False)["worse_on_own"]
 
 
 @pytest.mark.parametrize(
@@ -53,7 +53,7 @@ def test_only_the_member_with_swapped_labels_is_warned() -> None:
     ],
 )
 def test_no_false_alarm(own: tuple[Score, ...], others: tuple[Score, ...]) -> None:
-    fields = result(own, others)
+    fields = member_result(own, others)
     assert not fields["worse_on_own"] and "your samples" not in "".join(class_notes(fields))
 
 

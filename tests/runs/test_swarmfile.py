@@ -18,15 +18,15 @@ from gossip.protocol.run_state.swarm_keys import EarlierKey, SavedSwarmKeys
 from gossip.runs.swarmfile import Endpoint, KeyHistory, SwarmFile, read_swarm_file, write_swarm_file
 
 # The public keys of this node and of three peers.
-OWN, A, B, C = ((letter * 32).encode().hex() for letter in "oabc")
+LOCAL_KEY, KEY_A, KEY_B, KEY_C = ((letter * 32).encode().hex() for letter in "oabc")
 FILE = SwarmFile(
     swarm_id=bytes(8).hex(),
     swarm_key=bytes(32).hex(),
     spec_hash=bytes(8).hex(),
-    key=OWN,
+    key=LOCAL_KEY,
     incarnation=3,
-    seeds=(Endpoint("a:1", A), Endpoint("b:1", B)),
-    members=(Endpoint("c:1", C), Endpoint("b:2", B), Endpoint("me:1", OWN)),
+    seeds=(Endpoint("a:1", KEY_A), Endpoint("b:1", KEY_B)),
+    members=(Endpoint("c:1", KEY_C), Endpoint("b:2", KEY_B), Endpoint("me:1", LOCAL_KEY)),
 )
 
 
@@ -43,7 +43,7 @@ def test_swarm_file_round_trips_and_is_private(tmp_path: Path) -> None:
 
 def test_endpoints_list_members_before_seeds() -> None:
     """Each peer appears once with its latest address, and this node is excluded."""
-    assert FILE.endpoints() == (Endpoint("c:1", C), Endpoint("b:2", B), Endpoint("a:1", A))
+    assert FILE.endpoints() == (Endpoint("c:1", KEY_C), Endpoint("b:2", KEY_B), Endpoint("a:1", KEY_A))
 
 
 def test_file_from_0_1_0_has_an_empty_key_history(tmp_path: Path) -> None:
@@ -58,7 +58,7 @@ def test_file_from_0_1_0_has_an_empty_key_history(tmp_path: Path) -> None:
 def test_key_history_round_trips_after_a_ban(tmp_path: Path) -> None:
     """The old key authenticates members that were offline. The owner's signature lets them accept the new one."""
     # A ban with sequence number 7, and the new key that comes with it. The 64-byte values are dummy signatures.
-    ban = Command(7, "ban", A, b"s" * 64)
+    ban = Command(7, "ban", KEY_A, b"s" * 64)
     key = SwarmKey(7, b"n" * 32, b"t" * 64)
     write_swarm_file(tmp_path, FILE.after_ban(ban, key))
     loaded = read_swarm_file(tmp_path)
@@ -66,7 +66,12 @@ def test_key_history_round_trips_after_a_ban(tmp_path: Path) -> None:
     keys = loaded.kept_keys()
     assert keys == SavedSwarmKeys(key=key.key, announcement=key, earlier=(EarlierKey(bytes(32), 0),), commands=(ban,))
     assert KeyHistory.of(keys) == loaded.history
-    for history in ({"began": 7}, {"earlier": [["00", 0]]}, {"commands": [[0, "ban", A, "00"]]}, {"met": {"x": 1.0}}):
+    for history in (
+        {"began": 7},
+        {"earlier": [["00", 0]]},
+        {"commands": [[0, "ban", KEY_A, "00"]]},
+        {"met": {"x": 1.0}},
+    ):
         write_swarm_file(tmp_path, msgspec.structs.replace(FILE, history=msgspec.convert(history, KeyHistory)))
         with pytest.raises(SpecError, match=r"swarm\.json: damaged"):
             read_swarm_file(tmp_path)
