@@ -11,7 +11,7 @@ import numpy as np
 from test_step import (
     ARCHITECTURES,
     assert_matches_reference,
-    build_chain,
+    build_architecture,
     normalise_images,
     random_parameters,
     random_samples,
@@ -25,7 +25,7 @@ ARCHITECTURE_NAMES = ("lenet", "same", "strides", "winograd", "batchnorm", "grou
 def main(path: str) -> None:
     results = {"tile": np.array([tile.ROWS, tile.VECTORS, target.HAS_FMA])}
     for architecture in ARCHITECTURE_NAMES:
-        model, shape, classes = build_chain(architecture, batch=40, smoothing=0.1)
+        model, shape, classes = build_architecture(architecture, batch=40, smoothing=0.1)
         images, labels = random_samples(40, shape, classes, 40)
         assert_matches_reference(
             model, images, labels, normalise_images(shape, images), f"{ARCHITECTURES[architecture]}"

@@ -54,7 +54,7 @@ def random_samples(seed: int, shape: Shape, classes: int, count: int) -> tuple[n
     return rng.integers(0, 256, (count, *shape), np.uint8), rng.integers(0, classes, count, np.uint8)
 
 
-def build_chain(architecture: str, **options: Any) -> tuple[Model, Shape, int]:
+def build_architecture(architecture: str, **options: Any) -> tuple[Model, Shape, int]:
     texts, shape, classes = ARCHITECTURES[architecture]
     channels = range(shape[2])
     mean, std = [0.1 + 0.2 * c for c in channels], [0.3 + 0.1 * c for c in channels]
@@ -62,7 +62,7 @@ def build_chain(architecture: str, **options: Any) -> tuple[Model, Shape, int]:
 
 
 def normalise_images(shape: Shape, images: np.ndarray) -> np.ndarray:
-    """Normalise images in float64, as the models of `build_chain` do."""
+    """Normalise images in float64, as the models of `build_architecture` do."""
     channels = np.arange(shape[2])
     return (images / 255 - (0.1 + 0.2 * channels)) / (0.3 + 0.1 * channels)
 
@@ -86,7 +86,7 @@ def assert_same_gradient(
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_reference_matches_finite_differences(architecture: str) -> None:
     """In float64, a central difference is accurate to about 1e-8."""
-    model, shape, classes = build_chain(architecture)
+    model, shape, classes = build_architecture(architecture)
     images, labels = random_samples(5, shape, classes, 3)
     normalised = normalise_images(shape, images)
     x = random_parameters(model, 5).astype(np.float64)
@@ -113,7 +113,7 @@ def test_reference_matches_finite_differences(architecture: str) -> None:
 def test_kernels_match_reference(architecture: str, count: int) -> None:
     """The sample counts cover full and partly filled vectors, and one or several micro-batches."""
     batch = max(count, 4) if "batchnorm" in ARCHITECTURES[architecture][0] else 16
-    model, shape, classes = build_chain(architecture, batch=batch, smoothing=0.1)
+    model, shape, classes = build_architecture(architecture, batch=batch, smoothing=0.1)
     images, labels = random_samples(count, shape, classes, batch if batch < 16 else count)
     assert_matches_reference(
         model, images, labels, normalise_images(shape, images), f"architecture {architecture!r}, {count} samples"
@@ -287,7 +287,7 @@ def sgd_step(
 
 def test_sgd_step_matches_heavy_ball_formula() -> None:
     """m = 0.9 m + g + wd x, x -= lr m, twice, so that the second step sees the first one's momentum."""
-    model, shape, classes = build_chain("same")
+    model, shape, classes = build_architecture("same")
     images, labels = random_samples(1, shape, classes, 50)
     indices = np.array([49, 3, 3, 17, 0], np.int64)
     x = random_parameters(model, 1)
@@ -309,7 +309,7 @@ def test_sgd_step_matches_heavy_ball_formula() -> None:
 
 def test_trailing_padding_stays_zero() -> None:
     """Vectors are padded to a multiple of 256 for sending to peers, and training must not change the padding."""
-    model, shape, classes = build_chain("one dense")
+    model, shape, classes = build_architecture("one dense")
     images, labels = random_samples(2, shape, classes, 20)
     indices = np.arange(20)
     unpadded = [random_parameters(model, 2), *np.zeros((2, model.dim), np.float32)]
@@ -326,7 +326,7 @@ def count_step_allocations(architecture: str, batch: int) -> tuple[int, int]:
     """Return the numbers of allocations and frees during one step."""
     from numba.core.runtime import _nrt_python, rtsys
 
-    model, shape, classes = build_chain(architecture)
+    model, shape, classes = build_architecture(architecture)
     images, labels = random_samples(3, shape, classes, batch)
     x = random_parameters(model, 3)
     gradient, momentum = np.zeros((2, model.dim), np.float32)
@@ -352,7 +352,7 @@ def test_step_allocates_nothing() -> None:
 
 def test_read_only_data_does_not_trigger_recompilation() -> None:
     """Numba has another type for arrays that cannot be written, such as a memory-mapped file."""
-    model, shape, classes = build_chain("one dense")
+    model, shape, classes = build_architecture("one dense")
     images, labels = random_samples(4, shape, classes, 8)
     x = random_parameters(model, 4)
     gradient = np.zeros(model.dim, np.float32)
@@ -364,7 +364,7 @@ def test_read_only_data_does_not_trigger_recompilation() -> None:
 
 def test_large_logits_do_not_overflow() -> None:
     """exp(1000) is infinite in both float32 and float64."""
-    model, shape, classes = build_chain("one dense")
+    model, shape, classes = build_architecture("one dense")
     images, labels = random_samples(7, shape, classes, 30)
     x = 3000 * random_parameters(model, 7)
     gradient = np.empty(model.dim, np.float32)
@@ -380,7 +380,7 @@ def test_large_logits_do_not_overflow() -> None:
 @pytest.mark.parametrize("architecture", ["mlp", "lenet", "pool before relu"])
 def test_non_finite_parameter_gives_non_finite_loss(architecture: str, poison: float) -> None:
     """The trainer looks at the loss only: neither relu nor pooling may swallow a NaN on its way there."""
-    model, shape, classes = build_chain(architecture)
+    model, shape, classes = build_architecture(architecture)
     images, labels = random_samples(8, shape, classes, 17)
     x = random_parameters(model, 8)
     x[model.layout[next(iter(model.layout))].start] = poison
@@ -389,7 +389,7 @@ def test_non_finite_parameter_gives_non_finite_loss(architecture: str, poison: f
 
 def test_out_of_range_label_gives_nan_loss() -> None:
     """Such a label must never be used as an index."""
-    model, shape, classes = build_chain("one dense")
+    model, shape, classes = build_architecture("one dense")
     images, labels = random_samples(9, shape, classes, 4)
     labels[2] = classes
     assert math.isnan(model.loss_and_grad(model.init(1), images, labels, np.empty(model.dim, np.float32)))
@@ -397,7 +397,7 @@ def test_out_of_range_label_gives_nan_loss() -> None:
 
 def test_empty_batch_raises_and_leaves_parameters_unchanged() -> None:
     """The mean over no samples would be NaN, and would spread to the parameters."""
-    model, shape, classes = build_chain("one dense")
+    model, shape, classes = build_architecture("one dense")
     images, labels = random_samples(9, shape, classes, 4)
     x = model.init(1)
     gradient, momentum = np.zeros((2, model.dim), np.float32)

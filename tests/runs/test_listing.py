@@ -32,7 +32,7 @@ def write_run(run: Path, *events: dict[str, Any], **metadata: Any) -> Path:
 def append_events(log: Path, *events: dict[str, Any]) -> None:
     with log.open("a") as file:
         for event in events:
-            file.write_run(json.dumps({"t": time.time(), "node": "n0", **event}, separators=(",", ":")) + "\n")
+            file.write(json.dumps({"t": time.time(), "node": "n0", **event}, separators=(",", ":")) + "\n")
 
 
 def status(**fields: Any) -> dict[str, Any]:
