@@ -679,7 +679,7 @@ def _print_to_stderr(line: str) -> None:
 def _local_data(data: Images | str | Path, labels: Images | None) -> Own:
     if isinstance(data, str | Path):
         if not isinstance(labels, str | None):
-            raise SpecError(f"labels: {data} has its own; expected none, or the name of their column")
+            raise SpecError(f"labels: {data} contains its labels; expected none, or the label column's name")
         return Own(data=Path(data), label=labels or "")
     if labels is None and not has_named_columns(data):
         raise SpecError("images without labels; expected both, or the path of a folder or a table")

@@ -33,7 +33,7 @@ def frozen_parameters(layers: Sequence[Layer], patterns: Sequence[str]) -> tuple
             raise SpecError(f"{pattern!r} matches no parameter; there are {_format_names(list(layout))}")
     frozen = tuple(name for name in layout if any(_matches(name, pattern) for pattern in patterns))
     if all(name in frozen for name, slot in layout.items() if not slot.is_statistic):
-        raise SpecError("freezes all parameters and leaves nothing to learn; leave out the last layer's")
+        raise SpecError("freezes all parameters and leaves nothing to learn; do not freeze the last layer")
     return frozen
 
 

@@ -219,21 +219,22 @@ def _groupnorm(text: str, parts: int, shape: Shape) -> Layer:
     channels = shape[2]
     if channels % parts:
         divisors = [count for count in range(1, channels + 1) if channels % count == 0]
-        raise SpecError(f"does not divide {channels} channels; these do: {', '.join(map(str, divisors))}")
+        raise SpecError(f"does not divide {channels} channels; divisors: {', '.join(map(str, divisors))}")
     return Layer(text, "groupnorm", shape, shape, parts=parts)
 
 
 def _add(text: str, name: str, shape: Shape, marks: Mapping[str, Shape]) -> Layer:
     if name not in marks:
         hint = f"marked before it: {', '.join(marks)}" if marks else f'put "mark {name}" before it'
-        raise SpecError(f"adds what no layer before it has marked; {hint}")
+        raise SpecError(f"no earlier layer has marked this name; {hint}")
     height, width, channels = shape
     shortcut_shape = marks[name]
     stride = -(-shortcut_shape[0] // height)
     fits = (-(-shortcut_shape[0] // stride), -(-shortcut_shape[1] // stride)) == (height, width)
     if not fits or shortcut_shape[2] > channels or (channels - shortcut_shape[2]) % 2:
         raise SpecError(
-            f"cannot add {_format_shape(shortcut_shape)} to {_format_shape(shape)}; the marked output may be 1, 2, 3 ... times "
+            f"cannot add {_format_shape(shortcut_shape)} to {_format_shape(shape)}; "
+            "the marked output may be 1, 2, 3 ... times "
             "as high and wide, with the same number of channels or an even number fewer"
         )
     return Layer(
@@ -252,7 +253,7 @@ def _pool(text: str, kind: Kind, kernel: int, shape: Shape) -> Layer:
     height, width, channels = shape
     if height % kernel or width % kernel:
         divisors = [k for k in range(1, min(height, width) + 1) if height % k == width % k == 0]
-        raise SpecError(f"does not divide its input {_format_shape(shape)}; these do: {', '.join(map(str, divisors))}")
+        raise SpecError(f"does not divide its input {_format_shape(shape)}; divisors: {', '.join(map(str, divisors))}")
     return Layer(text, kind, shape, (height // kernel, width // kernel, channels), kernel)
 
 

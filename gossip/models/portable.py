@@ -214,14 +214,14 @@ def _header(start: bytes, path: Path, file: BinaryIO) -> dict[str, Any]:
         raise SpecError(f"{path}: not a safetensors file; expected the model.safetensors of a run")
     if length > HEADER_BYTES_MAX:
         raise SpecError(
-            f"{path}: its header claims {length:,} bytes, expected at most {HEADER_BYTES_MAX:,}; take another copy"
+            f"{path}: its header claims {length:,} bytes, expected at most {HEADER_BYTES_MAX:,}; copy the file again"
         )
     if len(head) < length:
-        raise SpecError(f"{path}: truncated within its header; take another copy")
+        raise SpecError(f"{path}: truncated within its header; copy the file again")
     try:
         header = msgspec.json.decode(head)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise SpecError(f"{path}: damaged, its header is no JSON ({error}); take another copy") from error
+        raise SpecError(f"{path}: damaged, its header is not JSON ({error}); copy the file again") from error
     if not isinstance(header, dict):
         raise SpecError(f"{path}: not a safetensors file; expected the model.safetensors of a run")
     return header
@@ -245,7 +245,7 @@ def _model(header: dict[str, Any], path: Path, file: BinaryIO) -> PortableModel:
     missing = size - (os.fstat(file.fileno()).st_size - file.tell())
     if missing:
         problem = f"truncated, {missing:,} bytes are missing" if missing > 0 else "longer than its header says"
-        raise SpecError(f"{path}: {problem}; take another copy")
+        raise SpecError(f"{path}: {problem}; copy the file again")
     content = file.read(size)
     texts = {key: str(metadata.get(key, "")) for key in ("model", "spec")}
     x = np.empty(list(layout.values())[-1].end, np.float32)
@@ -256,7 +256,7 @@ def _model(header: dict[str, Any], path: Path, file: BinaryIO) -> PortableModel:
         if not np.isfinite(tensor).all():
             raise SpecError(f"{path}: {name} is not finite: its run diverged, or the file is damaged")
     if version > 1 and metadata.get("digest") != _digest(texts, tensors):
-        raise SpecError(f"{path}: damaged, its contents do not match its digest; take another copy")
+        raise SpecError(f"{path}: damaged, its contents do not match its digest; copy the file again")
     spec = texts["spec"].encode()
     return PortableModel(
         layers,
@@ -300,7 +300,7 @@ def _parse_description(metadata: Mapping[str, Any], version: int, path: Path) ->
         fields = {"layers": spec["layers"], "input": recipe["shape"]}
         return msgspec.convert(fields | {key: recipe[key] for key in ("classes", "mean", "std")}, Description)
     except (msgspec.DecodeError, KeyError, TypeError, RecursionError, UnicodeError) as error:
-        raise SpecError(f"{path}: damaged, what it says of its model cannot be read ({error})") from error
+        raise SpecError(f"{path}: damaged, its model description cannot be read ({error})") from error
 
 
 def _tensor_byte_ranges(
@@ -316,12 +316,12 @@ def _tensor_byte_ranges(
         entry = header[name] if isinstance(header[name], dict) else {}
         if entry.get("dtype") != "F32" or entry.get("shape") != list(slot.shape):
             actual = f"{entry.get('dtype')}{entry.get('shape')}"
-            raise SpecError(f"{path}: {name} is said to be {actual}, its layer needs F32{list(slot.shape)}")
+            raise SpecError(f"{path}: {name} is declared as {actual}, its layer needs F32{list(slot.shape)}")
         match entry.get("data_offsets"):
             case [int(start), int(end)] if 0 <= start and end - start == 4 * (slot.end - slot.start):
                 byte_ranges[name] = start, end
             case offsets:
-                raise SpecError(f"{path}: {name} does not lie where its header says ({offsets}); the file is damaged")
+                raise SpecError(f"{path}: {name} is not stored where its header says ({offsets}); the file is damaged")
     position = 0
     for start, end in sorted(byte_ranges.values()):
         if start != position:

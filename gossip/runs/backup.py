@@ -101,7 +101,8 @@ class Backup:
                 if self._guard is not None:
                     self._guard.close()
                 self._thread.join(KILL_WAIT_S)
-                return f"it was not done within {time.perf_counter() - (started_at if stop_time is None else stop_time):.0f} s"
+                waited_s = time.perf_counter() - (started_at if stop_time is None else stop_time)
+                return f"it was not done within {waited_s:.0f} s"
             self._thread.join(min(remaining_s, POLL_EVERY_S))
         return ""
 
@@ -147,7 +148,7 @@ class Backup:
             # the two threads always notices the other.
             self._guard = guard
             if self._is_aborted:
-                raise SpecError(f"{argv[0]}: there was no time for it")
+                raise SpecError(f"{argv[0]}: not started, because the node is shutting down")
             process = guard.start(argv)
             try:
                 _, errors = process.communicate(timeout=COMMAND_TIMEOUT_S)

@@ -198,7 +198,7 @@ def read_notes(path: Path) -> dict[str, Any]:
             header = _read_header(length + file.read(min(HEADER_BYTES_MAX, *_LENGTH.unpack(length))))
         return parse_json(header["__metadata__"]["notes"])
     except (OSError, ValueError, KeyError, TypeError, struct.error) as error:
-        raise SpecError(f"{path}: damaged, or no checkpoint of this version") from error
+        raise SpecError(f"{path}: damaged, or not a checkpoint of this version") from error
 
 
 def read_checkpoint(path: Path) -> Checkpoint:
@@ -214,7 +214,7 @@ def read_checkpoint(path: Path) -> Checkpoint:
     except OSError as error:
         raise SpecError(f"{path}: cannot be read ({error.strerror})") from error
     except (ValueError, KeyError, TypeError, struct.error, safetensors.SafetensorError) as error:
-        raise SpecError(f"{path}: damaged, no checkpoint of this version ({str(error) or 'empty'})") from error
+        raise SpecError(f"{path}: damaged, or from another version ({str(error) or 'empty'})") from error
     contents = {name: _byte_view(memoryview(array.data)) for name, array in sorted(arrays.items())}
     if digest != _compute_digest(notes, contents).hexdigest():
         raise SpecError(f"{path}: damaged, its contents do not match its digest")

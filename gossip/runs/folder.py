@@ -162,7 +162,7 @@ class RunFolder:
             canonical = json.dumps(self.notes()["spec"], sort_keys=True, separators=(",", ":")).encode()
         except (KeyError, TypeError) as error:
             if "job" in self.notes():
-                raise SpecError(f"{self.path}: a job of the queue, with no experiment or model of gossip's") from error
+                raise SpecError(f"{self.path}: a job of the queue, which has no gossip experiment or model") from error
             raise SpecError(f"{self.path}/run.json: no spec in it; was it written by gossip?") from error
         return from_canonical(canonical)
 

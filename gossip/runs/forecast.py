@@ -56,8 +56,8 @@ def forecast(log: RunHistory, is_iid: bool = True) -> dict[str, Any] | None:
     sent = sum(node.get("bytes_sent", 0) for node in running)
     accuracies = [node["accuracy"] for node in running if "accuracy" in node]
     accuracy_range = None
-    # `accuracy_note` is set if the accuracies are those of local models, which do not predict the averaged model's
-    # accuracy.
+    # `accuracy_note` is a caveat, for example that the accuracies come from the nodes' local models. Such accuracies do
+    # not predict the accuracy of the averaged model.
     if accuracies and not log.accuracy_note:
         mean = sum(accuracies) / len(accuracies)
         accuracy_range = [

@@ -31,7 +31,7 @@ def held_out_table(path: Path, trained: TrainedModel, recipe: Recipe) -> tuple[D
     options = ReadOptions(group=NO_GROUP, known_columns=tuple(source_titles(trained.columns)))
     source = open_source(path, local_table_columns(recipe, trained.data_dir)[1], recipe.classes, options)
     if not source.columns or not trained.columns:
-        raise DataError(f"{path}: only a model of a table of numbers and words can be evaluated on one; give a folder")
+        raise DataError(f"{path}: only a model trained on tabular features can be evaluated on a table; give a folder")
     names = {label: same_class(label, recipe.classes) for label in source.classes}
     row_indices = [number for number, item in enumerate(source.items) if names[item.label]]
     if not row_indices:

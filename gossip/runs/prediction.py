@@ -17,7 +17,7 @@ CELL_MESSAGES: dict[Kind, tuple[str, str]] = {
     "unknown word": ("unknown word", "the model knows {}"),
     "not a number": ("not a number", "treated as missing"),
     "not a date": ("not a date", "treated as missing"),
-    "missing": ("missing", "the model has seen few rows without it, or none"),
+    "missing": ("missing", "this column was rarely or never missing in training"),
     "another unit": ("in another unit?", "the model's usual range is {}"),
     "far out of range": ("far out of range", "the model's usual range is {}"),
     "was constant": ("far from its constant", "it was always {} in the table that set the model's scales"),
@@ -78,7 +78,7 @@ class Prediction(tuple[list[str], NDArray[np.float32]]):
         if self.is_of_members and any(
             difference.kind in ("another unit", "far out of range") for difference in self.differences
         ):
-            lines.append("  the ranges are the first member's; the answers hold if other members had such numbers")
+            lines.append("  the ranges are the first member's; ignore this if other members had such values")
         return lines + notices
 
     def counts(self) -> list[dict[str, Any]]:

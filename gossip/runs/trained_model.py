@@ -257,7 +257,7 @@ class TrainedModel:
             if files and len(files) == len(inputs):
                 return np.stack([self.seen(file) for file in files])
             if not arrays or len(arrays) < len(inputs) or len({item.shape for item in arrays}) > 1:
-                raise DataError("images: expected image files, one at least, or arrays of one shape")
+                raise DataError("images: expected image files (at least one), or arrays of equal shape")
             images = np.stack(arrays)
         height, width, channels = self.shape
         grey = ((height, width),) if channels == 1 else ()
@@ -265,7 +265,7 @@ class TrainedModel:
         if batch.dtype != np.uint8 or batch.shape[1:] not in (self.shape, *grey) or not len(batch):
             raise DataError(
                 f"images: {images.dtype}{list(images.shape)}, expected uint8[n, {height}, {width}, {channels}]: pixels "
-                "from 0 to 255, as they come; the model normalises them itself"
+                "from 0 to 255; the model normalises them itself"
             )
         return np.ascontiguousarray(batch).reshape(-1, *self.shape)
 

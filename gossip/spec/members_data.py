@@ -358,7 +358,7 @@ def _open_matching_prepared(folder: Path, recipe: Recipe) -> Prepared:
     columns = manifest_in(prepared.folder).columns
     expected = recipe.shape, recipe.dtype, recipe.classes, recipe.columns or (), recipe.backbone_sha256
     if (actual.shape, actual.dtype, actual.classes, columns, actual.backbone_sha256) != expected:
-        raise DataError(f"{folder}: prepared in another form than this swarm's; give the pictures or the table")
+        raise DataError(f"{folder}: prepared in a different format than this swarm's; give the original data")
     return prepared
 
 

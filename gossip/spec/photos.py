@@ -79,9 +79,9 @@ def choose(source: Source, requested: str = "") -> Choice:
             for candidate in candidates
             if candidate != backbone and weights.is_available_locally(candidate)
         ]
-        alternatives.append(f"--backbone {NONE} trains from nothing, which is far less accurate on photos")
+        alternatives.append(f"--backbone {NONE} trains from scratch, which is far less accurate on photos")
         raise weights.WeightsError("; ".join([str(error), *alternatives])) from error
-    return Choice(backbone, f"{_backbone_notice(backbone)}{reason}; --backbone {NONE} trains from nothing")
+    return Choice(backbone, f"{_backbone_notice(backbone)}{reason}; --backbone {NONE} trains from scratch")
 
 
 def requested_backbone(requested: str) -> Backbone | None:

@@ -123,7 +123,7 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     ] = 0
     early_stop_after: Annotated[
         str,
-        Meta(description='a time such as "2 min", from which on the run ends once it stops improving; "" for never'),
+        Meta(description='a time such as "2 min", after which the run ends once it stops improving; "" for never'),
     ] = ""
     steps_per_s: Annotated[
         float,
@@ -135,7 +135,7 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     ] = 32
     optimizer: Annotated[
         Literal["sgd", "nesterov", "deflated", "muon", "adamw"],
-        Meta(description='"sgd", "nesterov", "deflated", "muon" or "adamw" (which wants a learning_rate near 0.001)'),
+        Meta(description='"sgd", "nesterov", "deflated", "muon" or "adamw" (which needs a learning_rate near 0.001)'),
     ] = "sgd"
     learning_rate: Annotated[float, Meta(gt=0, le=100, description="a number above 0, at most 100")] = 0.1
     scaling: Annotated[
@@ -212,7 +212,7 @@ class ExchangeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     method: Annotated[
         Literal["auto", "3-bit", "4-bit", "8-bit"],
-        Meta(description='"auto", "3-bit", "4-bit" or "8-bit": what is sent of each parameter'),
+        Meta(description='"auto", "3-bit", "4-bit" or "8-bit": the precision of each sent parameter'),
     ] = "auto"
     every_steps: Annotated[
         Annotated[int, Meta(ge=1, le=100_000)] | Literal["auto"],
@@ -269,17 +269,17 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         str, Meta(description='memory for a prepared data set, such as "2 GB"; "" for a quarter of what is free')
     ] = ""
     data_disk: Annotated[
-        str, Meta(description='disk that a prepared data set may take here, such as "20 GB"; "" for no limit')
+        str, Meta(description='disk space for a prepared data set, such as "20 GB"; "" for no limit')
     ] = ""
     upload: Annotated[
-        str, Meta(description='what this node may send, such as "1 mbit/s" or "200 kB/s"; "" for no limit')
+        str, Meta(description='the maximum upload rate, such as "1 mbit/s" or "200 kB/s"; "" for no limit')
     ] = ""
     backup: Annotated[
         str, Meta(description="a folder, or a command with {file} in it, that takes copies of the checkpoints")
     ] = ""
     threads: Annotated[
         Annotated[int, Meta(ge=1, le=64)] | Literal["auto"],
-        Meta(description="a whole number from 1 to 64, the trainer's; or \"auto\" for this node's share of the cores"),
+        Meta(description='a whole number from 1 to 64, or "auto" for this node\'s share of the cores'),
     ] = "auto"
     checkpoint_every_s: Annotated[
         float, Meta(ge=1, le=86_400, description="seconds between two checkpoints, 1 to 86400")

@@ -143,7 +143,7 @@ BAD_FILES = {
     "cut in its tensors": (FILE[:-7], "truncated, 7 bytes are missing"),
     "trailing bytes": (FILE + b"x", "longer than its header says"),
     "huge header": (struct.pack("<Q", 2**60) + FILE[8:], "its header claims 1,152,921,504,606,846,976 bytes"),
-    "deep header": (struct.pack("<Q", 2 * 10**5) + b'{"a":' + b"[" * 2 * 10**5, "its header is no JSON"),
+    "deep header": (struct.pack("<Q", 2 * 10**5) + b'{"a":' + b"[" * 2 * 10**5, "its header is not JSON"),
     "no metadata": (safetensors.numpy.save({"a": X}), "not a model of gossip"),
     "newer": (
         with_changed_header(_set("__metadata__/format", "gossip-6")),
@@ -152,15 +152,15 @@ BAD_FILES = {
     "strange format": (with_changed_header(_set("__metadata__/format", "gossip-²")), "not a model of gossip"),
     "wrong shape": (
         with_changed_header(_set("0.conv.weight/shape", [2, 3, 3, 3])),
-        r"0.conv.weight is said to be F32\[2, 3, 3, 3\], its layer needs F32\[2, 3, 3, 2\]",
+        r"0.conv.weight is declared as F32\[2, 3, 3, 3\], its layer needs F32\[2, 3, 3, 2\]",
     ),
-    "wrong dtype": (with_changed_header(_set("0.conv.bias/dtype", "F64")), r"0.conv.bias is said to be F64\[2\]"),
+    "wrong dtype": (with_changed_header(_set("0.conv.bias/dtype", "F64")), r"0.conv.bias is declared as F64\[2\]"),
     "no entry": (with_changed_header(lambda header: header.pop("0.conv.bias")), "its layers need 0.conv.bias"),
     "extra tensor": (with_changed_header(_set("9.conv.bias", {})), "'9.conv.bias', which none of its layers has"),
-    "wrong entry": (with_changed_header(_set("0.conv.bias", [])), "0.conv.bias is said to be"),
+    "wrong entry": (with_changed_header(_set("0.conv.bias", [])), "0.conv.bias is declared as"),
     "wrong offsets": (
         with_changed_header(_set("0.conv.bias/data_offsets", [0, 2**62])),
-        "0.conv.bias does not lie where",
+        "0.conv.bias is not stored where",
     ),
     "overlap": (with_changed_header(_set("0.conv.bias/data_offsets", [0, 8])), "overlap or leave gaps"),
     "larger layers": (
