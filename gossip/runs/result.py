@@ -37,7 +37,10 @@ DIVERGED_ACCURACY_GAP = 0.05
 
 def training_start_time(histories: Sequence[NodeHistory]) -> float:
     """Return when the first node began to train, or when the first node started if none trained."""
-    return min((s.joined_at for s in histories if s.joined_at is not None), default=min(s.began_at for s in histories))
+    return min(
+        (history.joined_at for history in histories if history.joined_at is not None),
+        default=min(history.began_at for history in histories),
+    )
 
 
 def format_start_time(histories: Sequence[NodeHistory]) -> str:
