@@ -70,10 +70,10 @@ def next_range(local_range, peer_range, large_share, floor, ceiling):
     1. Take the geometric mean of both ranges, or the larger one if they differ by more than a factor of 3. A range
        that is too wide costs precision, but one that is too narrow makes the exchange fail.
     2. Multiply by ((g + 0.002) / (tau + 0.002)) ** 0.3, at most 1.5, where g is `large_share` and tau is its target.
-       At the target, a block has one such coordinate in every fourth exchange. The differences are heavy-tailed, so a
-       range based on their standard deviation would become too narrow. With a larger tau, more blocks fail on non-IID
-       data, which costs accuracy (analysis/exchange_convergence.py). Ranges must not shrink faster than this: if they
-       halved with each exchange, they would be close to 0 before a slow node has made its last exchanges.
+       At the target, one coordinate of a block differs by more than half the range in every fourth exchange. The
+       differences are heavy-tailed, so a range based on their standard deviation would become too narrow. With a larger
+       tau, more blocks fail on non-IID data, which costs accuracy (analysis/exchange_convergence.py). Ranges must not
+       shrink faster: if they halved with each exchange, they would be close to 0 before a slow node's last exchanges.
     3. Limit growth to 1.1 times our range, *after* steps 1 and 2. Otherwise two nodes that adopt each other's
        maximum in turn would diverge, and a single peer could inflate our range without bound.
     4. Stop growth at the ceiling. A range above it may only shrink.

@@ -5,9 +5,8 @@ model's inputs, called the form: the classes, and either the image size and colo
 form is stored as a `Recipe` (a data set description) whose format is "own", meaning that it lists no files. The first
 member's data define the form (`begin_with`). Every other member converts its data to it locally (`in_form`).
 
-To prepare data means to convert them to the binary files that training reads.
-
-The class `Own` holds a member's own, local data.
+To prepare data means to convert them to the binary files that training reads. The class `Own` holds a member's own,
+local data.
 """
 
 from __future__ import annotations

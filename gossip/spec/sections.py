@@ -250,8 +250,7 @@ class ExchangeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 class NodeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Settings of one machine. They are never hashed and never sent. A command's options override them.
 
-    listen: Where the first node accepts connections; `0.0.0.0` includes IPv6. Later nodes use a free port or
-    `--listen`.
+    listen: The first node's listening address; `0.0.0.0` includes IPv6. Later nodes use a free port or `--listen`.
     advertise: The addresses at which others reach this node, if they differ from `listen`.
     data_dir: Where gossip looks for the data set first.
     data_memory: Limits the chunks of data that this node keeps in memory.
