@@ -1,7 +1,7 @@
 """Copies training images into a batch, with random horizontal flips and random padded crops.
 
-The random numbers for a sample are a function of a key, the number of steps before, and its place in the batch. So a
-node that continues from a checkpoint gets the same images as if it had not stopped.
+The random numbers for a sample are a function of a seed (`key`), the step number, and the sample's position in the
+batch. So a node that continues from a checkpoint gets the same images as if it had not stopped.
 """
 
 from __future__ import annotations
@@ -11,18 +11,19 @@ import numpy as np
 from gossip.kernels.compiling import kernel
 from gossip.kernels.momentum import derive_dither_key, splitmix64
 
+# The increment of the splitmix64 generator: 2^64 divided by the golden ratio.
 GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
 
 @kernel
-def augment(images, indices, is_flipped, margin, border, key, step, out):
+def augment(images, indices, random_flip, max_shift, border, key, step, out):
     """Write randomly flipped and shifted copies of `images[indices]` to `out`.
 
     Args:
         images: uint8[n, height, width, channels], C-contiguous.
         indices: int64[batch]. Not bounds-checked.
-        is_flipped: Whether to mirror each image with a probability of 1/2.
-        margin: The largest shift in each direction, in pixels, from 0 to the shorter side.
+        random_flip: Whether to mirror each image with a probability of 1/2.
+        max_shift: The largest shift in each direction, in pixels, from 0 to the shorter side.
         border: uint8[channels], the colour of pixels from outside the image.
         key: uint64, the random seed.
         step: uint64, the number of the training step.
@@ -30,12 +31,12 @@ def augment(images, indices, is_flipped, margin, border, key, step, out):
     """
     height, width, channels = images.shape[1:]
     pixels, out_pixels = images.reshape(-1), out.reshape(-1)
-    shift_count = np.uint64(2 * margin + 1)
+    shift_count = np.uint64(2 * max_shift + 1)
     for i in range(indices.size):
         draw = sample_random_bits(key, step, i)
-        shift_y = np.int64((draw >> np.uint64(32)) % shift_count) - margin
-        shift_x = np.int64((draw & np.uint64(0xFFFFFFFF)) % shift_count) - margin
-        is_mirrored = is_flipped and (draw >> np.uint64(63)) == np.uint64(1)
+        shift_y = np.int64((draw >> np.uint64(32)) % shift_count) - max_shift
+        shift_x = np.int64((draw & np.uint64(0xFFFFFFFF)) % shift_count) - max_shift
+        is_mirrored = random_flip and (draw >> np.uint64(63)) == np.uint64(1)
         first, end = max(0, -shift_x), min(width, width - shift_x)  # columns of `out` that have a source
         for y in range(height):
             row = (i * height + y) * width

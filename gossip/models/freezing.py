@@ -1,7 +1,7 @@
 """Selects frozen parameters by patterns: "conv*" for layers of a kind, "0.*" for parameters by name.
 
-Frozen parameters get no gradient, no optimizer step and no exchange, which makes fine-tuning the last layers cheap. A
-frozen batch normalisation uses its initial running statistics and never updates them.
+Frozen parameters get no gradient, are not updated and are not sent to peers, which makes fine-tuning the last layers
+cheap. A frozen batch normalisation uses its initial running statistics and never updates them.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from gossip.errors import SpecError
 from gossip.models.layers import Layer
 from gossip.models.layout import parameter_layout
 
+# An error message lists at most this many parameter names.
 NAMES_SHOWN = 12
 
 
@@ -32,7 +33,7 @@ def frozen_parameters(layers: Sequence[Layer], patterns: Sequence[str]) -> tuple
             raise SpecError(f"{pattern!r} matches no parameter; there are {_format_names(list(layout))}")
     frozen = tuple(name for name in layout if any(_matches(name, pattern) for pattern in patterns))
     if all(name in frozen for name, slot in layout.items() if not slot.is_statistic):
-        raise SpecError("freezes all parameters and leaves nothing to learn; leave out the last layer's")
+        raise SpecError("freezes all parameters and leaves nothing to learn; do not freeze the last layer")
     return frozen
 
 

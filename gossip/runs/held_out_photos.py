@@ -1,4 +1,8 @@
-"""Loads evaluation data for a model with a backbone: the features of held-out photos, and their thumbnails."""
+"""Loads evaluation data for a model with a backbone: the features of held-out photos, and their thumbnails.
+
+A backbone is a frozen, pretrained network that turns photos into feature vectors. A recipe describes a data set: its
+source, shape and classes. To prepare data means to convert them to the binary files that training reads.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +27,12 @@ from gossip.runs.many_photos import cached_features, read_all
 from gossip.runs.trained_model import TrainedModel
 from gossip.spec.own_data import is_prepared
 
-NO_PHOTOS = "photos cannot be shown, because this machine has only their features; the one that prepared them can"
+NO_PHOTOS = "photos cannot be shown, because this machine has only their features; use the machine that prepared them"
+# An error message lists at most this many classes.
 CLASSES_SHOWN = 20
 
 Previews = Callable[[int, Shape], NDArray[np.uint8] | None]
-"""Gives a held-out photo by its number, in this shape; None where this machine does not have it."""
+"""Takes a held-out photo's index and a shape. Returns the thumbnail, or None if this machine lacks the photo."""
 
 
 def previews_of(recipe: Recipe, data_dir: str, dataset: Dataset) -> Previews:
@@ -40,9 +45,9 @@ def previews_of(recipe: Recipe, data_dir: str, dataset: Dataset) -> Previews:
         else None
     )
 
-    def preview(number: int, shape: Shape) -> NDArray[np.uint8] | None:
+    def preview(index: int, shape: Shape) -> NDArray[np.uint8] | None:
         try:
-            return read_image(jpeg, shape, fit="photo") if read_jpeg and (jpeg := read_jpeg(number)) else None
+            return read_image(jpeg, shape, fit="photo") if read_jpeg and (jpeg := read_jpeg(index)) else None
         except DataError:
             return None
 
@@ -50,7 +55,7 @@ def previews_of(recipe: Recipe, data_dir: str, dataset: Dataset) -> Previews:
 
 
 def are_new_photos(path: Path, recipe: Recipe | None) -> bool:
-    """Return whether a path may hold labelled photos, and is not just the place of the recipe's prepared files."""
+    """Return whether `path` may hold new labelled photos, rather than the prepared files of the training data."""
     if is_prepared(path) or not is_own_data(path):
         return False
     manifest_file = (
@@ -71,24 +76,24 @@ def held_out_photos(path: Path, trained: TrainedModel, report: Report) -> tuple[
     source = open_source(path, classes=trained.classes)
     if source.columns or source.dtype != "uint8":
         raise DataError(f"{path}: a table, but the model was trained on photos; expected a folder for each class")
-    test_indices = [number for number, item in enumerate(source.items) if item.is_held_out]
+    test_indices = [index for index, item in enumerate(source.items) if item.is_held_out]
     candidates = test_indices or range(len(source.items))
     names = {label: same_class(label, trained.classes) for label in source.classes}
-    indices = [number for number in candidates if names[source.items[number].label]]
+    indices = [index for index in candidates if names[source.items[index].label]]
     if not indices:
         actual, expected = (", ".join(value[:CLASSES_SHOWN]) for value in (source.classes, trained.classes))
         raise DataError(f"{path}: has the classes {actual}; expected some of {expected}")
-    unknown_labels = (source.items[number].label for number in candidates if not names[source.items[number].label])
+    unknown_labels = (source.items[index].label for index in candidates if not names[source.items[index].label])
     source.diagnostics.leave_out("photos of classes that the model does not know", *unknown_labels)
     features = cached_features(source.reader, trained.extractor)
     results = dict(
         zip(indices, read_all(lambda position: features(indices[position]), len(indices), report), strict=True)
     )
-    samples = {number: value for number, value in results.items() if not isinstance(value, str)}
+    samples = {index: value for index, value in results.items() if not isinstance(value, str)}
     if not samples:
         raise DataError(f"{path}: none of its photos can be read; {results[indices[0]]}")
     source.diagnostics.leave_out(UNREADABLE, *(source.items[n].name for n in indices if n not in samples))
-    items = [source.items[number] for number in samples]
+    items = [source.items[index] for index in samples]
     images = np.stack([*samples.values()])
     labels = np.array([trained.classes.index(names[item.label]) for item in items], np.uint16)
     dataset = Dataset(images[:0], labels[:0], images, labels, test_names=tuple(item.name for item in items))

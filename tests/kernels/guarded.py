@@ -18,14 +18,9 @@ import numpy as np
 
 PAGE = mmap.PAGESIZE
 PROT_NONE = 0
-POISONED = (
-    "values",
-    "lane_mask",
-    "prepared",
-    "scratch",
-    "sums",
-)  # workspace arrays whose initial contents must not matter
-_mappings: list[mmap.mmap] = []  # alive as long as the process
+# The workspace arrays whose initial contents must not matter. They are filled with NaN.
+POISONED = ("values", "lane_mask", "prepared", "scratch", "sums")
+_mappings: list[mmap.mmap] = []  # keeps the memory mapped until the process exits
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mprotect.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 
@@ -48,13 +43,13 @@ def guarded(array: np.ndarray, at_end: bool) -> np.ndarray:
 
 def train(seed: int, at_end: bool) -> None:
     """Check that two steps and an evaluation give the same results in guarded memory as in ordinary memory."""
-    from test_step import random_chain, random_parameters, random_samples
+    from test_step import random_architecture, random_parameters, random_samples
 
     from gossip.kernels import optimizer
     from gossip.models.model import build_model
 
     rng = np.random.default_rng(seed)
-    layers, shape, classes = random_chain(rng)
+    layers, shape, classes = random_architecture(rng)
     count = int(rng.integers(1, 71))
     options: dict[str, Any] = {"batch": count, "winograd": int(rng.choice([0, 2, 4]))}
     print(seed, [layer.text for layer in layers], shape, count, options, flush=True)

@@ -1,4 +1,8 @@
-"""Tests the training kernels against a NumPy reference, and that reference against finite differences."""
+"""Tests the training kernels against a NumPy reference, and that reference against finite differences.
+
+`x` is the flat vector of all model parameters. The layer "mark NAME" saves an activation, and "add NAME" adds it back
+as a residual connection.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,8 @@ from gossip.kernels import optimizer, step
 from gossip.models.layers import Layer, Shape, preset_layers, resolve_layers
 from gossip.models.model import Model, build_model
 
-CHAINS: dict[str, tuple[tuple[str, ...], Shape, int]] = {
+# The test models by name, as (layers, input shape, number of classes).
+ARCHITECTURES: dict[str, tuple[tuple[str, ...], Shape, int]] = {
     "mlp": (preset_layers("mlp"), (28, 28, 1), 10),
     "lenet": (preset_layers("lenet"), (28, 28, 1), 10),
     "one dense": (("dense classes",), (3, 2, 2), 3),
@@ -49,15 +54,15 @@ def random_samples(seed: int, shape: Shape, classes: int, count: int) -> tuple[n
     return rng.integers(0, 256, (count, *shape), np.uint8), rng.integers(0, classes, count, np.uint8)
 
 
-def build_chain(chain: str, **options: Any) -> tuple[Model, Shape, int]:
-    texts, shape, classes = CHAINS[chain]
+def build_architecture(architecture: str, **options: Any) -> tuple[Model, Shape, int]:
+    texts, shape, classes = ARCHITECTURES[architecture]
     channels = range(shape[2])
     mean, std = [0.1 + 0.2 * c for c in channels], [0.3 + 0.1 * c for c in channels]
     return build_model(resolve_layers(texts, shape, classes), mean, std, **options), shape, classes
 
 
 def normalise_images(shape: Shape, images: np.ndarray) -> np.ndarray:
-    """Normalise images in float64, as the models of `build_chain` do."""
+    """Normalise images in float64, as the models of `build_architecture` do."""
     channels = np.arange(shape[2])
     return (images / 255 - (0.1 + 0.2 * channels)) / (0.3 + 0.1 * channels)
 
@@ -70,7 +75,7 @@ def random_parameters(model: Model, seed: int) -> np.ndarray:
 def assert_same_gradient(
     model: Model, gradient: np.ndarray, expected: np.ndarray, context: str, tolerance: float = 1e-4
 ) -> None:
-    """Compare each parameter's gradient. Near-zero gradients are compared relative to the norm of the whole one."""
+    """Compare each parameter's gradient. Near-zero gradients are compared relative to the norm of the full gradient."""
     floor = 1e-2 * np.linalg.norm(expected)
     for name, slot in model.layout.items():
         actual, reference = gradient[slot.start : slot.end], expected[slot.start : slot.end]
@@ -78,10 +83,10 @@ def assert_same_gradient(
         assert error <= tolerance, f"{name}: relative error {error:.1e}; {context}"
 
 
-@pytest.mark.parametrize("chain", CHAINS)
-def test_reference_matches_finite_differences(chain: str) -> None:
+@pytest.mark.parametrize("architecture", ARCHITECTURES)
+def test_reference_matches_finite_differences(architecture: str) -> None:
     """In float64, a central difference is accurate to about 1e-8."""
-    model, shape, classes = build_chain(chain)
+    model, shape, classes = build_architecture(architecture)
     images, labels = random_samples(5, shape, classes, 3)
     normalised = normalise_images(shape, images)
     x = random_parameters(model, 5).astype(np.float64)
@@ -104,14 +109,14 @@ def test_reference_matches_finite_differences(chain: str) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 15, 16, 33, 70])
-@pytest.mark.parametrize("chain", CHAINS)
-def test_kernels_match_reference(chain: str, count: int) -> None:
+@pytest.mark.parametrize("architecture", ARCHITECTURES)
+def test_kernels_match_reference(architecture: str, count: int) -> None:
     """The sample counts cover full and partly filled vectors, and one or several micro-batches."""
-    batch = max(count, 4) if "batchnorm" in CHAINS[chain][0] else 16
-    model, shape, classes = build_chain(chain, batch=batch, smoothing=0.1)
+    batch = max(count, 4) if "batchnorm" in ARCHITECTURES[architecture][0] else 16
+    model, shape, classes = build_architecture(architecture, batch=batch, smoothing=0.1)
     images, labels = random_samples(count, shape, classes, batch if batch < 16 else count)
     assert_matches_reference(
-        model, images, labels, normalise_images(shape, images), f"chain {chain!r}, {count} samples"
+        model, images, labels, normalise_images(shape, images), f"architecture {architecture!r}, {count} samples"
     )
 
 
@@ -149,18 +154,18 @@ SMOOTH_LAYERS = {
     "avgpool all": ("avgpool all",),
     "batchnorm": ("batchnorm",),
     "groupnorm": ("groupnorm 2",),
-    "groupnorm of one part": ("groupnorm 1",),
+    "groupnorm with one group": ("groupnorm 1",),
     "add": ("mark a", "conv 8 3x3 same stride 2 nobias", "add a"),
-    "add behind a norm": ("mark a", "batchnorm", "add a", "mark b", "groupnorm 3", "add b"),
+    "add after a norm": ("mark a", "batchnorm", "add a", "mark b", "groupnorm 3", "add b"),
 }
 NON_SMOOTH_LAYERS = {
     "relu": ("relu",),
-    "relu behind a norm": ("batchnorm", "relu"),
-    "relu behind a sum": ("mark a", "groupnorm 2", "add a", "relu"),
-    "relu of a winograd": ("conv 16 3x3 same", "relu", "conv 16 3x3 same", "relu"),
+    "relu after a norm": ("batchnorm", "relu"),
+    "relu after a sum": ("mark a", "groupnorm 2", "add a", "relu"),
+    "relu after a winograd conv": ("conv 16 3x3 same", "relu", "conv 16 3x3 same", "relu"),
     "relu by itself": ("maxpool 2", "relu"),
     "maxpool": ("maxpool 2",),
-    "maxpool of all": ("maxpool 10",),
+    "global maxpool": ("maxpool 10",),
 }
 
 
@@ -208,7 +213,7 @@ def distance_to_kinks(layers: Sequence[Layer], values: Sequence[np.ndarray]) -> 
 
 @pytest.mark.parametrize("winograd", [0, 4])
 def test_resnet20_without_relus_matches_reference(winograd: int) -> None:
-    """With ReLUs in nineteen convolutions, rounding would always flip the sign of some input."""
+    """ReLUs are removed because, in 19 layers, float32 rounding would always flip the sign of some ReLU's input."""
     texts = tuple(text for text in preset_layers("resnet20") if text != "relu")
     model = build_model(resolve_layers(texts, (12, 12, 3), 10), [0.5] * 3, [0.3] * 3, batch=17, winograd=winograd)
     images, labels = random_samples(1, (12, 12, 3), 10, 17)
@@ -218,7 +223,7 @@ def test_resnet20_without_relus_matches_reference(winograd: int) -> None:
 # -- Random architectures --- ------------------------------------------------------------------------------
 
 
-def random_chain(rng: np.random.Generator) -> tuple[tuple[Layer, ...], Shape, int]:
+def random_architecture(rng: np.random.Generator) -> tuple[tuple[Layer, ...], Shape, int]:
     """Draw up to nine layers and keep the valid ones. This covers odd sizes, 1x1 images and image-sized kernels."""
     shape = (int(rng.integers(1, 11)), int(rng.integers(1, 11)), int(rng.integers(1, 6)))
     classes = int(rng.integers(2, 8))
@@ -254,7 +259,7 @@ def random_layer(rng: np.random.Generator) -> str:
 def test_random_architectures_match_reference(seed: int) -> None:
     """Covers combinations of layers and batch sizes that no preset has."""
     rng = np.random.default_rng(seed)
-    layers, shape, classes = random_chain(rng)
+    layers, shape, classes = random_architecture(rng)
     has_batchnorm = any(layer.kind == "batchnorm" for layer in layers)
     count = int(rng.integers(20 if has_batchnorm else 1, 71))
     model = build_model(
@@ -282,7 +287,7 @@ def sgd_step(
 
 def test_sgd_step_matches_heavy_ball_formula() -> None:
     """m = 0.9 m + g + wd x, x -= lr m, twice, so that the second step sees the first one's momentum."""
-    model, shape, classes = build_chain("same")
+    model, shape, classes = build_architecture("same")
     images, labels = random_samples(1, shape, classes, 50)
     indices = np.array([49, 3, 3, 17, 0], np.int64)
     x = random_parameters(model, 1)
@@ -303,8 +308,8 @@ def test_sgd_step_matches_heavy_ball_formula() -> None:
 
 
 def test_trailing_padding_stays_zero() -> None:
-    """Vectors are padded to a multiple of 256 for exchanges, and training must not change the padding."""
-    model, shape, classes = build_chain("one dense")
+    """Vectors are padded to a multiple of 256 for sending to peers, and training must not change the padding."""
+    model, shape, classes = build_architecture("one dense")
     images, labels = random_samples(2, shape, classes, 20)
     indices = np.arange(20)
     unpadded = [random_parameters(model, 2), *np.zeros((2, model.dim), np.float32)]
@@ -317,11 +322,11 @@ def test_trailing_padding_stays_zero() -> None:
         assert not long[model.dim :].any()
 
 
-def count_step_allocations(chain: str, batch: int) -> tuple[int, int]:
+def count_step_allocations(architecture: str, batch: int) -> tuple[int, int]:
     """Return the numbers of allocations and frees during one step."""
     from numba.core.runtime import _nrt_python, rtsys
 
-    model, shape, classes = build_chain(chain)
+    model, shape, classes = build_architecture(architecture)
     images, labels = random_samples(3, shape, classes, batch)
     x = random_parameters(model, 3)
     gradient, momentum = np.zeros((2, model.dim), np.float32)
@@ -339,15 +344,15 @@ def count_step_allocations(chain: str, batch: int) -> tuple[int, int]:
 
 def test_step_allocates_nothing() -> None:
     """Numba wraps each array argument of the two calls in a small handle; the step itself takes no memory."""
-    counts = {count_step_allocations(chain, batch) for chain in CHAINS for batch in (8, 40)}
-    assert len(counts) == 1, "depends on the model or the batch"
+    counts = {count_step_allocations(architecture, batch) for architecture in ARCHITECTURES for batch in (8, 40)}
+    assert len(counts) == 1, "the number of allocations depends on the model or the batch"
     allocated, freed = counts.pop()
     assert allocated == freed <= 20
 
 
 def test_read_only_data_does_not_trigger_recompilation() -> None:
     """Numba has another type for arrays that cannot be written, such as a memory-mapped file."""
-    model, shape, classes = build_chain("one dense")
+    model, shape, classes = build_architecture("one dense")
     images, labels = random_samples(4, shape, classes, 8)
     x = random_parameters(model, 4)
     gradient = np.zeros(model.dim, np.float32)
@@ -359,7 +364,7 @@ def test_read_only_data_does_not_trigger_recompilation() -> None:
 
 def test_large_logits_do_not_overflow() -> None:
     """exp(1000) is infinite in both float32 and float64."""
-    model, shape, classes = build_chain("one dense")
+    model, shape, classes = build_architecture("one dense")
     images, labels = random_samples(7, shape, classes, 30)
     x = 3000 * random_parameters(model, 7)
     gradient = np.empty(model.dim, np.float32)
@@ -372,10 +377,10 @@ def test_large_logits_do_not_overflow() -> None:
 
 
 @pytest.mark.parametrize("poison", [np.nan, np.inf, -np.inf])
-@pytest.mark.parametrize("chain", ["mlp", "lenet", "pool before relu"])
-def test_non_finite_parameter_gives_non_finite_loss(chain: str, poison: float) -> None:
+@pytest.mark.parametrize("architecture", ["mlp", "lenet", "pool before relu"])
+def test_non_finite_parameter_gives_non_finite_loss(architecture: str, poison: float) -> None:
     """The trainer looks at the loss only: neither relu nor pooling may swallow a NaN on its way there."""
-    model, shape, classes = build_chain(chain)
+    model, shape, classes = build_architecture(architecture)
     images, labels = random_samples(8, shape, classes, 17)
     x = random_parameters(model, 8)
     x[model.layout[next(iter(model.layout))].start] = poison
@@ -384,7 +389,7 @@ def test_non_finite_parameter_gives_non_finite_loss(chain: str, poison: float) -
 
 def test_out_of_range_label_gives_nan_loss() -> None:
     """Such a label must never be used as an index."""
-    model, shape, classes = build_chain("one dense")
+    model, shape, classes = build_architecture("one dense")
     images, labels = random_samples(9, shape, classes, 4)
     labels[2] = classes
     assert math.isnan(model.loss_and_grad(model.init(1), images, labels, np.empty(model.dim, np.float32)))
@@ -392,7 +397,7 @@ def test_out_of_range_label_gives_nan_loss() -> None:
 
 def test_empty_batch_raises_and_leaves_parameters_unchanged() -> None:
     """The mean over no samples would be NaN, and would spread to the parameters."""
-    model, shape, classes = build_chain("one dense")
+    model, shape, classes = build_architecture("one dense")
     images, labels = random_samples(9, shape, classes, 4)
     x = model.init(1)
     gradient, momentum = np.zeros((2, model.dim), np.float32)

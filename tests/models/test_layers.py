@@ -1,4 +1,7 @@
-"""Tests the parsing of layer descriptions: shapes, parameter counts and error messages."""
+"""Tests the parsing of layer descriptions: shapes, parameter counts and error messages.
+
+The layer "mark NAME" saves an activation, and "add NAME" adds it back as a residual connection.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ def test_lenet_has_the_shapes_and_parameters_of_its_paper() -> None:
 
 
 def test_mlp_preset_has_documented_parameter_count() -> None:
-    """784-128-10: every published figure is about these 101,770 parameters."""
+    """The documented benchmark results refer to this 784-128-10 network with 101,770 parameters."""
     assert sum(layer.parameters for layer in resolve_layers(preset_layers("mlp"), MNIST, 10)) == 101_770
 
 
@@ -36,7 +39,7 @@ def test_preset_ends_with_as_many_outputs_as_there_are_classes(name: str) -> Non
 
 
 def test_layer_text_is_canonicalised() -> None:
-    """Nodes compare hashes of the texts, so spaces must not tell them apart, and resolving is idempotent."""
+    """Nodes compare hashes of their layer descriptions, so extra spaces must not change the text."""
     layers = resolve_layers((" conv  8 3x3   same ", "maxpool 2", "dense  classes"), MNIST, 10)
     texts = tuple(layer.text for layer in layers)
     assert texts == ("conv 8 3x3 same", "maxpool 2", "dense 10")
@@ -71,8 +74,8 @@ EXPECTED_ERRORS: dict[tuple[str, ...], str] = {
     ("conv 6 29x29",): 'layer 1 "conv 6 29x29": its kernel exceeds its input 28x28x1; use at most 28x28',
     ("conv 6 4x4 same",): 'layer 1 "conv 6 4x4 same": "same" needs an odd kernel; use 3x3 or 5x5',
     ("conv 6 5x5", "maxpool 5"): 'layer 2 "maxpool 5": does not divide its input 24x24x6; '
-    "these do: 1, 2, 3, 4, 6, 8, 12, 24",
-    ("maxpool 30",): 'layer 1 "maxpool 30": does not divide its input 28x28x1; these do: 1, 2, 4, 7, 14, 28',
+    "divisors: 1, 2, 3, 4, 6, 8, 12, 24",
+    ("maxpool 30",): 'layer 1 "maxpool 30": does not divide its input 28x28x1; divisors: 1, 2, 4, 7, 14, 28',
     ("relu", "dense 9", "relu", "conv 6 5x5"): 'layer 4 "conv 6 5x5": needs an image, but layer 2 "dense 9" has '
     "flattened it to 1x1x9; move it before layer 2",
     ("dense 9", "maxpool 2"): 'layer 2 "maxpool 2": needs an image, but layer 1 "dense 9" has flattened it',
@@ -81,14 +84,14 @@ EXPECTED_ERRORS: dict[tuple[str, ...], str] = {
     ("conv 10 28x28",): 'layer 1 "conv 10 28x28" is the last and gives 1x1x10; expected "dense 10" at the end',
     ("conv 6 3x3 stride 0", "dense 10"): 'layer 1 "conv 6 3x3 stride 0": cannot be read; expected "conv 6 5x5", ',
     ("conv 6 3x3 nobias same", "dense 10"): "cannot be read; expected",
-    ("avgpool 3", "dense 10"): 'layer 1 "avgpool 3": does not divide its input 28x28x1; these do: 1, 2, 4, 7, 14, 28',
+    ("avgpool 3", "dense 10"): 'layer 1 "avgpool 3": does not divide its input 28x28x1; divisors: 1, 2, 4, 7, 14, 28',
     ("avgpool",): 'layer 1 "avgpool": cannot be read; expected "avgpool 2" or "avgpool all"',
     ("dense 9", "avgpool all"): 'layer 2 "avgpool all": needs an image, but layer 1 "dense 9" has flattened it',
     ("batchnorm 3",): 'layer 1 "batchnorm 3": cannot be read; expected "batchnorm" alone',
-    ("conv 6 5x5", "groupnorm 4"): 'layer 2 "groupnorm 4": does not divide 6 channels; these do: 1, 2, 3, 6',
+    ("conv 6 5x5", "groupnorm 4"): 'layer 2 "groupnorm 4": does not divide 6 channels; divisors: 1, 2, 3, 6',
     ("mark A",): 'layer 1 "mark A": cannot be read; expected "mark a", with a name in lowercase letters',
-    ("add a",): 'layer 1 "add a": adds what no layer before it has marked; put "mark a" before it',
-    ("mark a", "mark b", "add c"): 'layer 3 "add c": adds what no layer before it has marked; marked before it: a, b',
+    ("add a",): 'layer 1 "add a": no earlier layer has marked this name; put "mark a" before it',
+    ("mark a", "mark b", "add c"): 'layer 3 "add c": no earlier layer has marked this name; marked before it: a, b',
     ("mark a", "conv 4 5x5", "add a"): 'layer 3 "add a": cannot add 28x28x1 to 24x24x4; the marked output may be 1, '
     "2, 3 ... times as high and wide, with the same number of channels or an even number fewer",
     ("mark a", "conv 4 3x3 same", "add a"): 'layer 3 "add a": cannot add 28x28x1 to 28x28x4;',
@@ -125,7 +128,7 @@ def test_global_pooling_refuses_non_square_image() -> None:
 
 
 def test_normalisation_layers_count_weights_and_statistics() -> None:
-    """Running statistics count as parameters: they are exchanged like the others."""
+    """Running statistics count as parameters, because nodes average them just like weights."""
     layers = resolve_layers(("conv 6 3x3 nobias", "batchnorm", "groupnorm 2", "dense 3"), (5, 5, 1), 3)
     assert [(layer.weights, layer.biases, layer.statistics) for layer in layers[:3]] == [
         (54, 0, 0),
@@ -135,7 +138,7 @@ def test_normalisation_layers_count_weights_and_statistics() -> None:
 
 
 def test_activation_limit_applies_to_sum_over_layers() -> None:
-    """An untrusted swarm could otherwise exhaust a newcomer's memory with many small layers."""
+    """A joining node gets its architecture from untrusted peers, who could exhaust its memory with many layers."""
     chain = ("conv 8 1x1",) * 255 + ("dense 10",)
     assert 255 * size((224, 224, 8)) > VALUES_MAX
     with pytest.raises(SpecError, match="2\\^24"):
@@ -143,7 +146,7 @@ def test_activation_limit_applies_to_sum_over_layers() -> None:
 
 
 def test_unknown_preset_suggests_closest_name() -> None:
-    """One letter wrong is the usual mistake."""
+    """A typo gets a suggestion, and an unrelated name gets the list of presets."""
     with pytest.raises(SpecError, match=r"no preset 'lennet'; did you mean lenet\?"):
         preset_layers("lennet")
     with pytest.raises(SpecError, match="known: mlp, mlp2, lenet"):

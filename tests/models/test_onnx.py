@@ -1,4 +1,7 @@
-"""Tests that exported ONNX models give the same outputs in onnxruntime. Skipped if that is not installed."""
+"""Tests that exported ONNX models give the same outputs in onnxruntime. Skipped if that is not installed.
+
+The layer "mark NAME" saves an activation, and "add NAME" adds it back as a residual connection.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +24,8 @@ from gossip.models.layout import named_parameters, parameter_layout
 from gossip.models.portable import PortableModel, pack
 from gossip.models.presets import PRESETS
 
-IMAGES = 3
-CHAINS: dict[str, tuple[str, ...]] = {
+IMAGE_COUNT = 3
+ARCHITECTURES: dict[str, tuple[str, ...]] = {
     **PRESETS,
     "strides": ("conv 4 5x5 same stride 3", "relu", "conv 6 3x3 stride 2 nobias", "avgpool 5", "dense classes"),
     "norms": (
@@ -63,7 +66,7 @@ def log_probabilities(portable: PortableModel, images: np.ndarray) -> np.ndarray
     )
 
 
-@pytest.mark.parametrize("name", CHAINS)
+@pytest.mark.parametrize("name", ARCHITECTURES)
 def test_onnxruntime_output_matches_our_kernels(name: str, tmp_path: Path) -> None:
     """Outputs agree within 1e-4 for any batch size. Non-square images would reveal swapped rows and columns."""
     runtime = pytest.importorskip("onnxruntime", reason="onnxruntime is not installed: the export is not checked")
@@ -71,10 +74,10 @@ def test_onnxruntime_output_matches_our_kernels(name: str, tmp_path: Path) -> No
     from gossip.models.onnx import save_onnx
 
     shapes = {"lenet": (28, 28, 1), "mlp": (9, 28, 1), "autograd-convnet": (28, 28, 1), "cifar": (16, 24, 3)}
-    portable = random_model(CHAINS[name], shapes.get(name, (32, 32, 3)))
+    portable = random_model(ARCHITECTURES[name], shapes.get(name, (32, 32, 3)))
     save_onnx(portable, tmp_path / "model.onnx")
     session = runtime.InferenceSession(tmp_path / "model.onnx", providers=["CPUExecutionProvider"])
-    images = np.random.default_rng(1).integers(0, 256, (IMAGES, *portable.shape), np.uint8)
+    images = np.random.default_rng(1).integers(0, 256, (IMAGE_COUNT, *portable.shape), np.uint8)
     (logits,) = session.run(["logits"], {"images": images})
     (single_logits,) = session.run(["logits"], {"images": images[:1]})
     actual = logits.astype(np.float64) - logits.max(1, keepdims=True)
@@ -82,7 +85,7 @@ def test_onnxruntime_output_matches_our_kernels(name: str, tmp_path: Path) -> No
     expected = log_probabilities(portable, images)
     assert actual == pytest.approx(expected, rel=1e-4, abs=1e-4)
     assert single_logits == pytest.approx(logits[:1], rel=1e-4, abs=1e-4)
-    assert np.ptp(expected) > 0.1, "all classes alike: nothing was compared"
+    assert np.ptp(expected) > 0.1, "the outputs are nearly constant, so the comparison proves nothing"
     assert json.loads(session.get_modelmeta().custom_metadata_map["classes"]) == list(portable.classes)
 
 
@@ -100,7 +103,7 @@ def test_exported_graph_scales_table_columns(columns: int, dtype: Dtype, tmp_pat
     save_onnx(replace(portable, columns=scales, label="sort", dtype=dtype), tmp_path / "model.onnx")
     session = runtime.InferenceSession(tmp_path / "model.onnx", providers=["CPUExecutionProvider"])
     highs = np.array([high for _, _, high in scales])
-    levels = rng.integers(-20, 280, (IMAGES, columns)) + 0.2  # in units of 1/255, away from rounding boundaries
+    levels = rng.integers(-20, 280, (IMAGE_COUNT, columns)) + 0.2  # in units of 1/255, away from rounding boundaries
     rows = (lows + levels / 255 * (highs - lows)).astype(np.float32)
     rows[0, :3], rows[1, :2] = np.nan, (1e30, -1e6)
     (logits,) = session.run(["logits"], {"rows": rows})
@@ -113,7 +116,7 @@ def test_exported_graph_scales_table_columns(columns: int, dtype: Dtype, tmp_pat
 
 
 def test_bounds_of_clip_are_scalars() -> None:
-    """The standard demands it, and strict runtimes refuse bounds of the shape [1]."""
+    """The ONNX standard requires scalar bounds, and strict runtimes refuse bounds of the shape [1]."""
     pytest.importorskip("onnx", reason="onnx is not installed: nothing can be exported")
     from gossip.models.onnx import to_onnx
 
@@ -154,6 +157,6 @@ def test_missing_onnx_error_names_the_extra(monkeypatch: pytest.MonkeyPatch, tmp
 
 @pytest.mark.slow
 def test_importing_gossip_does_not_import_onnx() -> None:
-    """The command line, and every way to use a model, load without it."""
+    """onnx is an optional dependency, so the command line and the model code must load without it."""
     code = "import sys, gossip.cli, gossip.commands.evaluate, gossip.models.onnx; sys.exit('onnx' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code]).returncode == 0

@@ -1,4 +1,7 @@
-"""Tests that multi-threaded gradients match single-threaded ones, are reproducible, and never deadlock."""
+"""Tests that multi-threaded gradients match single-threaded ones, are reproducible, and never deadlock.
+
+A team is a model's thread pool: the calling thread and its helper threads.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from gossip.models import model as models
 from gossip.models.layers import resolve_layers
 from gossip.models.model import Model, build_model
 
-CHAINS = {
+ARCHITECTURES = {
     "dense": ("dense 40", "relu", "dense classes"),
     "conv": ("conv 16 3x3 same", "relu", "conv 16 3x3 same", "maxpool 2", "dense classes"),
     "normalised": (
@@ -34,7 +37,7 @@ def _always_use_threads(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def make_model(chain: str, threads: int) -> Model:
-    layers = resolve_layers(CHAINS[chain], SHAPE, CLASSES)
+    layers = resolve_layers(ARCHITECTURES[chain], SHAPE, CLASSES)
     return build_model(layers, (0.5,) * 3, (0.3,) * 3, batch=80, threads=threads)
 
 
@@ -48,7 +51,7 @@ def loss_and_gradient(model: Model, batch: int) -> tuple[float, np.ndarray]:
 
 @pytest.mark.parametrize("batch", [1, 16, 17, 40, 80])
 @pytest.mark.parametrize("threads", [2, 3, 5])
-@pytest.mark.parametrize("chain", CHAINS)
+@pytest.mark.parametrize("chain", ARCHITECTURES)
 def test_multi_threaded_gradient_matches_single_threaded(chain: str, threads: int, batch: int) -> None:
     """Batch normalisation must use the statistics of the whole batch, not those of one thread's part."""
     single_threaded = loss_and_gradient(make_model(chain, 1), batch)
@@ -57,7 +60,7 @@ def test_multi_threaded_gradient_matches_single_threaded(chain: str, threads: in
     assert np.linalg.norm(multi_threaded[1] - single_threaded[1]) <= 2e-6 * np.linalg.norm(single_threaded[1])
 
 
-@pytest.mark.parametrize("chain", CHAINS)
+@pytest.mark.parametrize("chain", ARCHITECTURES)
 def test_multi_threaded_gradient_is_bitwise_reproducible(chain: str) -> None:
     """Partial sums are added in the order of the threads, whichever finishes first."""
     model = make_model(chain, 3)
@@ -101,7 +104,7 @@ class LateSemaphore(threading.Semaphore):
 
 
 def test_helper_that_wakes_late_joins_next_step_once() -> None:
-    """The helper oversleeps a step that does not need it. It must not run the next step twice."""
+    """A helper that is not needed for one step may wake only during the next step. It must run that step only once."""
     expected = loss_and_gradient(make_model("dense", 1), 48)[1]
     model = make_model("dense", 3)
     assert model._team is not None
@@ -130,7 +133,7 @@ def test_helper_threads_exit_when_model_is_deleted() -> None:
 
 @pytest.mark.parametrize("threads", [1, 2, 3])
 def test_batchnorm_stays_correct_after_reducing_threads(threads: int) -> None:
-    """A node gives up threads when others start on its machine, so each thread gets more of the batch."""
+    """A node gives up threads when other nodes start on its machine, so each thread gets more of the batch."""
     model = make_model("normalised", 4)
     model.use_threads(threads)
     single_threaded, multi_threaded = loss_and_gradient(make_model("normalised", 1), 80), loss_and_gradient(model, 80)

@@ -1,4 +1,8 @@
-"""Tests for experiment files: parsing, the canonical form that a swarm shares, and error messages."""
+"""Tests for experiment files: parsing, the canonical form that a swarm shares, and error messages.
+
+An experiment holds the settings of a training run. A swarm is the group of nodes that train one model together. The
+canonical form of an experiment is the JSON text of the settings that all nodes must share.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ def write_spec(tmp_path: Path, text: str, name: str = "small.toml") -> Path:
 
 
 def with_node(experiment: Experiment, **settings: str) -> Experiment:
-    """Return the same experiment on a machine with other settings of its own."""
+    """Return a copy of the experiment with different machine-specific [node] settings."""
     return msgspec.structs.replace(experiment, node=msgspec.structs.replace(experiment.node, **settings))
 
 
@@ -48,7 +52,7 @@ def test_omitted_keys_have_defaults_and_the_name_comes_from_the_file(tmp_path: P
 
 
 def test_owner_changes_the_hash_and_can_be_stripped(tmp_path: Path) -> None:
-    """Swarms of different owners must differ, but the original file must still be recognised."""
+    """The owner's public key is part of the hash, but a joining node may have the original file without that key."""
     experiment = load(write_spec(tmp_path, SMALL))
     owned = experiment.owned_by("0f" * 32)
     assert owned.hash != experiment.hash
@@ -91,7 +95,7 @@ def test_preset_equals_its_explicit_layers(tmp_path: Path) -> None:
     assert written_out.layers == preset.layers
 
 
-def test_a_recipe_beside_the_experiment_is_found_from_anywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recipe_path_is_relative_to_the_experiment_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "own.toml").write_text((CHECKOUT / "datasets" / "glyphs.toml").read_text())
     path = write_spec(tmp_path, SMALL.replace('"glyphs"', '"own.toml"'))
     monkeypatch.chdir("/")
@@ -210,11 +214,11 @@ def test_momentum_averaging_changes_the_hash(tmp_path: Path) -> None:
     assert load(write_spec(tmp_path, text.format("on"))).hash != load(write_spec(tmp_path, text.format("off"))).hash
 
 
-# -- Part of the data, and changes from outside ----------------------------------------------------------
+# -- Subsampling and overrides ---------------- ----------------------------------------------------------
 
 
 def test_subsample_is_sharded_and_changes_the_hash(tmp_path: Path) -> None:
-    """Two nodes that sample differently would train on each other's data, so it is another experiment."""
+    """Nodes with different subsamples would have overlapping shards, so their experiment hashes must differ."""
     full = load(write_spec(tmp_path, SMALL))
     subsampled = load(write_spec(tmp_path, SMALL), {"data.sample": "10%"})
     assert subsampled.hash != full.hash
@@ -243,13 +247,13 @@ def test_shared_subset_is_added_to_every_shard(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("sample", ['"0%"', '"130%"', "9", "12_001", "true", '"some"'])
-def test_an_impossible_sample_is_refused_before_anything_starts(tmp_path: Path, sample: str) -> None:
+def test_invalid_subsample_size_is_rejected_on_load(tmp_path: Path, sample: str) -> None:
     text = SMALL.replace("[model]", f"sample = {sample}\n[model]")
     with pytest.raises(SpecError, match=r"small.toml: data.sample = .*: .*expected"):
         load(write_spec(tmp_path, text))
 
 
-def test_a_sample_smaller_than_the_shards_is_refused(tmp_path: Path) -> None:
+def test_subsample_with_fewer_samples_than_shards_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="50 samples leave some of 100 shards empty; expected fewer shards"):
         load(write_spec(tmp_path, SMALL), {"data.sample": 50, "data.shards": 100})
 
@@ -293,7 +297,7 @@ def test_huge_file_is_rejected_without_reading_it(tmp_path: Path) -> None:
         load(tmp_path / "model.toml")
 
 
-def test_a_swarms_spec_without_a_name_is_refused() -> None:
+def test_canonical_form_without_a_name_is_rejected() -> None:
     """There is no file name to use as a default."""
     table = json.loads(EXPERIMENT.canonical())
     del table["name"]
