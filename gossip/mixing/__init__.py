@@ -1,1 +1,1 @@
-"""Applies exchanges to a model: the replica, its parameter stores, and the defence. Begin with replica.py."""
+"""Averages a node's model with its peers' models, and rejects harmful updates. Start reading at replica.py."""

@@ -1,5 +1,9 @@
 """A parameter store backed by one NumPy vector: the built-in trainer's parameters, or a copy of a user's model.
 
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. A block's *drift* is how far
+it has moved since it was last averaged. A *survey* measures the drift of many blocks, so that the node can choose which
+blocks to offer to a peer.
+
 All blocks are always in memory, so `open` costs nothing. The store also keeps `ref`, the value of each parameter after
 its last exchange, which takes 4 bytes per parameter.
 """
@@ -26,8 +30,9 @@ from gossip.mixing.store import Moments, ParameterStore, is_finite
 from gossip.rule import Layout
 from gossip.rule.low_rank import MODEL_MAX
 
-# Blocks whose drift is measured for one offer: 4 million parameters, which takes some 2 ms. In a larger model the rest
-# keep their last measured drift: measuring all of 125 million parameters takes as long as a step.
+# The largest number of blocks whose drift is measured before one offer: 4 million parameters, which takes about 2 ms.
+# The other blocks keep their last measured drift, because measuring 125 million parameters would take as long as a
+# training step.
 SURVEYED_MAX = 16_384
 
 
@@ -38,7 +43,7 @@ class OptimizerState(Protocol):
     def arrays(self) -> dict[str, Vector]: ...
     @property
     def momentum(self) -> Vector | None:
-        """The momentum buffer, which newcomers download with the model; None if the optimizer has none."""
+        """The momentum buffer, which joining nodes download with the model; None if the optimizer has none."""
 
     @property
     def has_second_moments(self) -> bool: ...
@@ -64,7 +69,7 @@ class PlainMoments:
 
 
 class ArrayStore(ParameterStore):
-    """The whole model in CPU memory. Its owner may train x in place between two calls."""
+    """Holds the whole model in CPU memory. The trainer may change the parameter vector x in place between calls."""
 
     def __init__(
         self,
@@ -118,13 +123,16 @@ class ArrayStore(ParameterStore):
         )
         self.gradient_squares = np.zeros(self.blocks, np.float32)
         self._every_block = np.arange(self.blocks, dtype=np.int32)
-        self._surveyed = 0  # the block at which the next survey begins
+        self._surveyed = 0  # index of the block at which the next survey starts
 
     def coder(self, codec: Codec, seed: int) -> Coder:
         return codec.coder(self.ref, seed)
 
     def survey(self, coder: Coder, drift: Vector, offered: int) -> slice:
-        """Measure the drift of all blocks at first, and later of the next SURVEYED_MAX. Any block may be offered."""
+        """Measure the drift of the next SURVEYED_MAX blocks, or of all blocks if the coder needs a full survey.
+
+        Returns the span of the whole model, because an offer may choose any block.
+        """
         blocks = self._every_block
         if not coder.needs_survey:
             blocks = blocks[self._surveyed : self._surveyed + SURVEYED_MAX]

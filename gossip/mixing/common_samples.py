@@ -1,8 +1,9 @@
-"""Samples that represent all members' data, on which peers' updates are judged (trust.py).
+"""Common samples: a small set that represents all members' data, used to test peers' updates (trust.py).
 
-If all members have the same data set, the samples are spread evenly over it. If each has its own, they come from the
-data that members choose to share. A node's own samples are not enough: on those, an honest peer with other classes
-appears harmful. Common samples are never used to measure accuracy.
+If all members have the same data set, the common samples are spread evenly over that set. If each member has its own
+data, they come from the samples that members choose to share. A node cannot test updates on its own data alone: an
+honest peer that trains on other classes would raise that loss, and appear harmful. Common samples are never used to
+measure accuracy.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from gossip.models.interface import FlatModel, running_statistic_slices
 
 SAMPLES_MAX = 256
 FAIR_MIN = 128  # minimum number of shared samples for judging peers
-SHARERS_MIN = 2  # minimum number of peers that share; with one, half of the samples would come from it
+# The minimum number of peers that must share samples. A single peer would supply half of the common samples.
+SHARERS_MIN = 2
 
 Samples = tuple[NDArray[np.uint8], NDArray[np.uint16]]  # images, uint8[n, height, width, channels], and labels
 
@@ -79,8 +81,9 @@ class SharedSamples:
     def fair(self) -> Samples | None:
         """Return equally many samples from each member, including at least one of each of its classes.
 
-        Returns None while there are too few members or samples, or a class is missing. Honest members appear harmful on
-        two dozen samples, and so does the only holder of a missing class.
+        Returns None while there are too few members or samples, or a class is missing, because such a set would be
+        unfair. The loss on two dozen samples is so noisy that honest members appear harmful. If a class is missing from
+        the set, the member that trains on that class appears harmful too.
         """
         if len(self._parts) <= SHARERS_MIN or self._missing_classes:
             return None

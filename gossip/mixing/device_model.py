@@ -1,8 +1,8 @@
 """The interface between `DeviceStore` and the library that holds a large model. See torch/device.py for PyTorch.
 
-The model is one vector in blocks, with its trained values first. Arguments and results are NumPy arrays, so they are
-all that crosses between the CPU and the device. `blocks` are int32[n], ascending, with n > 0. Values that belong to no
-tensor read as 0, and are not written.
+The model is treated as one flat vector, divided into *blocks* of 256 values, with the trainable values first. Arguments
+and results are NumPy arrays, and no other data move between the CPU and the device. `blocks` arguments are ascending
+block indices, int32[n] with n > 0. Padding that belongs to no tensor reads as 0, and is never written.
 
 Only the thread of the user's loop calls these methods, between two of its steps.
 """
@@ -17,8 +17,9 @@ import numpy as np
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK
 
-SKETCH = 8  # sums in a block's sketch, which estimates its drift to within about 25 %
-SUMMED = BLOCK // SKETCH  # consecutive values in each sum
+# Number of signed sums in a block's count sketch. Eight sums estimate how far a block has moved to within about 25 %.
+SKETCH = 8
+SUMMED = BLOCK // SKETCH  # number of consecutive values in each sum
 # The sign of each value in its sum. The first one of every sum is positive, which `DeviceStore` relies on.
 SIGNS = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), (SKETCH, SUMMED))
 SIGNS[:, 0] = 1
@@ -37,18 +38,18 @@ class DeviceModel(Protocol):
 
     blocks: int
     trained_blocks: int  # the remaining blocks hold buffers
-    resolution: float  # the machine epsilon of its coarsest type
+    resolution: float  # the machine epsilon of the model's least precise dtype
     is_bfloat16: bool  # every tensor is bfloat16
     has_second_moments: bool  # the optimizer is Adam or AdamW
 
     def begin(self, seed: int) -> None:
-        """Prepare for exchanges. `seed` is for stochastic rounding."""
+        """Prepare the model for averaging with peers. `seed` seeds the stochastic rounding."""
 
     def check(self) -> None:
         """Look up the model's tensors again after a step. Raises SpecError if the user has replaced them."""
 
     def wait(self) -> None:
-        """Wait for the loop's queued work on the device, so that it does not count as the cost of an exchange."""
+        """Wait for the training loop's queued device work, so that its time is not counted as a cost of averaging."""
 
     def sketch(self, first: int, end: int, with_squares: bool = False) -> Vector:
         """Compute `count_sketch` on the device for the blocks in [first, end), with one blocking transfer.
@@ -70,8 +71,9 @@ class DeviceModel(Protocol):
     def add(self, blocks: Blocks, change: Vector) -> None:
         """Add float32[n, BLOCK] to the model, without waiting for the device.
 
-        Types of two bytes are rounded stochastically, and float64 keeps its digits. Running variances are widened as in
-        running_variances.py. The caller does not use `change` afterwards.
+        16-bit dtypes are rounded stochastically, and float64 tensors keep their full precision. Running variances are
+        corrected for the change in their running means, as in running_variances.py. The method may overwrite or keep
+        `change`: the caller does not use it afterwards.
         """
 
     def add_to_squares(self, blocks: Blocks, change: Vector) -> None:
@@ -80,5 +82,5 @@ class DeviceModel(Protocol):
     def write(self, blocks: Blocks, values: Vector) -> None:
         """Overwrite blocks with float32[n, BLOCK], clipping running variances at 0. May wait for the device.
 
-        A float64 value that rounds to the given one stays as it is.
+        A float64 parameter is left unchanged if it already equals the new value when rounded to float32.
         """

@@ -1,8 +1,12 @@
-"""A parameter store for a large model that stays in its owner's tensors, perhaps on a GPU, and is never copied whole.
+"""A parameter store for a large model that stays in the user's tensors, perhaps on a GPU, and is never fully copied.
 
-Opening blocks fetches them in one transfer, and closing them adds to the tensors what has changed. In place of `ref`,
-each block keeps a sketch of 32 bytes from when it was last mixed. Each offer measures the drift in the next slice of
-the model, and chooses within one region (regions.py). The update rule sees an evenly spread sample of the blocks.
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. A block's *drift* is how far
+it has moved since it was last averaged.
+
+`open` fetches the blocks of one exchange in a single transfer, and adds their changes to the tensors on exit. To
+estimate drift without a second copy of the model, the store keeps a 32-byte count sketch of each block as it was when
+last averaged. Before each offer to a peer, a *survey* measures the drift in the next slice of the model. The offer then
+takes its blocks from one region (regions.py). The update rule sees only an evenly spaced sample of the blocks.
 
 It works only with the lattice codec, and without low-rank averaging, which reads whole tensors.
 """
@@ -27,9 +31,11 @@ from gossip.mixing.store import Moments, ParameterStore, is_finite
 from gossip.mixing.update import Update
 from gossip.rule import Layout
 
-SLICE_OFFERS = 8  # size of a slice, in offers; larger slices give a better choice, but take longer to survey
-SURVEYED_MAX = 1 << 14  # blocks in a slice
-RULE_SAMPLE = 128  # blocks that the rule sees
+# Size of a surveyed slice, as a multiple of an offer's size. Larger slices give a better choice of blocks, but take
+# longer to measure.
+SLICE_OFFERS = 8
+SURVEYED_MAX = 1 << 14  # maximum number of blocks in a surveyed slice
+RULE_SAMPLE = 128  # approximate number of blocks in the update rule's sample
 MOMENTS_SAMPLE = 512  # blocks from which the mean and the largest second moment are estimated
 # A drift below this share of a sketch's squared norm counts as 0: the device and NumPy round their sums differently.
 SKETCH_ROUNDING = 1e-11
@@ -52,16 +58,16 @@ class DeviceStore(ParameterStore):
         self.frozen_blocks = np.zeros(model.blocks, np.bool_)
         self.has_second_moments = model.has_second_moments
         self.gradient_squares = np.zeros(model.blocks, np.float32)
-        # A mean and its variance may lie in different blocks, so `model.add` widens the variances.
+        # This store corrects no running variances: a mean and its variance may lie in different blocks, so `model.add`
+        # does it on the device.
         self.variances = RunningVariances([])
         has_buffers = model.trained_blocks < model.blocks
         self.statistics = [slice(model.trained_blocks * BLOCK, self.exchanged)] if has_buffers else []
         self.x, self.ref = np.zeros((2, min(model.blocks, offer_blocks_max(BITS[0], False)) * BLOCK), np.float32)
         self._open_blocks = np.zeros(0, np.int32)
         self._sketches = _zero_non_finite(model.sketch(0, model.blocks))
-        self._next_block = int(
-            np.random.default_rng(seed).integers(model.blocks)
-        )  # random, so that members do not all offer the same blocks
+        # Start at a random block, so that members do not all offer the same blocks.
+        self._next_block = int(np.random.default_rng(seed).integers(model.blocks))
         self._regions = Regions(model.blocks, seed)
         self._stride = model.trained_blocks // RULE_SAMPLE | 1
         self._rule_blocks = np.arange(0, model.trained_blocks, self._stride, dtype=np.int32)
@@ -84,7 +90,7 @@ class DeviceStore(ParameterStore):
         if not offered:
             return slice(0, 0)
         count = min(self.blocks, SLICE_OFFERS * offered, SURVEYED_MAX)
-        first = min(self._next_block, self.blocks - count)  # the last slice is as long as others
+        first = min(self._next_block, self.blocks - count)  # shift the last slice back, to keep its full length
         span = slice(first, first + count)
         self._next_block = span.stop % self.blocks
         sums = self.model.sketch(span.start, span.stop, self.has_second_moments)
@@ -105,7 +111,7 @@ class DeviceStore(ParameterStore):
         x, ref = (vector[: before.size].reshape(-1, BLOCK) for vector in (self.x, self.ref))
         x[:] = ref[:] = before
         with np.errstate(over="ignore", invalid="ignore"):
-            # Now ref has the sketch that the block had when it was last mixed, and |x - ref| estimates the drift.
+            # Adjust `ref` so that its sketch equals the block's stored sketch. Then |x - ref| estimates the drift.
             ref[:, ::SUMMED] -= count_sketch(before) - self._sketches[blocks]
             # In a low-precision dtype, rounding alone makes members differ in the last digit.
             block_rms = np.sqrt(np.einsum("ij,ij->i", before, before) / BLOCK)
@@ -150,9 +156,9 @@ class DeviceStore(ParameterStore):
     def seen_by_rule(self, update: Update, failed: Mask) -> tuple[Update, Mask]:
         peer, blocks, levels, scales, norm = update
         is_sampled = (blocks % self._stride == 0) & (blocks < self.model.trained_blocks)
-        return Update(peer, blocks[is_sampled] // self._stride, levels[is_sampled], scales[is_sampled], norm), failed[
-            is_sampled
-        ]
+        sample_blocks = blocks[is_sampled] // self._stride
+        sampled_update = Update(peer, sample_blocks, levels[is_sampled], scales[is_sampled], norm)
+        return sampled_update, failed[is_sampled]
 
 
 def _add_change(add: Callable[[Blocks, Vector], None], blocks: Blocks, before: Vector, after: Vector) -> None:

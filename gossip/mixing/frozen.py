@@ -1,7 +1,8 @@
-"""Keeps exchanges from changing frozen parameters.
+"""Protects frozen parameters from being changed when nodes average their models.
 
-A block that is frozen as a whole is never offered. A block may also hold the end of a frozen layer and the beginning of
-a trainable one. Such a block is exchanged, and its frozen values are restored afterwards, whatever a peer sends.
+Nodes exchange their parameters in *blocks* of 256 consecutive values. A block that is entirely frozen is never sent. A
+block may also hold the end of a frozen layer and the start of a trainable layer. Such a block is exchanged, and its
+frozen values are restored afterwards, whatever the peer has sent.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ class Frozen:
         for row in segments:
             is_trainable[row["start"] : row["end"]] = True
         self.blocks = np.asarray(~is_trainable.reshape(-1, BLOCK).any(axis=1))
-        self.exchanged = int(np.count_nonzero(~self.blocks)) * BLOCK  # values in blocks that may be offered
+        # Number of values in the blocks that may be exchanged.
+        self.exchanged = int(np.count_nonzero(~self.blocks)) * BLOCK
         frozen_indices = np.flatnonzero(~is_trainable[:dim])
         self._frozen_in_exchanged_blocks = frozen_indices[~self.blocks[frozen_indices // BLOCK]]
         edges = np.flatnonzero(np.diff(is_trainable[:dim], prepend=True, append=True))

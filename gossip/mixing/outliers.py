@@ -1,21 +1,24 @@
-"""The defence for members that share no samples: ignores peers whose models are far from all others.
+"""Detects peers whose models are far from all other models, for swarms that have no shared samples to test them on.
 
-Each update reveals the distance to its peer. Let m be the typical distance, that of the median peer. A peer is an
-outlier if
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The resulting update reveals
+the distance between the two models. Let m be the typical distance: the median over this node's peers. A peer is an
+outlier, and its updates are ignored, if
 
     its distance > outlier_ratio * (the largest m of the run),   or
     its distance > unrelated_ratio * m, and it also exceeds the norm of our weights, as for an unrelated model.
 
-A plain multiple of m would lock out honest members. Once the only holder of a class is ignored, the others agree
-better, and it stays four times as far away. A newcomer to a converged swarm is much further away, but no further than
-all members were early in the run.
+A limit based only on the current m would exclude honest members for good. Suppose that the only member that trains on
+some class is ignored. The other members then move closer together, m shrinks, and the ignored member stays at about 4
+m. Likewise, a node that joins a converged swarm is far beyond the current m, but within the m of the early run.
 
-Both limits grow with the square root of a difference in speed, and of a long time between exchanges: unusual data move
-a model in proportion to its steps, and noise only with their square root. For a peer that is more than MUCH_FASTER
-times as fast, the limits grow linearly with its speed.
+Both limits are widened for a peer that trains at another speed, and when exchanges are rare. They grow with the square
+root of the speed ratio or of the time between exchanges. The reason is that unusual data move a model in proportion to
+the number of steps, while gradient noise moves it only in proportion to the square root. For a peer that is more than
+MUCH_FASTER times as fast, the limits grow linearly with its speed.
 
-An outlier still gets its half of each update, so it comes closer once its fault is fixed. Two members have no median:
-each compares the distance with its own drift and reports an outlier, but still accepts its updates.
+An outlier is still moved towards this node's model in each exchange, so it recovers once its fault is fixed. A swarm of
+two has no meaningful median. Each member then compares the distance with its own *drift*, the distance that its own
+steps cover between exchanges. It reports a distant peer as *disputed*, but still accepts that peer's updates.
 """
 
 from __future__ import annotations
@@ -35,14 +38,15 @@ from gossip.mixing.config import PEERS_MAX, TrustConfig
 MAJORITY_FROM = 3  # the smallest swarm in which a majority can outvote one member
 # A peer within this share of our weights' norm is never an outlier: an 8-bit download causes almost that much error.
 ROUNDING_SHARE = 0.01
-# An only peer is disputed only beyond this share of our weights' norm. Comparing with drift alone is not enough, since
-# a member that has learnt its own data hardly drifts.
+# In a swarm of two, the peer is disputed only if its distance also exceeds this fraction of our weights' norm.
+# Comparing with drift alone is not enough, since a member that has learnt its own data hardly drifts.
 DISPUTED_SHARE = 0.5
 DRIFT_RATIO = 2  # expected distance between two equally fast members, as a multiple of their drift
 RELATED_COSINE = 0.25  # models that share their initial weights and have exchanged stay above this cosine
-USUAL_PERIOD = 25  # steps in which a fast link mixes the whole model
-MUCH_FASTER = 6  # speed ratio above which the limits grow linearly; below it, that would admit random weights
-# Cap on the allowance for rare exchanges, so that a wrong learning rate stands out on any link and any machine.
+USUAL_PERIOD = 25  # number of steps in which the whole model is averaged once, on a fast link
+# Speed ratio above which the limits grow linearly. Linear growth at lower ratios would let random weights pass.
+MUCH_FASTER = 6
+# Caps the widening of the limits for rare exchanges, so that a wrong learning rate is detected on any link and machine.
 RARITY_MAX = 4
 
 
@@ -73,7 +77,8 @@ class Distance(NamedTuple):
     def estimate(self, previous: float) -> float:
         """Estimate the distance over all blocks, assuming that undecoded ones are at least `previous` away.
 
-        The mean is geometric, so that a few blocks that have diverged do not keep a peer from repairing them.
+        The mean is geometric, so that a few diverged blocks do not dominate it. Otherwise this node would ignore the
+        very peers whose updates could repair those blocks.
         """
         unread = max(self.unread_min, previous, self.measured)
         return float(self.measured ** (1 - self.unread_share) * unread**self.unread_share)
@@ -84,7 +89,7 @@ class _Peer:
     mean: float = 0.0  # geometric moving average of the peer's distances
     distance: float = 0.0  # the larger of `mean` and the latest distance
     seen_at: int = 0  # the total count of accepted updates at the time of this peer's last update
-    strikes: int = 0  # updates from too far away, minus updates from nearby
+    strikes: int = 0  # number of updates in which the peer was too far away, minus the number in which it was near
     # Stays set until no strikes are left: a faulty member is briefly near after each download.
     is_reported: bool = False
     steps: int = 0  # the peer's step count and ours, at its last update
@@ -104,9 +109,9 @@ class Outliers:
     def __init__(self, config: TrustConfig) -> None:
         self.ignored: tuple[bytes, ...] = ()  # peers that have been outliers for many updates
         self.disputed: tuple[bytes, ...] = ()  # our only peer, if it is such an outlier; its updates are still accepted
-        # Ignored peers that still report too high a learning rate; any thread may replace the collection. Distance
-        # alone would clear them: after a download, a tenfold rate keeps a member as close as the only holder of a
-        # class.
+        # Ignored peers that still report too high a learning rate; any thread may replace the collection. The distance
+        # test alone would accept them again: after downloading the model, a member with a tenfold learning rate is no
+        # further away than an honest member with a class of its own.
         self.still_faulty: Collection[bytes] = ()
         self.peak = 0.0  # the largest typical distance so far
         self.own_drift = 0.0  # how far our own steps take a block between two exchanges
@@ -114,14 +119,15 @@ class Outliers:
         self._typical_distance = 0.0  # a moving average, so that a single update cannot set the peak
         self._config = config
         self._peers: dict[bytes, _Peer] = {}  # in the order in which we met them
-        # The clock by which peers become inactive. Ignored updates do not count, so an outlier cannot age out the
-        # others.
+        # A peer's inactivity is measured by this counter. Ignored updates do not advance it, so an outlier cannot make
+        # the other peers look inactive by sending many updates.
         self._accepted_updates = 0
 
     def on_own_drift(self, drift: float) -> None:
         """Record the root mean square of our own movement in some blocks, since they were last mixed."""
         if 0.0 < drift < math.inf:
-            self.own_drift = max(drift, self._geometric_average(self.own_drift, drift))  # first steps may be almost 0
+            # Follow an increase immediately, because the drift of the first steps may be almost 0.
+            self.own_drift = max(drift, self._geometric_average(self.own_drift, drift))
 
     def on_steps(self, key: bytes, steps: int, own_steps: int) -> None:
         """Record how many steps a peer claims to have made by now, and how many we have."""
@@ -158,11 +164,13 @@ class Outliers:
         if not is_far:
             self._accepted_updates += 1
         peer.seen_at = self._accepted_updates
-        if is_far or distance.unread_share < 0.5:  # a mere lower bound must not remove a strike
+        # If most blocks were not decoded, the distance is only a lower bound, which must not remove a strike.
+        if is_far or distance.unread_share < 0.5:
             self._count_strike(key, is_far, has_majority=bool(others))
         is_disputed = peer.is_reported and not others and (key in self.disputed or mean > DISPUTED_SHARE * own_norm())
         self.disputed = (key,) if is_disputed else ()
-        # A single peer is ignored only until it is reported: by then we would have heard from a third member.
+        # If a distant peer is our only peer, it is ignored only until it is reported. A third member would have
+        # contacted us by then, so the swarm has two members, and neither can tell which of them is faulty.
         return key not in self.ignored if peer.is_reported else not is_far
 
     def _update_typical_distance(self, current: float, others: list[_Peer]) -> float:

@@ -1,4 +1,9 @@
-"""Running statistics of each peer's updates, and the baseline that trust.py compares peers with."""
+"""Running statistics of each peer's updates, and the baseline that trust.py compares peers with.
+
+An *update* is the change to this node's model from averaging some *blocks* (runs of 256 parameters) with a peer.
+*Common samples* are a small set of samples that represents the data of all nodes. A *trial* measures the loss on these
+samples with and without an update. A peer's *persistence* is how consistently its updates point in the same direction.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +20,14 @@ from gossip.kernels.updates import TRACKED_STRIDE, update_products
 from gossip.mixing.config import TrustConfig
 from gossip.mixing.update import Update
 
-WATCHED_MAX = 512  # blocks in which a peer's mean update is kept: 64 kB
+WATCHED_MAX = 512  # maximum number of blocks in which a peer's mean update is tracked; they take 64 kB
 
 
 @dataclass(slots=True)
 class MeanCosine:
     """A moving average of cosines."""
 
-    prior: int = 0  # number of imaginary zeros with which the average starts
+    prior: int = 0  # number of pseudo-observations of 0 with which the average starts
     value: float = 0.0
     count: int = 0
 
@@ -45,7 +50,7 @@ class PeerStats:
     effect: float = 0.0  # mean and variance of what its updates add to the loss, as a share of the loss
     variance: float = 0.0
     share: float = 0.0  # mean share of the model's blocks in an update
-    strikes: int = 0  # reverted updates, less those that passed a trial since
+    strikes: int = 0  # number of reverted updates, minus the number of updates that have passed a trial since
     ignored: int = 0  # number of further updates to ignore
     persistence: MeanCosine = field(default_factory=lambda: MeanCosine(prior=2))  # cosine of updates with `direction`
     uphill: MeanCosine = field(default_factory=MeanCosine)  # cosine with the mean gradient on common samples
@@ -86,8 +91,11 @@ class PeerBaseline:
     """Typical statistics of the longest-known peers. A field is None while too few peers are known."""
 
     length: float = 0.0  # the median norm of their last updates
-    persistence: float | None = None  # the lower tercile: a node may have a larger share of bad peers than the swarm
-    effect: float | None = None  # the median, as are the next two
+    # The 33rd percentile rather than the median, because a node may have a larger fraction of bad peers than the swarm
+    # has.
+    persistence: float | None = None
+    # `effect`, `variance` and `uphill` are the medians of the same fields of `PeerStats`.
+    effect: float | None = None
     variance: float = 0.0
     uphill: float = 0.0
 

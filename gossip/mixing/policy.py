@@ -1,7 +1,13 @@
-"""Connects a trainer and its replica to the update rule (gossip/rule) and to the defence (trust.py, outliers.py).
+"""Connects one node's training to the update rule (gossip/rule) and to the defence (trust.py, outliers.py).
 
-Every trainer gets the same `ExchangePolicy` from its `Replica`. The defence sees each update first, and the rule sees
-what is left of it.
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. A *replica* is the object
+that carries out the exchanges of one node's model. The *update rule* decides which blocks to offer, and adjusts the
+learning rate. The *defence* is the set of checks that reject harmful updates from peers. *Common samples* are a small
+set of samples that represents the data of all nodes. The *final averaging* follows the last training step, and gives
+all nodes the same model.
+
+Every kind of trainer uses this class, through its `Replica`. The defence checks each update first, and the rule
+receives only the part that the defence has accepted.
 """
 
 from __future__ import annotations
@@ -26,10 +32,11 @@ from gossip.rule.candidates import Candidates
 # Added to a block's score for each exchange since it was last mixed. It only breaks ties: of blocks with equal drift
 # (all 0 in the last rounds of a run) the oldest is offered first.
 AGE_SCORE = np.float32(1e-30)
-# Weights of a new distance in the rule's moving average, when it rises and when it falls. The average rises fast
-# because too high a learning rate does its harm within a few exchanges.
+# The weight of a new measurement in the moving average of the distance to peers, if the distance has risen and if it
+# has fallen. The average rises fast because too high a learning rate does its harm within a few exchanges.
 DISTANCE_RISE, DISTANCE_FALL = 0.5, 0.1
-# Two projections count as opposed below this cosine. A newcomer with new classes is often below 0.
+# Two nodes' low-rank projections count as opposed below this cosine. The threshold is well below 0, because an honest
+# node that joins with new classes often has a negative cosine.
 OPPOSED_COSINE = -0.5
 
 
@@ -43,11 +50,11 @@ class ExchangePolicy:
         self._rule = config.rule
         self.trust = Trust(config.trust, statistics)
         self.forget_distances()
-        # Low-rank updates have other norms and effects than those of blocks, so they are compared among themselves.
+        # Low-rank updates differ from block updates in norm and effect, so they have separate statistics.
         self._low_rank_trust = Trust(config.trust, statistics)
         self._has_samples = False
         self.rule_state = self._rule.init(layout)
-        self.controls = self._controls_at(0.0)  # for the next step
+        self.controls = self._controls_at(0.0)  # the rule's settings for the next step
         self.steps = 0
         self._is_paused = False
         self._run_start: tuple[int, float] | None = None  # steps and progress when we began to train, or resumed
@@ -58,8 +65,9 @@ class ExchangePolicy:
         """Score the blocks that an offer may hold: those with the highest scores are offered.
 
         Args:
-            drift: float32[n], the squared distance that each has moved since it was last mixed; -1 if not finite.
-            ages: int32[n], exchanges since then.
+            drift: float32[n], the squared distance that each block has moved since it was last averaged; -1 if the
+                block is not finite.
+            ages: int32[n], the number of exchanges since each block was last averaged.
             candidates: Further information about the blocks, for the rule.
 
         Returns:
@@ -68,7 +76,8 @@ class ExchangePolicy:
         age_scores = AGE_SCORE * ages.astype(np.float32)
         if self._is_paused:  # the final averaging must reach every block with every partner, whatever the rule prefers
             scores = drift + np.where(candidates.is_same_peer, age_scores / np.float32(1e6), age_scores)
-            # Running statistics come first: on a slow link, only a round's first pieces have the bits that they need.
+            # Send running statistics first. They need high precision, and on a slow link only the first messages of
+            # each averaging round use enough bits.
             scores[candidates.has_statistics & ((drift > 0) | ~candidates.is_same_peer)] = np.inf
             return scores
         self.rule_state.candidates = candidates
@@ -90,7 +99,7 @@ class ExchangePolicy:
 
     @property
     def judges_by_distance(self) -> bool:
-        """Whether `is_near` decides about updates, for lack of common samples. Otherwise `accepted_share` does."""
+        """Whether updates are judged by `is_near`, because there are no common samples for `accepted_share`."""
         return self.config.trust.enabled and not self._has_samples
 
     def forget_distances(self) -> None:
@@ -112,7 +121,8 @@ class ExchangePolicy:
         is_near = self._low_rank_outliers.accepts(
             peer, Distance(distance), lambda: rms(own_projections), not self._is_paused
         )
-        # Unusual data show most in these directions. So only projections that point against ours are ever dropped.
+        # An honest peer with unusual data differs most in exactly these directions, so distance alone proves nothing.
+        # Distant projections are dropped only if they also point against our own projections.
         return is_near or cosine(peer_projections, own_projections) > OPPOSED_COSINE
 
     def on_peer_steps(self, peer: bytes, steps: int, own_steps: int) -> None:
@@ -164,7 +174,10 @@ class ExchangePolicy:
         self.controls = self._controls_at(min(1.0, progress))
 
     def _measure_run(self, progress: float) -> None:
-        """Estimate the run's length in our steps, from the progress since we began: a newcomer has missed some."""
+        """Estimate how many steps this node would make in the whole run.
+
+        Only the progress since this node started training counts, because it may have joined late.
+        """
         if self._run_start is None:
             self._run_start = self.steps, progress
         first_steps, first_progress = self._run_start
@@ -202,7 +215,7 @@ class ExchangePolicy:
         return self.controls.heterogeneity >= NON_IID_FROM
 
     def gives_full_update(self, peer: bytes) -> bool:
-        """Return whether this peer gets its full half of an update even if we drop ours."""
+        """Return whether the peer should still be moved towards our model if we refuse to move towards its model."""
         return self.judges_by_distance or self.trust.is_worse(peer)
 
     def use_common_samples(self, loss: Callable[[int], float], gradient: Callable[[], Vector]) -> None:
@@ -210,7 +223,9 @@ class ExchangePolicy:
         self.trust.use_common_samples(loss, gradient)
         self._low_rank_trust.use_common_samples(loss, gradient)
         self._has_samples = True
-        self.forget_distances()  # otherwise the verdicts so far would never be revised
+        # Distances are no longer measured from now on, so a peer that is marked as an outlier would stay marked
+        # forever.
+        self.forget_distances()
 
     def on_gradient(self, gradient: Vector, loss: float) -> None:
         """Record a gradient on the common samples. See `Trust.on_gradient`."""
@@ -249,7 +264,10 @@ class ExchangePolicy:
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Continue from `state`, which is empty up to version 0.3.0. Raises KeyError, TypeError or ValueError."""
+        """Restore the result of `state`. It is empty in checkpoints of version 0.3.0 and older.
+
+        Raises KeyError, TypeError or ValueError if the state is malformed.
+        """
         if "trust" in state:
             self.trust.restore(state["trust"])
         if "low_rank_trust" in state:

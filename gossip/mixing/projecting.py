@@ -1,4 +1,10 @@
-"""Runs the low-rank part of an exchange (rule/low_rank.py) beside its blocks, within what the defence allows."""
+"""Adds low-rank averaging (rule/low_rank.py) to a node's exchanges, and limits the resulting updates.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*. Both messages may also carry
+*projections* of whole weight matrices on a few directions, so that the matrices are averaged along these directions
+too. The *factors* of Adam's second moments are their row and column means. `x` is the flat parameter vector.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +26,9 @@ from gossip.rule.low_rank import LowRank, Projections, Subspace
 
 # Bytes of projections that any offer may carry. A large offer may carry one byte per value in its blocks.
 BUDGET_MIN = 8192
-LINK_SHARE = 0.3  # share of a slow link's bytes for projections in offers; answers take a third as much
+# The fraction of a slow link's bandwidth that projections in offers may use. Their answers need another third of that
+# amount.
+LINK_SHARE = 0.3
 
 
 class Projecting:
@@ -37,7 +45,8 @@ class Projecting:
         # For each tensor, whether its next projections carry the factors of Adam's second moments.
         self.are_factors_due = np.zeros(len(policy.layout.tensors), np.bool_)
         self._open: dict[int, Subspace] = {}  # by exchange id
-        self._sent: dict[int, tuple[Vector, float]] = {}  # under delay: the projections of x, and their weight
+        # By exchange id, the projections of x that we sent and their mixing weight. Kept only if round trips are long.
+        self._sent: dict[int, tuple[Vector, float]] = {}
         self._next_allowed_step = 0.0  # our step from which the link's budget allows more projections
 
     @property
@@ -75,7 +84,8 @@ class Projecting:
         self._open[exchange_id] = subspace
         if policy.config.rule.is_delayed(policy.rule_state.round_trip):
             self._sent[exchange_id] = subspace.project(x), weights[0]
-        # The cost is in steps. Unused budget carries over, up to the cost of this offer.
+        # `cost` is the number of steps whose byte budget this offer uses up. Unused budget from earlier steps carries
+        # over, but at most `cost` steps' worth.
         cost = len(data) / (LINK_SHARE * policy.rule_state.bytes_per_step)
         self._next_allowed_step = max(self._next_allowed_step, policy.steps - cost) + cost
         return data
@@ -105,8 +115,9 @@ class Projecting:
     ) -> None:
         """Apply an answer's low-rank update, after its blocks. A late answer's momentum is stale, and is dropped.
 
-        Under delay, the update leads towards the peer from where x is now, not from where it was offered. That gives up
-        the sum of both models, but steps and other answers have often changed the difference beyond recognition.
+        If round trips are long, training steps and other answers have changed x a lot since the offer was sent. The
+        update is then corrected so that it leads from the current x towards the peer. The two nodes' updates no longer
+        cancel exactly, which does less harm than applying a stale update.
         """
         sent_offer = self._sent.pop(exchange_id, None)
         if self._open.pop(exchange_id, None) is None or answer is None:
@@ -136,9 +147,8 @@ class Projecting:
 
     def _max_norm(self, block_stats: MixStatistics) -> float:
         """Return the norm limit of a low-rank update: half the models' distance, estimated from accepted blocks."""
-        if (
-            self._policy.judges_by_distance and 2 * block_stats.failed > block_stats.blocks
-        ):  # the peer may be at any distance
+        # If most blocks could not be decoded, the distance to the peer is unknown and may be huge.
+        if self._policy.judges_by_distance and 2 * block_stats.failed > block_stats.blocks:
             return 0.0
         if not block_stats.is_fully_accepted:
             return 0.0

@@ -1,9 +1,14 @@
-"""Chooses the region of a large model from which an offer takes its blocks.
+"""Chooses the region of a large model that a node averages with a peer next.
+
+A *block* is 256 consecutive values of the model's flat parameter vector. An *offer* is the message that sends some
+blocks to a peer. A block's *drift* is how far it has moved since it was last averaged.
 
 Scoring all blocks for each offer would take too long, and an offer can address only SLICE_BLOCKS consecutive blocks.
-Yet the parts of a model differ widely in how much they gain from averaging: most rows of an embedding hardly move. So a
-region is drawn in proportion to the sum of its blocks' drift, weighted as in rule/candidates.py. Drift grows while a
-region waits, so its frequency is proportional to the square root of that growth rate, which minimises the total drift.
+Visiting the regions in turn would be wasteful, because some gain little from averaging: most rows of an embedding
+hardly move. So a region is drawn with a probability proportional to its total drift, weighted as in rule/candidates.py.
+
+A region whose drift grows at rate g, and which is drawn with frequency f, has a drift of about g / f. Drawing in
+proportion to drift therefore makes f proportional to sqrt(g), which minimises the total drift of the model.
 """
 
 from __future__ import annotations
@@ -31,11 +36,12 @@ class Regions:
 
         Args:
             surveyed: The blocks whose drift has just been measured.
-            drift: float32[blocks], the squared distance that each has moved since its last exchange; -1 if not finite.
-            squares: float32[blocks], the sum of each one's second moments; 0 without any.
+            drift: float32[blocks], the squared distance that each block has moved since it was last averaged; -1 if the
+                block is not finite.
+            squares: float32[blocks], the sum of Adam's second moments in each block; 0 if there are none.
 
         Returns:
-            The blocks of a region that has drifted, or else of one that was surveyed.
+            The span of the region's blocks. If no region has drifted, the first region in `surveyed` is chosen.
         """
         first, last = self._edges.searchsorted([surveyed.start, surveyed.stop - 1], side="right") - 1
         for region in {self._last_region, *range(first, last + 1)}:
@@ -43,7 +49,7 @@ class Regions:
             region_drift = np.maximum(drift[span], 0.0, dtype=np.float64)
             self._drift[region] = region_drift.sum()
             self._weighted_drift[region] = (region_drift * np.sqrt(np.nan_to_num(squares[span]).clip(0))).sum()
-        # Plain drift counts a little, for tensors that Adam does not train.
+        # Add a little unweighted drift, so that tensors without second moments are chosen too.
         weights = _normalised(self._weighted_drift) + WEIGHT_MIN * _normalised(self._drift)
         self._last_region = self._rng.choice(weights.size, p=_normalised(weights)) if weights.any() else first
         return self._span(self._last_region)

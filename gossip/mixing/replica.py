@@ -1,18 +1,26 @@
-"""One member's side of every exchange, from the offer to the answer, for a model in any parameter store.
+"""Averages one node's model with the models of its peers, one pair of nodes at a time.
+
+The model is a flat vector `x`, divided into *blocks* of 256 values. In an *exchange*, two nodes average ("mix") some
+blocks with two messages, an *offer* and an *answer*. They call these methods, from left to right:
 
     offerer     offer, encode_offer ──►                                         ──► decode_answer, apply
     responder                           decode_offer, respond, encode_answer
 
-The responder moves half way to the offered blocks, and answers with that update. The offerer subtracts it exactly once,
-however late it comes, so the sum of both models is kept. The codec computes the update, the defence may drop some of
-it, and the rule sees what is left (policy.py). Each side first adds its outer momentum, like a step of its own.
+The responder moves its blocks half way towards the offered values, and sends that update back as the answer. The
+offerer subtracts the same update exactly once, even if the answer is late. The sum of the two models therefore does not
+change. Before averaging a block, each node applies its outer momentum to the block (rule/outer_momentum.py).
 
-Moments and low-rank projections (projecting.py) travel with the blocks, and count only if the defence has accepted
-those. Each side moves towards the moments that the other had when it sent its message, so their sum is kept on average
-only, and moments that never arrive need not be made up for.
+Three components take part. The *codec* compresses the messages and computes the update. The *defence* rejects some or
+all of a harmful update. The *update rule* observes the accepted part, and scores the blocks for the next offer by their
+*drift*: how far they have moved since they were last averaged. policy.py runs the defence and the rule.
 
-A replica knows no sockets or clocks, and a peer is only a key. One thread at a time may change it. The methods that
-encode and decode change nothing, so another thread may call them meanwhile.
+A message may also carry *moments* (SGD's momentum or Adam's second moments) and low-rank projections of the weight
+matrices (projecting.py). A node uses them only if the defence has accepted the blocks of the same message. Each node
+averages its own moments with the moments that it receives, independently of the peer. So the sum of the two nodes'
+moments is preserved only on average, and lost moments need no correction.
+
+This module uses no sockets or clocks, and identifies a peer by its public key. Only one thread at a time may change a
+`Replica`. Its encoding and decoding methods change no state, so another thread may call them concurrently.
 """
 
 from __future__ import annotations
@@ -48,13 +56,13 @@ from gossip.rule.low_rank import Projections
 from gossip.rule.outer_momentum import OuterMomentum
 
 Part = TypeVar("Part")
-NORM_SAMPLE = 4096  # values from which the norm of the model is estimated
+NORM_SAMPLE = 4096  # number of parameters that are sampled to estimate the model's magnitude
 
 
 class Outgoing(NamedTuple, Generic[Part]):
     """An offer or an answer before it is encoded."""
 
-    part: Part  # the codec's own message, about blocks
+    part: Part  # the codec's message, which holds the blocks
     projections: bytes = b""
 
 
@@ -69,7 +77,7 @@ class Incoming(NamedTuple, Generic[Part]):
 class _OpenOffer:
     offered: AnyOffered
     step: int  # our step count when the offer was made
-    is_given_up: bool = False  # its answer is late, and its blocks are free again
+    is_given_up: bool = False  # the answer has timed out, so the blocks may be offered again
 
 
 class Replica:
@@ -91,14 +99,18 @@ class Replica:
         self.coder = store.coder(config.rule.codec, seed)
         self.projecting = Projecting(store, self.policy, seed)
         self.outer = OuterMomentum(store.blocks)
-        self.on_outer_step: Callable[[Blocks, Vector], None] = lambda blocks, change: None  # for the simulator's audit
+        # A hook with which the simulator tracks the changes that outer momentum makes.
+        self.on_outer_step: Callable[[Blocks, Vector], None] = lambda blocks, change: None
         self.counts = ExchangeCounts()
-        self.applied_in_part = 0  # answers since this process began whose update the defence dropped, fully or in part
-        self.in_flight = np.zeros(store.blocks, np.int32)  # offers that hold the block, and whose answer is awaited
+        # Number of answers, since this process started, whose update the defence has rejected fully or in part.
+        self.applied_in_part = 0
+        # For each block, the number of our unanswered offers that contain it.
+        self.in_flight = np.zeros(store.blocks, np.int32)
         self._open: dict[int, _OpenOffer] = {}  # by exchange id, until the answer is applied
         self._mixed_at = np.zeros(store.blocks, np.int32)  # count of exchanges when the block was last mixed
-        self._mixed_with = np.zeros(store.blocks, np.int32)  # tag of the partner in that exchange
-        self._drift = np.zeros(store.blocks, np.float32)  # as last measured: 0 right after mixing, -1 if not finite
+        self._mixed_with = np.zeros(store.blocks, np.int32)  # hash of the peer's key in that exchange
+        # Each block's squared drift when it was last measured: 0 right after mixing, and -1 if the block is not finite.
+        self._drift = np.zeros(store.blocks, np.float32)
         self.has_statistics = np.zeros(store.blocks, np.bool_)  # blocks with running statistics
         for span in store.statistics:
             self.has_statistics[span.start // BLOCK : -(-span.stop // BLOCK)] = True
@@ -128,15 +140,17 @@ class Replica:
 
         Args:
             exchange_id: Names the exchange in later calls.
-            fraction: The share of the blocks that are not frozen, above 0 and up to 1. Capped at one message.
+            fraction: The fraction of the non-frozen blocks to offer, in (0, 1]. The offer never exceeds one message.
             peer: The partner's key.
-            turn: That peer's place in the cycle of our partners, for the rule.
-            budget: The bits per parameter and step that the link allows, for the rule.
-            skip_in_flight: Leave out blocks whose answer is awaited. Otherwise the same difference is halved several
-                times, and swarms diverge at a round trip of two exchange periods.
-            with_moments: Send momentum, or the factors of Adam's second moments, and ask for the peer's.
-            with_square_means: Where there are no such factors, send the means of the blocks' second moments, and ask
-                for the peer's. Without this, `with_moments` sends them in the larger form of version 0.5.0.
+            turn: The peer's position in the fixed cycle in which we visit our partners. Passed to the update rule.
+            budget: The link's bandwidth, in bits per parameter and step. Passed to the update rule.
+            skip_in_flight: Leave out blocks that are part of an unanswered offer. Otherwise several answers correct the
+                same difference and overshoot. Training then diverges once a round trip takes twice the time between
+                exchanges.
+            with_moments: Send our momentum, or the row and column means of Adam's second moments, and ask the peer to
+                do the same.
+            with_square_means: If the second moments cannot be sent as row and column means, exchange one mean for each
+                group of 32 values. If false, `with_moments` uses the larger format of version 0.5.0 for them.
             bits: Bits per value with the lattice codec: 3, 4 or 8, or 5 in a compact offer.
             is_compact: Use the codec's form that takes fewer bytes and more CPU time.
             with_projections: Add the low-rank part, if the rule and the store have one.
@@ -164,7 +178,8 @@ class Replica:
             return None
         with self.store.open(blocks, with_moments) as moments:
             self._step_outer(blocks)
-            self.coder.measure(self.store.x, self._drift, blocks)  # the survey may be old, or an estimate
+            # Measure the drift again: the value from `_choose` may be outdated, or only an estimate.
+            self.coder.measure(self.store.x, self._drift, blocks)
             blocks = blocks[self._drift[blocks] >= 0.0]
             if not blocks.size:
                 return None
@@ -184,7 +199,8 @@ class Replica:
         """Choose up to `count` blocks. Blocks that no peer can decode come first, to request the peer's values."""
         span = self.store.survey(self.coder, self._drift, count)
         drift = self._drift[span]
-        # Clip at 0: a checkpoint may write a large array a few exchanges after it has recorded their count.
+        # Clip at 0. A checkpoint may save `_mixed_at` a few exchanges later than the exchange count, so the difference
+        # can be negative after a restart.
         ages = np.maximum(self.counts.exchanges - self._mixed_at[span], 0)
         squares = self.store.gradient_squares[span]
         last_partners = self._mixed_with[span]
@@ -224,14 +240,15 @@ class Replica:
     ) -> tuple[Outgoing[AnyAnswer], MixStatistics]:
         """Move half way to a peer's offer, and make the answer that moves the peer by the other half.
 
-        A block of ours that is in flight is answered like any other: if it were refused, some would starve.
+        Blocks that are part of our own unanswered offers are averaged too. If we refused them, some blocks might never
+        be averaged.
 
         Args:
             offer: From `decode_offer`.
             peer: The partner's key, for the defence.
-            crossing: Ids of our own offers to this peer that met its offer on the way. Their blocks stay as they are
-                on both sides, since the answers to our offers will move them.
-            with_moments: Average the moments that the offer brings, and answer with ours as they were before.
+            crossing: Ids of the offers that we sent to this peer while its offer was in transit. This exchange leaves
+                their blocks unchanged on both nodes, because the answers to our offers will average them.
+            with_moments: Average our moments with the moments in the offer, and put our previous moments in the answer.
 
         Returns:
             The answer, and the statistics of this exchange.
@@ -268,12 +285,15 @@ class Replica:
             self._record_drift(blocks)
         with self.store.variances.widened(x):
             applied = self.coder.respond(x, offer, unmoved)
-            # A distrusted peer gets its whole update even if we drop ours, or it could never recover.
+            # Even if we refuse to move towards a distrusted peer, the peer must still move towards us. Otherwise its
+            # model could never recover.
             peer_update = applied
             if self.policy.gives_full_update(peer):
                 peer_update = applied._replace(levels=applied.levels.copy())
             update, is_followed = self._apply_defence(blocks, applied, peer)
-            if is_coarse is not None:  # we go the other half of the way too, and the peer stays as it is
+            # Our copy of a coarse block (see `load`) is less precise than the peer's. So adopt the peer's values by
+            # adding the half-way update a second time, and leave the peer's block unchanged.
+            if is_coarse is not None:
                 rows = self.store.rows_of(blocks[is_coarse])
                 Update(peer, rows, update.levels[is_coarse], update.scales[is_coarse], 0.0).add_to(x, self.store.ref)
                 peer_update.levels[is_coarse] = 0
@@ -309,9 +329,10 @@ class Replica:
         return Incoming(answer, self.projecting.decode_answer(exchange_id, projections) if projections else None)
 
     def apply(self, exchange_id: int, answer: Incoming[AnyAnswer], peer: bytes = b"?") -> MixStatistics:
-        """Move by our half of an exchange that we began with `peer`, however late its answer is.
+        """Complete an exchange that we started with `peer`, by subtracting the update in its answer from our model.
 
-        The moments of a late answer are dropped: they may be of any age, and momentum forgets within ten steps.
+        The update is applied even if the answer has timed out. The moments in such an answer are ignored, because
+        momentum is outdated after about ten steps.
 
         Raises:
             InvariantError: If the exchange is not open, or the answer belongs to another offer.
@@ -335,7 +356,8 @@ class Replica:
         with self.store.variances.widened(x):
             applied = self.coder.apply(x, offered, answer)
             update, is_followed = self._apply_defence(blocks, applied, peer)
-        replaced_blocks = self.coder.finish(x, offered, answer, peer, is_followed)  # repair: codec/unreadable_blocks.py
+        # Replace the blocks that no peer can decode any more with this peer's values (codec/unreadable_blocks.py).
+        replaced_blocks = self.coder.finish(x, offered, answer, peer, is_followed)
         if not is_followed and update.norm > 0.0:
             self.applied_in_part += 1
         mixed = _successful_blocks(blocks, applied.failed)
@@ -355,7 +377,7 @@ class Replica:
         return open_offer.offered
 
     def give_up(self, exchange_id: int) -> None:
-        """Free the blocks of an offer whose answer is late. The answer can still be applied."""
+        """Mark an offer as timed out, so that its blocks may be offered again. A late answer can still be applied."""
         if (open_offer := self._open.get(exchange_id)) is not None and not open_offer.is_given_up:
             open_offer.is_given_up = True
             self.in_flight[open_offer.offered.blocks] -= 1
@@ -369,7 +391,10 @@ class Replica:
     # -- Both sides: the defence, moments and bookkeeping --------------------------------------------
 
     def _apply_defence(self, blocks: Blocks, applied: Applied, peer: bytes) -> tuple[Update, bool]:
-        """Revert the part of an update that the defence rejects. Return the rest, and whether all was accepted."""
+        """Revert the part of an update that the defence rejects.
+
+        Returns the accepted part, and whether the entire update was accepted.
+        """
         x = self.store.x
         ref = self.store.ref
         levels = applied.levels
@@ -382,9 +407,8 @@ class Replica:
         has_changed = update.norm > 0.0
         if share < 1.0:
             store_update.subtract_from(x, ref)
-            levels *= (
-                self._defence_rng.random(levels.shape, np.float32) < share * share
-            )  # keep a random subset of the values
+            # Keep a random subset of the values. Keeping a fraction share^2 of them scales the norm by `share`.
+            levels *= self._defence_rng.random(levels.shape, np.float32) < share * share
             store_update.add_to(x, ref)
             has_changed = bool(levels.any())
         self.store.variances.widen(x)
@@ -398,12 +422,15 @@ class Replica:
         is_judged = ~self.has_statistics[blocks]
 
         def own_norm() -> float:
-            """Return the weights' magnitude in these blocks, or in the model if larger: some tensors start at 0."""
+            """Return the magnitude of our weights in these blocks before the update.
+
+            Some tensors are initialised to 0, so the model's median magnitude serves as a lower bound.
+            """
             before = self.store.x.reshape(-1, BLOCK)[store_update.blocks] - store_update.change
             model_values = self.store.rule_values
-            return max(
-                rms(before[is_judged]), float(np.median(np.abs(model_values[:: model_values.size // NORM_SAMPLE | 1])))
-            )
+            sample_stride = model_values.size // NORM_SAMPLE | 1
+            median_magnitude = float(np.median(np.abs(model_values[::sample_stride])))
+            return max(rms(before[is_judged]), median_magnitude)
 
         return self.policy.is_near(store_update.peer, Distance.of(applied, is_judged), own_norm)
 
@@ -425,7 +452,10 @@ class Replica:
         self.policy.learn(*self.store.seen_by_rule(update, failed))
 
     def _step_outer(self, blocks: Blocks) -> None:
-        """Apply the outer momentum to open blocks that are about to be averaged. It counts as their drift."""
+        """Apply the outer momentum to blocks that are about to be averaged. The change adds to their drift.
+
+        Call it inside `store.open`.
+        """
         store = self.store
         momentum = self.policy.outer_momentum
         if not momentum:
@@ -487,7 +517,9 @@ class Replica:
     # -- Whole models: transfer/ and checkpoints -----------------------------------------------------
 
     def fragment(self, index: int) -> Fragment | None:
-        """Return a fragment of the model in 8 bits, with momentum and ranges, or None if it is not finite.
+        """Return one message's part of a model download, or None if its values are not finite.
+
+        The fragment holds parameters and momentum in 8 bits, and the codec's quantisation range for each block.
 
         Any thread may call it. The store must hold the whole model. Raises IndexError beyond the last fragment.
         """
@@ -503,16 +535,17 @@ class Replica:
         momentum: Vector | None = None,
         noise: Vector | None = None,
     ) -> None:
-        """Replace consecutive blocks by a donor's.
+        """Overwrite consecutive blocks with values that were downloaded from a peer.
 
         Args:
-            blocks: int32[n].
-            values: float32[n, BLOCK].
-            range_codes: uint8[n], the donor's ranges; 0 where they are not known.
-            momentum: The donor's, float32[n, BLOCK].
-            noise: float32[n], the rms rounding error of each block, if exchanges are to refine them. Such a coarse
-                block is not offered, and takes the next offered value whole. That ends once it has moved further than
-                its error, since more would then be lost than gained.
+            blocks: The block indices, int32[n].
+            values: The downloaded parameters, float32[n, BLOCK].
+            range_codes: The peer's encoded quantisation range for each block, uint8[n]; 0 if unknown.
+            momentum: The peer's momentum, float32[n, BLOCK].
+            noise: The rms rounding error of each block, float32[n]. Passing it marks the blocks as *coarse*. We do not
+                offer a coarse block, and when a peer offers it, we adopt the peer's values instead of averaging. A
+                block stops being coarse once training has moved it further than its rounding error, because adopting
+                the peer's values would then discard more training than error.
         """
         self.store.load(blocks, values, momentum)
         self.outer.forget(blocks)
@@ -528,14 +561,14 @@ class Replica:
         return np.flatnonzero(() if self._download_error is None else self._download_error)
 
     def _are_coarse(self, blocks: Blocks) -> Mask | None:
-        """Mark the open blocks that have drifted less than their download error. Return None if none is coarse."""
+        """Mark the blocks that have drifted less than their download's rounding error; None if no block is coarse."""
         if self._download_error is None or not self._download_error[blocks].any():
             return None
         self.coder.measure(self.store.x, self._drift, blocks)
         return self._drift[blocks] < self._download_error[blocks]
 
     def revert_to_common(self) -> None:
-        """Take back the steps since each block was last mixed. A model that has diverged stays as it is."""
+        """Reset each block to its value after its last exchange. Does nothing if the model is not finite."""
         if self.store.is_finite():
             self.store.revert()
             self.outer.forget()
@@ -581,7 +614,7 @@ def exchange(
     Returns:
         Both messages and both sides' statistics, or None if the offerer has nothing to offer.
     """
-    exchange_id = -1  # no node uses it
+    exchange_id = -1  # real exchanges never have a negative id
     if (offer := offerer.offer(exchange_id, fraction, peer=keys[1], **options)) is None:
         return None
     offer_body = offerer.encode_offer(offer).body

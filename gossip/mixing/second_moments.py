@@ -1,11 +1,11 @@
 """Averages Adam's second moments between members.
 
 Adam divides each step by the square root of v, the mean square of recent gradients (Kingma & Ba 2015, arXiv 1412.6980).
-With non-IID data, most members have almost no gradient for parameters that only the others' data need. Their v is tiny
-there, and their steps are far too large. This affects whole rows, such as a word's or a class's, so one mean per 32
-consecutive values is enough. It is sent in one byte, relative to the mean over the model, because a peer's loss may be
-scaled differently and its optimizer may have made fewer steps. The receiver rescales its own 32 values to the average
-of both means.
+With non-IID data, a member has almost no gradient for parameters that only other members' data use. Its v is tiny for
+these parameters, so its steps are far too large. This affects whole rows, such as a word's embedding, so it is enough
+to send one mean for each *group* of 32 consecutive values (eight groups make a *block*). Each mean takes one byte. It
+is sent relative to the mean over the model, because a peer's loss may be scaled differently and its optimizer may have
+made fewer steps. The receiver rescales each of its groups to the average of its own mean and the peer's mean.
 
 A peer that reports tiny moments could make our steps arbitrarily large. So v has a lower bound that depends on the
 first moment m (see `lower_bound_factor`), which limits each step to STEP_MAX learning rates. The built-in trainer
@@ -24,13 +24,15 @@ from gossip.codec.momentum import GROUPS, SquareMeans
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.ranges import CODE_OF_ONE, CODES_PER_OCTAVE, RANGE_CODE_MAX, RANGES
 
-# The longest step, in learning rates. Where one of n members alone has a gradient, its steps are n times as long as the
-# mean's. A bound of 1 lets the others outvote it (analysis/bench/non_iid.py); a higher one gives a bad peer more room.
+# The largest step, as a multiple of the learning rate. If only one of n members has a gradient for a parameter,
+# averaging divides its step by n, so that member needs to make large steps. With a bound of 1, the other members' steps
+# outweigh it (analysis/bench/non_iid.py). A higher bound lets a malicious peer do more harm.
 STEP_MAX = 4.0
-NEGLIGIBLE_SHARE = (
-    1e-20  # a group's mean below this share of a peer's counts as 0, so that its factor fits into a float32
-)
-SAMPLED_MAX = 4096  # blocks from which the mean and the largest are estimated: a million numbers take 0.3 ms
+# A group's mean counts as 0 if it is below this fraction of the peer's mean. This keeps the rescaling factor within
+# the range of float32.
+NEGLIGIBLE_SHARE = 1e-20
+# Maximum number of blocks that are sampled to estimate the mean and the maximum of v. These million values take 0.3 ms.
+SAMPLED_MAX = 4096
 
 
 class SecondMoments(NamedTuple):
@@ -39,7 +41,8 @@ class SecondMoments(NamedTuple):
     squares: Vector  # the second moments, float32[n * BLOCK], changed in place
     means: Vector | None = None  # the first moments; None if the caller applies the lower bound itself
     lower_bound_factor: float = 0.0  # lower bound on `squares`, as a multiple of means ** 2
-    sample: Vector | None = None  # float32[n, BLOCK], spread over the model, where `squares` is only a part of it
+    # If `squares` covers only part of the model: second moments sampled from the whole model, float32[n, BLOCK].
+    sample: Vector | None = None
 
     def means_of(self, blocks: NDArray[np.int32]) -> SquareMeans | None:
         """Encode the square root of each group's mean on a logarithmic scale. Return None before the first step."""
@@ -54,7 +57,8 @@ class SecondMoments(NamedTuple):
     def mix(self, blocks: NDArray[np.int32], peer_moments: SquareMeans) -> int:
         """Average these blocks' second moments with a peer's, and return the number of blocks averaged.
 
-        No result exceeds the largest of our squares anywhere. Otherwise one message could stall our training.
+        The results are capped at our largest second moment. Otherwise a peer could stall our training by sending huge
+        values.
         """
         model_mean, ceiling = self._mean_and_max()
         if model_mean == 0.0:

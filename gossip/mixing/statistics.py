@@ -1,4 +1,9 @@
-"""Statistics of a replica's exchanges: the outcome of one exchange, and running totals."""
+"""Statistics of a node's exchanges: the outcome of one exchange, and running totals.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A block that was averaged
+successfully is called *mixed*.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +13,7 @@ from typing import Self
 from gossip.codec.interface import Applied
 from gossip.kernels.blocks import BLOCK
 
-RECENT_RATE = 0.05  # weight of the newest exchange in a recent average: about the last 20 count
+RECENT_RATE = 0.05  # weight of the newest exchange in a moving average, which thus spans about 20 exchanges
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,12 +23,12 @@ class MixStatistics:
     blocks: int  # number of blocks in the offer
     failed: int  # blocks that were not mixed, for any reason
     refused: int  # failed blocks in which the codec found the peer too far away
-    displacement_rms: float  # over the coordinates of mixed blocks
+    displacement_rms: float  # root mean square of the update, over the mixed blocks
     relative_distance: float  # |peer - own| / |own| on mixed blocks; the offerer estimates it from the answer
     momentum_mixed: int = 0  # blocks whose momentum or second moments were averaged too
     # Blocks that were replaced by this peer's values because no peer could decode them.
     replaced_blocks: tuple[int, ...] = ()
-    is_fully_accepted: bool = True  # false where the defence dropped some or all of the update
+    is_fully_accepted: bool = True  # false if some or all of the update was rejected as harmful
 
     @classmethod
     def of(
@@ -59,7 +64,8 @@ class ExchangeCounts:
     momentum_mixed: int = 0  # blocks whose moments were averaged
     draws: int = 0  # how often momentum was quantised: each time takes a new random seed
     failed_share: float = 0.0  # recent share of failed blocks
-    # Recent distance to peers' models, measured from their offers; answers lack their values.
+    # Moving average of the distance to peers' models. Only offers update it, because answers do not contain the peer's
+    # parameters.
     relative_distance: float = 0.0
 
     @property

@@ -1,9 +1,13 @@
-"""The interface through which a replica reads and writes parameters. A store decides nothing about exchanges.
+"""The interface through which a node reads and writes its parameters while it averages them with peers.
 
     ArrayStore     the whole model as a NumPy vector, which its trainer changes in place
     DeviceStore    a large model that stays in its owner's tensors; the blocks of one message are fetched at a time
 
-Both present the blocks that are open as rows of two float32 vectors, so the same kernels work on either.
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. A block's *drift* is how far
+it has moved since it was last averaged.
+
+The caller first *opens* the blocks that it needs. Both stores then present these blocks as rows of the float32 vectors
+`x` and `ref`, so the same kernels work on either store. A store only provides access: `Replica` makes all decisions.
 """
 
 from __future__ import annotations
@@ -32,10 +36,11 @@ class ParameterStore(ABC):
     blocks: int  # number of blocks in the model
     exchanged: int  # number of values in the blocks that are not frozen
     frozen_blocks: Mask  # bool[blocks]: never offered
-    x: Vector  # the values of the blocks that are open, and perhaps of others
-    ref: Vector  # like x; |x - ref| in a block is how far it has moved since it was last mixed
+    x: Vector  # the current values of the open blocks; it may hold other blocks too
+    ref: Vector  # reference values, laid out like x, such that |x - ref| in a block is the block's drift
     variances: RunningVariances  # the running variances in x that the replica has to correct
-    statistics: Sequence[slice]  # where the model has running statistics, which the defence does not judge
+    # The spans that hold running statistics. The checks for harmful updates skip them.
+    statistics: Sequence[slice]
     layout: Layout  # describes `rule_values`
     shares_momentum: bool  # exchanges may average the optimizer's momentum
     has_second_moments: bool  # exchanges may average Adam's second moments instead, after the first step
@@ -47,7 +52,7 @@ class ParameterStore(ABC):
 
     @abstractmethod
     def survey(self, coder: Coder, drift: Vector, offered: int) -> slice:
-        """Measure how far some blocks have moved, and keep the coder's ranges up to date.
+        """Measure the drift of some blocks, and update the coder's quantisation ranges.
 
         Args:
             coder: The coder that `coder()` returned.
@@ -71,7 +76,7 @@ class ParameterStore(ABC):
 
     @abstractmethod
     def load(self, blocks: Blocks, values: Vector, momentum: Vector | None) -> None:
-        """Replace consecutive blocks by a donor's values, float32[n, BLOCK]. Zero their momentum if none is given."""
+        """Overwrite consecutive blocks with downloaded values, float32[n, BLOCK]. A `momentum` of None means zeros."""
 
     @abstractmethod
     def is_finite(self) -> bool:
@@ -94,7 +99,7 @@ class ParameterStore(ABC):
 
     @property
     def momentum(self) -> Vector | None:
-        """The momentum that newcomers get with the model."""
+        """The momentum buffer, which joining nodes download with the model."""
         return None
 
     @property
@@ -107,10 +112,13 @@ class ParameterStore(ABC):
         return {}
 
     def reset_optimizer(self, blocks: Sequence[int]) -> None:  # noqa: B027
-        """Reset the optimizer state of blocks that were replaced by a peer's, or they would diverge again."""
+        """Reset the optimizer state of blocks that had diverged and were replaced with a peer's values.
+
+        The old state would make them diverge again.
+        """
 
     def revert(self) -> None:  # noqa: B027
-        """Take back the steps since each block was last mixed, and their momentum."""
+        """Reset each block to its value after its last exchange, and zero the momentum."""
 
 
 def is_finite(values: Vector) -> bool:

@@ -1,12 +1,15 @@
 """Limits a peer's influence on our model, based on the measured effect of its updates and never on its claims.
 
+An *update* is the change to our parameter vector x from averaging some *blocks* (runs of 256 parameters) with a peer.
+*Common samples* are a small set of samples that represents the data of all nodes. Three rules apply:
+
 1. Trials. We measure the loss on common samples with and without a suspect update. If the update raises the loss, it
    is reverted, and its peer is ignored for a while, each time for longer. An update is suspect if its norm is far above
    the baseline, if the loss of our next batch jumps, if its peer is new, or if it covers much of the model and its
    peer has a poor record.
-2. Steady harm. A peer whose updates raise the loss a little, but always, is trusted less and finally not at all. The
-   gradient on common samples gives that effect to first order, for one product per update. Each peer is compared with
-   the others, since with non-IID data any update may look bad to a node.
+2. Steady harm. A peer whose updates raise the loss slightly but consistently is trusted less, and finally not at all.
+   The dot product of an update with the gradient on the common samples estimates its effect on the loss. Each peer is
+   compared with the other peers, because with non-IID data even honest updates may appear harmful.
 3. Persistence. An honest peer moves towards us in each exchange, so its next update points elsewhere. A peer whose
    updates keep pointing the same way has either unusual data or a malicious goal. A fresh gradient tells which: the
    peer is trusted only if its updates help as much as the others' do.
@@ -14,8 +17,9 @@
 Rules 2 and 3 exempt a peer whose updates are of ordinary norm and hardly change the loss: once a small model has
 converged, each member pulls towards the optimum of its own samples, always the same way and harmlessly.
 
-The baseline is the median over the peers that we have known longest. So new keys, however many, do not affect it, and
-a bad minority cannot shift it. Without common samples (common_samples.py) outliers.py judges instead.
+The *baseline* is the median over the peers that we have known longest. So an attacker cannot shift it by joining under
+many new keys, and neither can a bad minority. If there are no common samples (common_samples.py), outliers.py judges
+the peers instead.
 
 To add a rule, put its thresholds into `TrustConfig` and what it remembers into `PeerStats`. Then have it mark updates
 as suspect in `accepted_share`, or lower the share in `_share_by_record`. Give it a row in analysis/ablation.py.
@@ -37,7 +41,9 @@ from gossip.mixing.config import PEERS_MAX, Band, TrustConfig
 from gossip.mixing.peer_stats import PeerBaseline, PeerStats, update_mean_and_variance
 from gossip.mixing.update import Update, Vector
 
-REVERTIBLE_MAX = 8  # updates since our last step that can be reverted: after the last step of a run there are many
+# Maximum number of updates since our last step that are kept so that they can be reverted. Without a limit they would
+# pile up after the last step of a run.
+REVERTIBLE_MAX = 8
 
 
 class Trust:
@@ -53,7 +59,8 @@ class Trust:
         self._config = config
         self._statistics_blocks = np.concatenate(spans) if spans else None
         self.trials = self.checks = self.reverted = 0
-        self.reverted_late = 0  # updates reverted after their exchange had ended, so the peer has kept its half
+        # Number of updates that were reverted only at the next step. The peer's model keeps its side of such an update.
+        self.reverted_late = 0
         self._common_loss: Callable[[int], float] | None = None
         self._common_gradient: Callable[[], Vector] | None = None
         self._peers: dict[bytes, PeerStats] = {}  # in the order in which we met them
@@ -73,9 +80,10 @@ class Trust:
 
     @property
     def distrusted(self) -> set[bytes]:
-        """Peers whose harm is beyond doubt. A peer that others have just spoiled is harmful too, but not for long.
+        """The peers that have clearly and repeatedly done harm.
 
-        Persistence alone is no proof: a slow member lags behind, so it always pulls back.
+        Brief harm is not enough, because an honest peer is harmful for a short time after an attacker has corrupted its
+        model. Persistence is not enough either: a slow member lags behind, so its updates always point backwards.
         """
         return {key for key, peer in self._peers.items() if self._is_hostile(peer)}
 
@@ -91,7 +99,8 @@ class Trust:
             return False
         if peer.strikes > 0 and peer.persistence.value > config.report_persistence:
             return True
-        # An update goes half of the way to the peer's model, in a share of the blocks.
+        # An update moves half way to the peer's model, in the fraction `share` of the blocks. So 2 * effect / share
+        # estimates by how much the peer's loss exceeds our loss.
         return self._harm_score(peer) == 1.0 and 2 * peer.effect > config.gross_harm[0] * peer.share
 
     # -- What a checkpoint keeps ---------------------------------------------------------------------
@@ -102,9 +111,10 @@ class Trust:
         return {"updates": self._updates, "peers": peers}
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Continue from `state`. Raises KeyError, TypeError or ValueError where it is of another form.
+        """Restore the result of `state`. Raises KeyError, TypeError or ValueError if it is malformed.
 
-        A peer is part of the baseline again from its next update: the norm of its last one may be long out of date.
+        A restored peer is left out of the baseline until its next update, because its saved update norm may be
+        outdated.
         """
         updates = int(state["updates"])
         peers = {bytes.fromhex(key): msgspec.convert(peer, PeerStats) for key, peer in state["peers"][:PEERS_MAX]}
@@ -148,8 +158,9 @@ class Trust:
     def accepted_share(self, update: Update) -> float:
         """Record an update that has been added to x, and return the share of it to keep, 0 to 1."""
         config = self._config
-        if not (norm := update.norm):  # nothing could be read
-            # Trust still matters here: a failure widens our ranges, and may lead to blocks being replaced.
+        if not (norm := update.norm):  # no block could be decoded
+            # Trust still matters: a decoding failure widens the codec's quantisation ranges, and may cause our blocks
+            # to be replaced with the peer's values.
             stats = self._peers.get(update.peer, PeerStats())
             return 0.0 if stats.ignored else self._trust_score(stats)
         if self._statistics_blocks is not None:
@@ -223,7 +234,7 @@ class Trust:
         blocks[update.blocks] = updated - update.change
         loss_without = self._common_loss(config.trial_samples)
         blocks[update.blocks] = updated
-        if loss_without == math.inf:  # nothing is worse
+        if loss_without == math.inf:  # no update can make an infinite loss worse
             return 0.0
         relative_tolerance, absolute_tolerance = (
             config.gross_harm if len(self._peers) < config.peers_min else config.loss_tolerance
@@ -233,7 +244,11 @@ class Trust:
     # -- Rules 2 and 3: a peer's record --------------------------------------------------------------
 
     def _share_by_record(self, peer: PeerStats, update: Update) -> float:
-        """Return the share of an update to keep. A poor record triggers fresh gradients, and trials of wide updates."""
+        """Return the fraction of an update to keep, given its peer's statistics.
+
+        If the peer seems harmful or persistent, its updates are also compared with fresh gradients, and an update that
+        covers much of the model gets a trial.
+        """
         config = self._config
         if not (self._persistence_score(peer) or self._harm_score(peer)) or self._is_exempt(peer):
             return 1.0

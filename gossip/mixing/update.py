@@ -1,4 +1,7 @@
-"""The update that one exchange makes to a model."""
+"""The update that one exchange makes to a model.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ class Update(NamedTuple):
     blocks: NDArray[np.int32]
     levels: NDArray[Any]  # [n, BLOCK], int8 or float32 depending on the codec
     scales: NDArray[np.float32]  # [n], the value of one level in each block
-    norm: float  # root mean square over the coordinates, before any of it was dropped
+    norm: float  # root mean square of the update as received, before any part of it was rejected
 
     @property
     def change(self) -> NDArray[np.float32]:

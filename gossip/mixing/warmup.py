@@ -1,4 +1,4 @@
-"""Compiles every kernel of an exchange, or loads it from the cache, so that the first exchange does not stall."""
+"""Compiles the kernels that average models, or loads them from the cache, so that their first use does not stall."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gossip.rule.outer_momentum import OuterMomentum
 
 
 def warm_up() -> None:
-    """Run every kernel once, in exchanges between two one-block models: with momentum, and in the compact form."""
+    """Run every kernel once, by averaging two tiny models: first with momentum, then with the compact encoding."""
     low_rank.warm_up()
     ones = np.ones(BLOCK, np.float32)
     trust = Trust(TrustConfig())

@@ -1,4 +1,7 @@
-"""Parameter store fixtures for the exchange tests. tests/torch/test_exchange.py substitutes PyTorch stores."""
+"""Fixtures that run the model-averaging tests on each kind of `ParameterStore`.
+
+tests/torch/test_exchange.py overrides them with stores that are backed by PyTorch tensors.
+"""
 
 from __future__ import annotations
 
@@ -19,5 +22,5 @@ def new_device_store() -> NewStore:
 
 @pytest.fixture
 def new_bounding_store() -> NewStore:
-    """Return a store factory with access to Adam's first moments, which bounding the step size requires."""
+    """Return a factory for a store that knows Adam's first moments, which it needs to limit Adam's steps."""
     return array_store

@@ -1,4 +1,9 @@
-"""Members on any parameter store, for the tests of the exchange. Every offer and answer goes through bytes."""
+"""Test helpers that average models between members in one process, on any parameter store.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*. The helpers encode and decode
+every message, as if it crossed a network.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +51,8 @@ class Adam(NamedTuple):
         return np.abs(self.means / (1 - BETAS[0] ** STEPS)) / np.sqrt(self.squares / (1 - BETAS[1] ** STEPS))
 
 
-# Makes a store from a model, a seed and Adam's moments. It shares their memory, so a test can read and train them.
+# Creates a store from a model, a seed and Adam's moments. The store shares memory with these arrays, so a test can read
+# and modify them directly.
 NewStore = Callable[[np.ndarray, int, Adam | None], ParameterStore]
 
 
@@ -62,7 +68,7 @@ def device_store(x: np.ndarray, seed: int, adam: Adam | None) -> DeviceStore:
 
 
 class Member:
-    """A copy of a model with its replica. `x` is flat, and `rows` is the same memory in blocks."""
+    """A model and the `Replica` that runs its exchanges. `x` is flat, and `rows` views it with one block per row."""
 
     def __init__(
         self,
@@ -76,7 +82,8 @@ class Member:
         self.adam = adam
         self.rows = self.x.reshape(-1, BLOCK)
         self.replica: Any = Replica(new_store(self.x, seed, adam), seed, config)
-        self.key = bytes([16 * seed % 256]) * 32  # all keys have the same four low bits
+        # The keys share their four low bits, to catch code that tells peers apart by these bits alone.
+        self.key = bytes([16 * seed % 256]) * 32
         self._rng = np.random.default_rng([1, seed])
 
     @property
@@ -88,7 +95,10 @@ class Member:
         self.x += self._rng.normal(0, rms, self.x.size).astype(np.float32)
 
     def sign_step(self, size: float) -> None:
-        """Move every value up or down by `size`, as Adam's first step does. No outlier can then fail an exchange."""
+        """Move every value up or down by `size`, as Adam's first step does.
+
+        Unlike `step`, this produces no unusually large values that a peer could fail to decode.
+        """
         self.x += self._rng.choice(np.float32([-size, size]), self.x.size)
 
     def offer(self, fraction: float = 1.0, exchange_id: int = 1, **options: Any) -> Offer | None:

@@ -1,4 +1,9 @@
-"""Tests behaviour specific to `ArrayStore`: measuring a large model's drift in parts (surveys), and fragments."""
+"""Tests `ArrayStore`, which holds a model as one NumPy vector.
+
+A *block* is 256 consecutive values of the model's flat parameter vector. A block's *drift* is how far it has moved
+since it was last averaged. A *survey* measures the drift of some blocks before a node *offers* blocks to a peer for
+averaging. A *fragment* is the part of a model download that fits into one message.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ def test_array_store_needs_whole_blocks_of_float32(x: np.ndarray) -> None:
 
 @pytest.mark.usefixtures("surveyed_in_parts")
 def test_partial_surveys_reach_every_block() -> None:
-    """Each offer measures the drift of only some blocks. All are reached in turn, and offers use current values."""
+    """Each survey covers only some blocks. Every block must get its turn, and offers must use current values."""
     i, j = pair(array_store, 3, movement=0.1)
     for _ in range(30):
         i.exchange_with(j, 0.25)
@@ -39,7 +44,11 @@ def test_partial_surveys_reach_every_block() -> None:
 
 @pytest.mark.usefixtures("surveyed_in_parts")
 def test_load_restarts_the_survey() -> None:
-    """Otherwise the median range would stay unknown, and every exchange would measure the whole model."""
+    """The codec's median quantisation range is computed only when a survey reaches the end of the model.
+
+    If loading did not restart the survey, the median would stay unknown, and every exchange would measure the whole
+    model.
+    """
     member, donor = pair(array_store, 1)
     for _ in range(2):
         member.exchange_with(donor, 0.25)
@@ -57,7 +66,7 @@ def test_model_that_is_not_finite_gives_no_fragment(bad: float) -> None:
 
 
 def test_offers_of_a_quarter_cover_a_resting_model_in_four_exchanges() -> None:
-    """An offer chooses among all blocks, where a device store chooses within a slice."""
+    """`ArrayStore` lets an offer choose among all blocks, whereas `DeviceStore` restricts it to a part of the model."""
     i, j = pair(array_store, movement=0.0)
     offered_blocks: set[int] = set()
     for _ in range(4):

@@ -1,4 +1,9 @@
-"""Tests the criteria other than drift by which an offer chooses its blocks."""
+"""Tests how a node chooses the blocks that it offers to a peer for averaging.
+
+A *block* is 256 consecutive values of the model's flat parameter vector. A block's *drift* is how far it has moved
+since it was last averaged. These tests cover the criteria other than drift. The *final averaging* follows the last
+training step, and gives all nodes the same model.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +18,17 @@ from gossip.mixing.array_store import ArrayStore, PlainMoments
 from gossip.mixing.regions import Regions
 from gossip.mixing.replica import Replica
 
+# The (running mean, running variance) spans of one normalisation layer, both in block 3.
 STATISTICS = [(slice(3 * BLOCK, 3 * BLOCK + 8), slice(3 * BLOCK + 8, 3 * BLOCK + 16))]
 
 
 def by_block(*values: float) -> np.ndarray:
+    """Return a vector with one block for each value, filled with that value."""
     return np.float32(values).repeat(BLOCK)
 
 
 def offered_block(replica: Replica, movement: np.ndarray) -> int:
+    """Add `movement` to a model of four blocks, and return the index of the one block that is offered next."""
     replica.store.x += movement
     return replica.offer(1, 0.25).part.blocks.item()
 

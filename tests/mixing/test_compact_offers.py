@@ -1,4 +1,10 @@
-"""Compact offers: syndromes in place of the symbols' highest bits, and answers in a Huffman code."""
+"""Tests the compact encoding of the messages with which two nodes average blocks of 256 parameters.
+
+The first message, the *offer*, holds a *symbol* for each value: the low bits of its nearest lattice point. A compact
+offer omits the highest bit of each symbol. The receiver guesses that bit from its own value, and corrects wrong guesses
+with the *syndrome* of an error-correcting code. The reply, the *answer*, holds the quantised update (its *levels*) in a
+Huffman code.
+"""
 
 from __future__ import annotations
 
@@ -49,14 +55,17 @@ def test_a_block_that_cannot_be_corrected_fails_its_check() -> None:
     rng = np.random.default_rng(1)
     points = rng.integers(-1000, 1000, (500, BLOCK))
     gaps = rng.normal(0, 1, points.shape)
-    gaps[:, 7] = 8.0  # it looks like no difference at all
+    gaps[:, 7] = 8.0  # a gap of 8 lattice steps leaves the three transmitted bits unchanged
     symbols = (points % 16).astype(np.uint8)
     is_correct, passes_checksum = restore_blocks(symbols, points + gaps, 4)
     assert not is_correct.any() and not passes_checksum.any()
 
 
 def run_exchanges(members: tuple[Member, Member], **options: object) -> tuple[int, float]:
-    """Run 15 steps and exchanges. Return the last one's bytes, and the share of the squared distance that remains."""
+    """Run 15 steps, each followed by an exchange.
+
+    Returns the bytes of the last exchange, and the fraction of the squared distance between the models that it left.
+    """
     i, j = members
     for _ in range(15):
         i.step(0.01)
@@ -90,7 +99,8 @@ def test_a_compact_exchange_adds_less_noise_where_most_values_agree() -> None:
         i, j = pair(array_store, movement=0.0)
         for member in (i, j):
             member.x += np.random.default_rng(member.key[0]).normal(0, 5e-4, i.x.size).astype(np.float32)
-            member.ranges[:] = 0.04 if is_compact else 0.04 * 2**0.5  # the same lattice
+            # Compact offers widen the range by sqrt(2). Compensate, so that both cases use the same lattice.
+            member.ranges[:] = 0.04 if is_compact else 0.04 * 2**0.5
         i.exchange_with(j, is_compact=is_compact)
         noise.append(np.square(i.x - j.x).sum())
     assert noise[1] < 0.3 * noise[0]

@@ -1,4 +1,9 @@
-"""Swarms that train for hundreds of steps. Most run on the array store only, whose exchanges take less time."""
+"""Tests that four members that train on different losses and average their models converge to the joint optimum.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*. Most tests use only
+`ArrayStore`, the faster of the two parameter stores.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,10 @@ class Swarm:
         self.answer_loss_rate = answer_loss_rate
 
     def train(self, steps: int, every: int, fraction: float, rate: float) -> list[MixStatistics]:
-        """Make steps with a rate that falls to 0 as a cosine. Returns the statistics of each exchange."""
+        """Train with a cosine learning-rate schedule, and return the statistics of each exchange.
+
+        Each member exchanges `fraction` of its model with a random peer once in `every` steps.
+        """
         history = []
         for step in range(steps):
             rate_now = rate * (1 + np.cos(np.pi * step / steps)) / 2
@@ -48,12 +56,12 @@ class Swarm:
         return stats
 
     def distance(self) -> float:
-        """Largest distance of a member from the swarm's mean, rms."""
+        """Return the largest rms distance between a member's model and the mean model."""
         mean = np.mean([member.x for member in self.members], 0)
         return max(float(np.sqrt(np.mean((member.x - mean) ** 2))) for member in self.members)
 
     def error(self) -> float:
-        """Distance of the swarm's mean from the optimum of all data, rms, weighted by curvature."""
+        """Return the rms distance between the mean model and the joint optimum, weighted by curvature."""
         deviation = np.mean([member.x for member in self.members], 0) - self.optima.mean(0)
         return float(np.sqrt(np.mean(self.curvature * deviation**2) / self.curvature.mean()))
 
@@ -76,7 +84,10 @@ def test_swarm_converges_to_the_optimum_of_all_data(
 
 
 def test_swarm_converges_when_every_fifth_answer_is_lost() -> None:
-    """A lost answer moves only one partner: the mean wanders a little, and the swarm still agrees."""
+    """If an answer is lost, only one of the two members moves.
+
+    That adds noise to the mean model, but the members must still converge.
+    """
     swarm = Swarm(array_store, seed=4, answer_loss_rate=0.2)
     swarm.train(800, every=4, fraction=0.5, rate=0.1)
     assert swarm.distance() < 0.03

@@ -1,4 +1,9 @@
-"""Tests that frozen parameters are neither sent nor changed by exchanges."""
+"""Tests that frozen parameters are neither sent nor changed by exchanges.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A *newcomer* is a node that
+downloads the current model before it trains, and a *donor* is a peer that serves the download.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +72,10 @@ def test_frozen_tracks_whole_blocks_and_partly_frozen_ones() -> None:
 
 @pytest.mark.parametrize("fraction", [0.1, 0.5, 1.0])
 def test_offers_never_hold_frozen_blocks(fraction: float) -> None:
-    """This includes offers of the whole model, and offers that choose by age because nothing has moved."""
+    """This includes offers of the whole model, and offers after training has stopped.
+
+    In the second case no block has moved, so the blocks that have waited longest are chosen.
+    """
     offerer, peer = make_trainer("conv"), make_trainer("conv", order_seed=2)
     offered_blocks: set[int] = set()
     for number in range(30):
@@ -80,9 +88,8 @@ def test_offers_never_hold_frozen_blocks(fraction: float) -> None:
             "the fraction refers to the trainable blocks"
         )
         offered_blocks.update(blocks.tolist())
-    assert (
-        sorted(offered_blocks) == np.flatnonzero(~offerer.store.frozen.blocks).tolist()
-    )  # every trainable block was offered
+    trainable_blocks = np.flatnonzero(~offerer.store.frozen.blocks).tolist()
+    assert sorted(offered_blocks) == trainable_blocks
 
 
 def test_frozen_layers_cost_no_bytes() -> None:
@@ -127,7 +134,7 @@ def test_offer_of_a_frozen_block_is_refused() -> None:
 
 @pytest.mark.parametrize("has_initial_weights", [True, False])
 def test_newcomer_restores_frozen_layers_if_it_knows_their_start(has_initial_weights: bool) -> None:
-    """A donor sends 8 bits of each number, and no exchange would ever correct a frozen one."""
+    """A download rounds values to 8 bits. Frozen values are never exchanged, so their error would otherwise remain."""
     donor, newcomer = make_trainer("conv"), make_trainer("conv", order_seed=2, has_initial_weights=has_initial_weights)
     newcomer.x[: newcomer.model.dim] = 0.5
     download(newcomer, donor)

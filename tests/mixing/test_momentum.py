@@ -1,4 +1,9 @@
-"""Tests that exchanges average the momentum of their blocks without bias, and without affecting the parameters."""
+"""Tests that exchanges average the momentum of their blocks without bias, and without affecting the parameters.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A block's *peak* is its
+largest magnitude.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ START = np.random.default_rng(0).normal(size=DIM)
 
 
 def member(seed: int, has_momentum: bool = True) -> Member:
-    """Return a member on an array store, since a device store shares no momentum."""
+    """Return a member with random momentum. It uses `ArrayStore`, because `DeviceStore` does not exchange momentum."""
     momentum = np.random.default_rng([2, seed]).normal(size=DIM).astype(np.float32) if has_momentum else None
     new_member = Member(lambda x, *_: ArrayStore(x, PlainMoments(momentum)), START, seed)
     new_member.step(0.01)
@@ -57,7 +62,8 @@ def test_momentum_moves_to_the_midpoint_on_average(seed: int) -> None:
         results[0].append(member_momentum(i))
         results[1].append(member_momentum(j))
     peaks = [np.repeat(np.abs(m).reshape(-1, BLOCK).max(1), BLOCK) for m in (first_momentum, second_momentum)]
-    # The result has half of a rounding error that is uniform in +- step / 2. It is clipped at the block's peak.
+    # Averaging halves the peer's rounding error, which is uniform within half a quantisation step. The result is
+    # clipped at the block's own peak, so the bias is checked only for values that cannot be clipped.
     for side, own_peak, peer_peak in ((0, *peaks), (1, *peaks[::-1])):
         error_max = peer_peak * 2**0.25 / 6
         is_unclipped = np.abs(middle) + error_max < own_peak
@@ -79,7 +85,7 @@ def test_momentum_does_not_change_the_update() -> None:
 
 
 def test_answer_holds_the_momentum_from_before_mixing() -> None:
-    """If the responder mixed first, the offerer would get a quarter of its own momentum back."""
+    """If the peer answered with its averaged momentum, the offerer would move only a quarter of the way, not half."""
     i, j = member(1), member(2)
     member_momentum(i)[:] = 1.0
     member_momentum(j)[:] = -1.0
@@ -181,7 +187,7 @@ def make_trainer(dataset: Dataset, order_seed: int, momentum: float = 0.9) -> Tr
 
 
 def run_effect(trainer: Trainer, effect: ev.Effect) -> ev.Input:
-    """Run all stages of an effect in order, and return its result."""
+    """Carry out a command from the node's protocol logic on this trainer, and return the resulting event."""
     value = None
     for stage in EffectStages(trainer).chain(effect):
         value = stage.work(value)

@@ -1,4 +1,9 @@
-"""Outer momentum in exchanges, on every parameter store."""
+"""Tests outer momentum, the momentum step that a node applies to parameters just before it averages them with a peer.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The step is MU times the
+block's movement since its *anchor*, its value at its last exchange. The *final averaging* follows the last training
+step, and gives all nodes the same model.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,7 @@ from gossip.rule import Controls, Rule, State
 from gossip.rule.outer_momentum import OuterMomentum
 from tests.mixing.members import BLOCKS, DIM, Member, NewStore, array_store, total
 
-MU = 0.6
+MU = 0.6  # the outer momentum coefficient
 START = np.random.default_rng(0).normal(size=DIM)
 
 

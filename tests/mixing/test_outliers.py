@@ -1,4 +1,10 @@
-"""Tests outlier detection by distance: which peers are ignored, and which models are left out of a mean."""
+"""Tests outlier detection by distance: which peers are ignored, and which models are left out of a mean.
+
+Each time a node averages with a peer, it measures the distance between their models. It *ignores* the updates of a peer
+that is much further away than its other peers, and *reports* that peer to the user if this continues. If the distant
+peer is its only peer, it cannot tell which of the two is faulty, so the peer is only *disputed*. A node's *drift* is
+how far its own steps move its model between two updates.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +20,7 @@ OTHER = b"other"
 
 
 def accepts(outliers: Outliers, key: bytes, distance: float, norm: float = 1e3, is_training: bool = True) -> bool:
+    """Return whether an update from a peer at `distance` is accepted. `norm` is the rms of our own weights."""
     return outliers.accepts(key, Distance(distance), lambda: norm, is_training)
 
 
@@ -46,7 +53,10 @@ def test_reported_peer_is_accepted_only_after_staying_near(outliers: Outliers) -
 def test_peer_at_four_times_the_median_is_ignored_only_if_unrelated(
     outliers: Outliers, norm: float, is_accepted: bool
 ) -> None:
-    """The only holder of a class can be that far, and so can random weights."""
+    """Both an honest peer with a class of its own and a peer with random weights can be at four times the median.
+
+    Only the random weights are also further away than the norm of our own weights.
+    """
     assert set(run_rounds(outliers, 1, 4, norm=norm)) == {is_accepted}
 
 
@@ -75,7 +85,8 @@ def test_outlier_stays_ignored_when_the_healthy_peer_has_left(outliers: Outliers
 
 def test_unreadable_answers_do_not_clear_an_outlier(outliers: Outliers) -> None:
     run_rounds(outliers, 1, 50)
-    assert not any(outliers.accepts(OTHER, Distance(0.0, 1.0, 2.0), lambda: 1e3, True) for _ in range(50))
+    nothing_decoded = Distance(measured=0.0, unread_share=1.0, unread_min=2.0)
+    assert not any(outliers.accepts(OTHER, nothing_decoded, lambda: 1e3, True) for _ in range(50))
 
 
 def test_member_far_from_all_peers_accepts_their_updates(outliers: Outliers) -> None:

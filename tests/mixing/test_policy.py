@@ -1,4 +1,8 @@
-"""Tests that the exchange policy's state survives a checkpoint and a restart."""
+"""Tests that a node's knowledge of its peers (`ExchangePolicy`) survives a checkpoint and a restart.
+
+That knowledge includes which peers have sent harmful updates, and how non-IID the members' data are (their
+*heterogeneity*). With `is_own`, a node has private data, and judges peers by their distance rather than by the loss.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,10 @@ def make_trainer(label: int = 0, policy: PolicyConfig = DEFAULT_POLICY, is_own: 
 
 
 def receive(trainer: Trainer, peer: bytes, distance: float) -> float:
-    """Answer an offer that is `distance` away in every coordinate. Returns the share of the update that stays."""
+    """Average with a peer whose model is `distance` away in every coordinate.
+
+    Return the fraction of the update that was accepted.
+    """
     peer_x = trainer.x + np.float32(distance)
     before = trainer.x.copy()
     replica = Replica(ArrayStore(peer_x))
@@ -56,7 +63,7 @@ def restarted(trainer: Trainer, change=lambda counters: None, **options: bool) -
 
 @pytest.fixture
 def attacked() -> Trainer:
-    """A node that has reverted updates of BAD so often that it reports this peer."""
+    """A trainer that has reverted so many updates from BAD that it distrusts this peer."""
     trainer = make_trainer()
     trainer.step()
     while not trainer.policy.trust.distrusted:
@@ -93,7 +100,10 @@ def test_infinite_update_does_not_break_checkpoints(attacked: Trainer) -> None:
 
 
 def test_restarted_member_accepts_the_updates_that_catch_up() -> None:
-    """A member without common samples comes back far behind, and every peer is much further than it was."""
+    """After a restart, a member is far behind all of its peers.
+
+    It must not reject them as outliers because of that distance.
+    """
     trainer = make_trainer(is_own=True)
     for peer in HONEST:
         receive(trainer, peer, 1e-3)

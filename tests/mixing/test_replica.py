@@ -1,6 +1,14 @@
-"""The exchange, from the offer to the answer: every test has the same outcome on every parameter store.
+"""Tests `Replica`, which averages a node's model with its peers' models.
 
-The fixtures of conftest.py give the stores. tests/torch/test_exchange.py runs the same tests on PyTorch's tensors.
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The *offerer* sends its
+values in an *offer*, and the *responder* returns the update in an *answer*. An offered block is *in flight* until the
+answer arrives. A block's *drift* is how far it has moved since it was last averaged. A block's *range* is the largest
+difference between two nodes' values at which one node can still decode the other's. A block is *lost* once several
+peers have failed to decode it, and *coarse* if it was downloaded at low precision. The *defence* is the set of checks
+that reject harmful updates from peers.
+
+The fixtures in conftest.py run each test on both parameter stores. `DeviceStore` estimates drift from count sketches,
+one *slice* of the model at a time. tests/torch/test_exchange.py runs the same tests on PyTorch tensors.
 """
 
 from __future__ import annotations
@@ -24,7 +32,8 @@ from gossip.mixing.statistics import MixStatistics
 from gossip.mixing.warmup import warm_up
 from tests.mixing.members import BETAS, BLOCKS, DIM, STEPS, Adam, Member, NewStore, array_store, pair, total
 
-ROUNDING = 4 * np.spacing(np.float32(8))  # of a sum of two models, after one exchange
+# The largest float32 rounding error in the sum of two models, after one exchange.
+ROUNDING = 4 * np.spacing(np.float32(8))
 ALL_BLOCKS = np.arange(BLOCKS, dtype=np.int32)
 norm = np.linalg.norm
 
@@ -55,7 +64,10 @@ def test_exchange_keeps_the_sum_and_halves_the_distance(new_store: NewStore, see
 
 
 def test_first_exchange_after_a_normally_distributed_step_fails_few_blocks(new_store: NewStore) -> None:
-    """No exchange has adapted the ranges yet: they follow from the measured drift, which a sketch only estimates."""
+    """Before the first exchange, ranges are derived from the drift.
+
+    `DeviceStore` only estimates the drift, so a few of its blocks may fail.
+    """
     i, j = pair(new_store, movement=0.0, blocks=300)
     for member in (i, j):
         member.step(0.01)
@@ -101,7 +113,8 @@ def test_offer_avoids_blocks_last_mixed_with_the_same_peer(new_store: NewStore) 
     first = i.offer(1 / 2, peer=j.key)
     i.apply(j.respond(first)[0], peer=j.key)
     assert i.exchange_with(Member(new_store, j.x, seed=5), 1 / 2).offerer.failed < BLOCKS // 2
-    i.rows[:, 0] += np.float32(0.5)  # the same drift in every block, also by a sketch
+    # Change one value per block, so that even a sketch measures the same drift in every block.
+    i.rows[:, 0] += np.float32(0.5)
     assert not set(i.offer(1 / 3, peer=j.key).blocks) & set(first.blocks)
 
 
@@ -124,7 +137,7 @@ def test_padding_stays_zero(new_store: NewStore) -> None:
 
 
 def test_warm_up_does_not_affect_an_open_exchange(new_store: NewStore) -> None:
-    """A loop may warm up while another in its process has an exchange in flight."""
+    """A training loop may compile the kernels while another loop in the same process waits for an answer."""
     (i, j), (same_i, same_j) = pair(new_store, 8), pair(new_store, 8)
     same_i.exchange_with(same_j)
     offer = i.offer()
@@ -182,7 +195,7 @@ def test_device_store_offers_moved_blocks_from_outside_the_current_slice(new_dev
     moved = np.arange(10)
     i, _ = pair(new_device_store, 1, 0.0, blocks=blocks)
     i.rows[moved] += np.random.default_rng(1).normal(0, 0.1, (moved.size, BLOCK)).astype(np.float32)
-    for _ in range(8):  # the first pass begins anywhere
+    for _ in range(8):  # the store starts at a random slice, so let it measure all slices first
         i.offer(2 / blocks)
         i.replica.forget(1)
     offered = [i.offer(2 / blocks, number).blocks for number in range(5)]
@@ -400,7 +413,7 @@ def test_lost_block_is_replaced_in_the_next_exchange(new_store: NewStore) -> Non
 
 
 def test_lost_block_is_replaced_when_offers_hold_a_part_of_the_model(new_store: NewStore) -> None:
-    """The block is then in another row of the message than of the model, and not in every slice."""
+    """In a partial offer, the block's position in the message differs from its index in the model."""
     subject, *others = swarm(new_store)
     taken = [subject.exchange_with(others[number % 3], 1 / 6).offerer.replaced_blocks for number in range(10)]
     assert taken.count((DIVERGED_BLOCK,)) == 1
@@ -408,7 +421,10 @@ def test_lost_block_is_replaced_when_offers_hold_a_part_of_the_model(new_store: 
 
 
 def test_block_is_found_lost_although_one_peer_shares_it(new_store: NewStore) -> None:
-    """Two members with the same diverged block can read each other's, however often they meet."""
+    """Two members with the same diverged block can always decode each other's copy.
+
+    These successes must not keep resetting the block's count of failures.
+    """
     subject, twin, *others = swarm(new_store, diverged=2)
     for _ in range(3):
         subject.ranges[DIVERGED_BLOCK] = twin.ranges[DIVERGED_BLOCK] = 0.5
@@ -419,7 +435,7 @@ def test_block_is_found_lost_although_one_peer_shares_it(new_store: NewStore) ->
 
 
 def test_peer_that_has_lost_a_block_gives_no_copy(new_store: NewStore) -> None:
-    """The block is then offered as usual, until three more peers could not read it."""
+    """If the peer sends no copy, the block is offered normally until three more peers have failed to decode it."""
     subject, other, *rest = swarm(new_store, diverged=2)
     for peer in rest:
         subject.exchange_with(peer)
@@ -432,7 +448,7 @@ def test_peer_that_has_lost_a_block_gives_no_copy(new_store: NewStore) -> None:
 
 @pytest.mark.parametrize("fraction", [1.0, 0.25])
 def test_pair_with_a_diverged_block_converges_without_repair(new_store: NewStore, fraction: float) -> None:
-    """Neither can know which of them diverged: they widen their ranges and meet in the middle."""
+    """Neither member can know which of them has diverged, so they widen their ranges and average the block."""
     subject, other = swarm(new_store, 2, noise_rms=0.3)
     assert converges(subject, other, fraction, rounds=100, distance=1e-3)
 
@@ -440,7 +456,7 @@ def test_pair_with_a_diverged_block_converges_without_repair(new_store: NewStore
 def max_weight_with_malicious_peer(new_store: NewStore, seed: int, rounds: int) -> float:
     """Train beside a peer that fails every block, and return the largest absolute weight.
 
-    The run is long enough for that peer's failures to coincide with honest ones.
+    The run is long enough for the malicious failures to coincide with accidental failures of honest peers.
     """
     rng = np.random.default_rng(seed)
     members = swarm(new_store, 3, diverged=0)
@@ -503,7 +519,7 @@ def test_outlier_is_ignored_and_still_moves_towards_us(new_store: NewStore, outl
 
 
 def test_distant_running_statistics_make_no_outlier(new_store: NewStore) -> None:
-    """With non-IID data they are much further apart than weights."""
+    """With non-IID data, honest members' running statistics are much further apart than their weights."""
     i, j = pair(new_store, 3, movement=1e-4)
     add_near_peers(j)
     j.replica.has_statistics[0] = True
@@ -515,7 +531,7 @@ def test_distant_running_statistics_make_no_outlier(new_store: NewStore) -> None
 
 @pytest.mark.parametrize("fraction", [1.0, 0.5])
 def test_responder_that_drops_part_of_an_update_keeps_the_sum(new_store: NewStore, fraction: float) -> None:
-    """Its answer says what is left of the update, so both sides move by the same amount."""
+    """The answer contains only the accepted part of the update, so both members move by the same amount."""
     i, j = pair(new_store, 2)
     accept_only(j, 0.1)
     before = total(i, j)
@@ -528,7 +544,10 @@ def test_responder_that_drops_part_of_an_update_keeps_the_sum(new_store: NewStor
 
 
 def test_offerer_that_drops_part_of_an_update_changes_the_sum(new_store: NewStore) -> None:
-    """The peer has already moved. Each of our coordinates then cancels the peer's update, or stays as it was."""
+    """The responder has already moved.
+
+    Each of the offerer's coordinates then either moves by the opposite amount, or is unchanged.
+    """
     i, j = pair(new_store, 2, movement=0.0)
     accept_only(i, 0.6)
     i.x += np.float32(0.01)
@@ -602,7 +621,7 @@ def forge_moments(victim: Member, liar: Member, code: int) -> None:
     assert victim.replica.counts.momentum_mixed > 30 * BLOCKS
 
 
-UNEVEN = np.exp2(np.random.default_rng(5).uniform(-6, 0, DIM))  # sizes of gradients
+UNEVEN = np.exp2(np.random.default_rng(5).uniform(-6, 0, DIM))  # a different gradient scale for each parameter
 FIRST_HALF_TINY = np.repeat([1e-4, 1.0], DIM // 2)
 
 
@@ -612,7 +631,7 @@ def test_second_moments_are_averaged_in_groups_and_keep_their_shape_within_each(
     assert exchange_moments(i, j) == BLOCKS
     after = j.adam.squares.reshape(before.shape)
     expected = (before.mean(1) + peer_squares.mean(1) / peer_squares.mean() * before.mean()) / 2
-    np.testing.assert_allclose(after.mean(1), expected, rtol=0.2)  # a code is a factor of 1.4
+    np.testing.assert_allclose(after.mean(1), expected, rtol=0.2)  # means are quantised in steps of a factor of 1.4
     factors = after / before
     is_unclipped = after < 0.99 * before.max()
     assert np.nanmedian(np.nanstd(np.where(is_unclipped, factors, np.nan), 1)) < 1e-4
@@ -637,7 +656,7 @@ def test_square_means_convert_to_the_levels_of_version_0_5_and_back() -> None:
 
 @pytest.mark.parametrize("scale", [1.0, 1e-3])
 def test_second_moments_reach_a_member_without_gradients(new_store: NewStore, scale: float) -> None:
-    """This also holds if its loss is a thousandth of the peer's, as with mean instead of sum reduction."""
+    """This also holds if the member's loss is a thousandth of the peer's, as with mean instead of sum reduction."""
     member = adam_member(new_store, 1, scale * FIRST_HALF_TINY)
     other = adam_member(new_store, 2, FIRST_HALF_TINY[::-1])
     before = member.adam.squares.copy()
@@ -650,7 +669,7 @@ def test_second_moments_reach_a_member_without_gradients(new_store: NewStore, sc
 
 @pytest.mark.parametrize("code", [0, 200])
 def test_forged_second_moments_never_exceed_our_largest(new_store: NewStore, code: int) -> None:
-    """A peer may shorten our steps, but never below those of our largest gradients."""
+    """Larger second moments mean smaller steps, so without this limit a peer could stall our training."""
     victim = adam_member(new_store, 1, UNEVEN)
     largest = victim.adam.squares.max()
     forge_moments(victim, adam_member(array_store, 2, np.ones(DIM)), code)
@@ -697,7 +716,10 @@ def test_block_that_moves_far_more_than_the_median_stays_readable(new_store: New
 
 
 def test_late_member_still_converges_in_the_final_averaging(new_store: NewStore) -> None:
-    """Three members have agreed for long when the fourth stops: their ranges must not have shrunk to nothing."""
+    """Three members average among themselves for a long time before the fourth has finished training.
+
+    Their ranges shrink as they converge, but must stay wide enough for them to average with the fourth member.
+    """
     rng = np.random.default_rng(1)
     start = rng.normal(size=DIM)
     members = [Member(new_store, start, seed) for seed in range(4)]
@@ -716,6 +738,7 @@ def test_exchange_counts_add_up(new_store: NewStore) -> None:
     members[0].x[0] = np.nan
     members[1].exchange_with(members[0])
     counts = [member.replica.counts for member in members]
+    # `swarm` has run 3 rounds of 4 exchanges, and this test has added one exchange.
     for name in ("offers", "answers", "applied"):
         assert sum(getattr(member_counts, name) for member_counts in counts) == 13
     assert (

@@ -1,4 +1,8 @@
-"""Tests that non-IID members end with the variance of their pooled samples, not the mean of their variances."""
+"""Tests the averaging of batch normalisation's running variances between members with non-IID data.
+
+The members must end with the variance of their pooled samples, not with the mean of their variances. In an *exchange*,
+two nodes average a part of their models.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +19,15 @@ from gossip.models.model import build_model
 
 CHANNELS = 40
 _random = np.random.default_rng(1)
-SAMPLES = _random.normal(_random.normal(0, 3, (4, 1, CHANNELS)), 0.5, (4, 500, CHANNELS))  # of four members
+# [member, sample, channel]. Each of the four members has different means, and a variance of 0.25.
+SAMPLES = _random.normal(_random.normal(0, 3, (4, 1, CHANNELS)), 0.5, (4, 500, CHANNELS))
 
 
 def assert_variances_of_all_samples(replicas: list[Replica], variances: list[np.ndarray]) -> None:
     """Average in pairs, as at the end of a run, and check `variances`, which are views of the members' models."""
     assert np.mean(variances, axis=0) == pytest.approx(0.25, rel=0.2), "plain averaging would give 0.25"
     for replica in replicas:
-        replica.coder.ranges[:] = 16.0
+        replica.coder.ranges[:] = 16.0  # widen the quantisation range, so that the distant means can be decoded
     for offerer, responder in [(0, 1), (2, 3), (0, 2), (1, 3)] * 3:
         assert not exchange(replicas[offerer], replicas[responder], 1.0, bits=8).offerer.failed
     assert np.array(variances) == pytest.approx(np.tile(SAMPLES.var(axis=(0, 1)), (4, 1)), rel=0.1, abs=0.2)

@@ -1,4 +1,10 @@
-"""Tests that `Trust` accepts honest peers' updates, and progressively rejects harmful ones."""
+"""Tests that `Trust` accepts honest peers' updates, and progressively rejects harmful ones.
+
+An *update* is the change to a node's model from averaging with a peer, which is identified by its *key*. *Common
+samples* are a small set of samples that represents the data of all nodes. A *trial* measures their loss with and
+without an update. A peer is *persistent* if its updates keep pointing in the same direction. The *baseline* is the
+median behaviour of the longest-known peers.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +62,7 @@ class Quadratic:
         return make_update(peer, change.reshape(BLOCKS, BLOCK))
 
     def receive(self, update: Update) -> float:
-        """Apply an update through the defence, much as a replica does, and return the accepted share."""
+        """Apply the part of an update that `Trust` accepts, and return the accepted fraction."""
         share = self.trust.accepted_share(update)
         scaled_update = update._replace(scales=np.float32(share) * update.scales)
         scaled_update.add_to(self.x)
@@ -98,7 +104,10 @@ def test_an_update_after_which_our_own_loss_jumps_is_reverted() -> None:
 
 @pytest.mark.parametrize(("loss", "reported"), [(0.2, set()), (0.02, {BAD})])
 def test_steadily_harmful_peer_loses_trust(loss: float, reported: set[bytes]) -> None:
-    """The peer is reported only if the harm is large relative to the loss, or honest newcomers would be too."""
+    """The peer is reported only if its harm is large relative to the loss.
+
+    Otherwise honest members that have just joined, and still lag behind, would be reported too.
+    """
     model = Quadratic()
     shares = []
     for _ in range(60):
@@ -112,7 +121,10 @@ def test_steadily_harmful_peer_loses_trust(loss: float, reported: set[bytes]) ->
 
 @pytest.mark.parametrize(("statistics", "is_followed"), [((slice(10, 20),), True), ((), False)])
 def test_running_statistics_do_not_affect_trust(statistics: tuple[slice, ...], is_followed: bool) -> None:
-    """Their "gradient" is the difference from the batch statistics, and an honest peer's may be biased for long."""
+    """Running statistics have no true gradient: that entry holds their difference from the batch statistics.
+
+    An honest peer's updates may correlate with it for a long time, which must not count as harm.
+    """
     model = Quadratic()
     model.trust = make_trust(lambda samples: 1.0, statistics=statistics)
     gradient = model.x.copy()
@@ -139,7 +151,7 @@ def test_small_swarm_rejects_only_gross_harm(others: int) -> None:
 
 @pytest.mark.parametrize(("bias", "share"), [(0.02, 0.0), (-0.02, 1.0)], ids=["malicious", "unusual data"])
 def test_persistent_peer_is_accepted_only_if_it_lowers_the_loss(bias: float, share: float) -> None:
-    """This needs a fresh gradient, since the stored one is stale. Here the stored one is pure noise."""
+    """The decision needs a fresh gradient, since the stored gradient is stale. Here the stored gradient is noise."""
     model = Quadratic()
     model.trust = make_trust(model.loss, lambda: 2 * model.x)
     model.trust.on_gradient(model.update(BAD, 1.0).change.ravel(), 1.0)
@@ -163,7 +175,7 @@ def test_persistent_peer_that_hardly_changes_the_loss_is_accepted(norm: float, i
 
 
 def test_peer_that_turns_harmful_soon_loses_trust() -> None:
-    """A good record is forgotten like any other."""
+    """A long history of good updates must not protect a peer that starts to do harm."""
     model = Quadratic()
     model.trust = make_trust(model.loss, lambda: 2 * model.x)
     shares = []
@@ -188,7 +200,10 @@ def test_a_trial_leaves_a_harmless_update_as_it_was_bit_for_bit() -> None:
 
 @pytest.mark.parametrize(("blocks", "share"), [(BLOCKS, 0.0), (1, 1.0)])
 def test_suspect_peer_gets_a_trial_when_its_update_covers_the_model(blocks: int, share: float) -> None:
-    """Without this trial, two members with wrong labels cost three points of accuracy in the final averaging."""
+    """Updates cover the whole model in the averaging at the end of a run.
+
+    Without a trial of these updates, two members with wrong labels cost three points of accuracy.
+    """
     model = Quadratic()
     direction = model.x.copy()
     threshold = [np.inf]
@@ -204,7 +219,7 @@ def test_suspect_peer_gets_a_trial_when_its_update_covers_the_model(blocks: int,
 
 
 def test_new_keys_do_not_shift_the_baseline() -> None:
-    """Otherwise, twenty new keys beside seven old peers would make their large updates the norm."""
+    """An attacker's twenty new keys outnumber seven old peers, but must not make its large updates seem normal."""
     model = Quadratic()
     old = (*HONEST, b"sixth", b"seventh")
     for _ in range(3):
