@@ -1,4 +1,4 @@
-"""The update rule, which controls a member's steps, its offers and its exchanges.
+"""The update rule, which adjusts a node's learning rate and decides which parameters it averages with its peers.
 
 docs/algorithm.md explains it, and how to replace it.
 """

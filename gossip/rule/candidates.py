@@ -1,12 +1,17 @@
-"""Weights each block by how much averaging it with a given peer gains, per unit of drift.
+"""Weights the blocks of a model by how useful it is to average them with a given peer.
+
+A *block* is 256 consecutive values of the model's flat parameter vector. A block's *drift* is how far it has moved
+since it was last averaged. A node multiplies each block's drift by its weight, and sends the highest-scoring blocks to
+the peer in an *offer*.
 
 A difference d between two models raises the loss by about d^2 times the curvature, which is proportional to the
-gradient's mean square v. For a given number of exchanges, the total loss is lowest if each block is averaged with a
-frequency proportional to sqrt(v). Drift alone does not show that: Adam divides each step by sqrt(v), and SGD soon stops
-moving in steep directions. Running statistics drift most of all, but hardly affect the steps.
+gradient's mean square v. For a fixed amount of communication, the total loss is lowest if each block is averaged with a
+frequency proportional to sqrt(v). Drift alone does not reflect v: Adam divides each step by sqrt(v), and SGD soon stops
+moving in steep directions. Running statistics have the largest drift, but hardly affect training.
 
-Each block visits our partners in a fixed cycle (protocol/exchanging/partners.py), and gains most with the next one.
-That peer has probably waited as long as we have, and has not yet received the result of the block's last exchange.
+Each block is averaged with this node's partners in a fixed cyclic order (protocol/exchanging/partners.py). The next
+partner in the cycle is the most useful: its copy of the block has probably drifted for as long as our copy, and does
+not yet include the result of our last averaging.
 """
 
 from __future__ import annotations
@@ -20,10 +25,11 @@ from numpy.typing import NDArray
 from gossip.protocol.interface.events import Turn
 from gossip.rule.layout import Floats
 
-# Weight of a block that was last averaged with the same peer. The two then differ only by their drift since. Other
-# pairs differ about three times as much: by their drift, plus what their last exchanges left over.
+# Weight of a block that was last averaged with the same peer. The two copies then differ only by their drift since that
+# time. Another peer's copy differs about three times as much, because older differences add to the drift.
 SAME_PEER = 0.3
-# Lowest weight of a block that is due with another partner, so that a slow partner cannot hold it up forever.
+# Lowest weight of a block whose next partner is a different peer. It is above 0, so that the block does not wait
+# forever for a slow partner.
 OUT_OF_TURN_MIN = 0.03
 STATISTICS_WEIGHT = 0.01  # weight of blocks with running statistics
 WEIGHT_MIN = 0.03  # lowest gradient weight, relative to the mean, so that every block is offered eventually
@@ -40,7 +46,7 @@ class Candidates(NamedTuple):
     squares: Floats  # float32[n], the sum of Adam's second moments, or of the squared momentum; 0 without either
     is_same_peer: NDArray[np.bool_]  # last averaged with the peer that will get the offer
     is_turn: NDArray[np.bool_]  # that peer is the block's next partner, and we are the side that offers it
-    out_of_turn: float = 1.0  # the weight of the other blocks
+    out_of_turn: float = 1.0  # the weight of the blocks for which `is_turn` is false
     has_statistics: NDArray[np.bool_] | np.bool_ = np.False_  # the block holds running statistics
 
     @classmethod
@@ -72,7 +78,8 @@ class Candidates(NamedTuple):
             next_positions[last_partners == peer_tag(key)] = (position + 1) % len(turn.cycle)
         # Each side offers every second block. Otherwise both would often send the same one at the same time.
         is_turn = (next_positions == turn.place) & (side == turn.is_first)
-        # If the offer needs most of the blocks that are due, it cannot choose by drift, so other blocks weigh more.
+        # If the offer needs most of the blocks whose turn it is, little choice by drift is left. Raise the weight of
+        # the other blocks in that case.
         share_of_due_blocks = share * 2 * len(turn.cycle)
         return cls(squares, is_same_peer, is_turn, min(1.0, max(OUT_OF_TURN_MIN, share_of_due_blocks**2 / 2)))
 

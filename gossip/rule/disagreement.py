@@ -1,5 +1,8 @@
 """Measures how a member's model disagrees with its peers', from the updates that exchanges make to it.
 
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. An averaged block is called
+*mixed*.
+
 Time is divided into windows. A window ends once it has enough steps and as many mixed blocks as the model has. With
 u_k the sum of all updates in window k, W its steps, and x_0 the model at the member's first step:
 
@@ -7,9 +10,9 @@ u_k the sum of all updates in window k, W its steps, and x_0 the model at the me
     spread       q   = |u_k| / (sqrt(W) |x - x_0|)
     persistence  rho = cos(u_k, moving average of u_0 ... u_(k-2))
 
-With IID data, updates undo the noise of batches, and rho is near 0. With non-IID data a member's own steps keep leading
-away from the others, so every update points back the same way. Window k - 1 is left out, because momentum and
-incomplete mixing carry noise from one window into the next.
+With IID data, updates only undo minibatch noise, and rho is near 0. With non-IID data, a member's own steps keep
+leading away from the other members, so every update points back in the same direction. The moving average leaves out
+window k - 1, because momentum and incomplete mixing carry noise from one window into the next.
 """
 
 from __future__ import annotations
@@ -46,19 +49,22 @@ class Disagreement:
         self._trained = layout.trained(slice(None), self._columns)
         self._current, self._previous, self._older = np.zeros((3, *self._trained.shape), np.float32)
         self._start: Floats | None = None
-        self._steps = self._mixed = 0  # in the current window
+        self._steps = self._mixed = 0  # numbers of steps and of mixed blocks in the current window
         self._total_weight = 0.0  # the weight of the cosines in `persistence`
         self._period = math.inf
-        self._idle_steps = 0  # since the last update
+        self._idle_steps = 0  # number of steps since the last update
 
     @property
     def period(self) -> float:
-        """Steps in which as many blocks are mixed as the model has. It grows without bound when exchanges stop."""
+        """The number of steps that it takes to mix one model's worth of blocks. It keeps growing if exchanges stop."""
         return max(self._period, self._steps - self._window_steps)
 
     @property
     def recent_period(self) -> float:
-        """`period`, or the steps so far in the first window. Infinite before any update, and once they have stopped."""
+        """Like `period`, but during the first window it is the number of steps so far.
+
+        It is infinite before the first update, and after updates have stopped arriving.
+        """
         is_first = self._period == math.inf
         expected_period = self._steps - self._idle_steps if is_first else self._period
         if self._idle_steps > expected_period + self._window_steps or (is_first and not self._mixed):

@@ -1,12 +1,14 @@
 """Averages Adam's second moments between two members, from their row and column means.
 
-Adam divides each gradient by the root of its second moment v. Members' gradients cancel as they should only if all
-divide by the same numbers. A matrix V is close to the outer product of its row and column means (Adafactor, Shazeer &
-Stern 2018, arXiv 1804.04235), so each side sends those, r and c, and the other one sets
+Adam divides each gradient by the square root of its second moment. Opposing gradients of different members cancel in
+the averaged model only if all members divide by the same numbers. A matrix V of second moments is close to the outer
+product of its row means r and column means c (Adafactor, Shazeer & Stern 2018, arXiv 1804.04235). So each member sends
+only these *factors*, and the receiver sets
 
     V = (V + mean(V) (r / mean(r)) (c / mean(c))^T) / 2
 
-The mean of V stays as it is. So a peer's loss may have another scale, and its optimizer another step count.
+This leaves the mean of V unchanged. So it does not matter if the peer scales its loss differently, or if its optimizer
+has made a different number of steps.
 """
 
 from __future__ import annotations

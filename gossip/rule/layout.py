@@ -1,4 +1,4 @@
-"""Describes a model to the update rule: one flat vector in blocks, of which an optimizer trains most values."""
+"""Describes a model's flat parameter vector: its blocks of 256 values, its tensors, and which values are trained."""
 
 from __future__ import annotations
 

@@ -1,17 +1,22 @@
 """Averages every tensor along the few directions in which members drift apart fastest.
 
-A layer's gradient is a sum of outer products with its inputs, and most of what differs between members lies in a few
-input directions. Models drift along these within a few steps, long before a block's turn comes. So an offer also
-carries projections on them, as in PowerGossip (Vogels et al. 2020, arXiv 2008.01425). For a matrix X with momentum M:
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*.
 
-    offer     Q = orthonormalise(Q A^T A), with A = M, or without momentum X - X at the last exchange of its blocks
+A layer's gradient is a sum of outer products with its inputs, so most of the difference between members lies in a few
+input directions. Models drift apart along these directions within a few steps, much faster than the blocks are
+exchanged. So an offer also carries each matrix's projections on these directions Q, as in PowerGossip (Vogels et al.
+2020, arXiv 2008.01425). For a weight matrix X with momentum M, and mixing weights w and w_m:
+
+    offer     Q = orthonormalise(Q A^T A), where A is M, or without momentum the change in X since its last exchange
               send Q, P = Q X^T and N = Q M^T
-    answer    D = w (P - Q X^T), less what the exchange of blocks has done;    X += D^T Q
+    answer    D = w (P - Q X^T), corrected for the blocks just averaged;         X += D^T Q
               E = w_m (N - Q M^T);                                             M += E^T Q;    send D and E
     apply     X -= D^T Q;    M -= E^T Q
 
-A vector is a matrix with one column, so it is averaged whole. The only state is Q: nothing per parameter or per peer.
-The caller bounds |D|, and may refuse it. No peer can raise the norm of M above its previous maximum.
+A vector is treated as a matrix with one column, so all of its values are averaged. The only state is Q: nothing is
+stored per parameter or per peer. The caller limits the norm of D, and may reject D. No peer can raise the norm of M
+above its previous maximum.
 """
 
 from __future__ import annotations
@@ -39,7 +44,7 @@ class Subspace(NamedTuple):
 
     group: Group
     directions: Floats
-    has_factors: bool  # second moments take the place of momentum
+    has_factors: bool  # the messages carry row and column means of Adam's second moments instead of momentum
 
     def project(self, vector: Floats) -> Floats:
         projections = np.empty(self.group.projections, np.float32)
@@ -50,7 +55,8 @@ class Subspace(NamedTuple):
         kernels.add_product(self.group.shapes, vector[self.group.span], self.directions, projections)
 
 
-# Adds D^T Q to x as `Subspace.add` does, unless the defence refuses it. Returns whether x was changed.
+# A callback that adds D^T Q to x as `Subspace.add` does, unless it rejects the update as harmful. It returns whether x
+# was changed.
 Move = Callable[[Subspace, Floats], bool]
 
 
@@ -130,7 +136,8 @@ class LowRank:
         """
         subspace = offer.subspace
         group = offer.subspace.group
-        # The blocks have moved us by (now - before), and will move the peer back by as much.
+        # Averaging the blocks has changed our projections by (current - before), and will change the peer's projections
+        # by the opposite amount. The remaining difference is therefore offered + before - 2 * current.
         update = np.float32(offer.weights[0]) * (offer.x_part + before - 2 * subspace.project(x))
         if not is_bounded(update):
             return b""

@@ -1,17 +1,24 @@
 """Outer momentum without synchronous rounds: each block takes a momentum step just before it is averaged.
 
-Local steps drive members apart, except for the component that all have in common. So when members mix rarely or are far
-apart, the rule lowers their learning rate, and outer momentum restores the common component. Each block has an anchor,
-its value at its last exchange:
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models.
+
+The members' local steps have a common component, which is useful, and individual components, which drive the models
+apart. If members average rarely or are far apart, the update rule lowers their learning rate. Outer momentum, with
+coefficient mu, then amplifies the common component again. Each block x has an *anchor*, its value at its last exchange:
 
     before an exchange, on both sides    v = x - anchor;    anchor = x;    x += mu v
-    when it has added d to x             anchor += (1 - r) d
+    after the exchange has added d to x  anchor += (1 - r) d
 
-With equal r, both partners' d cancel. So the members' mean takes a Nesterov momentum step, as with the optimizers of
-DiLoCo (Douillard et al. 2023, arXiv 2311.08105) and NoLoCo (Kolehmainen et al. 2025, arXiv 2506.10911). A lasting
-movement grows by 1 / (1 - mu), however often and with whom the block is averaged.
+r is the fraction of d that counts towards the next v. The two partners add opposite updates d, which cancel in their
+mean if both use the same r. So the mean of all members' models takes a Nesterov momentum step, as with the optimizers
+of DiLoCo (Douillard et al. 2023, arXiv 2311.08105) and NoLoCo (Kolehmainen et al. 2025, arXiv 2506.10911).
 
-Anchors are never sent. The exchange averages both sides' v all the same, because it comes after the step.
+Each v includes the previous momentum step. So if training keeps moving a block in one direction, the movement is
+amplified by 1 + mu + mu^2 + ... = 1 / (1 - mu). This factor does not depend on how often the block is averaged, or with
+which peers.
+
+Anchors are never sent. The partners' momentum steps are still averaged, because they are added to x before the
+exchange.
 """
 
 from __future__ import annotations
@@ -25,14 +32,14 @@ from gossip.kernels import anchors
 from gossip.kernels.blocks import BLOCK
 from gossip.rule.layout import Blocks, Floats
 
-# The largest share r of an exchange's update that counts as movement, and so is repeated by the momentum. That offsets
-# the drift of non-IID members. With a larger share, IID members overshoot each other.
+# The largest value of r, the fraction of an exchange's update that the momentum repeats. The repetition counteracts the
+# steady drift between members with non-IID data. With a larger fraction, members with IID data overshoot each other.
 REPEATED_SHARE = 0.3
 LEVEL_MAX = np.iinfo(np.int16).max
 
 
 class OuterMomentum:
-    """The anchors of one member's blocks. They take two bytes for each value, once they are used."""
+    """Stores the anchors of one member's blocks as int16. The memory is allocated at the first momentum step."""
 
     def __init__(self, blocks: int) -> None:
         self._levels = np.zeros((0, BLOCK), np.int16)

@@ -1,22 +1,29 @@
 """The default update rule: pairwise averaging of a few blocks, and of every tensor in a few directions.
 
-x is one member's model. disagreement.py measures the period tau, the spread q and the persistence rho.
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*.
+
+In the formulas below, x is one member's model, and `progress` is the completed fraction of the run. disagreement.py
+measures three quantities. The *period* tau is the number of steps in which the whole model is averaged once. The
+*spread* q is the size of the exchanges' updates, relative to how far the model has moved. The *persistence* rho is the
+cosine between recent and older updates, which is high if the data are non-IID. The other names are fields of `Rule` and
+`State`.
 
     heterogeneity   h = clip((rho - persistence_iid) / (persistence_full - persistence_iid), 0, 1)
-    separation      g = clip((3 distance / distance_full - 1) / 2, 0, 1), in a run of several periods
+    separation      g = clip((3 distance / distance_full - 1) / 2, 0, 1), if the run lasts several periods
     outer momentum  mu = min(outer_momentum max(g, clip((tau - 20) / 40, 0, 1)), k / (k + 3)), after k periods
                     r = 0.3 max(h, clip((tau - 20) / 40, 0, 1)) of each update is repeated, or 0.3 for Adam
     step            x += the optimizer's step, at ((1 - h) + h a b) c times its learning rate
                     a = min(1, (1 - progress) / annealing);   b = clip(sqrt(adam_period / tau), 1, adam_rate) for Adam
-                    c = 1 - max(mu, min(outer_momentum, 0.6) g), or its root for Adam
-    offer           (1 - n) (1 - mu) share_per_spread q + n share_max of the blocks per step, by candidates.py;
-                    n = h, or with Adam or long delay max(h, g)
-                    and each tensor's projections on 1 + h (rank - 1) directions, or s if the rate is scaled by s,
-                    with max(h, g) for h under long delay, and as far as the link's budget pays for them
+                    c = 1 - max(mu, min(outer_momentum, 0.6) g), or the square root of this for Adam
+    offer           a fraction (1 - n) (1 - mu) share_per_spread q + n share_max of the blocks per step,
+                    where n = h, or n = max(h, g) with Adam or long round trips. candidates.py weights the blocks.
+                    Each tensor is also projected on max(scale, 1 + h (rank - 1)) directions, if bandwidth allows.
+                    With long round trips, max(h, g) replaces h in this number.
     exchange        blocks: outer_momentum.py;   then d = codec((x_peer - x) / 2);   x += d, and the peer subtracts d
                     projections: low_rank.py.   Adam's second moments: factored_moments.py
 
-Where members are close, mix often and have h = 0, the rule leaves the learning rate and the normalisation as they are.
+If members are close, average often and have h = 0, the rule changes neither the learning rate nor batch normalisation.
 """
 
 from __future__ import annotations
@@ -39,14 +46,18 @@ from gossip.rule.layout import Blocks, Floats, Layout
 from gossip.rule.outer_momentum import REPEATED_SHARE
 
 EXCHANGE_BITS = 7  # bits per value in an offer and its answer together
-# Outer momentum, which makes up for shorter steps, takes some periods to build up. So the distance has no effect in a
-# run of at most the first number of periods, and its full effect from the second.
+# (low, high) run lengths, in periods. Outer momentum needs a few periods to build up before it compensates for a lower
+# learning rate. So the separation g is 0 in a run of at most `low` periods, and has its full value from `high` periods.
 PERIODS_FOR_MOMENTUM = 1, 4
-RARE_PERIODS = 20, 60  # mixing periods, in steps, between which outer momentum ramps up, however close the members are
+# (low, high) periods, in steps. Outer momentum ramps up as the period grows from `low` to `high`, even if the members
+# are close.
+RARE_PERIODS = 20, 60
 # Nesterov's schedule k / (k + 3). A model moves most in the first periods of a run, and repeating that overshoots.
 NESTEROV_OFFSET = 3
-RATE_REDUCTION_MAX = 0.6  # largest reduction of the rate for distant members before momentum makes up for it
-# Members start from one model, and a high rate harms most before they have mixed. So the first distances count more.
+# The largest fraction by which distance alone lowers the learning rate, while outer momentum is still building up.
+RATE_REDUCTION_MAX = 0.6
+# Factor on the distance during the first measurement window. Members start from the same model, so their distance is
+# still small just when a high learning rate does the most harm.
 FIRST_WINDOW_GROWTH = 5
 
 
@@ -58,8 +69,10 @@ class State:
     measured: Disagreement
     _: KW_ONLY
     scale: float = 1.0  # s, the factor of `train.scaling` on the learning rate
-    distance: float = 0.0  # |peer's model - ours| / |ours|, in peers' offers; it rises at once, and falls slowly
-    budget: float = math.inf  # bits per parameter and step that the link allows; infinite where it is no limit
+    # Moving average of |peer's model - our model| / |our model|, measured from peers' offers. It rises fast and falls
+    # slowly.
+    distance: float = 0.0
+    budget: float = math.inf  # bandwidth in bits per parameter and step; infinite if the link is not a bottleneck
     round_trip: int = 0  # steps from our last answered offer to its answer
     run_steps: float = math.inf  # steps that this member would make in the whole run, at its current speed
     candidates: Candidates | None = None  # the blocks that `Rule.offer` scores
@@ -78,8 +91,8 @@ class Controls(NamedTuple):
     rank: int = 0  # directions for each tensor in low-rank averaging
     rate: float = 1.0  # factor on the learning rate
     renormalisation: float = 0.0  # from 0, batch normalisation, to 1, batch renormalisation
-    # The share of offers that carry the row and column factors of Adam's second moments. If it is above 0, models that
-    # cannot be factored send group means instead.
+    # The fraction of offers that carry the row and column means of Adam's second moments. If it is above 0, a model
+    # that cannot use this format sends one mean for each 32 values instead.
     second_moments: float = 0.0
     outer_momentum: float = 0.0  # mu, for the blocks of the next exchanges: 0 to below 1
     repeated_share: float = REPEATED_SHARE  # r, the share of an exchange's update that outer momentum repeats: 0 to 1
@@ -89,25 +102,26 @@ class Controls(NamedTuple):
 class Rule:
     """The update rule's hyperparameters and hooks. To change the rule, subclass it and give it another name.
 
-    One rule may serve many members, so all that changes belongs in the `State`. Members train together only if their
-    rules have the same name, and their codecs too. Raises SpecError for a setting that is out of range.
+    Many members may share one `Rule`, so keep all mutable state in the `State`. Members train together only if both
+    their rules' names and their codecs' names match. Raises SpecError for a setting that is out of range.
     """
 
     name: str = DEFAULT_RULE
     codec: Codec = LATTICE
 
-    # How disagreement is measured. A window covers the time constant of momentum, and IID members stay below
-    # `persistence_iid`.
+    # Settings of disagreement.py. A measurement window is as long as the time constant of the optimizer's momentum. The
+    # persistence of members with IID data stays below `persistence_iid`.
     window_steps: int = 10
     memory_windows: float = 4.0
     persistence_iid: float = 0.1
     persistence_full: float = 0.3
 
-    # The share of the model to offer per step. Bytes are in proportion to it.
+    # These set the fraction of the model to offer per step. Network traffic is proportional to that fraction.
     share_per_spread: float = 0.25
     share_max: float = 0.05
 
-    # Directions for each tensor (0: none). Each costs half a byte for a column, and seven bytes for a row.
+    # Number of directions on which each tensor is projected (0: none). A direction costs half a byte per column and
+    # seven bytes per row of the tensor.
     rank: int = 3
     # Differences along these directions return within a few steps, so projections help only if they are frequent. On a
     # slow link, the rank is limited so that one set of projections costs at most this many steps' bytes.
@@ -118,17 +132,19 @@ class Rule:
     # The share of offers that carry the factors of Adam's second moments (0: second moments are never averaged).
     second_moments: float = 0.34
 
-    # Adam divides by the size of a member's own gradients, most of which the other members' cancel. So its rate grows
-    # by up to this factor (1: not at all), as far as the period allows.
+    # Adam normalises each step by the size of the member's own gradients. With non-IID data these gradients mostly
+    # cancel between members, so the averaged model moves too slowly. Adam's learning rate is therefore raised by up to
+    # this factor (1: not at all). The factor is smaller if the period is long.
     adam_rate: float = 4.0
     adam_period: float = 160.0  # the mixing period, in steps, from which that factor is 1
 
-    # Members that mix rarely or are far apart make shorter steps, and outer momentum makes up for them (0: neither).
-    # That sets in at a third of this distance.
+    # The largest outer momentum. Members that average rarely or are far apart lower their learning rate, and outer
+    # momentum compensates (0 disables both). The effect starts at a third of the relative distance `distance_full`.
     outer_momentum: float = 0.7
     distance_full: float = 0.3
 
-    annealing: float = 0.25  # the last share of a run, in which the rate falls to let the models meet
+    # The final fraction of a run, in which the learning rate of non-IID members decays so that their models converge.
+    annealing: float = 0.25
     # Use batch renormalisation with non-IID data; otherwise batch statistics reveal which member's classes to expect.
     renormalisation: bool = True
 
@@ -202,9 +218,10 @@ class Rule:
     def weights(self, awaited: int, round_trip: int) -> tuple[float, float]:
         """Return the mixing weights of low-rank averaging.
 
-        Our pending offers and the peers' own all remove the same difference, so they share it, as Metropolis weights do
-        (Xiao & Boyd 2004). Under delay, each answer moves x from its current position (mixing/projecting.py), so no
-        correction is repeated.
+        Concurrent exchanges all correct the same difference, and would overshoot together. So the weight falls with the
+        number of unanswered offers, as Metropolis weights do (Xiao & Boyd 2004). If round trips are long, the weight of
+        x is constant: each answer is then adjusted to the current x (mixing/projecting.py), so no correction is
+        repeated.
 
         Args:
             awaited: The number of our other offers that are unanswered.
@@ -223,8 +240,9 @@ class Rule:
         h = self.heterogeneity(state)
         separation = self.separation(state)
         measured = state.measured
-        # Use the separation where the other measures fail. Delay hides h, and the spread underestimates how much mixing
-        # Adam needs, since its steps stay large however noisy they are.
+        # Fall back on the separation in two cases. Long round trips make h too low. With Adam, the spread
+        # underestimates how much averaging is needed, because Adam's steps stay large even if the gradients are mostly
+        # noise.
         effective_heterogeneity = max(h, separation) if self.is_delayed(state.round_trip) else h
         density = max(effective_heterogeneity, separation) if state.layout.is_adam else effective_heterogeneity
         momentum = self.momentum(state, progress)
@@ -249,10 +267,11 @@ class Rule:
         )
 
     def _repeated_share(self, state: State, heterogeneity: float) -> float:
-        """Return r. SGD members that mix often repeat an update only as far as updates are persistent.
+        """Return r, the fraction of an exchange's update that outer momentum repeats.
 
-        Repeating any other update amplifies noise, and the growing distance then calls for more momentum. Adam and
-        rarely mixing members keep the full share, with which the slow-link benchmarks were tuned.
+        With SGD and frequent averaging, r is proportional to the heterogeneity. Updates between IID members are noise:
+        repeating them would increase the distance, which in turn would raise the momentum further. With Adam or rare
+        averaging, r is REPEATED_SHARE, the value with which the slow-link benchmarks were tuned.
         """
         if state.layout.is_adam:
             return REPEATED_SHARE

@@ -1,4 +1,8 @@
-"""Whole exchanges between two trainers, as bytes, without a node or a network."""
+"""Test helpers that average the models of two trainers through encoded messages, without a network.
+
+One trainer sends a part of its model (`offer`), the other averages it and answers with the update (`respond`), and the
+first applies that answer (`apply`). Together these calls make an `exchange`.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from gossip.training.effect_stages import EffectStages, is_effect_result
 
 
 def run_effect(trainer: Any, effect: ev.Effect) -> Any:
+    """Carry out a command from the node's protocol logic on this trainer, and return the resulting event."""
     value = None
     for stage in EffectStages(trainer).chain(effect):
         value = stage.work(value)
@@ -19,7 +24,17 @@ def run_effect(trainer: Any, effect: ev.Effect) -> Any:
 
 
 def offer(trainer: Any, share: float, moments: bool = False, projections: bool = True) -> bytes:
-    return run_effect(trainer, ev.PickBlocks(1, share, True, moments, 4, projections, True)).body
+    """Return an encoded offer of the fraction `share` of the trainer's model."""
+    effect = ev.PickBlocks(
+        exchange_id=1,
+        fraction=share,
+        skip_in_flight=True,
+        with_momentum=moments,
+        bits=4,
+        with_projections=projections,
+        projects_momentum=True,
+    )
+    return run_effect(trainer, effect).body
 
 
 def respond(trainer: Any, body: bytes) -> Any:

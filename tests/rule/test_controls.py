@@ -1,4 +1,10 @@
-"""Tests how the update rule turns measured disagreement into its controls."""
+"""Tests how the update rule derives a node's settings (`Controls`) from the updates that averaging makes to its model.
+
+Updates that keep pointing in one direction indicate non-IID data, which the rule measures as *heterogeneity*. Among the
+controls, `share` is the fraction of the model to send per step, `rate` is a factor on the learning rate, and `rank` is
+the number of directions in low-rank averaging. A *period* is the number of steps in which the whole model is averaged
+("mixed") once, and the *budget* is the available bandwidth.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Tests low-rank averaging and factored second moments, in encoded exchanges between two replicas."""
+"""Tests low-rank averaging, in which two members average their weight matrices along a few directions.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*. Both messages also carry the
+matrices' *projections* on these directions, and may carry the row and column means of Adam's second moments.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ from tests.rule.exchanges import apply, exchange, offer, respond
 ROWS = 64
 COLUMNS = 99
 SIZE = ROWS * (COLUMNS + 1)
-ONE_BLOCK = 0.01
+ONE_BLOCK = 0.01  # a fraction of the model so small that an offer holds a single block
 TENSORS = [Tensor(0, ROWS, COLUMNS), Tensor(ROWS * COLUMNS, ROWS, 1)]
 norm = np.linalg.norm
 
@@ -76,7 +81,7 @@ def test_a_delayed_answer_does_not_repeat_a_correction_that_was_made_meanwhile(r
     peer = j.x.copy()
     distance = norm(i.x - j.x)
     answer = respond(j, offer(i, ONE_BLOCK)).body
-    i.x[:] = peer  # as if other exchanges had brought it there
+    i.x[:] = peer  # as if other exchanges had already moved this member to the peer's values
     apply(i, answer)
     assert (norm(i.x - peer) < 0.2 * distance) == (round_trip == 32)
 
@@ -134,6 +139,7 @@ def test_damaged_projections_are_refused_or_harmless(optimizer: str, is_answer: 
         i, j = member(1, optimizer), member(2, optimizer)
         body = offer(i, ONE_BLOCK, moments=optimizer == "adamw")
         data, blocks = detach(respond(j, body).body if is_answer else body)
+        # The first 14 cases corrupt each of the first bytes, later cases a random position. Cases above 30 truncate.
         offset = number if number < 14 else rng.integers(1, len(data) - 8)
         data = data[:offset] if number > 30 else data[:offset] + rng.bytes(8) + data[offset + 8 :]
         victim, receive = (i, apply) if is_answer else (j, respond)
