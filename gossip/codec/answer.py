@@ -1,8 +1,13 @@
-"""Encodes an answer, the second half of an exchange: the update of both sides. About 90 bytes per block at 4 bits.
+"""Encodes and decodes an answer, the second message of an exchange. It takes about 90 bytes per block at 4 bits.
 
-The displacements are small whole numbers, called levels. They are sent as bit planes of their magnitudes, the higher of
-which lz4 shrinks, and one sign bit for each level that is not 0. The answer to a compact offer has them in a
-Huffman code instead. Blocks that the responder could not read have no levels.
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The *offerer* sends its
+compressed values, and the *responder* answers with the update that it has added to its own model. A block's *range* is
+the largest difference between two nodes' values at which one node can still decode the other's.
+
+The update is quantised to small integers, called *levels*. Their magnitudes are sent as bit planes, followed by one
+sign bit for each non-zero level. The high planes are mostly 0, so lz4 compresses them well. If the offer used the
+compact format (offer.py), the levels are Huffman-coded instead. Blocks that the responder could not decode have no
+levels.
 """
 
 from __future__ import annotations
@@ -105,7 +110,7 @@ def _copied_parts(copies: Copies | None) -> tuple[Part, ...]:
 def decode_answer(body: bytes, offered: Offered) -> Answer:
     """Decode a peer's answer to our offer. Raises PeerError("DECODE_FAILED") if it is malformed.
 
-    A peer may leave momentum out, but must not send it unasked.
+    The answer may omit the optimizer's moments, but may contain them only if our offer did.
     """
     reader = Reader(body).expect_codec()
     blocks_offered = offered.blocks.size

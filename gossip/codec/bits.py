@@ -69,7 +69,10 @@ def take_array(reader: Reader, kind: str, count: int, dtype: str) -> np.ndarray:
 
 
 def take_range_codes(reader: Reader, count: int, code_min: int, kind: str = "ranges") -> np.ndarray:
-    """Read the next part as uint8[count], code_min..RANGE_CODE_MAX. Raises PeerError for any other code."""
+    """Read the next part as encoded quantisation ranges, uint8[count].
+
+    Raises PeerError if a code is outside code_min..RANGE_CODE_MAX.
+    """
     codes = reader.take(kind, count)
     if codes.translate(None, _RANGE_CODES[code_min:]):  # deletes the valid codes, leaving only invalid ones
         raise malformed(f"{kind}: codes {min(codes)}..{max(codes)}, expected {code_min}..{RANGE_CODE_MAX}")
@@ -77,7 +80,10 @@ def take_range_codes(reader: Reader, count: int, code_min: int, kind: str = "ran
 
 
 def take_quantised(reader: Reader, name: str, blocks: int) -> tuple[np.ndarray, np.ndarray]:
-    """Read two parts of 8-bit blocks: peaks, float32[blocks], and levels, int8[blocks * BLOCK]. Raises PeerError."""
+    """Read blocks that were quantised to 8 bits. Raises PeerError if they are malformed.
+
+    Returns each block's largest magnitude, float32[blocks], and the quantised values, int8[blocks * BLOCK].
+    """
     peaks = take_array(reader, f"{name}_peaks", blocks, "<f4")
     levels = take_array(reader, f"{name}_levels", blocks * BLOCK, "i1")
     if not np.all((peaks >= 0) & (peaks <= MAGNITUDE_MAX)):  # also false for NaN

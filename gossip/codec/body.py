@@ -22,7 +22,7 @@ _EMPTY_PART = PART_HEADER.pack(0)
 
 
 class PartSize(NamedTuple):
-    """Size of one part with and without lz4, for the count of bytes in `gossip.net.ledger`."""
+    """Size of one part before and after compression, for the traffic statistics in `gossip.net.ledger`."""
 
     kind: str
     raw_bytes: int
@@ -38,7 +38,7 @@ class Encoded:
 
 
 class Part(NamedTuple):
-    """A part to be encoded. is_uniform: its bits are random by construction, so lz4 is not tried."""
+    """A part to be encoded. Set `is_uniform` if its bits are uniformly random, to skip the attempt to compress it."""
 
     kind: str
     raw: bytes
@@ -59,9 +59,10 @@ def join(*parts: Part) -> Encoded:
 
 
 def name_parts(codec: str) -> tuple[Part, Part]:
-    """Return the first parts of an offer or an answer that names its codec: an empty one, and the name.
+    """Return the two parts with which a body declares its codec: an empty part as a marker, and then the name.
 
-    The lattice codec's bodies have no name. Their first part is never empty, so version 0.4.0 rejects other codecs.
+    Bodies of the default codec omit both parts, and never start with an empty part. Version 0.4.0 knows only the
+    default codec, so the marker makes it reject the bodies of other codecs.
     """
     return Part("codec", b"", is_uniform=True), Part("codec", codec.encode("ascii"), is_uniform=True)
 

@@ -1,10 +1,15 @@
-"""Makes a codec of three pure NumPy functions. `Float32` is the reference; examples/compressor.py has another.
+"""Builds a codec from three pure NumPy functions. See `Float32` and examples/compressor.py for examples.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The *offerer* sends its
+values in an *offer*, and the *responder* returns the update in an *answer*. The messages have these parts:
 
     offer:   codec's name, block bitmap, length, payload, [momentum]
     answer:  codec's name, failed bitmap, dropped bitmap, length, payload, [momentum]
 
-The dropped bitmap has a bit per coordinate, set where the responder has not kept the update. So the defence and
-crossing offers need nothing from the compressor. It is mostly zeros, which lz4 shrinks 250 times.
+The failed bitmap marks the blocks that were not averaged. The dropped bitmap marks each value whose update the
+responder has discarded, because the update seemed harmful or because a concurrent exchange covers the same block. A
+compressor therefore does not have to handle either case. This bitmap is mostly zeros, which lz4 shrinks by a factor of
+250.
 """
 
 from __future__ import annotations
@@ -32,8 +37,9 @@ Rows = NDArray[np.float32]  # [blocks, BLOCK]
 
 BITS_MAX = 64
 SPARE_BYTES = 64  # bytes that a payload may use beyond its `bits`, for a seed or a header
-# A block is refused if its update exceeds this multiple of its largest value, or of 1 if that is more. The defence
-# takes an update back by subtracting it, and after a much larger one float32 would have lost the values themselves.
+# A block is refused if its update exceeds this multiple of max(1, the block's largest magnitude). A harmful update is
+# reverted by subtracting it. After a much larger update, float32 rounding would already have destroyed the original
+# values.
 UPDATE_MULTIPLE_MAX = 64.0
 
 
@@ -41,7 +47,7 @@ class Compressor(Codec):
     """A codec without state. Set `name` and `bits`, and write `offer`, `answer` and `apply`.
 
     `name` has 1 to 24 letters, digits and "._+-". Change it with every change of the format.
-    `bits` is the most bits per parameter in an offer or an answer. Each message may have 64 bytes more.
+    `bits` is the maximum number of bits per parameter in an offer or an answer. Each message may use 64 extra bytes.
 
     `values` is a finite float32[blocks, 256] that may be overwritten. An exception on a peer's bytes rejects that
     message, and so does an update that is not finite. Several threads may call these methods at once.
@@ -55,7 +61,8 @@ class Compressor(Codec):
     def answer(self, offer: bytes, values: Rows, rng: np.random.Generator) -> bytes:
         """Encode the update: about (the offerer's values - the responder's `values`) / 2.
 
-        What is left out stays a difference between the models for later exchanges, so no error feedback is needed.
+        No error feedback is needed: whatever the encoding omits remains as a difference between the two models, and
+        later exchanges average it.
         """
 
     @abstractmethod
@@ -100,7 +107,7 @@ class Compressor(Codec):
 
 
 class Float32(Compressor):
-    """No compression: both sides end at their mean."""
+    """A codec without compression: both nodes end with the exact mean of their values."""
 
     name = "float32"
     bits = 32

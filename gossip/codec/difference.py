@@ -1,8 +1,9 @@
-"""Encodes a fragment of a model as its difference from starting weights that both sides have, or from 0.
+"""Encodes part of a model as its difference from initial weights that sender and receiver share, or from 0.
 
-Each block is rounded to 2^bits evenly spaced levels; with one bit these are its signs. The spacing is then scaled so
-that the error is orthogonal to the difference (EDEN, Vargaftik et al. 2022, arXiv 2108.08842). The least-squares scale
-would give up a third of what was learnt, while noise of the same size hardly changes the loss.
+Each block of 256 values is rounded to 2^bits evenly spaced levels; with one bit, only the signs remain. The spacing is
+then scaled so that the rounding error is orthogonal to the difference (EDEN, Vargaftik et al. 2022, arXiv 2108.08842).
+The least-squares scale would shrink a one-bit difference by a third, and so undo a third of the training. An orthogonal
+error of the same size hardly changes the loss.
 """
 
 from __future__ import annotations

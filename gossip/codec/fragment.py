@@ -1,6 +1,7 @@
-"""Encodes fragments, the parts of a model download. Each holds parameters and momentum in 8 bits, and the ranges.
+"""Encodes fragments: the parts of a model download, each of which fits into one message.
 
-A newcomer may take each fragment from a different donor.
+A fragment covers consecutive *blocks* of 256 parameters. It holds their values and momentum in 8 bits, and the codec's
+quantisation range for each block. A joining node may download each fragment from a different peer.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from gossip.codec.body import Encoded, Part, Reader, join, malformed
 from gossip.kernels import absmax
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 
-# A state is cut into about 64 fragments, of 17 to 134 kB each. The answer to a liveness probe waits until the fragment
-# before it has been sent: with 134 kB for every model, three nodes whose donor had an uplink of 256 kbit/s were
-# declared dead before they had their first fragment, again and again.
+# A model is split into about 64 fragments, of 17 to 134 kB each. Fragments are kept small because the reply to a
+# liveness probe has to queue behind them. With a fixed size of 134 kB, three nodes that download over one 256 kbit/s
+# uplink are repeatedly declared dead before their first fragment arrives.
 FRAGMENTS = 64
 BLOCKS_MIN = 32
 BLOCKS_MAX = 256
@@ -25,7 +26,10 @@ BLOCKS_MAX = 256
 
 @dataclass(frozen=True, slots=True)
 class Fragment:
-    """n consecutive blocks of a donor's state. A coordinate is level * peak / 127."""
+    """n consecutive blocks of a model.
+
+    Each value is level * peak / 127, where peak is its block's largest magnitude.
+    """
 
     first: int  # index of the first block
     range_codes: np.ndarray  # uint8[n]; 0: the block has never changed

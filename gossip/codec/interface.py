@@ -3,8 +3,12 @@
     offerer      offer ──►                                     ──► apply: x -= update, [policy], finish
     responder              respond: x += update, [policy], answer
 
-A `Codec` is a description that any number of nodes may share. Its `Coder` has one node's state, and moves that node's
-x. The replica chooses the blocks, and its policy may drop a part of each update.
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*.
+
+A `Codec` is a stateless description that any number of nodes may share. It creates a `Coder` for each node, which holds
+that node's state and updates its flat parameter vector x. The caller (mixing/replica.py) chooses the blocks. At the
+points marked [policy], the caller may revert a part of the update that it considers harmful.
 """
 
 from __future__ import annotations
@@ -62,11 +66,14 @@ class AnyAnswer(Protocol):
 
 
 class Applied(NamedTuple):
-    """The update that a coder has added to n blocks of x. The replica zeroes the levels that it reverts."""
+    """The update that a coder has added to n blocks of x, as quantised `levels` times a scale for each block.
+
+    If the caller reverts a part of the update, it sets those levels to 0.
+    """
 
     levels: NDArray[Any]  # int8 or float32[n, BLOCK]
     scales: Vector  # float32[n], the value of one level in each block
-    failed: Mask  # bool[n]: not mixed
+    failed: Mask  # bool[n], true for the blocks that could not be averaged
     context: Any  # private data for the coder's later calls in this exchange
     failures: int
     refusals: int  # blocks that failed because the peer was too far away
@@ -77,16 +84,17 @@ class Applied(NamedTuple):
 
 
 class Coder(ABC):
-    """One node's side of a codec. Each has its own types of offers and answers.
+    """One node's encoder and decoder. Each subclass defines its own types of offers and answers.
 
-    The trainer's thread calls it. Encoding, decoding and `range_codes` may run on another, and change no state.
+    The trainer's thread calls the methods. Encoding, decoding and `range_codes` change no state, and may run on another
+    thread.
     """
 
     needs_survey = True  # all blocks must be measured before the next exchange
 
     @abstractmethod
     def blocks_max(self, bits: int, with_momentum: bool) -> int:
-        """Return how many blocks fit into one body, and their answer into another."""
+        """Return the largest number of blocks for which both the offer and its answer fit into one message each."""
 
     @abstractmethod
     def measure(self, x: Vector, drift: Vector, blocks: Blocks) -> None:
@@ -136,7 +144,7 @@ class Coder(ABC):
     # -- For a coder with state ----------------------------------------------------------------------
 
     def on_surveyed(self) -> None:
-        """Record that the drift of every block has been measured since the last call."""
+        """Record that `measure` has covered every block since the last call."""
         self.needs_survey = False
 
     def lost_blocks(self) -> NDArray[np.int64]:
@@ -144,10 +152,10 @@ class Coder(ABC):
         return np.zeros(0, np.int64)
 
     def on_followed(self, blocks: Blocks, applied: Applied, share: float) -> None:  # noqa: B027
-        """Record which share of an update the defence has accepted."""
+        """Record which fraction of an update the caller has accepted."""
 
     def finish(self, x: Vector, offered: Any, answer: Any, peer: bytes, is_trusted: bool) -> tuple[int, ...]:
-        """End an exchange that we began. Returns the lost blocks that were replaced by the peer's."""
+        """End an exchange that we started. Return the `lost_blocks` that were replaced with the peer's values."""
         return ()
 
     def allow(self, blocks: Blocks, distances: Vector) -> None:  # noqa: B027
@@ -157,11 +165,11 @@ class Coder(ABC):
         """
 
     def range_codes(self, blocks: slice) -> NDArray[np.uint8]:
-        """Return one byte of coder state per block for a newcomer, 0 to RANGE_CODE_MAX."""
+        """Return one byte of coder state per block, 0 to RANGE_CODE_MAX, to be sent with a model download."""
         return np.zeros(blocks.stop - blocks.start, np.uint8)
 
     def on_loaded(self, blocks: slice, range_codes: NDArray[np.uint8]) -> None:
-        """Reset the state of blocks that were replaced by a donor's."""
+        """Reset the state of blocks that were overwritten by a model download."""
         self.needs_survey = True
 
     def arrays(self) -> dict[str, NDArray[Any]]:

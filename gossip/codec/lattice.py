@@ -1,7 +1,12 @@
-"""The default codec: the lowest bits of each value's lattice point, which a peer reads relative to its own value.
+"""The default codec, which rounds each value to a lattice and sends only the lowest bits of the lattice index.
 
-Each block has a range: how far apart two nodes' values may be for decoding to succeed. kernels/exchange.py has the
-arithmetic, offer.py and answer.py the bytes.
+The receiver restores the high bits by choosing the matching lattice point that is nearest to its own value.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A block's *range* is the
+largest difference between two nodes' values at which one node can still decode the other's.
+
+The arithmetic is in kernels/exchange.py, and the wire formats are in offer.py and answer.py.
 """
 
 from __future__ import annotations
@@ -148,7 +153,8 @@ class LatticeCoder(Coder):
             self.ranges[blocks] = ranges_before + np.float32(share) * (self.ranges[blocks] - ranges_before)
 
     def finish(self, x: Vector, offered: Offered, answer: Answer, peer: bytes, is_trusted: bool) -> tuple[int, ...]:
-        # Then no block was requested either, since requested blocks count as failed.
+        # Fast path if no block has failed. A block whose replacement we requested counts as failed, so there is nothing
+        # to replace either.
         if not np.count_nonzero(answer.failed):
             self._unreadable.on_failed(offered.blocks[:0], peer)  # registers a new peer
             self._unreadable.on_read_by(offered.blocks, peer)

@@ -1,8 +1,11 @@
-"""Encodes the optimizer's moments that an offer or an answer may carry after its blocks.
+"""Encodes the optimizer state that nodes may send with their parameters: SGD's momentum or Adam's second moments.
 
-SGD's momentum takes the last four parts of a body, and at most 65 bytes per block. Adam's second moments take an empty
-part and one more, with 8 bytes per block. A body that ends before these has no moments, so no flag is needed. The
-length of each part follows from the number of blocks.
+Both kinds are called *moments* here. A message body is a sequence of parts (body.py), and covers some *blocks* of 256
+parameters.
+
+Momentum takes the last four parts of a body, and at most 65 bytes per block. Second moments take two parts: an empty
+marker, and then 8 bytes per block. A body without moments simply ends earlier, so no flag is needed. The length of each
+part follows from the number of blocks.
 """
 
 from __future__ import annotations
@@ -21,8 +24,9 @@ from gossip.kernels.ranges import CODES_PER_OCTAVE
 KEY = struct.Struct("<Q")
 MOMENTUM_BLOCK_BYTES = 1 + 2 * BLOCK_BYTES
 GROUPS = 8  # groups of consecutive values in a block; each has one mean of its second moments
-# Up to version 0.5.0, second moments travel in momentum's form: a block has the largest root as its scale, and each
-# value one of four levels, a factor of 4 apart. `signs` has a level's low bit, and `outer` its high one.
+# Version 0.5.0 and older send second moments in a `Momentum`. A block's scale is the square root of its largest second
+# moment, and each value is rounded to one of four levels that are a factor of 4 apart. `signs` holds the low bit of
+# each level, and `outer` holds the high bit.
 TOP_LEVEL, CODES_PER_LEVEL = 3, 2 * CODES_PER_OCTAVE
 
 
@@ -33,7 +37,7 @@ class Momentum:
     key: int  # uint64, seed of the random numbers that both sides draw
     codes: np.ndarray  # uint8[n], 0..RANGE_CODE_MAX, the scales; 0: this block has no momentum
     signs: np.ndarray  # uint8[n * BLOCK_BYTES], a bit per coordinate
-    outer: np.ndarray  # uint8[n * BLOCK_BYTES], 1 for one of the two outer levels
+    outer: np.ndarray  # uint8[n * BLOCK_BYTES], a bit per coordinate, set for the larger of the two magnitudes
 
     def only(self, mask: np.ndarray) -> Momentum:
         """Return the momentum of the blocks selected by `mask`, bool[n]."""

@@ -1,5 +1,9 @@
 """Encodes an offer, the first half of an exchange: blocks of a node's parameters, to be averaged with a peer's.
 
+A *block* is 256 consecutive values of the model's flat parameter vector. Each value is sent as a *symbol*, the lowest
+bits of its quantised value (lattice.py). The peer, called the *responder*, replies with an *answer* (answer.py). A
+block's *range* is the largest difference between two nodes' values at which one node can still decode the other's.
+
 A block takes 131 bytes at 4 bits per parameter, and up to 65 more with momentum. A bitmap has one bit for each block
 of the model. The number of bits per parameter follows from the length of the symbols.
 
@@ -7,8 +11,8 @@ A *compact* offer replaces the highest bit of all symbols by 4 bytes for each bl
 (kernels/syndromes.py), and gets a Huffman-coded answer. That saves a fifth of the bytes, for more CPU time. An empty
 part in place of the symbols marks it.
 
-An offer is one body, of 1 MiB at most. More of a large model is offered in several exchanges, each with an id of its
-own. So nothing has to be reassembled, and a lost message costs its own blocks only.
+An offer is a single message body of at most 1 MiB. To average more of a large model, a node starts several independent
+exchanges. So nothing has to be reassembled, and a lost message affects only its own blocks.
 """
 
 from __future__ import annotations
@@ -32,12 +36,17 @@ from gossip.kernels import syndromes
 from gossip.kernels.blocks import BLOCK
 from gossip.protocol.interface.messages import BODY_BYTES_MAX, COMPACT_BITS
 
-MODEL_BLOCKS_MAX = 1 << 20  # 268 million parameters; the bitmap alone is then 128 KiB of every body
+# The largest model whose offers have a bitmap of all blocks: 268 million parameters, for which the bitmap takes 128
+# KiB.
+MODEL_BLOCKS_MAX = 1 << 20
 # In a larger model, an offer holds its first block's index and a bitmap of this many blocks from there.
 SLICE_BLOCKS = 1 << 15
-BYTES_FOR_BLOCKS = BODY_BYTES_MAX - bytes_for_bits(MODEL_BLOCKS_MAX) - 64  # 64 bytes for lengths and a key
-LOST_MAX = 64  # most lost blocks (unreadable_blocks.py) that one offer may request: 16 kB of its answer
-BITS = (3, 4, 8)  # per parameter
+# 64 bytes are reserved for the parts' lengths and the momentum's random seed.
+BYTES_FOR_BLOCKS = BODY_BYTES_MAX - bytes_for_bits(MODEL_BLOCKS_MAX) - 64
+# Maximum number of undecodable blocks (unreadable_blocks.py) for which one offer may request the peer's values. They
+# take 16 kB of the answer.
+LOST_MAX = 64
+BITS = (3, 4, 8)  # the supported numbers of bits per parameter
 
 
 def offer_blocks_max(bits: int, with_momentum: bool) -> int:
@@ -67,7 +76,7 @@ class Offer:
 
     blocks: np.ndarray  # int32[n], strictly ascending, 1 <= n <= offer_blocks_max
     range_codes: np.ndarray  # uint8[n], 0..RANGE_CODE_MAX; 0 requests the responder's values, see `Copies`
-    checks: np.ndarray  # uint16[n]
+    checks: np.ndarray  # uint16[n], a checksum for each block
     symbols: np.ndarray  # uint8[n * BLOCK], below 2^bits
     momentum: BlockMoments | None = None  # the offerer's moments; the responder is asked for its own in return
     bits: int = 4  # per parameter, one of BITS or of COMPACT_BITS

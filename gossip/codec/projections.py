@@ -1,4 +1,7 @@
-"""Encodes the projections that an offer or an answer may carry in front of its blocks (rule/low_rank.py).
+"""Encodes projections of weight matrices on a few directions, which nodes average (rule/low_rank.py).
+
+The projections are prepended to the two messages with which nodes average their parameters x, the *offer* and its
+*answer*:
 
     body      MARK, the projections' length as uint32, the projections, the codec's own body
     offer     HEADER, directions in 4 bits, projections of x in float32, those of the momentum in 8 bits
@@ -24,8 +27,10 @@ from gossip.codec.interface import Vector
 from gossip.kernels import low_rank as kernels
 from gossip.kernels.blocks import MAGNITUDE_MAX
 
-MARK = b"\xff\xff\xff\xff"  # no codec's body begins with it: it would announce a part of 2 GiB
-# The first tensor, how many, the rank, the mixing weights of x and of the momentum, and whether factors follow.
+# Marks a body with projections. No other body starts with these bytes, which would declare a part of 2 GiB.
+MARK = b"\xff\xff\xff\xff"
+# Fields: index of the first tensor, number of tensors, rank, mixing weight of x, mixing weight of the momentum, and
+# whether factors of the second moments follow.
 HEADER = struct.Struct("<IHBee?")
 BYTES_MAX = 1 << 17
 RANK_MAX = 16

@@ -1,14 +1,20 @@
-"""Finds blocks that no peer can read any more, and replaces them by a peer's values.
+"""Finds blocks of the model that no peer can decode any more, and replaces them with a peer's values.
 
-While a node trains alone, the values of a block can move further from its peers' than any range that those accept.
-Every exchange of the block then fails: of 32 nodes one ended at 23 % accuracy because of a single block. A block that
-LOST_AFTER different peers in a row could not read counts as lost. The next offer says so, and the answer to it contains
-the peer's values in 8 bits. Two nodes that share such a block can read each other's, so one and the same peer clears
-the count only once in a row.
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A block's *range* is the
+largest difference between two nodes' values at which one node can still decode the other's.
 
-Only exchanges that this node began count, because it chose the peer for them: a peer that fails every block on purpose
-counts once, however often it is asked. So in a swarm of two no block is ever lost; the two meet by widening their
-ranges.
+While a node trains alone, a block can move further from the peers' values than the widest range that they accept. Every
+exchange of the block then fails. A single such block left one of 32 nodes at 23 % accuracy. A block counts as *lost*
+once LOST_AFTER different peers in a row have failed to decode it. The next offer then requests the peer's values, and
+the answer contains them in 8 bits.
+
+A successful exchange resets the block's count of failures, but the same peer cannot reset it twice in a row. Otherwise
+two nodes with the same diverged values would keep resetting each other's count.
+
+Failures count only in exchanges that this node started, because it chose those peers itself. Each peer counts once, so
+a single malicious peer cannot make a block lost. In a swarm of two, no block is ever lost; the two nodes instead widen
+their ranges until decoding succeeds.
 """
 
 from __future__ import annotations
@@ -23,9 +29,10 @@ from gossip.kernels import absmax
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 
 LOST_AFTER = 3
-ASKS_FOR_VALUES = 0  # in the place of a range code, in an offer
-# A peer's values are taken if their largest magnitude is at most this multiple of ours. A lost block has diverged, so
-# the right values are not much larger; a malicious peer can do no more harm than that.
+ASKS_FOR_VALUES = 0  # in an offer, this range code requests the peer's values of the block
+# A peer's values are accepted only if their largest magnitude is at most this multiple of our block's. A lost block has
+# diverged, so the correct values are unlikely to be much larger. The limit bounds the harm that a malicious peer can
+# do.
 GROWTH_MAX = 2.0
 _PEER_BITS = 16  # one bit per peer; the 17th peer shares the first one's bit, and so on
 

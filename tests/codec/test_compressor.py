@@ -1,4 +1,8 @@
-"""Tests that a custom `Compressor` supports every feature of an exchange, and rejects malformed payloads."""
+"""Tests that a custom `Compressor` supports every feature of an exchange, and rejects malformed payloads.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The *offerer* sends its
+compressed values in an *offer*, and the *responder* returns the update in an *answer*. A *body* is an encoded message.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +99,7 @@ def test_float32_ends_at_the_mean() -> None:
 @each_codec
 @pytest.mark.parametrize("share", [1.0, 0.5, 0.0])
 def test_updates_are_exactly_opposite(codec: Codec, share: float) -> None:
-    """This also holds if the responder's defence drops a part, and if a block is held by a crossing offer."""
+    """This also holds if the responder rejects a part of the update, or has itself just offered one of the blocks."""
     i, j = pair(codec)
     j.policy.share = share
     j.offer(0.25)
@@ -108,6 +112,7 @@ def test_updates_are_exactly_opposite(codec: Codec, share: float) -> None:
 def test_compressor_keeps_frozen_values_and_widens_variances() -> None:
     frozen = Frozen(np.array([(300, 4 * BLOCK, TRAINED)], SEGMENT), 4 * BLOCK)
     i, j = pair(frozen=frozen, running_variances=[(slice(400, 401), slice(900, 901))])
+    # Index 400 is a running mean, and index 900 its variance. The pooled variance is 1 + ((4 - 0) / 2)^2 = 5.
     i.x[[400, 900]] = (0, 1)
     j.x[[400, 900]] = (4, 1)
     i.apply(j.answer(i.offer()))
@@ -128,9 +133,12 @@ def test_compressor_blocks_fail_independently() -> None:
 
 @pytest.mark.parametrize("codec", [FLOAT32, SIGNS])
 def test_large_model_is_split_over_several_bodies(codec: Codec) -> None:
-    """Each body leaves room for the bitmap of the largest model, and the final averaging plans for enough of them."""
+    """Each body must leave room for the block bitmap of the largest model.
+
+    `exchanges_for` must also plan enough bodies to average the whole model at the end of a run.
+    """
     i, j = pair(codec, blocks=4_000)
-    j.policy.share = 0.7  # so the dropped bitmap is random
+    j.policy.share = 0.7  # reject a random subset of the values, so that their bitmap cannot be compressed
     offer = i.offer()
     assert max(len(offer), len(j.answer(offer))) <= BODY_BYTES_MAX - MODEL_BLOCKS_MAX // 8
     settings = RunSettings(samples_total=1, every_steps=1, blocks=1, fragments=1).for_codec(codec.bits)

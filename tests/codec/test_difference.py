@@ -1,4 +1,7 @@
-"""Tests the difference encoding of fragments, and block indices of models too large for one bitmap."""
+"""Tests the quantised encoding of weight differences, and the encoding of block indices in very large models.
+
+A *block* is 256 consecutive values of the model's flat parameter vector.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """Tests that payloads survive encoding, and that malformed ones raise only PeerError("DECODE_FAILED").
 
-Hypothesis prints the failing bytes; other cases are replayed by their id, which holds the seed.
+There are three kinds of payload. An *offer* holds some *blocks* (runs of 256 parameters) that a node wants to average
+with a peer. The peer's *answer* holds the update as quantised *levels*, and copies of any *lost* blocks, which the
+offer has asked to replace. A *fragment* is a part of a model download. A *body* is an encoded payload.
+
+Hypothesis prints the bytes of a failing example. The other tests have their random seed in the test id or in the code.
 """
 
 from __future__ import annotations
@@ -131,7 +135,7 @@ def assert_decodes_or_rejects(decode: Callable[[bytes], Any], body: bytes) -> No
         assert error.code == "DECODE_FAILED"
 
 
-# -- Round trips --- ----------------------------------------------------------------------------------
+# -- Round trips -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -176,7 +180,7 @@ def test_copies_of_lost_blocks_round_trip() -> None:
 
 
 def test_offer_requesting_too_many_lost_blocks_is_refused() -> None:
-    """A requested block costs the responder four times as many bytes as a mixed one."""
+    """Sending a copy of a block costs the peer four times as many bytes as averaging it, so requests are limited."""
     n = LOST_MAX + 1
     offer = random_offer(np.random.default_rng(1), n, offered=n)
     offer.range_codes[:] = 0
@@ -202,7 +206,10 @@ def test_fragment_round_trip(index: int) -> None:
 
 @pytest.mark.parametrize(("n_blocks", "count"), [(1, 1), (398, 13), (64 * 256, 64), (MODEL_BLOCKS_MAX, 4_096)])
 def test_fragments_cover_the_model_within_the_size_limit(n_blocks: int, count: int) -> None:
-    """A liveness probe may queue behind one fragment: half a second for a small model at 256 kbit/s."""
+    """Fragments must be small, because a liveness probe may queue behind one.
+
+    A small model's fragment takes half a second at 256 kbit/s.
+    """
     assert fragment_count(n_blocks) == count
     spans = [fragment_span(n_blocks, index) for index in range(count)]
     assert sum(size for _, size in spans) == n_blocks and max(size for _, size in spans) <= BLOCKS_MAX
@@ -234,7 +241,7 @@ def test_answer_bit_planes_are_compressed_and_sizes_reported() -> None:
     assert parts["signs"].wire_bytes == parts["signs"].raw_bytes
 
 
-# -- Malformed payloads ------- ----------------------------------------------------------------------
+# -- Malformed payloads ------------------------------------------------------------------------------
 
 
 @settings(max_examples=60)
