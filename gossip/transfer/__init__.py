@@ -1,1 +1,1 @@
-"""Sends and receives whole models, for newcomers and for averaging. `ModelTransfer` is the entry point."""
+"""Sends and receives whole models, for joining nodes and for averaging. `ModelTransfer` is the entry point."""

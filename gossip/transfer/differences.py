@@ -1,7 +1,10 @@
 """Encodes a model as its difference from the starting weights, which takes a few bits for each value.
 
-Each member keeps the weights with which it first joined in its run folder. A request names them by a digest for each
-fragment, so a new head on a pretrained model costs only its own fragments in full. codec/difference.py has the bytes.
+Each member saves its *starting weights*, the weights with which it first joined, in its run folder. A model is
+downloaded in *fragments*, each a run of consecutive *blocks* of 256 values. A request contains a digest of the
+requester's starting weights in that fragment. If the sender has the same digest, it sends the difference; otherwise it
+sends absolute values. So if members add different heads to one pretrained model, only the head is sent in full. The
+wire format is in codec/difference.py.
 """
 
 from __future__ import annotations
@@ -21,10 +24,12 @@ from gossip.transfer.files import ModelForm, Read, Snapshot
 
 # The largest rounding error of a download, as a share of the weights' rms. The loss grows with its square.
 NOISE_SHARE = 0.004
-# Extra bits for a mean, which no later exchange refines, and for absolute values, where they cost relatively little.
+# Extra bits per value in two cases: for models that are downloaded to compute a mean, because nothing corrects their
+# rounding error later, and for absolute values, which need many bits anyway.
 FINE_BITS = 2
-# On a slow link, the final mean's rounding error may be this share of the distance between members in their offers,
-# which is about twice that between their models. It adds a sixteenth to the variance of the models around their mean.
+# On a slow link, the models for the mean at the end of a run may have a rounding error of this fraction of the measured
+# distance between members. That distance is measured in the blocks that members choose to exchange, and is about twice
+# the distance between their whole models. The error adds a sixteenth to the variance of the models around their mean.
 DISTANCE_SHARE = 0.09
 
 
@@ -52,7 +57,8 @@ class Differences:
     Args:
         start: The starting weights.
         read: Reads blocks of the model to be served, on any thread. Returns None if they are not available yet.
-        is_coarse: Newcomers get the fewest bits that suffice, and their exchanges refine the blocks.
+        is_coarse: Whether to send joining nodes as few bits as possible. Later averaging with peers corrects the
+            rounding error.
     """
 
     def __init__(self, start: Snapshot, read: Callable[[Blocks], Vector | None], is_coarse: bool) -> None:
@@ -70,7 +76,9 @@ class Differences:
             encoded = self._encode(blocks, x, True, FINE_BITS, DISTANCE_SHARE * self.final_distance)
             if is_same_start:
                 return encoded
-            rounded, _ = self.decode(blocks, encoded.body)  # the same values as all others get
+            # Send the rounded values, so that this requester computes the same mean as the members that receive the
+            # difference.
+            rounded, _ = self.decode(blocks, encoded.body)
             return self._encode(blocks, rounded, False, BITS_MAX)
         if is_same_start:
             is_refined_later = self.is_coarse and request.purpose == Purpose.JOIN
@@ -86,7 +94,7 @@ class Differences:
         self, blocks: Blocks, x: Vector, is_from_start: bool, extra_bits: int, allowed_error: float = 0.0
     ) -> Encoded:
         """Choose a bit width and encode x. `allowed_error`, a share of the weights' rms, may lower the width."""
-        # Running variances in one block may differ by many orders of magnitude.
+        # Send buffers and huge values unrounded. Running variances in one block may differ by many orders of magnitude.
         if blocks[-1] >= self.start.form.trained_blocks or np.abs(x).max() > MAGNITUDE_MAX / 2:
             return encode_difference(x, EXACT, False)
         values = x - self.start.read(blocks) if is_from_start else x

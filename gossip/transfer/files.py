@@ -1,4 +1,8 @@
-"""Stores model-sized data on disk, and reads it back one fragment at a time."""
+"""Stores model-sized data on disk, and reads it back one fragment at a time.
+
+A *block* is 256 consecutive values of the model's flat parameter vector. A *fragment* is the part of a model download
+that fits into one message.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ class ModelForm(NamedTuple):
 
 
 class Snapshot:
-    """A model's values in a file: little-endian float32, or their upper halves for bfloat16. Any thread may read it."""
+    """A copy of a model's values in a file, as little-endian float32 or bfloat16. Any thread may read it."""
 
     def __init__(self, form: ModelForm, read: Read, path: Path) -> None:
         """Write the file, unless a complete one exists. Raises SpecError if it cannot be written."""
@@ -46,7 +50,8 @@ class Snapshot:
         self.path = path
         self._item_bytes = 2 if form.is_bfloat16 else 4
         size = form.blocks * BLOCK * self._item_bytes
-        self.is_new = not (path.exists() and path.stat().st_size == size)  # if so, it is filled from `read`
+        # True if the file has to be written now.
+        self.is_new = not (path.exists() and path.stat().st_size == size)
         if not self.is_new:
             return
         free = shutil.disk_usage(path.parent).free

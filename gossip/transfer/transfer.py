@@ -1,8 +1,12 @@
-"""Serves this member's model to peers, and assembles theirs: a newcomer's download, or the mean of several models.
+"""Uploads and downloads whole models, either for a node that joins or to compute the mean of several models.
 
-A model is sent in fragments, in one of two encodings. The 8-bit encoding includes momentum and ranges
-(codec/fragment.py). A member that keeps its starting weights requests differences from them instead (differences.py),
-but still supports the 8-bit encoding for peers that have no other.
+A *newcomer* is a node that downloads the current model before it trains, and a *donor* is a peer that serves the
+download. A *fragment* is the part of a model download that fits into one message. It covers consecutive *blocks* of 256
+parameters.
+
+Fragments have one of two encodings. The 8-bit encoding includes momentum and the codec's quantisation ranges
+(codec/fragment.py). A member that has saved its initial weights requests the difference from these weights instead
+(differences.py). It still supports the 8-bit encoding for peers that cannot use differences.
 
 Fragments are stored unchanged until all have arrived, so a download never corrupts the member's current model.
 """
@@ -29,7 +33,7 @@ from gossip.protocol.interface.messages import FragmentRequest, Purpose
 from gossip.transfer.differences import Differences
 from gossip.transfer.files import FragmentBuffer, Read
 
-# A whole model, one fragment after the other: its blocks, and their values, float32[n, BLOCK].
+# A whole model as a sequence of fragments. Each item holds block indices and their values, float32[n, BLOCK].
 Fragments = Iterable[tuple[Blocks, Vector]]
 
 COMPARED_FRAGMENTS = 8  # number of evenly spaced fragments on which models are compared before averaging
@@ -48,7 +52,7 @@ class ModelTransfer:
     """One member's side of all transfers. Any thread may call `encode` and `decode`.
 
     Args:
-        replica: This member's replica.
+        replica: The object that holds this member's model and averages it with peers.
         differences: The encoder for its starting weights, if it keeps any. Downloads are then buffered on disk.
     """
 
@@ -105,7 +109,9 @@ class ModelTransfer:
             encoded = encode_fragment(fragment)
         else:
             return None
-        if differences.is_coarse and request.purpose == Purpose.JOIN:  # the newcomer must be able to read our offers
+        # Widen our quantisation ranges by the rounding error, so that the newcomer can decode the blocks that we send
+        # it later.
+        if differences.is_coarse and request.purpose == Purpose.JOIN:
             self.replica.coder.allow(blocks, self.decode(request.index, encoded.body).noise)
         self.served += 1
         return encoded
@@ -179,8 +185,9 @@ class ModelTransfer:
         """Replace the replica's model by the one that was compared.
 
         Args:
-            own: Reads the present model, if differences are coarse. A block then stays as it is if it is nearer to the
-                donor's than the rounded copy is, as in a recent checkpoint.
+            own: Reads this member's current model. Pass it if the download was coarsely rounded. A block then keeps its
+                current values if they are closer to the donor's true values than the rounded download is. That happens
+                after a restart from a recent checkpoint.
         """
         for blocks, received in self._preferred_fragments(self._donors):
             if received is None:
@@ -188,9 +195,9 @@ class ModelTransfer:
             values, noise, range_codes, momentum = received
             if own is not None:
                 own_values = own(blocks)
-                is_near = np.square(own_values - values).mean(1) < 2 * np.square(
-                    noise
-                )  # this distance already includes the rounding error once
+                # The squared distance to the download is our own squared error plus noise^2. So our own error is the
+                # smaller of the two if that distance is below 2 noise^2.
+                is_near = np.square(own_values - values).mean(1) < 2 * np.square(noise)
                 values[is_near] = own_values[is_near]
             self.replica.load(blocks, values, range_codes, momentum, None if own is None else noise)
         self.replica.policy.forget_distances()
@@ -243,7 +250,8 @@ class ModelTransfer:
             samples[key] = np.concatenate([self.decode(n, bodies.get(key, n) or b"").values for n in indices])
         is_statistic = self.replica.has_statistics[np.concatenate([self._blocks_in(n) for n in indices])]
         weights, statistics = ({key: samples[key][rows] for key in samples} for rows in (~is_statistic, is_statistic))
-        # Healthy members' statistics follow their own data, so their distance may be as large as their norm.
+        # Running statistics get a wider limit. They depend on each member's data, so even between healthy members their
+        # distance may be as large as their norm.
         return unrelated_models(weights, config, 1.0) or unrelated_models(statistics, config, config.outlier_ratio)
 
     def mean_fragments(self, bodies: FragmentBuffer, members: Sequence[bytes], own: Read | None = None) -> Fragments:

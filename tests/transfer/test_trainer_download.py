@@ -1,4 +1,9 @@
-"""The built-in trainer judges a download by held-out samples: real trainers, no network."""
+"""Tests that the built-in trainer checks a downloaded model on held-out samples. No network is involved.
+
+A *newcomer* is a node that downloads the current model before it trains, and a *donor* is a peer that serves the
+download. A *fragment* is the part of a model download that fits into one message. If a fragment is *audited*, the
+newcomer keeps every donor's copy, to compare them.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +21,10 @@ from gossip.protocol.newcomers.donor_check import distrusted_donors, find_suspic
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
+# The public keys of two donors.
 A = b"a" * 32
 B = b"b" * 32
-HALVES = range(8), range(8, 13)  # fragments
+HALVES = range(8), range(8, 13)  # the fragment indices of the two halves of the model
 RECIPE = find_recipe("glyphs")
 DATASET = load_dataset(RECIPE)
 
@@ -67,7 +73,7 @@ def test_compare_donors_reports_the_accuracy_of_the_download(donor: Trainer) -> 
 
 
 def test_compare_donors_compiles_nothing(donor: Trainer) -> None:
-    """A newcomer on a new machine would stall for seconds, while its donors wait for it."""
+    """Compiling a kernel would stall a newcomer on a new machine for seconds, while its donors wait."""
     newcomer = make_trainer(2)
     send_half(donor, newcomer, 0, A, is_audited=True)
     next(newcomer.evaluate_in_slices())
@@ -78,7 +84,7 @@ def test_compare_donors_compiles_nothing(donor: Trainer) -> None:
 
 @pytest.mark.parametrize("scale", [10.0, 1_000.0])
 def test_liar_is_found_by_the_loss_without_its_fragments(donor: Trainer, scale: float) -> None:
-    """Only the liar sent these fragments. Untrained values replace them, and still give a far lower loss."""
+    """Only the malicious donor has sent the second half. Even untrained values in that half give a far lower loss."""
     newcomer = make_trainer(2)
     send_half(donor, newcomer, 0, A, is_audited=False)
     send_half(donor, newcomer, 1, B, is_audited=False, scale=scale)
@@ -91,7 +97,7 @@ def test_liar_is_found_by_the_loss_without_its_fragments(donor: Trainer, scale: 
 
 
 def test_single_donor_is_compared_with_the_untrained_model(donor: Trainer) -> None:
-    """There is nothing else to compare it with."""
+    """With a single donor, there is no other donor's model to compare with."""
     for scale, expected in ((1.0, []), (1_000.0, [A])):
         newcomer = make_trainer(2)
         for half in (0, 1):
@@ -102,7 +108,7 @@ def test_single_donor_is_compared_with_the_untrained_model(donor: Trainer) -> No
 
 
 def test_accepted_download_has_the_better_donors_model_and_momentum(donor: Trainer) -> None:
-    """Two honest donors of a small model: each is compared as a whole, and neither is refused."""
+    """Two honest donors each send the whole model. Neither is distrusted, and the better model is loaded."""
     newcomer, other = make_trainer(2), make_trainer(3, steps=60)
     for half in (0, 1):
         send_half(donor, newcomer, half, A, is_audited=True)
@@ -120,7 +126,7 @@ def test_accepted_download_has_the_better_donors_model_and_momentum(donor: Train
 
 @pytest.mark.parametrize("outcome", ["accepted", "dropped", "pending"])
 def test_checkpoint_holds_the_own_state_unless_a_download_was_accepted(donor: Trainer, outcome: str) -> None:
-    """The progress that is stored with a checkpoint must be that of its model."""
+    """A checkpoint also stores the node's progress. An unaccepted download must not be saved with that progress."""
     restarted = make_trainer(2, steps=20)
     own_arrays = restarted.state().arrays
     for half in (0, 1):

@@ -1,4 +1,10 @@
-"""A newcomer's download in both encodings and on both parameter stores, judged by a quadratic loss."""
+"""Tests model downloads, in both encodings (8 bits, or differences from the initial weights) and on both stores.
+
+A *newcomer* is a node that downloads the current model before it trains, and a *donor* is a peer that serves the
+download. A *fragment* is the part of a model download that fits into one message. If a fragment is *audited*, the
+newcomer keeps every donor's copy. It compares the donors by a quadratic loss. A *streamed* model uses `DeviceStore`,
+the store for large models.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +27,7 @@ from gossip.transfer.files import ModelForm
 from gossip.transfer.transfer import Fragments, ModelTransfer, assemble_into, rows_reader
 from tests.mixing.members import Member, NewStore, array_store, device_store
 
+# The public keys of two donors.
 A = b"a" * 32
 B = b"b" * 32
 BLOCKS = 100
@@ -39,7 +46,10 @@ def quadratic_loss(model: Fragments) -> float:
 
 
 class Endpoint:
-    """A member that has gone the share `progress` of the way from the start to the optimum."""
+    """A member whose model lies at the fraction `progress` of the distance from the start to the optimum.
+
+    A `progress` far above 1 gives the bad model of a malicious donor.
+    """
 
     def __init__(self, new_store: NewStore, asks_for_differences: bool, folder: Path, progress: float) -> None:
         self.member = Member(new_store, START)
@@ -114,6 +124,7 @@ def test_loss_without_a_donor_has_untrained_values_in_its_fragments(new_endpoint
     newcomer.fetch(donor, B, SECOND_HALF)
     compared = newcomer.compare(A, B)
     assert compared.untrained == pytest.approx(1.0)
+    # A has sent 64 of the 100 blocks, and B the other 36.
     assert losses_by_donor(compared) == {A: pytest.approx((0, 0.64), abs=0.02), B: pytest.approx((0, 0.36), abs=0.02)}
 
 
@@ -142,7 +153,7 @@ def test_fragment_that_is_not_audited_replaces_the_earlier_copy(new_endpoint: Ne
 
 @pytest.mark.parametrize("progress", [10.0, 1_000.0])
 def test_liar_is_found_and_its_fragments_are_fetched_again(new_endpoint: NewEndpoint, progress: float) -> None:
-    """No other donor gave its fragments: untrained values take their place, which are still far better."""
+    """Only the malicious donor has sent the second half. Even untrained values in that half give a far lower loss."""
     newcomer, donor = new_endpoint(0.0), new_endpoint(1.0)
     newcomer.fetch(donor, A, FIRST_HALF)
     newcomer.fetch(new_endpoint(progress), B, SECOND_HALF)
@@ -179,7 +190,7 @@ def test_audited_copy_of_a_distrusted_donor_is_not_loaded(
 
 
 def test_dropped_download_leaves_the_own_model_untouched(new_endpoint: NewEndpoint) -> None:
-    """A member that comes back must train neither on half a download, nor on what arrives after it has given up."""
+    """After a download is dropped, neither its fragments nor fragments that arrive later may change the model."""
     restarted, liar = new_endpoint(0.3), new_endpoint(1_000.0)
     x, ranges = restarted.x.copy(), restarted.member.ranges.copy()
     restarted.fetch(liar, A, FIRST_HALF, is_audited=True)
