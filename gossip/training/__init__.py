@@ -1,1 +1,1 @@
-"""Training on one node: the optimizer, the learning rate, the trainer, and its side of an exchange with a peer."""
+"""Training on one node: the optimizer, the learning rate, and the trainer that also averages its model with peers."""

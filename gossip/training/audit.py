@@ -3,10 +3,11 @@
 The batch of each step follows from the member's key, its shard and its sample count. So anybody who has the data can
 recompute two things that the member must have computed:
 
-    the gradient   of its last batch, at the parameters that it shows. Both must agree up to rounding.
-    the losses     of some steps, drawn at random after it has reported the losses of thousands. Some batches are harder
-                   than others for any model that has learned something. So honest losses correlate with ours, although
-                   the member's model was a different one at that time.
+    the gradient   of its last batch, at the parameters that it sends. The reported and the recomputed gradient must
+                   agree up to rounding.
+    the losses     of some steps, drawn at random after it has reported the losses of thousands of steps. Some batches
+                   are harder than others for any trained model. So honest losses correlate with the recomputed
+                   losses, although the member had different parameters when it made those steps.
 
 A member that only works while it is audited passes the first test, and fails the second. The thresholds are in
 `AuditConfig`.
@@ -145,13 +146,14 @@ class Judge:
         reported = work.gradient
         norms = float(np.linalg.norm(recomputed)), float(np.linalg.norm(reported.astype(np.float64)))
         if norms[0] <= self._config.gradient_shown_share_min * float(np.linalg.norm(self._gradient)):
-            return 1.0, 1.0, loss  # a part of the model that learns nothing from these samples
+            # The audited parameters have almost no gradient on this batch, so there is nothing to compare.
+            return 1.0, 1.0, loss
         if not norms[1]:
             return 0.0, 0.0, loss
         return float(recomputed @ reported) / math.prod(norms), norms[1] / norms[0], loss
 
     def _judge_losses(self, steps: _Steps, work: Work, claims: Claims, figures: dict[str, Any]) -> tuple[Outcome, str]:
-        """Compare reported losses with ours. Returns a verdict and its reason, and adds measurements to `figures`."""
+        """Compare reported and recomputed losses. Return the outcome and its reason, and add to `figures`."""
         config = self._config
         ratio_max = self._config.loss_level_ratio_max
         trend = _moving_average(work.losses, config.trend_window_steps)
@@ -264,7 +266,11 @@ class _Comparison(NamedTuple):
         return is_informative and upper_bound < config.invented_correlation_share * self.expected
 
     def idle_part(self) -> tuple[int, int] | None:
-        """Return the first and last step of a period with invented-looking losses after a genuine one, or None."""
+        """Find a period in which the member seems to have stopped training, and return its first and last step.
+
+        In such a period the reported losses do not correlate with the recomputed losses, although they did in an
+        earlier period. Returns None if there is no such period.
+        """
         was_busy = False
         for part in np.array_split(np.arange(len(self.step_indices)), self.config.idle_check_periods):
             correlation = _rank_correlation(self.reported[part], self.recomputed[part])
@@ -275,7 +281,7 @@ class _Comparison(NamedTuple):
 
 
 class _Steps:
-    """The batches of a member's latest steps, drawn as it draws them."""
+    """Reconstructs the batches of a member's latest steps."""
 
     def __init__(self, experiment: Experiment, dataset: Dataset, key: bytes, work: Work) -> None:
         order_seed = int.from_bytes(key[:4], "big")
@@ -283,7 +289,8 @@ class _Steps:
         indices = experiment.indices_of(work.shard, dataset.train_labels)
         self._batches = Batches(dataset, indices, train.batch_max, order_seed, train.augmentation, train.class_weights)
         self._sizes = work.batches.tolist()
-        consumed = np.cumsum(work.batches[::-1], dtype=np.int64)[::-1]  # from the beginning of each step until now
+        # The number of samples from the start of each step to the end of the last step.
+        consumed = np.cumsum(work.batches[::-1], dtype=np.int64)[::-1]
         self._epochs, self._positions = (values.tolist() for values in np.divmod(work.samples - consumed, len(indices)))
         self._first = work.steps - len(self._sizes)
 
@@ -299,12 +306,12 @@ class _Steps:
 
 
 def _judged_steps(work: Work, config: AuditConfig) -> int:
-    """Return how many of the member's steps are judged, whether it shows them or not."""
+    """Return how many of the member's latest steps the audit covers, even if it has sent the losses of fewer steps."""
     return max(int(work.steps * config.recent_share), min(work.steps // 2, config.sampled_steps))
 
 
 def _reason_for_doubt(work: Work, claims: Claims, config: AuditConfig) -> str:
-    """Explain why a member that computes only on demand could have shown the same work; "" if it could not."""
+    """Return a reason to suspect that the member computed its evidence only when audited, or "" if there is none."""
     required_steps = min(STEPS_MAX, _judged_steps(work, config))
     if len(work.losses) < required_steps:
         return f"it was restarted {len(work.losses):,} steps ago, and cannot show earlier ones; try again later"
@@ -332,4 +339,5 @@ def _rank_correlation(reported: NDArray[Any], recomputed: NDArray[Any]) -> float
         [np.argsort(np.argsort(values, kind="stable"), kind="stable") for values in (reported, recomputed)], np.float64
     )
     centred = ranks - ranks.mean(1, keepdims=True)
-    return float(centred[0] @ centred[1] / (centred[0] @ centred[0]))  # both have the same ranks
+    # Both rows are permutations of the same ranks, so their norms are equal.
+    return float(centred[0] @ centred[1] / (centred[0] @ centred[0]))

@@ -1,12 +1,13 @@
 """Weights classes by drawing the samples of rare ones more often: `train.class_weights`.
 
-In expectation that is a weighted loss, with less noise: a weight of 100 would rest on one sample in every third batch.
-An epoch keeps its length, and its order follows from the sampler's seed, so checkpoints and audits are unaffected.
+In expectation this equals a weighted loss, but it has less noise: with a weighted loss, a rare class might contribute a
+single sample with weight 100 to every third batch. An epoch keeps its length, and its order follows from the sampler's
+seed, so the batches remain reproducible for checkpoints and audits.
 
-Where all members have one data set, the weights are those of the whole set, whatever a shard holds. A member with data
-of its own evens out the classes that it has, as far as they are rare in the whole swarm too. Classes that it lacks keep
-the weight 1, so samples that others share are not repeated, and a member with one class, or with even ones, trains as
-without weights.
+If all members share one data set, the weights come from the class counts of the whole set, not of the member's shard. A
+member with its own data balances its own classes, but only to the extent that they are also rare across all members.
+Classes that it lacks keep the weight 1, so samples that it receives from peers are not oversampled. A member with a
+single class, or with balanced classes, trains as if there were no weights.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from gossip.data.arriving import ArrivingData
 from gossip.data.store import Dataset
 from gossip.protocol.interface.class_balance import WEIGHTED_SAMPLES_MIN, is_skewed, needs_weights
 
-USEFUL_WEIGHT_MIN = 2.0  # the smallest weight that is worth keeping, once the swarm's classes are known
+USEFUL_WEIGHT_MIN = 2.0  # weighting is turned off if `limit_weights_by_swarm` leaves no weight this large
 
 
 def weights_for(choice: str, dataset: Dataset | ArrivingData) -> NDArray[np.float64] | None:
@@ -68,7 +69,7 @@ def weighted_resample(
 ) -> NDArray[np.int64]:
     """Draw len(rows) rows in random order, each in proportion to its class's weight.
 
-    This is systematic resampling: a sample whose weight is above the mean is never left out of an epoch by chance.
+    This is systematic resampling, so every sample whose weight is above the mean appears at least once in each epoch.
 
     Args:
         rows: int64[m], indices into `labels`.
@@ -77,7 +78,8 @@ def weighted_resample(
         random: The source of randomness.
     """
     rows = random.permutation(rows)
-    rows = rows[np.argsort(labels[rows], kind="stable")]  # so each class, too, gets its share up to rounding
+    # Group the rows by class, so that each class is drawn its expected number of times, up to rounding.
+    rows = rows[np.argsort(labels[rows], kind="stable")]
     cumulative_weights = np.cumsum(np.append(weights, 1.0).take(labels[rows], mode="clip"))
     points = (np.arange(len(rows)) + random.random_sample()) * (cumulative_weights[-1] / len(rows))
     resampled_rows: NDArray[np.int64] = random.permutation(

@@ -1,14 +1,16 @@
 """Deflation: a preconditioner that shrinks the gradient of each weight matrix along its few steepest directions.
 
-A layer's inputs vary far more along some directions than along others. The loss is steep along these, so they limit the
-learning rate of all. For the gradient G of a matrix, with a row for each output, deflation computes
+A layer's inputs vary far more along some directions than along others. The loss is steep along these few directions, so
+they limit the learning rate for all other directions too. For the gradient G of a matrix, with a row for each output,
+deflation computes
 
     G -= REMOVED * G Q^T Q
 
 where the rows of Q are the leading eigenvectors of a moving average of G^T G, tracked by subspace iteration. It is a
 simple relative of the online natural gradient of Povey et al. 2015 (arXiv 1410.7455).
 
-Q is each node's own, and is never sent. It is learnt from the next gradients wherever it is 0, as on a newcomer.
+Each node estimates its own Q, and never sends it. If Q is still 0, as on a node that has just joined, it is estimated
+from the next gradients.
 """
 
 from __future__ import annotations
@@ -27,11 +29,14 @@ Vector = NDArray[np.float32]
 
 # Directions per matrix, capped at half its rows and half its columns. LeNet on CIFAR-10 did worse with 4 and 16.
 RANK = 8
-REMOVED = 0.9  # share of the gradient that is removed along them; with 1, nothing would be learnt there
-TRACK_EVERY_STEPS = 4  # an iteration costs as much as deflating, and the directions change slowly
-TRACK_FIRST_STEPS = 8  # the first steps all update the directions, which start at random
+# Fraction of the gradient that is removed along these directions. With 1, nothing would be learnt along them.
+REMOVED = 0.9
+# Steps between two subspace iterations. An iteration costs as much as deflating, and the directions change slowly.
+TRACK_EVERY_STEPS = 4
+TRACK_FIRST_STEPS = 8  # number of initial steps that each run an iteration, since the directions start at random
 MEMORY = 0.8  # decay of the moving average per iteration
-BAND = 1 << 20  # parameters between two calls of `meanwhile`: some milliseconds, as for the optimizer's parts
+# Number of parameters that are processed between two calls of the `meanwhile` callback, which takes a few milliseconds.
+BAND = 1 << 20
 
 
 class _Band(NamedTuple):
@@ -68,7 +73,7 @@ class Deflation:
             gradient: float32[>= dim]. Only the matrices change.
             state: The result of `init`. It is updated, and stays finite whatever the gradient is.
             step: The step number, from 1.
-            meanwhile: Called now and then if the matrices are large.
+            meanwhile: Called periodically if the matrices are large, so that the caller can answer its peers.
         """
         directions = state["directions"]
         if step <= TRACK_FIRST_STEPS or step % TRACK_EVERY_STEPS == 0:

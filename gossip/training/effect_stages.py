@@ -1,13 +1,18 @@
 """Splits each effect (a command from the protocol core) into a chain of stages, and assigns each stage to a thread.
 
     TRAINER    owns the parameters, unless they are a user's tensors. Most stages take little more than one kernel call.
-    LOOP       is the user's own thread, between two of its steps. It alone touches the user's tensors.
-    CODEC      turns arrays into bytes and back while training goes on. It also reads the model for a newcomer, whose
-               blocks may then be a few steps apart.
+    LOOP       is the user's training thread, between two of its steps. Only this thread touches the user's tensors.
+    CODEC      encodes and decodes messages while training goes on. It also reads the model when a peer downloads it,
+               so the downloaded blocks may come from slightly different steps.
     SAVER      writes checkpoints to disk.
 
-A live node runs all stages of a small model's exchanges on the trainer's thread. The simulator runs the same stages one
-after the other. The last stage returns the event that reports the result to the core.
+If the model is small, a node runs all stages of its exchanges on the trainer's thread. The simulator runs the same
+stages sequentially. The last stage returns the event that reports the result to the core.
+
+The *core* is the node's protocol state machine, which does no computation or I/O itself. In an *exchange*, two nodes
+average some *blocks* (runs of 256 parameters) of their models. One node sends its compressed values in an *offer*, and
+the peer returns the resulting update in an *answer*. A *fragment* is the part of a model download that fits into one
+message.
 """
 
 from __future__ import annotations
@@ -29,12 +34,13 @@ from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import FragmentRequest, Purpose, fingerprint_index
 from gossip.training.interface import NodeTrainer, Retaining, TrainerState, WorkerThread
 
-# Largest state that is copied before it is written to disk. A larger one is written in place while training goes on:
-# its copy would take three more vectors of the model's size, and with 125 million parameters training stood still for a
-# second. Blocks in such a checkpoint may be some steps apart, as in the state that a joining node gets. The checkpoint
-# of a node that leaves is from a single step.
+# Size of the largest trainer state that is copied before it is written to disk. A larger state is written directly
+# while training goes on. Copying it would take three more model-sized vectors, and stall training for a second with 125
+# million parameters. The blocks of such a checkpoint may come from different steps. The last checkpoint of a node that
+# leaves is always from a single step.
 COPIED_BYTES_MAX = 256 << 20
-WRITTEN_WITHIN_S = 60.0  # longest wait for a checkpoint that is written in place; beyond it the disk hangs
+# Timeout of the wait for a checkpoint that is written without a copy. After this time the disk is assumed to hang.
+WRITTEN_WITHIN_S = 60.0
 _RESULT_EVENTS = (
     ev.OfferReady, ev.AnswerReady, ev.Mixed, ev.PayloadUnreadable, ev.FragmentReady, ev.FragmentLoaded,
     ev.DonorsCompared, ev.Evaluated, ev.AuditEvidenceReady, ev.CheckpointSaved, ev.CheckpointFailed,
@@ -77,7 +83,9 @@ class EffectStages:
         # Allocated and written now, so that training does not wait for the memory at the first checkpoint.
         is_copied = save is not skip_save and trainer.state_in_place().nbytes <= COPIED_BYTES_MAX
         self._copy = trainer.state() if is_copied else None
-        self._is_written = threading.Event()  # not set while a state is written in place: it must not be replaced then
+        # Cleared while a checkpoint is being written without a copy. A download must not replace the model during that
+        # time.
+        self._is_written = threading.Event()
         self._is_written.set()
         self._chains: dict[type, Callable[[Any], list[Stage]]] = {
             ev.PickBlocks: self._pick_blocks,
@@ -162,7 +170,9 @@ class EffectStages:
 
         def mix(answer: Incoming[AnyAnswer]) -> ev.Mixed:
             nonlocal has_begun
-            if has_begun:  # Ctrl-C has interrupted it on a user's thread, and nothing may be applied twice
+            # This stage is being retried after Ctrl-C interrupted it on the user's thread. The answer must not be
+            # applied twice.
+            if has_begun:
                 self._replica.forget(exchange_id)
                 return ev.Mixed(exchange_id, answer.part.failed.size, answer.part.failed.size)
             has_begun = True
@@ -192,7 +202,7 @@ class EffectStages:
             encoded = self._trainer.transfer.encode(FragmentRequest(effect.index, effect.start, effect.purpose))
             return ev.FragmentReady(effect.peer, effect.index, None if encoded is None else self._body(encoded))
 
-        # Not on the trainer's thread: a newcomer would wait for steps to end, and not for the network.
+        # Use the codec's thread. On the trainer's thread, each fragment would have to wait for a training step to end.
         return [Stage(WorkerThread.CODEC, read)]
 
     def _load_fragment(self, effect: ev.LoadFragment) -> list[Stage]:
@@ -214,7 +224,10 @@ class EffectStages:
         self._trainer.accept_download()
 
     def _save_checkpoint(self, effect: ev.SaveCheckpoint) -> list[Stage]:
-        """Copy the state, unless it is large, then write it. One copy is enough: the core asks for one at a time."""
+        """Copy the state, unless it is large, and write it to disk.
+
+        One buffer for the copy is enough, because the core requests only one checkpoint at a time.
+        """
 
         def copy(_: None) -> tuple[TrainerState, float] | ev.CheckpointFailed:
             started_at = time.perf_counter()

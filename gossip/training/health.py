@@ -1,7 +1,7 @@
 """Detects early that a node's run is going wrong: from its losses, its evaluations, and periodic checks of each layer.
 
-A check reads a sample of each layer's weights and gradient. This module does no I/O: the node's main loop takes
-the findings and emits them as events. The thresholds are in `HealthConfig`.
+A check reads a sample of each layer's weights and gradient. Each detected problem is queued as a `Finding`. This module
+does no I/O: the node's main loop takes the findings and emits them as events. The thresholds are in `HealthConfig`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from gossip.models.interface import Evaluation
 from gossip.training.config import HEALTH_DEFAULTS, HealthConfig
 from gossip.training.loss_watch import Finding, LossWatch, far_above_best
 
-GRADIENTS_KEPT_MIN, GRADIENTS_KEPT_MAX = 5, 21  # checks from which a layer's median gradient is taken
+# The minimum and maximum number of earlier checks over which a layer's median gradient is computed.
+GRADIENTS_KEPT_MIN, GRADIENTS_KEPT_MAX = 5, 21
 
 
 @dataclass(slots=True)
@@ -35,7 +36,7 @@ class Layer:
 class _Interval:
     """The steps since an evaluation."""
 
-    totals: tuple[int, float]  # `LossWatch.totals` at its start
+    totals: tuple[int, float]  # the number and the sum of all training losses at the start of the interval
     held_out: float  # the highest held-out loss at its start or since
 
 
@@ -78,7 +79,7 @@ class Health:
         self._best_held_out = math.inf  # the lowest held-out loss
         self._best_accuracy = 0.0
         self._interval: _Interval | None = None
-        self._exchanges = (0, 0)  # completed and failed, at the last status
+        self._exchanges = (0, 0)  # numbers of completed and failed exchanges with peers, at the last status event
 
     def on_labels(self, own_labels: NDArray[Any], held_out: NDArray[Any], *, knows_others: bool = True) -> None:
         """Record the labels of this node's samples and of the held-out ones: both int[n], or empty if unknown.
@@ -105,7 +106,7 @@ class Health:
             self._compare_data(self._losses.mean, self._evaluate().loss, is_certain=True)
 
     def _on_loss_finding(self, finding: Finding) -> None:
-        """An evaluation on held-out samples decides whether the model or this node's data cause a high loss."""
+        """Report a high loss, after a held-out evaluation has shown whether the model or the local data cause it."""
         if self._evaluate is None or finding.kind == "not finite":
             self.findings.put(finding)
             return
@@ -117,7 +118,10 @@ class Health:
             self.findings.put(finding)
 
     def _is_at_chance(self, evaluation: Evaluation) -> bool:
-        """Whether the accuracy is at chance level. With few classes, that of a healthy model may be too."""
+        """Return whether the accuracy is at chance level.
+
+        Always false with few classes, because even a healthy model may then be close to chance.
+        """
         noise = self._accuracy_margin(evaluation.accuracy, len(evaluation.predictions))
         has_many_classes = self._chance_loss > math.log(self._config.few_classes)
         return has_many_classes and evaluation.accuracy < self._chance_accuracy + noise
@@ -134,7 +138,7 @@ class Health:
             self._check_layer(layer, _rms(weights), gradient_rms, _rms(x[layer.part] - weights), max(gradients))
 
     def on_event(self, name: str, fields: Mapping[str, Any]) -> None:
-        """Take an event of this node. Only its evaluations and its status matter here."""
+        """Process one of this node's events. Only "evaluated" and "status" events are used."""
         if name == "evaluated":
             loss = fields["held_out_loss"]
             self._on_evaluation(math.inf if loss is None else loss, fields["accuracy"], fields["looked_at"])
@@ -181,8 +185,9 @@ class Health:
     def _end_interval(self, held_out: float) -> tuple[float, float] | None:
         """Return (training loss, highest held-out loss) of the current interval, or None if it is still too short.
 
-        Training losses are older than the evaluation that follows them, and while a model learns fast they are far
-        higher for that reason alone. So they are compared with the evaluation before them too.
+        The training losses of an interval come from earlier models than the evaluation at its end. While the model
+        learns fast, that alone makes them far higher than the held-out loss. So the highest held-out loss of the
+        interval is returned, which includes the evaluation at its start.
         """
         totals = self._losses.totals
         interval = self._interval
@@ -194,7 +199,7 @@ class Health:
         if steps < self._config.compared_steps_min:
             return None
         self._interval = _Interval(totals, held_out)
-        # The moving average is the more recent of the two in a long interval.
+        # In a long interval, the mean includes outdated losses. So use the moving average if it is lower.
         return min((totals[1] - interval.totals[1]) / steps, self._losses.mean), interval.held_out
 
     def _compare_data(self, train_loss: float, held_out: float, is_certain: bool = False) -> None:
@@ -273,7 +278,8 @@ class Health:
             "the learning rate is too high",
             "a third of the learning rate",
         ))  # fmt: skip
-        is_first = not self._reported and not self._has_high_loss  # a higher rate does not help a broken model
+        # Advise a higher learning rate only if no other problem was found, since it would not help a broken model.
+        is_first = not self._reported and not self._has_high_loss
         self._report_if_confirmed(0 < share < config.update_ratio_min and is_near_chance and is_first, name, Finding(
             "updates too small",
             f"one step changes {name} by {share:.1g} of its weights",
@@ -309,7 +315,8 @@ class Health:
         key = finding.kind, name
         self._suspected[key] = self._suspected.get(key, 0) + 1 if is_present else 0
         needed = 1 if is_certain else self._config.confirmations
-        if self._suspected[key] >= needed and finding.kind not in self._reported:  # only the first such layer
+        # Report each kind of finding only for the first layer that has it.
+        if self._suspected[key] >= needed and finding.kind not in self._reported:
             self._reported.add(finding.kind)
             self.findings.put(finding)
 

@@ -1,8 +1,8 @@
 """Compiles the kernels in helper processes, one per core, while the caller does something else.
 
-A process compiles one function at a time, and a warm-up step takes 0.1 to 9 s. So steps that others need begin first,
-and no two helpers compile the same function. `warm_up` then loads what they have left in the disk cache, and compiles
-what a helper could not.
+Compilation is divided into named *warm-up steps* (warmup.py), which take 0.1 to 9 s each. A step starts only after the
+steps that it depends on, so that no two helpers compile the same function. The helpers write to Numba's disk cache.
+`warm_up` then loads the kernels from that cache, and compiles any that are still missing.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ from gossip.platforms.processes import spawn
 OnStep = Callable[[int, int, str], object]
 
 HELPER_BYTES = 500e6  # memory that a helper takes while it compiles
-HELPERS_MAX = 8  # more would only wait for the longest steps
-# The warm-up steps that follow the `shared` kernels, each with the last kernel that it compiles. "a step" is the
-# display name of the one that compiles a training step.
+HELPERS_MAX = 8  # additional helpers would be idle while the longest steps finish
+# The warm-up steps that run after the common kernels (marked `shared`) are compiled. Each display name maps to the last
+# kernel that the step compiles: if that kernel is cached, the step is done. "a step" compiles a training step, and "a
+# shared step" compiles its multithreaded version.
 LAST: dict[str, Any] = {
     "a step": step.loss_and_grad,
     "exchanges": absmax.dequantise,
@@ -34,7 +35,8 @@ LAST: dict[str, Any] = {
     "augmentation": augment.augment,
     "threads": denormals.flush_denormals,
 }
-AFTER_TRAINING_STEP = ("a shared step", "an evaluation")  # contain functions that "a step" compiles
+# These warm-up steps reuse functions that "a step" compiles, so they wait for it.
+AFTER_TRAINING_STEP = ("a shared step", "an evaluation")
 
 
 class Helpers:
@@ -117,7 +119,10 @@ def missing() -> list[str]:
 
 
 def helper_count() -> int:
-    """Return how many helpers the cores and memory allow, or 0 if only one: that is no faster than the caller."""
+    """Return how many helpers the cores and memory allow.
+
+    Returns 0 instead of 1, because a single helper is no faster than compiling in this process.
+    """
     count = min(available_cores(), int(available_memory() / HELPER_BYTES), HELPERS_MAX)
     return count if count > 1 else 0
 

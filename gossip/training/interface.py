@@ -1,8 +1,12 @@
-"""The interface between a node and its trainer, which is the built-in one or a user's loop (loop/trainer.py).
+"""The interface between a node and its trainer: either the built-in trainer, or a user's loop (loop/trainer.py).
 
-A live node has one thread for its trainer (live/workers.py). While the node trains that thread calls `advance` again
-and again; between two calls it carries out what the core asks for (effect_stages.py), with `lock` held. A user's
-loop does some of that on its own thread, with the same lock. The simulator does it all on one thread, in virtual time.
+A node runs its trainer on a dedicated thread (live/workers.py), which calls `advance` repeatedly. Between two calls,
+the thread holds `lock` and carries out commands from the *core*, the node's protocol state machine (effect_stages.py).
+A user's loop carries out some commands on its own thread, under the same lock. The simulator runs everything on one
+thread, in virtual time.
+
+In an *exchange*, two nodes average a part of their models. A *replica* is the object that carries out the exchanges of
+one node's model. A *donor* is a peer from which this node downloads the model.
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ class TrainerState:
 
 @dataclass(slots=True)
 class ExchangeCpu:
-    """CPU time that a node's exchanges have taken so far. Each thread adds to its own number."""
+    """CPU time that a node's exchanges have taken so far. Each thread adds only to its own field."""
 
     trainer_s: float = 0.0
     codec_s: float = 0.0
@@ -60,7 +64,7 @@ class WorkerThread(enum.Enum):
 class NodeTrainer(Protocol):
     """Changes a model's parameters, step by step. Nothing here waits for the network or for another node.
 
-    Methods are called on the trainer's thread, unless they say otherwise. Numbers may be read on any thread.
+    Methods are called on the trainer's thread, unless they say otherwise. Numeric attributes may be read on any thread.
     """
 
     replica: Replica  # this node's side of every exchange
@@ -70,7 +74,7 @@ class NodeTrainer(Protocol):
     exchange_cpu: ExchangeCpu  # the workers add to it
 
     # The core sets these.
-    period: int  # steps between two reports
+    period: int  # number of steps between two `StepsDone` reports to the core
     batch: int  # batch size
     learning_rate: float  # at the schedule's peak
     rate_scale: float  # factor on the learning rate
@@ -115,7 +119,7 @@ class NodeTrainer(Protocol):
         """Return the loss and accuracy on all held-out samples if `full`, otherwise on a fixed subset."""
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
-        """Judge the donors of the model that has arrived: `ModelTransfer.compare_donors`, on held-out samples."""
+        """Compare the donors of a finished download by their held-out loss. See `ModelTransfer.compare_donors`."""
 
     def show_work(self, number: int) -> Work | str:
         """Return the evidence for audit `number`, or an `AuditEvidenceReady` refusal code.
@@ -135,7 +139,10 @@ class NodeTrainer(Protocol):
 
 @runtime_checkable
 class Retaining(Protocol):
-    """A trainer that can retain the classes of departed members. A user's loop cannot: we do not control its loss."""
+    """A trainer that can keep its model from forgetting the classes of members that have left (retention.py).
+
+    A user's loop cannot do this, because the library does not control its loss.
+    """
 
     def take_snapshot(self) -> None: ...
 

@@ -1,11 +1,11 @@
 """Detects from one node's training losses that its run is going wrong.
 
-Losses are compared with the chance loss, log(number of classes), and not with the first ones. The chance loss is the
-same for a node that starts, restarts, joins late or fine-tunes a trained model.
+Losses are compared with the *chance loss*, log(number of classes), rather than with the node's first losses. The chance
+loss is the same whether a node starts, restarts, joins late or fine-tunes a trained model.
 
-Two rules keep the schedule of the learning rate from causing alarms. A loss is given time to fall in *full steps*: a
-step at a tenth of the peak rate counts as a tenth, so the warm-up of a long run is not taken for a stall. And the rate
-is blamed only for a loss that has risen: random weights often begin far above the chance loss.
+Two rules prevent false alarms. First, time is measured in *full steps*: a step at a tenth of the peak learning rate
+counts as a tenth of a full step. So the warm-up of a long run is not mistaken for a stall. Second, the learning rate is
+blamed only if the loss has risen, because random weights often start far above the chance loss.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from dataclasses import dataclass
 
 from gossip.training.config import HEALTH_DEFAULTS, HealthConfig
 
-MEAN_RATE_SHARE = 0.5  # of the peak, over a whole run: both the linear warm-up and the cosine have this mean
+# The mean learning rate of a run, as a fraction of the peak. The linear warm-up and the cosine decay both have this
+# mean.
+MEAN_RATE_SHARE = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +61,13 @@ class LossWatch:
         """`chance_loss` is the loss of uniform predictions, or infinity if there is no such loss."""
         self.mean = 0.0  # moving average of the losses
         self.totals = 0, 0.0  # number and sum of all losses; one tuple, so that another thread reads a matching pair
-        self.is_non_iid = False  # if so, the loss may rise with each exchange
+        self.is_non_iid = False  # if true, the loss may rise whenever the model is averaged with a peer's
         self.is_stuck = False  # the loss began above chance, and has neither risen nor come down
         self._config = config
         self._chance_loss = chance_loss
-        self._start_loss = chance_loss  # or the first average, if the model starts untrained and that is lower
+        # The loss from which improvement is measured. If the model starts untrained, its first average loss is used
+        # instead if that is lower.
+        self._start_loss = chance_loss
         self._first_loss = math.inf  # the only loss that no step has influenced
         self._spread = 0.0
         self._full_steps = 0.0
@@ -101,7 +105,7 @@ class LossWatch:
 
     @property
     def is_near_chance(self) -> bool:
-        """Whether the model still has much to learn. With a loss near 0 it has no reason to change."""
+        """Whether the loss is still high. Small gradients and updates indicate a problem only in that case."""
         return self.mean > self._config.near_chance_share * self._chance_loss
 
     def _has_learned_nothing(self) -> bool:

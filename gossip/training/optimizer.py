@@ -3,10 +3,12 @@
 A transform is a pair (init, update), as in Optax. A chain calls its transforms in turn on the same step. Their state
 arrays have names, which checkpoints use too. The arithmetic is in gossip.kernels.
 
-Exchanges may average the momentum, and a newcomer downloads it. Of Adam's moments they average only the second:
-averaging the first one too destroyed training in three of three runs. A newcomer downloads neither. In the 8 bits of a
-fragment, small second moments would become 0 next to larger ones, and a step divides by them. So both are reset to 0
-whenever part of x is loaded from another node.
+`x` is the flat parameter vector. In an *exchange*, two nodes average a part of their models. They may average SGD's
+momentum too, and a node that joins downloads the momentum with the model.
+
+With Adam, exchanges average only the second moments: averaging the first moments too destroyed training in three of
+three runs. A download contains neither of Adam's moments. It uses 8 bits per value, which would round small second
+moments to 0, and Adam divides by them. So both moments are reset whenever part of x is loaded from another node.
 """
 
 from __future__ import annotations
@@ -32,9 +34,9 @@ BETAS, EPSILON = (0.9, 0.999), 1e-8  # Adam's defaults, as in its paper
 MUON_SIDE_MAX = 512  # limit on a matrix's shorter side; the cost grows with its cube, and is 0.2 s a step at 512
 
 
-# Parameters that a transform updates at once, in about 5 ms. The trainer serves exchanges between two parts. A whole
-# step over 125 million parameters takes 0.2 s, and an exchange would otherwise wait for three of them
-# (analysis/bench/large.py measures two such nodes on a link of 100 Mbit/s).
+# Number of parameters that a transform updates in one go, which takes about 5 ms. The trainer handles exchanges between
+# two such parts. An uninterrupted step over 125 million parameters takes 0.2 s, and each of an exchange's three stages
+# would have to wait for such a step (analysis/bench/large.py measures two such nodes on a link of 100 Mbit/s).
 PART = 1 << 22
 
 
@@ -47,7 +49,7 @@ class Step(NamedTuple):
     x: Vector
     gradient: Vector
     rate: float
-    number: int  # counts from 1 since the state was empty
+    number: int  # the step number, counted from 1 since the state was last reset
 
     def by_parts(self) -> Iterator[NDArray[np.void]]:
         """Yield the parts in turn, for element-wise transforms. Calls `meanwhile` if there are several."""
@@ -114,7 +116,10 @@ def sgd(momentum: float, decay: float, is_nesterov: bool = False) -> Transform:
 
 
 def muon(momentum: float, decay: float, matrices: Sequence[Slot]) -> Transform:
-    """Muon for these weights, with a row for each output. Its state is `momentum`, which `sgd` shares for the rest."""
+    """Muon for these weight matrices, which have a row for each output.
+
+    It uses the `momentum` array of the `sgd` transform, which updates all other parameters.
+    """
     rows = np.array([(slot.start, *_matrix_shape(slot)) for slot in matrices], muon_kernels.MATRIX)
     muon_kernels.step(rows[:0], *np.zeros((3, 0), np.float32), 0.0, 0.0, 0.0)  # compiles now, not in the first step
 
@@ -257,7 +262,7 @@ class Optimizer:
 
     @property
     def momentum(self) -> Vector | None:
-        """The momentum buffer, which newcomers download and exchanges may average; None if there is none."""
+        """The momentum buffer, which joining nodes download and exchanges may average; None if there is none."""
         return self.arrays.get("momentum")
 
     @property

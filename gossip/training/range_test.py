@@ -1,7 +1,7 @@
 """Finds a learning rate with one short run in which the rate grows with every step until the loss diverges.
 
-The range test of Smith, "Cyclical Learning Rates for Training Neural Networks" (WACV 2017, arXiv 1506.01186).
-Where the loss falls fastest a step gains most; where it diverges the rate is far too high.
+This is the range test of Smith, "Cyclical Learning Rates for Training Neural Networks" (WACV 2017, arXiv 1506.01186). A
+good rate lies near the point at which the loss falls fastest, and well below the rate at which it diverges.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ def smooth(
 ) -> NDArray[np.float64]:
     """Smooth the losses with a centred Gaussian window, so that the curve does not lag behind the rate.
 
-    Losses are clipped at twice the first one: those after divergence would drown their neighbours.
+    Losses are clipped at twice the first loss. Otherwise the huge losses after divergence would dominate the window.
     """
     ceiling = 2 * losses[0] if math.isfinite(losses[0]) else 1.0
     clipped_losses = np.nan_to_num(np.array(losses), nan=ceiling, posinf=ceiling).clip(max=ceiling)
@@ -137,9 +137,9 @@ def suggest(curve: Curve, config: RangeTestConfig = RANGE_TEST_DEFAULTS) -> Sugg
     if curve.diverged_at is None:
         advice = f"no rate up to {curve.rates[-1]:.3g} was too high, so try a higher last one"
         return Suggestion(steepest, steepest, f"{reason}; {advice}")
-    # The larger of the steepest rate and a tenth of the diverging one. In each of nine runs (MNIST and glyphs, mlp
-    # and lenet, momentum 0.9 and 0; AdamW) it was within a factor of 2.4 of the best of seven rates. The steepest rate
-    # alone was up to 8 times too low.
+    # Suggest the larger of the steepest rate and a tenth of the diverging rate. This was compared with the best of
+    # seven fixed rates in nine settings (MNIST and synthetic glyphs; MLP and LeNet; momentum 0.9, momentum 0 and
+    # AdamW), and was always within a factor of 2.4. The steepest rate alone was up to 8 times too low.
     tenth = curve.diverged_at / 10
     if tenth > steepest:
         return Suggestion(tenth, steepest, f"a tenth of {curve.diverged_at:.3g}, where the loss diverges")

@@ -1,15 +1,15 @@
 """Prevents the model from forgetting the classes of a member that has left, without any of its samples.
 
-Training without a class makes a model forget it within tens of steps. So the model is set back to the anchor, a
-snapshot from when the class was still trained on. From there on each way of forgetting has its remedy:
+Training without a class makes a model forget it within tens of steps. So the model is reset to the *anchor*, a snapshot
+from when the class was still trained on. After that, each cause of forgetting (left) has a remedy (right):
 
     the loss pushes the class's logit down    the class is taken out of the softmax while the gradient is computed
-    the features that it rests on drift       a proximal term pulls all parameters towards the anchor
-    weight decay shrinks its output weights   these decay towards the anchor instead of 0
+    the features that it relies on drift      a proximal term pulls all parameters towards the anchor
+    weight decay shrinks its output weights   these weights decay towards the anchor instead of 0
     the other classes' logits outgrow it      its bias is adjusted so that our own samples give it the same mean
                                               probability as before the departure
 
-`python analysis/bench/departure.py` measures what this keeps, and what it costs the other classes.
+`python analysis/bench/departure.py` measures the accuracy on the retained class, and the cost to the other classes.
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ MASK = np.float32(30.0)  # lowers a logit so far that its probability is 0 in fl
 
 class Snapshot(NamedTuple):
     x: Vector
-    probabilities: Vector  # float32[classes]: the mean on our own samples, valid for classes that we do not have
+    # float32[classes], the mean predicted probability of each class on this node's samples. Valid only for classes that
+    # the node has no samples of.
+    probabilities: Vector
 
     def copy(self) -> Snapshot:
         return Snapshot(self.x.copy(), self.probabilities.copy())
@@ -49,23 +51,31 @@ class Retention:
         layers = model.weights.values() if isinstance(model, Layered) else ()
         # The output layer's weights, unless they are frozen: a row for each class.
         self._output_weights = next((span for span in layers if biases is not None and span.stop == biases.start), None)
-        self.labels = np.zeros(0, np.int64)  # of the retained classes
+        self.labels = np.zeros(0, np.int64)  # the labels of the retained classes
         self._average: Snapshot | None = None
         self._latest: Snapshot | None = None
         self._confirmed: Snapshot | None = None
-        self._anchor: Snapshot | None = None  # without probabilities where there was no snapshot
+        self._anchor: Snapshot | None = None  # its probabilities are empty if it was not made from a snapshot
         self._bias_gradient = np.zeros(0, np.float32)  # for each of `labels`, as of the last check
         self._steps = 0
 
     def take_snapshot(self, x: Vector) -> None:
-        """Copy the average of x. This confirms the previous snapshot: every class was trained on when it was taken."""
+        """Take a snapshot of the moving average of x, and mark the previous snapshot as confirmed.
+
+        A departure is noticed with a delay, so the latest snapshot may already have forgotten a class. The next call
+        shows that every class was still being trained on when the previous snapshot was taken.
+        """
         if self._average is None:
             self._average = Snapshot(x.copy(), np.zeros(len(self._biases), np.float32))
         self._confirmed = self._latest
         self._latest = self._average.copy()
 
     def on_step(self, x: Vector, gradient: Vector) -> None:
-        """Update the moving average of x. With non-IID data, each exchange moves x towards other classes."""
+        """Update the moving average of x.
+
+        The average is needed because, with non-IID data, x favours the classes of the last peer that it was averaged
+        with.
+        """
         self._steps += 1
         if self._average is None or self._steps % self.config.average_every_steps:
             return
@@ -81,7 +91,7 @@ class Retention:
     def retain(self, labels: Sequence[int], x: Vector) -> bool:
         """Set the absent classes (empty to stop retaining), and return whether x was reset to a snapshot.
 
-        Without a snapshot, as on a newcomer, the current x becomes the anchor.
+        If there is no snapshot, as on a node that has just joined, the current x becomes the anchor.
         """
         is_new = not np.isin(labels, self.labels).all()
         snapshot = self._confirmed or self._latest
@@ -92,7 +102,8 @@ class Retention:
         elif is_new and snapshot is None:
             self.start_over(x)
         elif is_new and snapshot is not None:
-            self._anchor = self._latest = snapshot  # a later one may be from after the departure
+            # Discard any newer snapshot, which may have been taken after the departure.
+            self._anchor = self._latest = snapshot
             self._average = snapshot.copy()
             np.copyto(x, snapshot.x)
             return True

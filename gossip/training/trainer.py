@@ -1,7 +1,13 @@
-"""Trains one model on one shard: batches, gradients, optimizer steps, and the learning rate at the swarm's progress.
+"""The built-in trainer, which trains one node's model on that node's shard of the data.
 
-It implements `NodeTrainer` (interface.py), and leaves the exchanges to its replica (mixing/replica.py). A single
-thread trains and serves exchanges between two steps, so nothing here locks.
+It implements `NodeTrainer` (interface.py). Between two steps, the node averages some *blocks* (runs of 256 parameters)
+of its model with a peer. These *exchanges* are carried out by its `Replica` (mixing/replica.py). A single thread both
+trains and handles exchanges, so no locks are needed.
+
+*Progress* is the completed fraction of the run, from 0 to 1, counted over all nodes. It determines the learning rate. A
+*newcomer* is a node that downloads the current model before it trains, and a *donor* is a peer that serves the
+download. *Common samples* are a small set of samples that represents the data of all nodes. Peers' updates are tested
+on them. The *core* is the node's protocol state machine, which controls the trainer.
 """
 
 from __future__ import annotations
@@ -64,11 +70,15 @@ PROBE_ROWS_WEIGHTED = 10_000  # probe size for a table with class weights: 1,000
 # Probe samples that are used to compare donors. Held-out samples contain every class, while a newcomer's own shard may
 # hold only a few. The comparison only has to detect a broken model.
 COMPARE_SAMPLES = 250
-ACCURACY_FROM = 100  # fewest held-out samples for judging accuracy: on fewer, a good model may look poor by chance
+# Minimum number of held-out samples for measuring a download's accuracy. On fewer, sampling noise can make a good model
+# look poor.
+ACCURACY_FROM = 100
 LABELS_READ = 10_000  # training labels that are read to compare this node's classes with the held-out ones
 HEALTH_RATE_MIN = 0.05  # share of the peak learning rate below which a step says nothing about the run's health
 SLICE_SAMPLES = 100  # samples between two points at which a full evaluation can be interrupted
-LINEAR_MAX = 4.0  # the rate grows linearly up to this multiple of the usual batch, beyond it with the square root
+# The learning rate grows linearly with the batch size up to this multiple of the initial size, and with its square root
+# beyond that.
+LINEAR_MAX = 4.0
 
 NewReplica = Callable[[ParameterStore, int, PolicyConfig], Replica]  # takes the arguments of `Replica`
 
@@ -104,7 +114,7 @@ class Trainer:
             shard: The indices of this node's training samples, int64[m], or a sampler over arriving chunks.
             order_seed: This node's own seed, 0 to 2**32 - 1, so that two nodes on one shard see different batches.
             shard_number: The shard's index, from which auditors compute the same sample indices.
-            policy: The update rule and the defence.
+            policy: The update rule, and the thresholds for rejecting harmful updates.
             new_replica: Creates the replica. The simulator replaces it for malicious members.
         """
         padded = -(-model.dim // BLOCK) * BLOCK
@@ -130,15 +140,15 @@ class Trainer:
         self.steps = 0
         self.samples = 0
         self.progress = self._swarm_progress = self._progress_per_step = 0.0
-        self.step_s_min = spec.step_s_min  # for the workers, which call `advance` or `step`
-        self.period = 1  # steps between two reports, as the node's pace asks
+        self.step_s_min = spec.step_s_min  # minimum duration of a step; the caller of `advance` or `step` enforces it
+        self.period = 1  # number of steps between two reports; the core sets it
         self.exchange_cpu = ExchangeCpu()
         self.longest_gap_s = 0.0
         self.lock = contextlib.nullcontext()  # only one thread touches x
         self.meanwhile: Callable[[], None] = lambda: None
         self._steps_reported = 0
         self._times = _StepTimes()
-        self.broke_at = ""  # after a loss that was not finite: the layer where it went wrong, in words
+        self.broke_at = ""  # after a non-finite loss, a description of the layer that caused it
         self._ramp_from = self._ramp_steps = 0
         self._order_seed = order_seed
         self._shard_number = shard_number
@@ -151,7 +161,7 @@ class Trainer:
         self._seed = seed
         self._dataset = dataset
         self.health = self._new_health()
-        # Chunks are fair samples of the whole.
+        # A `ChunkSampler` draws from representative parts of the data set, so its labels need not be inspected.
         own_labels = (
             dataset.train_labels[shard[:: len(shard) // LABELS_READ + 1]] if isinstance(shard, np.ndarray) else None
         )
@@ -164,7 +174,7 @@ class Trainer:
         self._shared = SharedSamples(model.classes if isinstance(model, Layered) else 0)
         images = dataset.train_images
         labels = dataset.train_labels
-        if isinstance(shard, ChunkSampler):  # the first chunks: each is a fair sample of the whole
+        if isinstance(shard, ChunkSampler):  # use the chunks that have arrived: each represents the whole data set
             self._use_common_samples(evenly_spaced_samples(images, labels, shard.round_indices()))
         elif dataset.is_own:
             self._shared.add(images, labels, self.batches.resample_by_weight(shard))
@@ -188,10 +198,10 @@ class Trainer:
     # -- Training ------------------------------------------------------------------------------------
 
     def begin(self, ramp_steps: int) -> None:
-        """Begin to train. The learning rate ramps up over the next `ramp_steps` steps; 0 leaves a ramp as it is.
+        """Start training, and ramp the learning rate up over `ramp_steps` steps. With 0, any current ramp continues.
 
-        Frozen parameters get their initial values, if the model knows those: donors round them to 8 bits, and no
-        exchange would ever correct that.
+        Frozen parameters are reset to their initial values, if these are available. A download rounds them to 8 bits,
+        and exchanges would never correct that error.
         """
         if self.store.frozen.any and has_initial_weights(self.model):
             self.store.frozen.copy(self.model.init(self._seed), self.x, self.store.ref)
@@ -204,7 +214,7 @@ class Trainer:
         self._times.restart()
 
     def advance(self) -> ev.StepsDone | ev.TrainingFailed | None:
-        """Make a step and measure it. Returns a report after every `period` steps, or earlier where steps are long."""
+        """Make a step and time it. Return a report after every `period` steps, or sooner if steps are slow."""
         started_at = thread_time()
         exchanged_s = self.exchange_cpu.trainer_s
         loss = self.step()
@@ -239,9 +249,10 @@ class Trainer:
     def set_progress(self, progress: float, per_step: float) -> None:
         """Set the swarm's progress in its run, 0 to 1, and by how much it grows with each of our steps from here on.
 
-        The next call comes an exchange period later. If the learning rate stood still until then it would jump: a run
-        of 400 steps with an exchange every 32 began with 32 steps at a rate of 0, and their momentum threw the nodes
-        apart. With non-IID shards that cost 5 points of accuracy.
+        The next call comes only at the next exchange, so the trainer extrapolates with `per_step` until then. Otherwise
+        the learning rate would change in jumps. A run of 400 steps with an exchange every 32 steps would start with 32
+        steps at a rate of 0. The momentum built up in those steps then drives the nodes apart, which costs 5 points of
+        accuracy with non-IID shards.
         """
         self.progress = self._swarm_progress = progress
         self._progress_per_step = per_step
@@ -249,8 +260,8 @@ class Trainer:
     def step(self) -> float:
         """Make one step on the next batch, in place. Returns the batch's mean loss.
 
-        If that is not finite, x is overwritten with NaN, and `broke_at` says where it went wrong, if the model can
-        tell.
+        If the loss is not finite, x is overwritten with NaN. `broke_at` then names the layer that caused it, if the
+        model supports this diagnosis.
         """
         self._find_common_gradient()
         images, labels = self.batches.next(self.batch, self.steps)
@@ -260,9 +271,10 @@ class Trainer:
         rate = self._learning_rate()
         self.health.on_loss(self.steps, loss, rate / self.learning_rate if rate else 0.0)
         if math.isfinite(loss):
-            # Steps at both ends of the schedule are meant to be tiny.
+            # Skip the layer checks at the start and end of the schedule, where updates are meant to be tiny.
             before = self.health.before(self.steps, self.x) if rate > HEALTH_RATE_MIN * self.learning_rate else None
-            # A scaled rate is damped: averaging removes noise, but does not help against a steep loss.
+            # Damp the step if the rate was scaled up for the number of members. Averaging their models removes gradient
+            # noise, but does not prevent overshooting in steep directions.
             self.optimizer.step(self.x, self.gradient, rate, self.meanwhile, loss, 1 / max(1.0, self.rate_scale))
             if before is not None and isinstance(self.model, Layered):
                 self.health.on_step(before, self.x, self.gradient)
@@ -278,7 +290,10 @@ class Trainer:
         return loss
 
     def _loss_and_grad(self, images: Inputs, labels: NDArray[np.uint16]) -> float:
-        """Compute the loss and gradient, with batch renormalisation as the rule asks, or fully during retention."""
+        """Compute the loss and gradient of a batch.
+
+        The update rule sets the strength of batch renormalisation. It is 1 while classes are retained (see `retain`).
+        """
         compute = self.model.loss_and_grad
         strength = 1.0 if self.retention.labels.size else self.policy.controls.renormalisation
         if strength and self._renormalising is not None:
@@ -305,7 +320,9 @@ class Trainer:
             return
         loss = self.common.next_batch(self.x, self.batch, self.gradient)
         self.policy.on_gradient(self.gradient, loss)
-        # Members memorise shared samples, and at a loss near 0 honest members would be reported.
+        # Report harmful peers only if all members use one data set. Otherwise the common samples are the few that
+        # members have shared. The model memorises these, and relative to a loss near 0 even honest updates look
+        # harmful.
         if not self._dataset.is_own:
             self.health.on_harmful(self.policy.trust.distrusted)
 
@@ -321,7 +338,7 @@ class Trainer:
         self.policy.use_common_samples(lambda samples: common.loss(self.x, self.batch, samples), gradient)
 
     def _on_divergence(self, images: Inputs, labels: NDArray[np.uint16]) -> None:
-        """Find the layer that went wrong, and fill x with NaN: no block of it can then be exchanged, given or saved."""
+        """Find the layer that diverged, and fill x with NaN so that it cannot be exchanged, downloaded or saved."""
         if isinstance(self.model, Diagnosing):
             self.broke_at = self.model.diagnose_non_finite(self.x, images, labels)
         self.x[: self.model.dim] = np.nan
@@ -369,7 +386,8 @@ class Trainer:
         evaluation = common = self.evaluate_probe()
         if not self._spec.early_stop_after:
             return evaluation
-        if self._dataset.is_own or self.policy.is_non_iid:  # our steps since the last exchanges favour our own classes
+        # Evaluate the parameters as of their last exchange, because our steps since then favour our own classes.
+        if self._dataset.is_own or self.policy.is_non_iid:
             images = self._probe_images[: self.evaluated_max]
             labels = self._probe_labels[: self.evaluated_max]
             common = _with_class_scores(self.model.evaluate(self.store.ref, images, labels), labels)
@@ -378,7 +396,7 @@ class Trainer:
         )
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
-        """Judge the donors of the model that has arrived, on some held-out samples."""
+        """Compare the donors of a finished download by the held-out loss of the parts that they sent."""
         scratch = self.gradient  # unused for now, since no steps are made during a download
         initial = np.zeros_like(self.x)
         initial[: self.model.dim] = self.model.init(self._seed)
@@ -529,7 +547,8 @@ def learning_rate_at(progress: float, peak: float, warmup: float) -> float:
     """Return the scheduled learning rate: a linear warm-up to `peak`, then half a cosine down to 0.
 
     The cosine is the one of Loshchilov & Hutter, "SGDR: Stochastic Gradient Descent with Warm Restarts" (ICLR 2017,
-    arXiv 1608.03983), without restarts. Progress is the swarm's, so a latecomer has the same rate as everybody else.
+    arXiv 1608.03983), without restarts. Progress is counted over all nodes, so a node that joins late uses the same
+    rate as its peers.
 
     Args:
         progress: The run's progress. It is clipped to [0, 1], since a swarm's estimate may run a little past that.

@@ -1,8 +1,11 @@
 """Compiles every kernel, or loads it from the disk cache, in steps whose progress can be shown.
 
-Calls on a tiny model are enough for all models, since the kernels walk a table of layers. With a full cache this takes
-a second. If much has to be compiled, helper processes do it first, one per core: a process compiles one thing at a
-time.
+Running a tiny model compiles the kernels for all models, because a kernel receives the layers as data. With a full
+cache this takes a second. If kernels are missing, helper processes first compile them in parallel, one process per
+core.
+
+Each *warm-up step* has a display name: "a step" compiles a training step, and "a shared step" compiles its
+multithreaded version. Kernels that are marked `shared` are compiled once, and linked into the kernels that call them.
 """
 
 from __future__ import annotations
@@ -65,7 +68,7 @@ def run_compile_helper() -> None:
         if name in LINKING:
             link()
         steps[name]()
-        print(f"{name}\n", end="", flush=True)  # in one write
+        print(f"{name}\n", end="", flush=True)  # a single write, so that the parent reads a complete line
 
 
 def _run_steps(on_step: OnStep) -> None:
@@ -80,11 +83,12 @@ def _steps() -> Iterator[tuple[str, Callable[[], object]]]:
     yield from steps_to_link().items()
     tiny_model = _TinyModel()
     yield "a step", tiny_model.step
-    yield "exchanges", exchanges.warm_up  # these two take longest, so they come first
+    yield "exchanges", exchanges.warm_up  # this and the training step take longest, so they come first
     yield "optimizers", tiny_model.optimize
     yield "augmentation", tiny_model.augment
     yield "threads", tiny_model.synchronise
-    yield "a shared step", tiny_model.shared_step  # by now, what they have in common with a step is in the cache
+    # The last two steps come late, so that the functions that they have in common with "a step" are already cached.
+    yield "a shared step", tiny_model.shared_step
     yield "an evaluation", tiny_model.evaluate
 
 

@@ -1,7 +1,7 @@
-"""Records the loss of each recent step, as evidence for audits that the step was made.
+"""Records the loss of each recent step, so that a node can prove to an auditor that it really made the step.
 
-A loss costs nothing to keep, and cannot be known without the step's forward pass. Which samples a step took follows
-from the node's key, so `audit.py` can recompute it.
+A loss costs almost nothing to store, and cannot be known without running the step's forward pass. The samples of a step
+need not be stored: audit.py reconstructs them from the node's key and the batch sizes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A newcomer's download between two trainers, without a node or a network."""
+"""Test helper that downloads one trainer's model to another trainer, without a network."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ from gossip.training.trainer import Trainer
 
 
 def download(newcomer: Trainer, donor: Trainer) -> None:
-    """Fetch and compare all fragments. The caller accepts them, or drops them."""
+    """Send all parts of `donor`'s model to `newcomer`, and have it evaluate them.
+
+    The model is not loaded yet: the caller then calls `accept_download` or `transfer.drop`.
+    """
     for request in newcomer.transfer.requests(Purpose.JOIN):
         encoded = donor.transfer.encode(request)
         assert encoded is not None

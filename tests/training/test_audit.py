@@ -1,4 +1,8 @@
-"""Tests the audit of one member's work. Whole swarms are audited in tests/sim/test_lazy_members.py."""
+"""Tests audits, which check that a member really made the training steps that it claims.
+
+The member sends its `Work`: its recent losses, its parameters and one gradient. A `Judge` recomputes some of them, and
+finds the work "sound", "unsound" or "unclear". tests/sim/test_lazy_members.py audits whole swarms.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ KEY = b"\x01" * 32
 OTHER_KEY = b"\x02" * 32
 STEPS = 2_400
 BATCH = 16
-NUMBER = 5
+NUMBER = 5  # the audit's number, which selects the part of the gradient that is checked
 AUDITS = 20  # a cheater must be caught within this many audits
 TABLE = {
     "data": {"recipe": "glyphs", "shards": 2},
@@ -77,7 +81,7 @@ def test_honest_work_is_sound(judge: Judge, work: Work) -> None:
 
 
 def test_work_with_deflation_is_sound() -> None:
-    """The judge lacks the member's directions, so the gradient that is shown must be the plain one."""
+    """The judge does not have the member's preconditioner, so the member must send its gradient before deflation."""
     experiment = from_table(TABLE, {"train.optimizer": "deflated"})
     dataset = load_dataset(experiment.recipe)
     model = build_experiment_model(experiment)
@@ -99,7 +103,7 @@ def test_work_on_other_samples_is_unsound(judge: Judge, work: Work) -> None:
 
 
 def test_invented_losses_are_found_though_the_gradient_is_right(judge: Judge, work: Work) -> None:
-    """A member that works only when it is audited. One audit may be unclear, but none finds it sound."""
+    """Simulates a member that computes only when it is audited. Some audits may be unclear, but none may be sound."""
     losses = np.random.default_rng(2).permutation(work.losses)
     for _ in range(AUDITS):
         verdict = audit(judge, replace(work, losses=losses))
@@ -118,7 +122,7 @@ def test_claims_that_contradict_the_work_are_unsound(judge: Judge, work: Work) -
 def test_work_that_could_be_computed_on_demand_is_unclear(work: Work) -> None:
     """A slow answer or a restart makes the verdict "unclear", never "unsound"."""
     judge = make_judge(sampled_steps=128)  # enough for honest losses, at a quarter of the cost
-    speed = STEPS * BATCH / 24.0  # 10 ms for each step: 6 s for those that are judged
+    speed = STEPS * BATCH / 24.0  # 10 ms per step, so the audited quarter of the steps took 6 s
     assert audit(judge, work, samples_per_s=speed, answer_s=0.4).outcome == "sound"
     late = audit(judge, work, samples_per_s=speed, answer_s=0.6)
     assert late.outcome == "unclear" and "took 0.6 s to answer" in late.why
@@ -144,7 +148,8 @@ def test_an_untrained_model_is_unsound_once_the_others_have_learned(work: Work) 
     """The limit is lowered here, so that the honest model counts as untrained."""
     judge = make_judge(sampled_steps=128, untrained_loss_share=0.0)
     assert audit(judge, work, others_loss=1.0).outcome == "sound"
-    assert "has learnt nothing" in audit(judge, work, others_loss=0.9).why  # 0.4 * log(10) = 0.92
+    # The check applies once the other members' loss is below 0.4 * log(10) = 0.92.
+    assert "has learnt nothing" in audit(judge, work, others_loss=0.9).why
 
 
 def test_damaged_work_is_refused(judge: Judge, work: Work) -> None:

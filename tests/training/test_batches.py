@@ -37,7 +37,10 @@ def test_without_augmentation_a_batch_is_the_picked_samples(glyphs: Dataset) -> 
 
 
 def test_padding_has_the_mean_colour(glyphs: Dataset) -> None:
-    """The model subtracts the mean, so it sees about 0 there. Four images in nine are shifted down."""
+    """The model subtracts the mean colour, so such padding becomes about 0.
+
+    Four of the nine possible vertical shifts move an image down, and so fill its top row with padding.
+    """
     images, _ = Batches(glyphs, np.arange(100), 64, 3, Augmentation(margin=4)).next(64, 0)
     mean = round(255 * RECIPE.mean[0])
     assert 0.25 < (images[:, 0] == mean).all((1, 2)).mean() < 0.65

@@ -1,4 +1,4 @@
-"""The experiment's settings reach the model that is built from it."""
+"""Tests that a model is built with the settings of its experiment file."""
 
 from __future__ import annotations
 

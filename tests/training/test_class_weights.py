@@ -1,4 +1,8 @@
-"""Tests class weighting on skewed data, from the suggested experiment to the reported result."""
+"""Tests class weighting on imbalanced data, from the automatically suggested settings to the reported result.
+
+A *member* is one of the nodes that train together. `is_own` marks a member's private data, as opposed to a data set
+that all members share.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +71,10 @@ def make_batches(dataset: Dataset, choice: str, rows: Any = None) -> Batches:
 
 
 def test_an_epoch_has_equally_many_samples_of_each_class() -> None:
-    """The class with two samples counts as mislabelled and is not weighted. Every sample of the rare class appears."""
+    """A class with only two samples is assumed to be mislabelled, and is not weighted.
+
+    Every sample of the class with ten samples must appear in the epoch.
+    """
     images, labels = make_batches(make_dataset(10, 900, 88, 2), "balanced").next(1_000, 0)
     assert np.bincount(labels, minlength=4) == pytest.approx([333, 333, 333, 1], abs=1)
     assert set(images[labels == 0].ravel().tolist()) == set(range(10))
@@ -103,7 +110,7 @@ def test_by_default_only_a_members_own_data_are_weighted() -> None:
 def test_a_member_repeats_a_class_only_as_far_as_the_swarm_lacks_it(swarm_counts: dict[int, int], share: float) -> None:
     batches = make_batches(make_dataset(950, 50, is_own=True), "auto")
     batches.on_swarm_classes(swarm_counts)
-    batches.next(1_000, 0)  # the epoch that had begun
+    batches.next(1_000, 0)  # finish the current epoch, since new weights apply from the next epoch
     assert batches.next(1_000, 1)[1].mean() == pytest.approx(share, abs=0.002)
 
 
@@ -130,7 +137,7 @@ def test_a_sweep_does_not_rank_the_majority_class_first() -> None:
 
 
 def test_only_skewed_data_change_what_is_suggested_and_hashed() -> None:
-    """Nodes of 0.3.0 refuse an experiment with a key that they do not know."""
+    """Version 0.3.0 refuses an experiment with an unknown setting, so `class_weights` is included only if needed."""
     pictures = np.random.RandomState(1).randint(0, 256, (60, 10, 10, 3), np.uint8)
     assert experiment_for(pictures, np.arange(60) < 6).train.class_weights == "balanced"
     assert b'"class_weights":"balanced"' in experiment_for(*patient_table()).canonical()
@@ -167,7 +174,7 @@ def test_weighted_work_passes_an_audit() -> None:
 def test_eval_reports_missed_rare_class_and_best_balanced_model_is_saved(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A mean that has collapsed to the majority class is the most accurate model, and must not be what is saved."""
+    """An averaged model that always predicts the majority class has the highest accuracy, but must not be saved."""
     experiment = experiment_for(*patient_table(), nodes=1)
     unweighted = experiment_for(*patient_table(), nodes=1, changes={"train.class_weights": "none"})
     good, majority = train(experiment, 400), train(unweighted, 400)

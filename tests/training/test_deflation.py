@@ -1,4 +1,9 @@
-"""Tests deflation against a float64 reference, with degenerate gradients, and in a trainer."""
+"""Tests deflation against a float64 reference, with degenerate gradients, and in a trainer.
+
+Deflation is a preconditioner that shrinks each weight matrix's gradient along its few steepest *directions*. It
+processes large matrices in *bands* of rows. A *newcomer* is a node that downloads the current model before it trains,
+and a *donor* is a peer that serves the download.
+"""
 
 from __future__ import annotations
 
@@ -91,6 +96,7 @@ def test_splitting_into_bands_runs_callback_and_keeps_the_result(monkeypatch: py
     np.testing.assert_allclose(deflated(inputs, *matrices), unsplit, atol=1e-4)
     preconditioner = Deflation(matrices)
     preconditioner.apply(inputs[0], preconditioner.init(), 9, lambda: callbacks.append(1))
+    # The first matrix has 3 bands of up to 7 rows, and the second has 4 bands of one row.
     assert len(callbacks) == 3 + 4
 
 

@@ -1,4 +1,8 @@
-"""A run that goes wrong is reported soon, and a healthy one never."""
+"""Tests that the health checks report a failing run quickly, and never report a healthy run.
+
+A *finding* is a reported problem. The *chance loss* is the loss of uniform predictions. The finding "strange data"
+means that one node's samples contradict the data of the other nodes.
+"""
 
 from __future__ import annotations
 
@@ -39,12 +43,12 @@ def test_healthy_losses_are_not_reported(seed: int) -> None:
 
 
 def test_falling_loss_above_chance_is_not_reported() -> None:
-    """A new last layer multiplies large features with random numbers; the loss recovers by itself."""
+    """A randomly initialised last layer on pretrained features starts with a high loss, which then falls normally."""
     assert loss_findings(12 * math.exp(-step / 60) + 0.3 for step in range(1_000)) == []
 
 
 def test_a_loss_that_rises_is_reported_within_fifty_steps() -> None:
-    """Once it has stayed for hundreds of steps the finding is certain, and a run may be ended for it."""
+    """Once the loss has stayed high for hundreds of steps, the finding is marked as certain, which may end the run."""
     falling_losses = [2.3 * math.exp(-step / 100) for step in range(500)]
     (step, kind), *more = loss_findings([*falling_losses, *[3.5] * 100])
     assert kind in ("loss above its start", "loss far above its best") and step < 550
@@ -73,8 +77,11 @@ def finding_kinds(health: Health) -> list[str]:
 
 
 def test_non_iid_data_are_no_fault() -> None:
-    """This node has two of ten classes: its own loss is near 0 until others average with it, and the loss on all
-    classes far above it."""
+    """This node has only two of ten classes, which explains two patterns that would otherwise look like faults.
+
+    Its training loss is near 0 at first, and rises once it averages with peers. Its held-out loss, which covers all
+    classes, is far above its training loss.
+    """
     health = Health({}, CHANCE_LOSS)
     own_labels = np.arange(2).repeat(50)
     all_classes = np.arange(10).repeat(10)
@@ -128,7 +135,10 @@ def test_faults_are_reported_during_a_long_warm_up(later: float, expected: str) 
 
 @pytest.mark.parametrize(("own_floor", "expected"), [(0.1, []), (2.5, ["strange data"])])
 def test_old_training_losses_are_not_compared_with_a_new_model(own_floor: float, expected: list[str]) -> None:
-    """A slow node is evaluated every other step, while its average loss still holds those of the untrained model."""
+    """A slow node is evaluated every other step, so its average training loss still includes the untrained model.
+
+    That lag must not be reported. A training loss that stays high must be reported.
+    """
     health = Health({}, CHANCE_LOSS)
     health.on_labels(np.arange(100) % 10, np.arange(100) % 10)
     for step in range(73):
@@ -150,7 +160,7 @@ def test_too_short_run_is_reported(steps: int, accuracy: float, target: float, i
 
 
 def test_trainer_reports_nothing_early_in_a_long_warm_up() -> None:
-    """The first thousand steps of ten million change nothing, and are not meant to."""
+    """In a run of ten million steps, the learning rate of the first thousand steps is too low to reduce the loss."""
     rng = np.random.default_rng(1)
     images = rng.integers(0, 255, (400, 1, 4, 1), np.uint8)
     labels = rng.integers(0, 10, 400).astype(np.uint16)
@@ -162,7 +172,7 @@ def test_trainer_reports_nothing_early_in_a_long_warm_up() -> None:
 
 
 def test_wrong_labels_on_one_node_are_reported_as_strange_data() -> None:
-    """The swarm's model is right about all other samples, so no learning rate is to blame."""
+    """The model fits the held-out samples, so the cause is this node's data and not the learning rate."""
     good_evaluation = Evaluation(0.2, 0.95, np.zeros(250, np.uint16))
     health = Health({}, CHANCE_LOSS, lambda: good_evaluation)
     for step in range(1_000):
@@ -183,7 +193,7 @@ def test_barely_predictable_labels_are_no_fault() -> None:
 
 
 def test_layer_findings_name_the_layer() -> None:
-    """The finding says which layer, and what to try."""
+    """Of two layers, one gets no gradient and the other gets too large an update."""
     health = Health({'layer 1 "dense 8"': slice(0, 64), 'layer 3 "dense 2"': slice(64, 80)}, CHANCE_LOSS)
     x = np.ones(256, np.float32)
     gradient = np.full(256, 0.1, np.float32)
@@ -204,7 +214,7 @@ def test_layer_findings_name_the_layer() -> None:
 
 
 def test_zero_gradient_of_a_converged_model_is_not_reported() -> None:
-    """Its losses are near 0, and so are its gradients."""
+    """A converged model has a loss near 0, so it is expected to have almost no gradient."""
     health = Health({'layer 1 "dense 8"': slice(0, 64)}, CHANCE_LOSS)
     for step in range(400):
         health.on_loss(step, 2.3 * math.exp(-step / 20))
@@ -222,7 +232,7 @@ def test_large_distance_from_peers_is_reported_once() -> None:
 
 
 def test_one_config_sets_the_checks_of_losses_layers_and_the_swarm() -> None:
-    """None of the three is a fault by default."""
+    """The same loss, update and distance cause no finding by default, and three findings with strict thresholds."""
     strict = HealthConfig(no_progress_steps=50, update_ratio_max=0.001, relative_distance_max=0.1, confirmations=1)
     for config, expected in (
         (HealthConfig(), []),

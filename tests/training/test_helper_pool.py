@@ -1,4 +1,7 @@
-"""Tests that helper processes compile each function once, in parallel, and leave failed steps to the caller."""
+"""Tests that helper processes compile each function once, in parallel, and leave failed steps to the caller.
+
+Compilation is divided into named *warm-up steps*. The step that is named "a step" compiles the training step.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ for line in sys.stdin:
     note("end " + name)
     print(name, flush=True)
 """
-SHARED = ["dense", "conv", "pool", "norm"]
+SHARED = ["dense", "conv", "pool", "norm"]  # names of the common kernels, which "a step" depends on
 
 
 def run_helpers(folder: Path, steps: list[str], helpers: int) -> tuple[list[str], list[int]]:
@@ -75,7 +78,7 @@ def test_no_step_is_missing_after_warm_up() -> None:
 
 
 def test_has_machine_code_is_true_after_compiling_any_signature() -> None:
-    """Only a kernel's callers know its argument types."""
+    """The check cannot look for a particular signature, because only a kernel's callers know its argument types."""
 
     def add(x, y):
         return x + y

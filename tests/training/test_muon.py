@@ -69,6 +69,7 @@ def test_matrices_follow_muon_and_all_else_follows_nesterov() -> None:
         for gradient in gradients:
             momentum = 0.9 * momentum + gradient[part]
             update = reference_newton_schulz((gradient[part] + 0.9 * momentum).reshape(slot.shape[0], -1))
+            # 0.05 is the learning rate, 0.01 the weight decay, and 0.1 is 1 - momentum.
             x = (1 - 0.05 * 0.01 / 0.1) * x - 0.05 * update.ravel()
         assert not np.allclose(expected[part], x, atol=1e-2)
         expected[part] = x
@@ -81,7 +82,7 @@ def test_oversized_matrix_falls_back_to_nesterov() -> None:
     x = np.zeros(side * side, np.float32)
     gradient = np.random.default_rng(4).standard_normal(x.size, np.float32)
     Optimizer(TrainSpec(optimizer="muon"), segments, x.size, [Slot(0, (side, side))]).step(x, gradient.copy(), 0.1)
-    assert np.allclose(x, -0.1 * 1.9 * gradient)
+    assert np.allclose(x, -0.1 * 1.9 * gradient)  # Nesterov's first step is (1 + momentum) times the gradient
 
 
 def test_hidden_weights_exclude_output_norm_and_frozen_layers() -> None:

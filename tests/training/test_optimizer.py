@@ -1,4 +1,8 @@
-"""Tests the optimizers against float64 references, and their state in checkpoints, downloads and exchanges."""
+"""Tests the optimizers against float64 references, and their state in checkpoints, downloads and exchanges.
+
+In an *exchange*, two nodes average a part of their models. A *newcomer* is a node that downloads the current model
+before it trains, and a *donor* is a peer that serves the download.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +68,10 @@ def clipped(gradients: Gradients, max_norm: float) -> Gradients:
 def test_optimizer_matches_reference_over_ten_steps(
     optimizer: str, reference: Callable[..., np.ndarray], max_norm: float
 ) -> None:
-    """Running statistics move at their own rate, without clipping or decay. Frozen values and padding stay."""
+    """Running statistics move at their own rate, without clipping or decay.
+
+    Frozen values and padding must not change.
+    """
     rng = np.random.default_rng(4)
     spec = TrainSpec(optimizer=optimizer, weight_decay=0.1, clip=max_norm)  # type: ignore[arg-type]
     start = rng.normal(size=LENGTH).astype(np.float32)
@@ -111,7 +118,7 @@ def make_trainer(dataset: Dataset, optimizer: str, order_seed: int = 1, **settin
 
 @pytest.mark.parametrize("optimizer", ["sgd", "nesterov", "deflated", "muon", "adamw"])
 def test_a_restored_trainer_continues_bit_for_bit(glyphs: Dataset, optimizer: str) -> None:
-    """Moments and their count come back by name; without the count Adam's correction would begin again."""
+    """The optimizer's arrays and its step count must both be restored, or Adam's bias correction would restart."""
     trainer = make_trainer(glyphs, optimizer, clip=0.5)
     for _ in range(5):
         trainer.step()
@@ -124,7 +131,7 @@ def test_a_restored_trainer_continues_bit_for_bit(glyphs: Dataset, optimizer: st
 
 
 def test_a_newcomer_starts_with_zero_moments(glyphs: Dataset) -> None:
-    """A newcomer takes x, and running statistics in it; its moments begin at 0 with their count."""
+    """A newcomer downloads the parameters and running statistics. Adam's moments and step count are reset to 0."""
     donor, newcomer = make_trainer(glyphs, "adamw"), make_trainer(glyphs, "adamw", order_seed=2)
     early_losses = [trainer.step() for trainer in (donor, newcomer) for _ in range(20)]
     fragment = donor.replica.fragment(0)
@@ -176,7 +183,10 @@ def test_a_state_of_another_optimizer_is_refused(glyphs: Dataset) -> None:
 @pytest.mark.parametrize("part", [7, 40, 64, 1000])
 @pytest.mark.parametrize("spec", [TrainSpec(clip=1.0), TrainSpec(optimizer="adamw")])
 def test_step_in_parts_equals_unsplit_step(spec: TrainSpec, part: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Exchanges are served between two parts, and never during a step of one part."""
+    """The callback, which lets a node answer its peers, runs once per part.
+
+    It does not run if there is only one part.
+    """
     unsplit = Optimizer(spec, SEGMENTS, LENGTH)
     monkeypatch.setattr(optimizers, "PART", part)
     in_parts = Optimizer(spec, SEGMENTS, LENGTH)
@@ -196,7 +206,10 @@ def test_step_in_parts_equals_unsplit_step(spec: TrainSpec, part: int, monkeypat
     ("name", "loss", "share"), [("sgd", 1e9, 1.0), ("sgd", 1.5, 0.5), ("sgd", 1e-3, 0.25), ("adamw", 1e-3, 1.0)]
 )
 def test_a_gradient_is_damped_by_how_steep_the_loss_is(name: str, loss: float, share: float) -> None:
-    """The squared norm of the trained part is 30, so a step at a rate of 0.1 is predicted to gain 3."""
+    """The trained part of the gradient has a squared norm of 30, so a step at rate 0.1 should lower the loss by 3.
+
+    The expected damping factor is 1 / (1 + 3 / (2 * loss)), but at least 0.25. Adam is never damped.
+    """
     gradient = np.ones(LENGTH, np.float32)
     Optimizer(TrainSpec(optimizer=name), SEGMENTS, LENGTH).damp(gradient, loss, 0.1, share_min=0.25)
     assert gradient == pytest.approx(np.where(IS_TRAINED, share, 1.0))

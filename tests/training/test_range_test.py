@@ -1,4 +1,4 @@
-"""The learning-rate test suggests a rate that trains, detects divergence, and says when it cannot tell."""
+"""Tests that the learning-rate range test detects divergence, and suggests a good rate or else no rate."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def make_curve(losses: list[float], diverged_at: float | None) -> Curve:
 
 
 def test_the_suggested_rate_trains_and_ten_times_more_does_not_do_better(tmp_path: Path) -> None:
-    """This is an end-to-end check with a real network."""
+    """This is an end-to-end check with a real MLP."""
     reported: list[int] = []
     curve = range_test(make_trainer(tmp_path, 0.1), RATES.tolist(), lambda done, loss: reported.append(done))
     suggestion = suggest(curve)
@@ -72,7 +72,7 @@ def test_suggest_takes_larger_of_steepest_rate_and_tenth_of_diverging_rate() -> 
 
 @pytest.mark.parametrize("losses", [[2.3] * 200, [2.3 + 0.01 * k for k in range(200)], [math.nan] * 3, [math.inf]])
 def test_a_loss_that_never_fell_suggests_nothing(losses: list[float]) -> None:
-    """Users would trust an arbitrary suggestion."""
+    """No suggestion is better than an arbitrary one, which users would trust."""
     suggestion = suggest(make_curve(losses, None))
     assert suggestion.rate is None and "never fell" in suggestion.reason
 

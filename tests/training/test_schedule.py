@@ -45,7 +45,10 @@ def test_the_rate_rises_before_the_peak_and_falls_after(first: float, second: fl
 
 
 def test_a_newcomer_begins_with_small_steps() -> None:
-    """A newcomer has no momentum yet, so its rate ramps up: the first of ten steps goes a tenth of the way."""
+    """A node that joins a run has no momentum yet, so its learning rate ramps up.
+
+    With a ramp of ten steps, its first step must be a tenth of the usual size.
+    """
     data = quadratic_data(2)
     step_norms = []
     for ramp_steps in (0, 10):

@@ -1,4 +1,7 @@
-"""Tests that running statistics are averaged by exchanges and downloaded by newcomers.
+"""Tests that batch normalisation's running statistics are averaged between nodes, and included in model downloads.
+
+In an *exchange*, two nodes average a part of their models. A *newcomer* is a node that downloads the current model
+before it trains, and a *donor* is a peer that serves the download.
 
 test_optimizer.py checks that optimizers do not train them.
 """
@@ -62,7 +65,7 @@ def trained_pair(dataset: Dataset, with_exchanges: bool) -> tuple[Trainer, Train
 
 @pytest.fixture(scope="module")
 def mixed_pair(glyphs: Dataset) -> tuple[Trainer, Trainer]:
-    """Two trainers that have exchanged. Tests must not change them."""
+    """Two trainers that have trained and averaged their models. Tests must not change them."""
     return trained_pair(glyphs, True)
 
 

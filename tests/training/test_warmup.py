@@ -12,7 +12,8 @@ import pytest
 
 import gossip
 
-# A kernel that an earlier test has left in the disk cache is loaded silently, so signatures are compared.
+# Prints the kernels that a run needs but `warm_up` has missed. Loading a kernel from the disk cache triggers no compile
+# event, so the script compares the kernels' signatures before and after the run.
 WARM_CACHE_SCRIPT = """
 import gc, os, tempfile
 import numpy as np
@@ -55,6 +56,7 @@ print(sorted({name for name, _ in compiled_signatures() - before}))
 """
 
 
+# Prints the kernels that the main process compiles itself, instead of leaving them to its helper processes.
 COLD_CACHE_SCRIPT = """
 from numba.core import event
 compiled, progress = [], []
@@ -78,9 +80,9 @@ print(compiled)
 
 @pytest.mark.slow
 def test_run_compiles_nothing_after_warm_up() -> None:
-    """Otherwise a node would stall silently for seconds, at its start or in its first exchange.
+    """Otherwise a node would stall silently for seconds, when it starts or when it first averages with a peer.
 
-    Those seconds count towards the run's time, and a busy machine multiplies them.
+    The stall counts towards the run's time limit, and lasts much longer on a busy machine.
     """
     run = subprocess.run([sys.executable, "-c", WARM_CACHE_SCRIPT], capture_output=True, text=True)
     assert run.returncode == 0, run.stderr
