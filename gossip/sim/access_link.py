@@ -1,8 +1,8 @@
 """Models the upload or download bandwidth of one simulated host.
 
-The host's links take turns to send a segment each, as TCP connections share an access link. A ping to one peer
-therefore waits only for earlier messages on its own link, not for megabytes queued for another peer. With unlimited
-bandwidth, no event is scheduled.
+Here a `link` is the connection to one peer. The host's links take turns to send one segment each, like TCP connections
+that share a cable. A ping to one peer therefore waits only for earlier messages on its own link, not for megabytes
+queued for another peer. With unlimited bandwidth, messages are forwarded immediately.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import Any
 
 from gossip.sim.world import World
 
-# A message is split into eight segments, each of which is forwarded at once. If only whole messages were forwarded, two
-# equal access links in a row would take twice as long as one.
+# A message is split into eight segments, and each is forwarded as soon as it has been sent. If only whole messages were
+# forwarded, passing the sender's uplink and an equally fast downlink would take twice as long as it does in reality.
 SEGMENTS_PER_MESSAGE = 8
 SEGMENT_BYTES_MIN = 1_500
 SEGMENT_BYTES_MAX = 16_384
@@ -67,7 +67,7 @@ class AccessLink:
             self._send_next_segment()
 
     def clear(self) -> None:
-        """Drop everything queued: the process that sent it is gone."""
+        """Drop all queued messages, because the host's process has ended."""
         self._queues.clear()
 
     def _send_next_segment(self) -> None:
@@ -87,6 +87,6 @@ class AccessLink:
             if is_last:
                 queue.popleft()
             if queue:
-                self._queues[link] = queue  # behind all other links
+                self._queues[link] = queue  # move this link to the end of the round-robin order
             message.on_segment(size, is_last, *message.args)
         self._send_next_segment()

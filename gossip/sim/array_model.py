@@ -1,4 +1,4 @@
-"""A user's model as one NumPy vector, so that fault trials run both parameter stores without PyTorch."""
+"""NumPy stand-ins for a user's PyTorch model, so that randomised fault tests (trial.py) can run without PyTorch."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class ArrayModel:
         """Do nothing: the vector cannot be replaced, so there is nothing to check."""
 
     def wait(self) -> None:
-        """Return at once: NumPy operations are synchronous."""
+        """Return immediately: NumPy operations are synchronous."""
 
     def sketch(self, first: int, end: int, with_squares: bool = False) -> Vector:
         sketches = count_sketch(self._x[first:end])
@@ -66,7 +66,7 @@ class ArrayTensors:
         """Do nothing: the vector cannot be replaced, so there is nothing to check."""
 
     def wait(self) -> None:
-        """Return at once: NumPy operations are synchronous."""
+        """Return immediately: NumPy operations are synchronous."""
 
     def peek(self, first: int, end: int) -> Vector:
         return self._x[first:end].copy()

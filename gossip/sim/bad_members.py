@@ -1,5 +1,9 @@
 """Simulates faulty or malicious (Byzantine) members, to measure their effect on the honest members' models.
 
+In an *exchange*, two nodes average a part of their models. One node sends its compressed values in an *offer*, and the
+peer returns the resulting update in an *answer*. A *replica* is the object that carries out the exchanges of one node's
+model.
+
 A bad member runs the production code with one part replaced: its samples, its replica, or its rate of offers. It
 therefore stays within the protocol, as a modified client would. Attacks that falsify the model are in
 lying_replicas.py.
@@ -49,7 +53,7 @@ TRIGGER_SIZE = 4  # side, in pixels, of the backdoor trigger: a square in the lo
 BACKDOOR_CLASS = 0  # the backdoor's target class
 POISONED_FRACTION = 0.5  # fraction of a bad member's samples that carry the trigger
 BACKDOOR_TEST_SAMPLES = 1_000  # held-out samples on which each model is tested for the backdoor
-FLOOD_STEPS = 4  # steps between two rounds of offers to all neighbours
+FLOOD_STEPS = 4  # the `flood` attack sends an offer to all neighbours at this interval, in steps
 FLOOD_FIRST_ID = 1 << 31  # first exchange id of the flood, above the ids of the node's regular exchanges
 
 
@@ -224,7 +228,7 @@ def bad_workers(
     """
 
     def new_replica(store: ParameterStore, order_seed: int, config: PolicyConfig) -> Replica:
-        """Create a replica that paces its offers like an honest one, and has its defence switched off."""
+        """Create a replica that sends offers as often as an honest member does, but accepts every update."""
         seed = int.from_bytes(machine.name.encode()) % 2**32
         replica = ATTACKS[attack](store, seed, replace(config, trust=replace(config.trust, enabled=False)))
         tensors = store.layout.tensors

@@ -1,7 +1,7 @@
 """The conditions of a simulated swarm: bandwidth, delay, speed of the nodes, crashes.
 
-They come in named presets, each value of which can be overridden: machines in one room (lan), rented ones on two
-continents (wan), volunteers behind home routers (home), and a day on which everything goes wrong (hostile).
+There are four presets: machines in one room (lan), rented machines on two continents (wan), volunteers behind home
+routers (home), and a very unreliable network (hostile). Each value of a preset can be overridden.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from gossip.sim.routers import Router
 MBIT = 125_000.0  # bytes per megabit
 
 
+# The allowed (minimum, maximum) of the fields of `Conditions`. Other fields must not be negative.
 LIMITS = {
     "upload_bytes_per_s": (1.0, math.inf), "download_bytes_per_s": (1.0, math.inf), "link_life_s": (1.0, math.inf),
     "distance_spread": (1.0, math.inf), "speed_spread": (1.0, math.inf),
     "regions": (1, math.inf), "region_bytes_per_s": (1.0, math.inf),
     "loss": (0.0, 1.0), "strays": (0.0, 1.0), "unreachable": (0.0, 1.0), "random_ports": (0.0, 1.0),
-    "churn_per_min": (0.0, 60.0),  # a run of seconds may replace a fifth of its nodes
+    "churn_per_min": (0.0, 60.0),  # high enough to replace a fifth of the nodes in a run of a few seconds
 }  # fmt: skip
 
 
@@ -36,7 +37,7 @@ class Partition:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Conditions:
-    """One simulation's conditions. Delay is one way, between two hosts of median distance; shares are from 0 to 1."""
+    """The conditions of one simulation. `delay_s` is the one-way delay between two typical hosts."""
 
     upload_bytes_per_s: float = math.inf
     download_bytes_per_s: float = math.inf
@@ -46,7 +47,7 @@ class Conditions:
     loss: float = 0.0  # fraction of payload messages that are lost, as when a connection breaks
     link_life_s: float = math.inf  # mean time until a connection breaks by itself
     strays: float = 0.0  # fraction of a broken connection's in-flight messages that still arrive, some twice
-    unreachable: float = 0.0  # share of hosts that nobody can dial: each is behind a router
+    unreachable: float = 0.0  # fraction of hosts that are behind a NAT router, and accept no incoming connections
     random_ports: float = 0.0  # fraction of routers that choose random ports, which defeats hole punching
     speed_spread: float = 1.0  # the nodes' step times differ by this factor, log-uniform
     churn_per_min: float = 0.0  # share of nodes killed each minute; half of them restart from their disk

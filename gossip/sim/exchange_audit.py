@@ -1,12 +1,14 @@
 """Checks every exchange of a simulated swarm against the models of both nodes.
 
-A node sees only its peer's bytes; the audit sees both models. It requires that
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The *offerer* sends its
+values in an *offer*. The *responder* moves towards them, and returns that update in an *answer*, which the offerer
+subtracts. A node sees only its peer's messages, but this audit sees both models. It requires that
 - an exchange is answered once, and its answer applied once;
 - the answer comes from the node that got the offer, and says by how much that node has really moved;
-- the updates of both sides cancel, up to rounding, except for unreadable blocks, which are copied whole;
-- where the offerer's policy drops a part of its update, each coordinate either cancels or stays as it was;
-- the offerer moves one-sidedly only if the partner's defence has rated its model as worse;
-- the responder moves one-sidedly only in blocks that it has downloaded at low precision and not mixed since;
+- the two nodes' updates cancel up to rounding, except in undecodable blocks, which are replaced by the peer's values;
+- if the offerer rejects a part of its update as harmful, each coordinate either cancels or is unchanged;
+- the offerer moves without the responder only if the responder has rated the offerer's model as worse;
+- the responder moves without the offerer only in blocks that it has downloaded at low precision and not yet averaged;
 - a decodable block moves towards the offered values, never away from them.
 """
 
@@ -27,7 +29,7 @@ from gossip.sim.machine import Machine
 from gossip.training.effect_stages import EffectStages, Stage
 from gossip.training.interface import NodeTrainer, WorkerThread
 
-RELATIVE_TOLERANCE = 1e-5  # tolerance, relative to the largest coordinate: two float32 additions
+RELATIVE_TOLERANCE = 1e-5  # allows for two float32 roundings, relative to the largest coordinate
 # Allowed fraction of blocks that move the wrong way, since a 16-bit checksum misses one undecodable block in 65,536.
 # After such an exchange, the two nodes differ by an amount that the checksum cannot detect. The same block is then
 # misread again, also by nodes close to either of them, so each block is counted once.
@@ -44,17 +46,14 @@ class ExchangeAudit:
         self.liars: dict[str, None] = {}  # nodes that falsify answers, whose answers are not checked
         self.answered: dict[Exchange, str] = {}  # the sender of each applied answer; the caller removes entries
         self.one_sided: set[Exchange] = set()  # exchanges whose responder rates the offerer's model as worse
-        self.coarse_blocks_by_exchange: dict[
-            Exchange, NDArray[np.int64]
-        ] = {}  # blocks that the responder held at low precision
-        self._offered_models: dict[
-            Exchange, NDArray[np.float32]
-        ] = {}  # the offerer's parameters at the time of the offer
+        # The blocks that the responder held at low precision.
+        self.coarse_blocks_by_exchange: dict[Exchange, NDArray[np.int64]] = {}
+        # The offerer's parameters at the time of the offer.
+        self._offered_models: dict[Exchange, NDArray[np.float32]] = {}
         self._blocks = 0  # number of blocks answered so far
-        self._misread_blocks: set[int] = set()  # blocks that moved away
-        self._responder_updates: dict[
-            tuple[Exchange, str], NDArray[np.float32]
-        ] = {}  # updates by (exchange, responder)
+        self._misread_blocks: set[int] = set()  # blocks that moved away from the offered values
+        # Updates that the offerer has not yet applied, by (exchange, responder's name).
+        self._responder_updates: dict[tuple[Exchange, str], NDArray[np.float32]] = {}
 
     @property
     def half_finished(self) -> int:

@@ -1,8 +1,8 @@
 """Encoded control messages that keep the message object, so that a simulation need not parse them.
 
-Parsing is most of what a message costs. A simulated node takes the very object that its peer has encoded. The bytes are
-the same and are counted the same, and tests/net/test_wire.py shows that parsing them gives an equal message. Frames
-changed on the way are plain bytes, and are parsed.
+Parsing takes most of the CPU time that a simulated message costs. So the receiver reuses the message object that the
+sender has encoded. The bytes are still produced and counted as traffic, and tests/net/test_wire.py checks that parsing
+them gives an equal message. A frame that was modified in transit is a plain `bytes` object, and is parsed normally.
 """
 
 from __future__ import annotations

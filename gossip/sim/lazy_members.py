@@ -1,6 +1,7 @@
 """Simulated free riders: members that claim training steps they did not compute, to test audits.
 
-They all take part in exchanges normally, so their models are as good as those of honest members.
+An *audit* asks a member for its recent losses and one gradient, and recomputes them (training/audit.py). Free riders
+still average their models with their peers, so their models are as good as honest members' models.
 """
 
 from __future__ import annotations

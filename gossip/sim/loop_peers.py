@@ -1,4 +1,7 @@
-"""Gives a user's training loop access to its simulated node at the end of a run, as loop/node.py does live."""
+"""Connects a user's training loop to its simulated node, so that it can download peers' models at the end of a run.
+
+This is the simulator's counterpart of loop/node.py.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,8 @@ from gossip.protocol.interface.messages import FragmentRequest, Status
 from gossip.protocol.interface.wire_events import LinkRefused, LinkUp, WireEvent
 from gossip.sim.swarm import SPEC_HASH, SimNode, SimSwarm
 
-DOWNLOAD_POLL_S = 0.005  # polling interval; short, because a live download wakes up on each reply
+# The polling interval of a download. It is short, because a real download reacts to each reply immediately.
+DOWNLOAD_POLL_S = 0.005
 
 
 class SimPeers:
@@ -50,7 +54,7 @@ class SimPeers:
         return self._node.node.progress.fraction_with(steps)
 
     def notify(self, line: str) -> None:
-        """Discard a message to the user, since a simulated node has none."""
+        """Discard a message to the user, since a simulated node has no user."""
 
     def statuses(self, *, include_departed: bool = False) -> dict[bytes, Status]:
         return peer_statuses(self._node.node, include_departed) if self.is_alive else {}
@@ -91,7 +95,7 @@ class SimPeers:
         self._links.send_requests()
 
     def dial(self, peer: bytes, addresses: str) -> None:
-        """Connect to `peer` with the node's own key. A live loop uses a separate key."""
+        """Connect to `peer` with the node's own key. Outside the simulator, a download uses a separate key."""
         self._dialed_peers.append(peer)
         self._node.transport.dial(peer, addresses)
 

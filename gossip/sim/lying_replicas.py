@@ -1,4 +1,8 @@
-"""Replicas of bad members that lie about their model, to their peers or to newcomers.
+"""Simulated attackers that send false model values to their peers.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*. An answer's *levels* are the
+quantised update. Most attacks subclass `Replica`, which carries out a node's exchanges.
 
 Every falsified message is valid in the protocol, and peers whose model is close to the attacker's can decode it. An
 attacker sees only its own model and the offers that it receives.
@@ -70,7 +74,7 @@ class RandomWeights(Replica):
 
 
 class SignFlippingDonor(Replica):
-    """Behaves honestly in exchanges, but sends newcomers its weights with flipped signs."""
+    """Behaves honestly in exchanges, but flips the signs of its weights when a joining node downloads them."""
 
     def fragment(self, *args: Any, **kwargs: Any) -> Fragment | None:
         fragment = super().fragment(*args, **kwargs)
@@ -140,7 +144,7 @@ class _Liar(Replica):
     def _false_levels(self, rows: Rows, offer: Offer, answer: Answer) -> NDArray[Any]:
         """Return the quantised displacements to claim: [n, BLOCK], integers or infinite. The peer subtracts them.
 
-        rows: our values of the offer's blocks, which have moved by the honest answer.
+        `rows` holds our values of the offered blocks, after we have applied the honest update.
         """
         raise NotImplementedError
 
@@ -222,7 +226,7 @@ class _AdaptiveLiar(_Liar):
     def _false_levels(self, rows: Rows, offer: Offer, answer: Answer) -> NDArray[Any]:
         level = displacement(offer.range_codes, offer.bits, 1)[:, None]
         update = level * answer.levels.reshape(-1, BLOCK)
-        peer = rows + update  # we have moved half way there
+        peer = rows + update  # the update has moved us half way to the peer, so adding it again gives its values
         self._offsets[offer.blocks] -= update
         mean = rows + self._offsets[offer.blocks]
         false_values = self._false_values(mean, self._deviation(offer), self._ref_before, peer)
@@ -271,7 +275,8 @@ class Ipm(_AdaptiveLiar):
 class Dissensus(_AdaptiveLiar):
     """Claims values that push each peer away from the mean of the others.
 
-    In an offer the recipient's values are unknown, so their side of the mean is drawn at random.
+    When the attacker makes an offer, it does not know the recipient's values. It then guesses at random whether each
+    value lies above or below the mean.
     """
 
     def _false_values(self, mean: Rows, deviation: Rows, ref: Rows, peer: Rows | None) -> NDArray[Any]:

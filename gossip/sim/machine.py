@@ -1,6 +1,8 @@
-"""The machine of a simulated node: how long its work takes, and what its disk keeps. Also workers that compute nothing.
+"""Models a simulated node's machine: how long its work takes, and what its disk stores.
 
-Tests of the protocol need durations and message bodies of the right size, but no arrays.
+A node's protocol logic sends commands (*effects*) to its *workers*, which train and encode. `IdleWorkers` computes
+nothing, for protocol tests that need only realistic durations and message sizes. In an *exchange*, two nodes average a
+part of their models. An exchange has three tasks: making the *offer*, answering it, and applying the *answer*.
 """
 
 from __future__ import annotations
@@ -27,10 +29,11 @@ class Timing:
     step_s: float = 0.01
     exchange_s: float = 0.0005  # base duration of any task, including each of the three tasks of an exchange
     whole_model_s: float = 0.0  # extra duration of a task on the whole model; proportionally less for a part
-    # Message sizes in an exchange of the whole model; 0 selects a fixed size. For mnist-mlp they are 52,060 and 21,144.
+    # Message sizes in an exchange of the whole model; 0 selects a small default size. For the MNIST MLP they are 52,060
+    # and 21,144 bytes.
     offer_bytes: int = 0
     answer_bytes: int = 0
-    bits: float = 4  # per parameter in `offer_bytes`
+    bits: float = 4  # the bits per parameter that `offer_bytes` assumes
     upload_bytes_per_s: float = math.inf  # the upload cap
     step_delay_factor: float = 0.0  # an exchange task delays the next step by this multiple of the task's duration
 
@@ -69,7 +72,7 @@ class Disk:
             self.checkpoints.append(replace(self, checkpoints=None))
 
     def roll_back(self, commands: Iterable[Command]) -> None:
-        """Forget the checkpoints that the owner's rollbacks undo."""
+        """Discard the checkpoints that are undone by rollback commands, and restore the newest remaining checkpoint."""
         valid_checkpoints = [
             checkpoint
             for checkpoint in self.checkpoints or ()
@@ -96,9 +99,9 @@ class Machine:
 
 
 class IdleWorkers:
-    """Workers without arrays: every effect is answered after its time, with a body of the right order of size.
+    """Workers that compute nothing. They answer each effect after its modelled duration, with a dummy message.
 
-    As in a live node, the trainer answers between two steps: a request during a step waits for its end.
+    As in a real node, a request that arrives during a training step waits until the step ends.
     """
 
     OFFER = b"o" * 4_000
@@ -156,7 +159,9 @@ class IdleWorkers:
             case ev.LoadFragment(peer, header):
                 return ev.FragmentLoaded(peer, header.number)
             case ev.CompareDonors(donors):
-                return ev.DonorsCompared(tuple(ev.DonorLoss(peer, 0.5, 0.5) for peer in donors), 2.3)
+                donor_losses = tuple(ev.DonorLoss(peer, 0.5, 0.5) for peer in donors)  # all donors are equally good
+                untrained_loss = 2.3
+                return ev.DonorsCompared(donor_losses, untrained_loss)
             case ev.SaveCheckpoint(notes):
                 self._disk.save(self._steps, self._samples, notes, self._world.now())
                 return ev.CheckpointSaved(self._steps, 1, 0.0, self._timing.exchange_s)

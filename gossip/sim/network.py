@@ -1,9 +1,9 @@
 """The simulated network: hosts with a bandwidth, links with a delay, and the faults of both.
 
-It has the interface of the live transport, and counts messages, handshakes and heartbeats in the same ledger. TCP's
-guarantees hold: frames on one link arrive in order, data sent before a close arrives before the close, and sending on a
-link that the other end has forgotten resets it. Only a partition (`cut`) is harsher than in TCP: in-flight messages are
-lost even if it is too short to break the link.
+It has the interface of the real transport, and counts messages, handshakes and heartbeats in the same traffic counter
+(`Ledger`). TCP's guarantees hold: frames on one link arrive in order, data sent before a close arrives before the
+close, and sending on a link that the other end has dropped resets the link. Only a partition (`cut`) is harsher than in
+TCP: messages in transit are lost even if the partition is too short to break the link.
 """
 
 from __future__ import annotations
@@ -41,8 +41,9 @@ from gossip.sim.routers import Routers
 from gossip.sim.world import World
 
 HEARTBEAT_TIMEOUT_S = 4.0  # a link closes after this long without heartbeats
-STRAY_S = 2.0  # messages that outlive their connection arrive within this time, over the next one
-STRAY_TWICE_SHARE = 0.3  # share of these that arrive twice
+# A *stray* message was in transit when its connection broke, and arrives over the next connection within this time.
+STRAY_S = 2.0
+STRAY_TWICE_SHARE = 0.3  # fraction of stray messages that arrive twice
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,9 +56,9 @@ class NetworkModel:
     upload_bytes_per_s: float = math.inf
     download_bytes_per_s: float = math.inf
     link_life_s: float = math.inf  # connections break by themselves after this long on average
-    strays: float = 0.0  # share of messages under way when a connection breaks that still arrive, later
+    strays: float = 0.0  # fraction of a broken connection's messages in transit that still arrive later
     region_delay_s: float = 0.0  # added to the delay between hosts of different regions
-    region_bytes_per_s: float = math.inf  # from one region to all others: an uplink that its hosts share
+    region_bytes_per_s: float = math.inf  # bandwidth that a region's hosts share to reach other regions
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +66,7 @@ class HostProfile:
     """Per-host settings that add to or override the network model."""
 
     delay_s: float = 0.0  # added to the model's delay, on every link of this host
-    upload_bytes_per_s: float | None = None  # None: the model's
+    upload_bytes_per_s: float | None = None  # None uses the network model's bandwidth
     region: int = 0
 
 
@@ -74,7 +75,7 @@ DEFAULT_PROFILE = HostProfile()
 
 @dataclass(slots=True, eq=False)
 class _Link:
-    """One connection; both ends hold the same object, so that an old end never closes a new link."""
+    """One connection. Both hosts hold the same object, so a late close of an old link cannot affect its successor."""
 
     last_arrival_at: dict[bytes, float]  # by receiver, so that frames stay in order
     delay_s: float  # delay added to the network model's by the two hosts and their regions
@@ -90,7 +91,7 @@ class _Transit:
     sender: bytes
     receiver: bytes
     arrive: Callable[[], None]
-    on_peer_gone: Callable[[], None]  # called instead where the other end of the link is gone
+    on_peer_gone: Callable[[], None]  # called instead of `arrive` if the receiver has dropped the link
 
 
 @dataclass(slots=True)
@@ -102,7 +103,7 @@ class _Host:
     downlink: AccessLink
     links: dict[bytes, _Link] = field(default_factory=dict)
     meters: dict[bytes, list[LinkMeter]] = field(default_factory=dict)
-    punches: dict[bytes, Punch] = field(default_factory=dict)  # under way, by peer
+    punches: dict[bytes, Punch] = field(default_factory=dict)  # NAT hole-punching attempts in progress, by peer
     recorded_before: int = 0  # bytes in the ledger before this start
     next_heartbeat_at: float = 0.0
 
@@ -114,11 +115,10 @@ class Network:
         self.model = model  # may be replaced while the world runs
         self.places: dict[bytes, HostProfile] = {}
         self.routers = Routers()
-        self.tamper_hooks: dict[
-            bytes, Callable[[Sequence[bytes]], Sequence[bytes]]
-        ] = {}  # by host: changes what it sends
+        # By host: a function that modifies the frames of each message that the host sends.
+        self.tamper_hooks: dict[bytes, Callable[[Sequence[bytes]], Sequence[bytes]]] = {}
         self.refusal_reason: Callable[[bytes, bytes], str] = lambda key, peer: ""  # why `peer` refuses `key`, or ""
-        self._cross_region_ledger = Ledger()  # all that hosts send to other regions
+        self._cross_region_ledger = Ledger()  # counts the traffic between regions
         self._world = world
         self._hosts: dict[bytes, _Host] = {}
         self._cut_pairs: dict[tuple[bytes, bytes], None] = {}
@@ -138,7 +138,7 @@ class Network:
         return SimTransport(self, key)
 
     def crash(self, key: bytes) -> None:
-        """End a host's process without a goodbye. Its peers see a reset connection, and need not wait for silence."""
+        """Kill a host's process. Its peers see a connection reset, so they need not wait for a heartbeat timeout."""
         host = self._hosts.pop(key, None)
         if host is None:
             return
@@ -208,7 +208,8 @@ class Network:
                 refusal_event = LinkRefused(peer, address, "UNREACHABLE", f"nobody answers at {address}")
                 self._world.after(failure_delay_s, lambda: self._deliver(key, refusal_event))
 
-        self._world.after(3 * self._delay_s(key, peer), arrive)  # TCP and CURVE: three one-way trips before the hello
+        # The TCP and ZeroMQ CURVE handshakes take three one-way trips before the first message.
+        self._world.after(3 * self._delay_s(key, peer), arrive)
 
     def punch(self, key: bytes, peer: bytes, address: str, dials: bool) -> None:
         """Start hole punching. A link opens if both ends target each other's source address within PUNCH_S."""
@@ -267,7 +268,8 @@ class Network:
         sender.ledger.record("sent", kind, size)
         if link.is_between_regions:
             self._cross_region_ledger.record("sent", kind, size)
-        is_lost = len(frames) == 2 and self.model.loss > 0 and self._world.rng.random() < self.model.loss
+        is_payload = len(frames) == 2  # a header and a body; control messages have a single frame
+        is_lost = is_payload and self.model.loss > 0 and self._world.rng.random() < self.model.loss
 
         def arrive() -> None:
             if is_lost:
@@ -350,7 +352,7 @@ class Network:
             self._connect(key, peer, route)
 
     def _connect(self, key: bytes, peer: bytes, route: Route) -> None:
-        """Open a link, after closing older ones of the two hosts. LinkUp comes to the listening host first."""
+        """Open a link, after closing any older link between the two hosts. The listener gets `LinkUp` first."""
         dialer, listener = self._hosts[key], self._hosts[peer]
         dialer_link, listener_link = dialer.links.get(peer), listener.links.get(key)
         if dialer_link is not None and dialer_link is listener_link:
@@ -380,7 +382,7 @@ class Network:
             self._world.after(self._world.rng.expovariate(1 / self.model.link_life_s), lambda: self._break(link))
 
     def _break(self, link: _Link) -> None:
-        """Break a link: both ends notice at once, and `_deliver_late` decides about the messages under way."""
+        """Break a link. Both ends notice immediately, and `_deliver_late` handles the messages in transit."""
         link.is_broken = True
         a, b = link.last_arrival_at
         self._drop_link(a, b, link, "the connection was lost")
@@ -409,7 +411,7 @@ class Network:
         on_peer_gone: Callable[[], None] = lambda: None,
         size: int = 0,
     ) -> None:
-        """Send `size` bytes over a link, in order, then call `arrive`; `on_peer_gone` where the other end is gone."""
+        """Send `size` bytes over a link, then call `arrive`, or `on_peer_gone` if the receiver has dropped the link."""
         transit = _Transit(link, sender, receiver, arrive, on_peer_gone)
         host = self._hosts.get(sender)
         if host is None:

@@ -3,8 +3,8 @@
 Nodes with different classes have different minima, so averaging helps, as it does with non-IID data. A step costs
 almost nothing, which suits simulations that study the protocol rather than learning.
 
-Sums are written for einsum, which computes in this thread. The threads of a BLAS library wait for each other at every
-step, and took 30 times as long on a busy machine.
+Sums use `einsum`, which is single-threaded. A multithreaded BLAS synchronises its threads at every call, which takes 30
+times as long on a busy machine.
 """
 
 from __future__ import annotations

@@ -6,7 +6,9 @@ import enum
 import ipaddress
 from collections.abc import Hashable
 
-_PUBLIC = ipaddress.ip_address("198.20.0.1")  # never dialed; the ranges for documentation are too small
+# The first simulated public address. Nothing really connects to it. The address ranges that are reserved for
+# documentation are too small for a large simulation.
+_PUBLIC = ipaddress.ip_address("198.20.0.1")
 _PRIVATE = ipaddress.ip_address("10.0.0.1")
 LISTENING_PORT = 7700
 SOURCE_PORT = 7800
@@ -17,8 +19,8 @@ class Router(enum.StrEnum):
     """The kind of NAT in front of a host. A host behind a router cannot be dialed from outside."""
 
     NONE = "none"
-    KEEPS_PORTS = "keeps ports"  # connections from one source port leave by one outside port: punching works
-    RANDOM_PORTS = "random ports"  # each connection leaves by another port: punching fails
+    KEEPS_PORTS = "keeps ports"  # a source port always maps to the same external port, so hole punching works
+    RANDOM_PORTS = "random ports"  # each connection gets a different external port, so hole punching fails
 
 
 class Routers:
@@ -27,11 +29,11 @@ class Routers:
     def __init__(self) -> None:
         self._routers: dict[bytes, Router] = {}
         self._homes: dict[bytes, str] = {}
-        self._numbers: dict[Hashable, int] = {}  # of hosts and homes, for their IP addresses
+        self._numbers: dict[Hashable, int] = {}  # an index for each host and home network, which sets its IP address
         self._connections = 0
 
     def put(self, key: bytes, router: Router, home: str = "") -> None:
-        """Put a host behind a router. Hosts of the same `home` share it; by default a host has its own.
+        """Put a host behind a router. Hosts with the same `home` share one router; by default each has its own.
 
         Router.NONE in a shared home stands for a host to which the router forwards a port.
         """

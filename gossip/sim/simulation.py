@@ -1,8 +1,10 @@
-"""gossip simulate: a whole swarm in virtual time, from one seed.
+"""Implements `gossip simulate`, which runs all nodes of a training run in virtual time, from one random seed.
 
-Runs an experiment under given conditions to its end, and writes what a live run writes: events.jsonl, a summary, a
-model, a picture. The nodes, their trainers and codecs, and every byte are real. Clocks, network and the time that work
-takes are modelled.
+It runs an experiment under the given network conditions, and writes the same files as a real run: events.jsonl, a
+summary, a model and a plot. The nodes, their trainers, their codecs and their messages use the production code. Clocks,
+the network and the duration of computations are modelled.
+
+In an *exchange*, two nodes average a part of their models. *Bad members* are simulated attackers (bad_members.py).
 """
 
 from __future__ import annotations
@@ -48,24 +50,26 @@ from gossip.training.warmup import warm_up
 from gossip.ui.simulation_console import SimulationConsole
 from gossip.ui.summary import save
 
-# How long a step takes on the reference machine, one core of an AMD EPYC (analysis/bench/trainer.py). Computed, not
-# measured, so that a seed gives the same run on every machine. `--step` sets another duration.
+# These constants model a step's duration on the reference machine, one core of an AMD EPYC (analysis/bench/trainer.py).
+# The duration is computed rather than measured, so that a seed gives the same run on every machine. `--step` overrides
+# it.
 MULTIPLY_ADDS_PER_S = 5.5e10  # forward and backward pass; predicts the presets' step times within 40 %
 STEP_OVERHEAD_S = 3e-5  # fixed cost of every step
-PARAMETERS_PER_S = 1.25e9  # in the optimizer
+PARAMETERS_PER_S = 1.25e9  # throughput of the optimizer step
 # Fixed and per-parameter cost of each of an exchange's three tasks in a live node (analysis/bench/exchange_cost.py).
 EXCHANGE_OVERHEAD_S = 4e-4
 EXCHANGE_S_PER_PARAMETER = 5e-9
 # Total CPU time of an exchange divided by that of its tasks. The rest is spent in the network loop and in ZeroMQ.
 EXCHANGE_CPU_FACTOR = 2.3
 
-ARRIVE_WITHIN_S = 1.0  # the other nodes join within this time, while the first one trains
-SHARE_STATUS_AFTER_S = 2.0  # after this time, nodes that begin together are told each other's speed
+ARRIVE_WITHIN_S = 1.0  # all other nodes join within this time after the first node has started
+SHARE_STATUS_AFTER_S = 2.0  # with `Plan.together`, the nodes learn each other's speed after this time
 RESTART_DELAY_S = (2.0, 20.0)  # minimum and maximum time from a crash to the restart or replacement
-KEYS_POLL_S = 0.2  # between two checks of whether bad members should take new keys
+KEYS_POLL_S = 0.2  # interval between checks of whether bad members should rejoin under new keys
 MEMBER_BYTES = 700  # memory that one node needs for each other node
 NODE_BYTES = 150_000  # memory of one node without its model: protocol state, queues and events
-FULLY_EVALUATED_MAX = 100  # with more nodes each is evaluated on a part of the held-out samples
+# With more nodes than this, each node's final model is evaluated on only a subset of the held-out samples.
+FULLY_EVALUATED_MAX = 100
 QUICK_EVALUATION_SAMPLES = 32  # held-out samples per evaluation if `Plan.evaluates_nodes` is False
 OVERSHOOT_REPORTED = 1.2  # the user is told if the run took more than this many times the samples asked for
 
@@ -83,11 +87,13 @@ class Plan:
     step_s: float | None = None
     time_s: float = math.inf  # limit, in virtual time
     workload: str = "real"  # one of WORKLOADS
-    together: bool = False  # all nodes begin at once and know each other; else they join within a second
-    last_joins_at_s: float | None = None  # the last node is a latecomer, whether or not the others begin together
+    # If true, all nodes start simultaneously and already know each other. Otherwise they join within a second.
+    together: bool = False
+    last_joins_at_s: float | None = None  # if set, the last node joins at this time, regardless of `together`
     bad: BadMembers | None = None
     tuning: Tuning = DEFAULT_TUNING
-    evaluates_nodes: bool = True  # False saves time where only the mean model counts: nodes test on a few samples
+    # If false, each node is evaluated on only a few samples. That saves time if only the mean model matters.
+    evaluates_nodes: bool = True
 
     def __post_init__(self) -> None:
         """Raise SpecError if the bad members do not fit the workload or the number of nodes."""
@@ -174,7 +180,7 @@ class Simulation:
         if loops is not None:
             settings = replace(settings, **loops.settings)
         self.swarm = SimSwarm(plan.seed, settings.for_codec(codec.bits), plan.conditions.network())
-        self.swarm.events_kept = 0  # events.jsonl holds them all
+        self.swarm.events_kept = 0  # keep no events in memory, since they are written to events.jsonl
         self.swarm.on_event = self._record
         self.swarm.on_end = self._on_end
         console.view.now = self.swarm.world.now
@@ -185,7 +191,7 @@ class Simulation:
         self._logs: dict[str, EventLog] = {}
         self._rng = random.Random(f"{plan.seed} conditions")
         self._alive_count = 0
-        self._is_stopped = False  # by Ctrl-C, or by the plan's time
+        self._is_stopped = False  # set by Ctrl-C, or when the time limit is reached
         self._rejoined_bad_nodes: set[str] = set()  # bad members under new keys
         self._partition_sides: tuple[list[str], list[str]] = [], []  # the two sides of a partition, while it lasts
 
@@ -333,7 +339,7 @@ class Simulation:
         self._record(name, "killed", {"key": self.swarm.key_of(name).hex()[:8]})
 
     def _join(self, is_bad: bool = False) -> None:
-        """Add a node that joins through up to three others; if all have ended, it founds a swarm of its own."""
+        """Add a node that joins through up to three running nodes. If no node is running, it starts a new swarm."""
         seeds = [node.name for node in self.swarm.reachable()]
         if seeds or not self._alive_count:
             if is_bad:
@@ -415,7 +421,7 @@ class Simulation:
 
     def _restart(self, name: str) -> None:
         self.histories[name].end, self.histories[name].ended_at = "", None
-        # The disk lacks the bytes sent since the last checkpoint.
+        # Carry the traffic counters over, because the checkpoint lacks the bytes that were sent after it.
         ledger_state = self.swarm.nodes[name].ledger.state_dict()
         self.swarm.restart(
             name, timing=self.swarm.nodes[name].machine.timing, make_workers=self._workers, ledger_state=ledger_state

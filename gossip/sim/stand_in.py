@@ -1,6 +1,7 @@
-"""Workers that train a small model in place of a large one. Their messages count as many bytes as the large one's.
+"""Workers that train a small model in place of a large model, while simulating the large model's network traffic.
 
-The trainer and the codecs are the real ones, on fewer blocks. Sizes, shares and fragment numbers are translated.
+They use the real trainer and codecs on fewer *blocks* (runs of 256 parameters). Message sizes, the fraction of the
+model in a message, and the indices of *fragments* (the parts of a model download) are converted between the two models.
 """
 
 from __future__ import annotations

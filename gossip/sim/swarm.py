@@ -1,5 +1,9 @@
 """A swarm in virtual time: the real Node and Engine, with a simulated clock, transport and workers.
 
+A *swarm* is the group of nodes, or *members*, that train one model together. The *owner* holds the key that signs
+commands such as pause, stop and ban. A *seed* node is a member through which a new node joins. A node's *incarnation*
+is a counter that grows with each restart, and its *ledger* counts its network traffic.
+
 The code under test is real. Only its surroundings are simulated: clock, network, durations. Invariants are checked
 after every event.
 """
@@ -38,7 +42,7 @@ from gossip.sim.routers import Router
 from gossip.sim.world import World
 
 SPEC_HASH = b"simulate"
-ROUNDING_S = 1e-9  # added to a wake-up, so that by the node's own clock the deadline has passed
+ROUNDING_S = 1e-9  # added to each wake-up time, so that rounding cannot wake a node just before its deadline
 FIRST_KEY = b"first key of the simulated swarm"
 SWARM = SwarmName(SPEC_HASH, b"a swarm.")
 
@@ -116,7 +120,7 @@ class SimSwarm:
         self.settings_by_node: dict[str, dict[str, Any]] = {}  # further fields of NodeSettings, by name
         self.addresses: dict[str, str] = {}  # by node name; overrides the default address NAME:7700
         self.on_event: Callable[[str, str, dict[str, Any]], None] = lambda name, event, fields: None
-        self.on_end: Callable[[SimNode], None] = lambda node: None  # called once a node has said goodbye
+        self.on_end: Callable[[SimNode], None] = lambda node: None  # called when a node has left in an orderly way
         self.chunks = NO_CHUNKS  # the data set of the nodes that are started from now on
         self.events_kept: int | None = None  # number of events to keep for each node; None keeps all
         self.checks_invariants = True  # whether invariants are checked after every event
@@ -140,7 +144,7 @@ class SimSwarm:
             timing: The durations of its work.
             make_workers: Creates its workers. The default workers compute nothing.
             offset_s: How far its clock is ahead of the simulation's.
-            swarm_key: The key in its ticket. Defaults to the current swarm key of the first seed.
+            swarm_key: The shared secret with which it joins. Defaults to the current swarm key of the first seed.
         """
         endpoints = tuple((self.nodes[seed].key, self.address_of(seed)) for seed in seeds)
         keys = SavedSwarmKeys(key=swarm_key or (self.nodes[seeds[0]].node.keys.key if seeds else FIRST_KEY))
@@ -183,7 +187,7 @@ class SimSwarm:
         self.network.crash(old_node.key)
         member_addresses = {member.key: member.address for member in old_node.node.membership.members.values()}
         endpoints = tuple((dict(old_node.node.settings.seeds) | member_addresses).items())
-        incarnation = old_node.node.membership.incarnation + 1  # the last one it used is on its disk
+        incarnation = old_node.node.membership.incarnation + 1  # a real node reads its last incarnation from disk
         disk = old_node.disk if has_disk else Disk()
         keys = old_node.node.keys.saved_keys()
         return self._start(
@@ -212,7 +216,7 @@ class SimSwarm:
         node: SimNode
 
         def deliver(event: ev.Input) -> None:
-            """Pass a result to this SimNode. After a crash it is dropped, and never reaches the successor."""
+            """Pass a worker's result to this node. Results from before a crash never reach the restarted node."""
             self._dispatch(node, node.engine.handle, event)
 
         def observe(event: str, fields: dict[str, Any]) -> None:
@@ -261,12 +265,12 @@ class SimSwarm:
         return self.addresses.get(name, f"{name}:7700")
 
     def kill(self, name: str) -> None:
-        """Crash a node, as kill -9 does: no goodbye."""
+        """Crash a node, as kill -9 does. It does not notify its peers."""
         self.nodes[name].alive = False
         self.network.crash(self.nodes[name].key)
 
     def stop(self, name: str) -> None:
-        """Stop a node, as Ctrl-C does: it says goodbye."""
+        """Stop a node, as Ctrl-C does. It notifies its peers that it is leaving."""
         self._dispatch(self.nodes[name], self.nodes[name].engine.handle, ev.StopRequested("asked to"))
 
     def deliver_message(self, name: str, message: Message, sender: bytes = bytes(32)) -> None:
@@ -280,12 +284,12 @@ class SimSwarm:
         self.world.after(seconds, self._resume, node)
 
     def falsify_status(self, name: str, lie: Callable[[Status], Status]) -> None:
-        """Make a node falsify its own status with `lie` from now on. What it says of others stays true."""
+        """Make a node falsify its own status with `lie` from now on. It still forwards other statuses unchanged."""
         key = self.nodes[name].key
         self.network.tamper_hooks[key] = lambda frames: _with_own_status(frames, key, lie)
 
     def cut(self, left: Sequence[str], right: Sequence[str], *, one_way: bool = False) -> None:
-        """Cut all traffic between two groups of nodes; one_way: only that from left to right."""
+        """Cut all traffic between two groups of nodes. With `one_way`, cut only the traffic from `left` to `right`."""
         for a in left:
             for b in right:
                 self.network.cut(self.nodes[a].key, self.nodes[b].key, one_way=one_way)
@@ -336,7 +340,7 @@ class SimSwarm:
             node.alive = False
             if node.engine.finished != ROLLED_BACK:
                 self.on_end(node)
-            self.world.after(0.5, self._end, node)  # lets its goodbyes out first
+            self.world.after(0.5, self._end, node)  # leave time for its last messages to be sent
             return
         deadline = node.engine.next_deadline() - node.offset_s
         if deadline < node.wakes_at:
@@ -366,7 +370,7 @@ class SimSwarm:
 
     def _tick(self, node: SimNode) -> None:
         if self.world.now() < node.wakes_at:
-            return  # it has been woken earlier, and has a later deadline now
+            return  # this wake-up is obsolete: the node has since set a later deadline
         node.wakes_at = math.inf
         self._dispatch(node, self._tick_if_due, node)
 

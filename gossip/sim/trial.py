@@ -1,13 +1,16 @@
 """A randomised fault test: one seed decides the kind and number of nodes, their conditions, and every fault.
 
-Faults of every kind occur in random order, and all invariants must hold throughout. Within 90 s of the last fault, the
-remaining nodes must know each other, train, and have models as close together as in an undisturbed swarm. The defence
-may keep models apart, because a member that has drifted far looks harmful to the others. Such a trial is marked in its
-report, and must recover once the defence is switched off. Trials of users' loops finally check the end of the run.
+One run of this test is a *trial*. Faults of every kind occur in random order, and all invariants must hold throughout.
+Within 90 s of the last fault, the remaining nodes must know each other, train, and have models as close together as
+without faults.
 
-protocol/invariants.py has the invariants of a single node, and exchange_audit.py those of an exchange. This module has
-the ones that can only be checked over time. tests/sim/test_trial.py injects five bugs, and each is caught within three
-trials.
+The *defence* is the set of checks that reject harmful updates from peers. It may keep models apart, because a node that
+has drifted far looks harmful to its peers. Such a trial is marked in its report, and must recover once the defence is
+switched off. If the nodes run users' training loops, the trial also stops the run and checks the final models.
+
+protocol/invariants.py checks the invariants of a single node. exchange_audit.py checks each *exchange*, in which two
+nodes average parts of their models. This module checks the invariants that span time. tests/sim/test_trial.py injects
+five bugs, and each bug is caught within three trials.
 """
 
 from __future__ import annotations
@@ -38,17 +41,21 @@ from gossip.training.interface import NodeTrainer
 
 EVERY_STEPS = 2
 CAP_BYTES_PER_S = 3_000  # upload cap for the smaller model: a third of what an uncapped node sends
-CAP_SLACK = 1.5  # allowed multiple of the cap: one body of a few kB takes seconds at this rate
+# Allowed multiple of the cap. Slack is needed because a single message of a few kB takes seconds at this rate.
+CAP_SLACK = 1.5
 CAP_WINDOW_S = 10.0  # the rate is measured over this time
 RECOVERY_S = 90.0  # time allowed for the swarm to recover after the last fault
 STOP_TIMEOUT_S = 300.0  # time allowed for all nodes to leave after a stop; an upload cap slows the final averaging
 RELATIVE_DISTANCE_MAX = 0.3  # largest distance from the mean model, relative to that model's norm
-# Memory bounds; each parameter needs its value, its momentum and its value when last mixed.
+# Memory limits per parameter and per block of 256 parameters. A parameter needs three float32: its value, its momentum,
+# and its value after its last exchange.
 STATE_BYTES = 12
 STATE_BYTES_PER_BLOCK = 16
 ROUTERS = Conditions(unreachable=0.3, random_ports=0.3)
 REPORTED_EVENTS = 8  # events of each node that a failure report shows
 EVENTS_LEFT_OUT = ("status", "checkpoint_saved", "exchange_skipped", "evaluated")
+# See `_cause_fault`. "kill" is listed twice, to make it twice as likely. "return" restarts a node, and "echo" makes a
+# node send messages to the wrong peers.
 FAULT_KINDS = ("kill", "kill", "stop", "join", "return", "cut", "one way", "heal", "network", "pause", "echo")
 
 
@@ -67,7 +74,7 @@ class Report:
     virtual_s: float
     exchanges: int
     half_finished: int  # exchanges in which only one side moved, as the answer was lost
-    drift: float  # how far these have moved the mean model, relative to its size
+    drift: float  # how far the half-finished exchanges have moved the mean model, relative to its norm
     kept_apart: bool = False  # models came together only when the defence was switched off
 
 
@@ -256,7 +263,7 @@ class _Trial:
         self._faults[kind] += 1
 
     def _misdirect_payloads(self, name: str) -> None:
-        """Make a node send peers what was meant for others: answers arrive from nodes that were not asked."""
+        """Make a node send some messages to the wrong peers, which then get answers that they did not ask for."""
         self._audit.liars[name] = None
         delayed_payloads: list[tuple[bytes, ...]] = []
 
@@ -297,7 +304,8 @@ class _Trial:
     def _check_caps(self) -> None:
         """Check the upload caps, once all faults are over.
 
-        During faults control messages, which are never held back, may exceed a cap this small.
+        The caps are not checked during faults: control messages are never throttled, and may then exceed such a small
+        cap.
         """
         capped = [self._swarm.nodes[name] for name in self._capped_nodes if self._swarm.nodes[name].alive]
         before = [self._bytes_transmitted(node) for node in capped]
@@ -307,7 +315,11 @@ class _Trial:
             require(share <= CAP_SLACK, f"{node.name} keeps its cap ({share:.0%} of it in {CAP_WINDOW_S:.0f} s)")
 
     def _check_shutdown(self, loops: UserLoops) -> None:
-        """Stop the run and check that all nodes leave. A downloaded mean must be identical for all, or warn."""
+        """Stop the run, and check that all nodes leave.
+
+        If the nodes download each other's models to compute the final mean, they must end with identical models or emit
+        a warning.
+        """
         swarm = self._swarm
         members = self._swarm.alive()
         are_linked = all(len(node.node.links.up) == len(members) - 1 for node in members)

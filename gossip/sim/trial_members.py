@@ -1,4 +1,4 @@
-"""The members of a fault trial: which trainer, parameter store and transfer they have. All learn a quadratic loss."""
+"""Builds the nodes of a randomised fault test (trial.py), with each kind of trainer. All minimise a quadratic loss."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LEARNING_RATE = 0.002
 
 
 class Kind(enum.Enum):
-    """The trainer that all members of a trial use. The last three are the model size classes of loop/limits.py."""
+    """The trainer that all nodes of a test use. The last three are users' loops, by model size (loop/limits.py)."""
 
     BUILT_IN = "built-in"  # the built-in trainer with an ArrayStore; models are downloaded in 8 bits
     SMALL = "small"  # a user's loop with the same store and download format
@@ -32,7 +32,11 @@ class Kind(enum.Enum):
 
     @property
     def dim(self) -> int:
-        """The number of parameters. The larger size gives two download fragments, and several slices if streamed."""
+        """The number of parameters.
+
+        48 blocks are enough for a download to take two messages, and for `DeviceStore` to scan the model in several
+        slices.
+        """
         return BLOCK * (16 if self in (Kind.BUILT_IN, Kind.SMALL) else 48)
 
 
@@ -45,7 +49,7 @@ def built_in_trainer(number: int, momentum: float) -> Trainer:
 
 
 class ArrayLoop:
-    """A user's training loop in NumPy: gradient descent on `x`, with second moments for exchanges to average."""
+    """A user's training loop in NumPy: gradient descent on `x`. It tracks second moments for peers to average."""
 
     def __init__(self, kind: Kind, number: int) -> None:
         self._model = Quadratic(kind.dim, CLASSES)

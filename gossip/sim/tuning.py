@@ -10,7 +10,7 @@ from gossip.protocol.exchanging.config import DEFAULTS, ExchangeConfig
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tuning:
-    """The configuration of the mixing policy and of the exchange protocol.
+    """The settings for averaging models: how updates are applied (`policy`), and when they are sent (`exchange`).
 
     `util.overrides.with_overrides` changes a field by its name, such as "policy.trust.length_ratio_max".
     """

@@ -1,8 +1,9 @@
 """Runs users' own training loops in virtual time, with the real `LoopTrainer` and optimizer hooks.
 
-Synchronising the user's model with the node's copy takes no virtual time, so it happens after every step. A live loop
-with short steps synchronises less often. A streamed model exchanges between steps, as it does live. A node that
-restarts begins with a new model.
+A node normally keeps a copy of the user's model, and averages that copy with its peers in *exchanges*. Synchronising
+the model with the copy takes no virtual time, so here it happens after every step. A real loop with short steps
+synchronises less often. A *streamed* model is too large to copy, so exchanges change its tensors directly between
+steps, as in a real run. A node that restarts gets a newly initialised model.
 """
 
 from __future__ import annotations
@@ -48,7 +49,8 @@ class UserLoop(NamedTuple):
     """One member's loop. For PyTorch, `hook` is `gossip.torch.swarm.hook_steps` with its model and optimizer."""
 
     model: UserModel
-    hook: Callable[[Callable[[], tuple[float, float]], Callable[[], None]], ExitStack]  # takes controls and on_step
+    # Installs the optimizer hooks. Its arguments are `LoopTrainer.step_controls` and a callback to run after each step.
+    hook: Callable[[Callable[[], tuple[float, float]], Callable[[], None]], ExitStack]
     step: Callable[[float], object]  # trains on one batch; takes the run's progress, 0 to 1
     evaluate: Callable[[], Score]
 
@@ -57,8 +59,9 @@ class UserLoops(Workload):
     """A `Workload` for `Simulation(loops=...)`, with an experiment from `gossip.loop.member.loop_experiment`.
 
     Args:
-        make_loop: Makes a new loop for the node with this number. All have the same model and kind of optimizer.
-        policy: The update rule and the defence.
+        make_loop: Creates the loop of the node with this number. All loops must have the same model and kind of
+            optimizer.
+        policy: The update rule, and the thresholds for rejecting harmful updates.
         draws_curves: Evaluate the models during the run, and not only at its end.
     """
 
@@ -135,10 +138,11 @@ class LoopWorkers(StagedWorkers):
         self._peers = peers
         self._draws_curves = draws_curves
         self._hooks = loop.hook(trainer.step_controls, trainer.sync.on_step)
-        self._finish_task: Waits[None] | None = None  # once the loop has left its `with` block
+        self._finish_task: Waits[None] | None = None  # the final averaging of the models, once training has ended
         self._idle_calls = 0
         trainer.sync.is_alone = False
-        if trainer.model.sends_differences:  # the node of a smaller model ends by itself
+        # With a large model, the loop has to drive the final averaging. With a small model, the node does that itself.
+        if trainer.model.sends_differences:
             world.after(POLL_S, self._finish_if_over)
 
     def submit(self, effect: ev.Effect) -> None:
@@ -185,7 +189,8 @@ class LoopWorkers(StagedWorkers):
             self._deliver(ev.TrainingFailed(trainer.steps, math.nan))
             return
         if (report := trainer.poll()) is not None:
-            if trainer.model.is_streamed:  # after the answers of the exchanges that this step has done
+            # Deliver the report after the results of the exchanges that ran during this step.
+            if trainer.model.is_streamed:
                 self._world.after(self._ready_at - self._world.now() + 1e-9, self._report, report)
             else:
                 self._deliver(report)

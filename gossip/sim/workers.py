@@ -1,7 +1,8 @@
 """The workers of a simulated node: the real trainer and codecs, with modelled durations.
 
-As in a live node, the trainer answers between two steps: a request during a step waits for its end. A node has one
-core, so the CPU time of exchanges delays its next step.
+Workers carry out the commands (*effects*) of a node's protocol logic. As in a real node, a request that arrives during
+a training step waits until the step ends. A simulated node has one core, so the CPU time of *exchanges* (averaging with
+peers) delays its next step.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from gossip.training.trainer import Trainer
 
 
 class StagedWorkers:
-    """Does all work at once, and delivers each answer at the virtual time when it would be ready."""
+    """Computes each result immediately, and delivers it at the virtual time when it would be ready."""
 
     def __init__(self, world: World, machine: Machine, trainer: NodeTrainer, every_steps: int) -> None:
         self._world = world

@@ -1,6 +1,9 @@
 """The workloads of simulated nodes: real training, training on a quadratic loss, or no computation.
 
-A workload makes the workers of each node, and its result at the end. It knows nothing of the simulation.
+A workload creates each node's *workers*, which do its training and encoding, and returns the node's result at the end.
+It does not depend on the rest of the simulation. In an *exchange*, two nodes average some *blocks* (runs of 256
+parameters) of their models. One node sends its compressed values in an *offer*, and the peer returns the resulting
+update in an *answer*.
 """
 
 from __future__ import annotations
@@ -34,8 +37,8 @@ from gossip.training.trainer import PROBE_SAMPLES, NewReplica, Trainer
 # for 101,770 parameters.
 OFFER_BYTES = 0.5115
 ANSWER_BYTES = 0.2078
-# Maximum number of parameters of the quadratic model. With a quarter as many, ranges are estimated from so few blocks
-# that peers cannot decode an eighth of the blocks, and traffic rises by a quarter.
+# Maximum number of parameters of the quadratic model. With a quarter as many, the codec estimates its quantisation
+# ranges from too few blocks. Peers then fail to decode an eighth of the blocks, and traffic rises by a quarter.
 STAND_IN_PARAMETERS_MAX = 256 * BLOCK
 
 
@@ -47,9 +50,9 @@ class WorkloadResult:
     samples: int
     accuracy: float = -1.0  # a fraction, on `evaluated_samples` held-out samples; -1 for none
     evaluated_samples: int = 0
-    x: NDArray[np.float32] | None = None  # [dim]; None where there is nothing to keep
+    x: NDArray[np.float32] | None = None  # the final parameters, float32[dim]; None if they are unavailable
     failed_share: float = 0.0  # fraction of blocks in recent exchanges that could not be decoded
-    loss: float | None = None  # on held-out samples, where a user's loop measures it
+    loss: float | None = None  # the held-out loss, if a user's loop measures it
 
 
 class Workload(Protocol):
@@ -57,7 +60,7 @@ class Workload(Protocol):
 
     Attributes:
         parameters: The number of model parameters that are exchanged.
-        fragments: The number of messages in which a newcomer downloads the model.
+        fragments: The number of messages in which a joining node downloads the model.
         node_bytes: The memory that the model takes in one node, checkpoint included.
     """
 
@@ -72,7 +75,8 @@ class Workload(Protocol):
 
         Args:
             machine: The node's machine.
-            has_swarm_model: Whether the node has received the swarm's model, which counts even without a step.
+            has_swarm_model: Whether the node has downloaded the trained model. If so, it is evaluated even if it has
+                made no step.
             on_all_samples: Whether to evaluate on all held-out samples rather than a subset.
         """
 
@@ -93,8 +97,9 @@ class Training(Workload):
         self._policy = policy
         self._trainers: dict[str, Trainer] = {}
         self.evaluated_max = PROBE_SAMPLES  # held-out samples in a node's evaluations during the run
-        # Totals over the nodes that have ended. `exchanges` counts those completed as the offerer. `one_sided` counts
-        # updates that the defence dropped or reverted but the peer kept, which changes the sum of the two models.
+        # Totals over the nodes that have ended. `exchanges` counts the completed exchanges that they started.
+        # `one_sided` counts updates that a node rejected as harmful but its peer kept, which changes the sum of the two
+        # models.
         self.exchanges = self.one_sided = 0
         probe = self._build_trainer(0, 0, dataset)
         self.parameters = probe.store.exchanged
@@ -200,7 +205,7 @@ def _real_training(experiment: Experiment, policy: PolicyConfig = DEFAULT_POLICY
     return Training(experiment, build_experiment_model(experiment), dataset, policy)
 
 
-# Each takes an experiment and, optionally, the config of the exchange policy.
+# Workload factories by name. Each takes an experiment and, optionally, a `PolicyConfig`.
 WORKLOADS: dict[str, Callable[..., Workload]] = {
     "real": _real_training,
     "quadratic": StandIn,

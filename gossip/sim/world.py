@@ -1,6 +1,7 @@
-"""Virtual time: one queue of events, ordered by time, then by a number drawn with the seed, then by their arrival.
+"""The simulator's virtual clock and event queue.
 
-The drawn number keeps code from relying on which of two simultaneous events was scheduled first.
+Events run in order of time. Simultaneous events run in a random order that follows from the seed, so that no code can
+rely on the order in which they were scheduled.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Test helper: a simulated swarm in which each member trains on its own table with the built-in trainer."""
+"""Test helper: a simulated group of nodes (a swarm), in which each member trains on its own private tabular data."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from gossip.training.trainer import Trainer
 
 CLASS_CENTRES = {"cat": (0, 0), "dog": (5, 5), "fox": (0, 4), "owl": (5, 0), "wolf": (-3, 7)}
 CLASSES = tuple(CLASS_CENTRES)
-TRAIN_ROWS, HELD_OUT = 120, 30  # rows of each class that a member has
+TRAIN_ROWS, HELD_OUT = 120, 30  # numbers of training and held-out rows for each of a member's classes
 LAYERS = ("dense 32", "relu", "dense 32", "relu", "dense classes")
 
 
@@ -27,11 +27,12 @@ def sample_rows(classes: Sequence[str], count: int, seed: int) -> tuple[np.ndarr
     """Return `count` noisy rows around the centre of each class, and their labels."""
     labels = np.repeat([CLASSES.index(name) for name in classes], count)
     points = np.array([*CLASS_CENTRES.values()])[labels] + np.random.default_rng(seed).normal(0, 0.8, (len(labels), 2))
+    # Shift and scale the points into the range of uint8, and store each row as an image of two pixels.
     return (16 * (points + 6)).clip(0, 255).astype(np.uint8).reshape(-1, 1, 2, 1), labels
 
 
 class OwnDataSwarm(SimSwarm):
-    """Members are added with `add_member`; the first one founds the swarm."""
+    """A simulated swarm of members with private data. The first call of `add_member` starts the run."""
 
     def __init__(self, seed: int = 1, time_s: float = 30.0, step_s: float = 0.04) -> None:
         super().__init__(

@@ -1,4 +1,10 @@
-"""Tests that each simulated attack has its intended effect, and that results exclude the attackers."""
+"""Tests that each simulated attack has its intended effect, and that results exclude the attackers.
+
+gossip/sim/lying_replicas.py describes the attacks. In an *exchange*, two nodes average a part of their models. One node
+sends its compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A *replica* is the
+object that carries out the exchanges of one node's model. A *newcomer* is a node that downloads the current model
+before it trains, and a *donor* is a peer that serves the download.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +47,7 @@ UNDEFENDED = PolicyConfig(trust=TrustConfig(enabled=False))
 
 
 def undefended_replica(x: np.ndarray, kind: type[Replica] = Replica) -> Replica:
-    """Create a replica without a defence, so that an attack has its full effect."""
+    """Create a replica that accepts every update, so that an attack has its full effect."""
     return kind(ArrayStore(x), 1, UNDEFENDED)
 
 
@@ -82,7 +88,7 @@ def test_fail_attack_fails_two_of_three_exchanges() -> None:
 
 
 class AttackedGroup:
-    """A bad member among honest ones, which have trained and exchanged for a while. Noise keeps them apart."""
+    """An attacker and several honest members that have exchanged for a while. Random steps keep their models apart."""
 
     def __init__(self, attack: str, honest: int = 8, rounds: int = 40) -> None:
         self.rng = np.random.default_rng(1)
@@ -228,7 +234,7 @@ def test_bad_members_require_honest_node_and_real_training(changes: dict[str, ob
 
 
 def test_bad_members_are_the_last_initial_nodes() -> None:
-    """The founder stays honest, and so do the nodes that replace others later on."""
+    """The first node is always honest, and so are nodes that join later."""
     bad = bad_members("2:pull")
     assert bad == BadMembers(2, "pull")
     assert [number for number in range(9) if bad.includes(number, 5)] == [3, 4]
@@ -236,7 +242,7 @@ def test_bad_members_are_the_last_initial_nodes() -> None:
 
 @pytest.mark.slow
 def test_attacker_rejoining_under_new_keys_does_bounded_harm(tmp_path: Path) -> None:
-    """Each new key starts with a clean record, and together the keys outnumber the honest members.
+    """Peers have no record of harm from a new key, and the attacker's nine keys outnumber the honest members.
 
     The attack costs this short run 5 to 22 points of accuracy, depending on the seed.
     """

@@ -1,4 +1,8 @@
-"""Tests how simulated nodes fetch chunks of a data set from a server and from each other during training."""
+"""Tests how simulated nodes fetch chunks of a data set from a server and from each other during training.
+
+A *chunk* is a file of samples, and is sent in *pieces*. With `are_divided`, each training chunk is assigned to one
+node; otherwise every node needs all chunks.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +21,13 @@ from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 
 CHUNK_COUNT = 40
-HELD_OUT_CHUNKS = 8  # the last chunks
+HELD_OUT_CHUNKS = 8  # the last 8 chunks hold the held-out samples
 CHUNK_BYTES = 300_000
 LINK_BYTES_PER_S = 1_250_000  # 10 mbit/s
 
 
 class Origin:
-    """A web server: counts what it sends."""
+    """A fake web server that counts how often it sends each chunk."""
 
     def __init__(self) -> None:
         self.sent: Counter[int] = Counter()
@@ -34,7 +38,7 @@ class ChunkWorkers(IdleWorkers):
     """Workers that track chunks without storing them. With `serves_damaged`, every tenth chunk served is corrupt."""
 
     def __init__(self, swarm: SimSwarm, machine: Machine, origin: Origin, *, serves_damaged: bool) -> None:
-        super().__init__(swarm.world, machine, 8, 32)
+        super().__init__(swarm.world, machine, every_steps=8, batch=32)
         self.assigned: tuple[int, ...] = ()
         self._world = swarm.world
         self._machine = machine
@@ -120,7 +124,7 @@ def test_server_sends_each_chunk_about_once() -> None:
 
 
 def test_chunks_are_reassigned_after_a_crash() -> None:
-    """Every chunk is assigned to exactly one live node. Without a server, newcomers fetch theirs from peers."""
+    """Every chunk must be assigned to exactly one running node. There is no server, so chunks come from peers."""
     scenario = ChunkSwarm(are_divided=True, has_urls=False)
     first = scenario.add("n0", held=range(CHUNK_COUNT))
     for number in range(1, 5):
@@ -128,9 +132,8 @@ def test_chunks_are_reassigned_after_a_crash() -> None:
 
     def is_fully_assigned() -> bool:
         assigned = Counter(chunk for node in scenario.swarm.alive() for chunk in scenario.workers[node.name].assigned)
-        return scenario.downloads_complete() and [
-            assigned[chunk] for chunk in range(CHUNK_COUNT - HELD_OUT_CHUNKS)
-        ] == [1] * (CHUNK_COUNT - HELD_OUT_CHUNKS)
+        train_chunks = range(CHUNK_COUNT - HELD_OUT_CHUNKS)
+        return scenario.downloads_complete() and all(assigned[chunk] == 1 for chunk in train_chunks)
 
     scenario.run(200.0, is_fully_assigned)
     held = [node.node.chunks.held.bit_count() for node in scenario.swarm.alive()]

@@ -1,4 +1,8 @@
-"""Tests that members with different classes end a simulated run with a model that knows all classes."""
+"""Tests that members with different classes end a simulated run with a model that knows all classes.
+
+A *swarm* is the group of nodes, or *members*, that train one model together. A member's *common model* is its model as
+it was when last averaged with a peer, without the local steps since then.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,10 @@ def gaussian_clusters(spread: float) -> Dataset:
 
 
 class Members:
-    """A swarm in which each member has some classes of `data`. With `is_own`, held-out samples are split likewise."""
+    """A swarm in which each member trains on some classes of `data`.
+
+    With `is_own`, the data count as private, and a member's held-out samples also cover only its own classes.
+    """
 
     def __init__(self, data: Dataset, step_s: float, is_own: bool = True, seed: int = 1, **settings: Any) -> None:
         self.data = data

@@ -51,7 +51,7 @@ class SoftmaxRegression:
 
 @pytest.mark.slow
 def test_custom_numpy_model_trains_in_a_swarm() -> None:
-    """Each of two nodes has five of the ten digits, so accuracy above 50 % requires working exchanges."""
+    """Each of two nodes has five of the ten digits, so an accuracy above 50 % shows that their models are averaged."""
     dataset = load_dataset(find_recipe("glyphs"))
     spec = TrainSpec(samples=60_000, learning_rate=0.02, warmup=0.03)
     trainers: dict[str, Trainer] = {}

@@ -1,4 +1,8 @@
-"""Tests the results and models of the remaining members after a member with its own data leaves or crashes."""
+"""Tests the results and models of the remaining members after a member with its own data leaves or crashes.
+
+A class is *untested* if no remaining member has held-out samples of it. *Retention* keeps the model from forgetting a
+class that no remaining member trains on. A *newcomer* is a member that joins during the run.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +66,7 @@ def test_no_class_is_untested_if_all_members_stay() -> None:
     ],
 )
 def test_model_keeps_the_class_of_a_departed_member(depart: Callable[[OwnDataSwarm, str], None]) -> None:
-    """A frozen member is detected seconds late, when the model has already forgotten its class."""
+    """A member whose process hangs is detected only after seconds, when the model has already forgotten its class."""
     swarm = three_members(time_s=20.0)
     swarm.run(6.0)
     depart(swarm, "c")

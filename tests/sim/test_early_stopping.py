@@ -1,4 +1,9 @@
-"""Tests early stopping with scripted evaluations. test_common_model.py tests it with real training."""
+"""Tests early stopping with scripted evaluations. test_common_model.py tests it with real training.
+
+The *common model* is a member's model as it was when last averaged with a peer. Once its loss reaches a plateau, the
+members start a *cooldown*, in which the learning rate decays to 0. A member emits the event "settling" when it stops
+training. A *newcomer* is a member that joins during the run.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,9 @@ from gossip.sim.machine import IdleWorkers, Machine, Timing
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 
 Loss = Callable[[float], float]  # maps virtual time to the common model's loss
-TIME_S, EARLY_STOP_AFTER_S = 120.0, 24.0  # a fifth of the defaults
+# The run's time limit, and the earliest time for an early stop. Both are a fifth of their defaults, to keep the tests
+# fast.
+TIME_S, EARLY_STOP_AFTER_S = 120.0, 24.0
 
 
 class ScriptedLossWorkers(IdleWorkers):
@@ -55,7 +62,7 @@ def make_swarm(*losses: Loss) -> SimSwarm:
 
 
 def run_to_end(swarm: SimSwarm) -> float:
-    """Run until all members end, check that they finish the schedule together, and return the time of that."""
+    """Run until all members have ended, check that they stopped training together, and return when they stopped."""
     assert swarm.run(TIME_S + 20, lambda: not swarm.alive())
     times = [at for node in swarm.nodes.values() for at, name, _ in node.events if name == "settling"]
     assert len(times) == len(swarm.nodes) and max(times) - min(times) < 1.5
@@ -77,7 +84,10 @@ def test_run_continues_while_loss_improves_for_one_of_three_members() -> None:
 
 @pytest.mark.slow
 def test_newcomer_resets_plateau_detection() -> None:
-    """The newcomer delays the stop although it is in a minority. It later stops with the rest while still improving."""
+    """A single newcomer delays the stop of three converged members.
+
+    Later it stops with them, although its own loss still falls.
+    """
     swarm = make_swarm(flat_loss, flat_loss, flat_loss)
     swarm.run(EARLY_STOP_AFTER_S - 2)
     add_member(swarm, falling_loss)

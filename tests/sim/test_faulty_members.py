@@ -1,4 +1,8 @@
-"""Tests the warnings and final models when one simulated training loop makes far too large updates."""
+"""Tests the warnings and final models when one simulated training loop makes far too large updates.
+
+A *finding* is a warning to the user. `Kind` selects the code path for small, medium or very large ("streamed") models.
+The *final mean* is the average of the members' models at the end of a run.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,10 @@ for_each_model_size = pytest.mark.parametrize("kind", [Kind.SMALL, Kind.MEDIUM, 
 
 
 class FaultyRun:
-    """The last member adds large noise to its model in each step, while the run's progress is within `faulty`."""
+    """A simulated run in which the last member adds large noise to its model in each step.
+
+    `faulty` is the (start, end) of the fault, as fractions of the run. An end above 1 means that the fault never stops.
+    """
 
     def __init__(
         self, folder: Path, kind: Kind, faulty: tuple[float, float], members: int = 3, steps: int = 150

@@ -1,4 +1,4 @@
-"""Tests the suggested settings for a classifier head on photo features, in a simulated swarm."""
+"""Tests the default settings for training a linear head on pretrained image features, on several simulated nodes."""
 
 from __future__ import annotations
 
@@ -64,17 +64,22 @@ def test_members_with_disjoint_classes_reach_the_best_classifier_within_the_budg
     assert not swarm.alive()
     for trainer in trainers:
         assert trainer.evaluate(full=True).accuracy > best_accuracy - 0.03
+    # No node may send more than 3.3 MB.
     assert max(node.ledger.total_bytes("sent") for node in swarm.nodes.values()) < 3.3e6
 
 
 @pytest.mark.slow
 def test_head_keeps_a_departed_class_that_resembles_a_remaining_one() -> None:
-    """A head's weight decay is strong, and no gradient makes up for it in the weights of an absent class."""
+    """The only member with class 3 leaves, and the model must not forget that class.
+
+    A head trains with strong weight decay. Without samples of the class, no gradient counteracts the decay of its
+    weights.
+    """
     rng = np.random.default_rng(1)
     labels = np.arange(400, dtype=np.uint16) % 4
     shape = (1, 256, 1)
     means = rng.normal(size=(4, 256))
-    means[3] = 0.9 * means[0] + 0.45 * means[3]
+    means[3] = 0.9 * means[0] + 0.45 * means[3]  # make class 3 similar to class 0
     rows = means[labels] + rng.normal(size=(len(labels), 256))
     rows = (rows / np.linalg.norm(rows, axis=1, keepdims=True)).astype(np.float32).reshape(-1, *shape)
     model = build_model(resolve_layers(["dense classes"], shape, 4), *NORMALISATION)

@@ -1,4 +1,9 @@
-"""Tests that a node which loses all its links reports being cut off, and counts only its own progress."""
+"""Tests that a node which loses all its links reports being cut off, and counts only its own progress.
+
+A *swarm* is the group of nodes, or *members*, that train one model together. *Progress* is the completed fraction of
+the run, from 0 to 1, counted over all nodes. The *founder* is the node that started the run. A *newcomer* is a node
+that is still joining.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +17,7 @@ from gossip.protocol.newcomers.joining import ENDED_FIRST
 from gossip.runs.node_result import node_result
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 
+# Nodes average their models rarely, to keep the tests fast.
 RARE_EXCHANGES = SwarmSettings(every_steps=400, checkpoint_every_s=1.0)
 
 
@@ -71,10 +77,8 @@ def test_reconnected_node_reports_it_and_counts_peers_again() -> None:
     assert swarm.run(20, swarm.views_agree), describe_swarm(swarm)
     swarm.run(2)
     assert len(isolated_node.events_named("reconnected")) == 1
-    assert (isolated_node.events_named("status")[-1]["members"], isolated_node.node.membership.status.cut_off_from) == (
-        3,
-        0,
-    )
+    assert isolated_node.events_named("status")[-1]["members"] == 3
+    assert isolated_node.node.membership.status.cut_off_from == 0
 
 
 def test_cut_off_state_survives_restart_and_appears_in_result() -> None:
@@ -114,7 +118,11 @@ def test_founder_is_not_cut_off_by_a_crashing_newcomer() -> None:
 
 
 def test_members_that_end_one_after_the_other_are_not_cut_off() -> None:
-    """This includes members that never heard of the others' end, and holds after a crash shortly before the end."""
+    """Losing links at the normal end of a run must not count as being cut off.
+
+    This holds even if a member never learns that its peers have finished, or if one peer crashes shortly before the
+    end.
+    """
     swarm = star_swarm(6, SwarmSettings(every_steps=400, time_s=12.0))
     swarm.run(20, lambda: swarm.nodes["hub"].node.progress.run_s > 9.0)
     swarm.kill("h5")
@@ -128,7 +136,10 @@ def end_run_on_node(swarm: SimSwarm, name: str) -> None:
 
 
 def test_lagging_members_end_with_their_last_neighbour() -> None:
-    """Each still believes that the others train, and would do the rest of the swarm's work alone."""
+    """When the hub ends the run, the leaves must end too.
+
+    Otherwise each leaf would do all the remaining training alone.
+    """
     swarm = star_swarm(3)
     end_run_on_node(swarm, "hub")
     assert swarm.run(20, lambda: not swarm.alive()), describe_swarm(swarm)
@@ -138,6 +149,7 @@ def test_lagging_members_end_with_their_last_neighbour() -> None:
 def test_newcomer_gives_up_when_its_last_neighbour_has_ended_the_run() -> None:
     """The newcomer knows other members that hold a model, but cannot reach any of them."""
     swarm = star_swarm(2)
+    # Exhaust the hub's upload allowance, so that it cannot send the model to the newcomer.
     swarm.nodes["hub"].node.pacing.bucket.is_in_debt = lambda *_, **__: True  # type: ignore[method-assign]
     swarm.addresses["late"] = ""
     newcomer = swarm.add("late", ("hub",))

@@ -1,4 +1,8 @@
-"""Tests that audits detect members that skip their training steps, and never accuse honest members."""
+"""Tests that audits detect members that skip their training steps, and never accuse honest members.
+
+An *audit* recomputes some of a member's reported losses and one of its gradients. The verdict is "sound", "unsound" (an
+accusation) or "unclear". gossip/sim/lazy_members.py defines the kinds of cheating members in `LAZY`.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +54,7 @@ class AuditedSwarm:
         )
 
     def add(self, name: str, kind: str = "", step_s: float = 0.01, new_replica: NewReplica = Replica) -> None:
-        """Start a node. kind: one of LAZY; "" for an honest one."""
+        """Start a node. `kind` is a key of LAZY, or "" for an honest node."""
         seeds = tuple(self.trainers)[:1]
         shard = len(self.trainers) % self.experiment.data.shards
 
@@ -103,7 +107,7 @@ class AuditedSwarm:
 
 
 def summarise_verdicts(verdicts: list[Verdict]) -> str:
-    """Return one letter for each verdict, followed by the first accusation."""
+    """Return the third letter of each verdict, which tells the three outcomes apart, and then the first accusation."""
     return " ".join(
         [verdict.outcome[2] for verdict in verdicts] + [str(v) for v in verdicts if v.outcome == "unsound"][:1]
     )
@@ -131,7 +135,7 @@ def test_lazy_members_are_detected_within_20_audits() -> None:
 
 @pytest.mark.slow
 def test_audit_detects_random_weights() -> None:
-    """The attacker trains its random weights between exchanges, so each individual step is valid."""
+    """The attacker keeps resetting its model to random weights but really trains it, so each single step is valid."""
     swarm = AuditedSwarm(SPEC.replace("800_000", "250_000"))
     for name in ("a", "b", "c", "d", "e"):
         swarm.add(name)

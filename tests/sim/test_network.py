@@ -1,4 +1,4 @@
-"""Tests that the simulated network gives the live transport's guarantees and injects the requested faults."""
+"""Tests that the simulated network has the real transport's guarantees, and injects faults on request."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, Link
 from gossip.sim.network import Network, NetworkModel, SimTransport
 from gossip.sim.world import World
 
+# The public keys that identify the three hosts.
 A = b"a" * 32
 B = b"b" * 32
 C = b"c" * 32
@@ -44,7 +45,10 @@ def net() -> ThreeHosts:
 
 
 def test_dial_reports_link_up_on_both_sides(net: ThreeHosts) -> None:
-    """As in the live transport, the dialer waits for the listener's welcome, so no frame can precede LinkUp."""
+    """As in the real transport, `LinkUp` is the first event on each side.
+
+    Its fields are the peer, whether this side dialed, and the peer's address.
+    """
     net.link(A, B)
     assert net.events[A] == [LinkUp(B, True, "b:1")]
     assert net.events[B] == [LinkUp(A, False, "a:1")]
@@ -67,7 +71,7 @@ def test_frames_arrive_in_order(net: ThreeHosts) -> None:
 
 
 def test_frames_sent_before_hang_up_arrive_before_link_down(net: ThreeHosts) -> None:
-    """Goodbye messages rely on this. Each side gets exactly one LinkDown."""
+    """A node that leaves relies on this to deliver its last message. Each side gets exactly one LinkDown."""
     net.link(A, B)
     net.hosts[A].send(B, (b"bye",), "membership")
     net.hosts[A].hang_up(B)
@@ -123,7 +127,7 @@ def test_loss_drops_payloads_but_not_control_messages() -> None:
 
 
 def test_both_ledgers_record_message_size(net: ThreeHosts) -> None:
-    """Bytes are counted with the live formulas, at both ends, by kind."""
+    """The traffic counters (ledgers) of sender and receiver record the size that the real transport would record."""
     net.link(A, B)
     net.hosts[A].send(B, (b"x" * 100, b"y" * 1000), "exchange")
     net.run(1)

@@ -1,4 +1,9 @@
-"""Tests the rotation of a swarm's secret key after a ban, and who may still connect with the old key."""
+"""Tests the rotation of a swarm's secret key after a ban, and who may still connect with the old key.
+
+A *swarm* is the group of nodes, or *members*, that train one model together. The *owner* holds the key that signs
+commands such as pause, stop and ban. Members need the swarm's key to connect, and a joining node (a *newcomer*) gets it
+from its *ticket*. `views_agree` checks that all nodes have the same list of members.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +61,7 @@ def test_unbanned_members_get_new_key_and_keep_links() -> None:
 
 
 def test_old_ticket_is_refused_and_new_ticket_accepted() -> None:
-    """A banned member could return under a new identity, with its old ticket or the old swarm key."""
+    """Otherwise a banned member could return under a new identity, with its old ticket or the old swarm key."""
     swarm = start_swarm(5)
     key = ban(swarm, "n2")
     assert swarm.run(TIMEOUT_S, lambda: all_have_key(swarm, key))
@@ -115,7 +120,10 @@ def test_node_with_new_key_can_dial_member_with_old_key() -> None:
 
 @pytest.mark.slow
 def test_newcomer_admitted_with_old_ticket_during_partition_is_expelled() -> None:
-    """It joins the side that has not heard of the ban. After healing, all earlier members share the new key."""
+    """The newcomer joins the side of the partition that has not heard of the ban.
+
+    After the partition heals, the earlier members must get the new key, and the newcomer must not.
+    """
     swarm = start_swarm(6)
     swarm.cut(("n0", "n1", "n2"), ("n3", "n4", "n5"))
     swarm.run(20)

@@ -1,4 +1,10 @@
-"""Tests that the owner's commands spread from one node to the whole swarm, and that forged ones are rejected."""
+"""Tests that the owner's commands spread from one node to the whole swarm, and that forged ones are rejected.
+
+A *swarm* is the group of nodes, or *members*, that train one model together. The *owner* holds the key that signs
+commands such as pause, stop and ban. A *newcomer* is a node that downloads the current model before it trains, and a
+*donor* is a peer that serves the download. In an *exchange*, two nodes average a part of their models. The *final
+averaging* follows the last training step, and gives all nodes the same model.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +67,7 @@ def seconds_until(swarm: SimSwarm, phase: Phase, within_s: float) -> float:
 
 @pytest.mark.slow
 def test_command_reaches_64_nodes_within_a_second() -> None:
-    """A new command is forwarded at once on every link, so it needs about three hops."""
+    """A new command is forwarded immediately on every link, so it needs about three hops."""
     swarm = start_swarm(64, network=NetworkModel(delay_s=0.1, jitter_s=0.05))
     send_command(swarm, 1, "pause")
     assert seconds_until(swarm, Phase.PAUSED, 5.0) < 1.0
@@ -90,7 +96,10 @@ def test_stop_command_ends_all_nodes_after_final_averaging(was_paused: bool) -> 
 
 
 def test_paused_node_with_upload_cap_does_not_busy_loop() -> None:
-    """An exchange delayed by the cap must wait until training resumes. The simulator raises on a stuck deadline."""
+    """An exchange that the upload cap has delayed must wait until training resumes.
+
+    If its deadline stayed due during the pause, the node would spin, and the simulator would raise an error.
+    """
     swarm = SimSwarm(SEED)
     pace = Timing(upload_bytes_per_s=20e3, offer_bytes=52_060, answer_bytes=21_144)
     swarm.add("n0", (), pace)
@@ -138,7 +147,7 @@ def test_suspended_node_receives_missed_command() -> None:
 
 
 def test_commands_survive_crash_of_all_nodes() -> None:
-    """A command is saved at once, not with the next checkpoint, because no peer may be left to repeat it."""
+    """A command is saved immediately, not with the next checkpoint, because no peer may be left to send it again."""
     swarm = start_swarm(3)
     send_command(swarm, 1, "set lr", "0.01")
     send_command(swarm, 2, "pause")
@@ -155,7 +164,7 @@ def test_commands_survive_crash_of_all_nodes() -> None:
 
 
 def test_forged_foreign_and_replayed_commands_are_rejected() -> None:
-    """The recipient logs the reason, and does not forward them."""
+    """The recipient logs why it has rejected each command, and does not forward the command."""
     swarm = start_swarm(4)
     pause = send_command(swarm, 3, "pause")
     seconds_until(swarm, Phase.PAUSED, 2.0)
@@ -193,7 +202,7 @@ def test_set_samples_below_progress_ends_the_run() -> None:
 
 
 def test_set_lr_command_reaches_the_trainer() -> None:
-    """It reaches members that are already training, and a newcomer before its first step."""
+    """The new rate reaches members that are already training, and a newcomer before its first step."""
     swarm = start_swarm(2)
     workers_by_name: dict[str, RecordingWorkers] = {}
 
@@ -232,7 +241,7 @@ def test_banned_node_ends_and_the_others_go_on() -> None:
 
 @pytest.mark.slow
 def test_node_that_ignores_its_ban_is_isolated() -> None:
-    """It keeps dialing, but neither members nor newcomers keep a link or exchange with it."""
+    """The banned node keeps dialing, but neither members nor newcomers keep a link to it or exchange with it."""
     swarm = start_swarm(5)
     banned = swarm.nodes["n2"]
     banned.engine._verify = lambda command: False
@@ -252,7 +261,7 @@ def test_node_that_ignores_its_ban_is_isolated() -> None:
 
 
 def test_members_of_an_older_version_ignore_a_ban_and_stay() -> None:
-    """To them it is an unknown command. They keep their links with everybody, the banned one included."""
+    """Older versions do not know the ban command, so they keep their links to all members, including the banned one."""
     swarm = start_swarm(6)
     banned = swarm.nodes["n1"]
     old_version_nodes = [swarm.nodes["n4"], swarm.nodes["n5"]]

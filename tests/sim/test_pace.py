@@ -1,4 +1,9 @@
-"""Tests the pacing of exchanges with upload caps, slow links and nodes of unequal speed."""
+"""Tests the pacing of exchanges with upload caps, slow links and nodes of unequal speed.
+
+In an *exchange*, two nodes average a part of their models. One node sends its compressed values in an *offer*, and the
+peer returns the resulting update in an *answer*. *Pacing* chooses the frequency and size of exchanges. A node
+*suspects* a peer of having crashed if its liveness probes go unanswered.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +52,7 @@ def sent_each_second(swarm: SimSwarm, seconds: int) -> dict[str, list[int]]:
     ],
 )
 def test_upload_stays_within_five_percent_of_cap(count: int, delay_s: float, step_s: float) -> None:
-    """This holds over any ten seconds, because the user's connection may be shared with a household."""
+    """The limit holds in every window of ten seconds, because other people may share the user's connection."""
     swarm = start_swarm([Timing(step_s, **MLP_MESSAGE_SIZES)] * count, NetworkModel(delay_s, delay_s / 2), CAP)
     swarm.run(5)
     for name, sent in sent_each_second(swarm, 25).items():
@@ -65,8 +70,8 @@ class LinkStatistics:
     """Measurements of uplinks whose bandwidth the nodes have to discover, taken after a warm-up of 20 s."""
 
     utilisation: dict[str, list[float]]  # by node, in sliding windows of 10 s
-    queues_s: dict[str, list[float]]  # sampled 10 times a second
-    suspected: int
+    queues_s: dict[str, list[float]]  # queueing delay by node, sampled 10 times a second
+    suspected: int  # how often a node has suspected a peer
 
 
 def measure_links(rates: list[float], delay_s: float, step_s: float, seconds: int = 25) -> LinkStatistics:
@@ -128,7 +133,7 @@ def test_link_of_unknown_bandwidth_is_saturated_with_short_queue(count: int, del
 def test_large_model_uses_a_fast_link() -> None:
     """Exchange sizes are limited by the congestion window, which must grow although few exchanges are open.
 
-    If it does not, a link of 100 mbit/s carries 11 kB/s.
+    If the window did not grow, a link of 100 Mbit/s would carry only 11 kB/s.
     """
     swarm = start_swarm([Timing(0.2, offer_bytes=40_000_000, answer_bytes=16_000_000)] * 2, NetworkModel(0.001, 0.0005))
     swarm.run(20)
@@ -145,7 +150,10 @@ def test_large_model_uses_a_fast_link() -> None:
     ],
 )
 def test_fast_peers_do_not_overload_a_slow_link(slow_count: int, fast_count: int, fast_rate: float) -> None:
-    """Fast peers could request more answers than the slow link carries. Its probes must still get through."""
+    """Fast peers could request more answers than the slow link can carry.
+
+    The slow node's liveness probes must still get through.
+    """
     links = measure_links([CAP] * slow_count + [fast_rate] * fast_count, 0.01, 0.0005)
     for name in [f"n{number}" for number in range(slow_count)]:
         queue = sorted(links.queues_s[name])
@@ -169,7 +177,10 @@ class CountingWorkers(IdleWorkers):
 
 @pytest.mark.slow
 def test_uncapped_minority_is_not_treated_as_flooding() -> None:
-    """The offers of uncapped members are ten times as large as those of the capped majority."""
+    """Members without an upload cap send offers ten times as large as the capped majority's.
+
+    That must not look like an attack.
+    """
     swarm = SimSwarm(7, AUTO_PACING, NetworkModel(0.01, 0.0025))
 
     def workers(machine: Machine) -> CountingWorkers:

@@ -1,4 +1,10 @@
-"""Tests the swarm's progress estimate (its clock) and the end of a run, with honest members and with one liar."""
+"""Tests how nodes estimate the run's progress and agree on its end, with honest members and with one lying member.
+
+A *swarm* is the group of nodes, or *members*, that train one model together. *Progress* is the completed fraction of
+the run, from 0 to 1, counted over all nodes. Each node estimates it from its peers' status reports, and derives its
+learning rate from it. A *newcomer* joins during the run. The *final averaging* follows the last training step, and
+gives all nodes the same model. Its phase is called SETTLING.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +23,9 @@ from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 from gossip.training.trainer import learning_rate_at
 
 STEP_S = 0.02
-SAMPLES_PER_S = 32 / STEP_S  # samples of one node
-ENDED_BY_MAJORITY = "the run is over: most members have ended the run"  # reported by a node whose clock lagged slightly
+SAMPLES_PER_S = 32 / STEP_S  # the throughput of one node, at a batch size of 32
+# The reason that a node gives if its own progress estimate had not quite reached the end.
+ENDED_BY_MAJORITY = "the run is over: most members have ended the run"
 
 
 def total_samples(swarm: SimSwarm) -> int:
@@ -44,7 +51,7 @@ def start_swarm(count: int, seed: int, settings: SwarmSettings, spread: float = 
     return swarm
 
 
-# -- The clock ---------------------------------------------------------------------------------------------
+# -- Progress estimates ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -85,7 +92,7 @@ def test_newcomer_adopts_swarms_learning_rate() -> None:
         assert swarm.run(300, lambda share=share: swarm.nodes["n0"].node.progress.fraction >= share)
         newcomer = swarm.add(f"j{share}", ("n2",), Timing(step_s=STEP_S))
         assert swarm.run(5, lambda newcomer=newcomer: newcomer.node.phase == Phase.TRAINING)
-        swarm.run(2 * 8 * STEP_S)
+        swarm.run(2 * 8 * STEP_S)  # the newcomer's warm-up of 16 steps
         others = [learning_rate(node) for node in training_nodes(swarm) if node is not newcomer]
         assert all(abs(learning_rate(newcomer) / other - 1) < 0.02 for other in others), (
             share,
@@ -131,8 +138,9 @@ def combine_all_lies(status: Status) -> Status:
 def test_single_liar_does_not_shift_learning_rates(count: int, seed: int, lie: Callable[[Status], Status]) -> None:
     """Honest members stay within 1 % of the learning rate for the true progress, and none ends the run.
 
-    Only two thirds of the run are checked. Later the clock's dead band of 0.5 s is a larger part of the decaying rate.
-    A liar that reports no progress makes the slowest honest clock the median, so that case allows 3 %.
+    Only the first two thirds of the run are checked. Nodes do not correct differences in run time below 0.5 s, and that
+    error becomes large relative to the learning rate as it decays. If the liar reports no progress, the median estimate
+    shifts to the slowest honest member, so that case allows 3 %.
     """
     total = int(count * 240 * SAMPLES_PER_S)
     time_s = 240.0
@@ -206,7 +214,7 @@ def test_evaluations_take_at_most_a_tenth_of_the_time() -> None:
 
 
 class _ImprovingWorkers(IdleWorkers):
-    """Workers whose accuracy rises with each evaluation. That of plain IdleWorkers is constant."""
+    """Workers whose accuracy rises with each evaluation, whereas `IdleWorkers` reports a constant accuracy."""
 
     evaluations = 0
 
@@ -269,7 +277,7 @@ def test_stalled_member_delays_the_end_only_briefly(fault: str) -> None:
 
 
 def test_newcomer_during_final_averaging_ends_with_the_swarm() -> None:
-    """It either takes part in the final averaging or reports that it came too late."""
+    """The newcomer either takes part in the final averaging, or reports that it came too late."""
     for seed in range(4):
         swarm = start_swarm(3, seed, SwarmSettings(samples_total=int(3 * 10 * SAMPLES_PER_S)))
         assert swarm.run(60, lambda swarm=swarm: any(n.node.phase == Phase.SETTLING for n in swarm.alive()))

@@ -1,4 +1,8 @@
-"""Tests dial-back checks for nodes that are behind a firewall, or advertise several addresses or none."""
+"""Tests dial-back checks for nodes that are behind a firewall, or advertise several addresses or none.
+
+In a *dial-back*, a node asks a peer to connect to its advertised address, to learn whether that address is reachable.
+All connections are simulated. In an *exchange*, two nodes average a part of their models.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +32,7 @@ def swarm_with_subject(
 
 
 def verdicts(node: SimNode) -> list[tuple[str, str, str]]:
+    """Return each dial-back's (tested address, error code or "", addresses that the node advertises afterwards)."""
     return [(e["address"], e["code"], e["advertised"]) for e in node.events_named("reachability")]
 
 
@@ -35,7 +40,7 @@ def verdicts(node: SimNode) -> list[tuple[str, str, str]]:
     "address", [pytest.param("", marks=pytest.mark.slow), "odd:7700"], ids=["no address", "blocked address"]
 )
 def test_unreachable_node_exchanges_as_often_as_others(address: str) -> None:
-    """Its peers use the links that it has dialed itself."""
+    """Peers cannot dial this node, so they use the links that the node has opened to them."""
     swarm, subject = swarm_with_subject(address, "odd:7700", every_steps=8)
     swarm.run(15)
     before = {node.name: node.node.exchanges.completed for node in swarm.alive()}

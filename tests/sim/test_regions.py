@@ -1,4 +1,7 @@
-"""Tests the delay, the shared bandwidth and the byte counts between regions of the simulated network."""
+"""Tests the delay, the shared bandwidth and the byte counts between regions of the simulated network.
+
+A *region* is a group of nearby hosts, such as a data centre. A host's `Ledger` counts its traffic.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,7 @@ from gossip.sim.conditions import Conditions
 from gossip.sim.network import HostProfile, Network, NetworkModel, SimTransport
 from gossip.sim.world import World
 
+# The public keys of three hosts. HERE and NEAR are in one region, and FAR is in another.
 HERE = b"h" * 32
 NEAR = b"n" * 32
 FAR = b"f" * 32

@@ -1,4 +1,10 @@
-"""Tests restarts with and without a checkpoint: counters never decrease, and membership views converge again."""
+"""Tests restarts with and without a checkpoint: counters never decrease, and membership views converge again.
+
+A *swarm* is the group of nodes, or *members*, that train one model together. *Progress* is the completed fraction of
+the run, from 0 to 1, counted over all nodes. In an *exchange*, two nodes average a part of their models. A *newcomer*
+is a node that downloads the current model before it trains, and a *donor* is a peer that serves the download. The event
+"state_received" marks a finished download.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +64,7 @@ def test_membership_recovers_after_random_crashes_and_restarts(seed: int) -> Non
 
 
 def test_short_absence_resumes_from_checkpoint_without_download() -> None:
-    """The checkpoint is as good as the swarm's model, so training resumes at once with the saved counters."""
+    """The checkpoint is as good as the swarm's model, so training resumes immediately with the saved counters."""
     swarm = start_swarm(4)
     swarm.run(10)
     swarm.kill("n2")
@@ -86,7 +92,10 @@ def test_long_absence_downloads_swarm_model() -> None:
 
 
 def test_restarted_node_discards_stale_model_when_network_returns() -> None:
-    """The node starts before its network and trains alone. That stale model must not be mixed into the swarm's."""
+    """The node restarts while its network is down, and trains alone.
+
+    Its stale model must not be averaged with the swarm's model later.
+    """
     swarm = start_swarm(4, samples_total=2_000_000)
     swarm.run(5)
     swarm.kill("n2")
@@ -182,7 +191,8 @@ def test_progress_survives_crash_of_all_nodes() -> None:
     assert swarm.run(2.5, lambda: first.node.phase == Phase.TRAINING), "nobody answers: it goes on alone"
     assert first.node.progress.samples >= saved_samples > 0
     samples_at_restart = first.node.progress.samples
-    # The saved progress includes extrapolated samples of the others, so the real counts have to catch up first.
+    # The saved progress includes an extrapolation of the peers' samples. It grows again only once the real sample
+    # counts have overtaken that estimate.
     assert swarm.run(10, lambda: first.node.progress.samples > samples_at_restart), "and its clock moves"
     for name in ("n0", "n1", "n2"):
         swarm.restart(name)
@@ -203,7 +213,7 @@ def test_node_falls_back_to_checkpoint_when_last_donor_dies() -> None:
 
 
 def test_sole_restarted_node_finishes_the_run() -> None:
-    """No other member is left, so its own model becomes the final one."""
+    """No other member is left, so the restarted node's model becomes the final model."""
     swarm = start_swarm(2, samples_total=200_000)
     assert swarm.run(60, lambda: swarm.nodes["n0"].node.progress.fraction > 0.9)
     swarm.kill("n1")
@@ -214,12 +224,15 @@ def test_sole_restarted_node_finishes_the_run() -> None:
 
 
 def test_node_with_upload_cap_exchanges_after_restart() -> None:
-    """The restored ledger holds a day of traffic, which the token bucket must not treat as debt."""
+    """The restored traffic counters include a whole day of uploads.
+
+    The rate limiter must not charge these old bytes against the cap.
+    """
     swarm = start_swarm(3)
     capped_timing = Timing(upload_bytes_per_s=100_000.0)
     swarm.run(5)
     swarm.kill("n2")
-    swarm.nodes["n2"].disk.protocol_state["ledger"]["sent"]["exchange"] = [100_000 * 86_400, 10]
+    swarm.nodes["n2"].disk.protocol_state["ledger"]["sent"]["exchange"] = [100_000 * 86_400, 10]  # [bytes, messages]
     restarted_node = swarm.restart("n2", timing=capped_timing)
     before = restarted_node.node.exchanges.completed
     assert swarm.run(30, lambda: restarted_node.node.exchanges.completed > before + 5)
@@ -227,7 +240,7 @@ def test_node_with_upload_cap_exchanges_after_restart() -> None:
 
 
 def test_restarted_newcomer_without_model_waits_for_swarm() -> None:
-    """A node that crashed while joining must not found a second swarm when no peer answers."""
+    """A node that crashed while joining must not start a separate run if no peer answers."""
     swarm = start_swarm(3)
     swarm.run(5)
     late_node = swarm.add("late", ("n0",))

@@ -1,4 +1,8 @@
-"""Tests the owner's rollback command, which returns a swarm to an earlier checkpoint."""
+"""Tests the owner's rollback command, which returns a swarm to an earlier checkpoint.
+
+A *swarm* is the group of nodes, or *members*, that train one model together. The *owner* holds the key that signs
+commands. A node's *progress* is its estimate of the samples that all members have trained on.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,7 @@ def progress_samples(node: SimNode) -> float:
 
 @pytest.mark.slow
 def test_rollback_rewinds_progress_on_all_members() -> None:
-    """Each member restores its own checkpoint. Progress, which otherwise never decreases, must follow."""
+    """Each member restores its own checkpoint. Progress, which otherwise never decreases, must be rewound too."""
     swarm = start_swarm(6)
     swarm.run(20)
     target_s = swarm.world.now()
@@ -57,6 +61,7 @@ def test_rollback_rewinds_progress_on_all_members() -> None:
     peak_samples = max(progress_samples(node) for node in swarm.alive())
     command = roll_back(swarm, target_s)
     assert swarm.run(RESUME_TIMEOUT_S, lambda: has_rolled_back(swarm, 6, command) and swarm.views_agree())
+    # the sequence number is a time in milliseconds.
     after_s = swarm.world.now() - command.sequence / 1000
     samples_per_s = (peak_samples - min(target_samples)) / 70
     for node in swarm.alive():
@@ -73,7 +78,7 @@ def test_rollback_rewinds_progress_on_all_members() -> None:
 
 @pytest.mark.slow
 def test_offline_member_does_not_undo_rollback() -> None:
-    """Its checkpoint is ahead of the rolled-back swarm, and would normally be preferred."""
+    """The offline member's checkpoint has more progress than the rolled-back swarm, so it would normally be preferred."""
     swarm = start_swarm(5)
     swarm.run(10)
     target_s = swarm.world.now()
@@ -130,7 +135,7 @@ def test_checkpoint_that_either_of_two_rollbacks_undoes_is_never_used() -> None:
     swarm.run(10)
     first_target_s = swarm.world.now()
     swarm.run(20)
-    swarm.kill("n3")  # its newest checkpoint is from the stretch that the first rollback undoes
+    swarm.kill("n3")  # its newest checkpoint is from the period that the first rollback undoes
     roll_back(swarm, first_target_s)
     swarm.run(20)
     second_target_s = swarm.world.now()

@@ -1,4 +1,10 @@
-"""Tests swarms behind NAT routers with one reachable member. See analysis/bench/introductions.py for large ones."""
+"""Tests how nodes behind NAT routers connect to each other if only one node is publicly reachable.
+
+A common neighbour *introduces* two nodes by telling each the other's public address, so that they can try hole
+punching. That works if their routers keep source ports, and fails with random ports. A *newcomer* is a node that
+downloads the current model before it trains, and a *donor* is a peer that serves the download.
+analysis/bench/introductions.py measures larger swarms.
+"""
 
 from __future__ import annotations
 
@@ -31,11 +37,12 @@ def join(swarm: SimSwarm, router: Router, home: str = "") -> None:
 
 
 def test_nodes_behind_nat_link_directly_and_survive_loss_of_reachable_node() -> None:
-    """They link within seconds, long before dial-back has tested their addresses."""
+    """The nodes link within seconds, without waiting for the test that shows their addresses to be unreachable."""
     swarm = swarm_behind_routers(*[KEEPS_PORTS] * 6, every_steps=20)
     assert swarm.run(3, lambda: all_train(swarm) and all(len(n.node.links.up) == 6 for n in swarm.alive()))
     swarm.run(5)
     sent, received = ([n.ledger.total_bytes(direction) for n in swarm.alive()] for direction in ("sent", "received"))
+    # No node may carry a large part of all traffic, as a relay would.
     assert max(map(sum, zip(sent, received, strict=True))) <= 0.4 * sum(sent)
     swarm.kill("n0")
     before = [node.node.exchanges.completed for node in swarm.alive()]
@@ -45,7 +52,10 @@ def test_nodes_behind_nat_link_directly_and_survive_loss_of_reachable_node() -> 
 
 
 def test_failed_hole_punching_backs_off_and_does_not_delay_joining() -> None:
-    """The pair backs off, and the newcomer does not wait ten seconds for a second donor that it cannot reach."""
+    """The two nodes retry less and less often.
+
+    The newcomer must not wait ten seconds for a second donor that it cannot reach.
+    """
     swarm = swarm_behind_routers(KEEPS_PORTS)
     swarm.run(2)
     join(swarm, RANDOM_PORTS)
@@ -55,7 +65,7 @@ def test_failed_hole_punching_backs_off_and_does_not_delay_joining() -> None:
 
 
 def test_nodes_on_same_lan_dial_private_addresses() -> None:
-    """This works even after both have withdrawn these addresses as unreachable from outside."""
+    """This works even after both nodes have stopped advertising their addresses, which are unreachable from outside."""
     swarm = swarm_behind_routers()
     for _ in range(2):
         join(swarm, KEEPS_PORTS, "flat")
@@ -81,7 +91,7 @@ def swarm_with_shared_lan(has_public_ip: bool) -> SimSwarm:
 
 
 def test_node_on_reachable_nodes_lan_is_introduced_to_outside_peers() -> None:
-    """Its only neighbour sees it at a private address, which is of no use in another home."""
+    """The only neighbour of n2 sees it at a private address, which a peer on another LAN cannot use."""
     swarm = swarm_with_shared_lan(has_public_ip=True)
     assert swarm.run(6, lambda: all_train(swarm) and linked(swarm, "n1", "n2")), describe_swarm(swarm)
     swarm.kill("n0")
@@ -90,14 +100,14 @@ def test_node_on_reachable_nodes_lan_is_introduced_to_outside_peers() -> None:
 
 
 def test_newcomer_does_not_wait_for_unreachable_second_donor() -> None:
-    """No member can introduce the donor, so there is no failed hole punch to end the wait."""
+    """No member can introduce the second donor, so the newcomer must stop waiting without a failed hole punch."""
     swarm = swarm_with_shared_lan(has_public_ip=False)
     assert swarm.run(6, lambda: all_train(swarm)), describe_swarm(swarm)
     assert not swarm.nodes["n2"].events_named("introduced")
 
 
 def test_swarm_in_which_all_can_be_dialed_needs_no_introduction() -> None:
-    """Links are filled up and rotated by dials alone."""
+    """If every node is reachable, ordinary dials are enough to open and replace links."""
     swarm = start_swarm(11, settings=SwarmSettings(every_steps=2_000))
     swarm.run(20)
     assert not any(node.node.links.introductions.listed() or node.events_named("introduced") for node in swarm.alive())
@@ -105,7 +115,10 @@ def test_swarm_in_which_all_can_be_dialed_needs_no_introduction() -> None:
 
 @pytest.mark.slow
 def test_no_false_deaths_when_a_fifth_of_nodes_cannot_punch() -> None:
-    """Connections break often here, so many suspicions have to be refuted, also to those with a single link."""
+    """Connections break often here, so nodes are often suspected of having crashed.
+
+    Each suspected node must prove in time that it is alive, even to peers that have only a single link.
+    """
     routers = [RANDOM_PORTS if number % 5 == 0 else KEEPS_PORTS for number in range(1, 50)]
     swarm = swarm_behind_routers(*routers, every_steps=300, network=NetworkModel(delay_s=0.03, link_life_s=200.0))
     swarm.run(35)

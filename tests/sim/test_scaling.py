@@ -1,4 +1,8 @@
-"""Tests learning-rate scaling (`train.scaling = "members"`) and the time cost of exchanges in simulations."""
+"""Tests learning-rate scaling (`train.scaling = "members"`) and the time cost of exchanges in simulations.
+
+With this setting, the learning rate is multiplied by a `rate_scale` that grows with the number of nodes, and shrinks if
+their models are far apart. In an *exchange*, two nodes average a part of their models.
+"""
 
 from __future__ import annotations
 
@@ -55,9 +59,9 @@ def test_upload_cap_is_respected_and_lowers_rate_scale(spec: Path) -> None:
     uncapped, capped = simulate(spec, "free", changes), simulate(spec, "capped", changes | {"node.upload": "20 kB/s"})
     sent = [max(node["bytes_sent"] for node in run.nodes) / run.result["seconds"] for run in (uncapped, capped)]
     assert sent[0] > 60_000 and sent[1] < 24_000
-    assert sum(rate_scales(capped)) / len(rate_scales(capped)) < 0.8 * sum(rate_scales(uncapped)) / len(
-        rate_scales(uncapped)
-    )
+    capped_scales = rate_scales(capped)
+    uncapped_scales = rate_scales(uncapped)
+    assert sum(capped_scales) / len(capped_scales) < 0.8 * sum(uncapped_scales) / len(uncapped_scales)
 
 
 @pytest.mark.slow
@@ -73,6 +77,7 @@ def test_exchanges_slow_down_steps(spec: Path) -> None:
     def step_s(every_steps: int) -> float:
         changes = {"exchange.every_steps": every_steps, "train.samples": 10_000}
         run = simulate(spec, f"every-{every_steps}", changes, nodes=2, workload="quadratic", speed_spread=1.0)
+        # A node emits "settling" when it stops training.
         ends = [event for event in read_events(run.folder / "events.jsonl") if event["event"] == "settling"]
         return float(ends[0]["t"] / ends[0]["step"])
 

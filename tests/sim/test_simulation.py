@@ -1,4 +1,8 @@
-"""Tests the options and the output files of `gossip simulate`."""
+"""Tests the options and the output files of `gossip simulate`.
+
+A *workload* is what the simulated nodes compute: real training, a cheap quadratic loss, or nothing. In an *exchange*,
+two nodes average a part of their models. In a result, `survivors` lists the nodes that ended with a model.
+"""
 
 from __future__ import annotations
 
@@ -106,7 +110,7 @@ def test_run_stopped_early_still_saves_summary_and_model(spec: Path, tmp_path: P
 
 @pytest.mark.parametrize("workload", [pytest.param("quadratic", marks=pytest.mark.slow), "none"])
 def test_cheap_workloads_still_exchange(workload: str, spec: Path, tmp_path: Path) -> None:
-    """They exercise the protocol and count its bytes without the cost of real training."""
+    """These workloads exercise the protocol and count its bytes, without the cost of real training."""
     result = simulate(spec, tmp_path / "run", "--step", "5ms", "--workload", workload)
     assert result["survivors"] and result["bytes_by_kind"]["exchange"]["sent"] > 100_000
     assert (result["accuracy_min"] is None) == (workload == "none")
@@ -115,7 +119,7 @@ def test_cheap_workloads_still_exchange(workload: str, spec: Path, tmp_path: Pat
 
 @pytest.mark.slow
 def test_quadratic_workload_sends_as_many_bytes_as_full_model(spec: Path, tmp_path: Path) -> None:
-    """It computes only a few parameters, so that simulating a large model is faster than training it."""
+    """This workload trains only a few parameters, for speed, but its traffic must match the full-size model."""
     spec.write_text(SPEC.replace("dense 16", "dense 4000") + "[exchange]\nevery_steps = 8\nblocks = 0.5\n")
     args = ("--step", "50ms", "--time", "6s", "--workload")
     toy, idle = (simulate(spec, tmp_path / workload, *args, workload) for workload in ("quadratic", "none"))

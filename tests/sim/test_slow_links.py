@@ -1,4 +1,8 @@
-"""Tests real training over links that need seconds to transfer the whole model."""
+"""Tests real training over links that need seconds to transfer the whole model.
+
+The *final averaging* follows the last training step, and gives all nodes the same model. A node emits the event
+"settling" when that phase starts. A "finding" event is a warning to the user.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from gossip.sim.simulation import Plan, Simulation
 from gossip.ui.listener import SimulationListener
 
 STEP_S = 0.05
-SLOW_BYTES_PER_S = 30_000.0  # an offer of the whole model takes almost two seconds
+SLOW_BYTES_PER_S = 30_000.0  # sending the whole model at 4 bits per parameter takes almost two seconds
 
 
 def run_simulation(folder: Path, nodes: int, steps: int, speed: float) -> tuple[Simulation, dict[str, Any]]:
@@ -33,6 +37,7 @@ def events(folder: Path, name: str) -> list[Any]:
 
 @pytest.mark.parametrize(("nodes", "passes"), [(2, 1), (4, 2), (3, 6)])
 def test_final_averaging_converges_quickly_on_slow_links(tmp_path: Path, nodes: int, passes: int) -> None:
+    """The averaging may take as long as sending the model `passes` times, plus a margin of 20 % and 3 seconds."""
     simulation, result = run_simulation(tmp_path, nodes, 200, SLOW_BYTES_PER_S)
     models = np.array([x for _, x in simulation.survivors])
     averaging_start_s = min(event["t"] for event in events(tmp_path, "settling"))

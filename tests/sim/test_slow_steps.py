@@ -1,7 +1,8 @@
-"""Tests the swarm's step count for step durations from a millisecond to a minute, as in large models.
+"""Tests that members stop after their shared budget of steps, for step durations from a millisecond to a minute.
 
-Only finished steps count, so the final count may be too high by one step per member. Members' information about each
-other is up to STALENESS_S old, so any count may also be off by the steps made in that time.
+Members count only finished steps, so each member may be in the middle of one extra step when the budget is reached.
+Their information about each other is up to STALENESS_S old, so any count may also be off by the steps made in that
+time. The *final averaging* follows the last training step, and gives all nodes the same model.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ MEMBER_STEPS_MIN = 8  # a run lasts at least this many steps of the median membe
 
 
 class UserLoopWorkers(IdleWorkers):
-    """Workers that answer peers during a step, as the node beside a user's training loop does."""
+    """Workers that answer peers even during a step, as a node does when it runs alongside a user's training loop."""
 
     _rest_of_step_s = 0.0  # type: ignore[assignment]
 
@@ -43,7 +44,7 @@ class StepCountRun:
         )
         self.swarm = SimSwarm(seed, settings, NetworkModel(delay_s=0.02, jitter_s=0.01))
         self.swarm.checks_invariants = False
-        self.repeated_steps = 0  # steps of members that crashed and came back: counted, and made again
+        self.repeated_steps = 0  # steps that a restarted member has lost since its checkpoint; they still count
         for number, step_s in enumerate(steps_s):
             self.add(f"n{number}", step_s)
 
@@ -108,12 +109,15 @@ def step_durations(count: int, step_s: float, spread: float) -> list[float]:
     ],
 )
 def test_total_steps_match_budget(count: int, spread: float, step_s: float) -> None:
-    """If slow members held back each other's progress estimates, they would make up to twice the budgeted steps."""
+    """A member with slow steps reports its progress late.
+
+    If its peers lowered their own estimates to match, the members would make up to twice the budgeted steps.
+    """
     StepCountRun(step_durations(count, step_s, spread)).end()
 
 
 def pause(run: StepCountRun) -> None:
-    """Have the owner pause the swarm for the duration of three steps."""
+    """Pause all members for the duration of three steps, with commands that the run's owner has signed."""
     swarm = run.swarm
     swarm.deliver_message("n1", swarm.owner.command(SWARM, 1, "pause", ""), b"c" * 32)
     swarm.run(3 * swarm.nodes["n1"].machine.timing.step_s)
@@ -210,7 +214,10 @@ def test_final_averaging_waits_for_steps_in_progress(steps_s: tuple[float, ...])
 
 
 def test_newcomer_during_first_step_learns_elapsed_time() -> None:
-    """No step is done yet. If the newcomer's run time started at 0, it would hold back the others' clocks."""
+    """A node joins before any step has finished, and must still adopt the elapsed run time.
+
+    If it started counting from 0, it would pull down its peer's estimate, and the run would exceed its time limit.
+    """
     swarm = SimSwarm(1, SwarmSettings(time_s=300.0, batch=1))
     swarm.add("n0", (), Timing(step_s=60.0), lambda machine: UserLoopWorkers(swarm.world, machine, 8, 1))
     swarm.run(40)

@@ -1,6 +1,8 @@
-"""Tests join storms, in which many newcomers join a swarm of four at once over links of limited bandwidth.
+"""Tests join storms, in which many nodes simultaneously join a run of four members over links of limited bandwidth.
 
-That no donor serves more than its limit is an invariant, which the simulator checks after every event.
+A *newcomer* is a node that downloads the current model before it trains, and a *donor* is a peer that serves the
+download. A *fragment* is the part of a model download that fits into one message. After every event, the simulator also
+checks that no donor serves more newcomers than its limit.
 """
 
 from __future__ import annotations
@@ -17,7 +19,8 @@ from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 
 MEMBERS = 4
-FRAGMENTS = 8  # half a million parameters: 1.07 MB, plus second copies of 2 audited fragments
+# Half a million parameters, or 1.07 MB. A newcomer also fetches two fragments from a second donor, to compare them.
+FRAGMENTS = 8
 LINK = NetworkModel(delay_s=0.03, jitter_s=0.02, upload_bytes_per_s=1_250_000)  # 10 Mbit/s up
 CORRUPT_BYTE = b"l"
 
@@ -45,7 +48,8 @@ class DownloadWorkers(IdleWorkers):
                     self._is_corrupt[index] = {
                         peer: is_corrupt for peer, is_corrupt in copies.items() if peer in donors
                     }
-                return ev.DonorsCompared(tuple(self._donor_loss(peer) for peer in donors), 2.3)
+                untrained_loss = 2.3
+                return ev.DonorsCompared(tuple(self._donor_loss(peer) for peer in donors), untrained_loss)
         return super()._answer_to(effect)
 
     def _donor_loss(self, peer: bytes) -> ev.DonorLoss:
@@ -131,13 +135,17 @@ def print_summary(title: str, storm: JoinStorm, waits: list[float]) -> None:
 
 @pytest.mark.slow
 def test_hundred_newcomers_join_quickly_without_false_deaths() -> None:
-    """One donor would need 107 s for the 134 MB. Newcomers become donors, which cuts that to a tenth."""
+    """A single donor would need 107 s to send all 134 MB.
+
+    Finished newcomers become donors, which makes it ten times faster.
+    """
     storm = JoinStorm(1, 100)
     before = [node.node.lifecycle.last_report.steps for node in storm.members]
     waits = storm.run(60)
     print_summary("100 at once", storm, waits)
     seconds = storm.swarm.world.now() - storm.began_at
     assert waits[-1] < 20
+    # The original members keep training at more than 90 of their usual 100 steps per second.
     assert all(
         node.node.lifecycle.last_report.steps - steps > 90 * seconds
         for node, steps in zip(storm.members, before, strict=True)
@@ -151,7 +159,7 @@ def test_hundred_newcomers_join_quickly_without_false_deaths() -> None:
 
 @pytest.mark.slow
 def test_join_storm_survives_crash_of_seed_node() -> None:
-    """The only node in the newcomers' ticket crashes, and other donors supply its remaining fragments."""
+    """The only node whose address the newcomers were given crashes. Other donors must supply the missing fragments."""
     storm = JoinStorm(2, 30)
     storm.swarm.run(2)
     assert storm.swarm.nodes["n0"].node.donor.joiners

@@ -1,4 +1,9 @@
-"""Tests how run time is counted when processes are suspended or a member is left alone."""
+"""Tests how run time is counted when processes are suspended or a member is left alone.
+
+A *swarm* is the group of nodes, or *members*, that train one model together. With `has_local_holdout`, each member has
+its own private data, and pauses if it has no peers. The *final averaging* follows the last training step, and gives all
+nodes the same model. A node emits the event "settling" when that phase starts.
+"""
 
 from __future__ import annotations
 
@@ -57,12 +62,16 @@ def test_suspending_all_members_does_not_advance_progress(limit: dict[str, float
     for name in "abc":
         swarm.pause(name, 100.0)
     swarm.run(101)
+    # The members have trained for 11 of the run's 30 seconds, each at 640 samples per second.
     assert [node.node.progress.fraction for node in swarm.alive()] == pytest.approx([11 / 30] * 3, abs=0.04)
 
 
 @pytest.mark.parametrize("names", ["ab", "abc"])
 def test_suspended_member_adopts_swarms_run_time(names: str) -> None:
-    """It has the others' learning rate at once, and does not hold back their clocks."""
+    """After resuming, the member adopts its peers' run time, and with it their learning rate.
+
+    Its own shorter run time must not pull down the peers' estimates.
+    """
     swarm = start_swarm(names, time_s=200.0)
     swarm.pause("b", 60.0)
     swarm.run(70)
@@ -80,7 +89,10 @@ def test_isolated_member_adopts_swarms_run_time_on_reconnect() -> None:
 
 
 def test_member_with_own_data_ends_when_its_only_peer_ends() -> None:
-    """It ends although one of two is no majority. The peer's clock is far ahead, as in 0.3.0 after a suspension."""
+    """Normally a majority must end a run, but a member with private data also follows its only peer.
+
+    The peer ends far too early here, as a node of version 0.3.0 does after a suspension.
+    """
     swarm = start_swarm("ab", time_s=100.0, has_local_holdout=True)
     swarm.nodes["b"].node.progress.samples_total = 1
     assert swarm.run(15, lambda: not swarm.alive())

@@ -1,4 +1,11 @@
-"""Tests membership, joining and the end of a run, with real nodes on a simulated network and no training."""
+"""Tests membership, joining and the end of a run, with real nodes on a simulated network and no training.
+
+A *swarm* is the group of nodes, or *members*, that train one model together. The *founder* is the node that started the
+run. In an *exchange*, two nodes average a part of their models. A *newcomer* is a node that downloads the current model
+before it trains, and a *donor* is a peer that serves the download. A *fragment* is the part of a model download that
+fits into one message. A node first *suspects* a silent peer, and declares it dead unless the peer *refutes* the
+suspicion (as in SWIM). A node's *view* is its list of members, and its *ledger* counts its traffic.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +25,7 @@ from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 
 SEED = 4
-# An exchange every second. Exchanges are most of what a simulation costs, and tests of membership need few.
+# One exchange per second. Exchanges take most of a simulation's CPU time, and membership tests need only a few.
 RARE_EXCHANGES = SwarmSettings(every_steps=100)
 
 
@@ -75,14 +82,14 @@ def test_bytes_by_peer_add_up_to_total_bytes() -> None:
 
 
 def test_swarm_forms_from_one_address() -> None:
-    """One reachable peer is all a newcomer needs: it learns of the others, and they of it."""
+    """A newcomer needs only one peer's address. It then discovers the other members, and they discover it."""
     swarm = start_swarm(4)
     assert swarm.world.now() < 3
     assert swarm.run(4, lambda: all(len(node.node.links.up) == 3 for node in swarm.alive())), describe_swarm(swarm)
 
 
 def test_swarm_survives_crash_of_founder() -> None:
-    """There is no server: whoever started the swarm may be killed, and the others know within 4 s."""
+    """There is no server, so the founder may crash like any node. The other nodes notice within 4 s and continue."""
     swarm = start_swarm(4)
     swarm.kill("n0")
     assert swarm.run(4, swarm.views_agree), describe_swarm(swarm)
@@ -92,7 +99,7 @@ def test_swarm_survives_crash_of_founder() -> None:
 
 
 def test_probes_detect_silent_peer() -> None:
-    """A pulled cable resets no connection. Direct and indirect probes detect it before heartbeats do."""
+    """An unplugged cable causes no connection reset. Probes must detect the silent peer before heartbeats time out."""
     for seed, every_steps in enumerate((8, 8, 400, 400)):  # both busy and nearly idle links
         swarm = start_swarm(6, seed, SwarmSettings(every_steps=every_steps))
         lost_node = swarm.nodes["n3"]
@@ -104,7 +111,7 @@ def test_probes_detect_silent_peer() -> None:
 
 
 def test_clean_departure_is_known_at_once() -> None:
-    """A leaving node announces it, so it is never suspected or declared dead."""
+    """A node announces that it is leaving, so it is never suspected or declared dead."""
     swarm = start_swarm(4)
     swarm.stop("n2")
     lost_node = swarm.nodes["n2"]
@@ -255,10 +262,10 @@ def test_repeated_pauses_cause_no_false_deaths(seed: int) -> None:
 
 
 def test_inconsistent_membership_views_are_detected_and_repaired() -> None:
-    """One node and three peers forget each other. It notices because its neighbours count more members."""
+    """One node and three peers forget each other. The node notices this because its neighbours report more members."""
     swarm = start_swarm(7, settings=RARE_EXCHANGES)
     split_node = swarm.nodes["n6"]
-    for name in ("n3", "n4", "n5"):  # as if it had lost all trace of them, and they of it
+    for name in ("n3", "n4", "n5"):  # remove these peers from the node's view, and the node from their views
         other = swarm.nodes[name]
         for node, lost in ((split_node, other), (other, split_node)):
             node.node.links.up.pop(lost.key, None)
@@ -324,11 +331,11 @@ class _UnresponsiveWorkers:
         pass
 
 
-# -- Exchanges and the swarm's clock -----------------------------------------------------------------
+# -- Exchanges and progress estimates ----------------------------------------------------------------
 
 
 class _CountingWorkers(IdleWorkers):
-    """Counts the exchanges it is asked to begin."""
+    """Workers that count the exchanges that their node starts."""
 
     offers_started = 0
 
@@ -359,9 +366,10 @@ def test_lost_payloads_fail_exchanges_but_do_not_stall_training() -> None:
         assert (
             workers[node.name].offers_started == exchanges.completed - late + exchanges.failed + exchanges.counts().open
         )
-        assert 0.55 < exchanges.completed / workers[node.name].offers_started < 0.72  # 0.8 x 0.8 come back
-        # A lost message holds its slot for a few round trips, not for the longest deadline: of 500 periods
-        # 140 end in an exchange.
+        # Both messages of an exchange must arrive, which has a probability of 0.8 * 0.8.
+        assert 0.55 < exchanges.completed / workers[node.name].offers_started < 0.72
+        # A lost message must block further exchanges only for a few round trips, not for the maximum timeout. Then
+        # about 140 of the 500 opportunities in these 40 s lead to a completed exchange.
         assert exchanges.completed - before[node.name] > 120
         assert node.events_named("status")[-1]["step"] > 3_800
 
@@ -378,7 +386,9 @@ def test_progress_estimates_agree_across_nodes() -> None:
     counts = [node.node.progress.samples for node in swarm.alive()]
     assert len(counts) == 5
     assert max(counts) - min(counts) < 0.05 * max(counts)
-    expected_samples = 32 * 100 * (4 * 30 + 14 + 9)  # 100 steps a second; n4 for some 14 s, the newcomer for 9
+    # 32 samples per step and 100 steps per second. Four nodes train for 30 s, n4 for about 14 s, and the newcomer for 9
+    # s.
+    expected_samples = 32 * 100 * (4 * 30 + 14 + 9)
     assert 0.9 * expected_samples < min(counts) < 1.1 * expected_samples
 
 

@@ -1,4 +1,10 @@
-"""End-to-end training tests with the real node, trainer and codecs on a simulated network."""
+"""End-to-end training tests with the real node, trainer and codecs on a simulated network.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A *newcomer* joins during the
+run, and downloads the model in *fragments*. The *final averaging* follows the last training step, and gives all nodes
+the same model.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +31,7 @@ from gossip.training.trainer import Trainer
 SAMPLES = 100_000
 BATCH = 32
 EVERY_STEPS = 8
-BLOCKS = 0.5
+BLOCKS = 0.5  # the fraction of the model in each exchange
 
 
 class TrainingSwarm:
@@ -121,7 +127,10 @@ def test_four_nodes_with_three_classes_each_learn_all_ten() -> None:
 
 @pytest.mark.slow
 def test_two_nodes_with_crossing_offers_do_not_diverge() -> None:
-    """Offers cross when the round trip is as long as the exchange period, which can make averaging unstable."""
+    """If a round trip takes as long as the time between exchanges, both nodes often offer simultaneously.
+
+    Averaging the same blocks in both exchanges would overshoot, and could make training unstable.
+    """
     run = TrainingSwarm(1, "iid", NetworkModel(delay_s=0.02, jitter_s=0.01), every_steps=4, samples=60_000)
     run.add("a", 0)
     run.add("b", 1, ("a",))
@@ -130,7 +139,7 @@ def test_two_nodes_with_crossing_offers_do_not_diverge() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [4, 5, 10])  # in each, lost fragments delay a newcomer
+@pytest.mark.parametrize("seed", [4, 5, 10])  # with each of these seeds, lost fragments delay a newcomer
 def test_late_newcomer_matches_accuracy_despite_payload_loss(seed: int) -> None:
     """One payload in five is lost. The newcomer joins at half time and catches up by downloading the model."""
     run = TrainingSwarm(seed, partition="iid", network=NetworkModel(delay_s=0.02, jitter_s=0.01, loss=0.2))
@@ -148,7 +157,10 @@ def test_late_newcomer_matches_accuracy_despite_payload_loss(seed: int) -> None:
 
 @pytest.mark.slow
 def test_late_newcomer_matches_accuracy_with_adamw() -> None:
-    """Its moments start at 0, with bias correction. "auto" does not average them, unlike SGD momentum."""
+    """The newcomer's Adam moments and step count start at 0.
+
+    With AdamW, `average_momentum="auto"` must not average momentum, as it would with SGD.
+    """
     run = TrainingSwarm(
         5, "iid", NetworkModel(delay_s=0.02, jitter_s=0.01), every_steps=4, average_momentum="auto", samples=60_000,
         optimizer="adamw", learning_rate=0.002, clip=5.0, label_smoothing=0.1, augment=("crop 1",),
@@ -174,7 +186,9 @@ def test_momentum_is_averaged_during_training_only() -> None:
     run = TrainingSwarm(3, "classes(3)", network, samples=30_000, every_steps=4, average_momentum="on")
     for shard, name in enumerate("abcd"):
         run.add(name, shard, ("a",) if shard else ())
-    run.swarm.run(0.5)  # a first offer that is lost would hold its slot for the whole 3 s
+    # Start without message loss. No round trip is measured yet, so a lost first offer would take the full 3 s to time
+    # out.
+    run.swarm.run(0.5)
     run.swarm.network.model = replace(network, loss=0.1)
     assert run.swarm.run(600, lambda: not run.swarm.alive())
     final_exchanges: list[dict[str, Any]] = []
@@ -184,17 +198,18 @@ def test_momentum_is_averaged_during_training_only() -> None:
         training_exchanges = [fields for is_training, fields in exchanges if is_training]
         timely_exchanges = [fields for fields in training_exchanges if not fields["late"]]
         readable = sum(fields["blocks"] - fields["blocks_failed"] for fields in timely_exchanges)
-        # Momentum is not averaged in blocks where one side's is many times the other's.
+        # Momentum is not averaged in a block if one node's momentum is many times larger than the other node's.
         assert sum(fields["momentum_mixed"] for fields in timely_exchanges) > 0.8 * readable > 0
         assert not any(fields["momentum_mixed"] for fields in training_exchanges if fields["late"])
         final_exchanges += [fields for is_training, fields in exchanges if not is_training]
     assert final_exchanges and not any(fields["momentum_mixed"] for fields in final_exchanges)
-    assert min(run.accuracy(name) for name in "abcd") > 0.7  # 0.69 without momentum averaging; at most 0.3 alone
+    # The accuracy is 0.69 without momentum averaging, and at most 0.3 for a node that trains alone.
+    assert min(run.accuracy(name) for name in "abcd") > 0.7
 
 
 @pytest.mark.slow
 def test_frozen_layers_never_change_and_are_never_offered() -> None:
-    """They stay bit-identical on every node, including a newcomer that downloads the model in 8 bits.
+    """Frozen layers stay bit-identical on every node, including a newcomer that downloads the model in 8 bits.
 
     Six of 398 blocks are trainable, one of them in part. The run includes lost payloads, late answers and the final
     averaging.

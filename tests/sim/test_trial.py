@@ -1,4 +1,11 @@
-"""Runs randomised fault trials, and checks that they catch deliberately injected bugs."""
+"""Runs randomised fault trials, and checks that they catch deliberately injected bugs.
+
+A *trial* (gossip/sim/trial.py) simulates a few nodes under random faults, and checks invariants throughout. In an
+*exchange*, two nodes average a part of their models. One node sends its compressed values in an *offer*, and the peer
+returns the resulting update in an *answer*. The *defence* is the set of checks that reject harmful updates from peers.
+`Kind.STREAMED` selects the code path for very large models, in which nodes end a run by downloading each other's models
+to compute the *final mean*.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +27,9 @@ from gossip.sim.trial import TrialFailed, draw_member_kind, run_trial
 from gossip.sim.trial_members import Kind
 from gossip.transfer.transfer import ModelTransfer
 
-QUICK_SEEDS, SLOW_SEEDS, SOAK_SEEDS = 1, 16, 200  # the seeds at which make test, make check and make soak stop
-PLANTED_SEEDS = 50  # each fault is caught within the first three
+# The numbers of seeds that `make test`, `make check` and `make soak` run.
+QUICK_SEEDS, SLOW_SEEDS, SOAK_SEEDS = 1, 16, 200
+PLANTED_SEEDS = 50  # the most trials that may be needed to catch an injected bug; three are enough in practice
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -51,7 +59,10 @@ def test_trial_is_deterministic() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [130, 158])
 def test_member_whose_model_was_damaged_returns_to_the_others(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Misdirected answers corrupt its model, so the others' defence ignores it. Seed 158 needs about 90 s."""
+    """With these seeds, misdirected answers corrupt one member's model, so its peers ignore its updates.
+
+    The member must still recover, which takes about 90 s with seed 158.
+    """
     monkeypatch.setattr("gossip.sim.trial.RECOVERY_S", 130.0)
     assert not run_trial(seed, Kind.BUILT_IN).kept_apart
 
@@ -64,13 +75,14 @@ def test_final_mean_is_completed_despite_a_fault(seed: int) -> None:
 
 @pytest.mark.slow
 def test_defence_that_keeps_members_apart_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip.sim.trial.RELATIVE_DISTANCE_MAX", 0.15)  # nearer than members get without any exchange
+    # Require the models to be closer than they can get without exchanges.
+    monkeypatch.setattr("gossip.sim.trial.RELATIVE_DISTANCE_MAX", 0.15)
     assert not run_trial(0, Kind.BUILT_IN).kept_apart
     monkeypatch.setattr(Trust, "accepted_share", lambda self, update: 0.0)
     assert run_trial(0, Kind.BUILT_IN).kept_apart
 
 
-# -- Injected bugs ---- --------------------------------------------------------------------------------------
+# -- Injected bugs -------------------------------------------------------------------------------------------
 
 
 def skip_checksum(patch: pytest.MonkeyPatch) -> None:
