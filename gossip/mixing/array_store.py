@@ -123,7 +123,7 @@ class ArrayStore(ParameterStore):
         )
         self.gradient_squares = np.zeros(self.blocks, np.float32)
         self._every_block = np.arange(self.blocks, dtype=np.int32)
-        self._surveyed = 0  # index of the block at which the next survey starts
+        self._next_survey_block = 0  # index of the block at which the next survey starts
 
     def coder(self, codec: Codec, seed: int) -> Coder:
         return codec.coder(self.ref, seed)
@@ -135,7 +135,7 @@ class ArrayStore(ParameterStore):
         """
         blocks = self._every_block
         if not coder.needs_survey:
-            blocks = blocks[self._surveyed : self._surveyed + SURVEYED_MAX]
+            blocks = blocks[self._next_survey_block : self._next_survey_block + SURVEYED_MAX]
         coder.measure(self.x, drift, blocks)
         span = slice(blocks[0], blocks[-1] + 1)
         if (moments := self._optimizer.second_moments) is not None:
@@ -143,14 +143,14 @@ class ArrayStore(ParameterStore):
         elif self.momentum is not None:
             rows = self.momentum.reshape(-1, BLOCK)[span]
             self.gradient_squares[span] = np.einsum("ij,ij->i", rows, rows)
-        self._surveyed = (self._surveyed + blocks.size) % self.blocks
-        if not self._surveyed:
+        self._next_survey_block = (self._next_survey_block + blocks.size) % self.blocks
+        if not self._next_survey_block:
             coder.on_surveyed()
         return slice(0, self.blocks)
 
     @contextmanager
     def open(self, blocks: Blocks, with_moments: bool) -> Iterator[Moments]:
-        with self.frozen.held(self.x, self.ref):
+        with self.frozen.preserving_values(self.x, self.ref):
             yield self.moments if with_moments else None
 
     def load(self, blocks: Blocks, values: Vector, momentum: Vector | None) -> None:
@@ -160,7 +160,7 @@ class ArrayStore(ParameterStore):
         self.x[span] = self.ref[span] = values.ravel()
         if (own_momentum := self.momentum) is not None:
             own_momentum[span] = 0.0 if momentum is None else momentum.ravel()
-        self._surveyed = 0
+        self._next_survey_block = 0
 
     def is_finite(self) -> bool:
         return is_finite(self.x)

@@ -16,9 +16,9 @@ from numpy.typing import NDArray
 from gossip.models.interface import FlatModel, running_statistic_slices
 
 SAMPLES_MAX = 256
-FAIR_MIN = 128  # minimum number of shared samples for judging peers
+SHARED_SAMPLES_MIN = 128  # minimum number of shared samples for judging peers
 # The minimum number of peers that must share samples. A single peer would supply half of the common samples.
-SHARERS_MIN = 2
+SHARING_PEERS_MIN = 2
 
 Samples = tuple[NDArray[np.uint8], NDArray[np.uint16]]  # images, uint8[n, height, width, channels], and labels
 
@@ -78,21 +78,21 @@ class SharedSamples:
         self._parts.append(_MemberSamples(images[selected], labels[selected], len(classes)))
         self._missing_classes -= set(classes.tolist())
 
-    def fair(self) -> Samples | None:
+    def representative_samples(self) -> Samples | None:
         """Return equally many samples from each member, including at least one of each of its classes.
 
         Returns None while there are too few members or samples, or a class is missing, because such a set would be
         unfair. The loss on two dozen samples is so noisy that honest members appear harmful. If a class is missing from
         the set, the member that trains on that class appears harmful too.
         """
-        if len(self._parts) <= SHARERS_MIN or self._missing_classes:
+        if len(self._parts) <= SHARING_PEERS_MIN or self._missing_classes:
             return None
         counts = sorted(len(part.labels) for part in self._parts)
         per_member = min(counts[len(counts) // 2], SAMPLES_MAX // len(counts))
         images = np.concatenate([part.images[: max(per_member, part.classes)] for part in self._parts])
         labels = np.concatenate([part.labels[: max(per_member, part.classes)] for part in self._parts])
         order = self._rng.permutation(len(labels))
-        return (images[order], labels[order]) if len(labels) >= FAIR_MIN else None
+        return (images[order], labels[order]) if len(labels) >= SHARED_SAMPLES_MIN else None
 
 
 class _MemberSamples(NamedTuple):

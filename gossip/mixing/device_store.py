@@ -35,8 +35,8 @@ from gossip.rule import Layout
 # longer to measure.
 SLICE_OFFERS = 8
 SURVEYED_MAX = 1 << 14  # maximum number of blocks in a surveyed slice
-RULE_SAMPLE = 128  # approximate number of blocks in the update rule's sample
-MOMENTS_SAMPLE = 512  # blocks from which the mean and the largest second moment are estimated
+RULE_SAMPLE_BLOCKS = 128  # approximate number of blocks in the update rule's sample
+MOMENTS_SAMPLE_BLOCKS = 512  # blocks from which the mean and the largest second moment are estimated
 # A drift below this share of a sketch's squared norm counts as 0: the device and NumPy round their sums differently.
 SKETCH_ROUNDING = 1e-11
 
@@ -69,9 +69,9 @@ class DeviceStore(ParameterStore):
         # Start at a random block, so that members do not all offer the same blocks.
         self._next_block = int(np.random.default_rng(seed).integers(model.blocks))
         self._regions = Regions(model.blocks, seed)
-        self._stride = model.trained_blocks // RULE_SAMPLE | 1
+        self._stride = model.trained_blocks // RULE_SAMPLE_BLOCKS | 1
         self._rule_blocks = np.arange(0, model.trained_blocks, self._stride, dtype=np.int32)
-        stride = model.trained_blocks // MOMENTS_SAMPLE | 1
+        stride = model.trained_blocks // MOMENTS_SAMPLE_BLOCKS | 1
         self._moments_blocks = np.arange(0, model.trained_blocks, stride, dtype=np.int32)
         self.layout = Layout(self._rule_blocks.size, is_adam=model.has_second_moments)
         self.has_invalid_blocks = False  # a survey has found a non-finite block
@@ -153,7 +153,7 @@ class DeviceStore(ParameterStore):
     def rule_values(self) -> Vector:
         return self._sample
 
-    def seen_by_rule(self, update: Update, failed: Mask) -> tuple[Update, Mask]:
+    def restrict_to_rule_sample(self, update: Update, failed: Mask) -> tuple[Update, Mask]:
         peer, blocks, levels, scales, norm = update
         is_sampled = (blocks % self._stride == 0) & (blocks < self.model.trained_blocks)
         sample_blocks = blocks[is_sampled] // self._stride

@@ -37,7 +37,7 @@ class Frozen:
         """Whether any parameter is frozen."""
         return bool(self.spans)
 
-    def held(self, *vectors: NDArray[np.float32]) -> contextlib.AbstractContextManager[None]:
+    def preserving_values(self, *vectors: NDArray[np.float32]) -> contextlib.AbstractContextManager[None]:
         """On leaving the context, restore the frozen values in blocks that are exchanged."""
         return self._restore_on_exit(vectors) if self._frozen_in_exchanged_blocks.size else contextlib.nullcontext()
 

@@ -35,7 +35,7 @@ from gossip.codec.interface import Applied, Mask, Vector
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import PEERS_MAX, TrustConfig
 
-MAJORITY_FROM = 3  # the smallest swarm in which a majority can outvote one member
+MAJORITY_MEMBERS_MIN = 3  # the smallest swarm in which a majority can outvote one member
 # A peer within this share of our weights' norm is never an outlier: an 8-bit download causes almost that much error.
 ROUNDING_SHARE = 0.01
 # In a swarm of two, the peer is disputed only if its distance also exceeds this fraction of our weights' norm.
@@ -47,15 +47,15 @@ USUAL_PERIOD = 25  # number of steps in which the whole model is averaged once, 
 # Speed ratio above which the limits grow linearly. Linear growth at lower ratios would let random weights pass.
 MUCH_FASTER = 6
 # Caps the widening of the limits for rare exchanges, so that a wrong learning rate is detected on any link and machine.
-RARITY_MAX = 4
+RARE_EXCHANGE_FACTOR_MAX = 4
 
 
 class Distance(NamedTuple):
     """The distance to a peer as measured from one update, as root mean squares over the parameters."""
 
     measured: float  # the distance in the blocks that could be decoded
-    unread_share: float = 0.0  # the share of blocks that could not be decoded
-    unread_min: float = 0.0  # a lower bound on the distance in the undecoded blocks
+    undecoded_share: float = 0.0  # the share of blocks that could not be decoded
+    undecoded_distance_min: float = 0.0  # a lower bound on the distance in the undecoded blocks
 
     @classmethod
     def of(cls, applied: Applied, is_judged: Mask) -> Distance | None:
@@ -80,8 +80,8 @@ class Distance(NamedTuple):
         The mean is geometric, so that a few diverged blocks do not dominate it. Otherwise this node would ignore the
         very peers whose updates could repair those blocks.
         """
-        unread = max(self.unread_min, previous, self.measured)
-        return float(self.measured ** (1 - self.unread_share) * unread**self.unread_share)
+        undecoded_distance = max(self.undecoded_distance_min, previous, self.measured)
+        return float(self.measured ** (1 - self.undecoded_share) * undecoded_distance**self.undecoded_share)
 
 
 @dataclass(slots=True)
@@ -165,7 +165,7 @@ class Outliers:
             self._accepted_updates += 1
         peer.seen_at = self._accepted_updates
         # If most blocks were not decoded, the distance is only a lower bound, which must not remove a strike.
-        if is_far or distance.unread_share < 0.5:
+        if is_far or distance.undecoded_share < 0.5:
             self._count_strike(key, is_far, has_majority=bool(others))
         is_disputed = peer.is_reported and not others and (key in self.disputed or mean > DISPUTED_SHARE * own_norm())
         self.disputed = (key,) if is_disputed else ()
@@ -205,11 +205,11 @@ class Outliers:
     def _allowance(self, peer: _Peer, others: list[_Peer]) -> float:
         """Return the factor, at least 1, by which speed and rare exchanges widen the limits for this peer."""
         speed = peer.speed / max(1.0, median_low([1.0, peer.speed, *(other_peer.speed for other_peer in others)]))
-        rarity = min(RARITY_MAX, max(1 / speed, self.period / USUAL_PERIOD))
+        rare_exchange_factor = min(RARE_EXCHANGE_FACTOR_MAX, max(1 / speed, self.period / USUAL_PERIOD))
         if not others:  # the distance builds up over several exchanges, and our own drift covers only the last one
-            return DRIFT_RATIO * max(speed, 1 / speed, rarity)
+            return DRIFT_RATIO * max(speed, 1 / speed, rare_exchange_factor)
         # Early in a run all steps point the same way, so a much faster member is ahead in proportion to its speed.
-        return max(math.sqrt(max(speed, rarity)), speed if speed > MUCH_FASTER else 1.0)
+        return max(math.sqrt(max(speed, rare_exchange_factor)), speed if speed > MUCH_FASTER else 1.0)
 
     def _peer(self, key: bytes) -> _Peer:
         if key not in self._peers:
@@ -232,8 +232,8 @@ class Outliers:
     def _count_strike(self, key: bytes, is_far: bool, has_majority: bool) -> None:
         peer = self._peers[key]
         strikes_max = self._config.report_from
-        forgiven = 2 if peer.is_reported else 1  # a member that is fixed should not wait long
-        peer.strikes = min(strikes_max, peer.strikes + 1) if is_far else max(0, peer.strikes - forgiven)
+        strikes_removed = 2 if peer.is_reported else 1  # a member that is fixed should not wait long
+        peer.strikes = min(strikes_max, peer.strikes + 1) if is_far else max(0, peer.strikes - strikes_removed)
         peer.is_reported = peer.strikes > 0 if peer.is_reported else peer.strikes == strikes_max
         if (peer.is_reported and has_majority) != (key in self.ignored):
             self.ignored = tuple(sorted({*self.ignored} ^ {key}))
@@ -242,18 +242,18 @@ class Outliers:
         return float(mean * (value / mean) ** (1 / self._config.known_from)) if mean else value
 
 
-def unrelated_models(samples: Mapping[bytes, Vector], config: TrustConfig, norms: float) -> list[bytes]:
+def unrelated_models(samples: Mapping[bytes, Vector], config: TrustConfig, norm_ratio_min: float) -> list[bytes]:
     """Find the models that would spoil a mean because they are unrelated. All members get the same result.
 
     Args:
         samples: The same parameters of each member's model, float32[n], by its key.
         config: The thresholds.
-        norms: A model within this multiple of the central model's norm is always kept.
+        norm_ratio_min: A model within this multiple of the central model's norm is always kept.
 
     Returns:
         The keys of those models. Empty if there are fewer than three models.
     """
-    if len(samples) < MAJORITY_FROM:
+    if len(samples) < MAJORITY_MEMBERS_MIN:
         return []
     # Each model's median distance to the others.
     distances = {
@@ -266,15 +266,15 @@ def unrelated_models(samples: Mapping[bytes, Vector], config: TrustConfig, norms
     def limit_for(values: Vector) -> float:
         """Return a model's distance limit. One measurement is noisy, so a similar model gets the wider limit."""
         ratio = config.outlier_ratio if cosine(values, central) > RELATED_COSINE else config.unrelated_ratio
-        return max(ratio * typical, norms * rms(central))
+        return max(ratio * typical, norm_ratio_min * rms(central))
 
     return [key for key, distance in distances.items() if distance > limit_for(samples[key])]
 
 
 def cosine(first: Vector, second: Vector) -> float:
     """Return the cosine similarity of two arrays of the same shape, or 0 if either is all zeros."""
-    norms = rms(first) * rms(second)
-    return float(np.multiply(first, second, dtype=np.float64).mean()) / norms if norms else 0.0
+    norm_product = rms(first) * rms(second)
+    return float(np.multiply(first, second, dtype=np.float64).mean()) / norm_product if norm_product else 0.0
 
 
 def rms(values: Vector) -> float:

@@ -20,7 +20,7 @@ from gossip.kernels.updates import TRACKED_STRIDE, update_products
 from gossip.mixing.config import TrustConfig
 from gossip.mixing.update import Update
 
-WATCHED_MAX = 512  # maximum number of blocks in which a peer's mean update is tracked; they take 64 kB
+TRACKED_BLOCKS_MAX = 512  # maximum number of blocks in which a peer's mean update is tracked; they take 64 kB
 
 
 @dataclass(slots=True)
@@ -62,7 +62,7 @@ class PeerStats:
 
         `gradient`, float32[all blocks, BLOCK], is the gradient of the loss on common samples, divided by that loss.
         """
-        stride = -(-len(gradient) // WATCHED_MAX)
+        stride = -(-len(gradient) // TRACKED_BLOCKS_MAX)
         if self.direction is None:
             self.direction = np.zeros_like(gradient[::stride, ::TRACKED_STRIDE])
         effect, squares, direction_product, direction_squares = update_products(

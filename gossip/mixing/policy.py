@@ -34,7 +34,7 @@ from gossip.rule.candidates import Candidates
 AGE_SCORE = np.float32(1e-30)
 # The weight of a new measurement in the moving average of the distance to peers, if the distance has risen and if it
 # has fallen. The average rises fast because too high a learning rate does its harm within a few exchanges.
-DISTANCE_RISE, DISTANCE_FALL = 0.5, 0.1
+DISTANCE_RISE_WEIGHT, DISTANCE_FALL_WEIGHT = 0.5, 0.1
 # Two nodes' low-rank projections count as opposed below this cosine. The threshold is well below 0, because an honest
 # node that joins with new classes often has a negative cosine.
 OPPOSED_COSINE = -0.5
@@ -90,7 +90,9 @@ class ExchangePolicy:
         """Record the distance between a peer's offer and our blocks, relative to the norm of our blocks."""
         state = self.rule_state
         distance = min(distance, 1.0)  # unrelated models are about that far apart
-        state.distance += (DISTANCE_RISE if distance > state.distance else DISTANCE_FALL) * (distance - state.distance)
+        state.distance += (DISTANCE_RISE_WEIGHT if distance > state.distance else DISTANCE_FALL_WEIGHT) * (
+            distance - state.distance
+        )
 
     @property
     def outer_momentum(self) -> float:
@@ -169,11 +171,11 @@ class ExchangePolicy:
         """Run the rule after `steps` more optimizer steps. It may change x, and `controls` is recomputed."""
         self.steps += steps
         self._rule.step(self.rule_state, x.reshape(-1, BLOCK), steps)
-        self._measure_run(progress)
+        self._estimate_run_length(progress)
         self.outliers.period = self._low_rank_outliers.period = min(self.steps, self.rule_state.measured.period)
         self.controls = self._controls_at(min(1.0, progress))
 
-    def _measure_run(self, progress: float) -> None:
+    def _estimate_run_length(self, progress: float) -> None:
         """Estimate how many steps this node would make in the whole run.
 
         Only the progress since this node started training counts, because it may have joined late.

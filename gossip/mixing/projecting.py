@@ -31,7 +31,7 @@ BUDGET_MIN = 8192
 LINK_SHARE = 0.3
 
 
-class Projecting:
+class LowRankExchanges:
     """One node's side of low-rank averaging. Remembers the directions of each open exchange."""
 
     def __init__(self, store: ParameterStore, policy: ExchangePolicy, seed: int) -> None:
@@ -162,7 +162,7 @@ class Projecting:
         end = -(-span.stop // BLOCK)
         rows = x.reshape(-1, BLOCK)[first:end]
         before = rows.copy() if policy.judges_low_rank else None
-        with policy.rule_state.measured.watching(x):
+        with policy.rule_state.measured.recording_changes(x):
             with self._store.variances.widened(x):
                 subspace.add(x, update)
             if before is None:

@@ -44,7 +44,7 @@ from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.mixing.outliers import Distance, rms
 from gossip.mixing.policy import ExchangePolicy
-from gossip.mixing.projecting import Projecting
+from gossip.mixing.projecting import LowRankExchanges
 from gossip.mixing.second_moments import SecondMoments
 from gossip.mixing.selection import highest
 from gossip.mixing.statistics import ExchangeCounts, MixStatistics
@@ -56,7 +56,7 @@ from gossip.rule.low_rank import Projections
 from gossip.rule.outer_momentum import OuterMomentum
 
 Part = TypeVar("Part")
-NORM_SAMPLE = 4096  # number of parameters that are sampled to estimate the model's magnitude
+NORM_SAMPLE_SIZE = 4096  # number of parameters that are sampled to estimate the model's magnitude
 
 
 class Outgoing(NamedTuple, Generic[Part]):
@@ -77,7 +77,7 @@ class Incoming(NamedTuple, Generic[Part]):
 class _OpenOffer:
     offered: AnyOffered
     step: int  # our step count when the offer was made
-    is_given_up: bool = False  # the answer has timed out, so the blocks may be offered again
+    is_timed_out: bool = False  # the answer has timed out, so the blocks may be offered again
 
 
 class Replica:
@@ -97,13 +97,13 @@ class Replica:
         self.fragments = fragment_count(store.blocks)
         self.policy = ExchangePolicy(store.layout, config, store.statistics)
         self.coder = store.coder(config.rule.codec, seed)
-        self.projecting = Projecting(store, self.policy, seed)
+        self.projecting = LowRankExchanges(store, self.policy, seed)
         self.outer = OuterMomentum(store.blocks)
         # A hook with which the simulator tracks the changes that outer momentum makes.
         self.on_outer_step: Callable[[Blocks, Vector], None] = lambda blocks, change: None
         self.counts = ExchangeCounts()
         # Number of answers, since this process started, whose update the defence has rejected fully or in part.
-        self.applied_in_part = 0
+        self.answers_not_fully_applied = 0
         # For each block, the number of our unanswered offers that contain it.
         self.in_flight = np.zeros(store.blocks, np.int32)
         self._open: dict[int, _OpenOffer] = {}  # by exchange id, until the answer is applied
@@ -177,7 +177,7 @@ class Replica:
         if not blocks.size:
             return None
         with self.store.open(blocks, with_moments) as moments:
-            self._step_outer(blocks)
+            self._apply_outer_momentum(blocks)
             # Measure the drift again: the value from `_choose` may be outdated, or only an estimate.
             self.coder.measure(self.store.x, self._drift, blocks)
             blocks = blocks[self._drift[blocks] >= 0.0]
@@ -187,7 +187,7 @@ class Replica:
             offer = self._offer_blocks(
                 blocks, bits, self._quantise_moments(moments, blocks, with_square_means), is_compact
             )
-        pending_offers = sum(not open_offer.is_given_up for open_offer in self._open.values())
+        pending_offers = sum(not open_offer.is_timed_out for open_offer in self._open.values())
         self._open[exchange_id] = _OpenOffer(offer.offered, self.policy.steps)
         self.in_flight[blocks] += 1
         self.counts.offers += 1
@@ -207,14 +207,14 @@ class Replica:
         candidates = Candidates.of(span, squares, last_partners, count * BLOCK / self.store.exchanged, peer, turn)
         candidates = candidates._replace(has_statistics=self.has_statistics[span])
         scores = self.policy.scores(drift, ages, candidates)
-        lost = self.coder.lost_blocks() - span.start
-        scores[lost[(lost >= 0) & (lost < scores.size)]] = np.inf
-        is_free = drift >= (0.0 if self._download_error is None else self._download_error[span])
-        is_free &= ~self.store.frozen_blocks[span]
+        undecodable = self.coder.lost_blocks() - span.start
+        scores[undecodable[(undecodable >= 0) & (undecodable < scores.size)]] = np.inf
+        is_eligible = drift >= (0.0 if self._download_error is None else self._download_error[span])
+        is_eligible &= ~self.store.frozen_blocks[span]
         if skip_in_flight:
-            is_free &= self.in_flight[span] == 0
-        free = is_free.nonzero()[0]
-        return (free[highest(scores[free], count)] + span.start).astype(np.int32)
+            is_eligible &= self.in_flight[span] == 0
+        eligible = is_eligible.nonzero()[0]
+        return (eligible[highest(scores[eligible], count)] + span.start).astype(np.int32)
 
     def _offer_blocks(self, blocks: Blocks, bits: int, moments: BlockMoments | None, is_compact: bool) -> AnyOffer:
         make_offer = self.coder.compact_offer if is_compact else self.coder.offer
@@ -267,7 +267,7 @@ class Replica:
             np.isin(blocks, np.concatenate(crossing_blocks)) if crossing_blocks else np.zeros(blocks.size, np.bool_)
         )
         with self.store.open(blocks, with_moments and offer.part.momentum is not None) as moments:
-            self._step_outer(blocks)
+            self._apply_outer_momentum(blocks)
             own_projections = None if peer_projections is None else peer_projections.subspace.project(self.store.x)
             answer, stats = self._answer_blocks(offer.part, unmoved, moments, peer)
         if peer_projections is None or own_projections is None:
@@ -279,7 +279,7 @@ class Replica:
     ) -> tuple[AnyAnswer, MixStatistics]:
         x = self.store.x
         blocks = offer.blocks
-        is_coarse = self._are_coarse(blocks)
+        is_coarse = self._coarse_mask(blocks)
         if self.policy.judges_by_distance and self.policy.steps and not self.counts.offers:
             self.coder.measure(x, self._drift, blocks)
             self._record_drift(blocks)
@@ -290,7 +290,7 @@ class Replica:
             peer_update = applied
             if self.policy.gives_full_update(peer):
                 peer_update = applied._replace(levels=applied.levels.copy())
-            update, is_followed = self._apply_defence(blocks, applied, peer)
+            update, is_fully_accepted = self._apply_defence(blocks, applied, peer)
             # Our copy of a coarse block (see `load`) is less precise than the peer's. So adopt the peer's values by
             # adding the half-way update a second time, and leave the peer's block unchanged.
             if is_coarse is not None:
@@ -301,14 +301,14 @@ class Replica:
         mixed = _successful_blocks(blocks, applied.failed)
         own_moments = None
         averaged = 0
-        if offer.momentum is not None and is_followed and mixed.size:
+        if offer.momentum is not None and is_fully_accepted and mixed.size:
             own_moments = self._quantise_moments(moments, mixed, isinstance(offer.momentum, SquareMeans))
             averaged = self._average_moments(moments, mixed, offer.momentum, ~applied.failed)
-        stats = MixStatistics.of(applied, averaged, is_followed)
+        stats = MixStatistics.of(applied, averaged, is_fully_accepted)
         self.counts.on_answered(stats)
         self._on_mixed(mixed, update, applied.failed)
         answer = self.coder.answer(x, offer, peer_update, own_moments, peer)
-        if is_followed and mixed.size:
+        if is_fully_accepted and mixed.size:
             self.policy.on_distance(stats.relative_distance)
         return answer, stats
 
@@ -338,7 +338,7 @@ class Replica:
             InvariantError: If the exchange is not open, or the answer belongs to another offer.
         """
         offered = self.offered(exchange_id)
-        is_late = self._open[exchange_id].is_given_up
+        is_late = self._open[exchange_id].is_timed_out
         if offered.blocks.size != answer.part.failed.size:
             raise InvariantError(f"an answer for {answer.part.failed.size} blocks to an offer of {offered.blocks.size}")
         self.give_up(exchange_id)
@@ -355,16 +355,16 @@ class Replica:
         blocks = offered.blocks
         with self.store.variances.widened(x):
             applied = self.coder.apply(x, offered, answer)
-            update, is_followed = self._apply_defence(blocks, applied, peer)
+            update, is_fully_accepted = self._apply_defence(blocks, applied, peer)
         # Replace the blocks that no peer can decode any more with this peer's values (codec/unreadable_blocks.py).
-        replaced_blocks = self.coder.finish(x, offered, answer, peer, is_followed)
-        if not is_followed and update.norm > 0.0:
-            self.applied_in_part += 1
+        replaced_blocks = self.coder.finish(x, offered, answer, peer, is_fully_accepted)
+        if not is_fully_accepted and update.norm > 0.0:
+            self.answers_not_fully_applied += 1
         mixed = _successful_blocks(blocks, applied.failed)
         averaged = 0
-        if answer.momentum is not None and is_followed:
+        if answer.momentum is not None and is_fully_accepted:
             averaged = self._average_moments(moments, mixed, answer.momentum, ~applied.failed[~answer.failed])
-        stats = MixStatistics.of(applied, averaged, is_followed, replaced_blocks)
+        stats = MixStatistics.of(applied, averaged, is_fully_accepted, replaced_blocks)
         self.counts.on_applied(stats)
         self._on_mixed(np.append(mixed, replaced_blocks) if replaced_blocks else mixed, update, applied.failed)
         self.outer.forget(np.array(replaced_blocks, np.int32))
@@ -378,8 +378,8 @@ class Replica:
 
     def give_up(self, exchange_id: int) -> None:
         """Mark an offer as timed out, so that its blocks may be offered again. A late answer can still be applied."""
-        if (open_offer := self._open.get(exchange_id)) is not None and not open_offer.is_given_up:
-            open_offer.is_given_up = True
+        if (open_offer := self._open.get(exchange_id)) is not None and not open_offer.is_timed_out:
+            open_offer.is_timed_out = True
             self.in_flight[open_offer.offered.blocks] -= 1
 
     def forget(self, exchange_id: int) -> None:
@@ -428,7 +428,7 @@ class Replica:
             """
             before = self.store.x.reshape(-1, BLOCK)[store_update.blocks] - store_update.change
             model_values = self.store.rule_values
-            sample_stride = model_values.size // NORM_SAMPLE | 1
+            sample_stride = model_values.size // NORM_SAMPLE_SIZE | 1
             median_magnitude = float(np.median(np.abs(model_values[::sample_stride])))
             return max(rms(before[is_judged]), median_magnitude)
 
@@ -449,9 +449,9 @@ class Replica:
         self.outer.on_update(update.blocks, update.levels, update.scales, self.policy.controls.repeated_share)
         if self._download_error is not None:
             self._download_error[mixed] = 0.0
-        self.policy.learn(*self.store.seen_by_rule(update, failed))
+        self.policy.learn(*self.store.restrict_to_rule_sample(update, failed))
 
-    def _step_outer(self, blocks: Blocks) -> None:
+    def _apply_outer_momentum(self, blocks: Blocks) -> None:
         """Apply the outer momentum to blocks that are about to be averaged. The change adds to their drift.
 
         Call it inside `store.open`.
@@ -470,20 +470,20 @@ class Replica:
         x[rows] = np.add(values, change, out=values)
         self.on_outer_step(blocks, change)
 
-    def _quantise_moments(self, moments: Moments, blocks: Blocks, reads_means: bool) -> BlockMoments | None:
-        """Quantise our moments for a message. `reads_means` is true if the peer is newer than version 0.5.0."""
+    def _quantise_moments(self, moments: Moments, blocks: Blocks, peer_supports_means: bool) -> BlockMoments | None:
+        """Quantise our moments for a message. `peer_supports_means` is true if the peer is newer than version 0.5.0."""
         if moments is None:
             return None
         rows = self.store.rows_of(blocks)
         if isinstance(moments, SecondMoments):
             means = moments.means_of(rows)
-            return means if reads_means or means is None else means.to_older()
+            return means if peer_supports_means or means is None else means.to_legacy_format()
         self.counts.draws += 1
         key = momentum_kernels.derive_dither_key(self._seed, np.uint64(self.counts.draws))
         codes = np.empty(blocks.size, np.uint8)
-        signs, outer = np.empty((2, blocks.size * momentum_kernels.BLOCK_BYTES), np.uint8)
-        momentum_kernels.quantise(moments, rows, np.uint64(key), codes, signs, outer)
-        return Momentum(int(key), codes, signs, outer)
+        signs, magnitude_bits = np.empty((2, blocks.size * momentum_kernels.BLOCK_BYTES), np.uint8)
+        momentum_kernels.quantise(moments, rows, np.uint64(key), codes, signs, magnitude_bits)
+        return Momentum(int(key), codes, signs, magnitude_bits)
 
     def _average_moments(self, moments: Moments, mixed: Blocks, peer_moments: BlockMoments, is_mixed: Mask) -> int:
         """Average our moments with a peer's, and return the number of blocks averaged.
@@ -495,7 +495,8 @@ class Replica:
             peer_moments = peer_moments.only(is_mixed)
         if isinstance(moments, SecondMoments):
             return moments.mix(
-                rows, peer_moments if isinstance(peer_moments, SquareMeans) else SquareMeans.from_older(peer_moments)
+                rows,
+                peer_moments if isinstance(peer_moments, SquareMeans) else SquareMeans.from_legacy_format(peer_moments),
             )
         if isinstance(moments, np.ndarray) and isinstance(peer_moments, Momentum):
             return int(
@@ -560,14 +561,14 @@ class Replica:
         """Return the blocks that were loaded with `noise`, and have not been mixed since."""
         return np.flatnonzero(() if self._download_error is None else self._download_error)
 
-    def _are_coarse(self, blocks: Blocks) -> Mask | None:
+    def _coarse_mask(self, blocks: Blocks) -> Mask | None:
         """Mark the blocks that have drifted less than their download's rounding error; None if no block is coarse."""
         if self._download_error is None or not self._download_error[blocks].any():
             return None
         self.coder.measure(self.store.x, self._drift, blocks)
         return self._drift[blocks] < self._download_error[blocks]
 
-    def revert_to_common(self) -> None:
+    def revert_to_last_exchange(self) -> None:
         """Reset each block to its value after its last exchange. Does nothing if the model is not finite."""
         if self.store.is_finite():
             self.store.revert()

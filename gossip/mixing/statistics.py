@@ -13,7 +13,7 @@ from typing import Self
 from gossip.codec.interface import Applied
 from gossip.kernels.blocks import BLOCK
 
-RECENT_RATE = 0.05  # weight of the newest exchange in a moving average, which thus spans about 20 exchanges
+MOVING_AVERAGE_WEIGHT = 0.05  # weight of the newest exchange in a moving average, which thus spans about 20 exchanges
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,5 +93,5 @@ class ExchangeCounts:
 
 
 def _average_weight(count: int) -> float:
-    """Return the weight of the count-th value in a moving average: 1 / count at first, later RECENT_RATE."""
-    return max(RECENT_RATE, 1.0 / count)
+    """Return the weight of the count-th value in a moving average: 1 / count at first, later MOVING_AVERAGE_WEIGHT."""
+    return max(MOVING_AVERAGE_WEIGHT, 1.0 / count)

@@ -91,7 +91,7 @@ class ParameterStore(ABC):
         """The flat vector that the update rule sees: the model or a sample of it, in `layout.blocks` blocks."""
         return self.x
 
-    def seen_by_rule(self, update: Update, failed: Mask) -> tuple[Update, Mask]:
+    def restrict_to_rule_sample(self, update: Update, failed: Mask) -> tuple[Update, Mask]:
         """Restrict an update and its mask of failed blocks to the blocks in `rule_values`."""
         return update, failed
 

@@ -69,7 +69,7 @@ class Trust:
         self._horizon = config.horizon
         # The mean gradient on the common samples, divided by their loss: float32[blocks, BLOCK].
         self.gradient: Vector | None = None
-        self._since_step: deque[Update] = deque(maxlen=REVERTIBLE_MAX)
+        self._updates_since_step: deque[Update] = deque(maxlen=REVERTIBLE_MAX)
         self._steps = 0
         self._own_loss = self._own_variance = 0.0  # moving mean and variance of our training loss
 
@@ -138,9 +138,9 @@ class Trust:
         """Record a training loss. If it has jumped, test recent updates, and return whether any were reverted."""
         config = self._config
         is_usual = loss - self._own_loss <= config.loss_jump_sigmas * self._own_variance**0.5
-        recent = () if is_usual or self._steps < config.known_from else reversed(self._since_step)
+        recent = () if is_usual or self._steps < config.known_from else reversed(self._updates_since_step)
         reverted = sum(self._fails_trial(update, vectors) for update in recent)
-        self._since_step.clear()
+        self._updates_since_step.clear()
         self.reverted_late += reverted
         if reverted:
             return True
@@ -151,7 +151,7 @@ class Trust:
 
     def forget_updates(self) -> None:
         """Forget recent updates, which can no longer be reverted because x was replaced."""
-        self._since_step.clear()
+        self._updates_since_step.clear()
 
     # -- Updates of peers ----------------------------------------------------------------------------
 
@@ -187,7 +187,7 @@ class Trust:
             return True
         if peer.is_suspect and self._fails_trial(update, vectors):
             return False
-        self._since_step.append(update)
+        self._updates_since_step.append(update)
         return True
 
     def _record(self, key: bytes, norm: float) -> tuple[PeerStats, float]:

@@ -65,7 +65,7 @@ def test_model_that_is_not_finite_gives_no_fragment(bad: float) -> None:
     assert member.replica.fragment(0) is None
 
 
-def test_offers_of_a_quarter_cover_a_resting_model_in_four_exchanges() -> None:
+def test_four_offers_of_a_quarter_cover_an_unchanging_model() -> None:
     """`ArrayStore` lets an offer choose among all blocks, whereas `DeviceStore` restricts it to a part of the model."""
     i, j = pair(array_store, movement=0.0)
     offered_blocks: set[int] = set()

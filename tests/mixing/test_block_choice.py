@@ -61,7 +61,7 @@ def test_regions_are_drawn_by_weighted_drift(drift: tuple, squares: tuple, expec
     assert [draw_counts[region] / 400 for region in range(3)] == pytest.approx(expected, abs=0.06)
 
 
-def test_region_is_the_surveyed_one_where_nothing_has_moved() -> None:
+def test_last_measured_region_is_chosen_if_nothing_has_drifted() -> None:
     blocks = SLICE_BLOCKS + 2
     zeros = np.zeros(blocks, np.float32)
     assert Regions(blocks, seed=1).draw(slice(blocks - 5, blocks), zeros, zeros) == slice(blocks // 2, blocks)

@@ -33,27 +33,27 @@ def shared_by(classes: int, *members: list[int]) -> SharedSamples:
     [[[0, 1, 2] * 99], [[0, 1, 2] * 99] * 2, [[0, 1] * 99] * 4, [[0, 1, 2] * 99, *[[0, 1, 2]] * 5]],
     ids=["one member", "two members", "missing class", "a handful"],
 )
-def test_fair_returns_none_with_too_few_shared_samples(members: list[list[int]]) -> None:
-    assert shared_by(3, *members).fair() is None
+def test_representative_samples_is_none_with_too_few_shared_samples(members: list[list[int]]) -> None:
+    assert shared_by(3, *members).representative_samples() is None
 
 
 @pytest.mark.parametrize("typical_count", [30, 1_000])
-def test_fair_takes_equally_many_samples_from_each_member(typical_count: int) -> None:
+def test_representative_samples_come_equally_from_each_member(typical_count: int) -> None:
     images, labels = shared_by(
         4, [0] * 20_000, [1] * typical_count, [2] * typical_count, [3] * typical_count, [3] * typical_count
-    ).fair()
+    ).representative_samples()
     counts = np.bincount(images.ravel())
     assert counts.tolist() == [min(SAMPLES_MAX // 5, typical_count)] * 5
     assert (labels == np.minimum(images.ravel(), 3)).all()
     assert len(set(labels[:12].tolist())) > 2, "a batch should mix several members"
 
 
-def test_fair_includes_rare_classes() -> None:
-    _, labels = shared_by(100, [0] * 400 + [1], [2] * 400, [*range(3, 100)] * 3).fair()
+def test_representative_samples_include_rare_classes() -> None:
+    _, labels = shared_by(100, [0] * 400 + [1], [2] * 400, [*range(3, 100)] * 3).representative_samples()
     assert set(labels.tolist()) == set(range(100))
 
 
-def test_a_harmful_update_is_reverted_once_members_have_shared() -> None:
+def test_harmful_update_is_reverted_once_peers_have_shared_samples() -> None:
     recipe = find_recipe("glyphs")
     data = load_dataset(recipe)
     model = build_model(

@@ -87,13 +87,13 @@ def test_a_compact_exchange_removes_more_distance_for_each_byte(new_store: NewSt
     )
 
 
-def test_five_compact_bits_are_more_precise_than_four_plain_ones(new_store: NewStore) -> None:
+def test_compact_five_bit_offer_is_more_precise_than_plain_four_bit_offer(new_store: NewStore) -> None:
     plain_bytes, plain_residual = run_exchanges(pair(new_store, blocks=60))
     compact_bytes, compact_residual = run_exchanges(pair(new_store, blocks=60), is_compact=True, bits=5)
     assert compact_bytes < 1.15 * plain_bytes and compact_residual < 0.4 * plain_residual
 
 
-def test_a_compact_exchange_adds_less_noise_where_most_values_agree() -> None:
+def test_compact_exchange_adds_less_noise_if_most_values_agree() -> None:
     noise = []
     for is_compact in (False, True):
         i, j = pair(array_store, movement=0.0)
@@ -107,7 +107,7 @@ def test_a_compact_exchange_adds_less_noise_where_most_values_agree() -> None:
 
 
 @pytest.mark.parametrize("bits", [3, 8])
-def test_other_widths_have_no_compact_form(bits: int) -> None:
+def test_three_and_eight_bit_offers_have_no_compact_form(bits: int) -> None:
     assert not pair(array_store)[0].offer(bits=bits, is_compact=True).is_compact
 
 

@@ -59,7 +59,7 @@ def test_frozen_tracks_whole_blocks_and_partly_frozen_ones() -> None:
     frozen = Frozen(segments, 710)
     assert frozen.blocks.tolist() == [False, True, False] and frozen.exchanged == 2 * BLOCK and frozen.any
     x = np.arange(3 * BLOCK, dtype=np.float32)
-    with frozen.held(x):
+    with frozen.preserving_values(x):
         x += 1
     unchanged = np.flatnonzero(x == np.arange(x.size))
     assert unchanged.tolist() == [*range(200, 256), *range(512, 600), *range(700, 710)], (
@@ -133,7 +133,7 @@ def test_offer_of_a_frozen_block_is_refused() -> None:
 
 
 @pytest.mark.parametrize("has_initial_weights", [True, False])
-def test_newcomer_restores_frozen_layers_if_it_knows_their_start(has_initial_weights: bool) -> None:
+def test_newcomer_restores_frozen_layers_if_it_has_the_initial_weights(has_initial_weights: bool) -> None:
     """A download rounds values to 8 bits. Frozen values are never exchanged, so their error would otherwise remain."""
     donor, newcomer = make_trainer("conv"), make_trainer("conv", order_seed=2, has_initial_weights=has_initial_weights)
     newcomer.x[: newcomer.model.dim] = 0.5

@@ -38,7 +38,7 @@ def outliers() -> Outliers:
     return Outliers(CONFIG)
 
 
-def test_distant_peer_is_ignored_at_once_and_reported_later(outliers: Outliers) -> None:
+def test_distant_peer_is_ignored_immediately_and_reported_later(outliers: Outliers) -> None:
     assert not any(run_rounds(outliers, 1, 50, CONFIG.report_from - 1)) and not outliers.ignored
     assert not any(run_rounds(outliers, 1, 50, 1)) and outliers.ignored == (OTHER,)
 
@@ -83,9 +83,9 @@ def test_outlier_stays_ignored_when_the_healthy_peer_has_left(outliers: Outliers
     assert not accepts(outliers, OTHER, 1, is_training=False)
 
 
-def test_unreadable_answers_do_not_clear_an_outlier(outliers: Outliers) -> None:
+def test_outlier_stays_ignored_if_its_updates_cannot_be_decoded(outliers: Outliers) -> None:
     run_rounds(outliers, 1, 50)
-    nothing_decoded = Distance(measured=0.0, unread_share=1.0, unread_min=2.0)
+    nothing_decoded = Distance(measured=0.0, undecoded_share=1.0, undecoded_distance_min=2.0)
     assert not any(outliers.accepts(OTHER, nothing_decoded, lambda: 1e3, True) for _ in range(50))
 
 
@@ -116,7 +116,7 @@ def test_reported_peer_stays_ignored_while_its_learning_rate_is_too_high(outlier
     assert run_rounds(outliers, 1, 4)[-1]
 
 
-def test_new_keys_neither_shift_the_median_nor_fill_the_memory(outliers: Outliers) -> None:
+def test_many_new_peers_neither_shift_the_median_nor_fill_the_memory(outliers: Outliers) -> None:
     for number in range(2 * PEERS_MAX):
         assert all(accepts(outliers, bytes([key]), 1) for key in range(7))
         assert not accepts(outliers, number.to_bytes(4), 50)

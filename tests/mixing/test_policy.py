@@ -81,7 +81,7 @@ def test_a_restart_remembers_which_peer_did_harm(attacked: Trainer) -> None:
     assert receive(restored, HONEST[0], 1e-3) == pytest.approx(1.0, abs=0.3)
 
 
-def test_a_checkpoint_of_an_earlier_version_begins_with_a_clean_record(attacked: Trainer) -> None:
+def test_checkpoint_without_policy_state_restores_with_no_distrusted_peers(attacked: Trainer) -> None:
     restored = restarted(attacked, lambda counters: counters.pop("policy"))
     assert not restored.policy.trust.distrusted and receive(restored, BAD, 1e-3) == pytest.approx(1.0, abs=0.3)
 
@@ -99,7 +99,7 @@ def test_infinite_update_does_not_break_checkpoints(attacked: Trainer) -> None:
     assert restarted(attacked).policy.trust.distrusted == {BAD}
 
 
-def test_restarted_member_accepts_the_updates_that_catch_up() -> None:
+def test_restarted_member_accepts_updates_from_distant_peers() -> None:
     """After a restart, a member is far behind all of its peers.
 
     It must not reject them as outliers because of that distance.

@@ -33,7 +33,7 @@ from gossip.mixing.warmup import warm_up
 from tests.mixing.members import BETAS, BLOCKS, DIM, STEPS, Adam, Member, NewStore, array_store, pair, total
 
 # The largest float32 rounding error in the sum of two models, after one exchange.
-ROUNDING = 4 * np.spacing(np.float32(8))
+SUM_TOLERANCE = 4 * np.spacing(np.float32(8))
 ALL_BLOCKS = np.arange(BLOCKS, dtype=np.int32)
 norm = np.linalg.norm
 
@@ -57,7 +57,7 @@ def test_exchange_keeps_the_sum_and_halves_the_distance(new_store: NewStore, see
     before = total(i, j)
     distance = norm(i.x - j.x)
     stats = i.exchange_with(j).responder
-    assert np.abs(total(i, j) - before).max() <= ROUNDING
+    assert np.abs(total(i, j) - before).max() <= SUM_TOLERANCE
     assert stats.failed == 0
     assert norm(i.x - j.x) < 0.5 * distance
     assert stats.relative_distance == pytest.approx(distance / norm(j.x), rel=0.2)
@@ -83,7 +83,7 @@ def test_exchange_of_some_blocks_leaves_the_others_unchanged(new_store: NewStore
     assert offer.blocks.size == BLOCKS // 3
     for member, old in zip((i, j), rows, strict=True):
         assert np.flatnonzero((member.rows != old).any(1)).tolist() == offer.blocks.tolist()
-    assert np.abs(total(i, j) - before).max() <= ROUNDING
+    assert np.abs(total(i, j) - before).max() <= SUM_TOLERANCE
 
 
 @pytest.mark.parametrize(("bits", "residual"), [(3, 0.7), (4, 0.4), (8, 0.12)])
@@ -96,7 +96,7 @@ def test_device_store_exchanges_with_array_store(
     before = total(i, j)
     distance = norm(i.x - j.x)
     assert i.exchange_with(j, bits=bits).offerer.failed < 6
-    assert np.abs(total(i, j) - before).max() <= ROUNDING
+    assert np.abs(total(i, j) - before).max() <= SUM_TOLERANCE
     assert norm(i.x - j.x) < residual * distance
 
 
@@ -152,7 +152,7 @@ def test_warm_up_does_not_affect_an_open_exchange(new_store: NewStore) -> None:
 # -- Choosing blocks -----------------------------------------------------------------------------------
 
 
-def test_offer_holds_the_free_blocks_that_moved_most(new_store: NewStore) -> None:
+def test_offer_holds_the_most_drifted_blocks_that_are_not_in_flight(new_store: NewStore) -> None:
     """The model is so small that it is one slice of a device store."""
     member = Member(new_store, np.zeros(6 * BLOCK))
     member.rows[[1, 3, 5]] = np.array([[0.5], [2.0], [1.0]])
@@ -218,7 +218,7 @@ def test_offer_has_full_size_when_blocks_are_newer_than_restored_counters(
 # -- Open offers and late answers ----------------------------------------------------------------------
 
 
-def test_give_up_frees_the_blocks_once(new_store: NewStore) -> None:
+def test_giving_up_an_offer_twice_releases_its_blocks_only_once(new_store: NewStore) -> None:
     i, _ = pair(new_store, 1)
     assert i.offer(exchange_id=1) is not None
     assert i.offer(exchange_id=2) is None
@@ -255,7 +255,7 @@ def test_late_answer_applies_its_update_and_drops_its_moments(new_store: NewStor
         i.replica.give_up(1)
     assert i.apply(answer).momentum_mixed == (0 if is_late else BLOCKS)
     assert np.array_equal(i.adam.squares, squares) == is_late
-    assert np.abs(total(i, j) - before).max() <= ROUNDING and norm(i.x - j.x) < 0.5 * distance
+    assert np.abs(total(i, j) - before).max() <= SUM_TOLERANCE and norm(i.x - j.x) < 0.5 * distance
 
 
 @pytest.mark.parametrize("is_forgotten", [False, True], ids=["applied", "forgotten"])
@@ -280,7 +280,7 @@ def test_answer_to_another_offer_raises(new_store: NewStore) -> None:
         i.replica.apply(2, Incoming(answer))
 
 
-def test_crossing_offers_average_each_block_once(new_store: NewStore) -> None:
+def test_simultaneous_offers_average_each_block_once(new_store: NewStore) -> None:
     """If both exchanges moved a block half way, the members would swap their values."""
     i, j = pair(new_store)
     before = total(i, j)
@@ -291,7 +291,7 @@ def test_crossing_offers_average_each_block_once(new_store: NewStore) -> None:
     assert np.flatnonzero((i.rows == rows).all(1)).tolist() == i_offer.blocks.tolist()
     answer_to_i, _ = j.respond(i_offer)
     assert i.apply(answer_to_i).failed == j.apply(answer_to_j).failed == 0
-    assert np.abs(total(i, j) - before).max() <= ROUNDING
+    assert np.abs(total(i, j) - before).max() <= SUM_TOLERANCE
     assert (norm(i.rows - j.rows, axis=1) < 0.5 * distances).all()
 
 
@@ -312,7 +312,7 @@ def test_block_that_is_not_finite_is_neither_offered_nor_mixed(new_store: NewSto
     assert i.offer(exchange_id=2, skip_in_flight=False) is None
 
 
-def test_block_that_was_not_finite_is_mixed_once_its_owner_restores_it(new_store: NewStore) -> None:
+def test_non_finite_block_is_averaged_again_after_the_user_repairs_it(new_store: NewStore) -> None:
     i, j = pair(new_store, 4)
     good = i.rows[5].copy()
     i.rows[5, 17] = np.nan
@@ -343,7 +343,7 @@ def test_answer_with_the_widest_range_code_widens_ranges_by_a_tenth_at_most(new_
     assert subject.exchange_with(honest).offerer.failed == 0
 
 
-def test_distant_blocks_stay_until_their_ranges_have_grown(new_store: NewStore) -> None:
+def test_distant_blocks_are_unchanged_until_their_ranges_have_grown(new_store: NewStore) -> None:
     i, j = pair(new_store)
     j.replica.load(ALL_BLOCKS, i.rows + np.float32(0.2), np.zeros(BLOCKS, np.uint8))
     i_before, j_before = i.x.copy(), j.x.copy()
@@ -420,7 +420,7 @@ def test_lost_block_is_replaced_when_offers_hold_a_part_of_the_model(new_store: 
     assert np.abs(subject.x - others[0].x).max() < 0.02
 
 
-def test_block_is_found_lost_although_one_peer_shares_it(new_store: NewStore) -> None:
+def test_diverged_block_is_detected_although_one_peer_has_the_same_values(new_store: NewStore) -> None:
     """Two members with the same diverged block can always decode each other's copy.
 
     These successes must not keep resetting the block's count of failures.
@@ -514,7 +514,7 @@ def test_outlier_is_ignored_and_still_moves_towards_us(new_store: NewStore, outl
     before = healthy.x.copy()
     distance = norm(outlier.x - healthy.x)
     stats = outlier.exchange_with(healthy).responder if outlier_offers else healthy.exchange_with(outlier).offerer
-    assert not stats.is_fully_accepted and np.abs(healthy.x - before).max() <= ROUNDING
+    assert not stats.is_fully_accepted and np.abs(healthy.x - before).max() <= SUM_TOLERANCE
     assert norm(outlier.x - healthy.x) < 0.7 * distance
 
 
@@ -556,7 +556,7 @@ def test_offerer_that_drops_part_of_an_update_changes_the_sum(new_store: NewStor
     assert not i.exchange_with(j).offerer.is_fully_accepted
     cancels, stays = (np.abs(residual) < 1e-6 for residual in (total(i, j) - before, i.x - i_before))
     assert (cancels | stays).all() and 0.1 < cancels.mean() < 0.9
-    assert i.replica.applied_in_part == 1
+    assert i.replica.answers_not_fully_applied == 1
 
 
 def test_moments_are_dropped_when_the_defence_drops_their_update(new_store: NewStore) -> None:
@@ -621,12 +621,14 @@ def forge_moments(victim: Member, liar: Member, code: int) -> None:
     assert victim.replica.counts.momentum_mixed > 30 * BLOCKS
 
 
-UNEVEN = np.exp2(np.random.default_rng(5).uniform(-6, 0, DIM))  # a different gradient scale for each parameter
+RANDOM_GRADIENT_SCALES = np.exp2(
+    np.random.default_rng(5).uniform(-6, 0, DIM)
+)  # a different gradient scale for each parameter
 FIRST_HALF_TINY = np.repeat([1e-4, 1.0], DIM // 2)
 
 
 def test_second_moments_are_averaged_in_groups_and_keep_their_shape_within_each(new_store: NewStore) -> None:
-    i, j = adam_member(new_store, 1, np.linspace(0.1, 1, DIM)), adam_member(new_store, 2, UNEVEN)
+    i, j = adam_member(new_store, 1, np.linspace(0.1, 1, DIM)), adam_member(new_store, 2, RANDOM_GRADIENT_SCALES)
     peer_squares, before = (member.adam.squares.reshape(-1, BLOCK // GROUPS).copy() for member in (i, j))
     assert exchange_moments(i, j) == BLOCKS
     after = j.adam.squares.reshape(before.shape)
@@ -648,10 +650,10 @@ def test_second_moments_of_version_0_5_are_averaged_and_answered_in_its_form(new
 
 
 def test_square_means_convert_to_the_levels_of_version_0_5_and_back() -> None:
-    older = SquareMeans(np.uint8([[120, 112, 104, 96, 119, 110, 10, 0]])).to_older()
+    older = SquareMeans(np.uint8([[120, 112, 104, 96, 119, 110, 10, 0]])).to_legacy_format()
     assert older.codes.tolist() == [120]
     assert (older.signs[::4] // 255 + 2 * (older.outer[::4] // 255)).tolist() == [3, 2, 1, 0, 3, 2, 0, 0]
-    assert SquareMeans.from_older(older).codes.tolist() == [[120, 112, 104, 96, 120, 112, 96, 96]]
+    assert SquareMeans.from_legacy_format(older).codes.tolist() == [[120, 112, 104, 96, 120, 112, 96, 96]]
 
 
 @pytest.mark.parametrize("scale", [1.0, 1e-3])
@@ -670,7 +672,7 @@ def test_second_moments_reach_a_member_without_gradients(new_store: NewStore, sc
 @pytest.mark.parametrize("code", [0, 200])
 def test_forged_second_moments_never_exceed_our_largest(new_store: NewStore, code: int) -> None:
     """Larger second moments mean smaller steps, so without this limit a peer could stall our training."""
-    victim = adam_member(new_store, 1, UNEVEN)
+    victim = adam_member(new_store, 1, RANDOM_GRADIENT_SCALES)
     largest = victim.adam.squares.max()
     forge_moments(victim, adam_member(array_store, 2, np.ones(DIM)), code)
     assert np.isfinite(victim.adam.squares).all() and victim.adam.squares.max() <= 1.001 * largest
@@ -678,7 +680,7 @@ def test_forged_second_moments_never_exceed_our_largest(new_store: NewStore, cod
 
 @pytest.mark.parametrize("code", [0, 200])
 def test_forged_second_moments_keep_steps_within_four_learning_rates(new_bounding_store: NewStore, code: int) -> None:
-    victim = adam_member(new_bounding_store, 1, UNEVEN)
+    victim = adam_member(new_bounding_store, 1, RANDOM_GRADIENT_SCALES)
     forge_moments(victim, adam_member(array_store, 2, np.ones(DIM)), code)
     assert victim.adam.step_lengths().max() < 4.004
 

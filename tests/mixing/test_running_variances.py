@@ -33,7 +33,7 @@ def assert_variances_of_all_samples(replicas: list[Replica], variances: list[np.
     assert np.array(variances) == pytest.approx(np.tile(SAMPLES.var(axis=(0, 1)), (4, 1)), rel=0.1, abs=0.2)
 
 
-def test_running_variances_become_those_of_all_samples() -> None:
+def test_running_variances_converge_to_the_pooled_variance() -> None:
     means, variances = slice(0, CHANNELS), slice(100, 100 + CHANNELS)
     members = np.zeros((4, BLOCK), np.float32)
     members[:, means] = SAMPLES.mean(axis=1)

@@ -119,8 +119,8 @@ def test_steadily_harmful_peer_loses_trust(loss: float, reported: set[bytes]) ->
     assert model.trust.distrusted == reported
 
 
-@pytest.mark.parametrize(("statistics", "is_followed"), [((slice(10, 20),), True), ((), False)])
-def test_running_statistics_do_not_affect_trust(statistics: tuple[slice, ...], is_followed: bool) -> None:
+@pytest.mark.parametrize(("statistics", "is_fully_accepted"), [((slice(10, 20),), True), ((), False)])
+def test_running_statistics_do_not_affect_trust(statistics: tuple[slice, ...], is_fully_accepted: bool) -> None:
     """Running statistics have no true gradient: that entry holds their difference from the batch statistics.
 
     An honest peer's updates may correlate with it for a long time, which must not count as harm.
@@ -136,7 +136,7 @@ def test_running_statistics_do_not_affect_trust(statistics: tuple[slice, ...], i
         change = model.update(BAD, 0.05).change
         change[0, 10:20] = 0.01
         share = model.trust.accepted_share(make_update(BAD, change))
-    assert share == (1.0 if is_followed else 0.0)
+    assert share == (1.0 if is_fully_accepted else 0.0)
 
 
 @pytest.mark.parametrize("others", range(CONFIG.peers_min - 1))
@@ -162,8 +162,8 @@ def test_persistent_peer_is_accepted_only_if_it_lowers_the_loss(bias: float, sha
     assert model.trust.checks < 15, "each fresh gradient costs a step"
 
 
-@pytest.mark.parametrize(("norm", "is_followed"), [(0.02, True), (0.05, False)])
-def test_persistent_peer_that_hardly_changes_the_loss_is_accepted(norm: float, is_followed: bool) -> None:
+@pytest.mark.parametrize(("norm", "is_fully_accepted"), [(0.02, True), (0.05, False)])
+def test_persistent_peer_that_hardly_changes_the_loss_is_accepted(norm: float, is_fully_accepted: bool) -> None:
     """Honest members behave like this once a small model has converged. Large updates are not exempt."""
     model = Quadratic()
     model.trust = make_trust(model.loss, lambda: 2 * model.x)
@@ -171,7 +171,7 @@ def test_persistent_peer_that_hardly_changes_the_loss_is_accepted(norm: float, i
         model.trust.on_gradient(2 * model.x, 2.0)
         assert all(model.receive(model.update(peer, 0.02)) == 1.0 for peer in HONEST)
         accepted_share = model.receive(model.update(BAD, norm, 0.01))
-    assert accepted_share == (1.0 if is_followed else 0.0)
+    assert accepted_share == (1.0 if is_fully_accepted else 0.0)
 
 
 def test_peer_that_turns_harmful_soon_loses_trust() -> None:
