@@ -27,10 +27,10 @@ from gossip.rule.layout import Floats
 
 # Weight of a block that was last averaged with the same peer. The two copies then differ only by their drift since that
 # time. Another peer's copy differs about three times as much, because older differences add to the drift.
-SAME_PEER = 0.3
+SAME_PEER_WEIGHT = 0.3
 # Lowest weight of a block whose next partner is a different peer. It is above 0, so that the block does not wait
 # forever for a slow partner.
-OUT_OF_TURN_MIN = 0.03
+OUT_OF_TURN_WEIGHT_MIN = 0.03
 STATISTICS_WEIGHT = 0.01  # weight of blocks with running statistics
 WEIGHT_MIN = 0.03  # lowest gradient weight, relative to the mean, so that every block is offered eventually
 
@@ -81,12 +81,12 @@ class Candidates(NamedTuple):
         # If the offer needs most of the blocks whose turn it is, little choice by drift is left. Raise the weight of
         # the other blocks in that case.
         share_of_due_blocks = share * 2 * len(turn.cycle)
-        return cls(squares, is_same_peer, is_turn, min(1.0, max(OUT_OF_TURN_MIN, share_of_due_blocks**2 / 2)))
+        return cls(squares, is_same_peer, is_turn, min(1.0, max(OUT_OF_TURN_WEIGHT_MIN, share_of_due_blocks**2 / 2)))
 
     def weights(self) -> Floats:
         """Return each block's weight: float32[n], all positive."""
         weights = np.where(self.is_turn, np.float32(1), np.float32(self.out_of_turn))
-        weights[self.is_same_peer] *= SAME_PEER
+        weights[self.is_same_peer] *= SAME_PEER_WEIGHT
         weights[self.has_statistics] *= STATISTICS_WEIGHT
         has_gradient = (self.squares > 0) & (self.squares < np.inf) & ~self.has_statistics
         if has_gradient.any():

@@ -26,7 +26,9 @@ import numpy as np
 from gossip.kernels.blocks import BLOCK
 from gossip.rule.layout import Blocks, Floats, Layout
 
-SAMPLED = 8192  # number of tracked values (at least two per block); the cosine's sampling error is then about 0.01
+TRACKED_VALUES = (
+    8192  # number of tracked values (at least two per block); the cosine's sampling error is then about 0.01
+)
 
 
 class Disagreement:
@@ -45,7 +47,7 @@ class Disagreement:
         self._window_steps = window_steps
         self._weight = 1 / memory
         # An odd stride: with a power of two, all samples could belong to a few units of a layer.
-        self._columns = slice(0, None, min(BLOCK - 1, layout.exchanged * BLOCK // SAMPLED) | 1)
+        self._columns = slice(0, None, min(BLOCK - 1, layout.exchanged * BLOCK // TRACKED_VALUES) | 1)
         self._trained = layout.trained(slice(None), self._columns)
         self._current, self._previous, self._older = np.zeros((3, *self._trained.shape), np.float32)
         self._start: Floats | None = None
@@ -79,7 +81,7 @@ class Disagreement:
             self._idle_steps = 0
 
     @contextmanager
-    def watching(self, x: Floats) -> Iterator[None]:
+    def recording_changes(self, x: Floats) -> Iterator[None]:
         """Record any change of the flat vector x within this context as an update."""
         sample = x.reshape(-1, BLOCK)[:, self._columns]
         before = sample.copy()

@@ -36,7 +36,7 @@ from gossip.rule.layout import Floats
 # The largest model that uses low-rank averaging. In a larger one, tensors would be projected hardly more often than
 # their blocks are exchanged.
 MODEL_MAX = 4 * PARAMETERS_MAX
-ROUNDING = 1.05  # rounding to 8 bits may take a clipped update's norm this far beyond its limit
+ROUNDING_TOLERANCE = 1.05  # rounding to 8 bits may take a clipped update's norm this far beyond its limit
 
 
 class Subspace(NamedTuple):
@@ -57,7 +57,7 @@ class Subspace(NamedTuple):
 
 # A callback that adds D^T Q to x as `Subspace.add` does, unless it rejects the update as harmful. It returns whether x
 # was changed.
-Move = Callable[[Subspace, Floats], bool]
+ApplyUpdate = Callable[[Subspace, Floats], bool]
 
 
 class Projections(NamedTuple):
@@ -128,7 +128,13 @@ class LowRank:
         return b"".join((*parts, *map(group.encode_rounded, momentum_projections), factors)), subspace
 
     def answer(
-        self, x: Floats, momentum: Floats | None, offer: Projections, before: Floats, max_norm: float, move: Move
+        self,
+        x: Floats,
+        momentum: Floats | None,
+        offer: Projections,
+        before: Floats,
+        max_norm: float,
+        apply_update: ApplyUpdate,
     ) -> bytes:
         """Move x and the momentum towards an offer, and return the encoded answer, or b"" if x has not moved.
 
@@ -142,7 +148,7 @@ class LowRank:
         if not is_bounded(update):
             return b""
         answer = group.encode_rounded(_clip_norm(update, max_norm))
-        if not move(subspace, group.decode_rounded(answer)):
+        if not apply_update(subspace, group.decode_rounded(answer)):
             return b""
         if momentum is None or offer.momentum_part is None:
             return answer
@@ -154,10 +160,10 @@ class LowRank:
         subspace.add(momentum, group.decode_rounded(rounded))
         return answer + rounded
 
-    def apply(self, momentum: Floats | None, answer: Projections, max_norm: float, move: Move) -> bool:
+    def apply(self, momentum: Floats | None, answer: Projections, max_norm: float, apply_update: ApplyUpdate) -> bool:
         """Subtract the peer's update from x and the momentum. Return whether x has moved."""
         subspace = answer.subspace
-        if not move(subspace, -_clip_norm(answer.x_part, ROUNDING * max_norm)):
+        if not apply_update(subspace, -_clip_norm(answer.x_part, ROUNDING_TOLERANCE * max_norm)):
             return False
         if momentum is not None and answer.momentum_part is not None:
             own_projections = subspace.project(momentum)

@@ -58,7 +58,7 @@ NESTEROV_OFFSET = 3
 RATE_REDUCTION_MAX = 0.6
 # Factor on the distance during the first measurement window. Members start from the same model, so their distance is
 # still small just when a high learning rate does the most harm.
-FIRST_WINDOW_GROWTH = 5
+FIRST_WINDOW_DISTANCE_FACTOR = 5
 
 
 @dataclass
@@ -160,7 +160,7 @@ class Rule:
         """Return g: 0 if members stay close or hardly mix at all, up to 1 if they mix and are still far apart."""
         period = state.measured.recent_period
         periods = state.run_steps / period if 0 < period < math.inf else 0.0
-        distance = state.distance * (FIRST_WINDOW_GROWTH if state.measured.spread is None else 1)
+        distance = state.distance * (FIRST_WINDOW_DISTANCE_FACTOR if state.measured.spread is None else 1)
         return _ramp(distance, self.distance_full / 3, self.distance_full) * _ramp(periods, *PERIODS_FOR_MOMENTUM)
 
     def momentum(self, state: State, progress: float) -> float:
@@ -244,7 +244,7 @@ class Rule:
         # underestimates how much averaging is needed, because Adam's steps stay large even if the gradients are mostly
         # noise.
         effective_heterogeneity = max(h, separation) if self.is_delayed(state.round_trip) else h
-        density = max(effective_heterogeneity, separation) if state.layout.is_adam else effective_heterogeneity
+        max_share_weight = max(effective_heterogeneity, separation) if state.layout.is_adam else effective_heterogeneity
         momentum = self.momentum(state, progress)
         iid_share = self.share_per_spread * (1 - momentum) * measured.spread if measured.spread else self.share_max
         rate = min(1.0, (1.0 - progress) / self.annealing) if self.annealing else 1.0
@@ -256,7 +256,7 @@ class Rule:
         rank = min(RANK_MAX, wanted_rank) if self.rank else 0
         affordable_rank = self.projection_steps * state.bytes_per_step / max(1, state.layout.direction_bytes)
         return Controls(
-            share=min(self.share_max, (1 - density) * iid_share + density * self.share_max),
+            share=min(self.share_max, (1 - max_share_weight) * iid_share + max_share_weight * self.share_max),
             heterogeneity=h,
             rank=int(min(rank, affordable_rank)),
             rate=((1 - h) + h * rate) * rate_factor,

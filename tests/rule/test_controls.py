@@ -88,7 +88,7 @@ def test_outer_momentum_compensates_the_lower_rate_of_distant_members() -> None:
     assert Rule(outer_momentum=0).controls(state_at_distance(0.9), 0.5).rate == 1.0
 
 
-def test_outer_momentum_builds_up_over_the_first_periods_while_the_rate_falls_at_once() -> None:
+def test_outer_momentum_builds_up_gradually_while_the_rate_falls_immediately() -> None:
     state = state_at_distance(0.9)
     controls = [RULE.controls(state, periods * state.measured.period / state.run_steps) for periods in (0.5, 1.5, 3.5)]
     assert [control.outer_momentum for control in controls] == pytest.approx([0.0, 0.25, 0.5])
@@ -114,7 +114,7 @@ def test_rate_is_not_lowered_in_short_or_disconnected_runs() -> None:
     assert RULE.controls(short, 0.5).rate == RULE.controls(disconnected, 0.5).rate == 1.0
 
 
-def test_distant_members_offer_more_under_long_delay() -> None:
+def test_distant_members_send_more_if_round_trips_are_long() -> None:
     state = state_at_distance(0.9)
     assert RULE.controls(state, 0.5).share < RULE.share_max / 5
     state.round_trip = 32
@@ -174,7 +174,7 @@ def test_invalid_subclass_raises_with_its_name(overrides: dict) -> None:
 
 
 @pytest.mark.slow
-def test_the_rule_in_the_manual_learns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_example_rule_in_the_manual_trains_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = Path(__file__).parents[2].joinpath("docs/algorithm.md").read_text(encoding="utf-8")
     names = {}
     monkeypatch.chdir(tmp_path)

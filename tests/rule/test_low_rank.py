@@ -99,7 +99,7 @@ def test_frozen_tensor_is_unchanged() -> None:
     assert (i.x[-ROWS:] == 5.0).all() and (j.x[-ROWS:] == 1.0).all()
 
 
-def test_false_projections_move_no_further_than_the_blocks_suggest() -> None:
+def test_update_from_forged_projections_is_limited_by_the_distance_between_blocks() -> None:
     liar, j = member(1), member(2)
     liar.x *= 1000
     liar.momentum *= 1000
@@ -121,7 +121,7 @@ def test_second_moments_are_averaged_regardless_of_loss_scale() -> None:
 
 
 @pytest.mark.parametrize("optimizers", [("sgd", "adamw"), ("adamw", "sgd")])
-def test_members_with_other_optimizers_average_only_their_models(optimizers: tuple[str, str]) -> None:
+def test_members_with_different_optimizers_do_not_average_optimizer_state(optimizers: tuple[str, str]) -> None:
     i, j = (member(seed, name) for seed, name in enumerate(optimizers))
     moments = [partner.square if hasattr(partner, "square") else partner.momentum for partner in (i, j)]
     before = np.array(moments)
