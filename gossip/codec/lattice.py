@@ -130,7 +130,7 @@ class LatticeCoder(Coder):
         )
 
     def answer(self, x: Vector, offer: Offer, applied: Applied, momentum: BlockMoments | None, peer: bytes) -> Answer:
-        self._unreadable.on_read_by(offer.blocks[~applied.failed] if applied.failures else offer.blocks, peer)
+        self._unreadable.on_decoded_by(offer.blocks[~applied.failed] if applied.failures else offer.blocks, peer)
         _, codes = applied.context
         copies = self._unreadable.copies(x, self._rows_of(offer.blocks), offer)
         return Answer(codes, applied.failed, applied.levels.ravel(), momentum, copies, offer.bits, offer.is_compact)
@@ -157,7 +157,7 @@ class LatticeCoder(Coder):
         # to replace either.
         if not np.count_nonzero(answer.failed):
             self._unreadable.on_failed(offered.blocks[:0], peer)  # registers a new peer
-            self._unreadable.on_read_by(offered.blocks, peer)
+            self._unreadable.on_decoded_by(offered.blocks, peer)
             return ()
         blocks = offered.blocks
         is_requested = offered.range_codes == ASKS_FOR_VALUES
@@ -171,9 +171,9 @@ class LatticeCoder(Coder):
             failed = failed.copy()
             failed[positions] = False
         self._unreadable.on_failed(blocks[failed & ~is_requested], peer)
-        self._unreadable.on_read_by(blocks[~failed], peer)
+        self._unreadable.on_decoded_by(blocks[~failed], peer)
         # A block that was requested but not replaced is offered normally again.
-        self._unreadable.on_read(blocks[is_requested])
+        self._unreadable.reset_failures(blocks[is_requested])
         return tuple(replaced_blocks)
 
     def allow(self, blocks: Blocks, distances: Vector) -> None:
@@ -186,7 +186,7 @@ class LatticeCoder(Coder):
 
     def on_loaded(self, blocks: slice, range_codes: NDArray[np.uint8]) -> None:
         self.ranges[blocks] = np.where(range_codes > 0, RANGES[range_codes], 0.0)
-        self._unreadable.on_read(blocks)
+        self._unreadable.reset_failures(blocks)
         self.median = 0.0
         self.needs_survey = True
 

@@ -55,7 +55,7 @@ class SquareMeans:
         """Return the means of the blocks selected by `mask`, bool[n]."""
         return SquareMeans(self.codes[mask])
 
-    def to_older(self) -> Momentum:
+    def to_legacy_format(self) -> Momentum:
         """Convert to the format of version 0.5.0 and older. Each value gets the level nearest to its group's mean."""
         scales = self.codes.max(1)
         levels_below_top = np.rint((scales[:, None] - self.codes) / CODES_PER_LEVEL).clip(0, TOP_LEVEL)
@@ -64,7 +64,7 @@ class SquareMeans:
         return Momentum(0, scales, low, high)
 
     @classmethod
-    def from_older(cls, moments: Momentum) -> SquareMeans:
+    def from_legacy_format(cls, moments: Momentum) -> SquareMeans:
         """Convert second moments from the format of version 0.5.0 and older."""
         low, high = (np.unpackbits(plane, bitorder="little") for plane in (moments.signs, moments.outer))
         octaves = (low + 2.0 * high - TOP_LEVEL) * CODES_PER_LEVEL / CODES_PER_OCTAVE

@@ -45,15 +45,15 @@ class UnreadableBlocks:
         self._cleared_by = np.full(n_blocks, -1, np.int32)  # key prefix of the peer that last cleared the failures
         self._peers: dict[bytes, int] = {}  # key -> number, in the order in which they failed
 
-    def on_read_by(self, blocks: NDArray[np.int32], peer: bytes) -> None:
+    def on_decoded_by(self, blocks: NDArray[np.int32], peer: bytes) -> None:
         """Record that these blocks were mixed successfully with `peer`."""
         failed_blocks = blocks.compress(self._failed_by.take(blocks))
         if failed_blocks.size:
             reader = int.from_bytes(peer[:3])
-            self.on_read(failed_blocks[self._cleared_by[failed_blocks] != reader])
+            self.reset_failures(failed_blocks[self._cleared_by[failed_blocks] != reader])
             self._cleared_by[failed_blocks] = reader
 
-    def on_read(self, blocks: NDArray[np.int32] | slice) -> None:
+    def reset_failures(self, blocks: NDArray[np.int32] | slice) -> None:
         """Mark these blocks as readable again, for example after another node's values have replaced them."""
         self._failed_by[blocks] = 0
 

@@ -38,7 +38,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "compressor.py"
 example = runpy.run_path(str(EXAMPLE))
 FLOAT32 = Float32()
 SIGNS = example["Signs"]()
-DIGITS = {"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}, "train": {"samples": 6_000}}
+DIGITS_EXPERIMENT = {"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}, "train": {"samples": 6_000}}
 each_codec = pytest.mark.parametrize("codec", [Lattice(), FLOAT32, SIGNS], ids=lambda codec: codec.name)
 
 
@@ -87,7 +87,7 @@ def pair(codec: Codec = FLOAT32, **options: Any) -> tuple[Endpoint, Endpoint]:
     return Endpoint(codec, 1, **options), Endpoint(codec, 2, **options)
 
 
-def test_float32_ends_at_the_mean() -> None:
+def test_float32_codec_moves_both_models_to_their_mean() -> None:
     i, j = pair()
     stats = i.apply(j.answer(i.offer()))
     assert np.allclose([i.x, j.x, i.store.ref, j.store.ref], (i.before + j.before) / 2)
@@ -109,7 +109,7 @@ def test_updates_are_exactly_opposite(codec: Codec, share: float) -> None:
     assert (np.linalg.norm(i.x - j.x) < 0.99 * np.linalg.norm(i.before - j.before)) == (share > 0)
 
 
-def test_compressor_keeps_frozen_values_and_widens_variances() -> None:
+def test_compressor_keeps_frozen_values_and_pools_running_variances() -> None:
     frozen = Frozen(np.array([(300, 4 * BLOCK, TRAINED)], SEGMENT), 4 * BLOCK)
     i, j = pair(frozen=frozen, running_variances=[(slice(400, 401), slice(900, 901))])
     # Index 400 is a running mean, and index 900 its variance. The pooled variance is 1 + ((4 - 0) / 2)^2 = 5.
@@ -163,8 +163,8 @@ def test_damaged_body_is_refused_or_harmless() -> None:
     i, j = pair(SIGNS)
     offer = i.offer()
     for body, read in ((offer, i.answer), (j.answer(offer), i.apply)):
-        for place in range(80):
-            for damaged in (body[:place], body[:place] + b"\xff" + body[place + 1 :]):
+        for offset in range(80):
+            for damaged in (body[:offset], body[:offset] + b"\xff" + body[offset + 1 :]):
                 i.x[:] = i.before
                 i.offer()  # an answer that was applied has closed the exchange
                 try:
@@ -214,14 +214,16 @@ def test_invalid_compressor_raises_before_training(mistake: dict[str, Any], mess
 
 def test_simulate_rejects_invalid_rule_and_unsupported_attack() -> None:
     with pytest.raises(SpecError, match=r"expected a gossip\.rule\.Rule"):
-        gossip.simulate(DIGITS, rule=FLOAT32)  # type: ignore[arg-type]
+        gossip.simulate(DIGITS_EXPERIMENT, rule=FLOAT32)  # type: ignore[arg-type]
     with pytest.raises(SpecError, match="'flip' needs the lattice codec"):
-        gossip.simulate(DIGITS, rule=Rule(codec=FLOAT32), bad="1:flip")
+        gossip.simulate(DIGITS_EXPERIMENT, rule=Rule(codec=FLOAT32), bad="1:flip")
 
 
 def test_swarm_with_float32_codec_converges_to_one_model(tmp_path: Path) -> None:
     adam = {"train.optimizer": "adamw", "train.learning_rate": 0.003, "data.shards": 2}
-    run = gossip.simulate(DIGITS, adam, nodes=2, step_s=0.1, rule=Rule(codec=FLOAT32), folder=tmp_path / "run")
+    run = gossip.simulate(
+        DIGITS_EXPERIMENT, adam, nodes=2, step_s=0.1, rule=Rule(codec=FLOAT32), folder=tmp_path / "run"
+    )
     first, second = (node["accuracy"] for node in run.nodes)
     assert first == pytest.approx(second, abs=0.001) and first > 0.3
 
