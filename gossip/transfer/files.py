@@ -24,7 +24,7 @@ from gossip.errors import SpecError, cause
 from gossip.kernels.blocks import BLOCK
 from gossip.protocol.interface.messages import START_DIGEST_BYTES
 
-ADVICE = "free some space, or give join another folder"
+DISK_FULL_ADVICE = "free some space, or give join another folder"
 
 Read = Callable[[Blocks], Vector]  # reads consecutive blocks of a model as float32[n, BLOCK]
 
@@ -57,7 +57,7 @@ class Snapshot:
         free = shutil.disk_usage(path.parent).free
         if size > free:
             raise SpecError(
-                f"{path.parent} has {free / 1e9:.2f} GB free, and a copy of the model takes {size / 1e9:.2f}: {ADVICE}"
+                f"{path.parent} has {free / 1e9:.2f} GB free, and a copy of the model takes {size / 1e9:.2f}: {DISK_FULL_ADVICE}"
             )
         with _writing(path), path.open("wb") as file:
             for blocks in form.fragments():
@@ -118,4 +118,4 @@ def _writing(path: Path | None) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise SpecError(f"{path}: cannot be written ({cause(error)}); {ADVICE}") from error
+        raise SpecError(f"{path}: cannot be written ({cause(error)}); {DISK_FULL_ADVICE}") from error

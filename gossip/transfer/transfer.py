@@ -26,7 +26,7 @@ from gossip.codec.difference import is_difference
 from gossip.codec.fragment import blocks_in, decode_fragment, encode_fragment, make_fragment
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.outliers import MAJORITY_FROM, unrelated_models
+from gossip.mixing.outliers import MAJORITY_MEMBERS_MIN, unrelated_models
 from gossip.mixing.replica import Replica
 from gossip.protocol.interface.events import DonorLoss, DonorsCompared
 from gossip.protocol.interface.messages import FragmentRequest, Purpose
@@ -242,7 +242,7 @@ class ModelTransfer:
         """
         config = self.replica.policy.config.trust
         last = self.replica.fragments - 1
-        if not config.enabled or len(members) + len(local) < MAJORITY_FROM:
+        if not config.enabled or len(members) + len(local) < MAJORITY_MEMBERS_MIN:
             return []
         indices = sorted({last * n // (COMPARED_FRAGMENTS - 1) for n in range(COMPARED_FRAGMENTS)})
         samples = {key: np.concatenate([read(self._blocks_in(n)) for n in indices]) for key, read in local.items()}

@@ -83,7 +83,7 @@ def test_compare_donors_compiles_nothing(donor: Trainer) -> None:
 
 
 @pytest.mark.parametrize("scale", [10.0, 1_000.0])
-def test_liar_is_found_by_the_loss_without_its_fragments(donor: Trainer, scale: float) -> None:
+def test_malicious_donor_is_detected_by_the_loss_without_its_fragments(donor: Trainer, scale: float) -> None:
     """Only the malicious donor has sent the second half. Even untrained values in that half give a far lower loss."""
     newcomer = make_trainer(2)
     send_half(donor, newcomer, 0, A, is_audited=False)
@@ -125,7 +125,7 @@ def test_accepted_download_has_the_better_donors_model_and_momentum(donor: Train
 
 
 @pytest.mark.parametrize("outcome", ["accepted", "dropped", "pending"])
-def test_checkpoint_holds_the_own_state_unless_a_download_was_accepted(donor: Trainer, outcome: str) -> None:
+def test_checkpoint_holds_the_local_state_unless_a_download_was_accepted(donor: Trainer, outcome: str) -> None:
     """A checkpoint also stores the node's progress. An unaccepted download must not be saved with that progress."""
     restarted = make_trainer(2, steps=20)
     own_arrays = restarted.state().arrays

@@ -152,7 +152,9 @@ def test_fragment_that_is_not_audited_replaces_the_earlier_copy(new_endpoint: Ne
 
 
 @pytest.mark.parametrize("progress", [10.0, 1_000.0])
-def test_liar_is_found_and_its_fragments_are_fetched_again(new_endpoint: NewEndpoint, progress: float) -> None:
+def test_malicious_donor_is_detected_and_its_fragments_are_fetched_again(
+    new_endpoint: NewEndpoint, progress: float
+) -> None:
     """Only the malicious donor has sent the second half. Even untrained values in that half give a far lower loss."""
     newcomer, donor = new_endpoint(0.0), new_endpoint(1.0)
     newcomer.fetch(donor, A, FIRST_HALF)
@@ -189,7 +191,7 @@ def test_audited_copy_of_a_distrusted_donor_is_not_loaded(
     assert np.abs(newcomer.x - donors[A].x).max() < ERROR_MAX
 
 
-def test_dropped_download_leaves_the_own_model_untouched(new_endpoint: NewEndpoint) -> None:
+def test_dropped_download_leaves_the_local_model_unchanged(new_endpoint: NewEndpoint) -> None:
     """After a download is dropped, neither its fragments nor fragments that arrive later may change the model."""
     restarted, liar = new_endpoint(0.3), new_endpoint(1_000.0)
     x, ranges = restarted.x.copy(), restarted.member.ranges.copy()
@@ -241,7 +243,7 @@ def test_newcomer_can_exchange_with_its_donor(new_endpoint: NewEndpoint) -> None
     assert np.linalg.norm(newcomer.x - donor.x) < 0.05 * np.linalg.norm(TO_OPTIMUM)
 
 
-def test_download_in_8_bits_brings_momentum_and_ranges() -> None:
+def test_download_in_8_bits_includes_momentum_and_quantisation_ranges() -> None:
     momentum = TO_OPTIMUM.copy()
     loaded = np.zeros_like(START)
     donor = Member(lambda x, *_: ArrayStore(x, PlainMoments(momentum)), START, 1)
@@ -266,7 +268,7 @@ def test_download_in_8_bits_brings_momentum_and_ranges() -> None:
     assert np.linalg.norm(donor.x - newcomer.x) < 0.01 * np.linalg.norm(donor.x)
 
 
-def test_final_model_on_a_slow_link_is_rounded_by_the_distance_between_members(tmp_path: Path) -> None:
+def test_final_model_is_rounded_more_coarsely_on_a_slow_link_if_members_are_far_apart(tmp_path: Path) -> None:
     endpoint = Endpoint(device_store, True, tmp_path, 1.0)
     bodies = []
     state = endpoint.member.replica.policy.rule_state
