@@ -103,12 +103,12 @@ class Judge:
             number: The audit's number, which selects the part of the gradient.
             claims: Its earlier reports to the swarm.
         """
-        figures: dict[str, Any] = {"steps": work.steps, "samples": work.samples, "steps_shown": len(work.losses)}
+        measurements: dict[str, Any] = {"steps": work.steps, "samples": work.samples, "steps_shown": len(work.losses)}
         if reason := self._contradiction(work, claims):
-            return Verdict("unsound", reason, figures)
+            return Verdict("unsound", reason, measurements)
         steps = _Steps(self._experiment, self._dataset, key, work)
         cosine, norm_ratio, loss = self._compare_gradient(steps, work, number)
-        figures |= {
+        measurements |= {
             "gradient_cosine": round(cosine, 5),
             "gradient_length": round(norm_ratio, 5),
             "loss": round(loss, 5),
@@ -120,11 +120,11 @@ class Judge:
             reason = (
                 f"its gradient is not that of its samples: cosine {cosine:.2f}, norm ratio {norm_ratio:.2f}, expected 1"
             )
-            return Verdict("unsound", reason, figures)
-        outcome, reason = self._judge_losses(steps, work, claims, figures)
+            return Verdict("unsound", reason, measurements)
+        outcome, reason = self._judge_losses(steps, work, claims, measurements)
         if outcome == "sound" and (reason := _reason_for_doubt(work, claims, config)):
             outcome = "unclear"
-        return Verdict(outcome, reason, figures)
+        return Verdict(outcome, reason, measurements)
 
     def _contradiction(self, work: Work, claims: Claims) -> str:
         """Explain why the work contradicts the claims or the experiment; "" if it does not."""
@@ -152,8 +152,10 @@ class Judge:
             return 0.0, 0.0, loss
         return float(recomputed @ reported) / math.prod(norms), norms[1] / norms[0], loss
 
-    def _judge_losses(self, steps: _Steps, work: Work, claims: Claims, figures: dict[str, Any]) -> tuple[Outcome, str]:
-        """Compare reported and recomputed losses. Return the outcome and its reason, and add to `figures`."""
+    def _judge_losses(
+        self, steps: _Steps, work: Work, claims: Claims, measurements: dict[str, Any]
+    ) -> tuple[Outcome, str]:
+        """Compare reported and recomputed losses. Return the outcome and its reason, and add to `measurements`."""
         config = self._config
         ratio_max = self._config.loss_level_ratio_max
         trend = _moving_average(work.losses, config.trend_window_steps)
@@ -166,7 +168,7 @@ class Judge:
         comparison = self._compare(steps, work, comparable, config.sampled_steps, claims.progress)
         if not comparison.is_genuine:
             comparison = self._compare(steps, work, comparable, config.sampled_steps_in_doubt, claims.progress)
-        figures |= {
+        measurements |= {
             "steps_computed": len(comparison.step_indices),
             "loss_correlation": round(comparison.correlation, 3),
             "loss_correlation_expected": round(comparison.expected, 3),
@@ -183,7 +185,7 @@ class Judge:
             return "unsound", "the losses that it reports are not those of its samples: it did not make its steps"
         if not comparison.is_genuine:
             return "unclear", "its losses match its samples poorly, perhaps by chance; try again later"
-        if idle := comparison.idle_part():
+        if idle := comparison.idle_period():
             since, until = (f"{work.steps - len(trend) + step:,}" for step in idle)
             return "unclear", f"it may not have made the steps from about {since} to {until}"
         return "sound", ""
@@ -265,7 +267,7 @@ class _Comparison(NamedTuple):
         is_informative = self.expected >= config.expected_correlation_min
         return is_informative and upper_bound < config.invented_correlation_share * self.expected
 
-    def idle_part(self) -> tuple[int, int] | None:
+    def idle_period(self) -> tuple[int, int] | None:
         """Find a period in which the member seems to have stopped training, and return its first and last step.
 
         In such a period the reported losses do not correlate with the recomputed losses, although they did in an

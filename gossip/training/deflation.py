@@ -4,7 +4,7 @@ A layer's inputs vary far more along some directions than along others. The loss
 they limit the learning rate for all other directions too. For the gradient G of a matrix, with a row for each output,
 deflation computes
 
-    G -= REMOVED * G Q^T Q
+    G -= REMOVED_FRACTION * G Q^T Q
 
 where the rows of Q are the leading eigenvectors of a moving average of G^T G, tracked by subspace iteration. It is a
 simple relative of the online natural gradient of Povey et al. 2015 (arXiv 1410.7455).
@@ -30,13 +30,13 @@ Vector = NDArray[np.float32]
 # Directions per matrix, capped at half its rows and half its columns. LeNet on CIFAR-10 did worse with 4 and 16.
 RANK = 8
 # Fraction of the gradient that is removed along these directions. With 1, nothing would be learnt along them.
-REMOVED = 0.9
+REMOVED_FRACTION = 0.9
 # Steps between two subspace iterations. An iteration costs as much as deflating, and the directions change slowly.
 TRACK_EVERY_STEPS = 4
 TRACK_FIRST_STEPS = 8  # number of initial steps that each run an iteration, since the directions start at random
-MEMORY = 0.8  # decay of the moving average per iteration
+AVERAGE_DECAY = 0.8  # decay of the moving average per iteration
 # Number of parameters that are processed between two calls of the `meanwhile` callback, which takes a few milliseconds.
-BAND = 1 << 20
+BAND_PARAMETERS_MAX = 1 << 20
 
 
 class _Band(NamedTuple):
@@ -56,7 +56,7 @@ class Deflation:
         shapes = [(start, rows, columns, min(RANK, rows // 2, columns // 2)) for start, rows, columns in dimensions]
         self._shapes = np.array([shape for shape in shapes if shape[3]], np.int64).reshape(-1, 4)
         self._bands = list(_split_into_bands(self._shapes))
-        self._is_large = int(self._shapes[:, 1] @ self._shapes[:, 2]) > BAND
+        self._is_large = int(self._shapes[:, 1] @ self._shapes[:, 2]) > BAND_PARAMETERS_MAX
         self._random_directions = np.random.default_rng(0).standard_normal(
             self._shapes[:, 2] @ self._shapes[:, 3], np.float32
         )
@@ -80,13 +80,13 @@ class Deflation:
             self._track(gradient, directions, state["direction_sums"], meanwhile)
         for shape, span, projections in self._iter_bands(meanwhile):
             kernels.project(shape, gradient, directions[span], projections)
-            projections *= np.float32(-REMOVED)
+            projections *= np.float32(-REMOVED_FRACTION)
             kernels.add_product(shape, gradient, directions[span], projections)
 
     def _track(self, gradient: Vector, directions: Vector, sums: Vector, meanwhile: Callable[[], None]) -> None:
         # A gradient of low rank leaves some directions at 0, and no iteration would move them from there.
         probes = np.where(directions == 0, self._random_directions, directions)
-        new_sums = np.float32(MEMORY) * sums
+        new_sums = np.float32(AVERAGE_DECAY) * sums
         with np.errstate(over="ignore", invalid="ignore"):
             for shape, span, _ in self._iter_bands(meanwhile):
                 new_sums[span] += kernels.power_step(shape, gradient, probes[span])
@@ -103,11 +103,11 @@ class Deflation:
 
 
 def _split_into_bands(shapes: NDArray[np.int64]) -> Iterator[_Band]:
-    """Split each matrix into bands of at most BAND parameters, or of one row."""
+    """Split each matrix into bands of at most BAND_PARAMETERS_MAX parameters, or of one row."""
     offset = 0
     for start, rows, columns, rank in shapes.tolist():
         span = slice(offset, offset + rank * columns)
-        height = max(1, BAND // columns)
+        height = max(1, BAND_PARAMETERS_MAX // columns)
         for first in range(0, rows, height):
             count = min(height, rows - first)
             shape = np.array([(start + first * columns, count, columns, rank)], np.int64)

@@ -40,7 +40,7 @@ from gossip.training.interface import NodeTrainer, Retaining, TrainerState, Work
 # leaves is always from a single step.
 COPIED_BYTES_MAX = 256 << 20
 # Timeout of the wait for a checkpoint that is written without a copy. After this time the disk is assumed to hang.
-WRITTEN_WITHIN_S = 60.0
+CHECKPOINT_WRITE_TIMEOUT_S = 60.0
 _RESULT_EVENTS = (
     ev.OfferReady, ev.AnswerReady, ev.Mixed, ev.PayloadUnreadable, ev.FragmentReady, ev.FragmentLoaded,
     ev.DonorsCompared, ev.Evaluated, ev.AuditEvidenceReady, ev.CheckpointSaved, ev.CheckpointFailed,
@@ -91,28 +91,32 @@ class EffectStages:
             ev.PickBlocks: self._pick_blocks,
             ev.Respond: self._respond,
             ev.Apply: self._apply,
-            ev.GiveUp: lambda e: [self._on_store(lambda: replica.give_up(e.exchange_id))],
-            ev.Forget: lambda e: [self._on_store(lambda: replica.forget(e.exchange_id))],
-            ev.RevertToCommon: lambda e: [self._on_store(replica.revert_to_common)],
+            ev.GiveUp: lambda e: [self._store_thread_stage(lambda: replica.give_up(e.exchange_id))],
+            ev.Forget: lambda e: [self._store_thread_stage(lambda: replica.forget(e.exchange_id))],
+            ev.RevertToCommon: lambda e: [self._store_thread_stage(replica.revert_to_last_exchange)],
             ev.ReadFragment: self._read_fragment,
             ev.LoadFragment: self._load_fragment,
             ev.CompareDonors: lambda e: [Stage(trainer.loss_thread, lambda _: trainer.compare_donors(e.donors))],
-            ev.AcceptFragments: lambda e: [self._on_store(self._accept_fragments)],
-            ev.TakeFragments: lambda e: [self._on_trainer(trainer.transfer.begin)],
-            ev.DropFragments: lambda e: [self._on_trainer(trainer.transfer.drop)],
+            ev.AcceptFragments: lambda e: [self._store_thread_stage(self._accept_fragments)],
+            ev.TakeFragments: lambda e: [self._trainer_thread_stage(trainer.transfer.begin)],
+            ev.DropFragments: lambda e: [self._trainer_thread_stage(trainer.transfer.drop)],
             ev.SaveCheckpoint: self._save_checkpoint,
-            ev.SetProgress: lambda e: [self._on_trainer(lambda: trainer.set_progress(e.progress, e.per_step))],
-            ev.SetLearningRate: lambda e: [self._on_trainer(lambda: setattr(trainer, "learning_rate", e.peak))],
-            ev.SetRateScale: lambda e: [self._on_trainer(lambda: self._scale_rate(e.factor))],
-            ev.SetBatch: lambda e: [self._on_trainer(lambda: setattr(trainer, "batch", e.batch))],
-            ev.SetPeriod: lambda e: [self._on_trainer(lambda: setattr(trainer, "period", e.every_steps))],
+            ev.SetProgress: lambda e: [
+                self._trainer_thread_stage(lambda: trainer.set_progress(e.progress, e.per_step))
+            ],
+            ev.SetLearningRate: lambda e: [
+                self._trainer_thread_stage(lambda: setattr(trainer, "learning_rate", e.peak))
+            ],
+            ev.SetRateScale: lambda e: [self._trainer_thread_stage(lambda: self._scale_rate(e.factor))],
+            ev.SetBatch: lambda e: [self._trainer_thread_stage(lambda: setattr(trainer, "batch", e.batch))],
+            ev.SetPeriod: lambda e: [self._trainer_thread_stage(lambda: setattr(trainer, "period", e.every_steps))],
             ev.Evaluate: self._evaluate,
-            ev.TakeShared: lambda e: [self._on_trainer(lambda: trainer.take_shared(e.parcel))],
-            ev.PrepareAuditEvidence: self._show_work,
+            ev.TakeShared: lambda e: [self._trainer_thread_stage(lambda: trainer.take_shared(e.parcel))],
+            ev.PrepareAuditEvidence: self._prepare_audit_evidence,
         }
         if isinstance(trainer, Retaining):
-            self._chains[ev.TakeSnapshot] = lambda e: [self._on_trainer(trainer.take_snapshot)]
-            self._chains[ev.RetainClasses] = lambda e: [self._on_trainer(lambda: trainer.retain(e.labels))]
+            self._chains[ev.TakeSnapshot] = lambda e: [self._trainer_thread_stage(trainer.take_snapshot)]
+            self._chains[ev.RetainClasses] = lambda e: [self._trainer_thread_stage(lambda: trainer.retain(e.labels))]
 
     def chain(self, effect: ev.Effect) -> list[Stage]:
         """Return an effect's stages in order. Each is called with the previous one's result, the first with None."""
@@ -166,16 +170,16 @@ class EffectStages:
 
     def _apply(self, effect: ev.Apply) -> list[Stage]:
         exchange_id = effect.header.number
-        has_begun = False
+        has_started = False
 
         def mix(answer: Incoming[AnyAnswer]) -> ev.Mixed:
-            nonlocal has_begun
+            nonlocal has_started
             # This stage is being retried after Ctrl-C interrupted it on the user's thread. The answer must not be
             # applied twice.
-            if has_begun:
+            if has_started:
                 self._replica.forget(exchange_id)
                 return ev.Mixed(exchange_id, answer.part.failed.size, answer.part.failed.size)
-            has_begun = True
+            has_started = True
             self._count_steps_of_peer(effect)
             stats = self._replica.apply(exchange_id, answer, effect.peer)
             counts = stats.blocks, stats.failed, stats.momentum_mixed
@@ -220,7 +224,7 @@ class EffectStages:
 
     def _accept_fragments(self) -> None:
         """Load the download, after waiting for any checkpoint that is being written in place. Training waits too."""
-        self._is_written.wait(WRITTEN_WITHIN_S)
+        self._is_written.wait(CHECKPOINT_WRITE_TIMEOUT_S)
         self._trainer.accept_download()
 
     def _save_checkpoint(self, effect: ev.SaveCheckpoint) -> list[Stage]:
@@ -271,7 +275,7 @@ class EffectStages:
 
         return [Stage(WorkerThread.TRAINER, evaluate)]
 
-    def _show_work(self, effect: ev.PrepareAuditEvidence) -> list[Stage]:
+    def _prepare_audit_evidence(self, effect: ev.PrepareAuditEvidence) -> list[Stage]:
         def encode(work: Work | str) -> ev.AuditEvidenceReady:
             if isinstance(work, str):
                 return ev.AuditEvidenceReady(effect.peer, effect.number, None, work)
@@ -288,10 +292,10 @@ class EffectStages:
         return encoded.body
 
     @staticmethod
-    def _on_trainer(work: Callable[[], None]) -> Stage:
+    def _trainer_thread_stage(work: Callable[[], None]) -> Stage:
         return Stage(WorkerThread.TRAINER, lambda _: work())
 
-    def _on_store(self, work: Callable[[], None]) -> Stage:
+    def _store_thread_stage(self, work: Callable[[], None]) -> Stage:
         return Stage(self._trainer.store_thread, lambda _: work())
 
 

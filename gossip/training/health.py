@@ -71,7 +71,7 @@ class Health:
         self._layers = [Layer(name, _sampled(part, config.sampled_weights)) for name, part in layers.items()]
         self._suspected: dict[tuple[str, str], int] = {}  # by kind and layer: consecutive checks that found it
         self._reported: set[str] = set()  # kinds of findings, and names of harmful members
-        self._knows_others = True
+        self._held_out_covers_swarm = True
         self._chance_accuracy = 0.0  # the accuracy of always predicting the most frequent class
         self._label_entropy = math.inf  # the loss of a model that knows only this node's label frequencies
         self._step = 0
@@ -81,10 +81,12 @@ class Health:
         self._interval: _Interval | None = None
         self._exchanges = (0, 0)  # numbers of completed and failed exchanges with peers, at the last status event
 
-    def on_labels(self, own_labels: NDArray[Any], held_out: NDArray[Any], *, knows_others: bool = True) -> None:
+    def on_labels(
+        self, own_labels: NDArray[Any], held_out: NDArray[Any], *, held_out_covers_swarm: bool = True
+    ) -> None:
         """Record the labels of this node's samples and of the held-out ones: both int[n], or empty if unknown.
 
-        `knows_others` says whether the held-out samples represent all members' data, and not only this node's.
+        `held_out_covers_swarm` says whether the held-out samples represent all members' data, and not only this node's.
         """
         classes = int(max(own_labels.max(initial=0), held_out.max(initial=0))) + 1
         own_frequencies, held_out_frequencies = (
@@ -93,8 +95,8 @@ class Health:
         self._chance_accuracy = float(held_out_frequencies.max())
         self._label_entropy = -float(np.sum(own_frequencies * np.log(np.maximum(own_frequencies, 1e-12))))
         label_distance = float(np.abs(own_frequencies - held_out_frequencies).sum() / 2)
-        self._losses.is_non_iid = not knows_others or label_distance > self._config.non_iid_label_distance
-        self._knows_others = knows_others
+        self._losses.is_non_iid = not held_out_covers_swarm or label_distance > self._config.non_iid_label_distance
+        self._held_out_covers_swarm = held_out_covers_swarm
 
     def on_loss(self, step: int, loss: float, rate_share: float = 1.0) -> None:
         """Check a training loss. `rate_share` is the step's learning rate divided by the peak rate."""
@@ -165,8 +167,8 @@ class Health:
         self._best_accuracy = max(self._best_accuracy, accuracy - noise)
         train_loss = self._losses.mean
         is_worse = loss > config.overfit_loss_ratio * self._best_held_out and accuracy + noise < self._best_accuracy
-        fits_own = train_loss < loss / config.overfit_gap_ratio and not self._losses.is_near_chance
-        self._report_if_confirmed(is_worse and fits_own and not self._losses.is_non_iid, "", Finding(
+        fits_training_data = train_loss < loss / config.overfit_gap_ratio and not self._losses.is_near_chance
+        self._report_if_confirmed(is_worse and fits_training_data and not self._losses.is_non_iid, "", Finding(
             "overfitting",
             f"the accuracy on held-out samples is {accuracy:.1%}, and was {self._best_accuracy:.1%}",
             "the model overfits: it memorises its training samples",
@@ -238,7 +240,7 @@ class Health:
     def _fits_only_held_out(self, train_loss: float, held_out: float) -> bool:
         """Whether the model fits held-out samples far better than this node's own."""
         limit = min(self._learned_loss, train_loss / self._config.strange_data_loss_ratio)
-        return self._knows_others and held_out < limit
+        return self._held_out_covers_swarm and held_out < limit
 
     def _on_exchanges(self, completed: int, failed: int, distance: float) -> None:
         """Check the exchange counts since the last status, and the relative distance to the peers' models."""
@@ -264,7 +266,7 @@ class Health:
         """Check one layer, given the RMS of its weights, gradient and update, and the largest layer's gradient RMS."""
         config = self._config
         name = layer.name
-        share = update / max(weights, 1e-12)
+        update_ratio = update / max(weights, 1e-12)
         is_near_chance = self._losses.is_near_chance
         self._report_if_confirmed(gradient == 0.0 and is_near_chance, name, Finding(
             "a layer does not learn",
@@ -272,17 +274,17 @@ class Health:
             "the layers after it output only 0, or nothing depends on it",
             "check the layers after it, then restart with half the learning rate",
         ), is_certain=True)  # fmt: skip
-        self._report_if_confirmed(share > config.update_ratio_max, name, Finding(
+        self._report_if_confirmed(update_ratio > config.update_ratio_max, name, Finding(
             "updates too large",
-            f"one step changes {name} by {share:.0%} of its weights",
+            f"one step changes {name} by {update_ratio:.0%} of its weights",
             "the learning rate is too high",
             "a third of the learning rate",
         ))  # fmt: skip
         # Advise a higher learning rate only if no other problem was found, since it would not help a broken model.
-        is_first = not self._reported and not self._has_high_loss
-        self._report_if_confirmed(0 < share < config.update_ratio_min and is_near_chance and is_first, name, Finding(
+        is_first_finding = not self._reported and not self._has_high_loss
+        self._report_if_confirmed(0 < update_ratio < config.update_ratio_min and is_near_chance and is_first_finding, name, Finding(
             "updates too small",
-            f"one step changes {name} by {share:.1g} of its weights",
+            f"one step changes {name} by {update_ratio:.1g} of its weights",
             "the learning rate is far too low",
             "ten times the learning rate: gossip lr-find",
         ))  # fmt: skip

@@ -26,7 +26,7 @@ HELPERS_MAX = 8  # additional helpers would be idle while the longest steps fini
 # The warm-up steps that run after the common kernels (marked `shared`) are compiled. Each display name maps to the last
 # kernel that the step compiles: if that kernel is cached, the step is done. "a step" compiles a training step, and "a
 # shared step" compiles its multithreaded version.
-LAST: dict[str, Any] = {
+LAST_KERNEL_BY_STEP: dict[str, Any] = {
     "a step": step.loss_and_grad,
     "exchanges": absmax.dequantise,
     "a shared step": step.loss_and_grad_together,
@@ -99,23 +99,26 @@ class Helpers:
         """Wait until a step may begin, and return its name. Return "" if none is left."""
         with self._changed:
             while self._waiting:
-                if name := next(filter(self._may_begin, self._waiting), ""):
+                if name := next(filter(self._may_start, self._waiting), ""):
                     self._waiting.remove(name)
                     self._busy.append(name)
                     return name
                 self._changed.wait()
         return ""
 
-    def _may_begin(self, name: str) -> bool:
+    def _may_start(self, name: str) -> bool:
         unfinished = {*self._waiting, *self._busy}
         if name in AFTER_TRAINING_STEP:
             return "a step" not in unfinished
-        return name != "a step" or unfinished <= LAST.keys()
+        return name != "a step" or unfinished <= LAST_KERNEL_BY_STEP.keys()
 
 
 def missing() -> list[str]:
     """Return the warm-up steps whose kernels are not yet cached for this processor."""
-    return [*uncached_functions(), *(name for name, kernel in LAST.items() if not has_machine_code(kernel))]
+    return [
+        *uncached_functions(),
+        *(name for name, kernel in LAST_KERNEL_BY_STEP.items() if not has_machine_code(kernel)),
+    ]
 
 
 def helper_count() -> int:

@@ -229,7 +229,7 @@ class Optimizer:
         rate: float,
         meanwhile: Callable[[], None] = lambda: None,
         loss: float = 0.0,
-        share_min: float = 1.0,
+        damping_factor_min: float = 1.0,
     ) -> None:
         """Update x in place. Damping and clipping limit the step, so they see the gradient after deflation.
 
@@ -239,25 +239,25 @@ class Optimizer:
             rate: The learning rate.
             meanwhile: Called periodically during a long step. It may change x.
             loss: The batch's loss, for `damp`.
-            share_min: The smallest damping factor; 1 disables damping.
+            damping_factor_min: The smallest damping factor; 1 disables damping.
         """
         self.updates += 1
         step = Step(self._segments, self._parts, meanwhile, x, gradient, rate, self.updates)
         self._preconditioner.update(step, self.local_arrays)
-        if share_min < 1.0:
-            self.damp(gradient, loss, rate, share_min)
+        if damping_factor_min < 1.0:
+            self.damp(gradient, loss, rate, damping_factor_min)
         self._chain.update(step, self.arrays)
 
-    def damp(self, gradient: Vector, loss: float, rate: float, share_min: float) -> None:
+    def damp(self, gradient: Vector, loss: float, rate: float, damping_factor_min: float) -> None:
         """Scale the gradient down in place, so that a step's predicted gain does not far exceed the loss.
 
-        The factor is 1 / (1 + rate |gradient|^2 / (2 loss)), but at least share_min: the step size of Orvieto & Xiao
+        The factor is 1 / (1 + rate |gradient|^2 / (2 loss)), but at least damping_factor_min: the step size of Orvieto & Xiao
         2024 (NGN, arXiv 2407.04358). Adam is left alone, since the size of its steps is bounded anyway.
         """
         if self.has_second_moments or loss <= 0.0:
             return
         norm = float(kernels.clip(self._segments, gradient, math.inf))
-        factor = max(share_min, 1 / (1 + rate * norm * norm / (2 * loss)))
+        factor = max(damping_factor_min, 1 / (1 + rate * norm * norm / (2 * loss)))
         kernels.clip(self._segments, gradient, factor * norm)
 
     @property

@@ -25,7 +25,7 @@ from gossip.models.interface import Classifying, FlatModel, Layered, model_segme
 from gossip.training.config import RETENTION, RetentionConfig
 
 Vector = NDArray[np.float32]
-MASK = np.float32(30.0)  # lowers a logit so far that its probability is 0 in float32 sums
+LOGIT_MASK_OFFSET = np.float32(30.0)  # lowers a logit so far that its probability is 0 in float32 sums
 
 
 class Snapshot(NamedTuple):
@@ -127,7 +127,7 @@ class Retention:
             return compute(x, images, labels, gradient)
         bias_indices = self._biases[self.labels] if self._biases.size else self._biases
         biases = x[bias_indices]
-        x[bias_indices] -= MASK
+        x[bias_indices] -= LOGIT_MASK_OFFSET
         loss = compute(x, images, labels, gradient)
         x[bias_indices] = biases
         for start, end, kind in model_segments(self._model).tolist():

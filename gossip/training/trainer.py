@@ -72,13 +72,13 @@ PROBE_ROWS_WEIGHTED = 10_000  # probe size for a table with class weights: 1,000
 COMPARE_SAMPLES = 250
 # Minimum number of held-out samples for measuring a download's accuracy. On fewer, sampling noise can make a good model
 # look poor.
-ACCURACY_FROM = 100
-LABELS_READ = 10_000  # training labels that are read to compare this node's classes with the held-out ones
+ACCURACY_SAMPLES_MIN = 100
+SAMPLED_LABELS_MAX = 10_000  # training labels that are read to compare this node's classes with the held-out ones
 HEALTH_RATE_MIN = 0.05  # share of the peak learning rate below which a step says nothing about the run's health
 SLICE_SAMPLES = 100  # samples between two points at which a full evaluation can be interrupted
 # The learning rate grows linearly with the batch size up to this multiple of the initial size, and with its square root
 # beyond that.
-LINEAR_MAX = 4.0
+LINEAR_SCALING_RATIO_MAX = 4.0
 
 NewReplica = Callable[[ParameterStore, int, PolicyConfig], Replica]  # takes the arguments of `Replica`
 
@@ -163,7 +163,9 @@ class Trainer:
         self.health = self._new_health()
         # A `ChunkSampler` draws from representative parts of the data set, so its labels need not be inspected.
         own_labels = (
-            dataset.train_labels[shard[:: len(shard) // LABELS_READ + 1]] if isinstance(shard, np.ndarray) else None
+            dataset.train_labels[shard[:: len(shard) // SAMPLED_LABELS_MAX + 1]]
+            if isinstance(shard, np.ndarray)
+            else None
         )
         self._own_labels = own_labels
         is_weighted_table = self.batches.weights is not None and dataset.train_images.shape[1] == 1
@@ -186,8 +188,8 @@ class Trainer:
     def _new_health(self) -> Health:
         if not isinstance(self.model, Layered):
             return Health({})
-        is_picture = self._dataset.train_images.shape[1] > 1
-        can_augment = is_picture and self._spec.augmentation.is_none
+        has_images = self._dataset.train_images.shape[1] > 1
+        can_augment = has_images and self._spec.augmentation.is_none
         return Health(self.model.weights, math.log(self.model.classes), self.evaluate_probe, can_augment=can_augment)
 
     @property
@@ -357,7 +359,7 @@ class Trainer:
         self._probe_images = np.ascontiguousarray(images[::stride][: self._probe_size])
         self._probe_labels = np.ascontiguousarray(labels[::stride][: self._probe_size])
         own_labels = self._probe_labels if self._own_labels is None else self._own_labels
-        self.health.on_labels(own_labels, self._probe_labels, knows_others=not self._dataset.is_own)
+        self.health.on_labels(own_labels, self._probe_labels, held_out_covers_swarm=not self._dataset.is_own)
 
     def evaluate_probe(self) -> Evaluation:
         """Evaluate on the probe, a small held-out subset that is fixed once enough samples have arrived."""
@@ -406,7 +408,7 @@ class Trainer:
 
         untrained = rows_reader(initial)
         compared = self.transfer.compare_donors(donors, lambda model: float(evaluate(model).loss), untrained)
-        if self._dataset.is_own or len(self._probe_labels) < ACCURACY_FROM:
+        if self._dataset.is_own or len(self._probe_labels) < ACCURACY_SAMPLES_MIN:
             return replace(compared, uses_local_data=self._dataset.is_own)
         return replace(compared, accuracy=float(evaluate(self.transfer.compared_model(untrained)).accuracy))
 
@@ -435,7 +437,11 @@ class Trainer:
                 images, labels, rows if self._spec.class_weights == "none" else balance_if_skewed(rows, labels)
             )
             self.retain(self._absent)
-            if self._dataset.is_own and not self._dataset.is_given and (common_samples := self._shared.fair()):
+            if (
+                self._dataset.is_own
+                and not self._dataset.is_given
+                and (common_samples := self._shared.representative_samples())
+            ):
                 self._use_common_samples(common_samples)
 
     def show_work(self, number: int) -> Work | str:
@@ -534,13 +540,17 @@ def _with_class_scores(evaluation: Evaluation, labels: NDArray[np.uint16]) -> Ev
     return replace(evaluation, scores=scores, balanced=balanced_if_skewed(counts))
 
 
-def batch_rate_factor(batch: int, usual: int) -> float:
+def batch_rate_factor(batch: int, initial_batch: int) -> float:
     """Return the factor on the learning rate for a batch that differs from the usual size.
 
     Linear (Goyal et al. 2017, arXiv 1706.02677), so that a sample has the same weight in a batch of any size.
     """
-    ratio = batch / usual
-    return ratio if ratio <= LINEAR_MAX else LINEAR_MAX * math.sqrt(ratio / LINEAR_MAX)
+    ratio = batch / initial_batch
+    return (
+        ratio
+        if ratio <= LINEAR_SCALING_RATIO_MAX
+        else LINEAR_SCALING_RATIO_MAX * math.sqrt(ratio / LINEAR_SCALING_RATIO_MAX)
+    )
 
 
 def learning_rate_at(progress: float, peak: float, warmup: float) -> float:

@@ -27,7 +27,7 @@ from gossip.models.model import Model, build_model
 from gossip.training.helper_pool import Helpers, OnStep, helper_count, missing
 
 # Warm-up steps that call `shared` kernels, which must be compiled first.
-LINKING = ("a step", "a shared step", "an evaluation")
+STEPS_USING_SHARED_KERNELS = ("a step", "a shared step", "an evaluation")
 # `shared` kernels that other `shared` kernels call. LLVM aborts the process if they are missing.
 CALLED_BY_SHARED = ("prefetch_pixel",)
 
@@ -65,7 +65,7 @@ def run_compile_helper() -> None:
         steps[name]()
     for line in sys.stdin:
         name = line.rstrip("\n")
-        if name in LINKING:
+        if name in STEPS_USING_SHARED_KERNELS:
             link()
         steps[name]()
         print(f"{name}\n", end="", flush=True)  # a single write, so that the parent reads a complete line

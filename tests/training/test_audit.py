@@ -26,14 +26,14 @@ KEY = b"\x01" * 32
 OTHER_KEY = b"\x02" * 32
 STEPS = 2_400
 BATCH = 16
-NUMBER = 5  # the audit's number, which selects the part of the gradient that is checked
+AUDIT_NUMBER = 5  # the audit's number, which selects the part of the gradient that is checked
 AUDITS = 20  # a cheater must be caught within this many audits
-TABLE = {
+EXPERIMENT_SETTINGS = {
     "data": {"recipe": "glyphs", "shards": 2},
     "model": {"layers": ["dense 64", "relu", "dense classes"]},
     "train": {"batch": BATCH, "learning_rate": 0.01, "warmup": 0.0, "augment": ["crop 1"]},
 }
-EXPERIMENT = from_table(TABLE)
+EXPERIMENT = from_table(EXPERIMENT_SETTINGS)
 
 
 def make_judge(**changes: Any) -> Judge:
@@ -58,31 +58,31 @@ def work() -> Work:
     model = build_experiment_model(EXPERIMENT, threads=2)
     options = {"order_seed": order, "shard_number": shard}
     trainer = Trainer(EXPERIMENT.train, EXPERIMENT.seed, model, dataset, indices, **options)
-    assert trainer.show_work(NUMBER) == "NO_STEPS"
+    assert trainer.show_work(AUDIT_NUMBER) == "NO_STEPS"
     for _ in range(STEPS):
         trainer.step()
     before = trainer.x.copy()
-    work = trainer.show_work(NUMBER)
+    work = trainer.show_work(AUDIT_NUMBER)
     assert isinstance(work, Work) and np.array_equal(trainer.x, before), "an audit changes nothing"
     return work
 
 
 def audit(judge: Judge, work: Work, key: bytes = KEY, **claims: float) -> Verdict:
-    return judge.judge(key, work, NUMBER, Claims(**({"samples": STEPS * BATCH} | claims)))  # type: ignore[arg-type]
+    return judge.judge(key, work, AUDIT_NUMBER, Claims(**({"samples": STEPS * BATCH} | claims)))  # type: ignore[arg-type]
 
 
 def test_honest_work_is_sound(judge: Judge, work: Work) -> None:
     """This also holds after encoding, in which the parameters lose 8 of their bits."""
     body = encode_work(work)
     assert len(body) < 3 * judge.parameters + 8 * STEPS + 4 * judge.parameters
-    verdict = audit(judge, decode_work(body, judge.parameters, NUMBER))
+    verdict = audit(judge, decode_work(body, judge.parameters, AUDIT_NUMBER))
     assert verdict.outcome == "sound", verdict
     assert verdict.figures["gradient_cosine"] > 0.9999 and verdict.figures["loss_correlation"] > 0.5
 
 
 def test_work_with_deflation_is_sound() -> None:
     """The judge does not have the member's preconditioner, so the member must send its gradient before deflation."""
-    experiment = from_table(TABLE, {"train.optimizer": "deflated"})
+    experiment = from_table(EXPERIMENT_SETTINGS, {"train.optimizer": "deflated"})
     dataset = load_dataset(experiment.recipe)
     model = build_experiment_model(experiment)
     indices = experiment.indices_of(0, dataset.train_labels)
@@ -90,7 +90,7 @@ def test_work_with_deflation_is_sound() -> None:
     trainer = Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=order)
     for _ in range(STEPS):
         trainer.step()
-    work = trainer.show_work(NUMBER)
+    work = trainer.show_work(AUDIT_NUMBER)
     assert isinstance(work, Work)
     verdict = audit(Judge(experiment, model, dataset, np.random.default_rng(1)), work)
     assert verdict.outcome == "sound" and verdict.figures["gradient_cosine"] > 0.9999, verdict
@@ -159,12 +159,12 @@ def test_damaged_work_is_refused(judge: Judge, work: Work) -> None:
     infinite = replace(work, losses=np.full_like(work.losses, np.inf))
     for damaged_body in (*broken, encode_work(infinite)):
         with pytest.raises(PeerError):
-            decode_work(damaged_body, dim, NUMBER)
+            decode_work(damaged_body, dim, AUDIT_NUMBER)
     with pytest.raises(PeerError):
-        decode_work(body, dim + 1, NUMBER)
+        decode_work(body, dim + 1, AUDIT_NUMBER)
 
 
-def test_a_large_model_shows_part_of_its_gradient() -> None:
+def test_audit_of_a_large_model_checks_only_part_of_the_gradient() -> None:
     """Each audit checks a different part."""
     audited_ranges = [range(1_000_000)[audited_parameters(1_000_000, number)] for number in range(70)]
     assert max(map(len, audited_ranges)) <= 1 << 14

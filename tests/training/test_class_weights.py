@@ -87,7 +87,7 @@ def test_a_shard_is_weighted_by_the_whole_data_set() -> None:
 
 
 @pytest.mark.parametrize("samples", [(200, 0, 0), (0, 120, 80), (200, 200, 2)])
-def test_a_member_without_skew_of_its_own_trains_as_without_weights(samples: tuple[int, ...]) -> None:
+def test_member_with_balanced_classes_trains_as_without_weights(samples: tuple[int, ...]) -> None:
     """The few shared samples of other classes are not repeated either, since the model would memorise them."""
     dataset = make_dataset(*samples, is_own=True)
     grown = dataset.with_more(np.zeros((6, 1, 1, 1), np.uint8), np.array([0, 0, 1, 1, 2, 2], np.uint16))
@@ -107,14 +107,16 @@ def test_by_default_only_a_members_own_data_are_weighted() -> None:
 @pytest.mark.parametrize(
     ("swarm_counts", "share"), [({0: 900, 1: 800}, 0.05), ({0: 800, 1: 200}, 0.174), ({0: 999, 1: 9}, 0.5)]
 )
-def test_a_member_repeats_a_class_only_as_far_as_the_swarm_lacks_it(swarm_counts: dict[int, int], share: float) -> None:
+def test_class_is_oversampled_only_to_the_extent_that_it_is_rare_across_members(
+    swarm_counts: dict[int, int], share: float
+) -> None:
     batches = make_batches(make_dataset(950, 50, is_own=True), "auto")
     batches.on_swarm_classes(swarm_counts)
     batches.next(1_000, 0)  # finish the current epoch, since new weights apply from the next epoch
     assert batches.next(1_000, 1)[1].mean() == pytest.approx(share, abs=0.002)
 
 
-def test_evaluations_during_a_run_see_a_class_of_one_in_a_thousand() -> None:
+def test_periodic_evaluation_includes_a_very_rare_class() -> None:
     labels = (np.arange(5_000) % 1_000 == 1).astype(np.uint16)
     rows = np.zeros((len(labels), 1, 2, 1), np.uint8)
     experiment = begin_with(Own(data=patient_table()))
@@ -126,7 +128,7 @@ def test_evaluations_during_a_run_see_a_class_of_one_in_a_thousand() -> None:
     assert evaluation.common is not None and evaluation.common[0] == 0.5, "early stopping watches the balanced accuracy"
 
 
-def test_a_sweep_does_not_rank_the_majority_class_first() -> None:
+def test_hyperparameter_sweep_ranks_by_balanced_accuracy() -> None:
     def score(choice: str) -> float:
         evaluations: list[TrialEvaluation] = []
         trainer = train(experiment_for(*patient_table(), nodes=1, changes={"train.class_weights": choice}), 0)
@@ -136,7 +138,7 @@ def test_a_sweep_does_not_rank_the_majority_class_first() -> None:
     assert score("balanced") > score("none") + 0.1
 
 
-def test_only_skewed_data_change_what_is_suggested_and_hashed() -> None:
+def test_class_weights_are_suggested_and_hashed_only_for_skewed_data() -> None:
     """Version 0.3.0 refuses an experiment with an unknown setting, so `class_weights` is included only if needed."""
     pictures = np.random.RandomState(1).randint(0, 256, (60, 10, 10, 3), np.uint8)
     assert experiment_for(pictures, np.arange(60) < 6).train.class_weights == "balanced"
@@ -147,7 +149,7 @@ def test_only_skewed_data_change_what_is_suggested_and_hashed() -> None:
 
 
 @pytest.mark.parametrize("is_own", [False, True])
-def test_a_run_that_was_begun_without_weights_is_resumed_by_the_same_command(tmp_path: Path, is_own: bool) -> None:
+def test_run_started_without_class_weights_keeps_its_settings_when_resumed(tmp_path: Path, is_own: bool) -> None:
     rows = np.random.RandomState(1).normal(size=(200, 4)), np.arange(200) < 20
     current = begin_with(Own(data=rows)) if is_own else experiment_for(*rows)
     old = msgspec.structs.replace(
@@ -160,7 +162,7 @@ def test_a_run_that_was_begun_without_weights_is_resumed_by_the_same_command(tmp
     assert current.as_begun(stored) == current
 
 
-def test_weighted_work_passes_an_audit() -> None:
+def test_training_with_class_weights_can_be_verified_by_an_audit() -> None:
     experiment = experiment_for(*patient_table(), nodes=1)
     work = train(experiment, 600).show_work(5)
     assert isinstance(work, Work)
@@ -202,7 +204,7 @@ def test_live_run_learns_rare_class_and_reports_balanced_accuracy(tmp_path: Path
         assert RunFolder(run.folder / "nodes" / node["id"]).notes()["result"]["class_report"]["is_skewed"]
 
 
-def test_a_few_rows_of_one_class_among_several_even_ones_get_no_weights() -> None:
+def test_one_small_class_is_weighted_only_in_a_large_enough_data_set() -> None:
     labels = np.repeat(np.arange(4), [70, 70, 30, 10])
     rows = np.random.RandomState(1).normal(size=(len(labels), 4))
     assert experiment_for(rows, labels).train.class_weights == "auto"

@@ -92,7 +92,7 @@ def test_splitting_into_bands_runs_callback_and_keeps_the_result(monkeypatch: py
     callbacks = []
     inputs = noise(10, matrices[-1].end)
     unsplit = deflated(inputs, *matrices)
-    monkeypatch.setattr(deflation, "BAND", 7 * COLUMNS)
+    monkeypatch.setattr(deflation, "BAND_PARAMETERS_MAX", 7 * COLUMNS)
     np.testing.assert_allclose(deflated(inputs, *matrices), unsplit, atol=1e-4)
     preconditioner = Deflation(matrices)
     preconditioner.apply(inputs[0], preconditioner.init(), 9, lambda: callbacks.append(1))
@@ -105,15 +105,15 @@ def test_state_size_is_proportional_to_rank_times_columns() -> None:
     assert sum(array.size for array in state.values()) == 2 * deflation.RANK * 10_000
 
 
-@pytest.mark.parametrize(("clip", "share_min"), [(0.0, 1.0), (0.5, 1.0), (0.0, 0.01), (0.5, 0.25)])
-def test_damping_clipping_and_sgd_get_the_deflated_gradient(clip: float, share_min: float) -> None:
+@pytest.mark.parametrize(("clip", "damping_factor_min"), [(0.0, 1.0), (0.5, 1.0), (0.0, 0.01), (0.5, 0.25)])
+def test_damping_clipping_and_sgd_get_the_deflated_gradient(clip: float, damping_factor_min: float) -> None:
     inputs = noise(6, MATRIX.end + ROWS)
     results = []
     for name, gradients in (("sgd", deflated(inputs, MATRIX)), ("deflated", inputs)):
         x = np.ones(inputs.shape[1], np.float32)
         optimizer = Optimizer(TrainSpec(optimizer=name, clip=clip, weight_decay=0.01), SEGMENTS, x.size, [MATRIX])
         for gradient in gradients:
-            optimizer.step(x, gradient, 0.1, loss=2.0, share_min=share_min)
+            optimizer.step(x, gradient, 0.1, loss=2.0, damping_factor_min=damping_factor_min)
         results.append(x)
     assert np.array_equal(*results)
 
@@ -127,7 +127,7 @@ def make_trainer(optimizer: str = "deflated", **model: object) -> Trainer:
     return trainer
 
 
-def test_a_model_without_hidden_layers_follows_sgd() -> None:
+def test_deflation_equals_sgd_for_a_model_without_hidden_layers() -> None:
     with_deflation, plain = (make_trainer(name, layers=["dense classes"]) for name in ("deflated", "sgd"))
     assert [with_deflation.step() for _ in range(5)] == [plain.step() for _ in range(5)]
     assert with_deflation.state().arrays.keys() == plain.state().arrays.keys()

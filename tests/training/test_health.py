@@ -76,7 +76,7 @@ def finding_kinds(health: Health) -> list[str]:
     return findings
 
 
-def test_non_iid_data_are_no_fault() -> None:
+def test_non_iid_data_are_not_reported() -> None:
     """This node has only two of ten classes, which explains two patterns that would otherwise look like faults.
 
     Its training loss is near 0 at first, and rises once it averages with peers. Its held-out loss, which covers all
@@ -107,7 +107,7 @@ def test_overfitting_needs_a_falling_accuracy() -> None:
     assert finding.kind == "overfitting" and "train.augment" in finding.advice
 
 
-def test_a_long_warm_up_is_no_fault() -> None:
+def test_long_warm_up_is_not_reported() -> None:
     """Random weights give twice the chance loss, and for thousands of steps the rate is too low to change that."""
     rng = random.Random(1)
     for first in (2 * CHANCE_LOSS, CHANCE_LOSS):
@@ -180,7 +180,7 @@ def test_wrong_labels_on_one_node_are_reported_as_strange_data() -> None:
     assert finding_kinds(health) == ["strange data"]
 
 
-def test_barely_predictable_labels_are_no_fault() -> None:
+def test_barely_predictable_labels_are_not_reported() -> None:
     """A loss near chance counts as progress if the accuracy is above chance, or the classes are few."""
     for classes, accuracy, expected in ((2, 0.51, []), (10, 0.16, []), (10, 0.1, ["no progress"])):
         chance_loss = math.log(classes)

@@ -49,15 +49,15 @@ def run_helpers(folder: Path, steps: list[str], helpers: int) -> tuple[list[str]
 
 def test_warm_up_steps_start_after_their_dependencies(tmp_path: Path) -> None:
     """Otherwise several helpers would compile the same functions at the same time."""
-    log, progress = run_helpers(tmp_path, [*SHARED, *helper_pool.LAST], helpers=3)
+    log, progress = run_helpers(tmp_path, [*SHARED, *helper_pool.LAST_KERNEL_BY_STEP], helpers=3)
     begin_index = log.index("begin a step")
     assert all(f"end {name}" in log[:begin_index] for name in SHARED)
     done = log.index("end a step")
     assert all(f"begin {name}" in log[done:] for name in helper_pool.AFTER_TRAINING_STEP)
     assert sorted(log) == sorted(
-        f"{event} {name}" for event in ("begin", "end") for name in (*SHARED, *helper_pool.LAST)
+        f"{event} {name}" for event in ("begin", "end") for name in (*SHARED, *helper_pool.LAST_KERNEL_BY_STEP)
     )
-    assert progress == list(range(len(SHARED) + len(helper_pool.LAST))), "each count is reported once"
+    assert progress == list(range(len(SHARED) + len(helper_pool.LAST_KERNEL_BY_STEP))), "each count is reported once"
 
 
 def test_failed_helper_does_not_block_the_others(tmp_path: Path) -> None:
@@ -74,7 +74,7 @@ def test_no_step_is_missing_after_warm_up() -> None:
     names: list[str] = []
     warm_up(lambda done, total, name: names.append(name))
     assert helper_pool.missing() == []
-    assert set(helper_pool.LAST) <= set(names)
+    assert set(helper_pool.LAST_KERNEL_BY_STEP) <= set(names)
 
 
 def test_has_machine_code_is_true_after_compiling_any_signature() -> None:

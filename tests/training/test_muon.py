@@ -45,12 +45,12 @@ def test_singular_values_100_times_apart_end_within_a_factor_of_two() -> None:
 
 
 @pytest.mark.parametrize("value", [0.0, np.inf, np.nan])
-def test_a_dead_or_diverged_layer_is_left_as_it_is(value: float) -> None:
+def test_orthogonalise_leaves_zero_and_non_finite_matrices_unchanged(value: float) -> None:
     matrix = np.full((3, 4), value)
     assert np.array_equal(orthogonalised(matrix), matrix, equal_nan=True)
 
 
-def test_matrices_follow_muon_and_all_else_follows_nesterov() -> None:
+def test_hidden_matrices_use_muon_and_other_parameters_use_nesterov() -> None:
     segments = np.array([(0, 40, TRAINED), (40, 44, STATISTIC), (50, 62, TRAINED)], SEGMENT)
     hidden = [Slot(0, (2, 2, 2, 1)), Slot(10, (6, 4)), Slot(50, (3, 4))]
     rng = np.random.default_rng(3)

@@ -211,5 +211,5 @@ def test_a_gradient_is_damped_by_how_steep_the_loss_is(name: str, loss: float, s
     The expected damping factor is 1 / (1 + 3 / (2 * loss)), but at least 0.25. Adam is never damped.
     """
     gradient = np.ones(LENGTH, np.float32)
-    Optimizer(TrainSpec(optimizer=name), SEGMENTS, LENGTH).damp(gradient, loss, 0.1, share_min=0.25)
+    Optimizer(TrainSpec(optimizer=name), SEGMENTS, LENGTH).damp(gradient, loss, 0.1, damping_factor_min=0.25)
     assert gradient == pytest.approx(np.where(IS_TRAINED, share, 1.0))

@@ -44,7 +44,7 @@ def test_the_rate_rises_before_the_peak_and_falls_after(first: float, second: fl
         assert before >= after
 
 
-def test_a_newcomer_begins_with_small_steps() -> None:
+def test_joining_node_ramps_up_its_learning_rate() -> None:
     """A node that joins a run has no momentum yet, so its learning rate ramps up.
 
     With a ramp of ten steps, its first step must be a tenth of the usual size.
