@@ -160,7 +160,7 @@ class AuditedStages(EffectStages):
         replica = self._replica
         before = self._x.copy()
         counts = replace(replica.counts)
-        partial_before = replica.applied_in_part
+        partial_before = replica.answers_not_fully_applied
         unreadable_blocks = replica.coder.lost_blocks()
         if isinstance(effect, ev.PickBlocks):
             value = stage.work(value)
@@ -178,7 +178,7 @@ class AuditedStages(EffectStages):
                 before,
                 self._x,
                 unreadable_blocks,
-                replica.applied_in_part > partial_before,
+                replica.answers_not_fully_applied > partial_before,
             )
             return value
         if replica.policy.gives_full_update(effect.peer):

@@ -39,7 +39,7 @@ class LazyTrainer(Trainer):
         return False
 
 
-class WatchedTrainer(LazyTrainer):
+class AfterAuditTrainer(LazyTrainer):
     """Works for a while after each audit, and is lazy otherwise."""
 
     _works_until = 0
@@ -92,7 +92,7 @@ class RandomTrainer(LazyTrainer):
 
 LAZY: dict[str, type[LazyTrainer]] = {
     "lazy": LazyTrainer,
-    "watched": WatchedTrainer,
+    "watched": AfterAuditTrainer,
     "pausing": PausingTrainer,
     "copied": CopyingTrainer,
     "random": RandomTrainer,

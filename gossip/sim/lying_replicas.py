@@ -182,12 +182,12 @@ class Pull(_Liar):
 class Fail(Pull):
     """Makes two of every three exchanges fail, to widen the peers' ranges, and attacks like `Pull` in the third."""
 
-    _exchanges_begun = _exchanges_answered = 0
+    _exchanges_started = _exchanges_answered = 0
 
     def _falsify_offer(self, x: NDArray[np.float32], offer: Offer) -> Offer:
-        self._exchanges_begun += 1
+        self._exchanges_started += 1
         offer = super()._falsify_offer(x, offer)
-        return offer if self._exchanges_begun % 3 == 0 else replace(offer, checks=offer.checks ^ np.uint16(1))
+        return offer if self._exchanges_started % 3 == 0 else replace(offer, checks=offer.checks ^ np.uint16(1))
 
     def _answer_blocks(self, offer: Any, *args: Any) -> tuple[Answer, MixStatistics]:
         answer, statistics = super()._answer_blocks(offer, *args)

@@ -62,11 +62,11 @@ class Disk:
     checkpoints: list[Disk] | None = None  # past checkpoints, oldest first; None if they are not kept
     saved_at: float = 0.0
 
-    def save(self, steps: int, samples: int, notes: dict[str, Any], now: float) -> None:
+    def save(self, steps: int, samples: int, protocol_state: dict[str, Any], now: float) -> None:
         """Write a checkpoint."""
         self.steps = steps
         self.samples = samples
-        self.protocol_state = notes
+        self.protocol_state = protocol_state
         self.saved_at = now
         if self.checkpoints is not None:
             self.checkpoints.append(replace(self, checkpoints=None))
@@ -120,7 +120,7 @@ class IdleWorkers:
         self._samples = self._disk.samples
         self._exchange_s = 0.0
         self._is_stepping = False
-        self._period_began_at = 0.0
+        self._period_started_at = 0.0
         self._ready_at = 0.0
 
     def submit(self, effect: ev.Effect) -> None:
@@ -162,8 +162,8 @@ class IdleWorkers:
                 donor_losses = tuple(ev.DonorLoss(peer, 0.5, 0.5) for peer in donors)  # all donors are equally good
                 untrained_loss = 2.3
                 return ev.DonorsCompared(donor_losses, untrained_loss)
-            case ev.SaveCheckpoint(notes):
-                self._disk.save(self._steps, self._samples, notes, self._world.now())
+            case ev.SaveCheckpoint(protocol_state):
+                self._disk.save(self._steps, self._samples, protocol_state, self._world.now())
                 return ev.CheckpointSaved(self._steps, 1, 0.0, self._timing.exchange_s)
             case ev.Evaluate():
                 return ev.Evaluated(0.5, 1.0, 1)
@@ -175,7 +175,7 @@ class IdleWorkers:
 
     @property
     def _rest_of_step_s(self) -> float:
-        return self._step_s - (self._world.now() - self._period_began_at) % self._step_s
+        return self._step_s - (self._world.now() - self._period_started_at) % self._step_s
 
     def _answer(self, event: ev.Input, duration_s: float) -> None:
         wait_s = self._rest_of_step_s if self._is_stepping else 0.0
@@ -185,7 +185,7 @@ class IdleWorkers:
         self._world.after(self._ready_at - self._world.now(), self._deliver, event)
 
     def _schedule_period(self, generation: int) -> None:
-        self._period_began_at = self._world.now()
+        self._period_started_at = self._world.now()
         batch, step_s = self._batch, self._step_s
         steps = self._every_steps
         while steps > 1 and report_is_due(steps - 1, (steps - 1) * step_s, self._every_steps):

@@ -42,8 +42,8 @@ from gossip.sim.world import World
 
 HEARTBEAT_TIMEOUT_S = 4.0  # a link closes after this long without heartbeats
 # A *stray* message was in transit when its connection broke, and arrives over the next connection within this time.
-STRAY_S = 2.0
-STRAY_TWICE_SHARE = 0.3  # fraction of stray messages that arrive twice
+STRAY_DELAY_S_MAX = 2.0
+STRAY_DUPLICATE_SHARE = 0.3  # fraction of stray messages that arrive twice
 
 
 @dataclass(frozen=True, slots=True)
@@ -320,7 +320,7 @@ class Network:
             or (peer, address) in self._blocked_addresses
         ):
             return timeout_s
-        if not self.routers.lets_in(key, peer):
+        if not self.routers.accepts_connection(key, peer):
             return timeout_s
         is_listening = peer in self._hosts and address in self._hosts[peer].address.split(",")
         return None if is_listening else self._delay_s(key, peer)
@@ -398,9 +398,9 @@ class Network:
 
         rng = self._world.rng
         if rng.random() < self.model.strays:
-            copies = 2 if rng.random() < STRAY_TWICE_SHARE else 1
+            copies = 2 if rng.random() < STRAY_DUPLICATE_SHARE else 1
             for _ in range(copies):
-                self._world.after(STRAY_S * rng.random(), arrive_late)
+                self._world.after(STRAY_DELAY_S_MAX * rng.random(), arrive_late)
 
     def _transmit(
         self,

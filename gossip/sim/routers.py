@@ -42,7 +42,7 @@ class Routers:
     def router_type(self, key: bytes) -> Router:
         return self._routers.get(key, Router.NONE)
 
-    def lets_in(self, dialer: bytes, listener: bytes) -> bool:
+    def accepts_connection(self, dialer: bytes, listener: bytes) -> bool:
         return self.router_type(listener) == Router.NONE or self._share_a_home(dialer, listener)
 
     def listening_address(self, key: bytes, viewer: bytes) -> str:

@@ -62,7 +62,7 @@ EXCHANGE_S_PER_PARAMETER = 5e-9
 # Total CPU time of an exchange divided by that of its tasks. The rest is spent in the network loop and in ZeroMQ.
 EXCHANGE_CPU_FACTOR = 2.3
 
-ARRIVE_WITHIN_S = 1.0  # all other nodes join within this time after the first node has started
+JOIN_WINDOW_S = 1.0  # all other nodes join within this time after the first node has started
 SHARE_STATUS_AFTER_S = 2.0  # with `Plan.together`, the nodes learn each other's speed after this time
 RESTART_DELAY_S = (2.0, 20.0)  # minimum and maximum time from a crash to the restart or replacement
 KEYS_POLL_S = 0.2  # interval between checks of whether bad members should rejoin under new keys
@@ -71,7 +71,7 @@ NODE_BYTES = 150_000  # memory of one node without its model: protocol state, qu
 # With more nodes than this, each node's final model is evaluated on only a subset of the held-out samples.
 FULLY_EVALUATED_MAX = 100
 QUICK_EVALUATION_SAMPLES = 32  # held-out samples per evaluation if `Plan.evaluates_nodes` is False
-OVERSHOOT_REPORTED = 1.2  # the user is told if the run took more than this many times the samples asked for
+OVERSHOOT_WARNING_RATIO = 1.2  # the user is told if the run took more than this many times the samples asked for
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -225,7 +225,7 @@ class Simulation:
             elif plan.together:
                 self._add(())
             else:
-                world.after(self._rng.uniform(0, ARRIVE_WITHIN_S), self._join)
+                world.after(self._rng.uniform(0, JOIN_WINDOW_S), self._join)
         if plan.together:
             self.swarm.share_membership()
             world.after(SHARE_STATUS_AFTER_S, self.swarm.share_membership)
@@ -297,7 +297,7 @@ class Simulation:
         for partition in self.plan.conditions.partitions:
             if partition.at_s >= ended_at:
                 yield f"no partition at {partition.at_s:g} s: the run was over after {ended_at:.1f} s"
-        if samples > OVERSHOOT_REPORTED * requested_samples:
+        if samples > OVERSHOOT_WARNING_RATIO * requested_samples:
             reason = (
                 f"nodes report their {unit} a few times a second, and need some seconds to agree that the"
                 f" run is over; give the run more {unit}, or each step more time (--step, or step_s in "
@@ -346,7 +346,7 @@ class Simulation:
                 self._rejoined_bad_nodes.add(f"n{len(self.histories)}")
             self._add(tuple(self._rng.sample(seeds, min(3, len(seeds)))))
         else:
-            self.swarm.world.after(ARRIVE_WITHIN_S, self._join, is_bad)  # no living node can be dialed yet
+            self.swarm.world.after(JOIN_WINDOW_S, self._join, is_bad)  # no living node can be dialed yet
 
     def _add(self, seeds: tuple[str, ...]) -> None:
         number = len(self.histories)

@@ -48,9 +48,9 @@ class StandInWorkers(InlineWorkers):
         self._fragment_size_factor = self._size_factor * trainer_fragments / fragment_count(blocks)
         self._fragment = 0  # index, in the large model, of the fragment being read or loaded
         self._ledger = machine.ledger
-        self.stages = EffectStages(trainer, self._record_gain)
+        self.stages = EffectStages(trainer, self._record_compression)
 
-    def _record_gain(self, part: str, raw: int, stored: int) -> None:
+    def _record_compression(self, part: str, raw: int, stored: int) -> None:
         self._ledger.record_compression(part, round(raw * self._size_factor), round(stored * self._size_factor))
 
     def _execute(self, effect: ev.Effect) -> None:

@@ -105,7 +105,7 @@ class InlineWorkers(StagedWorkers):
         else:
             self._run_stages(effect, delays_step=self._is_stepping)
 
-    def _save(self, notes: dict[str, Any], duration_s: float) -> None:
+    def _save(self, protocol_state: dict[str, Any], duration_s: float) -> None:
         """Save the trainer's state to the simulated disk, which takes `duration_s` of virtual time."""
         trainer, disk = self._trainer, self._disk
         if not trainer.store.is_finite():
@@ -113,7 +113,7 @@ class InlineWorkers(StagedWorkers):
             return
         disk.steps = trainer.steps
         disk.samples = trainer.samples
-        disk.protocol_state = notes
+        disk.protocol_state = protocol_state
         disk.state = trainer.state()
         size = sum(array.nbytes for array in disk.state.arrays.values())
         self._answer(ev.CheckpointSaved(trainer.steps, size, 0.0, duration_s), duration_s)

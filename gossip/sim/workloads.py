@@ -124,7 +124,7 @@ class Training(Workload):
         replica = trainer.replica
         failed_share = trainer.replica.counts.failed_share
         self.exchanges += replica.counts.applied
-        self.one_sided += replica.applied_in_part + trainer.policy.trust.reverted_late
+        self.one_sided += replica.answers_not_fully_applied + trainer.policy.trust.reverted_late
         if not (trainer.steps or has_swarm_model) or not trainer.store.is_finite():
             return WorkloadResult(trainer.steps, trainer.samples, failed_share=failed_share)
         evaluation = trainer.evaluate(full=on_all_samples)

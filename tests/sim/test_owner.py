@@ -101,9 +101,9 @@ def test_paused_node_with_upload_cap_does_not_busy_loop() -> None:
     If its deadline stayed due during the pause, the node would spin, and the simulator would raise an error.
     """
     swarm = SimSwarm(SEED)
-    pace = Timing(upload_bytes_per_s=20e3, offer_bytes=52_060, answer_bytes=21_144)
-    swarm.add("n0", (), pace)
-    swarm.add("n1", ("n0",), pace)
+    timing = Timing(upload_bytes_per_s=20e3, offer_bytes=52_060, answer_bytes=21_144)
+    swarm.add("n0", (), timing)
+    swarm.add("n1", ("n0",), timing)
     swarm.run(10)
     send_command(swarm, 1, "pause")
     swarm.run(20)
@@ -220,7 +220,7 @@ def test_set_lr_command_reaches_the_trainer() -> None:
     assert kinds.index(ev.SetLearningRate) < kinds.index(ev.StartTraining)
 
 
-def test_banned_node_ends_and_the_others_go_on() -> None:
+def test_banned_node_stops_and_other_nodes_keep_training() -> None:
     """The ban spreads within seconds, and is remembered after a restart."""
     swarm = start_swarm(8)
     banned = swarm.nodes["n3"]

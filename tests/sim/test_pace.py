@@ -26,8 +26,8 @@ MLP_MESSAGE_SIZES = {"offer_bytes": 52_060, "answer_bytes": 21_144}  # measured 
 
 def start_swarm(timings: list[Timing], network: NetworkModel, cap: float = math.inf) -> SimSwarm:
     swarm = SimSwarm(7, AUTO_PACING, network)
-    for number, pace in enumerate(timings):
-        swarm.add(f"n{number}", ("n0",) if number else (), timing=replace(pace, upload_bytes_per_s=cap))
+    for number, timing in enumerate(timings):
+        swarm.add(f"n{number}", ("n0",) if number else (), timing=replace(timing, upload_bytes_per_s=cap))
     assert swarm.run(20, lambda: all(node.node.phase == Phase.TRAINING for node in swarm.alive()))
     return swarm
 

@@ -46,8 +46,8 @@ def start_swarm(count: int, seed: int, settings: SwarmSettings, spread: float = 
     rng = random.Random(seed)
     swarm = SimSwarm(seed, settings, NetworkModel(delay_s=0.02, jitter_s=0.01))
     for number in range(count):
-        pace = Timing(step_s=STEP_S * spread ** rng.random())
-        swarm.add(f"n{number}", (f"n{number // 2}",) if number else (), pace)
+        timing = Timing(step_s=STEP_S * spread ** rng.random())
+        swarm.add(f"n{number}", (f"n{number // 2}",) if number else (), timing)
     return swarm
 
 

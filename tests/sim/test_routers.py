@@ -68,7 +68,7 @@ def test_nodes_on_same_lan_dial_private_addresses() -> None:
     """This works even after both nodes have stopped advertising their addresses, which are unreachable from outside."""
     swarm = swarm_behind_routers()
     for _ in range(2):
-        join(swarm, KEEPS_PORTS, "flat")
+        join(swarm, KEEPS_PORTS, "shared LAN")
     swarm.cut(("n1",), ("n2",))
     swarm.run(40)
     assert not any(swarm.nodes[name].node.membership.address for name in ("n1", "n2"))
@@ -80,13 +80,13 @@ def test_nodes_on_same_lan_dial_private_addresses() -> None:
 def swarm_with_shared_lan(has_public_ip: bool) -> SimSwarm:
     """Start n0 with an open port, n1 on another LAN, and n2 on n0's LAN. n0 advertises an IP or a host name."""
     swarm = SimSwarm(1, SwarmSettings(every_steps=200))
-    swarm.network.routers.put(swarm.key_of("n0"), Router.NONE, "flat")
+    swarm.network.routers.put(swarm.key_of("n0"), Router.NONE, "shared LAN")
     if has_public_ip:
         swarm.addresses["n0"] = swarm.network.routers.listening_address(swarm.key_of("n0"), swarm.key_of("n1"))
     swarm.add("n0")
     join(swarm, KEEPS_PORTS)
     swarm.run(2)
-    join(swarm, KEEPS_PORTS, "flat")
+    join(swarm, KEEPS_PORTS, "shared LAN")
     return swarm
 
 

@@ -122,12 +122,14 @@ def test_quadratic_workload_sends_as_many_bytes_as_full_model(spec: Path, tmp_pa
     """This workload trains only a few parameters, for speed, but its traffic must match the full-size model."""
     spec.write_text(SPEC.replace("dense 16", "dense 4000") + "[exchange]\nevery_steps = 8\nblocks = 0.5\n")
     args = ("--step", "50ms", "--time", "6s", "--workload")
-    toy, idle = (simulate(spec, tmp_path / workload, *args, workload) for workload in ("quadratic", "none"))
-    assert toy["accuracy_min"] > 0.5 and toy["survivors"] == idle["survivors"]
-    sent, modelled = (result["bytes_by_kind"]["exchange"]["sent"] for result in (toy, idle))
+    quadratic_result, no_training_result = (
+        simulate(spec, tmp_path / workload, *args, workload) for workload in ("quadratic", "none")
+    )
+    assert quadratic_result["accuracy_min"] > 0.5 and quadratic_result["survivors"] == no_training_result["survivors"]
+    sent, modelled = (result["bytes_by_kind"]["exchange"]["sent"] for result in (quadratic_result, no_training_result))
     assert sent == pytest.approx(modelled, rel=0.25)
     parameters = sum(layer.parameters for layer in experiment.load(spec).layers)
-    state = toy["bytes_by_kind"]["state"]["sent"]
+    state = quadratic_result["bytes_by_kind"]["state"]["sent"]
     assert state > parameters, "each newcomer gets one byte per parameter, and as much momentum as lz4 leaves"
 
 
@@ -136,7 +138,7 @@ def test_nodes_option_requires_spec() -> None:
     assert outcome.exit_code == 2 and "--nodes needs a SPEC" in outcome.output
 
 
-def test_too_many_nodes_are_refused_with_number_that_fit(
+def test_too_many_nodes_error_says_how_many_fit_in_memory(
     spec: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The memory check must run before any node is allocated."""
@@ -148,6 +150,6 @@ def test_too_many_nodes_are_refused_with_number_that_fit(
 
 
 @pytest.mark.slow
-def test_fault_trial_prints_summary() -> None:
+def test_simulate_without_spec_runs_a_random_fault_test() -> None:
     outcome = CliRunner().invoke(cli, ["simulate", "--seed", "7"])
     assert outcome.exit_code == 0 and outcome.output.startswith("1 trial passed")

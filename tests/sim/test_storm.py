@@ -76,15 +76,15 @@ class JoinStorm:
             self._add(f"n{number}", ("n0",) if number else ())
         assert self.swarm.run(30, lambda: self._all_training(MEMBERS)) and not self.swarm.run(5)
         self.members = self.swarm.alive()
-        self.began_at = self.swarm.world.now()
+        self.started_at = self.swarm.world.now()
         for number in range(self.count):
             self.swarm.world.after(number / self.count, lambda number=number: self._add(f"j{number}", ("n0",)))  # type: ignore[misc]
 
     def run(self, seconds: float) -> list[float]:
         """Run until all newcomers train, and return their sorted joining times in seconds."""
         assert self.swarm.run(seconds, lambda: self._all_training(self.count + 1)), self.describe()
-        began = self.began_at
-        starts = [began + number / self.count for number in range(self.count)]
+        storm_start = self.started_at
+        starts = [storm_start + number / self.count for number in range(self.count)]
         return sorted(
             next(at for at, name, _ in node.events if name == "training") - start
             for node, start in zip(self.joiners(), starts, strict=True)
@@ -95,14 +95,14 @@ class JoinStorm:
 
     def events(self, name: str) -> int:
         return sum(
-            len([at for at, event_name, _ in node.events if event_name == name and at >= self.began_at])
+            len([at for at, event_name, _ in node.events if event_name == name and at >= self.started_at])
             for node in self.swarm.nodes.values()
         )
 
     def describe(self) -> str:
         joining_nodes = [node for node in self.swarm.alive() if node.node.phase == Phase.JOINING]
         return "\n".join(
-            [f"{len(joining_nodes)} still join at {self.swarm.world.now() - self.began_at:.1f} s"]
+            [f"{len(joining_nodes)} still join at {self.swarm.world.now() - self.started_at:.1f} s"]
             + [f"{node.name}: {list(node.events)[-6:]}" for node in joining_nodes[:5]]
         )
 
@@ -143,7 +143,7 @@ def test_hundred_newcomers_join_quickly_without_false_deaths() -> None:
     before = [node.node.lifecycle.last_report.steps for node in storm.members]
     waits = storm.run(60)
     print_summary("100 at once", storm, waits)
-    seconds = storm.swarm.world.now() - storm.began_at
+    seconds = storm.swarm.world.now() - storm.started_at
     assert waits[-1] < 20
     # The original members keep training at more than 90 of their usual 100 steps per second.
     assert all(
@@ -152,7 +152,8 @@ def test_hundred_newcomers_join_quickly_without_false_deaths() -> None:
     )
     assert storm.events("member_dead") == 0
     exchange_counts = [
-        len([at for at, name, _ in n.events if name == "exchange_mixed" and at > storm.began_at]) for n in storm.members
+        len([at for at, name, _ in n.events if name == "exchange_mixed" and at > storm.started_at])
+        for n in storm.members
     ]
     assert min(exchange_counts) > seconds / 2, exchange_counts
 

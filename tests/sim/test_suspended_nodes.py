@@ -99,7 +99,7 @@ def test_member_with_own_data_ends_when_its_only_peer_ends() -> None:
     assert trained_s(swarm, "a") < 12
 
 
-def test_member_that_missed_final_averaging_reports_its_last_common_model() -> None:
+def test_member_that_missed_final_averaging_reports_its_last_averaged_model() -> None:
     swarm = start_swarm("abc", time_s=20.0, has_local_holdout=True)
     swarm.pause("c", 60.0)
     assert swarm.run(100 + ALONE_S, lambda: not swarm.alive())

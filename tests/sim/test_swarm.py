@@ -110,7 +110,7 @@ def test_probes_detect_silent_peer() -> None:
         )
 
 
-def test_clean_departure_is_known_at_once() -> None:
+def test_clean_departure_is_noticed_immediately() -> None:
     """A node announces that it is leaving, so it is never suspected or declared dead."""
     swarm = start_swarm(4)
     swarm.stop("n2")
@@ -181,7 +181,7 @@ def test_healed_partition_becomes_one_swarm_again(seed: int) -> None:
     assert not any(event["given_up"] for node in swarm.alive() for event in node.events_named("partition_over"))
 
 
-def test_two_nodes_reconnect_at_once_after_partition() -> None:
+def test_two_nodes_reconnect_immediately_after_partition() -> None:
     """No third node could bring them together, so neither backs off from dialing."""
     swarm = start_swarm(2, settings=RARE_EXCHANGES)
     swarm.cut(("n0",), ("n1",))
@@ -201,7 +201,7 @@ def test_crashed_node_is_redialed_with_backoff() -> None:
         assert len(node.events_named("link_refused")) == 1
 
 
-def test_seed_that_comes_up_late_is_dialed_again() -> None:
+def test_first_contact_that_starts_late_is_dialed_again() -> None:
     """The nodes of a job start in any order, so a refused first dial must be retried."""
     swarm = SimSwarm(SEED)
     late = swarm.add("late")
@@ -316,7 +316,7 @@ def test_newcomer_gives_up_after_run_has_ended() -> None:
     assert late.engine.finished == "the run ended before this node had its state"
 
 
-def test_others_stay_until_a_late_newcomer_has_the_model() -> None:
+def test_members_stay_until_a_late_newcomer_has_the_model() -> None:
     swarm = start_swarm(2, settings=SwarmSettings(samples_total=60_000, fragments=600))
     assert swarm.run(60, lambda: any(node.node.phase == Phase.SETTLING for node in swarm.alive()))
     late = swarm.add("late", ("n0",))

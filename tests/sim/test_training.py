@@ -47,7 +47,7 @@ class TrainingSwarm:
         every_steps: int = EVERY_STEPS,
         average_momentum: str = "off",
         batch: int | Literal["auto"] = BATCH,
-        is_pace_free: bool = False,
+        is_pacing_auto: bool = False,
         freeze: tuple[str, ...] = (),
         **train: Any,
     ) -> None:
@@ -76,18 +76,18 @@ class TrainingSwarm:
                 average_momentum=average_momentum,
                 momentum=TrainSpec(**self.train).shared_momentum,
                 is_batch_auto=batch == "auto",
-                is_interval_auto=is_pace_free,
-                are_blocks_auto=is_pace_free,
+                is_interval_auto=is_pacing_auto,
+                are_blocks_auto=is_pacing_auto,
             ),
             network,
         )
 
-    def add(self, name: str, shard: int, seeds: tuple[str, ...] = (), pace: Timing | None = None) -> None:
+    def add(self, name: str, shard: int, seeds: tuple[str, ...] = (), timing: Timing | None = None) -> None:
         def workers(machine: Machine) -> InlineWorkers:
             self.trainers[name] = self._trainer(name, shard)
             return InlineWorkers(self.swarm.world, machine, self.trainers[name], self.every_steps)
 
-        self.swarm.add(name, seeds, pace, workers)
+        self.swarm.add(name, seeds, timing, workers)
 
     def accuracy(self, name: str) -> float:
         trainer, data = self.trainers[name], self.dataset

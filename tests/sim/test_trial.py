@@ -29,22 +29,22 @@ from gossip.transfer.transfer import ModelTransfer
 
 # The numbers of seeds that `make test`, `make check` and `make soak` run.
 QUICK_SEEDS, SLOW_SEEDS, SOAK_SEEDS = 1, 16, 200
-PLANTED_SEEDS = 50  # the most trials that may be needed to catch an injected bug; three are enough in practice
+TRIALS_PER_BUG_MAX = 50  # the most trials that may be needed to catch an injected bug; three are enough in practice
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    if "drawn_seed" in metafunc.fixturenames:
+    if "trial_seed" in metafunc.fixturenames:
         requested_seed = metafunc.config.getoption("--swarm-seed")
         slow = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(QUICK_SEEDS, SLOW_SEEDS)]
         soak = [pytest.param(seed, marks=pytest.mark.soak) for seed in range(SLOW_SEEDS, SOAK_SEEDS)]
         metafunc.parametrize(
-            "drawn_seed", [*range(QUICK_SEEDS), *slow, *soak] if requested_seed is None else [requested_seed]
+            "trial_seed", [*range(QUICK_SEEDS), *slow, *soak] if requested_seed is None else [requested_seed]
         )
 
 
-def test_invariants_hold_and_swarm_recovers_after_random_faults(drawn_seed: int) -> None:
+def test_invariants_hold_and_swarm_recovers_after_random_faults(trial_seed: int) -> None:
     """Faults include crashes, restarts, partitions, broken links, pauses, and lost, late or misdirected messages."""
-    run_trial(drawn_seed)
+    run_trial(trial_seed)
 
 
 def test_ci_seeds_cover_every_member_kind() -> None:
@@ -58,7 +58,7 @@ def test_trial_is_deterministic() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [130, 158])
-def test_member_whose_model_was_damaged_returns_to_the_others(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_member_with_corrupted_model_converges_to_its_peers_again(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """With these seeds, misdirected answers corrupt one member's model, so its peers ignore its updates.
 
     The member must still recover, which takes about 90 s with seed 158.
@@ -157,7 +157,7 @@ def test_trials_catch_injected_bug(
 ) -> None:
     """Passing trials are meaningful only if a real bug makes them fail."""
     inject_bug(monkeypatch)
-    for seed in range(PLANTED_SEEDS):
+    for seed in range(TRIALS_PER_BUG_MAX):
         try:
             run_trial(seed)
         except TrialFailed as failure:
@@ -165,7 +165,7 @@ def test_trials_catch_injected_bug(
             print(f"seed {seed}: {text.splitlines()[0]}")
             assert f"gossip simulate --seed {seed}" in text
             return
-    raise AssertionError(f"{PLANTED_SEEDS} trials and nobody noticed")
+    raise AssertionError(f"{TRIALS_PER_BUG_MAX} trials and nobody noticed")
 
 
 def device_adds_twice(patch: pytest.MonkeyPatch) -> None:
