@@ -48,9 +48,8 @@ class CommonSamples:
         size = min(batch, len(self._labels))
         unused_gradient = np.zeros_like(x)
         batch_starts = range(0, max(1, min(samples, len(self._labels)) - size + 1), size)
-        return sum(self._loss_and_grad(slice(first, first + size), x, unused_gradient) for first in batch_starts) / len(
-            batch_starts
-        )
+        losses = [self._loss_and_grad(slice(first, first + size), x, unused_gradient) for first in batch_starts]
+        return sum(losses) / len(losses)
 
     def _loss_and_grad(self, part: slice, x: NDArray[np.float32], gradient: NDArray[np.float32]) -> float:
         return self._model.loss_and_grad(x, self._images[part], self._labels[part], gradient)

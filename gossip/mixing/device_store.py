@@ -69,6 +69,7 @@ class DeviceStore(ParameterStore):
         # Start at a random block, so that members do not all offer the same blocks.
         self._next_block = int(np.random.default_rng(seed).integers(model.blocks))
         self._regions = Regions(model.blocks, seed)
+        # `| 1` makes the strides odd, so that the samples do not line up with the rows of a tensor.
         self._stride = model.trained_blocks // RULE_SAMPLE_BLOCKS | 1
         self._rule_blocks = np.arange(0, model.trained_blocks, self._stride, dtype=np.int32)
         stride = model.trained_blocks // MOMENTS_SAMPLE_BLOCKS | 1

@@ -236,7 +236,7 @@ class Outliers:
         peer.strikes = min(strikes_max, peer.strikes + 1) if is_far else max(0, peer.strikes - strikes_removed)
         peer.is_reported = peer.strikes > 0 if peer.is_reported else peer.strikes == strikes_max
         if (peer.is_reported and has_majority) != (key in self.ignored):
-            self.ignored = tuple(sorted({*self.ignored} ^ {key}))
+            self.ignored = tuple(sorted({*self.ignored} ^ {key}))  # add or remove this key
 
     def _geometric_average(self, mean: float, value: float) -> float:
         return float(mean * (value / mean) ** (1 / self._config.known_from)) if mean else value

@@ -6,7 +6,7 @@ learning rate. The *defence* is the set of checks that reject harmful updates fr
 set of samples that represents the data of all nodes. The *final averaging* follows the last training step, and gives
 all nodes the same model.
 
-Every kind of trainer uses this class, through its `Replica`. The defence checks each update first, and the rule
+Every trainer uses `ExchangePolicy`, through its `Replica`. The defence checks each update first, and the rule
 receives only the part that the defence has accepted.
 """
 
@@ -57,7 +57,7 @@ class ExchangePolicy:
         self.controls = self._controls_at(0.0)  # the rule's settings for the next step
         self.steps = 0
         self._is_paused = False
-        self._run_start: tuple[int, float] | None = None  # steps and progress when we began to train, or resumed
+        self._run_start: tuple[int, float] | None = None  # steps and progress when training started or resumed
 
     # -- For the replica -----------------------------------------------------------------------------
 
@@ -90,9 +90,8 @@ class ExchangePolicy:
         """Record the distance between a peer's offer and our blocks, relative to the norm of our blocks."""
         state = self.rule_state
         distance = min(distance, 1.0)  # unrelated models are about that far apart
-        state.distance += (DISTANCE_RISE_WEIGHT if distance > state.distance else DISTANCE_FALL_WEIGHT) * (
-            distance - state.distance
-        )
+        weight = DISTANCE_RISE_WEIGHT if distance > state.distance else DISTANCE_FALL_WEIGHT
+        state.distance += weight * (distance - state.distance)
 
     @property
     def outer_momentum(self) -> float:
@@ -240,7 +239,7 @@ class ExchangePolicy:
         return config.enabled and (steps % config.gradient_every_steps == 0 or gradient_count < config.known_from)
 
     def on_new_state(self) -> None:
-        """Prepare for training to begin or resume, possibly with another x."""
+        """Prepare for training to start or resume, possibly with another x."""
         self.trust.forget_updates()
         self._low_rank_trust.forget_updates()
         self._rule.reset(self.rule_state)

@@ -161,6 +161,8 @@ class Replica:
         """
         self.policy.rule_state.budget = budget
         sends_projections = with_projections and self.projecting.is_active
+        # Decide how the moments are sent. From here on, `with_moments` means that they are attached to the blocks,
+        # rather than to the projections.
         if not self.store.has_second_moments:
             with_moments = with_moments and self.store.shares_momentum
         elif sends_projections and self.projecting.has_factors:
@@ -169,9 +171,8 @@ class Replica:
         elif with_square_means:
             with_moments = self.policy.controls.second_moments > 0
         if sends_projections:
-            fraction = min(
-                fraction, (self._blocks_max_with_projections(bits, with_moments) - 1) / self.store.layout.exchanged
-            )
+            blocks_max = self._blocks_max_with_projections(bits, with_moments)
+            fraction = min(fraction, (blocks_max - 1) / self.store.layout.exchanged)  # - 1: the count is rounded up
         count = min(math.ceil(fraction * self.store.exchanged / BLOCK), self.coder.blocks_max(bits, with_moments))
         blocks = self._choose(count, skip_in_flight, peer, turn)
         if not blocks.size:
@@ -184,9 +185,8 @@ class Replica:
             if not blocks.size:
                 return None
             self._record_drift(blocks)
-            offer = self._offer_blocks(
-                blocks, bits, self._quantise_moments(moments, blocks, with_square_means), is_compact
-            )
+            quantised_moments = self._quantise_moments(moments, blocks, with_square_means)
+            offer = self._offer_blocks(blocks, bits, quantised_moments, is_compact)
         pending_offers = sum(not open_offer.is_timed_out for open_offer in self._open.values())
         self._open[exchange_id] = _OpenOffer(offer.offered, self.policy.steps)
         self.in_flight[blocks] += 1
@@ -258,7 +258,7 @@ class Replica:
         """
         blocks = offer.part.blocks
         peer_projections = offer.projections
-        if self.coder.needs_survey:
+        if self.coder.needs_survey:  # the codec needs every block's drift before its first exchange
             self.store.survey(self.coder, self._drift, 0)
         crossing_blocks = [
             self._open[exchange_id].offered.blocks for exchange_id in crossing if exchange_id in self._open
@@ -280,6 +280,7 @@ class Replica:
         x = self.store.x
         blocks = offer.blocks
         is_coarse = self._coarse_mask(blocks)
+        # The defence needs our own drift, which `offer` normally records. Record it here if we have made no offer yet.
         if self.policy.judges_by_distance and self.policy.steps and not self.counts.offers:
             self.coder.measure(x, self._drift, blocks)
             self._record_drift(blocks)
@@ -494,10 +495,9 @@ class Replica:
         if mixed.size != is_mixed.size:
             peer_moments = peer_moments.only(is_mixed)
         if isinstance(moments, SecondMoments):
-            return moments.mix(
-                rows,
-                peer_moments if isinstance(peer_moments, SquareMeans) else SquareMeans.from_legacy_format(peer_moments),
-            )
+            if not isinstance(peer_moments, SquareMeans):
+                peer_moments = SquareMeans.from_legacy_format(peer_moments)
+            return moments.mix(rows, peer_moments)
         if isinstance(moments, np.ndarray) and isinstance(peer_moments, Momentum):
             return int(
                 momentum_kernels.mix(

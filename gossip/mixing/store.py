@@ -56,7 +56,7 @@ class ParameterStore(ABC):
 
         Args:
             coder: The coder that `coder()` returned.
-            drift: float32[blocks], |x - ref|^2 or -1 where that is not finite. Measured blocks are overwritten.
+            drift: float32[blocks], |x - ref|^2 or -1 if that is not finite. Measured blocks are overwritten.
             offered: How many blocks the next offer will hold; 0 if the coder needs a survey before an answer.
 
         Returns:

@@ -31,7 +31,7 @@ def test_array_store_needs_whole_blocks_of_float32(x: np.ndarray) -> None:
 @pytest.mark.usefixtures("surveyed_in_parts")
 def test_partial_surveys_reach_every_block() -> None:
     """Each survey covers only some blocks. Every block must get its turn, and offers must use current values."""
-    i, j = pair(array_store, 3, movement=0.1)
+    i, j = pair(array_store, seed=3, movement=0.1)
     for _ in range(30):
         i.exchange_with(j, 0.25)
         j.exchange_with(i, 0.25)
@@ -49,7 +49,7 @@ def test_load_restarts_the_survey() -> None:
     If loading did not restart the survey, the median would stay unknown, and every exchange would measure the whole
     model.
     """
-    member, donor = pair(array_store, 1)
+    member, donor = pair(array_store, seed=1)
     for _ in range(2):
         member.exchange_with(donor, 0.25)
     fragment = donor.replica.fragment(0)

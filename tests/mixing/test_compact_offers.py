@@ -81,10 +81,8 @@ def run_exchanges(members: tuple[Member, Member], **options: object) -> tuple[in
 def test_a_compact_exchange_removes_more_distance_for_each_byte(new_store: NewStore) -> None:
     plain_bytes, plain_residual = run_exchanges(pair(new_store, blocks=60))
     compact_bytes, compact_residual = run_exchanges(pair(new_store, blocks=60), is_compact=True)
-    assert (
-        compact_bytes < 0.82 * plain_bytes
-        and (1 - compact_residual) / compact_bytes > 1.15 * (1 - plain_residual) / plain_bytes
-    )
+    assert compact_bytes < 0.82 * plain_bytes
+    assert (1 - compact_residual) / compact_bytes > 1.15 * (1 - plain_residual) / plain_bytes
 
 
 def test_compact_five_bit_offer_is_more_precise_than_plain_four_bit_offer(new_store: NewStore) -> None:

@@ -37,7 +37,7 @@ def make_trainer(*freeze: str, order_seed: int = 1, has_initial_weights: bool = 
     model = build_model(LAYERS, RECIPE.mean, RECIPE.std, frozen=frozen, start={} if has_initial_weights else None)
     spec = TrainSpec(batch=16, learning_rate=0.05)
     trainer = Trainer(spec, 1, model, DATASET, np.arange(2_000), order_seed=order_seed)
-    trainer.begin(0)
+    trainer.begin(ramp_steps=0)
     trainer.progress = 0.3
     return trainer
 
@@ -55,7 +55,7 @@ def exchange(offerer: Trainer, peer: Trainer, number: int, fraction: float = 1.0
 
 def test_frozen_tracks_whole_blocks_and_partly_frozen_ones() -> None:
     """Of three blocks, the middle one is entirely frozen, and the other two partly."""
-    segments = np.array([(0, 200, TRAINED), (600, 700, STATISTIC)], SEGMENT)
+    segments = np.array([(0, 200, TRAINED), (600, 700, STATISTIC)], SEGMENT)  # (start, end, kind)
     frozen = Frozen(segments, 710)
     assert frozen.blocks.tolist() == [False, True, False] and frozen.exchanged == 2 * BLOCK and frozen.any
     x = np.arange(3 * BLOCK, dtype=np.float32)
@@ -139,7 +139,7 @@ def test_newcomer_restores_frozen_layers_if_it_has_the_initial_weights(has_initi
     newcomer.x[: newcomer.model.dim] = 0.5
     download(newcomer, donor)
     newcomer.accept_download()
-    newcomer.begin(0)
+    newcomer.begin(ramp_steps=0)
     end = donor.model.layout["3.conv.bias"].end
     assert np.array_equal(newcomer.x[:end], donor.x[:end]) == has_initial_weights
     assert newcomer.x[:end] == pytest.approx(donor.x[:end], abs=0.01)

@@ -202,11 +202,17 @@ def trainer_momentum(trainer: Trainer) -> np.ndarray:
 
 
 def exchange(offerer: Trainer, responder: Trainer, with_momentum: bool) -> tuple[ev.Input, ev.Input]:
-    offer = run_effect(offerer, ev.PickBlocks(7, 0.5, False, with_momentum))
+    offer = run_effect(
+        offerer, ev.PickBlocks(exchange_id=7, fraction=0.5, skip_in_flight=False, with_momentum=with_momentum)
+    )
     assert isinstance(offer, ev.OfferReady) and offer.body is not None
-    answer = run_effect(responder, ev.Respond(b"a", Header(PayloadKind.OFFER, 0, 7, 0), offer.body))
+    answer = run_effect(
+        responder, ev.Respond(b"a", Header(PayloadKind.OFFER, incarnation=0, number=7, step=0), offer.body)
+    )
     assert isinstance(answer, ev.AnswerReady)
-    return answer, run_effect(offerer, ev.Apply(b"b", Header(PayloadKind.ANSWER, 0, 7, 0), answer.body))
+    return answer, run_effect(
+        offerer, ev.Apply(b"b", Header(PayloadKind.ANSWER, incarnation=0, number=7, step=0), answer.body)
+    )
 
 
 def test_an_exchange_averages_momentum_when_the_offer_says_so(glyphs: Dataset) -> None:

@@ -45,7 +45,7 @@ def test_pair_mean_takes_a_momentum_step(new_store: NewStore) -> None:
         mean = total(i, j) / 2
         assert i.exchange_with(j).offerer.failed == 0
         anchor = mean if anchor is None else anchor
-        assert np.abs(total(i, j) / 2 - (mean + MU * (mean - anchor))).max() < 2e-4, "anchors have 16 bits"
+        assert np.abs(total(i, j) / 2 - (mean + MU * (mean - anchor))).max() < 2e-4, "beyond 16-bit rounding error"
         anchor = mean
 
 
@@ -63,7 +63,7 @@ def test_outer_momentum_amplifies_common_movement_more_than_differences(count: i
 
     (movement, spread), (plain_movement, plain_spread) = movement_and_spread(MU), movement_and_spread(0.0)
     assert movement / plain_movement == pytest.approx(1 / (1 - MU), rel=0.1)
-    assert spread / plain_spread < 0.85 / (1 - MU), "a higher learning rate would raise both alike"
+    assert spread / plain_spread < 0.85 / (1 - MU), "the spread must grow less than the common movement"
 
 
 def test_movements_below_the_anchors_resolution_add_up() -> None:
@@ -83,7 +83,7 @@ def test_exchange_averages_the_outer_step(new_store: NewStore) -> None:
         step_all([i, j], 0.0)
         spread = np.linalg.norm(i.x - j.x)
         i.exchange_with(j)
-    assert np.linalg.norm(i.x - j.x) < 0.7 * spread, "only the rounding is left"
+    assert np.linalg.norm(i.x - j.x) < 0.7 * spread, "only the quantisation error should remain"
 
 
 def test_a_block_that_is_not_finite_gets_no_anchor() -> None:

@@ -39,13 +39,13 @@ def outliers() -> Outliers:
 
 
 def test_distant_peer_is_ignored_immediately_and_reported_later(outliers: Outliers) -> None:
-    assert not any(run_rounds(outliers, 1, 50, CONFIG.report_from - 1)) and not outliers.ignored
-    assert not any(run_rounds(outliers, 1, 50, 1)) and outliers.ignored == (OTHER,)
+    assert not any(run_rounds(outliers, healthy=1, other=50, count=CONFIG.report_from - 1)) and not outliers.ignored
+    assert not any(run_rounds(outliers, healthy=1, other=50, count=1)) and outliers.ignored == (OTHER,)
 
 
 def test_reported_peer_is_accepted_only_after_staying_near(outliers: Outliers) -> None:
-    run_rounds(outliers, 1, 50)
-    verdicts = run_rounds(outliers, 1, 1)
+    run_rounds(outliers, healthy=1, other=50)
+    verdicts = run_rounds(outliers, healthy=1, other=1)
     assert not any(verdicts[: CONFIG.report_from // 2]) and verdicts[-1] and not outliers.ignored
 
 
@@ -57,42 +57,42 @@ def test_peer_at_four_times_the_median_is_ignored_only_if_unrelated(
 
     Only the random weights are also further away than the norm of our own weights.
     """
-    assert set(run_rounds(outliers, 1, 4, norm=norm)) == {is_accepted}
+    assert set(run_rounds(outliers, healthy=1, other=4, norm=norm)) == {is_accepted}
 
 
 def test_newcomer_to_a_converged_swarm_is_accepted(outliers: Outliers) -> None:
-    run_rounds(outliers, 1, 1)
-    run_rounds(outliers, 0.001, 0.001)
+    run_rounds(outliers, healthy=1, other=1)
+    run_rounds(outliers, healthy=0.001, other=0.001)
     assert accepts(outliers, b"newcomer", 1)
 
 
 def test_rounding_error_of_a_download_makes_no_outlier(outliers: Outliers) -> None:
-    assert all(run_rounds(outliers, 1e-4, 7e-3, norm=1))
+    assert all(run_rounds(outliers, healthy=1e-4, other=7e-3, norm=1))
 
 
 @pytest.mark.parametrize(("steps", "is_accepted"), [(10, False), (120, True)])
 def test_much_faster_peer_may_be_further(outliers: Outliers, steps: int, is_accepted: bool) -> None:
     outliers.on_steps(HEALTHY, 10, 10)
     outliers.on_steps(OTHER, steps, 10)
-    assert run_rounds(outliers, 1, 30, 1) == [is_accepted]
+    assert run_rounds(outliers, healthy=1, other=30, count=1) == [is_accepted]
 
 
 def test_outlier_stays_ignored_when_the_healthy_peer_has_left(outliers: Outliers) -> None:
-    run_rounds(outliers, 1, 50)
+    run_rounds(outliers, healthy=1, other=50)
     assert not any(accepts(outliers, OTHER, 50) for _ in range(5 * CONFIG.horizon))
     assert not accepts(outliers, OTHER, 1, is_training=False)
 
 
 def test_outlier_stays_ignored_if_its_updates_cannot_be_decoded(outliers: Outliers) -> None:
-    run_rounds(outliers, 1, 50)
+    run_rounds(outliers, healthy=1, other=50)
     nothing_decoded = Distance(measured=0.0, undecoded_share=1.0, undecoded_distance_min=2.0)
     assert not any(outliers.accepts(OTHER, nothing_decoded, lambda: 1e3, True) for _ in range(50))
 
 
 def test_member_far_from_all_peers_accepts_their_updates(outliers: Outliers) -> None:
-    run_rounds(outliers, 1, 1)
+    run_rounds(outliers, healthy=1, other=1)
     accepts(outliers, OTHER, 100)
-    assert all(run_rounds(outliers, 100, 100)) and not outliers.ignored
+    assert all(run_rounds(outliers, healthy=100, other=100)) and not outliers.ignored
 
 
 def test_single_distant_peer_is_reported_and_then_accepted(outliers: Outliers) -> None:
@@ -109,11 +109,11 @@ def test_member_that_hardly_drifts_does_not_dispute_a_near_peer(outliers: Outlie
 
 
 def test_reported_peer_stays_ignored_while_its_learning_rate_is_too_high(outliers: Outliers) -> None:
-    run_rounds(outliers, 1, 50)
+    run_rounds(outliers, healthy=1, other=50)
     outliers.still_faulty = [OTHER]
-    assert not any(run_rounds(outliers, 1, 4))
+    assert not any(run_rounds(outliers, healthy=1, other=4))
     outliers.still_faulty = []
-    assert run_rounds(outliers, 1, 4)[-1]
+    assert run_rounds(outliers, healthy=1, other=4)[-1]
 
 
 def test_many_new_peers_neither_shift_the_median_nor_fill_the_memory(outliers: Outliers) -> None:

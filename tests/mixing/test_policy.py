@@ -57,7 +57,7 @@ def restarted(trainer: Trainer, change=lambda counters: None, **options: bool) -
     counters = json.loads(json.dumps(state.counters, allow_nan=False))
     change(counters)
     restored.restore(TrainerState(state.arrays, counters))
-    restored.begin(0)
+    restored.begin(ramp_steps=0)
     return restored
 
 
@@ -77,7 +77,7 @@ def test_a_restart_remembers_which_peer_did_harm(attacked: Trainer) -> None:
     """Otherwise an attacker would get a clean record whenever a spot machine is replaced."""
     restored = restarted(attacked)
     assert restored.policy.trust.distrusted == {BAD}
-    assert receive(restored, BAD, 1e-3) == pytest.approx(0.0, abs=1e-2), "it is still ignored"
+    assert receive(restored, BAD, 1e-3) == pytest.approx(0.0, abs=1e-2), "the bad peer must still be ignored"
     assert receive(restored, HONEST[0], 1e-3) == pytest.approx(1.0, abs=0.3)
 
 

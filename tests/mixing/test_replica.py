@@ -120,7 +120,7 @@ def test_offer_avoids_blocks_last_mixed_with_the_same_peer(new_store: NewStore) 
 
 def test_exchanges_without_training_converge(new_store: NewStore) -> None:
     """As at the end of a run, the ranges shrink with the distance, down to the resolution of float32."""
-    i, j = pair(new_store, 7)
+    i, j = pair(new_store, seed=7)
     assert converges(i, j, 1.0, rounds=60, distance=1e-5)
 
 
@@ -138,7 +138,7 @@ def test_padding_stays_zero(new_store: NewStore) -> None:
 
 def test_warm_up_does_not_affect_an_open_exchange(new_store: NewStore) -> None:
     """A training loop may compile the kernels while another loop in the same process waits for an answer."""
-    (i, j), (same_i, same_j) = pair(new_store, 8), pair(new_store, 8)
+    (i, j), (same_i, same_j) = pair(new_store, seed=8), pair(new_store, seed=8)
     same_i.exchange_with(same_j)
     offer = i.offer()
     warm_up()
@@ -207,7 +207,7 @@ def test_offer_has_full_size_when_blocks_are_newer_than_restored_counters(
 ) -> None:
     """A large checkpoint is written while exchanges go on, so its blocks may be newer than its count of exchanges."""
     monkeypatch.setattr("gossip.mixing.selection.EXACT_MAX", 5)
-    i, j = pair(new_store, 1)
+    i, j = pair(new_store, seed=1)
     counters = i.replica.counters()
     for _ in range(3):
         i.exchange_with(j)
@@ -219,19 +219,19 @@ def test_offer_has_full_size_when_blocks_are_newer_than_restored_counters(
 
 
 def test_giving_up_an_offer_twice_releases_its_blocks_only_once(new_store: NewStore) -> None:
-    i, _ = pair(new_store, 1)
+    i, _ = pair(new_store, seed=1)
     assert i.offer(exchange_id=1) is not None
     assert i.offer(exchange_id=2) is None
     assert (i.replica.in_flight == 1).all()
     i.replica.give_up(1)
     assert i.offer(exchange_id=3) is not None
     i.replica.give_up(1)
-    assert (i.replica.in_flight == 1).all(), "the newer offer still holds them"
+    assert (i.replica.in_flight == 1).all(), "the blocks must stay in flight for the newer offer"
 
 
 def test_late_answer_keeps_the_sum(new_store: NewStore) -> None:
     """A late answer is scaled by its own offer's ranges, even if our ranges have changed since."""
-    i, j = pair(new_store, 2)
+    i, j = pair(new_store, seed=2)
     before = total(i, j)
     answer, _ = j.respond(i.offer(exchange_id=1))
     i.replica.give_up(1)
@@ -240,7 +240,7 @@ def test_late_answer_keeps_the_sum(new_store: NewStore) -> None:
     assert i.offer(exchange_id=2) is not None
     i.apply(answer, 1)
     assert np.abs(total(i, j) - before).max() <= 1e-5
-    assert (i.replica.in_flight == 1).all(), "the newer offer still holds them"
+    assert (i.replica.in_flight == 1).all(), "the blocks must stay in flight for the newer offer"
 
 
 @pytest.mark.parametrize("is_late", [True, False], ids=["late", "in time"])
@@ -273,7 +273,7 @@ def test_answer_to_a_closed_exchange_raises(new_store: NewStore, is_forgotten: b
 
 
 def test_answer_to_another_offer_raises(new_store: NewStore) -> None:
-    i, j = pair(new_store, 3)
+    i, j = pair(new_store, seed=3)
     answer, _ = j.respond(i.offer(exchange_id=1))
     i.offer(1 / 3, exchange_id=2, skip_in_flight=False)
     with pytest.raises(InvariantError, match="to an offer of 4"):
@@ -300,7 +300,7 @@ def test_simultaneous_offers_average_each_block_once(new_store: NewStore) -> Non
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, 1.5 * MAGNITUDE_MAX])
 def test_block_that_is_not_finite_is_neither_offered_nor_mixed(new_store: NewStore, bad: float) -> None:
-    i, j = pair(new_store, 4)
+    i, j = pair(new_store, seed=4)
     i.rows[5, 17] = bad
     i_before, j_before = i.rows[5].copy(), j.rows[5].copy()
     assert i.offer().blocks.tolist() == [block for block in range(BLOCKS) if block != 5]
@@ -313,7 +313,7 @@ def test_block_that_is_not_finite_is_neither_offered_nor_mixed(new_store: NewSto
 
 
 def test_non_finite_block_is_averaged_again_after_the_user_repairs_it(new_store: NewStore) -> None:
-    i, j = pair(new_store, 4)
+    i, j = pair(new_store, seed=4)
     good = i.rows[5].copy()
     i.rows[5, 17] = np.nan
     assert j.exchange_with(i).offerer.failed == 1
@@ -324,7 +324,7 @@ def test_non_finite_block_is_averaged_again_after_the_user_repairs_it(new_store:
 
 
 def test_offer_with_a_far_wider_range_is_refused(new_store: NewStore) -> None:
-    i, j = pair(new_store, 5)
+    i, j = pair(new_store, seed=5)
     offer = i.offer()
     before = j.x.copy()
     _, stats = j.respond(replace(offer, range_codes=offer.range_codes + np.uint8(40)))
@@ -400,10 +400,8 @@ def test_lost_block_is_replaced_in_the_next_exchange(new_store: NewStore) -> Non
     before = [peer.rows[DIVERGED_BLOCK].copy() for peer in others]
     for peer in others[:LOST_AFTER]:
         subject.exchange_with(peer)
-    assert (
-        subject.replica.coder.lost_blocks().tolist() == [DIVERGED_BLOCK]
-        and np.abs(subject.rows[DIVERGED_BLOCK]).max() > 5
-    )
+    assert subject.replica.coder.lost_blocks().tolist() == [DIVERGED_BLOCK]
+    assert np.abs(subject.rows[DIVERGED_BLOCK]).max() > 5
     stats = subject.exchange_with(others[0]).offerer
     peer_values = others[0].rows[DIVERGED_BLOCK]
     assert stats.replaced_blocks == (DIVERGED_BLOCK,) and stats.failed == 0
@@ -509,7 +507,7 @@ def add_near_peers(member: Member) -> None:
 
 @pytest.mark.parametrize("outlier_offers", [True, False])
 def test_outlier_is_ignored_and_still_moves_towards_us(new_store: NewStore, outlier_offers: bool) -> None:
-    outlier, healthy = pair(new_store, 2)
+    outlier, healthy = pair(new_store, seed=2)
     add_near_peers(healthy)
     before = healthy.x.copy()
     distance = norm(outlier.x - healthy.x)
@@ -520,7 +518,7 @@ def test_outlier_is_ignored_and_still_moves_towards_us(new_store: NewStore, outl
 
 def test_distant_running_statistics_make_no_outlier(new_store: NewStore) -> None:
     """With non-IID data, honest members' running statistics are much further apart than their weights."""
-    i, j = pair(new_store, 3, movement=1e-4)
+    i, j = pair(new_store, seed=3, movement=1e-4)
     add_near_peers(j)
     j.replica.has_statistics[0] = True
     i.rows[0] += np.random.default_rng(0).normal(0, 0.1, BLOCK).astype(np.float32)
@@ -532,7 +530,7 @@ def test_distant_running_statistics_make_no_outlier(new_store: NewStore) -> None
 @pytest.mark.parametrize("fraction", [1.0, 0.5])
 def test_responder_that_drops_part_of_an_update_keeps_the_sum(new_store: NewStore, fraction: float) -> None:
     """The answer contains only the accepted part of the update, so both members move by the same amount."""
-    i, j = pair(new_store, 2)
+    i, j = pair(new_store, seed=2)
     accept_only(j, 0.1)
     before = total(i, j)
     j_before = j.x.copy()
@@ -548,7 +546,7 @@ def test_offerer_that_drops_part_of_an_update_changes_the_sum(new_store: NewStor
 
     Each of the offerer's coordinates then either moves by the opposite amount, or is unchanged.
     """
-    i, j = pair(new_store, 2, movement=0.0)
+    i, j = pair(new_store, seed=2, movement=0.0)
     accept_only(i, 0.6)
     i.x += np.float32(0.01)
     before = total(i, j)
@@ -665,7 +663,7 @@ def test_second_moments_reach_a_member_without_gradients(new_store: NewStore, sc
     for _ in range(12):
         assert exchange_moments(member, other) == BLOCKS
     roots = np.sqrt(member.adam.squares / before)
-    assert np.median(roots[: DIM // 2]) > 3_000, "about as large as where it has gradients"
+    assert np.median(roots[: DIM // 2]) > 3_000, "the tiny moments should grow to the size of the other half"
     assert 0.3 < np.median(roots[DIM // 2 :]) < 1.1
 
 
@@ -745,7 +743,7 @@ def test_exchange_counts_add_up(new_store: NewStore) -> None:
         assert sum(getattr(member_counts, name) for member_counts in counts) == 13
     assert (
         sum(member_counts.blocks_mixed + member_counts.blocks_failed for member_counts in counts) == 2 * 13 * BLOCKS
-    ), "seen by both sides"
+    ), "both members of an exchange count its blocks"
     assert all(member_counts.blocks_failed and member_counts.failed_share for member_counts in counts[:2])
     for member in members:
         assert not member.replica.in_flight.any()

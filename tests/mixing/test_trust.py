@@ -80,7 +80,7 @@ def test_large_update_is_reverted_only_if_it_raises_the_loss() -> None:
     model = Quadratic()
     for peer in HONEST:
         model.receive(model.update(peer, 0.01))
-    assert model.receive(model.update(BAD, 0.1)) == 1.0, "it does no harm"
+    assert model.receive(model.update(BAD, 0.1)) == 1.0, "a large but harmless update must be accepted"
     before = model.x.copy()
     assert model.receive(model.update(BAD, 0.01, bias=2.0)) == 0.0
     np.testing.assert_allclose(model.x, before, atol=1e-6)
@@ -159,7 +159,7 @@ def test_persistent_peer_is_accepted_only_if_it_lowers_the_loss(bias: float, sha
         assert all(model.receive(model.update(peer, 0.02)) > 0.5 for peer in HONEST)
         accepted_share = model.receive(model.update(BAD, 0.02, bias))
     assert accepted_share == share
-    assert model.trust.checks < 15, "each fresh gradient costs a step"
+    assert model.trust.checks < 15, "fresh gradients must be rare, since each takes as long as a training step"
 
 
 @pytest.mark.parametrize(("norm", "is_fully_accepted"), [(0.02, True), (0.05, False)])
