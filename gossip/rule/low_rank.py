@@ -136,9 +136,18 @@ class LowRank:
         max_norm: float,
         apply_update: ApplyUpdate,
     ) -> bytes:
-        """Move x and the momentum towards an offer, and return the encoded answer, or b"" if x has not moved.
+        """Move x and the momentum towards a peer's projections.
 
-        `before` holds the projections of x from before its blocks were exchanged. `max_norm` limits |D|.
+        Args:
+            x: The model.
+            momentum: The optimizer's momentum, if it has any.
+            offer: The peer's decoded projections.
+            before: The projections of x from before the blocks of this exchange were averaged.
+            max_norm: The largest allowed norm of the update D.
+            apply_update: Adds the update to x, or rejects it.
+
+        Returns:
+            The encoded answer, or b"" if x has not moved.
         """
         subspace = offer.subspace
         group = offer.subspace.group

@@ -43,7 +43,7 @@ class OuterMomentum:
 
     def __init__(self, blocks: int) -> None:
         self._levels = np.zeros((0, BLOCK), np.int16)
-        self._scales = np.zeros(blocks, np.float32)  # 0 where a block has no anchor
+        self._scales = np.zeros(blocks, np.float32)  # 0 if a block has no anchor
 
     def step(self, blocks: Blocks, values: Floats, momentum: float) -> Floats:
         """Move the anchors of blocks that are about to be averaged, and return their outer step, float32[n, BLOCK].

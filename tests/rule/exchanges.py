@@ -38,11 +38,11 @@ def offer(trainer: Any, share: float, moments: bool = False, projections: bool =
 
 
 def respond(trainer: Any, body: bytes) -> Any:
-    return run_effect(trainer, ev.Respond(b"i", Header(PayloadKind.OFFER, 0, 1, 0), body))
+    return run_effect(trainer, ev.Respond(b"i", Header(PayloadKind.OFFER, incarnation=0, number=1, step=0), body))
 
 
 def apply(trainer: Any, body: bytes) -> Any:
-    return run_effect(trainer, ev.Apply(b"j", Header(PayloadKind.ANSWER, 0, 1, 0), body))
+    return run_effect(trainer, ev.Apply(b"j", Header(PayloadKind.ANSWER, incarnation=0, number=1, step=0), body))
 
 
 def exchange(offerer: Any, responder: Any, share: float, moments: bool = False) -> None:

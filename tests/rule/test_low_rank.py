@@ -162,5 +162,6 @@ def test_tensors_take_turns_and_one_that_is_too_large_is_left_out() -> None:
     tensors = [*TENSORS, Tensor(SIZE, 4096, 2048), Tensor(SIZE + 2 * PARAMETERS_MAX, 8, 1)]
     low_rank = LowRank(tensors, 1)
     groups = [low_rank.next_group(2, 10**6) for _ in range(4)]
+    # A group's key is (index of its first tensor, number of tensors, rank).
     assert [group and group.key for group in groups] == [(0, 2, 2), None, (3, 1, 2), (0, 2, 2)]
     assert not low_rank.fits_all(2)
