@@ -118,7 +118,7 @@ def decode_answer(body: bytes, offered: Offered) -> Answer:
     range_codes = take_range_codes(reader, blocks_offered, code_min=1)
     lost_count = offered.lost
     if lost_count and not failed[offered.range_codes == 0].all():
-        raise malformed("failed_bitmap: a block that was asked for whole cannot have been mixed")
+        raise malformed("failed_bitmap: a block whose copy was requested must be marked as failed")
     coordinates = (blocks_offered - int(np.count_nonzero(failed))) * BLOCK
     take_levels = _take_huffman if offered.is_compact else _take_planes
     levels = take_levels(reader, coordinates, offered.bits)

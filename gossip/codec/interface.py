@@ -75,7 +75,7 @@ class Applied(NamedTuple):
     scales: Vector  # float32[n], the value of one level in each block
     failed: Mask  # bool[n], true for the blocks that could not be averaged
     context: Any  # private data for the coder's later calls in this exchange
-    failures: int
+    failures: int  # number of failed blocks
     refusals: int  # blocks that failed because the peer was too far away
     gap_squares: float  # |peer - x|^2 over the mixed blocks
     squares: float  # |x|^2 over the mixed blocks

@@ -158,7 +158,7 @@ def decode_offer(body: bytes, n_blocks: int, closed: np.ndarray | None = None) -
     blocks = take_blocks(reader, n_blocks, offer_blocks_max(BITS[0], False), closed)
     range_codes = take_range_codes(reader, blocks.size, code_min=0)
     if (lost := range_codes.tobytes().count(0)) > LOST_MAX:
-        raise malformed(f"{lost} blocks asked for whole, expected at most {LOST_MAX}")
+        raise malformed(f"{lost} block copies requested, expected at most {LOST_MAX}")
     checks = take_array(reader, "checks", blocks.size, "<u2")
     received_syndromes = None
     is_compact = reader.has_more and reader.next_bytes == 0

@@ -77,7 +77,8 @@ class Group:
             [(start - self.span.start, *shape, min(rank, *shape)) for start, *shape in group_tensors], np.int64
         )
         self._rows, self._columns = (np.repeat(self.shapes[:, axis], self.shapes[:, 3]) for axis in (1, 2))
-        self.projections, self.directions = int(self._rows.sum()), int(self._columns.sum())  # numbers of values
+        self.projections = int(self._rows.sum())  # number of values in all projections
+        self.directions = int(self._columns.sum())  # number of values in all directions
         self.direction_bytes = (self.directions + 1) // 2
         self.rounded_bytes = 4 * self._rows.size + self.projections
         self.factor_bytes = int(self.shapes[:, 1:3].sum())

@@ -58,7 +58,7 @@ class UnreadableBlocks:
         self._failed_by[blocks] = 0
 
     def on_failed(self, blocks: NDArray[np.int32], peer: bytes) -> None:
-        """Record that `peer` could not read these blocks, in an exchange that we began."""
+        """Record that `peer` could not read these blocks, in an exchange that we started."""
         number = self._peers.setdefault(peer, len(self._peers))
         self._failed_by[blocks] |= np.uint16(1 << number % _PEER_BITS)
 

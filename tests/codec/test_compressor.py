@@ -179,7 +179,7 @@ def test_offer_that_fails_in_respond_is_reported_as_unreadable() -> None:
     i.offer()
     trainer = SimpleNamespace(replica=j.replica, store_thread=WorkerThread.TRAINER, steps=1)
     body = i.coder.encode_offer(i.last_offer._replace(payload=b"short")).body
-    effect = ev.Respond(b"i", Header(PayloadKind.OFFER, 0, 1, 0), body)
+    effect = ev.Respond(b"i", Header(PayloadKind.OFFER, incarnation=0, number=1, step=0), body)
     decode, mix, _ = EffectStages(trainer).chain(effect)  # type: ignore[arg-type]
     assert isinstance(mix.work(decode.work(None)), ev.PayloadUnreadable)
 

@@ -184,7 +184,7 @@ def test_offer_requesting_too_many_lost_blocks_is_refused() -> None:
     n = LOST_MAX + 1
     offer = random_offer(np.random.default_rng(1), n, offered=n)
     offer.range_codes[:] = 0
-    with pytest.raises(PeerError, match=f"{n} blocks asked for whole, expected at most {LOST_MAX}"):
+    with pytest.raises(PeerError, match=f"{n} block copies requested, expected at most {LOST_MAX}"):
         decode_offer(encode_offer(offer, n).body, n)
 
 
