@@ -57,7 +57,8 @@ class Snapshot:
         free = shutil.disk_usage(path.parent).free
         if size > free:
             raise SpecError(
-                f"{path.parent} has {free / 1e9:.2f} GB free, and a copy of the model takes {size / 1e9:.2f}: {DISK_FULL_ADVICE}"
+                f"{path.parent} has {free / 1e9:.2f} GB free, and a copy of the model takes {size / 1e9:.2f}: "
+                f"{DISK_FULL_ADVICE}"
             )
         with _writing(path), path.open("wb") as file:
             for blocks in form.fragments():

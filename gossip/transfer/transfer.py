@@ -44,7 +44,7 @@ class Received(NamedTuple):
 
     values: Vector  # float32[n, BLOCK]
     noise: Vector  # float32[n], the rms rounding error of each block
-    range_codes: NDArray[np.uint8]  # 0 where the sender's ranges are not known
+    range_codes: NDArray[np.uint8]  # 0 if the sender's ranges are not known
     momentum: Vector | None
 
 
@@ -141,7 +141,15 @@ class ModelTransfer:
         self._expects_download = True
 
     def keep(self, donor: bytes, index: int, body: bytes, is_audited: bool) -> None:
-        """Store a fragment that `decode` has validated. Keep every donor's copy if `is_audited`, else the latest."""
+        """Store a fragment that `decode` has validated.
+
+        Args:
+            donor: The key of the peer that sent it.
+            index: The fragment's index.
+            body: The encoded fragment.
+            is_audited: Whether this fragment is fetched from several donors, to compare them. If so, every donor's copy
+                is kept; otherwise only the latest copy.
+        """
         if not self._expects_download:  # the fragment arrived after the download ended
             return
         self._arrived = self._arrived or self.new_fragment_buffer()
@@ -168,11 +176,9 @@ class ModelTransfer:
         losses = []
         for donor in donors:
             other_donors = donors_except(donor)
-            losses.append(
-                DonorLoss(
-                    donor, loss_with(donor, *other_donors), loss_with(*other_donors) if other_donors else loss_untrained
-                )
-            )
+            loss = loss_with(donor, *other_donors)
+            loss_without = loss_with(*other_donors) if other_donors else loss_untrained
+            losses.append(DonorLoss(donor, loss, loss_without))
         best = min(losses, key=lambda entry: entry.loss if math.isfinite(entry.loss) else math.inf).peer
         self._donors = best, *donors_except(best)
         return DonorsCompared(tuple(losses), loss_untrained)

@@ -56,6 +56,7 @@ def send_half(donor: Trainer, newcomer: Trainer, half: int, peer: bytes, is_audi
 
 
 def losses_by_donor(comparison: DonorsCompared) -> dict[bytes, tuple[float, float]]:
+    """Map each donor to the loss with its fragments, and the loss without them."""
     return {entry.peer: (entry.loss, entry.loss_without) for entry in comparison.losses}
 
 
@@ -114,13 +115,12 @@ def test_accepted_download_has_the_better_donors_model_and_momentum(donor: Train
         send_half(donor, newcomer, half, A, is_audited=True)
         send_half(other, newcomer, half, B, is_audited=True)
     comparison = newcomer.compare_donors((A, B))
-    assert (
-        losses_by_donor(comparison)[A][0] < losses_by_donor(comparison)[B][0] < comparison.untrained
-        and distrusted_donors(comparison) == []
-    )
+    assert losses_by_donor(comparison)[A][0] < losses_by_donor(comparison)[B][0] < comparison.untrained
+    assert distrusted_donors(comparison) == []
     newcomer.accept_download()
     assert np.allclose(newcomer.x, donor.x, atol=0.02) and not np.allclose(newcomer.x, other.x, atol=0.02)
     newcomer_momentum, donor_momentum = (trainer.optimizer.arrays["momentum"] for trainer in (newcomer, donor))
+    # Rounding to 8 bits changes a value by at most 1/254 of the largest magnitude.
     assert np.abs(newcomer_momentum - donor_momentum).max() <= np.abs(donor_momentum).max() / 253
 
 

@@ -258,6 +258,7 @@ def test_download_in_8_bits_includes_momentum_and_quantisation_ranges() -> None:
         receiver.keep(A, request.index, sender.encode(request).body, is_audited=False)
     receiver.compare_donors([A], None, rows_reader(START))
     receiver.accept()
+    # Rounding to 8 bits changes a value by at most 1/254 of the largest magnitude.
     assert np.abs(newcomer.x - donor.x).max() <= np.abs(donor.x).max() / 253
     assert np.abs(loaded - momentum).max() <= np.abs(momentum).max() / 253
     assert np.array_equal(newcomer.replica.store.ref, newcomer.x)
