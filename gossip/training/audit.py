@@ -118,7 +118,7 @@ class Judge:
         agrees = cosine >= config.gradient_cosine_min and 1 / ratio_max <= norm_ratio <= ratio_max
         if loss > config.gradient_loss_min and not agrees:
             reason = (
-                f"its gradient is not that of its samples: cosine {cosine:.2f}, norm ratio {norm_ratio:.2f}, expected 1"
+                f"its gradient does not match its samples: cosine {cosine:.2f}, norm ratio {norm_ratio:.2f}, expected 1"
             )
             return Verdict("unsound", reason, measurements)
         outcome, reason = self._judge_losses(steps, work, claims, measurements)

@@ -43,7 +43,8 @@ class Batches:
             class_weights: The value of `train.class_weights`.
         """
         self._dataset = dataset
-        self.weights = weights_for(class_weights, dataset)  # float64[classes]; None where classes are not weighted
+        self.weights = weights_for(class_weights, dataset)  # float64[classes]; None if classes are not weighted
+        # Only weights from this node's private data are later adjusted to the class counts of all nodes.
         self._own_weights = self.weights if dataset.is_own and not dataset.is_given else None
         self._largest_class = int(np.bincount(dataset.train_labels).argmax()) if self._own_weights is not None else 0
         if isinstance(samples, ChunkSampler):
@@ -69,7 +70,7 @@ class Batches:
         )
 
     def on_swarm_classes(self, samples: Mapping[int, int]) -> None:
-        """Adjust the class weights to the whole swarm's held-out sample counts, by class.
+        """Adjust the class weights, given the number of held-out samples in each class over all nodes.
 
         Any thread may call it. It takes effect from the next epoch.
         """

@@ -256,7 +256,7 @@ class EffectStages:
 
         return [Stage(WorkerThread.TRAINER, copy), Stage(WorkerThread.SAVER, write)]
 
-    # -- The rest ------------------------------------------------------------------------------------
+    # -- Other effects -------------------------------------------------------------------------------
 
     def _scale_rate(self, factor: float) -> None:
         self._trainer.rate_scale = self._replica.policy.rule_state.scale = factor

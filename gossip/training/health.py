@@ -206,9 +206,8 @@ class Health:
 
     def _compare_data(self, train_loss: float, held_out: float, is_certain: bool = False) -> None:
         """Report this node's data if the training loss is high while the held-out loss is low."""
-        fails_on_own_data = train_loss > self._config.strange_data_entropy_share * max(
-            self._label_entropy, self._learned_loss
-        )
+        reference_loss = max(self._label_entropy, self._learned_loss)
+        fails_on_own_data = train_loss > self._config.strange_data_entropy_share * reference_loss
         is_strange = self._fits_only_held_out(train_loss, held_out) and (fails_on_own_data or is_certain)
         observation = f"the loss is {train_loss:.3g} at step {self._step:,}"
         self._report_if_confirmed(is_strange, "", _strange_data(observation, held_out), is_certain)
@@ -223,13 +222,12 @@ class Health:
             target_accuracy: The accuracy at which the run was meant to end; 0 for none.
         """
         config = self._config
-        is_good = accuracy >= config.good_accuracy or 0 < target_accuracy <= accuracy + self._accuracy_margin(
-            accuracy, samples
-        )
+        has_reached_target = 0 < target_accuracy <= accuracy + self._accuracy_margin(accuracy, samples)
+        is_good = accuracy >= config.good_accuracy or has_reached_target
         self._report_if_confirmed(steps < config.enough_steps and not is_good, "", Finding(
             "too few steps",
             f"the run ended after only {steps:,} step{'' if steps == 1 else 's'}",
-            "a model needs hundreds or thousands to learn, so this one is probably far from its best",
+            "a model needs hundreds or thousands of steps to learn, so this model is probably far from its best",
             "a longer run (--time, train.samples), a smaller model, or a machine that is less busy",
         ), is_certain=True)  # fmt: skip
 
@@ -282,7 +280,8 @@ class Health:
         ))  # fmt: skip
         # Advise a higher learning rate only if no other problem was found, since it would not help a broken model.
         is_first_finding = not self._reported and not self._has_high_loss
-        self._report_if_confirmed(0 < update_ratio < config.update_ratio_min and is_near_chance and is_first_finding, name, Finding(
+        is_too_small = 0 < update_ratio < config.update_ratio_min
+        self._report_if_confirmed(is_too_small and is_near_chance and is_first_finding, name, Finding(
             "updates too small",
             f"one step changes {name} by {update_ratio:.1g} of its weights",
             "the learning rate is far too low",

@@ -96,7 +96,7 @@ class Helpers:
             self._changed.notify_all()
 
     def _next_step(self) -> str:
-        """Wait until a step may begin, and return its name. Return "" if none is left."""
+        """Wait until a step may start, and return its name. Return "" if none is left."""
         with self._changed:
             while self._waiting:
                 if name := next(filter(self._may_start, self._waiting), ""):

@@ -251,8 +251,8 @@ class Optimizer:
     def damp(self, gradient: Vector, loss: float, rate: float, damping_factor_min: float) -> None:
         """Scale the gradient down in place, so that a step's predicted gain does not far exceed the loss.
 
-        The factor is 1 / (1 + rate |gradient|^2 / (2 loss)), but at least damping_factor_min: the step size of Orvieto & Xiao
-        2024 (NGN, arXiv 2407.04358). Adam is left alone, since the size of its steps is bounded anyway.
+        The factor is 1 / (1 + rate |gradient|^2 / (2 loss)), but at least `damping_factor_min`. This is the step size
+        of Orvieto & Xiao 2024 (NGN, arXiv 2407.04358). Adam is not damped, since its steps are bounded anyway.
         """
         if self.has_second_moments or loss <= 0.0:
             return

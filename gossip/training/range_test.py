@@ -135,7 +135,7 @@ def suggest(curve: Curve, config: RangeTestConfig = RANGE_TEST_DEFAULTS) -> Sugg
     steepest = float(curve.rates[int(slopes.argmin())])
     reason = "where the loss falls fastest"
     if curve.diverged_at is None:
-        advice = f"no rate up to {curve.rates[-1]:.3g} was too high, so try a higher last one"
+        advice = f"no rate up to {curve.rates[-1]:.3g} was too high, so try a higher maximum rate"
         return Suggestion(steepest, steepest, f"{reason}; {advice}")
     # Suggest the larger of the steepest rate and a tenth of the diverging rate. This was compared with the best of
     # seven fixed rates in nine settings (MNIST and synthetic glyphs; MLP and LeNet; momentum 0.9, momentum 0 and

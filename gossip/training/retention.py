@@ -155,10 +155,9 @@ class Retention:
         exponentials = np.exp(logits - logits.max(1, keepdims=True))
         batch_probabilities = (exponentials / exponentials.sum(1, keepdims=True))[:, self.labels].mean(0)
         probability_max = min(config.probability_max, config.probability_sum_max / len(self.labels))
-        target = (
-            np.clip(anchor_probabilities[self.labels], config.probability_min, probability_max)
-            if anchor_probabilities.size
-            else np.minimum(batch_probabilities, probability_max)
-        )
+        if anchor_probabilities.size:
+            target = np.clip(anchor_probabilities[self.labels], config.probability_min, probability_max)
+        else:
+            target = np.minimum(batch_probabilities, probability_max)
         error = (batch_probabilities - target) / np.maximum(target, config.probability_min)
         return np.asarray(np.minimum(config.bias_gain * error, 1.0), np.float32)

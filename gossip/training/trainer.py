@@ -162,12 +162,9 @@ class Trainer:
         self._dataset = dataset
         self.health = self._new_health()
         # A `ChunkSampler` draws from representative parts of the data set, so its labels need not be inspected.
-        own_labels = (
-            dataset.train_labels[shard[:: len(shard) // SAMPLED_LABELS_MAX + 1]]
-            if isinstance(shard, np.ndarray)
-            else None
-        )
-        self._own_labels = own_labels
+        self._own_labels: NDArray[np.uint16] | None = None
+        if isinstance(shard, np.ndarray):
+            self._own_labels = dataset.train_labels[shard[:: len(shard) // SAMPLED_LABELS_MAX + 1]]
         is_weighted_table = self.batches.weights is not None and dataset.train_images.shape[1] == 1
         self._probe_size = PROBE_ROWS_WEIGHTED if is_weighted_table else PROBE_SAMPLES
         self._choose_probe()
@@ -178,7 +175,7 @@ class Trainer:
         labels = dataset.train_labels
         if isinstance(shard, ChunkSampler):  # use the chunks that have arrived: each represents the whole data set
             self._use_common_samples(evenly_spaced_samples(images, labels, shard.round_indices()))
-        elif dataset.is_own:
+        elif dataset.is_own:  # private data: common samples are available only once peers have shared some
             self._shared.add(images, labels, self.batches.resample_by_weight(shard))
         else:
             self._use_common_samples(
@@ -382,9 +379,8 @@ class Trainer:
         """Return the loss and accuracy on all held-out samples if `full`, otherwise on the probe."""
         if full:
             evaluation = Evaluation.combine_parts(list(self.evaluate_in_slices()))
-            return replace(
-                _with_class_scores(evaluation, self._dataset.test_labels[: len(evaluation.predictions)]), scores=()
-            )
+            evaluated_labels = self._dataset.test_labels[: len(evaluation.predictions)]
+            return replace(_with_class_scores(evaluation, evaluated_labels), scores=())
         evaluation = common = self.evaluate_probe()
         if not self._spec.early_stop_after:
             return evaluation
@@ -495,7 +491,7 @@ class Trainer:
         if not math.isfinite(float(np.sum(state.arrays["x"], dtype=np.float64))):
             raise DataError("the state's x is not finite")
         if counters.get("order_seed") != self._order_seed:
-            raise DataError("the state was trained in the order of another key")
+            raise DataError("the state belongs to a node with another key, which draws its samples in another order")
         try:
             self.batches.sampler.restore(counters["sampler"])
             self.replica.restore_counters(counters["mixer"])

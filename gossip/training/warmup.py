@@ -114,6 +114,7 @@ class _TinyModel:
     def optimize(self) -> None:
         model, x, gradient = self._model()
         states = np.zeros((2, model.dim), np.float32)
+        # The values of the hyperparameters do not matter here, only their types.
         optimizer.sgd(model.segments, x, gradient, states[0], 0.1, 0.9, 0.0, False)
         optimizer.adamw(model.segments, x, gradient, *states, 1, 0.1, 0.9, 0.999, 1e-8, 0.0)
         optimizer.clip(model.segments, gradient, 1.0)

@@ -99,7 +99,7 @@ def test_work_with_deflation_is_sound() -> None:
 def test_work_on_other_samples_is_unsound(judge: Judge, work: Work) -> None:
     """Copying another member's work fails, because each step's samples follow from the member's own key."""
     verdict = audit(judge, work, OTHER_KEY)
-    assert verdict.outcome == "unsound" and "its gradient is not" in verdict.why, verdict
+    assert verdict.outcome == "unsound" and "its gradient does not match" in verdict.why, verdict
 
 
 def test_invented_losses_are_found_though_the_gradient_is_right(judge: Judge, work: Work) -> None:

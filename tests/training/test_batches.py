@@ -29,7 +29,9 @@ def make_trainer(dataset: Dataset, *augment: str) -> Trainer:
 
 
 def test_without_augmentation_a_batch_is_the_picked_samples(glyphs: Dataset) -> None:
-    batches, reference = (Batches(glyphs, np.arange(50, 90), 64, 3, Augmentation()) for _ in range(2))
+    batches, reference = (
+        Batches(glyphs, np.arange(50, 90), batch_max=64, order_seed=3, augmentation=Augmentation()) for _ in range(2)
+    )
     for batch in (64, 7, 33):
         indices = reference.sampler.next_batch(batch)
         images, labels = batches.next(batch, 0)
@@ -41,7 +43,9 @@ def test_padding_has_the_mean_colour(glyphs: Dataset) -> None:
 
     Four of the nine possible vertical shifts move an image down, and so fill its top row with padding.
     """
-    images, _ = Batches(glyphs, np.arange(100), 64, 3, Augmentation(margin=4)).next(64, 0)
+    images, _ = Batches(glyphs, np.arange(100), batch_max=64, order_seed=3, augmentation=Augmentation(margin=4)).next(
+        64, 0
+    )
     mean = round(255 * RECIPE.mean[0])
     assert 0.25 < (images[:, 0] == mean).all((1, 2)).mean() < 0.65
 

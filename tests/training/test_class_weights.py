@@ -67,7 +67,7 @@ def make_dataset(*samples: int, is_own: bool = False) -> Dataset:
 
 def make_batches(dataset: Dataset, choice: str, rows: Any = None) -> Batches:
     rows = np.arange(len(dataset.train_labels)) if rows is None else rows
-    return Batches(dataset, rows, 2_000, 3, Augmentation(), choice)
+    return Batches(dataset, rows, batch_max=2_000, order_seed=3, augmentation=Augmentation(), class_weights=choice)
 
 
 def test_an_epoch_has_equally_many_samples_of_each_class() -> None:

@@ -123,7 +123,7 @@ def make_trainer(optimizer: str = "deflated", **model: object) -> Trainer:
     train = {"optimizer": optimizer, "learning_rate": 0.02, "warmup": 0.0}
     table = {"name": "small", "data": {"recipe": "glyphs"}, "model": {"layers": layers} | model, "train": train}
     trainer = lone_trainer(from_table(table), load_dataset(find_recipe("glyphs")), np.arange(500))
-    trainer.begin(0)
+    trainer.begin(ramp_steps=0)
     return trainer
 
 

@@ -39,7 +39,7 @@ def test_healthy_losses_are_not_reported(seed: int) -> None:
     losses = [2.3 * math.exp(-step / 400) * rng.lognormvariate(0, 0.6) + 0.01 for step in range(4_000)]
     losses[1_000] = 9.0
     assert loss_findings(losses) == [], f"seed {seed}"
-    assert loss_findings(losses[2_000:]) == [], f"seed {seed}: a node that comes back, or begins with a trained model"
+    assert loss_findings(losses[2_000:]) == [], f"seed {seed}: a restart from a trained model must not be reported"
 
 
 def test_falling_loss_above_chance_is_not_reported() -> None:
@@ -52,7 +52,7 @@ def test_a_loss_that_rises_is_reported_within_fifty_steps() -> None:
     falling_losses = [2.3 * math.exp(-step / 100) for step in range(500)]
     (step, kind), *more = loss_findings([*falling_losses, *[3.5] * 100])
     assert kind in ("loss above its start", "loss far above its best") and step < 550
-    assert len(more) <= 1, "each kind once"
+    assert len(more) <= 1, "each kind of finding is reported only once"
     watch = LossWatch(CHANCE_LOSS)
     findings = [
         finding for step, loss in enumerate([*falling_losses, *[3.5] * 400]) for finding in watch.on_loss(step, loss)
@@ -173,7 +173,7 @@ def test_trainer_reports_nothing_early_in_a_long_warm_up() -> None:
 
 def test_wrong_labels_on_one_node_are_reported_as_strange_data() -> None:
     """The model fits the held-out samples, so the cause is this node's data and not the learning rate."""
-    good_evaluation = Evaluation(0.2, 0.95, np.zeros(250, np.uint16))
+    good_evaluation = Evaluation(loss=0.2, accuracy=0.95, predictions=np.zeros(250, np.uint16))
     health = Health({}, CHANCE_LOSS, lambda: good_evaluation)
     for step in range(1_000):
         health.on_loss(step, 4.0)

@@ -112,7 +112,7 @@ def make_trainer(dataset: Dataset, optimizer: str, order_seed: int = 1, **settin
     spec = TrainSpec(optimizer=optimizer, learning_rate=0.003, warmup=0.0, **settings)  # type: ignore[arg-type]
     model = build_model(LAYERS, RECIPE.mean, RECIPE.std, batch=32)
     trainer = Trainer(spec, 1, model, dataset, np.arange(500), order_seed=order_seed)
-    trainer.begin(0)
+    trainer.begin(ramp_steps=0)
     return trainer
 
 
@@ -142,7 +142,7 @@ def test_a_newcomer_starts_with_zero_moments(glyphs: Dataset) -> None:
     np.testing.assert_allclose(newcomer.x, donor.x, atol=np.abs(donor.x).max() / 127)
     evaluations = donor.evaluate_probe(), newcomer.evaluate_probe()
     assert abs(evaluations[0].loss - evaluations[1].loss) < 0.1
-    newcomer.begin(0)
+    newcomer.begin(ramp_steps=0)
     assert newcomer.step() < max(early_losses)
     assert newcomer.optimizer.updates == 1
 

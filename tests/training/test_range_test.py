@@ -67,7 +67,7 @@ def test_suggest_takes_larger_of_steepest_rate_and_tenth_of_diverging_rate() -> 
     early = suggest(make_curve(falling_losses, 0.05))
     assert early.rate == early.steepest == pytest.approx(0.01, rel=0.2) and "falls fastest" in early.reason
     never = suggest(make_curve(falling_losses, None))
-    assert never.rate == never.steepest and "higher last one" in never.reason
+    assert never.rate == never.steepest and "higher maximum rate" in never.reason
 
 
 @pytest.mark.parametrize("losses", [[2.3] * 200, [2.3 + 0.01 * k for k in range(200)], [math.nan] * 3, [math.inf]])

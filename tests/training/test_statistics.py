@@ -42,7 +42,7 @@ def make_trainer(dataset: Dataset, order_seed: int) -> Trainer:
     shard = np.flatnonzero(dataset.train_labels % 2 == order_seed % 2)
     spec = TrainSpec(learning_rate=0.05, warmup=0.0, weight_decay=0.001, clip=5.0)
     trainer = Trainer(spec, 1, model, dataset, shard, order_seed=order_seed)
-    trainer.begin(0)
+    trainer.begin(ramp_steps=0)
     return trainer
 
 
