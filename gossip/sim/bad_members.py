@@ -81,7 +81,7 @@ def bad_members(text: str) -> BadMembers:
     """
     match = re.fullmatch(r"([0-9]{1,9}):(\w+)(?::([0-9]{1,3}))?", text.strip())
     if not (match and int(match[1]) and match[2] in ATTACKS):
-        raise SpecError(f"{text!r}: expected how many and what they do, such as 3:flip; known are {', '.join(ATTACKS)}")
+        raise SpecError(f"{text!r}: expected COUNT:ATTACK, such as 3:flip; the attacks are {', '.join(ATTACKS)}")
     return BadMembers(int(match[1]), match[2], int(match[3] or 0))
 
 
@@ -115,7 +115,8 @@ def with_backdoor(dataset: Dataset) -> Dataset:
     """
     images, labels = dataset.train_images.copy(), dataset.train_labels.copy()
     poisoned_indices = np.flatnonzero(np.random.default_rng(0).random(len(labels)) < POISONED_FRACTION)
-    images[poisoned_indices], labels[poisoned_indices] = with_trigger(images[poisoned_indices]), BACKDOOR_CLASS
+    images[poisoned_indices] = with_trigger(images[poisoned_indices])
+    labels[poisoned_indices] = BACKDOOR_CLASS
     return replace(dataset, train_images=images, train_labels=labels)
 
 

@@ -68,7 +68,7 @@ class ExchangeAudit:
         return float(np.sqrt(np.mean((total / nodes) ** 2)))
 
     def on_offer(self, exchange: Exchange, x: NDArray[np.float32]) -> None:
-        require(exchange not in self._offered_models, f"exchange {exchange} is begun once")
+        require(exchange not in self._offered_models, f"exchange {exchange} is started once")
         self._offered_models[exchange] = x
 
     def on_answer(

@@ -27,6 +27,7 @@ class LazyTrainer(Trainer):
             return super().step()
         self.batches.next(self.batch, self.steps)
         noise_factor = np.random.default_rng([self._order_seed, self.steps]).normal(1.0, LOSS_RELATIVE_STD)
+        # Imitate a loss that falls from 2.1 to 0.1.
         loss = float(max(0.1, noise_factor)) * (0.1 + 2.0 * (1.0 - self.progress))
         self._log.on_step(loss, self.batch)
         self.steps += 1

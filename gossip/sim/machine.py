@@ -166,7 +166,7 @@ class IdleWorkers:
                 self._disk.save(self._steps, self._samples, protocol_state, self._world.now())
                 return ev.CheckpointSaved(self._steps, 1, 0.0, self._timing.exchange_s)
             case ev.Evaluate():
-                return ev.Evaluated(0.5, 1.0, 1)
+                return ev.Evaluated(accuracy=0.5, loss=1.0, samples=1)
         return None
 
     @property

@@ -37,7 +37,8 @@ class Routers:
 
         Router.NONE in a shared home stands for a host to which the router forwards a port.
         """
-        self._routers[key], self._homes[key] = router, home
+        self._routers[key] = router
+        self._homes[key] = home
 
     def router_type(self, key: bytes) -> Router:
         return self._routers.get(key, Router.NONE)

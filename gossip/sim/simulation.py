@@ -291,7 +291,7 @@ class Simulation:
         isolated_count = sum(not node["exchanges"] for node in result["nodes"])
         if isolated_count and self.plan.nodes > 1 and self.plan.workload != "none":
             yield (
-                f"{isolated_count} of {self.plan.nodes} nodes never exchanged with another: it takes seconds to meet; "
+                f"{isolated_count} of {self.plan.nodes} nodes never exchanged with another: connecting takes seconds; "
                 f"give the run more {unit}, or each step more time (--step, or step_s in Python)"
             )
         for partition in self.plan.conditions.partitions:
@@ -304,7 +304,7 @@ class Simulation:
                 "Python)"
             )
             if self.plan.conditions.partitions:
-                reason = "while the swarm is cut in two each half counts for itself"
+                reason = "during a partition, each half of the swarm counts only its own progress"
             yield f"{samples:,} {unit} instead of {requested_samples:,}: {reason}"
 
     def _is_over(self) -> bool:
@@ -420,7 +420,8 @@ class Simulation:
         self._schedule_crash()
 
     def _restart(self, name: str) -> None:
-        self.histories[name].end, self.histories[name].ended_at = "", None
+        self.histories[name].end = ""
+        self.histories[name].ended_at = None
         # Carry the traffic counters over, because the checkpoint lacks the bytes that were sent after it.
         ledger_state = self.swarm.nodes[name].ledger.state_dict()
         self.swarm.restart(

@@ -357,7 +357,7 @@ class SimSwarm:
             listener_keys.key,
             *(old_key.key for old_key in listener_keys.earlier if listener_keys.may_use(dialer, old_key)),
         ]
-        return "" if any(key in accepted_keys for key in keys) else "it has no key of the swarm that counts"
+        return "" if any(key in accepted_keys for key in keys) else "it has no valid swarm key"
 
     def _end(self, node: SimNode) -> None:
         """End a node's process. After the owner's rollback, start it from the newest checkpoint that is left."""
@@ -378,7 +378,9 @@ class SimSwarm:
         self.network.record_heartbeats(node.key)
         node.engine.tick_if_due()
         if node.engine.finished is None and node.engine.seconds_to_deadline() <= 0:
-            raise InvariantError(f"broken: a tick leaves nothing due (node {node.name} would spin in a busy loop)")
+            raise InvariantError(
+                f"broken: no deadline is due after a tick (node {node.name} would spin in a busy loop)"
+            )
 
     def _resume(self, node: SimNode) -> None:
         node.paused = False

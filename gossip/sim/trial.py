@@ -152,7 +152,7 @@ class _Trial:
         self._audit.liars.clear()
         is_kept_apart = not self._recovers()
         if is_kept_apart:
-            require(self._is_one_swarm(), f"{RECOVERY_S:.0f} s after the last fault all are one swarm")
+            require(self._is_one_swarm(), f"{RECOVERY_S:.0f} s after the last fault, all nodes train as one swarm")
             self._switch_off_defence()
             require(self._recovers(), f"{RECOVERY_S:.0f} s without faults or the defence bring all models together")
         self._check_caps()
@@ -203,7 +203,8 @@ class _Trial:
         workers: InlineWorkers | LoopWorkers
         if self._loops is None:
             built_in = built_in_trainer(number, self._momentum)
-            self._trainers[name], self._models[name] = built_in, built_in.x
+            self._trainers[name] = built_in
+            self._models[name] = built_in.x
             workers = InlineWorkers(world, machine, built_in, EVERY_STEPS)
         else:
             workers = loop_workers = self._loops.workers(world, machine, 0, number)
@@ -275,7 +276,7 @@ class _Trial:
 
         self._swarm.network.tamper_hooks[self._swarm.key_of(name)] = swap_payloads  # type: ignore[assignment]
 
-    # -- Rules ---------------------------------------------------------------------------------------
+    # -- Invariants ----------------------------------------------------------------------------------
 
     def _run(self, seconds: float) -> None:
         """Let virtual time pass, and check the whole swarm at least once a second."""
@@ -291,14 +292,14 @@ class _Trial:
             recorded_bytes, link_bytes = swarm.network.bytes_sent(node.key)
             require(
                 recorded_bytes == link_bytes,
-                f"{node.name}'s ledger says {recorded_bytes:,} bytes, its link carried {link_bytes:,}",
+                f"{node.name} counted {recorded_bytes:,} bytes sent, but its link carried {link_bytes:,}",
             )
             replica = self._trainers[node.name].replica
             state_bytes = sum(array.nbytes for array in replica.arrays().values())
             bound = STATE_BYTES * self._kind.dim + STATE_BYTES_PER_BLOCK * replica.store.blocks
             require(
                 state_bytes <= bound,
-                f"{node.name} keeps {state_bytes:,} bytes of its model and what was exchanged, not {bound:,}",
+                f"{node.name} keeps {state_bytes:,} bytes of model state, expected at most {bound:,}",
             )
 
     def _check_caps(self) -> None:
@@ -312,7 +313,7 @@ class _Trial:
         self._run(CAP_WINDOW_S if capped else 0.0)
         for node, sent in zip(capped, before, strict=True):
             share = (self._bytes_transmitted(node) - sent) / CAP_WINDOW_S / self._cap_bytes_per_s
-            require(share <= CAP_SLACK, f"{node.name} keeps its cap ({share:.0%} of it in {CAP_WINDOW_S:.0f} s)")
+            require(share <= CAP_SLACK, f"{node.name} obeys its upload cap ({share:.0%} of it in {CAP_WINDOW_S:.0f} s)")
 
     def _check_shutdown(self, loops: UserLoops) -> None:
         """Stop the run, and check that all nodes leave.
@@ -332,12 +333,12 @@ class _Trial:
             swarm.deliver_message(members[0].name, swarm.owner.command(SWARM, 1, "stop"))
             require(
                 swarm.run(STOP_TIMEOUT_S, lambda: not swarm.alive()),
-                f"{STOP_TIMEOUT_S:.0f} s after the run is stopped all have left",
+                f"{STOP_TIMEOUT_S:.0f} s after the run is stopped, all nodes have left",
             )
         warned = any("final averaging" in str(warning.message) for warning in caught)
         if all(node.node.lifecycle.final_averaging.by_download for node in members):
             first, *others = (self._models[node.name] for node in members)
-            require(warned or all(np.array_equal(first, x) for x in others), "all end with the same model")
+            require(warned or all(np.array_equal(first, x) for x in others), "all nodes end with the same model")
             require(not (warned and are_linked), "members that are all linked complete the final mean")
 
     def _bytes_transmitted(self, node: SimNode) -> float:

@@ -111,7 +111,7 @@ class UserLoops(Workload):
         loop = self._prebuilt_loops.pop(number, None) or self._make_loop(number)
         if loop.model.names != self.model.names:
             raise SpecError(
-                f"member {number} has another model than member 0; expected the same tensors and frozen values"
+                f"member {number} has a different model from member 0; expected the same tensors and frozen values"
             )
         trainer = LoopTrainer(loop.model, order_seed, policy=self._policy, clock=world.now)
         folder = self._folder / machine.name

@@ -135,7 +135,9 @@ def test_alie_attack_shifts_weights_by_honest_standard_deviation() -> None:
     assert 1.0 < shifts.mean() < 2.5 and rms(shifts) < 3.5
     before = group.peers[1].copy()
     exchange(group.replicas[1], group.bad, 1.0)
-    assert 0.3 < np.mean(group.peers[1] - before) / deviation < 1.2, "its answers move a peer half as far"
+    assert 0.3 < np.mean(group.peers[1] - before) / deviation < 1.2, (
+        "an answer must move the peer by about half of the claimed shift"
+    )
 
 
 def test_ipm_attack_claims_minus_a_tenth_of_mean_step() -> None:
@@ -222,7 +224,7 @@ def test_invalid_bad_option_prints_one_line_error(text: str, tmp_path: Path) -> 
     path.write_text(SPEC)
     outcome = CliRunner().invoke(cli, ["simulate", str(path), "--bad", text])
     assert outcome.exit_code == 2
-    assert "expected how many and what they do, such as 3:flip" in outcome.output.splitlines()[-1]
+    assert "expected COUNT:ATTACK, such as 3:flip" in outcome.output.splitlines()[-1]
 
 
 @pytest.mark.parametrize(

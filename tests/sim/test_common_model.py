@@ -95,7 +95,9 @@ def test_last_member_retains_classes_of_crashed_peer(is_own: bool, event: str) -
     before = members.accuracy("a", use_mean_model=True)
     members.swarm.kill("b")
     if not is_own:
-        assert members.swarm.run(15, lambda: not members.swarm.alive()), "an experiment comes to its end"
+        assert members.swarm.run(15, lambda: not members.swarm.alive()), (
+            "with a shared data set, the last member finishes the run"
+        )
     elif event == "crash":
         members.swarm.run(10)
         assert members.swarm.nodes["a"].node.phase == Phase.PAUSED and members.swarm.nodes["a"].events_named("alone")

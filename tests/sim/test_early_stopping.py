@@ -32,7 +32,7 @@ class ScriptedLossWorkers(IdleWorkers):
 
     def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
         if isinstance(effect, ev.Evaluate):
-            return ev.Evaluated(0.99, 0.01, 100, common=(0.8, self._loss(self._world.now())))
+            return ev.Evaluated(accuracy=0.99, loss=0.01, samples=100, common=(0.8, self._loss(self._world.now())))
         return super()._answer_to(effect)
 
 
@@ -72,6 +72,7 @@ def run_to_end(swarm: SimSwarm) -> float:
 
 def test_flat_loss_stops_after_minimum_time_and_cooldown() -> None:
     swarm = make_swarm(flat_loss, flat_loss)
+    # The cooldown adds a third to the time trained so far.
     assert run_to_end(swarm) == pytest.approx(EARLY_STOP_AFTER_S * 4 / 3, abs=2)
     assert swarm.nodes["n1"].events_named("cooldown") == [{"left_s": pytest.approx(EARLY_STOP_AFTER_S / 3, abs=1.5)}]
     assert all(CONVERGED in node.events_named("leaving")[0]["why"] for node in swarm.nodes.values())

@@ -68,7 +68,7 @@ class FaultyRun:
 
 @for_each_model_size
 def test_faulty_member_is_reported_and_ends_with_healthy_model(tmp_path: Path, kind: Kind) -> None:
-    run = FaultyRun(tmp_path, kind, (0.0, 2.0))
+    run = FaultyRun(tmp_path, kind, faulty=(0.0, 2.0))
     assert run.findings() == [("n0", "ignored member"), ("n1", "ignored member"), ("n2", "ignored by the others")]
     assert all(run.faulty_id in event["saw"] for event in run.events("finding"))
     assert [run.faulty_id] in [event["ignores"] for event in run.events("status")]
@@ -77,20 +77,20 @@ def test_faulty_member_is_reported_and_ends_with_healthy_model(tmp_path: Path, k
 
 
 def test_member_is_accepted_again_once_its_fault_is_gone(tmp_path: Path) -> None:
-    run = FaultyRun(tmp_path, Kind.SMALL, (0.0, 0.3), steps=300)
+    run = FaultyRun(tmp_path, Kind.SMALL, faulty=(0.0, 0.3), steps=300)
     assert sorted(event["node"] for event in run.events("accepted_again")) == ["n0", "n1", "n2"]
 
 
 def test_final_mean_excludes_model_corrupted_in_last_steps(tmp_path: Path) -> None:
-    run = FaultyRun(tmp_path, Kind.STREAMED, (0.95, 2.0))
+    run = FaultyRun(tmp_path, Kind.STREAMED, faulty=(0.95, 2.0))
     assert not run.findings() and run.loss() < run.initial_loss
     assert np.array_equal(run.loops[2].x, run.loops[0].x)
 
 
 def test_both_members_of_a_diverging_pair_are_warned(tmp_path: Path) -> None:
-    run = FaultyRun(tmp_path, Kind.SMALL, (0.0, 2.0), members=2)
+    run = FaultyRun(tmp_path, Kind.SMALL, faulty=(0.0, 2.0), members=2)
     assert run.findings() == [("n0", "members far apart"), ("n1", "members far apart")]
 
 
 def test_healthy_non_iid_members_raise_no_findings(tmp_path: Path) -> None:
-    assert not FaultyRun(tmp_path, Kind.SMALL, (0.0, 0.0)).findings()
+    assert not FaultyRun(tmp_path, Kind.SMALL, faulty=(0.0, 0.0)).findings()

@@ -72,7 +72,7 @@ def test_old_ticket_is_refused_and_new_ticket_accepted() -> None:
     assert {fields["code"] for fields in returning_node.events_named("link_refused")} == {"TICKET_REVOKED"}
     assert not returning_node.events_named("link_up") and returning_node.engine.finished == OLD_TICKET
     assert newcomer.node.keys.began and len(newcomer.node.links.up) == 4, (
-        "it learns the key's sequence, and keeps all links"
+        "the newcomer must learn which ban introduced the key, and keep all its links"
     )
 
 

@@ -73,8 +73,8 @@ def test_command_reaches_64_nodes_within_a_second() -> None:
     assert seconds_until(swarm, Phase.PAUSED, 5.0) < 1.0
     before = steps(swarm)
     swarm.run(10)
-    assert steps(swarm) == before, "nobody steps"
-    assert all(len(node.events_named("command")) == 1 for node in swarm.alive()), "applied once"
+    assert steps(swarm) == before, "no node may train while paused"
+    assert all(len(node.events_named("command")) == 1 for node in swarm.alive()), "each node applies the command once"
     send_command(swarm, 2, "resume", via="n40")
     assert seconds_until(swarm, Phase.TRAINING, 5.0) < 1.0
     swarm.run(10)
@@ -207,7 +207,7 @@ def test_set_lr_command_reaches_the_trainer() -> None:
     workers_by_name: dict[str, RecordingWorkers] = {}
 
     def workers(machine: Machine) -> Workers:
-        workers_by_name[machine.name] = RecordingWorkers(swarm.world, machine, 100, 32)
+        workers_by_name[machine.name] = RecordingWorkers(swarm.world, machine, every_steps=100, batch=32)
         return workers_by_name[machine.name]
 
     swarm.add("third", ("n0",), make_workers=workers)

@@ -135,7 +135,10 @@ def test_large_model_uses_a_fast_link() -> None:
 
     If the window did not grow, a link of 100 Mbit/s would carry only 11 kB/s.
     """
-    swarm = start_swarm([Timing(0.2, offer_bytes=40_000_000, answer_bytes=16_000_000)] * 2, NetworkModel(0.001, 0.0005))
+    swarm = start_swarm(
+        [Timing(step_s=0.2, offer_bytes=40_000_000, answer_bytes=16_000_000)] * 2,
+        NetworkModel(delay_s=0.001, jitter_s=0.0005),
+    )
     swarm.run(20)
     for name, sent in sent_each_second(swarm, 20).items():
         assert sent[-1] - sent[0] > 19 * 500_000, name
@@ -181,14 +184,17 @@ def test_uncapped_minority_is_not_treated_as_flooding() -> None:
 
     That must not look like an attack.
     """
-    swarm = SimSwarm(7, AUTO_PACING, NetworkModel(0.01, 0.0025))
+    swarm = SimSwarm(7, AUTO_PACING, NetworkModel(delay_s=0.01, jitter_s=0.0025))
 
     def workers(machine: Machine) -> CountingWorkers:
         return CountingWorkers(swarm.world, machine, AUTO_PACING.every_steps, AUTO_PACING.batch)
 
     for number, cap in enumerate([math.inf] * 3 + [CAP / 10] * 5):
         swarm.add(
-            f"n{number}", ("n0",) if number else (), Timing(0.002, **MLP_MESSAGE_SIZES, upload_bytes_per_s=cap), workers
+            f"n{number}",
+            ("n0",) if number else (),
+            Timing(step_s=0.002, **MLP_MESSAGE_SIZES, upload_bytes_per_s=cap),
+            workers,
         )
     swarm.run(40)
     fast = {node.key.hex()[:8]: node for node in swarm.alive()[:3]}
@@ -203,9 +209,10 @@ def test_uncapped_minority_is_not_treated_as_flooding() -> None:
 @pytest.mark.parametrize("factor", [10, 100])
 def test_one_slow_node_does_not_hold_up_the_others(factor: int) -> None:
     """The slow node answers only between its steps. Meanwhile its partners exchange with other peers."""
-    timings = [Timing(0.01), Timing(0.01), Timing(0.01), Timing(0.01 * factor)]
+    timings = [Timing(step_s=0.01), Timing(step_s=0.01), Timing(step_s=0.01), Timing(step_s=0.01 * factor)]
     equal, unequal = (
-        start_swarm(node_timings, NetworkModel(0.002, 0.001)) for node_timings in ([Timing(0.01)] * 4, timings)
+        start_swarm(node_timings, NetworkModel(delay_s=0.002, jitter_s=0.001))
+        for node_timings in ([Timing(step_s=0.01)] * 4, timings)
     )
     for swarm in (equal, unequal):
         swarm.run(30)

@@ -163,7 +163,7 @@ def test_single_liar_does_not_shift_learning_rates(count: int, seed: int, lie: C
                 )
 
 
-# -- Ends --------------------------------------------------------------------------------------------------
+# -- End of the run ----------------------------------------------------------------------------------------
 
 
 def end_reasons_and_spread(swarm: SimSwarm) -> tuple[set[str | None], float]:
@@ -202,13 +202,19 @@ class _SlowToEvaluate(IdleWorkers):
 
     def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
         is_evaluation = isinstance(effect, ev.Evaluate)
-        return ev.Evaluated(0.5, 1.0, 1, seconds=self.SECONDS) if is_evaluation else super()._answer_to(effect)
+        return (
+            ev.Evaluated(accuracy=0.5, loss=1.0, samples=1, seconds=self.SECONDS)
+            if is_evaluation
+            else super()._answer_to(effect)
+        )
 
 
 def test_evaluations_take_at_most_a_tenth_of_the_time() -> None:
     """All forty evaluations would take eight of the run's ten seconds."""
     swarm = SimSwarm(1, SwarmSettings(time_s=10.0))
-    swarm.add("n0", (), Timing(step_s=STEP_S), lambda machine: _SlowToEvaluate(swarm.world, machine, 8, 32))
+    swarm.add(
+        "n0", (), Timing(step_s=STEP_S), lambda machine: _SlowToEvaluate(swarm.world, machine, every_steps=8, batch=32)
+    )
     assert swarm.run(30, lambda: not swarm.alive())
     assert 0.7 < len(swarm.nodes["n0"].events_named("evaluated")) * _SlowToEvaluate.SECONDS <= 1.0
 
@@ -232,7 +238,7 @@ def test_target_accuracy_ends_run_once_majority_reaches_it(improving_count: int,
     swarm = SimSwarm(1, SwarmSettings(samples_total=int(4 * 100 * SAMPLES_PER_S), target_accuracy=0.8))
 
     def improving_workers(machine: Machine) -> _ImprovingWorkers:
-        return _ImprovingWorkers(swarm.world, machine, 8, 32)
+        return _ImprovingWorkers(swarm.world, machine, every_steps=8, batch=32)
 
     for number in range(4):
         swarm.add(
@@ -272,7 +278,7 @@ def test_stalled_member_delays_the_end_only_briefly(fault: str) -> None:
     others = [node for node in swarm.alive() if node is not straggler]
     assert swarm.run(9, lambda: not any(node.alive for node in others))
     if fault == "pause":
-        assert swarm.run(30, lambda: not swarm.alive()), "and it ends itself when it wakes"
+        assert swarm.run(30, lambda: not swarm.alive()), "the stalled member must also end once it resumes"
         assert "the run is over" in str(straggler.engine.finished)
 
 

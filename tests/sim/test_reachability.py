@@ -19,7 +19,10 @@ from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 def swarm_with_subject(
     address: str, *blocked_addresses: str, count: int = 4, every_steps: int = 2_000
 ) -> tuple[SimSwarm, SimNode]:
-    """Return a swarm and its node under test, which advertises `address`. Dials to `blocked_addresses` time out."""
+    """Return a swarm and the node under test, which is named "odd" and advertises `address`.
+
+    Dials to `blocked_addresses` time out.
+    """
     swarm = SimSwarm(4, SwarmSettings(every_steps=every_steps))
     swarm.addresses["odd"] = address
     for number in range(count - 1):
@@ -49,7 +52,7 @@ def test_unreachable_node_exchanges_as_often_as_others(address: str) -> None:
     completed = {node.name: node.node.exchanges.completed - before[node.name] for node in swarm.alive()}
     mean = sum(completed.values()) / len(completed)
     assert 0.8 * mean < completed["odd"] < 1.2 * mean, completed
-    assert subject.node.exchanges.answered - answered > 0.5 * mean, "others choose it too"
+    assert subject.node.exchanges.answered - answered > 0.5 * mean, "peers must also start exchanges with this node"
     assert len(subject.node.links.up) == 3 and not any(node.events_named("member_dead") for node in swarm.alive())
 
 
@@ -66,7 +69,7 @@ def test_firewalled_node_gets_port_forwarding_advice_once() -> None:
     )
     swarm.run(RETEST_S + 30)
     assert len(verdicts(subject)) == 2 and not subject.events_named("reachability")[1]["advice"], (
-        "tried again, told once"
+        "the address must be retested without repeating the advice"
     )
 
 

@@ -59,7 +59,7 @@ def test_membership_recovers_after_random_crashes_and_restarts(seed: int) -> Non
     assert swarm.run(60, lambda: swarm.views_agree() and all_train(swarm)), f"seed {seed}"
     for node in swarm.alive():
         assert node.node.membership.status.sequence >= highest_sequences.get(node.key, 0), (
-            "a pre-crash status would win"
+            "with a lower sequence number, peers would prefer the status from before the crash"
         )
 
 
@@ -111,19 +111,18 @@ def test_restarted_node_discards_stale_model_when_network_returns() -> None:
     assert restarted_node.node.phase == Phase.JOINING and exchange_count(restarted_node) == before, (
         "the stale model must not be exchanged"
     )
-    assert swarm.run(5, lambda: restarted_node.node.phase == Phase.TRAINING) and restarted_node.events_named(
-        "state_received"
-    )
-    assert (
-        len(restarted_node.events_named("far_behind")) == 1
-        and len(restarted_node.events_named("training")) == 2
-        and not restarted_node.events_named("resumed")
-    )
+    assert swarm.run(5, lambda: restarted_node.node.phase == Phase.TRAINING)
+    assert restarted_node.events_named("state_received")
+    assert len(restarted_node.events_named("far_behind")) == 1
+    assert len(restarted_node.events_named("training")) == 2
+    assert not restarted_node.events_named("resumed")
     fractions = [node.node.progress.fraction for node in swarm.alive()]
     assert max(fractions) - restarted_node.node.progress.fraction < 0.02
     assert restarted_node.node.membership.status.samples > samples > 0
     swarm.run(10)
-    assert swarm.views_agree() and all_train(swarm) and restarted_node.disk.samples > samples, "and it is saved again"
+    assert swarm.views_agree() and all_train(swarm) and restarted_node.disk.samples > samples, (
+        "the node must rejoin and save a new checkpoint"
+    )
 
 
 def test_partitioned_nodes_keep_models_after_long_training() -> None:
@@ -188,12 +187,12 @@ def test_progress_survives_crash_of_all_nodes() -> None:
         swarm.kill(name)
     swarm.run(60)
     first = swarm.restart("n3")
-    assert swarm.run(2.5, lambda: first.node.phase == Phase.TRAINING), "nobody answers: it goes on alone"
+    assert swarm.run(2.5, lambda: first.node.phase == Phase.TRAINING), "without peers, it must train alone"
     assert first.node.progress.samples >= saved_samples > 0
     samples_at_restart = first.node.progress.samples
     # The saved progress includes an extrapolation of the peers' samples. It grows again only once the real sample
     # counts have overtaken that estimate.
-    assert swarm.run(10, lambda: first.node.progress.samples > samples_at_restart), "and its clock moves"
+    assert swarm.run(10, lambda: first.node.progress.samples > samples_at_restart), "progress must advance again"
     for name in ("n0", "n1", "n2"):
         swarm.restart(name)
     assert swarm.run(20, lambda: swarm.views_agree() and all_train(swarm))

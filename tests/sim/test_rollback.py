@@ -78,7 +78,7 @@ def test_rollback_rewinds_progress_on_all_members() -> None:
 
 @pytest.mark.slow
 def test_offline_member_does_not_undo_rollback() -> None:
-    """The offline member's checkpoint has more progress than the rolled-back swarm, so it would normally be preferred."""
+    """The offline member's checkpoint is ahead of the rolled-back swarm, so it would normally be preferred."""
     swarm = start_swarm(5)
     swarm.run(10)
     target_s = swarm.world.now()

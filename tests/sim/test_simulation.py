@@ -65,7 +65,9 @@ def test_same_seed_reproduces_run_exactly(spec: Path, tmp_path: Path) -> None:
     other = simulate(spec, tmp_path / "c", *args, "--seed", "2")
     assert first["digest"] == repeat["digest"] != other["digest"]
     assert first["digest"] == hashlib.sha256((tmp_path / "a" / "events.jsonl").read_bytes()).hexdigest()
-    assert first["accuracy_min"] == repeat["accuracy_min"] > 0.35, "more than a node's own three digits"
+    assert first["accuracy_min"] == repeat["accuracy_min"] > 0.35, (
+        "a node that knows only its own three digits reaches 0.3"
+    )
 
 
 @pytest.mark.slow
@@ -114,7 +116,7 @@ def test_cheap_workloads_still_exchange(workload: str, spec: Path, tmp_path: Pat
     result = simulate(spec, tmp_path / "run", "--step", "5ms", "--workload", workload)
     assert result["survivors"] and result["bytes_by_kind"]["exchange"]["sent"] > 100_000
     assert (result["accuracy_min"] is None) == (workload == "none")
-    assert result["bytes_between_regions"] == {}, "it is one region unless --regions says otherwise"
+    assert result["bytes_between_regions"] == {}, "without --regions, all nodes are in one region"
 
 
 @pytest.mark.slow
@@ -130,7 +132,7 @@ def test_quadratic_workload_sends_as_many_bytes_as_full_model(spec: Path, tmp_pa
     assert sent == pytest.approx(modelled, rel=0.25)
     parameters = sum(layer.parameters for layer in experiment.load(spec).layers)
     state = quadratic_result["bytes_by_kind"]["state"]["sent"]
-    assert state > parameters, "each newcomer gets one byte per parameter, and as much momentum as lz4 leaves"
+    assert state > parameters, "a model download takes one byte per parameter, plus compressed momentum"
 
 
 def test_nodes_option_requires_spec() -> None:

@@ -204,7 +204,7 @@ def test_final_averaging_waits_for_steps_in_progress(steps_s: tuple[float, ...])
     workers: list[FinalAveragingCounter] = []
 
     def make_workers(machine: Machine) -> FinalAveragingCounter:
-        workers.append(FinalAveragingCounter(swarm.world, machine, 8, 1))
+        workers.append(FinalAveragingCounter(swarm.world, machine, every_steps=8, batch=1))
         return workers[-1]
 
     for number, step_s in enumerate(steps_s):
@@ -219,9 +219,16 @@ def test_newcomer_during_first_step_learns_elapsed_time() -> None:
     If it started counting from 0, it would pull down its peer's estimate, and the run would exceed its time limit.
     """
     swarm = SimSwarm(1, SwarmSettings(time_s=300.0, batch=1))
-    swarm.add("n0", (), Timing(step_s=60.0), lambda machine: UserLoopWorkers(swarm.world, machine, 8, 1))
+    swarm.add(
+        "n0", (), Timing(step_s=60.0), lambda machine: UserLoopWorkers(swarm.world, machine, every_steps=8, batch=1)
+    )
     swarm.run(40)
-    swarm.add("n1", ("n0",), Timing(step_s=60.0), lambda machine: UserLoopWorkers(swarm.world, machine, 8, 1))
+    swarm.add(
+        "n1",
+        ("n0",),
+        Timing(step_s=60.0),
+        lambda machine: UserLoopWorkers(swarm.world, machine, every_steps=8, batch=1),
+    )
     assert swarm.run(130, lambda: swarm.nodes["n1"].node.lifecycle.last_report.steps == 1)
     assert swarm.nodes["n1"].node.progress.samples == sum(
         node.node.lifecycle.last_report.steps for node in swarm.alive()

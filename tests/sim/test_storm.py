@@ -102,7 +102,7 @@ class JoinStorm:
     def describe(self) -> str:
         joining_nodes = [node for node in self.swarm.alive() if node.node.phase == Phase.JOINING]
         return "\n".join(
-            [f"{len(joining_nodes)} still join at {self.swarm.world.now() - self.started_at:.1f} s"]
+            [f"{len(joining_nodes)} nodes are still joining at {self.swarm.world.now() - self.started_at:.1f} s"]
             + [f"{node.name}: {list(node.events)[-6:]}" for node in joining_nodes[:5]]
         )
 
@@ -139,10 +139,10 @@ def test_hundred_newcomers_join_quickly_without_false_deaths() -> None:
 
     Finished newcomers become donors, which makes it ten times faster.
     """
-    storm = JoinStorm(1, 100)
+    storm = JoinStorm(seed=1, count=100)
     before = [node.node.lifecycle.last_report.steps for node in storm.members]
     waits = storm.run(60)
-    print_summary("100 at once", storm, waits)
+    print_summary("100 newcomers", storm, waits)
     seconds = storm.swarm.world.now() - storm.started_at
     assert waits[-1] < 20
     # The original members keep training at more than 90 of their usual 100 steps per second.
@@ -161,12 +161,12 @@ def test_hundred_newcomers_join_quickly_without_false_deaths() -> None:
 @pytest.mark.slow
 def test_join_storm_survives_crash_of_seed_node() -> None:
     """The only node whose address the newcomers were given crashes. Other donors must supply the missing fragments."""
-    storm = JoinStorm(2, 30)
+    storm = JoinStorm(seed=2, count=30)
     storm.swarm.run(2)
     assert storm.swarm.nodes["n0"].node.donor.joiners
     storm.swarm.kill("n0")
     waits = storm.run(60)
-    print_summary("30 at once, their one address killed after 2 s", storm, waits)
+    print_summary("30 newcomers, their only contact killed after 2 s", storm, waits)
     assert waits[-1] < 20
     victim = storm.swarm.nodes["n0"].key.hex()[:8]
     declared_dead = [
@@ -178,9 +178,9 @@ def test_join_storm_survives_crash_of_seed_node() -> None:
 @pytest.mark.slow
 def test_corrupt_fragments_do_not_spread_in_join_storm() -> None:
     """A newcomer detects and replaces corrupt fragments before it trains on them or serves them."""
-    storm = JoinStorm(3, 30, liar="n2")
+    storm = JoinStorm(seed=3, count=30, liar="n2")
     waits = storm.run(90)
-    print_summary("30 at once, one of four members lies", storm, waits)
+    print_summary("30 newcomers, one of four members lies", storm, waits)
     distrusted = [fields["peer"] for node in storm.joiners() for fields in node.events_named("donor_distrusted")]
     liar = storm.swarm.nodes["n2"].key.hex()[:8]
     print(f"{len(distrusted)} newcomers met the liar and distrusted it")

@@ -105,4 +105,6 @@ def test_member_that_missed_final_averaging_reports_its_last_averaged_model() ->
     assert swarm.run(100 + ALONE_S, lambda: not swarm.alive())
     assert "the last one that this node had in common" in swarm.nodes["c"].events_named("leaving")[0]["why"]
     assert "in common" not in swarm.nodes["a"].events_named("leaving")[0]["why"]
-    assert not swarm.nodes["c"].node.membership.status.has_last_scores, "the others' counts are of another model"
+    assert not swarm.nodes["c"].node.membership.status.has_last_scores, (
+        "the peers' final scores belong to a different model"
+    )

@@ -134,7 +134,7 @@ def test_node_paused_for_two_seconds_is_not_declared_dead() -> None:
         refutations += len(swarm.nodes["n1"].events_named("refuted"))
         assert not any(node.events_named("member_dead") for node in swarm.alive()), f"seed {seed}"
         assert swarm.views_agree(), describe_swarm(swarm)
-    assert refutations, "nobody ever suspected it: the pause is too short to prove anything"
+    assert refutations, "the paused node was never suspected: the pause is too short to prove anything"
 
 
 @pytest.mark.slow
@@ -166,7 +166,9 @@ def test_healed_partition_becomes_one_swarm_again(seed: int) -> None:
     assert all(len(node.node.membership.alive()) == 2 for node in swarm.alive()), describe_swarm(swarm)
     before = {node.name: node.node.exchanges.completed for node in swarm.alive()}
     swarm.run(5)
-    assert all(node.node.exchanges.completed > before[node.name] + 2 for node in swarm.alive()), "both train on"
+    assert all(node.node.exchanges.completed > before[node.name] + 2 for node in swarm.alive()), (
+        "both sides must keep exchanging"
+    )
     healed_at = swarm.world.now()
     swarm.network.heal()
     assert swarm.run(1, lambda: any(linked(swarm, a, b) for a in left for b in right)), describe_swarm(swarm)
@@ -295,7 +297,7 @@ def test_newcomer_survives_crash_of_a_donor() -> None:
 
 @pytest.mark.slow
 def test_newcomers_spread_over_donors() -> None:
-    """Eight newcomers join a swarm of three at once. Overloaded donors refuse, and all newcomers still succeed."""
+    """Eight newcomers join a swarm of three together. Overloaded donors refuse, and all newcomers still succeed."""
     swarm = start_swarm(3, settings=SwarmSettings(fragments=300))
     for number in range(8):
         swarm.add(f"j{number}", ("n0",))
@@ -352,7 +354,7 @@ def test_lost_payloads_fail_exchanges_but_do_not_stall_training() -> None:
     workers: dict[str, _CountingWorkers] = {}
 
     def make_workers(machine: Machine) -> _CountingWorkers:
-        workers[machine.name] = _CountingWorkers(swarm.world, machine, 8, 32)
+        workers[machine.name] = _CountingWorkers(swarm.world, machine, every_steps=8, batch=32)
         return workers[machine.name]
 
     for number in range(4):

@@ -234,5 +234,7 @@ def test_frozen_layers_never_change_and_are_never_offered() -> None:
         assert np.array_equal(trainer.x[:end], start[:end]), name
         assert not trainer.optimizer.arrays["momentum"][:end].any(), name
         assert np.flatnonzero(trainer.replica.arrays()["mixed_at"]).tolist() == list(range(392, 398)), name
-    assert min(run.accuracy(name) for name in ("a", "b", "c", "late")) > 0.5, "the head has 128 random features"
+    assert min(run.accuracy(name) for name in ("a", "b", "c", "late")) > 0.5, (
+        "a head on 128 frozen random features should exceed 50 %"
+    )
     assert run.relative_distance("a", "late") < 0.02

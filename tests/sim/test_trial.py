@@ -165,7 +165,7 @@ def test_trials_catch_injected_bug(
             print(f"seed {seed}: {text.splitlines()[0]}")
             assert f"gossip simulate --seed {seed}" in text
             return
-    raise AssertionError(f"{TRIALS_PER_BUG_MAX} trials and nobody noticed")
+    raise AssertionError(f"{TRIALS_PER_BUG_MAX} trials did not detect the injected bug")
 
 
 def device_adds_twice(patch: pytest.MonkeyPatch) -> None:

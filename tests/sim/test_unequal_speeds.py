@@ -22,7 +22,7 @@ def train(
     seed: int, steps_s: tuple[float, ...], batch: int | Literal["auto"], partition: str = "iid"
 ) -> tuple[float, TrainingSwarm]:
     """Train four nodes to the end, and return their mean accuracy and the swarm."""
-    run = TrainingSwarm(seed, partition, NetworkModel(0.005, 0.003), batch=batch, is_pacing_auto=True)
+    run = TrainingSwarm(seed, partition, NetworkModel(delay_s=0.005, jitter_s=0.003), batch=batch, is_pacing_auto=True)
     for shard, (name, step_s) in enumerate(zip("abcd", steps_s, strict=True)):
         run.add(name, shard, ("a",) if shard else (), Timing(step_s))
     assert run.swarm.run(900, lambda: not run.swarm.alive())
