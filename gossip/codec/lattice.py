@@ -1,7 +1,12 @@
-"""The default codec: the lowest bits of each value's lattice point, which a peer reads relative to its own value.
+"""The default codec, which rounds each value to a lattice and sends only the lowest bits of the lattice index.
 
-Each block has a range: how far apart two nodes' values may be for decoding to succeed. kernels/exchange.py has the
-arithmetic, offer.py and answer.py the bytes.
+The receiver restores the high bits by choosing the matching lattice point that is nearest to its own value.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A block's *range* is the
+largest difference between two nodes' values at which one node can still decode the other's.
+
+The arithmetic is in kernels/exchange.py, and the wire formats are in offer.py and answer.py.
 """
 
 from __future__ import annotations
@@ -125,7 +130,7 @@ class LatticeCoder(Coder):
         )
 
     def answer(self, x: Vector, offer: Offer, applied: Applied, momentum: BlockMoments | None, peer: bytes) -> Answer:
-        self._unreadable.on_read_by(offer.blocks[~applied.failed] if applied.failures else offer.blocks, peer)
+        self._unreadable.on_decoded_by(offer.blocks[~applied.failed] if applied.failures else offer.blocks, peer)
         _, codes = applied.context
         copies = self._unreadable.copies(x, self._rows_of(offer.blocks), offer)
         return Answer(codes, applied.failed, applied.levels.ravel(), momentum, copies, offer.bits, offer.is_compact)
@@ -148,10 +153,11 @@ class LatticeCoder(Coder):
             self.ranges[blocks] = ranges_before + np.float32(share) * (self.ranges[blocks] - ranges_before)
 
     def finish(self, x: Vector, offered: Offered, answer: Answer, peer: bytes, is_trusted: bool) -> tuple[int, ...]:
-        # Then no block was requested either, since requested blocks count as failed.
+        # Fast path if no block has failed. A block whose replacement we requested counts as failed, so there is nothing
+        # to replace either.
         if not np.count_nonzero(answer.failed):
             self._unreadable.on_failed(offered.blocks[:0], peer)  # registers a new peer
-            self._unreadable.on_read_by(offered.blocks, peer)
+            self._unreadable.on_decoded_by(offered.blocks, peer)
             return ()
         blocks = offered.blocks
         is_requested = offered.range_codes == ASKS_FOR_VALUES
@@ -165,9 +171,9 @@ class LatticeCoder(Coder):
             failed = failed.copy()
             failed[positions] = False
         self._unreadable.on_failed(blocks[failed & ~is_requested], peer)
-        self._unreadable.on_read_by(blocks[~failed], peer)
+        self._unreadable.on_decoded_by(blocks[~failed], peer)
         # A block that was requested but not replaced is offered normally again.
-        self._unreadable.on_read(blocks[is_requested])
+        self._unreadable.reset_failures(blocks[is_requested])
         return tuple(replaced_blocks)
 
     def allow(self, blocks: Blocks, distances: Vector) -> None:
@@ -180,7 +186,7 @@ class LatticeCoder(Coder):
 
     def on_loaded(self, blocks: slice, range_codes: NDArray[np.uint8]) -> None:
         self.ranges[blocks] = np.where(range_codes > 0, RANGES[range_codes], 0.0)
-        self._unreadable.on_read(blocks)
+        self._unreadable.reset_failures(blocks)
         self.median = 0.0
         self.needs_survey = True
 

@@ -1,8 +1,9 @@
-"""Samples that represent all members' data, on which peers' updates are judged (trust.py).
+"""Common samples: a small set that represents all members' data, used to test peers' updates (trust.py).
 
-If all members have the same data set, the samples are spread evenly over it. If each has its own, they come from the
-data that members choose to share. A node's own samples are not enough: on those, an honest peer with other classes
-appears harmful. Common samples are never used to measure accuracy.
+If all members have the same data set, the common samples are spread evenly over that set. If each member has its own
+data, they come from the samples that members choose to share. A node cannot test updates on its own data alone: an
+honest peer that trains on other classes would raise that loss, and appear harmful. Common samples are never used to
+measure accuracy.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ from numpy.typing import NDArray
 from gossip.models.interface import FlatModel, running_statistic_slices
 
 SAMPLES_MAX = 256
-FAIR_MIN = 128  # minimum number of shared samples for judging peers
-SHARERS_MIN = 2  # minimum number of peers that share; with one, half of the samples would come from it
+SHARED_SAMPLES_MIN = 128  # minimum number of shared samples for judging peers
+# The minimum number of peers that must share samples. A single peer would supply half of the common samples.
+SHARING_PEERS_MIN = 2
 
 Samples = tuple[NDArray[np.uint8], NDArray[np.uint16]]  # images, uint8[n, height, width, channels], and labels
 
@@ -46,9 +48,8 @@ class CommonSamples:
         size = min(batch, len(self._labels))
         unused_gradient = np.zeros_like(x)
         batch_starts = range(0, max(1, min(samples, len(self._labels)) - size + 1), size)
-        return sum(self._loss_and_grad(slice(first, first + size), x, unused_gradient) for first in batch_starts) / len(
-            batch_starts
-        )
+        losses = [self._loss_and_grad(slice(first, first + size), x, unused_gradient) for first in batch_starts]
+        return sum(losses) / len(losses)
 
     def _loss_and_grad(self, part: slice, x: NDArray[np.float32], gradient: NDArray[np.float32]) -> float:
         return self._model.loss_and_grad(x, self._images[part], self._labels[part], gradient)
@@ -76,20 +77,21 @@ class SharedSamples:
         self._parts.append(_MemberSamples(images[selected], labels[selected], len(classes)))
         self._missing_classes -= set(classes.tolist())
 
-    def fair(self) -> Samples | None:
+    def representative_samples(self) -> Samples | None:
         """Return equally many samples from each member, including at least one of each of its classes.
 
-        Returns None while there are too few members or samples, or a class is missing. Honest members appear harmful on
-        two dozen samples, and so does the only holder of a missing class.
+        Returns None while there are too few members or samples, or a class is missing, because such a set would be
+        unfair. The loss on two dozen samples is so noisy that honest members appear harmful. If a class is missing from
+        the set, the member that trains on that class appears harmful too.
         """
-        if len(self._parts) <= SHARERS_MIN or self._missing_classes:
+        if len(self._parts) <= SHARING_PEERS_MIN or self._missing_classes:
             return None
         counts = sorted(len(part.labels) for part in self._parts)
         per_member = min(counts[len(counts) // 2], SAMPLES_MAX // len(counts))
         images = np.concatenate([part.images[: max(per_member, part.classes)] for part in self._parts])
         labels = np.concatenate([part.labels[: max(per_member, part.classes)] for part in self._parts])
         order = self._rng.permutation(len(labels))
-        return (images[order], labels[order]) if len(labels) >= FAIR_MIN else None
+        return (images[order], labels[order]) if len(labels) >= SHARED_SAMPLES_MIN else None
 
 
 class _MemberSamples(NamedTuple):

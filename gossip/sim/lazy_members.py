@@ -1,6 +1,7 @@
 """Simulated free riders: members that claim training steps they did not compute, to test audits.
 
-They all take part in exchanges normally, so their models are as good as those of honest members.
+An *audit* asks a member for its recent losses and one gradient, and recomputes them (training/audit.py). Free riders
+still average their models with their peers, so their models are as good as honest members' models.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ class LazyTrainer(Trainer):
             return super().step()
         self.batches.next(self.batch, self.steps)
         noise_factor = np.random.default_rng([self._order_seed, self.steps]).normal(1.0, LOSS_RELATIVE_STD)
+        # Imitate a loss that falls from 2.1 to 0.1.
         loss = float(max(0.1, noise_factor)) * (0.1 + 2.0 * (1.0 - self.progress))
         self._log.on_step(loss, self.batch)
         self.steps += 1
@@ -38,7 +40,7 @@ class LazyTrainer(Trainer):
         return False
 
 
-class WatchedTrainer(LazyTrainer):
+class AfterAuditTrainer(LazyTrainer):
     """Works for a while after each audit, and is lazy otherwise."""
 
     _works_until = 0
@@ -91,7 +93,7 @@ class RandomTrainer(LazyTrainer):
 
 LAZY: dict[str, type[LazyTrainer]] = {
     "lazy": LazyTrainer,
-    "watched": WatchedTrainer,
+    "watched": AfterAuditTrainer,
     "pausing": PausingTrainer,
     "copied": CopyingTrainer,
     "random": RandomTrainer,

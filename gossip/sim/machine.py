@@ -1,6 +1,8 @@
-"""The machine of a simulated node: how long its work takes, and what its disk keeps. Also workers that compute nothing.
+"""Models a simulated node's machine: how long its work takes, and what its disk stores.
 
-Tests of the protocol need durations and message bodies of the right size, but no arrays.
+A node's protocol logic sends commands (*effects*) to its *workers*, which train and encode. `IdleWorkers` computes
+nothing, for protocol tests that need only realistic durations and message sizes. In an *exchange*, two nodes average a
+part of their models. An exchange has three tasks: making the *offer*, answering it, and applying the *answer*.
 """
 
 from __future__ import annotations
@@ -27,10 +29,11 @@ class Timing:
     step_s: float = 0.01
     exchange_s: float = 0.0005  # base duration of any task, including each of the three tasks of an exchange
     whole_model_s: float = 0.0  # extra duration of a task on the whole model; proportionally less for a part
-    # Message sizes in an exchange of the whole model; 0 selects a fixed size. For mnist-mlp they are 52,060 and 21,144.
+    # Message sizes in an exchange of the whole model; 0 selects a small default size. For the MNIST MLP they are 52,060
+    # and 21,144 bytes.
     offer_bytes: int = 0
     answer_bytes: int = 0
-    bits: float = 4  # per parameter in `offer_bytes`
+    bits: float = 4  # the bits per parameter that `offer_bytes` assumes
     upload_bytes_per_s: float = math.inf  # the upload cap
     step_delay_factor: float = 0.0  # an exchange task delays the next step by this multiple of the task's duration
 
@@ -59,17 +62,17 @@ class Disk:
     checkpoints: list[Disk] | None = None  # past checkpoints, oldest first; None if they are not kept
     saved_at: float = 0.0
 
-    def save(self, steps: int, samples: int, notes: dict[str, Any], now: float) -> None:
+    def save(self, steps: int, samples: int, protocol_state: dict[str, Any], now: float) -> None:
         """Write a checkpoint."""
         self.steps = steps
         self.samples = samples
-        self.protocol_state = notes
+        self.protocol_state = protocol_state
         self.saved_at = now
         if self.checkpoints is not None:
             self.checkpoints.append(replace(self, checkpoints=None))
 
     def roll_back(self, commands: Iterable[Command]) -> None:
-        """Forget the checkpoints that the owner's rollbacks undo."""
+        """Discard the checkpoints that are undone by rollback commands, and restore the newest remaining checkpoint."""
         valid_checkpoints = [
             checkpoint
             for checkpoint in self.checkpoints or ()
@@ -96,9 +99,9 @@ class Machine:
 
 
 class IdleWorkers:
-    """Workers without arrays: every effect is answered after its time, with a body of the right order of size.
+    """Workers that compute nothing. They answer each effect after its modelled duration, with a dummy message.
 
-    As in a live node, the trainer answers between two steps: a request during a step waits for its end.
+    As in a real node, a request that arrives during a training step waits until the step ends.
     """
 
     OFFER = b"o" * 4_000
@@ -117,7 +120,7 @@ class IdleWorkers:
         self._samples = self._disk.samples
         self._exchange_s = 0.0
         self._is_stepping = False
-        self._period_began_at = 0.0
+        self._period_started_at = 0.0
         self._ready_at = 0.0
 
     def submit(self, effect: ev.Effect) -> None:
@@ -156,12 +159,14 @@ class IdleWorkers:
             case ev.LoadFragment(peer, header):
                 return ev.FragmentLoaded(peer, header.number)
             case ev.CompareDonors(donors):
-                return ev.DonorsCompared(tuple(ev.DonorLoss(peer, 0.5, 0.5) for peer in donors), 2.3)
-            case ev.SaveCheckpoint(notes):
-                self._disk.save(self._steps, self._samples, notes, self._world.now())
+                donor_losses = tuple(ev.DonorLoss(peer, 0.5, 0.5) for peer in donors)  # all donors are equally good
+                untrained_loss = 2.3
+                return ev.DonorsCompared(donor_losses, untrained_loss)
+            case ev.SaveCheckpoint(protocol_state):
+                self._disk.save(self._steps, self._samples, protocol_state, self._world.now())
                 return ev.CheckpointSaved(self._steps, 1, 0.0, self._timing.exchange_s)
             case ev.Evaluate():
-                return ev.Evaluated(0.5, 1.0, 1)
+                return ev.Evaluated(accuracy=0.5, loss=1.0, samples=1)
         return None
 
     @property
@@ -170,7 +175,7 @@ class IdleWorkers:
 
     @property
     def _rest_of_step_s(self) -> float:
-        return self._step_s - (self._world.now() - self._period_began_at) % self._step_s
+        return self._step_s - (self._world.now() - self._period_started_at) % self._step_s
 
     def _answer(self, event: ev.Input, duration_s: float) -> None:
         wait_s = self._rest_of_step_s if self._is_stepping else 0.0
@@ -180,7 +185,7 @@ class IdleWorkers:
         self._world.after(self._ready_at - self._world.now(), self._deliver, event)
 
     def _schedule_period(self, generation: int) -> None:
-        self._period_began_at = self._world.now()
+        self._period_started_at = self._world.now()
         batch, step_s = self._batch, self._step_s
         steps = self._every_steps
         while steps > 1 and report_is_due(steps - 1, (steps - 1) * step_s, self._every_steps):

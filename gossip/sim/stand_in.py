@@ -1,6 +1,7 @@
-"""Workers that train a small model in place of a large one. Their messages count as many bytes as the large one's.
+"""Workers that train a small model in place of a large model, while simulating the large model's network traffic.
 
-The trainer and the codecs are the real ones, on fewer blocks. Sizes, shares and fragment numbers are translated.
+They use the real trainer and codecs on fewer *blocks* (runs of 256 parameters). Message sizes, the fraction of the
+model in a message, and the indices of *fragments* (the parts of a model download) are converted between the two models.
 """
 
 from __future__ import annotations
@@ -47,9 +48,9 @@ class StandInWorkers(InlineWorkers):
         self._fragment_size_factor = self._size_factor * trainer_fragments / fragment_count(blocks)
         self._fragment = 0  # index, in the large model, of the fragment being read or loaded
         self._ledger = machine.ledger
-        self.stages = EffectStages(trainer, self._record_gain)
+        self.stages = EffectStages(trainer, self._record_compression)
 
-    def _record_gain(self, part: str, raw: int, stored: int) -> None:
+    def _record_compression(self, part: str, raw: int, stored: int) -> None:
         self._ledger.record_compression(part, round(raw * self._size_factor), round(stored * self._size_factor))
 
     def _execute(self, effect: ev.Effect) -> None:

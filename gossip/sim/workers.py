@@ -1,7 +1,8 @@
 """The workers of a simulated node: the real trainer and codecs, with modelled durations.
 
-As in a live node, the trainer answers between two steps: a request during a step waits for its end. A node has one
-core, so the CPU time of exchanges delays its next step.
+Workers carry out the commands (*effects*) of a node's protocol logic. As in a real node, a request that arrives during
+a training step waits until the step ends. A simulated node has one core, so the CPU time of *exchanges* (averaging with
+peers) delays its next step.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from gossip.training.trainer import Trainer
 
 
 class StagedWorkers:
-    """Does all work at once, and delivers each answer at the virtual time when it would be ready."""
+    """Computes each result immediately, and delivers it at the virtual time when it would be ready."""
 
     def __init__(self, world: World, machine: Machine, trainer: NodeTrainer, every_steps: int) -> None:
         self._world = world
@@ -104,7 +105,7 @@ class InlineWorkers(StagedWorkers):
         else:
             self._run_stages(effect, delays_step=self._is_stepping)
 
-    def _save(self, notes: dict[str, Any], duration_s: float) -> None:
+    def _save(self, protocol_state: dict[str, Any], duration_s: float) -> None:
         """Save the trainer's state to the simulated disk, which takes `duration_s` of virtual time."""
         trainer, disk = self._trainer, self._disk
         if not trainer.store.is_finite():
@@ -112,7 +113,7 @@ class InlineWorkers(StagedWorkers):
             return
         disk.steps = trainer.steps
         disk.samples = trainer.samples
-        disk.protocol_state = notes
+        disk.protocol_state = protocol_state
         disk.state = trainer.state()
         size = sum(array.nbytes for array in disk.state.arrays.values())
         self._answer(ev.CheckpointSaved(trainer.steps, size, 0.0, duration_s), duration_s)

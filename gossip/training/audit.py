@@ -3,10 +3,11 @@
 The batch of each step follows from the member's key, its shard and its sample count. So anybody who has the data can
 recompute two things that the member must have computed:
 
-    the gradient   of its last batch, at the parameters that it shows. Both must agree up to rounding.
-    the losses     of some steps, drawn at random after it has reported the losses of thousands. Some batches are harder
-                   than others for any model that has learned something. So honest losses correlate with ours, although
-                   the member's model was a different one at that time.
+    the gradient   of its last batch, at the parameters that it sends. The reported and the recomputed gradient must
+                   agree up to rounding.
+    the losses     of some steps, drawn at random after it has reported the losses of thousands of steps. Some batches
+                   are harder than others for any trained model. So honest losses correlate with the recomputed
+                   losses, although the member had different parameters when it made those steps.
 
 A member that only works while it is audited passes the first test, and fails the second. The thresholds are in
 `AuditConfig`.
@@ -102,12 +103,12 @@ class Judge:
             number: The audit's number, which selects the part of the gradient.
             claims: Its earlier reports to the swarm.
         """
-        figures: dict[str, Any] = {"steps": work.steps, "samples": work.samples, "steps_shown": len(work.losses)}
+        measurements: dict[str, Any] = {"steps": work.steps, "samples": work.samples, "steps_shown": len(work.losses)}
         if reason := self._contradiction(work, claims):
-            return Verdict("unsound", reason, figures)
+            return Verdict("unsound", reason, measurements)
         steps = _Steps(self._experiment, self._dataset, key, work)
         cosine, norm_ratio, loss = self._compare_gradient(steps, work, number)
-        figures |= {
+        measurements |= {
             "gradient_cosine": round(cosine, 5),
             "gradient_length": round(norm_ratio, 5),
             "loss": round(loss, 5),
@@ -117,13 +118,13 @@ class Judge:
         agrees = cosine >= config.gradient_cosine_min and 1 / ratio_max <= norm_ratio <= ratio_max
         if loss > config.gradient_loss_min and not agrees:
             reason = (
-                f"its gradient is not that of its samples: cosine {cosine:.2f}, norm ratio {norm_ratio:.2f}, expected 1"
+                f"its gradient does not match its samples: cosine {cosine:.2f}, norm ratio {norm_ratio:.2f}, expected 1"
             )
-            return Verdict("unsound", reason, figures)
-        outcome, reason = self._judge_losses(steps, work, claims, figures)
+            return Verdict("unsound", reason, measurements)
+        outcome, reason = self._judge_losses(steps, work, claims, measurements)
         if outcome == "sound" and (reason := _reason_for_doubt(work, claims, config)):
             outcome = "unclear"
-        return Verdict(outcome, reason, figures)
+        return Verdict(outcome, reason, measurements)
 
     def _contradiction(self, work: Work, claims: Claims) -> str:
         """Explain why the work contradicts the claims or the experiment; "" if it does not."""
@@ -145,13 +146,16 @@ class Judge:
         reported = work.gradient
         norms = float(np.linalg.norm(recomputed)), float(np.linalg.norm(reported.astype(np.float64)))
         if norms[0] <= self._config.gradient_shown_share_min * float(np.linalg.norm(self._gradient)):
-            return 1.0, 1.0, loss  # a part of the model that learns nothing from these samples
+            # The audited parameters have almost no gradient on this batch, so there is nothing to compare.
+            return 1.0, 1.0, loss
         if not norms[1]:
             return 0.0, 0.0, loss
         return float(recomputed @ reported) / math.prod(norms), norms[1] / norms[0], loss
 
-    def _judge_losses(self, steps: _Steps, work: Work, claims: Claims, figures: dict[str, Any]) -> tuple[Outcome, str]:
-        """Compare reported losses with ours. Returns a verdict and its reason, and adds measurements to `figures`."""
+    def _judge_losses(
+        self, steps: _Steps, work: Work, claims: Claims, measurements: dict[str, Any]
+    ) -> tuple[Outcome, str]:
+        """Compare reported and recomputed losses. Return the outcome and its reason, and add to `measurements`."""
         config = self._config
         ratio_max = self._config.loss_level_ratio_max
         trend = _moving_average(work.losses, config.trend_window_steps)
@@ -164,7 +168,7 @@ class Judge:
         comparison = self._compare(steps, work, comparable, config.sampled_steps, claims.progress)
         if not comparison.is_genuine:
             comparison = self._compare(steps, work, comparable, config.sampled_steps_in_doubt, claims.progress)
-        figures |= {
+        measurements |= {
             "steps_computed": len(comparison.step_indices),
             "loss_correlation": round(comparison.correlation, 3),
             "loss_correlation_expected": round(comparison.expected, 3),
@@ -181,7 +185,7 @@ class Judge:
             return "unsound", "the losses that it reports are not those of its samples: it did not make its steps"
         if not comparison.is_genuine:
             return "unclear", "its losses match its samples poorly, perhaps by chance; try again later"
-        if idle := comparison.idle_part():
+        if idle := comparison.idle_period():
             since, until = (f"{work.steps - len(trend) + step:,}" for step in idle)
             return "unclear", f"it may not have made the steps from about {since} to {until}"
         return "sound", ""
@@ -263,8 +267,12 @@ class _Comparison(NamedTuple):
         is_informative = self.expected >= config.expected_correlation_min
         return is_informative and upper_bound < config.invented_correlation_share * self.expected
 
-    def idle_part(self) -> tuple[int, int] | None:
-        """Return the first and last step of a period with invented-looking losses after a genuine one, or None."""
+    def idle_period(self) -> tuple[int, int] | None:
+        """Find a period in which the member seems to have stopped training, and return its first and last step.
+
+        In such a period the reported losses do not correlate with the recomputed losses, although they did in an
+        earlier period. Returns None if there is no such period.
+        """
         was_busy = False
         for part in np.array_split(np.arange(len(self.step_indices)), self.config.idle_check_periods):
             correlation = _rank_correlation(self.reported[part], self.recomputed[part])
@@ -275,7 +283,7 @@ class _Comparison(NamedTuple):
 
 
 class _Steps:
-    """The batches of a member's latest steps, drawn as it draws them."""
+    """Reconstructs the batches of a member's latest steps."""
 
     def __init__(self, experiment: Experiment, dataset: Dataset, key: bytes, work: Work) -> None:
         order_seed = int.from_bytes(key[:4], "big")
@@ -283,7 +291,8 @@ class _Steps:
         indices = experiment.indices_of(work.shard, dataset.train_labels)
         self._batches = Batches(dataset, indices, train.batch_max, order_seed, train.augmentation, train.class_weights)
         self._sizes = work.batches.tolist()
-        consumed = np.cumsum(work.batches[::-1], dtype=np.int64)[::-1]  # from the beginning of each step until now
+        # The number of samples from the start of each step to the end of the last step.
+        consumed = np.cumsum(work.batches[::-1], dtype=np.int64)[::-1]
         self._epochs, self._positions = (values.tolist() for values in np.divmod(work.samples - consumed, len(indices)))
         self._first = work.steps - len(self._sizes)
 
@@ -299,12 +308,12 @@ class _Steps:
 
 
 def _judged_steps(work: Work, config: AuditConfig) -> int:
-    """Return how many of the member's steps are judged, whether it shows them or not."""
+    """Return how many of the member's latest steps the audit covers, even if it has sent the losses of fewer steps."""
     return max(int(work.steps * config.recent_share), min(work.steps // 2, config.sampled_steps))
 
 
 def _reason_for_doubt(work: Work, claims: Claims, config: AuditConfig) -> str:
-    """Explain why a member that computes only on demand could have shown the same work; "" if it could not."""
+    """Return a reason to suspect that the member computed its evidence only when audited, or "" if there is none."""
     required_steps = min(STEPS_MAX, _judged_steps(work, config))
     if len(work.losses) < required_steps:
         return f"it was restarted {len(work.losses):,} steps ago, and cannot show earlier ones; try again later"
@@ -332,4 +341,5 @@ def _rank_correlation(reported: NDArray[Any], recomputed: NDArray[Any]) -> float
         [np.argsort(np.argsort(values, kind="stable"), kind="stable") for values in (reported, recomputed)], np.float64
     )
     centred = ranks - ranks.mean(1, keepdims=True)
-    return float(centred[0] @ centred[1] / (centred[0] @ centred[0]))  # both have the same ranks
+    # Both rows are permutations of the same ranks, so their norms are equal.
+    return float(centred[0] @ centred[1] / (centred[0] @ centred[0]))

@@ -1,14 +1,16 @@
 """Deflation: a preconditioner that shrinks the gradient of each weight matrix along its few steepest directions.
 
-A layer's inputs vary far more along some directions than along others. The loss is steep along these, so they limit the
-learning rate of all. For the gradient G of a matrix, with a row for each output, deflation computes
+A layer's inputs vary far more along some directions than along others. The loss is steep along these few directions, so
+they limit the learning rate for all other directions too. For the gradient G of a matrix, with a row for each output,
+deflation computes
 
-    G -= REMOVED * G Q^T Q
+    G -= REMOVED_FRACTION * G Q^T Q
 
 where the rows of Q are the leading eigenvectors of a moving average of G^T G, tracked by subspace iteration. It is a
 simple relative of the online natural gradient of Povey et al. 2015 (arXiv 1410.7455).
 
-Q is each node's own, and is never sent. It is learnt from the next gradients wherever it is 0, as on a newcomer.
+Each node estimates its own Q, and never sends it. If Q is still 0, as on a node that has just joined, it is estimated
+from the next gradients.
 """
 
 from __future__ import annotations
@@ -27,11 +29,14 @@ Vector = NDArray[np.float32]
 
 # Directions per matrix, capped at half its rows and half its columns. LeNet on CIFAR-10 did worse with 4 and 16.
 RANK = 8
-REMOVED = 0.9  # share of the gradient that is removed along them; with 1, nothing would be learnt there
-TRACK_EVERY_STEPS = 4  # an iteration costs as much as deflating, and the directions change slowly
-TRACK_FIRST_STEPS = 8  # the first steps all update the directions, which start at random
-MEMORY = 0.8  # decay of the moving average per iteration
-BAND = 1 << 20  # parameters between two calls of `meanwhile`: some milliseconds, as for the optimizer's parts
+# Fraction of the gradient that is removed along these directions. With 1, nothing would be learnt along them.
+REMOVED_FRACTION = 0.9
+# Steps between two subspace iterations. An iteration costs as much as deflating, and the directions change slowly.
+TRACK_EVERY_STEPS = 4
+TRACK_FIRST_STEPS = 8  # number of initial steps that each run an iteration, since the directions start at random
+AVERAGE_DECAY = 0.8  # decay of the moving average per iteration
+# Number of parameters that are processed between two calls of the `meanwhile` callback, which takes a few milliseconds.
+BAND_PARAMETERS_MAX = 1 << 20
 
 
 class _Band(NamedTuple):
@@ -51,7 +56,7 @@ class Deflation:
         shapes = [(start, rows, columns, min(RANK, rows // 2, columns // 2)) for start, rows, columns in dimensions]
         self._shapes = np.array([shape for shape in shapes if shape[3]], np.int64).reshape(-1, 4)
         self._bands = list(_split_into_bands(self._shapes))
-        self._is_large = int(self._shapes[:, 1] @ self._shapes[:, 2]) > BAND
+        self._is_large = int(self._shapes[:, 1] @ self._shapes[:, 2]) > BAND_PARAMETERS_MAX
         self._random_directions = np.random.default_rng(0).standard_normal(
             self._shapes[:, 2] @ self._shapes[:, 3], np.float32
         )
@@ -68,20 +73,20 @@ class Deflation:
             gradient: float32[>= dim]. Only the matrices change.
             state: The result of `init`. It is updated, and stays finite whatever the gradient is.
             step: The step number, from 1.
-            meanwhile: Called now and then if the matrices are large.
+            meanwhile: Called periodically if the matrices are large, so that the caller can answer its peers.
         """
         directions = state["directions"]
         if step <= TRACK_FIRST_STEPS or step % TRACK_EVERY_STEPS == 0:
             self._track(gradient, directions, state["direction_sums"], meanwhile)
         for shape, span, projections in self._iter_bands(meanwhile):
             kernels.project(shape, gradient, directions[span], projections)
-            projections *= np.float32(-REMOVED)
+            projections *= np.float32(-REMOVED_FRACTION)
             kernels.add_product(shape, gradient, directions[span], projections)
 
     def _track(self, gradient: Vector, directions: Vector, sums: Vector, meanwhile: Callable[[], None]) -> None:
         # A gradient of low rank leaves some directions at 0, and no iteration would move them from there.
         probes = np.where(directions == 0, self._random_directions, directions)
-        new_sums = np.float32(MEMORY) * sums
+        new_sums = np.float32(AVERAGE_DECAY) * sums
         with np.errstate(over="ignore", invalid="ignore"):
             for shape, span, _ in self._iter_bands(meanwhile):
                 new_sums[span] += kernels.power_step(shape, gradient, probes[span])
@@ -98,11 +103,11 @@ class Deflation:
 
 
 def _split_into_bands(shapes: NDArray[np.int64]) -> Iterator[_Band]:
-    """Split each matrix into bands of at most BAND parameters, or of one row."""
+    """Split each matrix into bands of at most BAND_PARAMETERS_MAX parameters, or of one row."""
     offset = 0
     for start, rows, columns, rank in shapes.tolist():
         span = slice(offset, offset + rank * columns)
-        height = max(1, BAND // columns)
+        height = max(1, BAND_PARAMETERS_MAX // columns)
         for first in range(0, rows, height):
             count = min(height, rows - first)
             shape = np.array([(start + first * columns, count, columns, rank)], np.int64)

@@ -1,13 +1,18 @@
 """Splits each effect (a command from the protocol core) into a chain of stages, and assigns each stage to a thread.
 
     TRAINER    owns the parameters, unless they are a user's tensors. Most stages take little more than one kernel call.
-    LOOP       is the user's own thread, between two of its steps. It alone touches the user's tensors.
-    CODEC      turns arrays into bytes and back while training goes on. It also reads the model for a newcomer, whose
-               blocks may then be a few steps apart.
+    LOOP       is the user's training thread, between two of its steps. Only this thread touches the user's tensors.
+    CODEC      encodes and decodes messages while training goes on. It also reads the model when a peer downloads it,
+               so the downloaded blocks may come from slightly different steps.
     SAVER      writes checkpoints to disk.
 
-A live node runs all stages of a small model's exchanges on the trainer's thread. The simulator runs the same stages one
-after the other. The last stage returns the event that reports the result to the core.
+If the model is small, a node runs all stages of its exchanges on the trainer's thread. The simulator runs the same
+stages sequentially. The last stage returns the event that reports the result to the core.
+
+The *core* is the node's protocol state machine, which does no computation or I/O itself. In an *exchange*, two nodes
+average some *blocks* (runs of 256 parameters) of their models. One node sends its compressed values in an *offer*, and
+the peer returns the resulting update in an *answer*. A *fragment* is the part of a model download that fits into one
+message.
 """
 
 from __future__ import annotations
@@ -29,12 +34,13 @@ from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import FragmentRequest, Purpose, fingerprint_index
 from gossip.training.interface import NodeTrainer, Retaining, TrainerState, WorkerThread
 
-# Largest state that is copied before it is written to disk. A larger one is written in place while training goes on:
-# its copy would take three more vectors of the model's size, and with 125 million parameters training stood still for a
-# second. Blocks in such a checkpoint may be some steps apart, as in the state that a joining node gets. The checkpoint
-# of a node that leaves is from a single step.
+# Size of the largest trainer state that is copied before it is written to disk. A larger state is written directly
+# while training goes on. Copying it would take three more model-sized vectors, and stall training for a second with 125
+# million parameters. The blocks of such a checkpoint may come from different steps. The last checkpoint of a node that
+# leaves is always from a single step.
 COPIED_BYTES_MAX = 256 << 20
-WRITTEN_WITHIN_S = 60.0  # longest wait for a checkpoint that is written in place; beyond it the disk hangs
+# Timeout of the wait for a checkpoint that is written without a copy. After this time the disk is assumed to hang.
+CHECKPOINT_WRITE_TIMEOUT_S = 60.0
 _RESULT_EVENTS = (
     ev.OfferReady, ev.AnswerReady, ev.Mixed, ev.PayloadUnreadable, ev.FragmentReady, ev.FragmentLoaded,
     ev.DonorsCompared, ev.Evaluated, ev.AuditEvidenceReady, ev.CheckpointSaved, ev.CheckpointFailed,
@@ -77,34 +83,40 @@ class EffectStages:
         # Allocated and written now, so that training does not wait for the memory at the first checkpoint.
         is_copied = save is not skip_save and trainer.state_in_place().nbytes <= COPIED_BYTES_MAX
         self._copy = trainer.state() if is_copied else None
-        self._is_written = threading.Event()  # not set while a state is written in place: it must not be replaced then
+        # Cleared while a checkpoint is being written without a copy. A download must not replace the model during that
+        # time.
+        self._is_written = threading.Event()
         self._is_written.set()
         self._chains: dict[type, Callable[[Any], list[Stage]]] = {
             ev.PickBlocks: self._pick_blocks,
             ev.Respond: self._respond,
             ev.Apply: self._apply,
-            ev.GiveUp: lambda e: [self._on_store(lambda: replica.give_up(e.exchange_id))],
-            ev.Forget: lambda e: [self._on_store(lambda: replica.forget(e.exchange_id))],
-            ev.RevertToCommon: lambda e: [self._on_store(replica.revert_to_common)],
+            ev.GiveUp: lambda e: [self._store_thread_stage(lambda: replica.give_up(e.exchange_id))],
+            ev.Forget: lambda e: [self._store_thread_stage(lambda: replica.forget(e.exchange_id))],
+            ev.RevertToCommon: lambda e: [self._store_thread_stage(replica.revert_to_last_exchange)],
             ev.ReadFragment: self._read_fragment,
             ev.LoadFragment: self._load_fragment,
             ev.CompareDonors: lambda e: [Stage(trainer.loss_thread, lambda _: trainer.compare_donors(e.donors))],
-            ev.AcceptFragments: lambda e: [self._on_store(self._accept_fragments)],
-            ev.TakeFragments: lambda e: [self._on_trainer(trainer.transfer.begin)],
-            ev.DropFragments: lambda e: [self._on_trainer(trainer.transfer.drop)],
+            ev.AcceptFragments: lambda e: [self._store_thread_stage(self._accept_fragments)],
+            ev.TakeFragments: lambda e: [self._trainer_thread_stage(trainer.transfer.begin)],
+            ev.DropFragments: lambda e: [self._trainer_thread_stage(trainer.transfer.drop)],
             ev.SaveCheckpoint: self._save_checkpoint,
-            ev.SetProgress: lambda e: [self._on_trainer(lambda: trainer.set_progress(e.progress, e.per_step))],
-            ev.SetLearningRate: lambda e: [self._on_trainer(lambda: setattr(trainer, "learning_rate", e.peak))],
-            ev.SetRateScale: lambda e: [self._on_trainer(lambda: self._scale_rate(e.factor))],
-            ev.SetBatch: lambda e: [self._on_trainer(lambda: setattr(trainer, "batch", e.batch))],
-            ev.SetPeriod: lambda e: [self._on_trainer(lambda: setattr(trainer, "period", e.every_steps))],
+            ev.SetProgress: lambda e: [
+                self._trainer_thread_stage(lambda: trainer.set_progress(e.progress, e.per_step))
+            ],
+            ev.SetLearningRate: lambda e: [
+                self._trainer_thread_stage(lambda: setattr(trainer, "learning_rate", e.peak))
+            ],
+            ev.SetRateScale: lambda e: [self._trainer_thread_stage(lambda: self._scale_rate(e.factor))],
+            ev.SetBatch: lambda e: [self._trainer_thread_stage(lambda: setattr(trainer, "batch", e.batch))],
+            ev.SetPeriod: lambda e: [self._trainer_thread_stage(lambda: setattr(trainer, "period", e.every_steps))],
             ev.Evaluate: self._evaluate,
-            ev.TakeShared: lambda e: [self._on_trainer(lambda: trainer.take_shared(e.parcel))],
-            ev.PrepareAuditEvidence: self._show_work,
+            ev.TakeShared: lambda e: [self._trainer_thread_stage(lambda: trainer.take_shared(e.parcel))],
+            ev.PrepareAuditEvidence: self._prepare_audit_evidence,
         }
         if isinstance(trainer, Retaining):
-            self._chains[ev.TakeSnapshot] = lambda e: [self._on_trainer(trainer.take_snapshot)]
-            self._chains[ev.RetainClasses] = lambda e: [self._on_trainer(lambda: trainer.retain(e.labels))]
+            self._chains[ev.TakeSnapshot] = lambda e: [self._trainer_thread_stage(trainer.take_snapshot)]
+            self._chains[ev.RetainClasses] = lambda e: [self._trainer_thread_stage(lambda: trainer.retain(e.labels))]
 
     def chain(self, effect: ev.Effect) -> list[Stage]:
         """Return an effect's stages in order. Each is called with the previous one's result, the first with None."""
@@ -158,14 +170,16 @@ class EffectStages:
 
     def _apply(self, effect: ev.Apply) -> list[Stage]:
         exchange_id = effect.header.number
-        has_begun = False
+        has_started = False
 
         def mix(answer: Incoming[AnyAnswer]) -> ev.Mixed:
-            nonlocal has_begun
-            if has_begun:  # Ctrl-C has interrupted it on a user's thread, and nothing may be applied twice
+            nonlocal has_started
+            # This stage is being retried after Ctrl-C interrupted it on the user's thread. The answer must not be
+            # applied twice.
+            if has_started:
                 self._replica.forget(exchange_id)
                 return ev.Mixed(exchange_id, answer.part.failed.size, answer.part.failed.size)
-            has_begun = True
+            has_started = True
             self._count_steps_of_peer(effect)
             stats = self._replica.apply(exchange_id, answer, effect.peer)
             counts = stats.blocks, stats.failed, stats.momentum_mixed
@@ -192,7 +206,7 @@ class EffectStages:
             encoded = self._trainer.transfer.encode(FragmentRequest(effect.index, effect.start, effect.purpose))
             return ev.FragmentReady(effect.peer, effect.index, None if encoded is None else self._body(encoded))
 
-        # Not on the trainer's thread: a newcomer would wait for steps to end, and not for the network.
+        # Use the codec's thread. On the trainer's thread, each fragment would have to wait for a training step to end.
         return [Stage(WorkerThread.CODEC, read)]
 
     def _load_fragment(self, effect: ev.LoadFragment) -> list[Stage]:
@@ -210,11 +224,14 @@ class EffectStages:
 
     def _accept_fragments(self) -> None:
         """Load the download, after waiting for any checkpoint that is being written in place. Training waits too."""
-        self._is_written.wait(WRITTEN_WITHIN_S)
+        self._is_written.wait(CHECKPOINT_WRITE_TIMEOUT_S)
         self._trainer.accept_download()
 
     def _save_checkpoint(self, effect: ev.SaveCheckpoint) -> list[Stage]:
-        """Copy the state, unless it is large, then write it. One copy is enough: the core asks for one at a time."""
+        """Copy the state, unless it is large, and write it to disk.
+
+        One buffer for the copy is enough, because the core requests only one checkpoint at a time.
+        """
 
         def copy(_: None) -> tuple[TrainerState, float] | ev.CheckpointFailed:
             started_at = time.perf_counter()
@@ -239,7 +256,7 @@ class EffectStages:
 
         return [Stage(WorkerThread.TRAINER, copy), Stage(WorkerThread.SAVER, write)]
 
-    # -- The rest ------------------------------------------------------------------------------------
+    # -- Other effects -------------------------------------------------------------------------------
 
     def _scale_rate(self, factor: float) -> None:
         self._trainer.rate_scale = self._replica.policy.rule_state.scale = factor
@@ -258,7 +275,7 @@ class EffectStages:
 
         return [Stage(WorkerThread.TRAINER, evaluate)]
 
-    def _show_work(self, effect: ev.PrepareAuditEvidence) -> list[Stage]:
+    def _prepare_audit_evidence(self, effect: ev.PrepareAuditEvidence) -> list[Stage]:
         def encode(work: Work | str) -> ev.AuditEvidenceReady:
             if isinstance(work, str):
                 return ev.AuditEvidenceReady(effect.peer, effect.number, None, work)
@@ -275,10 +292,10 @@ class EffectStages:
         return encoded.body
 
     @staticmethod
-    def _on_trainer(work: Callable[[], None]) -> Stage:
+    def _trainer_thread_stage(work: Callable[[], None]) -> Stage:
         return Stage(WorkerThread.TRAINER, lambda _: work())
 
-    def _on_store(self, work: Callable[[], None]) -> Stage:
+    def _store_thread_stage(self, work: Callable[[], None]) -> Stage:
         return Stage(self._trainer.store_thread, lambda _: work())
 
 

@@ -1,7 +1,7 @@
 """Detects early that a node's run is going wrong: from its losses, its evaluations, and periodic checks of each layer.
 
-A check reads a sample of each layer's weights and gradient. This module does no I/O: the node's main loop takes
-the findings and emits them as events. The thresholds are in `HealthConfig`.
+A check reads a sample of each layer's weights and gradient. Each detected problem is queued as a `Finding`. This module
+does no I/O: the node's main loop takes the findings and emits them as events. The thresholds are in `HealthConfig`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from gossip.models.interface import Evaluation
 from gossip.training.config import HEALTH_DEFAULTS, HealthConfig
 from gossip.training.loss_watch import Finding, LossWatch, far_above_best
 
-GRADIENTS_KEPT_MIN, GRADIENTS_KEPT_MAX = 5, 21  # checks from which a layer's median gradient is taken
+# The minimum and maximum number of earlier checks over which a layer's median gradient is computed.
+GRADIENTS_KEPT_MIN, GRADIENTS_KEPT_MAX = 5, 21
 
 
 @dataclass(slots=True)
@@ -35,7 +36,7 @@ class Layer:
 class _Interval:
     """The steps since an evaluation."""
 
-    totals: tuple[int, float]  # `LossWatch.totals` at its start
+    totals: tuple[int, float]  # the number and the sum of all training losses at the start of the interval
     held_out: float  # the highest held-out loss at its start or since
 
 
@@ -70,7 +71,7 @@ class Health:
         self._layers = [Layer(name, _sampled(part, config.sampled_weights)) for name, part in layers.items()]
         self._suspected: dict[tuple[str, str], int] = {}  # by kind and layer: consecutive checks that found it
         self._reported: set[str] = set()  # kinds of findings, and names of harmful members
-        self._knows_others = True
+        self._held_out_covers_swarm = True
         self._chance_accuracy = 0.0  # the accuracy of always predicting the most frequent class
         self._label_entropy = math.inf  # the loss of a model that knows only this node's label frequencies
         self._step = 0
@@ -78,12 +79,14 @@ class Health:
         self._best_held_out = math.inf  # the lowest held-out loss
         self._best_accuracy = 0.0
         self._interval: _Interval | None = None
-        self._exchanges = (0, 0)  # completed and failed, at the last status
+        self._exchanges = (0, 0)  # numbers of completed and failed exchanges with peers, at the last status event
 
-    def on_labels(self, own_labels: NDArray[Any], held_out: NDArray[Any], *, knows_others: bool = True) -> None:
+    def on_labels(
+        self, own_labels: NDArray[Any], held_out: NDArray[Any], *, held_out_covers_swarm: bool = True
+    ) -> None:
         """Record the labels of this node's samples and of the held-out ones: both int[n], or empty if unknown.
 
-        `knows_others` says whether the held-out samples represent all members' data, and not only this node's.
+        `held_out_covers_swarm` says whether the held-out samples represent all members' data, and not only this node's.
         """
         classes = int(max(own_labels.max(initial=0), held_out.max(initial=0))) + 1
         own_frequencies, held_out_frequencies = (
@@ -92,8 +95,8 @@ class Health:
         self._chance_accuracy = float(held_out_frequencies.max())
         self._label_entropy = -float(np.sum(own_frequencies * np.log(np.maximum(own_frequencies, 1e-12))))
         label_distance = float(np.abs(own_frequencies - held_out_frequencies).sum() / 2)
-        self._losses.is_non_iid = not knows_others or label_distance > self._config.non_iid_label_distance
-        self._knows_others = knows_others
+        self._losses.is_non_iid = not held_out_covers_swarm or label_distance > self._config.non_iid_label_distance
+        self._held_out_covers_swarm = held_out_covers_swarm
 
     def on_loss(self, step: int, loss: float, rate_share: float = 1.0) -> None:
         """Check a training loss. `rate_share` is the step's learning rate divided by the peak rate."""
@@ -105,7 +108,7 @@ class Health:
             self._compare_data(self._losses.mean, self._evaluate().loss, is_certain=True)
 
     def _on_loss_finding(self, finding: Finding) -> None:
-        """An evaluation on held-out samples decides whether the model or this node's data cause a high loss."""
+        """Report a high loss, after a held-out evaluation has shown whether the model or the local data cause it."""
         if self._evaluate is None or finding.kind == "not finite":
             self.findings.put(finding)
             return
@@ -117,7 +120,10 @@ class Health:
             self.findings.put(finding)
 
     def _is_at_chance(self, evaluation: Evaluation) -> bool:
-        """Whether the accuracy is at chance level. With few classes, that of a healthy model may be too."""
+        """Return whether the accuracy is at chance level.
+
+        Always false with few classes, because even a healthy model may then be close to chance.
+        """
         noise = self._accuracy_margin(evaluation.accuracy, len(evaluation.predictions))
         has_many_classes = self._chance_loss > math.log(self._config.few_classes)
         return has_many_classes and evaluation.accuracy < self._chance_accuracy + noise
@@ -134,7 +140,7 @@ class Health:
             self._check_layer(layer, _rms(weights), gradient_rms, _rms(x[layer.part] - weights), max(gradients))
 
     def on_event(self, name: str, fields: Mapping[str, Any]) -> None:
-        """Take an event of this node. Only its evaluations and its status matter here."""
+        """Process one of this node's events. Only "evaluated" and "status" events are used."""
         if name == "evaluated":
             loss = fields["held_out_loss"]
             self._on_evaluation(math.inf if loss is None else loss, fields["accuracy"], fields["looked_at"])
@@ -161,8 +167,8 @@ class Health:
         self._best_accuracy = max(self._best_accuracy, accuracy - noise)
         train_loss = self._losses.mean
         is_worse = loss > config.overfit_loss_ratio * self._best_held_out and accuracy + noise < self._best_accuracy
-        fits_own = train_loss < loss / config.overfit_gap_ratio and not self._losses.is_near_chance
-        self._report_if_confirmed(is_worse and fits_own and not self._losses.is_non_iid, "", Finding(
+        fits_training_data = train_loss < loss / config.overfit_gap_ratio and not self._losses.is_near_chance
+        self._report_if_confirmed(is_worse and fits_training_data and not self._losses.is_non_iid, "", Finding(
             "overfitting",
             f"the accuracy on held-out samples is {accuracy:.1%}, and was {self._best_accuracy:.1%}",
             "the model overfits: it memorises its training samples",
@@ -181,8 +187,9 @@ class Health:
     def _end_interval(self, held_out: float) -> tuple[float, float] | None:
         """Return (training loss, highest held-out loss) of the current interval, or None if it is still too short.
 
-        Training losses are older than the evaluation that follows them, and while a model learns fast they are far
-        higher for that reason alone. So they are compared with the evaluation before them too.
+        The training losses of an interval come from earlier models than the evaluation at its end. While the model
+        learns fast, that alone makes them far higher than the held-out loss. So the highest held-out loss of the
+        interval is returned, which includes the evaluation at its start.
         """
         totals = self._losses.totals
         interval = self._interval
@@ -194,14 +201,13 @@ class Health:
         if steps < self._config.compared_steps_min:
             return None
         self._interval = _Interval(totals, held_out)
-        # The moving average is the more recent of the two in a long interval.
+        # In a long interval, the mean includes outdated losses. So use the moving average if it is lower.
         return min((totals[1] - interval.totals[1]) / steps, self._losses.mean), interval.held_out
 
     def _compare_data(self, train_loss: float, held_out: float, is_certain: bool = False) -> None:
         """Report this node's data if the training loss is high while the held-out loss is low."""
-        fails_on_own_data = train_loss > self._config.strange_data_entropy_share * max(
-            self._label_entropy, self._learned_loss
-        )
+        reference_loss = max(self._label_entropy, self._learned_loss)
+        fails_on_own_data = train_loss > self._config.strange_data_entropy_share * reference_loss
         is_strange = self._fits_only_held_out(train_loss, held_out) and (fails_on_own_data or is_certain)
         observation = f"the loss is {train_loss:.3g} at step {self._step:,}"
         self._report_if_confirmed(is_strange, "", _strange_data(observation, held_out), is_certain)
@@ -216,13 +222,12 @@ class Health:
             target_accuracy: The accuracy at which the run was meant to end; 0 for none.
         """
         config = self._config
-        is_good = accuracy >= config.good_accuracy or 0 < target_accuracy <= accuracy + self._accuracy_margin(
-            accuracy, samples
-        )
+        has_reached_target = 0 < target_accuracy <= accuracy + self._accuracy_margin(accuracy, samples)
+        is_good = accuracy >= config.good_accuracy or has_reached_target
         self._report_if_confirmed(steps < config.enough_steps and not is_good, "", Finding(
             "too few steps",
             f"the run ended after only {steps:,} step{'' if steps == 1 else 's'}",
-            "a model needs hundreds or thousands to learn, so this one is probably far from its best",
+            "a model needs hundreds or thousands of steps to learn, so this model is probably far from its best",
             "a longer run (--time, train.samples), a smaller model, or a machine that is less busy",
         ), is_certain=True)  # fmt: skip
 
@@ -233,7 +238,7 @@ class Health:
     def _fits_only_held_out(self, train_loss: float, held_out: float) -> bool:
         """Whether the model fits held-out samples far better than this node's own."""
         limit = min(self._learned_loss, train_loss / self._config.strange_data_loss_ratio)
-        return self._knows_others and held_out < limit
+        return self._held_out_covers_swarm and held_out < limit
 
     def _on_exchanges(self, completed: int, failed: int, distance: float) -> None:
         """Check the exchange counts since the last status, and the relative distance to the peers' models."""
@@ -259,7 +264,7 @@ class Health:
         """Check one layer, given the RMS of its weights, gradient and update, and the largest layer's gradient RMS."""
         config = self._config
         name = layer.name
-        share = update / max(weights, 1e-12)
+        update_ratio = update / max(weights, 1e-12)
         is_near_chance = self._losses.is_near_chance
         self._report_if_confirmed(gradient == 0.0 and is_near_chance, name, Finding(
             "a layer does not learn",
@@ -267,16 +272,18 @@ class Health:
             "the layers after it output only 0, or nothing depends on it",
             "check the layers after it, then restart with half the learning rate",
         ), is_certain=True)  # fmt: skip
-        self._report_if_confirmed(share > config.update_ratio_max, name, Finding(
+        self._report_if_confirmed(update_ratio > config.update_ratio_max, name, Finding(
             "updates too large",
-            f"one step changes {name} by {share:.0%} of its weights",
+            f"one step changes {name} by {update_ratio:.0%} of its weights",
             "the learning rate is too high",
             "a third of the learning rate",
         ))  # fmt: skip
-        is_first = not self._reported and not self._has_high_loss  # a higher rate does not help a broken model
-        self._report_if_confirmed(0 < share < config.update_ratio_min and is_near_chance and is_first, name, Finding(
+        # Advise a higher learning rate only if no other problem was found, since it would not help a broken model.
+        is_first_finding = not self._reported and not self._has_high_loss
+        is_too_small = 0 < update_ratio < config.update_ratio_min
+        self._report_if_confirmed(is_too_small and is_near_chance and is_first_finding, name, Finding(
             "updates too small",
-            f"one step changes {name} by {share:.1g} of its weights",
+            f"one step changes {name} by {update_ratio:.1g} of its weights",
             "the learning rate is far too low",
             "ten times the learning rate: gossip lr-find",
         ))  # fmt: skip
@@ -309,7 +316,8 @@ class Health:
         key = finding.kind, name
         self._suspected[key] = self._suspected.get(key, 0) + 1 if is_present else 0
         needed = 1 if is_certain else self._config.confirmations
-        if self._suspected[key] >= needed and finding.kind not in self._reported:  # only the first such layer
+        # Report each kind of finding only for the first layer that has it.
+        if self._suspected[key] >= needed and finding.kind not in self._reported:
             self._reported.add(finding.kind)
             self.findings.put(finding)
 

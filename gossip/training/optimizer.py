@@ -3,10 +3,12 @@
 A transform is a pair (init, update), as in Optax. A chain calls its transforms in turn on the same step. Their state
 arrays have names, which checkpoints use too. The arithmetic is in gossip.kernels.
 
-Exchanges may average the momentum, and a newcomer downloads it. Of Adam's moments they average only the second:
-averaging the first one too destroyed training in three of three runs. A newcomer downloads neither. In the 8 bits of a
-fragment, small second moments would become 0 next to larger ones, and a step divides by them. So both are reset to 0
-whenever part of x is loaded from another node.
+`x` is the flat parameter vector. In an *exchange*, two nodes average a part of their models. They may average SGD's
+momentum too, and a node that joins downloads the momentum with the model.
+
+With Adam, exchanges average only the second moments: averaging the first moments too destroyed training in three of
+three runs. A download contains neither of Adam's moments. It uses 8 bits per value, which would round small second
+moments to 0, and Adam divides by them. So both moments are reset whenever part of x is loaded from another node.
 """
 
 from __future__ import annotations
@@ -32,9 +34,9 @@ BETAS, EPSILON = (0.9, 0.999), 1e-8  # Adam's defaults, as in its paper
 MUON_SIDE_MAX = 512  # limit on a matrix's shorter side; the cost grows with its cube, and is 0.2 s a step at 512
 
 
-# Parameters that a transform updates at once, in about 5 ms. The trainer serves exchanges between two parts. A whole
-# step over 125 million parameters takes 0.2 s, and an exchange would otherwise wait for three of them
-# (analysis/bench/large.py measures two such nodes on a link of 100 Mbit/s).
+# Number of parameters that a transform updates in one go, which takes about 5 ms. The trainer handles exchanges between
+# two such parts. An uninterrupted step over 125 million parameters takes 0.2 s, and each of an exchange's three stages
+# would have to wait for such a step (analysis/bench/large.py measures two such nodes on a link of 100 Mbit/s).
 PART = 1 << 22
 
 
@@ -47,7 +49,7 @@ class Step(NamedTuple):
     x: Vector
     gradient: Vector
     rate: float
-    number: int  # counts from 1 since the state was empty
+    number: int  # the step number, counted from 1 since the state was last reset
 
     def by_parts(self) -> Iterator[NDArray[np.void]]:
         """Yield the parts in turn, for element-wise transforms. Calls `meanwhile` if there are several."""
@@ -114,7 +116,10 @@ def sgd(momentum: float, decay: float, is_nesterov: bool = False) -> Transform:
 
 
 def muon(momentum: float, decay: float, matrices: Sequence[Slot]) -> Transform:
-    """Muon for these weights, with a row for each output. Its state is `momentum`, which `sgd` shares for the rest."""
+    """Muon for these weight matrices, which have a row for each output.
+
+    It uses the `momentum` array of the `sgd` transform, which updates all other parameters.
+    """
     rows = np.array([(slot.start, *_matrix_shape(slot)) for slot in matrices], muon_kernels.MATRIX)
     muon_kernels.step(rows[:0], *np.zeros((3, 0), np.float32), 0.0, 0.0, 0.0)  # compiles now, not in the first step
 
@@ -224,7 +229,7 @@ class Optimizer:
         rate: float,
         meanwhile: Callable[[], None] = lambda: None,
         loss: float = 0.0,
-        share_min: float = 1.0,
+        damping_factor_min: float = 1.0,
     ) -> None:
         """Update x in place. Damping and clipping limit the step, so they see the gradient after deflation.
 
@@ -234,30 +239,30 @@ class Optimizer:
             rate: The learning rate.
             meanwhile: Called periodically during a long step. It may change x.
             loss: The batch's loss, for `damp`.
-            share_min: The smallest damping factor; 1 disables damping.
+            damping_factor_min: The smallest damping factor; 1 disables damping.
         """
         self.updates += 1
         step = Step(self._segments, self._parts, meanwhile, x, gradient, rate, self.updates)
         self._preconditioner.update(step, self.local_arrays)
-        if share_min < 1.0:
-            self.damp(gradient, loss, rate, share_min)
+        if damping_factor_min < 1.0:
+            self.damp(gradient, loss, rate, damping_factor_min)
         self._chain.update(step, self.arrays)
 
-    def damp(self, gradient: Vector, loss: float, rate: float, share_min: float) -> None:
+    def damp(self, gradient: Vector, loss: float, rate: float, damping_factor_min: float) -> None:
         """Scale the gradient down in place, so that a step's predicted gain does not far exceed the loss.
 
-        The factor is 1 / (1 + rate |gradient|^2 / (2 loss)), but at least share_min: the step size of Orvieto & Xiao
-        2024 (NGN, arXiv 2407.04358). Adam is left alone, since the size of its steps is bounded anyway.
+        The factor is 1 / (1 + rate |gradient|^2 / (2 loss)), but at least `damping_factor_min`. This is the step size
+        of Orvieto & Xiao 2024 (NGN, arXiv 2407.04358). Adam is not damped, since its steps are bounded anyway.
         """
         if self.has_second_moments or loss <= 0.0:
             return
         norm = float(kernels.clip(self._segments, gradient, math.inf))
-        factor = max(share_min, 1 / (1 + rate * norm * norm / (2 * loss)))
+        factor = max(damping_factor_min, 1 / (1 + rate * norm * norm / (2 * loss)))
         kernels.clip(self._segments, gradient, factor * norm)
 
     @property
     def momentum(self) -> Vector | None:
-        """The momentum buffer, which newcomers download and exchanges may average; None if there is none."""
+        """The momentum buffer, which joining nodes download and exchanges may average; None if there is none."""
         return self.arrays.get("momentum")
 
     @property

@@ -1,8 +1,11 @@
 """Compiles every kernel, or loads it from the disk cache, in steps whose progress can be shown.
 
-Calls on a tiny model are enough for all models, since the kernels walk a table of layers. With a full cache this takes
-a second. If much has to be compiled, helper processes do it first, one per core: a process compiles one thing at a
-time.
+Running a tiny model compiles the kernels for all models, because a kernel receives the layers as data. With a full
+cache this takes a second. If kernels are missing, helper processes first compile them in parallel, one process per
+core.
+
+Each *warm-up step* has a display name: "a step" compiles a training step, and "a shared step" compiles its
+multithreaded version. Kernels that are marked `shared` are compiled once, and linked into the kernels that call them.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from gossip.models.model import Model, build_model
 from gossip.training.helper_pool import Helpers, OnStep, helper_count, missing
 
 # Warm-up steps that call `shared` kernels, which must be compiled first.
-LINKING = ("a step", "a shared step", "an evaluation")
+STEPS_USING_SHARED_KERNELS = ("a step", "a shared step", "an evaluation")
 # `shared` kernels that other `shared` kernels call. LLVM aborts the process if they are missing.
 CALLED_BY_SHARED = ("prefetch_pixel",)
 
@@ -62,10 +65,10 @@ def run_compile_helper() -> None:
         steps[name]()
     for line in sys.stdin:
         name = line.rstrip("\n")
-        if name in LINKING:
+        if name in STEPS_USING_SHARED_KERNELS:
             link()
         steps[name]()
-        print(f"{name}\n", end="", flush=True)  # in one write
+        print(f"{name}\n", end="", flush=True)  # a single write, so that the parent reads a complete line
 
 
 def _run_steps(on_step: OnStep) -> None:
@@ -80,11 +83,12 @@ def _steps() -> Iterator[tuple[str, Callable[[], object]]]:
     yield from steps_to_link().items()
     tiny_model = _TinyModel()
     yield "a step", tiny_model.step
-    yield "exchanges", exchanges.warm_up  # these two take longest, so they come first
+    yield "exchanges", exchanges.warm_up  # this and the training step take longest, so they come first
     yield "optimizers", tiny_model.optimize
     yield "augmentation", tiny_model.augment
     yield "threads", tiny_model.synchronise
-    yield "a shared step", tiny_model.shared_step  # by now, what they have in common with a step is in the cache
+    # The last two steps come late, so that the functions that they have in common with "a step" are already cached.
+    yield "a shared step", tiny_model.shared_step
     yield "an evaluation", tiny_model.evaluate
 
 
@@ -110,6 +114,7 @@ class _TinyModel:
     def optimize(self) -> None:
         model, x, gradient = self._model()
         states = np.zeros((2, model.dim), np.float32)
+        # The values of the hyperparameters do not matter here, only their types.
         optimizer.sgd(model.segments, x, gradient, states[0], 0.1, 0.9, 0.0, False)
         optimizer.adamw(model.segments, x, gradient, *states, 1, 0.1, 0.9, 0.999, 1e-8, 0.0)
         optimizer.clip(model.segments, gradient, 1.0)

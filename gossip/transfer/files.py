@@ -1,4 +1,8 @@
-"""Stores model-sized data on disk, and reads it back one fragment at a time."""
+"""Stores model-sized data on disk, and reads it back one fragment at a time.
+
+A *block* is 256 consecutive values of the model's flat parameter vector. A *fragment* is the part of a model download
+that fits into one message.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from gossip.errors import SpecError, cause
 from gossip.kernels.blocks import BLOCK
 from gossip.protocol.interface.messages import START_DIGEST_BYTES
 
-ADVICE = "free some space, or give join another folder"
+DISK_FULL_ADVICE = "free some space, or give join another folder"
 
 Read = Callable[[Blocks], Vector]  # reads consecutive blocks of a model as float32[n, BLOCK]
 
@@ -38,7 +42,7 @@ class ModelForm(NamedTuple):
 
 
 class Snapshot:
-    """A model's values in a file: little-endian float32, or their upper halves for bfloat16. Any thread may read it."""
+    """A copy of a model's values in a file, as little-endian float32 or bfloat16. Any thread may read it."""
 
     def __init__(self, form: ModelForm, read: Read, path: Path) -> None:
         """Write the file, unless a complete one exists. Raises SpecError if it cannot be written."""
@@ -46,13 +50,15 @@ class Snapshot:
         self.path = path
         self._item_bytes = 2 if form.is_bfloat16 else 4
         size = form.blocks * BLOCK * self._item_bytes
-        self.is_new = not (path.exists() and path.stat().st_size == size)  # if so, it is filled from `read`
+        # True if the file has to be written now.
+        self.is_new = not (path.exists() and path.stat().st_size == size)
         if not self.is_new:
             return
         free = shutil.disk_usage(path.parent).free
         if size > free:
             raise SpecError(
-                f"{path.parent} has {free / 1e9:.2f} GB free, and a copy of the model takes {size / 1e9:.2f}: {ADVICE}"
+                f"{path.parent} has {free / 1e9:.2f} GB free, and a copy of the model takes {size / 1e9:.2f}: "
+                f"{DISK_FULL_ADVICE}"
             )
         with _writing(path), path.open("wb") as file:
             for blocks in form.fragments():
@@ -113,4 +119,4 @@ def _writing(path: Path | None) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise SpecError(f"{path}: cannot be written ({cause(error)}); {ADVICE}") from error
+        raise SpecError(f"{path}: cannot be written ({cause(error)}); {DISK_FULL_ADVICE}") from error

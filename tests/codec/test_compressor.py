@@ -1,4 +1,8 @@
-"""Tests that a custom `Compressor` supports every feature of an exchange, and rejects malformed payloads."""
+"""Tests that a custom `Compressor` supports every feature of an exchange, and rejects malformed payloads.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The *offerer* sends its
+compressed values in an *offer*, and the *responder* returns the update in an *answer*. A *body* is an encoded message.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "compressor.py"
 example = runpy.run_path(str(EXAMPLE))
 FLOAT32 = Float32()
 SIGNS = example["Signs"]()
-DIGITS = {"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}, "train": {"samples": 6_000}}
+DIGITS_EXPERIMENT = {"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}, "train": {"samples": 6_000}}
 each_codec = pytest.mark.parametrize("codec", [Lattice(), FLOAT32, SIGNS], ids=lambda codec: codec.name)
 
 
@@ -83,7 +87,7 @@ def pair(codec: Codec = FLOAT32, **options: Any) -> tuple[Endpoint, Endpoint]:
     return Endpoint(codec, 1, **options), Endpoint(codec, 2, **options)
 
 
-def test_float32_ends_at_the_mean() -> None:
+def test_float32_codec_moves_both_models_to_their_mean() -> None:
     i, j = pair()
     stats = i.apply(j.answer(i.offer()))
     assert np.allclose([i.x, j.x, i.store.ref, j.store.ref], (i.before + j.before) / 2)
@@ -95,7 +99,7 @@ def test_float32_ends_at_the_mean() -> None:
 @each_codec
 @pytest.mark.parametrize("share", [1.0, 0.5, 0.0])
 def test_updates_are_exactly_opposite(codec: Codec, share: float) -> None:
-    """This also holds if the responder's defence drops a part, and if a block is held by a crossing offer."""
+    """This also holds if the responder rejects a part of the update, or has itself just offered one of the blocks."""
     i, j = pair(codec)
     j.policy.share = share
     j.offer(0.25)
@@ -105,9 +109,10 @@ def test_updates_are_exactly_opposite(codec: Codec, share: float) -> None:
     assert (np.linalg.norm(i.x - j.x) < 0.99 * np.linalg.norm(i.before - j.before)) == (share > 0)
 
 
-def test_compressor_keeps_frozen_values_and_widens_variances() -> None:
+def test_compressor_keeps_frozen_values_and_pools_running_variances() -> None:
     frozen = Frozen(np.array([(300, 4 * BLOCK, TRAINED)], SEGMENT), 4 * BLOCK)
     i, j = pair(frozen=frozen, running_variances=[(slice(400, 401), slice(900, 901))])
+    # Index 400 is a running mean, and index 900 its variance. The pooled variance is 1 + ((4 - 0) / 2)^2 = 5.
     i.x[[400, 900]] = (0, 1)
     j.x[[400, 900]] = (4, 1)
     i.apply(j.answer(i.offer()))
@@ -128,9 +133,12 @@ def test_compressor_blocks_fail_independently() -> None:
 
 @pytest.mark.parametrize("codec", [FLOAT32, SIGNS])
 def test_large_model_is_split_over_several_bodies(codec: Codec) -> None:
-    """Each body leaves room for the bitmap of the largest model, and the final averaging plans for enough of them."""
+    """Each body must leave room for the block bitmap of the largest model.
+
+    `exchanges_for` must also plan enough bodies to average the whole model at the end of a run.
+    """
     i, j = pair(codec, blocks=4_000)
-    j.policy.share = 0.7  # so the dropped bitmap is random
+    j.policy.share = 0.7  # reject a random subset of the values, so that their bitmap cannot be compressed
     offer = i.offer()
     assert max(len(offer), len(j.answer(offer))) <= BODY_BYTES_MAX - MODEL_BLOCKS_MAX // 8
     settings = RunSettings(samples_total=1, every_steps=1, blocks=1, fragments=1).for_codec(codec.bits)
@@ -155,8 +163,8 @@ def test_damaged_body_is_refused_or_harmless() -> None:
     i, j = pair(SIGNS)
     offer = i.offer()
     for body, read in ((offer, i.answer), (j.answer(offer), i.apply)):
-        for place in range(80):
-            for damaged in (body[:place], body[:place] + b"\xff" + body[place + 1 :]):
+        for offset in range(80):
+            for damaged in (body[:offset], body[:offset] + b"\xff" + body[offset + 1 :]):
                 i.x[:] = i.before
                 i.offer()  # an answer that was applied has closed the exchange
                 try:
@@ -171,7 +179,7 @@ def test_offer_that_fails_in_respond_is_reported_as_unreadable() -> None:
     i.offer()
     trainer = SimpleNamespace(replica=j.replica, store_thread=WorkerThread.TRAINER, steps=1)
     body = i.coder.encode_offer(i.last_offer._replace(payload=b"short")).body
-    effect = ev.Respond(b"i", Header(PayloadKind.OFFER, 0, 1, 0), body)
+    effect = ev.Respond(b"i", Header(PayloadKind.OFFER, incarnation=0, number=1, step=0), body)
     decode, mix, _ = EffectStages(trainer).chain(effect)  # type: ignore[arg-type]
     assert isinstance(mix.work(decode.work(None)), ev.PayloadUnreadable)
 
@@ -206,14 +214,16 @@ def test_invalid_compressor_raises_before_training(mistake: dict[str, Any], mess
 
 def test_simulate_rejects_invalid_rule_and_unsupported_attack() -> None:
     with pytest.raises(SpecError, match=r"expected a gossip\.rule\.Rule"):
-        gossip.simulate(DIGITS, rule=FLOAT32)  # type: ignore[arg-type]
+        gossip.simulate(DIGITS_EXPERIMENT, rule=FLOAT32)  # type: ignore[arg-type]
     with pytest.raises(SpecError, match="'flip' needs the lattice codec"):
-        gossip.simulate(DIGITS, rule=Rule(codec=FLOAT32), bad="1:flip")
+        gossip.simulate(DIGITS_EXPERIMENT, rule=Rule(codec=FLOAT32), bad="1:flip")
 
 
 def test_swarm_with_float32_codec_converges_to_one_model(tmp_path: Path) -> None:
     adam = {"train.optimizer": "adamw", "train.learning_rate": 0.003, "data.shards": 2}
-    run = gossip.simulate(DIGITS, adam, nodes=2, step_s=0.1, rule=Rule(codec=FLOAT32), folder=tmp_path / "run")
+    run = gossip.simulate(
+        DIGITS_EXPERIMENT, adam, nodes=2, step_s=0.1, rule=Rule(codec=FLOAT32), folder=tmp_path / "run"
+    )
     first, second = (node["accuracy"] for node in run.nodes)
     assert first == pytest.approx(second, abs=0.001) and first > 0.3
 

@@ -1,4 +1,10 @@
-"""Compact offers: syndromes in place of the symbols' highest bits, and answers in a Huffman code."""
+"""Tests the compact encoding of the messages with which two nodes average blocks of 256 parameters.
+
+The first message, the *offer*, holds a *symbol* for each value: the low bits of its nearest lattice point. A compact
+offer omits the highest bit of each symbol. The receiver guesses that bit from its own value, and corrects wrong guesses
+with the *syndrome* of an error-correcting code. The reply, the *answer*, holds the quantised update (its *levels*) in a
+Huffman code.
+"""
 
 from __future__ import annotations
 
@@ -49,14 +55,17 @@ def test_a_block_that_cannot_be_corrected_fails_its_check() -> None:
     rng = np.random.default_rng(1)
     points = rng.integers(-1000, 1000, (500, BLOCK))
     gaps = rng.normal(0, 1, points.shape)
-    gaps[:, 7] = 8.0  # it looks like no difference at all
+    gaps[:, 7] = 8.0  # a gap of 8 lattice steps leaves the three transmitted bits unchanged
     symbols = (points % 16).astype(np.uint8)
     is_correct, passes_checksum = restore_blocks(symbols, points + gaps, 4)
     assert not is_correct.any() and not passes_checksum.any()
 
 
 def run_exchanges(members: tuple[Member, Member], **options: object) -> tuple[int, float]:
-    """Run 15 steps and exchanges. Return the last one's bytes, and the share of the squared distance that remains."""
+    """Run 15 steps, each followed by an exchange.
+
+    Returns the bytes of the last exchange, and the fraction of the squared distance between the models that it left.
+    """
     i, j = members
     for _ in range(15):
         i.step(0.01)
@@ -72,32 +81,31 @@ def run_exchanges(members: tuple[Member, Member], **options: object) -> tuple[in
 def test_a_compact_exchange_removes_more_distance_for_each_byte(new_store: NewStore) -> None:
     plain_bytes, plain_residual = run_exchanges(pair(new_store, blocks=60))
     compact_bytes, compact_residual = run_exchanges(pair(new_store, blocks=60), is_compact=True)
-    assert (
-        compact_bytes < 0.82 * plain_bytes
-        and (1 - compact_residual) / compact_bytes > 1.15 * (1 - plain_residual) / plain_bytes
-    )
+    assert compact_bytes < 0.82 * plain_bytes
+    assert (1 - compact_residual) / compact_bytes > 1.15 * (1 - plain_residual) / plain_bytes
 
 
-def test_five_compact_bits_are_more_precise_than_four_plain_ones(new_store: NewStore) -> None:
+def test_compact_five_bit_offer_is_more_precise_than_plain_four_bit_offer(new_store: NewStore) -> None:
     plain_bytes, plain_residual = run_exchanges(pair(new_store, blocks=60))
     compact_bytes, compact_residual = run_exchanges(pair(new_store, blocks=60), is_compact=True, bits=5)
     assert compact_bytes < 1.15 * plain_bytes and compact_residual < 0.4 * plain_residual
 
 
-def test_a_compact_exchange_adds_less_noise_where_most_values_agree() -> None:
+def test_compact_exchange_adds_less_noise_if_most_values_agree() -> None:
     noise = []
     for is_compact in (False, True):
         i, j = pair(array_store, movement=0.0)
         for member in (i, j):
             member.x += np.random.default_rng(member.key[0]).normal(0, 5e-4, i.x.size).astype(np.float32)
-            member.ranges[:] = 0.04 if is_compact else 0.04 * 2**0.5  # the same lattice
+            # Compact offers widen the range by sqrt(2). Compensate, so that both cases use the same lattice.
+            member.ranges[:] = 0.04 if is_compact else 0.04 * 2**0.5
         i.exchange_with(j, is_compact=is_compact)
         noise.append(np.square(i.x - j.x).sum())
     assert noise[1] < 0.3 * noise[0]
 
 
 @pytest.mark.parametrize("bits", [3, 8])
-def test_other_widths_have_no_compact_form(bits: int) -> None:
+def test_three_and_eight_bit_offers_have_no_compact_form(bits: int) -> None:
     assert not pair(array_store)[0].offer(bits=bits, is_compact=True).is_compact
 
 

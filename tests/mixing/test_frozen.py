@@ -1,4 +1,9 @@
-"""Tests that frozen parameters are neither sent nor changed by exchanges."""
+"""Tests that frozen parameters are neither sent nor changed by exchanges.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A *newcomer* is a node that
+downloads the current model before it trains, and a *donor* is a peer that serves the download.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +37,7 @@ def make_trainer(*freeze: str, order_seed: int = 1, has_initial_weights: bool = 
     model = build_model(LAYERS, RECIPE.mean, RECIPE.std, frozen=frozen, start={} if has_initial_weights else None)
     spec = TrainSpec(batch=16, learning_rate=0.05)
     trainer = Trainer(spec, 1, model, DATASET, np.arange(2_000), order_seed=order_seed)
-    trainer.begin(0)
+    trainer.begin(ramp_steps=0)
     trainer.progress = 0.3
     return trainer
 
@@ -50,11 +55,11 @@ def exchange(offerer: Trainer, peer: Trainer, number: int, fraction: float = 1.0
 
 def test_frozen_tracks_whole_blocks_and_partly_frozen_ones() -> None:
     """Of three blocks, the middle one is entirely frozen, and the other two partly."""
-    segments = np.array([(0, 200, TRAINED), (600, 700, STATISTIC)], SEGMENT)
+    segments = np.array([(0, 200, TRAINED), (600, 700, STATISTIC)], SEGMENT)  # (start, end, kind)
     frozen = Frozen(segments, 710)
     assert frozen.blocks.tolist() == [False, True, False] and frozen.exchanged == 2 * BLOCK and frozen.any
     x = np.arange(3 * BLOCK, dtype=np.float32)
-    with frozen.held(x):
+    with frozen.preserving_values(x):
         x += 1
     unchanged = np.flatnonzero(x == np.arange(x.size))
     assert unchanged.tolist() == [*range(200, 256), *range(512, 600), *range(700, 710)], (
@@ -67,7 +72,10 @@ def test_frozen_tracks_whole_blocks_and_partly_frozen_ones() -> None:
 
 @pytest.mark.parametrize("fraction", [0.1, 0.5, 1.0])
 def test_offers_never_hold_frozen_blocks(fraction: float) -> None:
-    """This includes offers of the whole model, and offers that choose by age because nothing has moved."""
+    """This includes offers of the whole model, and offers after training has stopped.
+
+    In the second case no block has moved, so the blocks that have waited longest are chosen.
+    """
     offerer, peer = make_trainer("conv"), make_trainer("conv", order_seed=2)
     offered_blocks: set[int] = set()
     for number in range(30):
@@ -80,9 +88,8 @@ def test_offers_never_hold_frozen_blocks(fraction: float) -> None:
             "the fraction refers to the trainable blocks"
         )
         offered_blocks.update(blocks.tolist())
-    assert (
-        sorted(offered_blocks) == np.flatnonzero(~offerer.store.frozen.blocks).tolist()
-    )  # every trainable block was offered
+    trainable_blocks = np.flatnonzero(~offerer.store.frozen.blocks).tolist()
+    assert sorted(offered_blocks) == trainable_blocks
 
 
 def test_frozen_layers_cost_no_bytes() -> None:
@@ -126,13 +133,13 @@ def test_offer_of_a_frozen_block_is_refused() -> None:
 
 
 @pytest.mark.parametrize("has_initial_weights", [True, False])
-def test_newcomer_restores_frozen_layers_if_it_knows_their_start(has_initial_weights: bool) -> None:
-    """A donor sends 8 bits of each number, and no exchange would ever correct a frozen one."""
+def test_newcomer_restores_frozen_layers_if_it_has_the_initial_weights(has_initial_weights: bool) -> None:
+    """A download rounds values to 8 bits. Frozen values are never exchanged, so their error would otherwise remain."""
     donor, newcomer = make_trainer("conv"), make_trainer("conv", order_seed=2, has_initial_weights=has_initial_weights)
     newcomer.x[: newcomer.model.dim] = 0.5
     download(newcomer, donor)
     newcomer.accept_download()
-    newcomer.begin(0)
+    newcomer.begin(ramp_steps=0)
     end = donor.model.layout["3.conv.bias"].end
     assert np.array_equal(newcomer.x[:end], donor.x[:end]) == has_initial_weights
     assert newcomer.x[:end] == pytest.approx(donor.x[:end], abs=0.01)

@@ -1,4 +1,9 @@
-"""Outer momentum in exchanges, on every parameter store."""
+"""Tests outer momentum, the momentum step that a node applies to parameters just before it averages them with a peer.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The step is MU times the
+block's movement since its *anchor*, its value at its last exchange. The *final averaging* follows the last training
+step, and gives all nodes the same model.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,7 @@ from gossip.rule import Controls, Rule, State
 from gossip.rule.outer_momentum import OuterMomentum
 from tests.mixing.members import BLOCKS, DIM, Member, NewStore, array_store, total
 
-MU = 0.6
+MU = 0.6  # the outer momentum coefficient
 START = np.random.default_rng(0).normal(size=DIM)
 
 
@@ -40,7 +45,7 @@ def test_pair_mean_takes_a_momentum_step(new_store: NewStore) -> None:
         mean = total(i, j) / 2
         assert i.exchange_with(j).offerer.failed == 0
         anchor = mean if anchor is None else anchor
-        assert np.abs(total(i, j) / 2 - (mean + MU * (mean - anchor))).max() < 2e-4, "anchors have 16 bits"
+        assert np.abs(total(i, j) / 2 - (mean + MU * (mean - anchor))).max() < 2e-4, "beyond 16-bit rounding error"
         anchor = mean
 
 
@@ -58,7 +63,7 @@ def test_outer_momentum_amplifies_common_movement_more_than_differences(count: i
 
     (movement, spread), (plain_movement, plain_spread) = movement_and_spread(MU), movement_and_spread(0.0)
     assert movement / plain_movement == pytest.approx(1 / (1 - MU), rel=0.1)
-    assert spread / plain_spread < 0.85 / (1 - MU), "a higher learning rate would raise both alike"
+    assert spread / plain_spread < 0.85 / (1 - MU), "the spread must grow less than the common movement"
 
 
 def test_movements_below_the_anchors_resolution_add_up() -> None:
@@ -78,7 +83,7 @@ def test_exchange_averages_the_outer_step(new_store: NewStore) -> None:
         step_all([i, j], 0.0)
         spread = np.linalg.norm(i.x - j.x)
         i.exchange_with(j)
-    assert np.linalg.norm(i.x - j.x) < 0.7 * spread, "only the rounding is left"
+    assert np.linalg.norm(i.x - j.x) < 0.7 * spread, "only the quantisation error should remain"
 
 
 def test_a_block_that_is_not_finite_gets_no_anchor() -> None:

@@ -1,4 +1,8 @@
-"""Tests that the exchange policy's state survives a checkpoint and a restart."""
+"""Tests that a node's knowledge of its peers (`ExchangePolicy`) survives a checkpoint and a restart.
+
+That knowledge includes which peers have sent harmful updates, and how non-IID the members' data are (their
+*heterogeneity*). With `is_own`, a node has private data, and judges peers by their distance rather than by the loss.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,10 @@ def make_trainer(label: int = 0, policy: PolicyConfig = DEFAULT_POLICY, is_own: 
 
 
 def receive(trainer: Trainer, peer: bytes, distance: float) -> float:
-    """Answer an offer that is `distance` away in every coordinate. Returns the share of the update that stays."""
+    """Average with a peer whose model is `distance` away in every coordinate.
+
+    Return the fraction of the update that was accepted.
+    """
     peer_x = trainer.x + np.float32(distance)
     before = trainer.x.copy()
     replica = Replica(ArrayStore(peer_x))
@@ -50,13 +57,13 @@ def restarted(trainer: Trainer, change=lambda counters: None, **options: bool) -
     counters = json.loads(json.dumps(state.counters, allow_nan=False))
     change(counters)
     restored.restore(TrainerState(state.arrays, counters))
-    restored.begin(0)
+    restored.begin(ramp_steps=0)
     return restored
 
 
 @pytest.fixture
 def attacked() -> Trainer:
-    """A node that has reverted updates of BAD so often that it reports this peer."""
+    """A trainer that has reverted so many updates from BAD that it distrusts this peer."""
     trainer = make_trainer()
     trainer.step()
     while not trainer.policy.trust.distrusted:
@@ -70,11 +77,11 @@ def test_a_restart_remembers_which_peer_did_harm(attacked: Trainer) -> None:
     """Otherwise an attacker would get a clean record whenever a spot machine is replaced."""
     restored = restarted(attacked)
     assert restored.policy.trust.distrusted == {BAD}
-    assert receive(restored, BAD, 1e-3) == pytest.approx(0.0, abs=1e-2), "it is still ignored"
+    assert receive(restored, BAD, 1e-3) == pytest.approx(0.0, abs=1e-2), "the bad peer must still be ignored"
     assert receive(restored, HONEST[0], 1e-3) == pytest.approx(1.0, abs=0.3)
 
 
-def test_a_checkpoint_of_an_earlier_version_begins_with_a_clean_record(attacked: Trainer) -> None:
+def test_checkpoint_without_policy_state_restores_with_no_distrusted_peers(attacked: Trainer) -> None:
     restored = restarted(attacked, lambda counters: counters.pop("policy"))
     assert not restored.policy.trust.distrusted and receive(restored, BAD, 1e-3) == pytest.approx(1.0, abs=0.3)
 
@@ -92,8 +99,11 @@ def test_infinite_update_does_not_break_checkpoints(attacked: Trainer) -> None:
     assert restarted(attacked).policy.trust.distrusted == {BAD}
 
 
-def test_restarted_member_accepts_the_updates_that_catch_up() -> None:
-    """A member without common samples comes back far behind, and every peer is much further than it was."""
+def test_restarted_member_accepts_updates_from_distant_peers() -> None:
+    """After a restart, a member is far behind all of its peers.
+
+    It must not reject them as outliers because of that distance.
+    """
     trainer = make_trainer(is_own=True)
     for peer in HONEST:
         receive(trainer, peer, 1e-3)

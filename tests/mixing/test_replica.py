@@ -1,6 +1,14 @@
-"""The exchange, from the offer to the answer: every test has the same outcome on every parameter store.
+"""Tests `Replica`, which averages a node's model with its peers' models.
 
-The fixtures of conftest.py give the stores. tests/torch/test_exchange.py runs the same tests on PyTorch's tensors.
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The *offerer* sends its
+values in an *offer*, and the *responder* returns the update in an *answer*. An offered block is *in flight* until the
+answer arrives. A block's *drift* is how far it has moved since it was last averaged. A block's *range* is the largest
+difference between two nodes' values at which one node can still decode the other's. A block is *lost* once several
+peers have failed to decode it, and *coarse* if it was downloaded at low precision. The *defence* is the set of checks
+that reject harmful updates from peers.
+
+The fixtures in conftest.py run each test on both parameter stores. `DeviceStore` estimates drift from count sketches,
+one *slice* of the model at a time. tests/torch/test_exchange.py runs the same tests on PyTorch tensors.
 """
 
 from __future__ import annotations
@@ -24,7 +32,8 @@ from gossip.mixing.statistics import MixStatistics
 from gossip.mixing.warmup import warm_up
 from tests.mixing.members import BETAS, BLOCKS, DIM, STEPS, Adam, Member, NewStore, array_store, pair, total
 
-ROUNDING = 4 * np.spacing(np.float32(8))  # of a sum of two models, after one exchange
+# The largest float32 rounding error in the sum of two models, after one exchange.
+SUM_TOLERANCE = 4 * np.spacing(np.float32(8))
 ALL_BLOCKS = np.arange(BLOCKS, dtype=np.int32)
 norm = np.linalg.norm
 
@@ -48,14 +57,17 @@ def test_exchange_keeps_the_sum_and_halves_the_distance(new_store: NewStore, see
     before = total(i, j)
     distance = norm(i.x - j.x)
     stats = i.exchange_with(j).responder
-    assert np.abs(total(i, j) - before).max() <= ROUNDING
+    assert np.abs(total(i, j) - before).max() <= SUM_TOLERANCE
     assert stats.failed == 0
     assert norm(i.x - j.x) < 0.5 * distance
     assert stats.relative_distance == pytest.approx(distance / norm(j.x), rel=0.2)
 
 
 def test_first_exchange_after_a_normally_distributed_step_fails_few_blocks(new_store: NewStore) -> None:
-    """No exchange has adapted the ranges yet: they follow from the measured drift, which a sketch only estimates."""
+    """Before the first exchange, ranges are derived from the drift.
+
+    `DeviceStore` only estimates the drift, so a few of its blocks may fail.
+    """
     i, j = pair(new_store, movement=0.0, blocks=300)
     for member in (i, j):
         member.step(0.01)
@@ -71,7 +83,7 @@ def test_exchange_of_some_blocks_leaves_the_others_unchanged(new_store: NewStore
     assert offer.blocks.size == BLOCKS // 3
     for member, old in zip((i, j), rows, strict=True):
         assert np.flatnonzero((member.rows != old).any(1)).tolist() == offer.blocks.tolist()
-    assert np.abs(total(i, j) - before).max() <= ROUNDING
+    assert np.abs(total(i, j) - before).max() <= SUM_TOLERANCE
 
 
 @pytest.mark.parametrize(("bits", "residual"), [(3, 0.7), (4, 0.4), (8, 0.12)])
@@ -84,7 +96,7 @@ def test_device_store_exchanges_with_array_store(
     before = total(i, j)
     distance = norm(i.x - j.x)
     assert i.exchange_with(j, bits=bits).offerer.failed < 6
-    assert np.abs(total(i, j) - before).max() <= ROUNDING
+    assert np.abs(total(i, j) - before).max() <= SUM_TOLERANCE
     assert norm(i.x - j.x) < residual * distance
 
 
@@ -101,13 +113,14 @@ def test_offer_avoids_blocks_last_mixed_with_the_same_peer(new_store: NewStore) 
     first = i.offer(1 / 2, peer=j.key)
     i.apply(j.respond(first)[0], peer=j.key)
     assert i.exchange_with(Member(new_store, j.x, seed=5), 1 / 2).offerer.failed < BLOCKS // 2
-    i.rows[:, 0] += np.float32(0.5)  # the same drift in every block, also by a sketch
+    # Change one value per block, so that even a sketch measures the same drift in every block.
+    i.rows[:, 0] += np.float32(0.5)
     assert not set(i.offer(1 / 3, peer=j.key).blocks) & set(first.blocks)
 
 
 def test_exchanges_without_training_converge(new_store: NewStore) -> None:
     """As at the end of a run, the ranges shrink with the distance, down to the resolution of float32."""
-    i, j = pair(new_store, 7)
+    i, j = pair(new_store, seed=7)
     assert converges(i, j, 1.0, rounds=60, distance=1e-5)
 
 
@@ -124,8 +137,8 @@ def test_padding_stays_zero(new_store: NewStore) -> None:
 
 
 def test_warm_up_does_not_affect_an_open_exchange(new_store: NewStore) -> None:
-    """A loop may warm up while another in its process has an exchange in flight."""
-    (i, j), (same_i, same_j) = pair(new_store, 8), pair(new_store, 8)
+    """A training loop may compile the kernels while another loop in the same process waits for an answer."""
+    (i, j), (same_i, same_j) = pair(new_store, seed=8), pair(new_store, seed=8)
     same_i.exchange_with(same_j)
     offer = i.offer()
     warm_up()
@@ -139,7 +152,7 @@ def test_warm_up_does_not_affect_an_open_exchange(new_store: NewStore) -> None:
 # -- Choosing blocks -----------------------------------------------------------------------------------
 
 
-def test_offer_holds_the_free_blocks_that_moved_most(new_store: NewStore) -> None:
+def test_offer_holds_the_most_drifted_blocks_that_are_not_in_flight(new_store: NewStore) -> None:
     """The model is so small that it is one slice of a device store."""
     member = Member(new_store, np.zeros(6 * BLOCK))
     member.rows[[1, 3, 5]] = np.array([[0.5], [2.0], [1.0]])
@@ -182,7 +195,7 @@ def test_device_store_offers_moved_blocks_from_outside_the_current_slice(new_dev
     moved = np.arange(10)
     i, _ = pair(new_device_store, 1, 0.0, blocks=blocks)
     i.rows[moved] += np.random.default_rng(1).normal(0, 0.1, (moved.size, BLOCK)).astype(np.float32)
-    for _ in range(8):  # the first pass begins anywhere
+    for _ in range(8):  # the store starts at a random slice, so let it measure all slices first
         i.offer(2 / blocks)
         i.replica.forget(1)
     offered = [i.offer(2 / blocks, number).blocks for number in range(5)]
@@ -194,7 +207,7 @@ def test_offer_has_full_size_when_blocks_are_newer_than_restored_counters(
 ) -> None:
     """A large checkpoint is written while exchanges go on, so its blocks may be newer than its count of exchanges."""
     monkeypatch.setattr("gossip.mixing.selection.EXACT_MAX", 5)
-    i, j = pair(new_store, 1)
+    i, j = pair(new_store, seed=1)
     counters = i.replica.counters()
     for _ in range(3):
         i.exchange_with(j)
@@ -205,20 +218,20 @@ def test_offer_has_full_size_when_blocks_are_newer_than_restored_counters(
 # -- Open offers and late answers ----------------------------------------------------------------------
 
 
-def test_give_up_frees_the_blocks_once(new_store: NewStore) -> None:
-    i, _ = pair(new_store, 1)
+def test_giving_up_an_offer_twice_releases_its_blocks_only_once(new_store: NewStore) -> None:
+    i, _ = pair(new_store, seed=1)
     assert i.offer(exchange_id=1) is not None
     assert i.offer(exchange_id=2) is None
     assert (i.replica.in_flight == 1).all()
     i.replica.give_up(1)
     assert i.offer(exchange_id=3) is not None
     i.replica.give_up(1)
-    assert (i.replica.in_flight == 1).all(), "the newer offer still holds them"
+    assert (i.replica.in_flight == 1).all(), "the blocks must stay in flight for the newer offer"
 
 
 def test_late_answer_keeps_the_sum(new_store: NewStore) -> None:
     """A late answer is scaled by its own offer's ranges, even if our ranges have changed since."""
-    i, j = pair(new_store, 2)
+    i, j = pair(new_store, seed=2)
     before = total(i, j)
     answer, _ = j.respond(i.offer(exchange_id=1))
     i.replica.give_up(1)
@@ -227,7 +240,7 @@ def test_late_answer_keeps_the_sum(new_store: NewStore) -> None:
     assert i.offer(exchange_id=2) is not None
     i.apply(answer, 1)
     assert np.abs(total(i, j) - before).max() <= 1e-5
-    assert (i.replica.in_flight == 1).all(), "the newer offer still holds them"
+    assert (i.replica.in_flight == 1).all(), "the blocks must stay in flight for the newer offer"
 
 
 @pytest.mark.parametrize("is_late", [True, False], ids=["late", "in time"])
@@ -242,7 +255,7 @@ def test_late_answer_applies_its_update_and_drops_its_moments(new_store: NewStor
         i.replica.give_up(1)
     assert i.apply(answer).momentum_mixed == (0 if is_late else BLOCKS)
     assert np.array_equal(i.adam.squares, squares) == is_late
-    assert np.abs(total(i, j) - before).max() <= ROUNDING and norm(i.x - j.x) < 0.5 * distance
+    assert np.abs(total(i, j) - before).max() <= SUM_TOLERANCE and norm(i.x - j.x) < 0.5 * distance
 
 
 @pytest.mark.parametrize("is_forgotten", [False, True], ids=["applied", "forgotten"])
@@ -260,14 +273,14 @@ def test_answer_to_a_closed_exchange_raises(new_store: NewStore, is_forgotten: b
 
 
 def test_answer_to_another_offer_raises(new_store: NewStore) -> None:
-    i, j = pair(new_store, 3)
+    i, j = pair(new_store, seed=3)
     answer, _ = j.respond(i.offer(exchange_id=1))
     i.offer(1 / 3, exchange_id=2, skip_in_flight=False)
     with pytest.raises(InvariantError, match="to an offer of 4"):
         i.replica.apply(2, Incoming(answer))
 
 
-def test_crossing_offers_average_each_block_once(new_store: NewStore) -> None:
+def test_simultaneous_offers_average_each_block_once(new_store: NewStore) -> None:
     """If both exchanges moved a block half way, the members would swap their values."""
     i, j = pair(new_store)
     before = total(i, j)
@@ -278,7 +291,7 @@ def test_crossing_offers_average_each_block_once(new_store: NewStore) -> None:
     assert np.flatnonzero((i.rows == rows).all(1)).tolist() == i_offer.blocks.tolist()
     answer_to_i, _ = j.respond(i_offer)
     assert i.apply(answer_to_i).failed == j.apply(answer_to_j).failed == 0
-    assert np.abs(total(i, j) - before).max() <= ROUNDING
+    assert np.abs(total(i, j) - before).max() <= SUM_TOLERANCE
     assert (norm(i.rows - j.rows, axis=1) < 0.5 * distances).all()
 
 
@@ -287,7 +300,7 @@ def test_crossing_offers_average_each_block_once(new_store: NewStore) -> None:
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, 1.5 * MAGNITUDE_MAX])
 def test_block_that_is_not_finite_is_neither_offered_nor_mixed(new_store: NewStore, bad: float) -> None:
-    i, j = pair(new_store, 4)
+    i, j = pair(new_store, seed=4)
     i.rows[5, 17] = bad
     i_before, j_before = i.rows[5].copy(), j.rows[5].copy()
     assert i.offer().blocks.tolist() == [block for block in range(BLOCKS) if block != 5]
@@ -299,8 +312,8 @@ def test_block_that_is_not_finite_is_neither_offered_nor_mixed(new_store: NewSto
     assert i.offer(exchange_id=2, skip_in_flight=False) is None
 
 
-def test_block_that_was_not_finite_is_mixed_once_its_owner_restores_it(new_store: NewStore) -> None:
-    i, j = pair(new_store, 4)
+def test_non_finite_block_is_averaged_again_after_the_user_repairs_it(new_store: NewStore) -> None:
+    i, j = pair(new_store, seed=4)
     good = i.rows[5].copy()
     i.rows[5, 17] = np.nan
     assert j.exchange_with(i).offerer.failed == 1
@@ -311,7 +324,7 @@ def test_block_that_was_not_finite_is_mixed_once_its_owner_restores_it(new_store
 
 
 def test_offer_with_a_far_wider_range_is_refused(new_store: NewStore) -> None:
-    i, j = pair(new_store, 5)
+    i, j = pair(new_store, seed=5)
     offer = i.offer()
     before = j.x.copy()
     _, stats = j.respond(replace(offer, range_codes=offer.range_codes + np.uint8(40)))
@@ -330,7 +343,7 @@ def test_answer_with_the_widest_range_code_widens_ranges_by_a_tenth_at_most(new_
     assert subject.exchange_with(honest).offerer.failed == 0
 
 
-def test_distant_blocks_stay_until_their_ranges_have_grown(new_store: NewStore) -> None:
+def test_distant_blocks_are_unchanged_until_their_ranges_have_grown(new_store: NewStore) -> None:
     i, j = pair(new_store)
     j.replica.load(ALL_BLOCKS, i.rows + np.float32(0.2), np.zeros(BLOCKS, np.uint8))
     i_before, j_before = i.x.copy(), j.x.copy()
@@ -387,10 +400,8 @@ def test_lost_block_is_replaced_in_the_next_exchange(new_store: NewStore) -> Non
     before = [peer.rows[DIVERGED_BLOCK].copy() for peer in others]
     for peer in others[:LOST_AFTER]:
         subject.exchange_with(peer)
-    assert (
-        subject.replica.coder.lost_blocks().tolist() == [DIVERGED_BLOCK]
-        and np.abs(subject.rows[DIVERGED_BLOCK]).max() > 5
-    )
+    assert subject.replica.coder.lost_blocks().tolist() == [DIVERGED_BLOCK]
+    assert np.abs(subject.rows[DIVERGED_BLOCK]).max() > 5
     stats = subject.exchange_with(others[0]).offerer
     peer_values = others[0].rows[DIVERGED_BLOCK]
     assert stats.replaced_blocks == (DIVERGED_BLOCK,) and stats.failed == 0
@@ -400,15 +411,18 @@ def test_lost_block_is_replaced_in_the_next_exchange(new_store: NewStore) -> Non
 
 
 def test_lost_block_is_replaced_when_offers_hold_a_part_of_the_model(new_store: NewStore) -> None:
-    """The block is then in another row of the message than of the model, and not in every slice."""
+    """In a partial offer, the block's position in the message differs from its index in the model."""
     subject, *others = swarm(new_store)
     taken = [subject.exchange_with(others[number % 3], 1 / 6).offerer.replaced_blocks for number in range(10)]
     assert taken.count((DIVERGED_BLOCK,)) == 1
     assert np.abs(subject.x - others[0].x).max() < 0.02
 
 
-def test_block_is_found_lost_although_one_peer_shares_it(new_store: NewStore) -> None:
-    """Two members with the same diverged block can read each other's, however often they meet."""
+def test_diverged_block_is_detected_although_one_peer_has_the_same_values(new_store: NewStore) -> None:
+    """Two members with the same diverged block can always decode each other's copy.
+
+    These successes must not keep resetting the block's count of failures.
+    """
     subject, twin, *others = swarm(new_store, diverged=2)
     for _ in range(3):
         subject.ranges[DIVERGED_BLOCK] = twin.ranges[DIVERGED_BLOCK] = 0.5
@@ -419,7 +433,7 @@ def test_block_is_found_lost_although_one_peer_shares_it(new_store: NewStore) ->
 
 
 def test_peer_that_has_lost_a_block_gives_no_copy(new_store: NewStore) -> None:
-    """The block is then offered as usual, until three more peers could not read it."""
+    """If the peer sends no copy, the block is offered normally until three more peers have failed to decode it."""
     subject, other, *rest = swarm(new_store, diverged=2)
     for peer in rest:
         subject.exchange_with(peer)
@@ -432,7 +446,7 @@ def test_peer_that_has_lost_a_block_gives_no_copy(new_store: NewStore) -> None:
 
 @pytest.mark.parametrize("fraction", [1.0, 0.25])
 def test_pair_with_a_diverged_block_converges_without_repair(new_store: NewStore, fraction: float) -> None:
-    """Neither can know which of them diverged: they widen their ranges and meet in the middle."""
+    """Neither member can know which of them has diverged, so they widen their ranges and average the block."""
     subject, other = swarm(new_store, 2, noise_rms=0.3)
     assert converges(subject, other, fraction, rounds=100, distance=1e-3)
 
@@ -440,7 +454,7 @@ def test_pair_with_a_diverged_block_converges_without_repair(new_store: NewStore
 def max_weight_with_malicious_peer(new_store: NewStore, seed: int, rounds: int) -> float:
     """Train beside a peer that fails every block, and return the largest absolute weight.
 
-    The run is long enough for that peer's failures to coincide with honest ones.
+    The run is long enough for the malicious failures to coincide with accidental failures of honest peers.
     """
     rng = np.random.default_rng(seed)
     members = swarm(new_store, 3, diverged=0)
@@ -493,18 +507,18 @@ def add_near_peers(member: Member) -> None:
 
 @pytest.mark.parametrize("outlier_offers", [True, False])
 def test_outlier_is_ignored_and_still_moves_towards_us(new_store: NewStore, outlier_offers: bool) -> None:
-    outlier, healthy = pair(new_store, 2)
+    outlier, healthy = pair(new_store, seed=2)
     add_near_peers(healthy)
     before = healthy.x.copy()
     distance = norm(outlier.x - healthy.x)
     stats = outlier.exchange_with(healthy).responder if outlier_offers else healthy.exchange_with(outlier).offerer
-    assert not stats.is_fully_accepted and np.abs(healthy.x - before).max() <= ROUNDING
+    assert not stats.is_fully_accepted and np.abs(healthy.x - before).max() <= SUM_TOLERANCE
     assert norm(outlier.x - healthy.x) < 0.7 * distance
 
 
 def test_distant_running_statistics_make_no_outlier(new_store: NewStore) -> None:
-    """With non-IID data they are much further apart than weights."""
-    i, j = pair(new_store, 3, movement=1e-4)
+    """With non-IID data, honest members' running statistics are much further apart than their weights."""
+    i, j = pair(new_store, seed=3, movement=1e-4)
     add_near_peers(j)
     j.replica.has_statistics[0] = True
     i.rows[0] += np.random.default_rng(0).normal(0, 0.1, BLOCK).astype(np.float32)
@@ -515,8 +529,8 @@ def test_distant_running_statistics_make_no_outlier(new_store: NewStore) -> None
 
 @pytest.mark.parametrize("fraction", [1.0, 0.5])
 def test_responder_that_drops_part_of_an_update_keeps_the_sum(new_store: NewStore, fraction: float) -> None:
-    """Its answer says what is left of the update, so both sides move by the same amount."""
-    i, j = pair(new_store, 2)
+    """The answer contains only the accepted part of the update, so both members move by the same amount."""
+    i, j = pair(new_store, seed=2)
     accept_only(j, 0.1)
     before = total(i, j)
     j_before = j.x.copy()
@@ -528,8 +542,11 @@ def test_responder_that_drops_part_of_an_update_keeps_the_sum(new_store: NewStor
 
 
 def test_offerer_that_drops_part_of_an_update_changes_the_sum(new_store: NewStore) -> None:
-    """The peer has already moved. Each of our coordinates then cancels the peer's update, or stays as it was."""
-    i, j = pair(new_store, 2, movement=0.0)
+    """The responder has already moved.
+
+    Each of the offerer's coordinates then either moves by the opposite amount, or is unchanged.
+    """
+    i, j = pair(new_store, seed=2, movement=0.0)
     accept_only(i, 0.6)
     i.x += np.float32(0.01)
     before = total(i, j)
@@ -537,7 +554,7 @@ def test_offerer_that_drops_part_of_an_update_changes_the_sum(new_store: NewStor
     assert not i.exchange_with(j).offerer.is_fully_accepted
     cancels, stays = (np.abs(residual) < 1e-6 for residual in (total(i, j) - before, i.x - i_before))
     assert (cancels | stays).all() and 0.1 < cancels.mean() < 0.9
-    assert i.replica.applied_in_part == 1
+    assert i.replica.answers_not_fully_applied == 1
 
 
 def test_moments_are_dropped_when_the_defence_drops_their_update(new_store: NewStore) -> None:
@@ -602,17 +619,19 @@ def forge_moments(victim: Member, liar: Member, code: int) -> None:
     assert victim.replica.counts.momentum_mixed > 30 * BLOCKS
 
 
-UNEVEN = np.exp2(np.random.default_rng(5).uniform(-6, 0, DIM))  # sizes of gradients
+RANDOM_GRADIENT_SCALES = np.exp2(
+    np.random.default_rng(5).uniform(-6, 0, DIM)
+)  # a different gradient scale for each parameter
 FIRST_HALF_TINY = np.repeat([1e-4, 1.0], DIM // 2)
 
 
 def test_second_moments_are_averaged_in_groups_and_keep_their_shape_within_each(new_store: NewStore) -> None:
-    i, j = adam_member(new_store, 1, np.linspace(0.1, 1, DIM)), adam_member(new_store, 2, UNEVEN)
+    i, j = adam_member(new_store, 1, np.linspace(0.1, 1, DIM)), adam_member(new_store, 2, RANDOM_GRADIENT_SCALES)
     peer_squares, before = (member.adam.squares.reshape(-1, BLOCK // GROUPS).copy() for member in (i, j))
     assert exchange_moments(i, j) == BLOCKS
     after = j.adam.squares.reshape(before.shape)
     expected = (before.mean(1) + peer_squares.mean(1) / peer_squares.mean() * before.mean()) / 2
-    np.testing.assert_allclose(after.mean(1), expected, rtol=0.2)  # a code is a factor of 1.4
+    np.testing.assert_allclose(after.mean(1), expected, rtol=0.2)  # means are quantised in steps of a factor of 1.4
     factors = after / before
     is_unclipped = after < 0.99 * before.max()
     assert np.nanmedian(np.nanstd(np.where(is_unclipped, factors, np.nan), 1)) < 1e-4
@@ -629,29 +648,29 @@ def test_second_moments_of_version_0_5_are_averaged_and_answered_in_its_form(new
 
 
 def test_square_means_convert_to_the_levels_of_version_0_5_and_back() -> None:
-    older = SquareMeans(np.uint8([[120, 112, 104, 96, 119, 110, 10, 0]])).to_older()
+    older = SquareMeans(np.uint8([[120, 112, 104, 96, 119, 110, 10, 0]])).to_legacy_format()
     assert older.codes.tolist() == [120]
     assert (older.signs[::4] // 255 + 2 * (older.outer[::4] // 255)).tolist() == [3, 2, 1, 0, 3, 2, 0, 0]
-    assert SquareMeans.from_older(older).codes.tolist() == [[120, 112, 104, 96, 120, 112, 96, 96]]
+    assert SquareMeans.from_legacy_format(older).codes.tolist() == [[120, 112, 104, 96, 120, 112, 96, 96]]
 
 
 @pytest.mark.parametrize("scale", [1.0, 1e-3])
 def test_second_moments_reach_a_member_without_gradients(new_store: NewStore, scale: float) -> None:
-    """This also holds if its loss is a thousandth of the peer's, as with mean instead of sum reduction."""
+    """This also holds if the member's loss is a thousandth of the peer's, as with mean instead of sum reduction."""
     member = adam_member(new_store, 1, scale * FIRST_HALF_TINY)
     other = adam_member(new_store, 2, FIRST_HALF_TINY[::-1])
     before = member.adam.squares.copy()
     for _ in range(12):
         assert exchange_moments(member, other) == BLOCKS
     roots = np.sqrt(member.adam.squares / before)
-    assert np.median(roots[: DIM // 2]) > 3_000, "about as large as where it has gradients"
+    assert np.median(roots[: DIM // 2]) > 3_000, "the tiny moments should grow to the size of the other half"
     assert 0.3 < np.median(roots[DIM // 2 :]) < 1.1
 
 
 @pytest.mark.parametrize("code", [0, 200])
 def test_forged_second_moments_never_exceed_our_largest(new_store: NewStore, code: int) -> None:
-    """A peer may shorten our steps, but never below those of our largest gradients."""
-    victim = adam_member(new_store, 1, UNEVEN)
+    """Larger second moments mean smaller steps, so without this limit a peer could stall our training."""
+    victim = adam_member(new_store, 1, RANDOM_GRADIENT_SCALES)
     largest = victim.adam.squares.max()
     forge_moments(victim, adam_member(array_store, 2, np.ones(DIM)), code)
     assert np.isfinite(victim.adam.squares).all() and victim.adam.squares.max() <= 1.001 * largest
@@ -659,7 +678,7 @@ def test_forged_second_moments_never_exceed_our_largest(new_store: NewStore, cod
 
 @pytest.mark.parametrize("code", [0, 200])
 def test_forged_second_moments_keep_steps_within_four_learning_rates(new_bounding_store: NewStore, code: int) -> None:
-    victim = adam_member(new_bounding_store, 1, UNEVEN)
+    victim = adam_member(new_bounding_store, 1, RANDOM_GRADIENT_SCALES)
     forge_moments(victim, adam_member(array_store, 2, np.ones(DIM)), code)
     assert victim.adam.step_lengths().max() < 4.004
 
@@ -697,7 +716,10 @@ def test_block_that_moves_far_more_than_the_median_stays_readable(new_store: New
 
 
 def test_late_member_still_converges_in_the_final_averaging(new_store: NewStore) -> None:
-    """Three members have agreed for long when the fourth stops: their ranges must not have shrunk to nothing."""
+    """Three members average among themselves for a long time before the fourth has finished training.
+
+    Their ranges shrink as they converge, but must stay wide enough for them to average with the fourth member.
+    """
     rng = np.random.default_rng(1)
     start = rng.normal(size=DIM)
     members = [Member(new_store, start, seed) for seed in range(4)]
@@ -716,11 +738,12 @@ def test_exchange_counts_add_up(new_store: NewStore) -> None:
     members[0].x[0] = np.nan
     members[1].exchange_with(members[0])
     counts = [member.replica.counts for member in members]
+    # `swarm` has run 3 rounds of 4 exchanges, and this test has added one exchange.
     for name in ("offers", "answers", "applied"):
         assert sum(getattr(member_counts, name) for member_counts in counts) == 13
     assert (
         sum(member_counts.blocks_mixed + member_counts.blocks_failed for member_counts in counts) == 2 * 13 * BLOCKS
-    ), "seen by both sides"
+    ), "both members of an exchange count its blocks"
     assert all(member_counts.blocks_failed and member_counts.failed_share for member_counts in counts[:2])
     for member in members:
         assert not member.replica.in_flight.any()

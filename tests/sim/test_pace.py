@@ -1,4 +1,9 @@
-"""Tests the pacing of exchanges with upload caps, slow links and nodes of unequal speed."""
+"""Tests the pacing of exchanges with upload caps, slow links and nodes of unequal speed.
+
+In an *exchange*, two nodes average a part of their models. One node sends its compressed values in an *offer*, and the
+peer returns the resulting update in an *answer*. *Pacing* chooses the frequency and size of exchanges. A node
+*suspects* a peer of having crashed if its liveness probes go unanswered.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +26,8 @@ MLP_MESSAGE_SIZES = {"offer_bytes": 52_060, "answer_bytes": 21_144}  # measured 
 
 def start_swarm(timings: list[Timing], network: NetworkModel, cap: float = math.inf) -> SimSwarm:
     swarm = SimSwarm(7, AUTO_PACING, network)
-    for number, pace in enumerate(timings):
-        swarm.add(f"n{number}", ("n0",) if number else (), timing=replace(pace, upload_bytes_per_s=cap))
+    for number, timing in enumerate(timings):
+        swarm.add(f"n{number}", ("n0",) if number else (), timing=replace(timing, upload_bytes_per_s=cap))
     assert swarm.run(20, lambda: all(node.node.phase == Phase.TRAINING for node in swarm.alive()))
     return swarm
 
@@ -47,7 +52,7 @@ def sent_each_second(swarm: SimSwarm, seconds: int) -> dict[str, list[int]]:
     ],
 )
 def test_upload_stays_within_five_percent_of_cap(count: int, delay_s: float, step_s: float) -> None:
-    """This holds over any ten seconds, because the user's connection may be shared with a household."""
+    """The limit holds in every window of ten seconds, because other people may share the user's connection."""
     swarm = start_swarm([Timing(step_s, **MLP_MESSAGE_SIZES)] * count, NetworkModel(delay_s, delay_s / 2), CAP)
     swarm.run(5)
     for name, sent in sent_each_second(swarm, 25).items():
@@ -65,8 +70,8 @@ class LinkStatistics:
     """Measurements of uplinks whose bandwidth the nodes have to discover, taken after a warm-up of 20 s."""
 
     utilisation: dict[str, list[float]]  # by node, in sliding windows of 10 s
-    queues_s: dict[str, list[float]]  # sampled 10 times a second
-    suspected: int
+    queues_s: dict[str, list[float]]  # queueing delay by node, sampled 10 times a second
+    suspected: int  # how often a node has suspected a peer
 
 
 def measure_links(rates: list[float], delay_s: float, step_s: float, seconds: int = 25) -> LinkStatistics:
@@ -128,9 +133,12 @@ def test_link_of_unknown_bandwidth_is_saturated_with_short_queue(count: int, del
 def test_large_model_uses_a_fast_link() -> None:
     """Exchange sizes are limited by the congestion window, which must grow although few exchanges are open.
 
-    If it does not, a link of 100 mbit/s carries 11 kB/s.
+    If the window did not grow, a link of 100 Mbit/s would carry only 11 kB/s.
     """
-    swarm = start_swarm([Timing(0.2, offer_bytes=40_000_000, answer_bytes=16_000_000)] * 2, NetworkModel(0.001, 0.0005))
+    swarm = start_swarm(
+        [Timing(step_s=0.2, offer_bytes=40_000_000, answer_bytes=16_000_000)] * 2,
+        NetworkModel(delay_s=0.001, jitter_s=0.0005),
+    )
     swarm.run(20)
     for name, sent in sent_each_second(swarm, 20).items():
         assert sent[-1] - sent[0] > 19 * 500_000, name
@@ -145,7 +153,10 @@ def test_large_model_uses_a_fast_link() -> None:
     ],
 )
 def test_fast_peers_do_not_overload_a_slow_link(slow_count: int, fast_count: int, fast_rate: float) -> None:
-    """Fast peers could request more answers than the slow link carries. Its probes must still get through."""
+    """Fast peers could request more answers than the slow link can carry.
+
+    The slow node's liveness probes must still get through.
+    """
     links = measure_links([CAP] * slow_count + [fast_rate] * fast_count, 0.01, 0.0005)
     for name in [f"n{number}" for number in range(slow_count)]:
         queue = sorted(links.queues_s[name])
@@ -169,15 +180,21 @@ class CountingWorkers(IdleWorkers):
 
 @pytest.mark.slow
 def test_uncapped_minority_is_not_treated_as_flooding() -> None:
-    """The offers of uncapped members are ten times as large as those of the capped majority."""
-    swarm = SimSwarm(7, AUTO_PACING, NetworkModel(0.01, 0.0025))
+    """Members without an upload cap send offers ten times as large as the capped majority's.
+
+    That must not look like an attack.
+    """
+    swarm = SimSwarm(7, AUTO_PACING, NetworkModel(delay_s=0.01, jitter_s=0.0025))
 
     def workers(machine: Machine) -> CountingWorkers:
         return CountingWorkers(swarm.world, machine, AUTO_PACING.every_steps, AUTO_PACING.batch)
 
     for number, cap in enumerate([math.inf] * 3 + [CAP / 10] * 5):
         swarm.add(
-            f"n{number}", ("n0",) if number else (), Timing(0.002, **MLP_MESSAGE_SIZES, upload_bytes_per_s=cap), workers
+            f"n{number}",
+            ("n0",) if number else (),
+            Timing(step_s=0.002, **MLP_MESSAGE_SIZES, upload_bytes_per_s=cap),
+            workers,
         )
     swarm.run(40)
     fast = {node.key.hex()[:8]: node for node in swarm.alive()[:3]}
@@ -192,9 +209,10 @@ def test_uncapped_minority_is_not_treated_as_flooding() -> None:
 @pytest.mark.parametrize("factor", [10, 100])
 def test_one_slow_node_does_not_hold_up_the_others(factor: int) -> None:
     """The slow node answers only between its steps. Meanwhile its partners exchange with other peers."""
-    timings = [Timing(0.01), Timing(0.01), Timing(0.01), Timing(0.01 * factor)]
+    timings = [Timing(step_s=0.01), Timing(step_s=0.01), Timing(step_s=0.01), Timing(step_s=0.01 * factor)]
     equal, unequal = (
-        start_swarm(node_timings, NetworkModel(0.002, 0.001)) for node_timings in ([Timing(0.01)] * 4, timings)
+        start_swarm(node_timings, NetworkModel(delay_s=0.002, jitter_s=0.001))
+        for node_timings in ([Timing(step_s=0.01)] * 4, timings)
     )
     for swarm in (equal, unequal):
         swarm.run(30)

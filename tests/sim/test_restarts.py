@@ -1,4 +1,10 @@
-"""Tests restarts with and without a checkpoint: counters never decrease, and membership views converge again."""
+"""Tests restarts with and without a checkpoint: counters never decrease, and membership views converge again.
+
+A *swarm* is the group of nodes, or *members*, that train one model together. *Progress* is the completed fraction of
+the run, from 0 to 1, counted over all nodes. In an *exchange*, two nodes average a part of their models. A *newcomer*
+is a node that downloads the current model before it trains, and a *donor* is a peer that serves the download. The event
+"state_received" marks a finished download.
+"""
 
 from __future__ import annotations
 
@@ -53,12 +59,12 @@ def test_membership_recovers_after_random_crashes_and_restarts(seed: int) -> Non
     assert swarm.run(60, lambda: swarm.views_agree() and all_train(swarm)), f"seed {seed}"
     for node in swarm.alive():
         assert node.node.membership.status.sequence >= highest_sequences.get(node.key, 0), (
-            "a pre-crash status would win"
+            "with a lower sequence number, peers would prefer the status from before the crash"
         )
 
 
 def test_short_absence_resumes_from_checkpoint_without_download() -> None:
-    """The checkpoint is as good as the swarm's model, so training resumes at once with the saved counters."""
+    """The checkpoint is as good as the swarm's model, so training resumes immediately with the saved counters."""
     swarm = start_swarm(4)
     swarm.run(10)
     swarm.kill("n2")
@@ -86,7 +92,10 @@ def test_long_absence_downloads_swarm_model() -> None:
 
 
 def test_restarted_node_discards_stale_model_when_network_returns() -> None:
-    """The node starts before its network and trains alone. That stale model must not be mixed into the swarm's."""
+    """The node restarts while its network is down, and trains alone.
+
+    Its stale model must not be averaged with the swarm's model later.
+    """
     swarm = start_swarm(4, samples_total=2_000_000)
     swarm.run(5)
     swarm.kill("n2")
@@ -102,19 +111,18 @@ def test_restarted_node_discards_stale_model_when_network_returns() -> None:
     assert restarted_node.node.phase == Phase.JOINING and exchange_count(restarted_node) == before, (
         "the stale model must not be exchanged"
     )
-    assert swarm.run(5, lambda: restarted_node.node.phase == Phase.TRAINING) and restarted_node.events_named(
-        "state_received"
-    )
-    assert (
-        len(restarted_node.events_named("far_behind")) == 1
-        and len(restarted_node.events_named("training")) == 2
-        and not restarted_node.events_named("resumed")
-    )
+    assert swarm.run(5, lambda: restarted_node.node.phase == Phase.TRAINING)
+    assert restarted_node.events_named("state_received")
+    assert len(restarted_node.events_named("far_behind")) == 1
+    assert len(restarted_node.events_named("training")) == 2
+    assert not restarted_node.events_named("resumed")
     fractions = [node.node.progress.fraction for node in swarm.alive()]
     assert max(fractions) - restarted_node.node.progress.fraction < 0.02
     assert restarted_node.node.membership.status.samples > samples > 0
     swarm.run(10)
-    assert swarm.views_agree() and all_train(swarm) and restarted_node.disk.samples > samples, "and it is saved again"
+    assert swarm.views_agree() and all_train(swarm) and restarted_node.disk.samples > samples, (
+        "the node must rejoin and save a new checkpoint"
+    )
 
 
 def test_partitioned_nodes_keep_models_after_long_training() -> None:
@@ -179,11 +187,12 @@ def test_progress_survives_crash_of_all_nodes() -> None:
         swarm.kill(name)
     swarm.run(60)
     first = swarm.restart("n3")
-    assert swarm.run(2.5, lambda: first.node.phase == Phase.TRAINING), "nobody answers: it goes on alone"
+    assert swarm.run(2.5, lambda: first.node.phase == Phase.TRAINING), "without peers, it must train alone"
     assert first.node.progress.samples >= saved_samples > 0
     samples_at_restart = first.node.progress.samples
-    # The saved progress includes extrapolated samples of the others, so the real counts have to catch up first.
-    assert swarm.run(10, lambda: first.node.progress.samples > samples_at_restart), "and its clock moves"
+    # The saved progress includes an extrapolation of the peers' samples. It grows again only once the real sample
+    # counts have overtaken that estimate.
+    assert swarm.run(10, lambda: first.node.progress.samples > samples_at_restart), "progress must advance again"
     for name in ("n0", "n1", "n2"):
         swarm.restart(name)
     assert swarm.run(20, lambda: swarm.views_agree() and all_train(swarm))
@@ -203,7 +212,7 @@ def test_node_falls_back_to_checkpoint_when_last_donor_dies() -> None:
 
 
 def test_sole_restarted_node_finishes_the_run() -> None:
-    """No other member is left, so its own model becomes the final one."""
+    """No other member is left, so the restarted node's model becomes the final model."""
     swarm = start_swarm(2, samples_total=200_000)
     assert swarm.run(60, lambda: swarm.nodes["n0"].node.progress.fraction > 0.9)
     swarm.kill("n1")
@@ -214,12 +223,15 @@ def test_sole_restarted_node_finishes_the_run() -> None:
 
 
 def test_node_with_upload_cap_exchanges_after_restart() -> None:
-    """The restored ledger holds a day of traffic, which the token bucket must not treat as debt."""
+    """The restored traffic counters include a whole day of uploads.
+
+    The rate limiter must not charge these old bytes against the cap.
+    """
     swarm = start_swarm(3)
     capped_timing = Timing(upload_bytes_per_s=100_000.0)
     swarm.run(5)
     swarm.kill("n2")
-    swarm.nodes["n2"].disk.protocol_state["ledger"]["sent"]["exchange"] = [100_000 * 86_400, 10]
+    swarm.nodes["n2"].disk.protocol_state["ledger"]["sent"]["exchange"] = [100_000 * 86_400, 10]  # [bytes, messages]
     restarted_node = swarm.restart("n2", timing=capped_timing)
     before = restarted_node.node.exchanges.completed
     assert swarm.run(30, lambda: restarted_node.node.exchanges.completed > before + 5)
@@ -227,7 +239,7 @@ def test_node_with_upload_cap_exchanges_after_restart() -> None:
 
 
 def test_restarted_newcomer_without_model_waits_for_swarm() -> None:
-    """A node that crashed while joining must not found a second swarm when no peer answers."""
+    """A node that crashed while joining must not start a separate run if no peer answers."""
     swarm = start_swarm(3)
     swarm.run(5)
     late_node = swarm.add("late", ("n0",))

@@ -1,4 +1,8 @@
-"""Tests the options and the output files of `gossip simulate`."""
+"""Tests the options and the output files of `gossip simulate`.
+
+A *workload* is what the simulated nodes compute: real training, a cheap quadratic loss, or nothing. In an *exchange*,
+two nodes average a part of their models. In a result, `survivors` lists the nodes that ended with a model.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +65,9 @@ def test_same_seed_reproduces_run_exactly(spec: Path, tmp_path: Path) -> None:
     other = simulate(spec, tmp_path / "c", *args, "--seed", "2")
     assert first["digest"] == repeat["digest"] != other["digest"]
     assert first["digest"] == hashlib.sha256((tmp_path / "a" / "events.jsonl").read_bytes()).hexdigest()
-    assert first["accuracy_min"] == repeat["accuracy_min"] > 0.35, "more than a node's own three digits"
+    assert first["accuracy_min"] == repeat["accuracy_min"] > 0.35, (
+        "a node that knows only its own three digits reaches 0.3"
+    )
 
 
 @pytest.mark.slow
@@ -106,25 +112,27 @@ def test_run_stopped_early_still_saves_summary_and_model(spec: Path, tmp_path: P
 
 @pytest.mark.parametrize("workload", [pytest.param("quadratic", marks=pytest.mark.slow), "none"])
 def test_cheap_workloads_still_exchange(workload: str, spec: Path, tmp_path: Path) -> None:
-    """They exercise the protocol and count its bytes without the cost of real training."""
+    """These workloads exercise the protocol and count its bytes, without the cost of real training."""
     result = simulate(spec, tmp_path / "run", "--step", "5ms", "--workload", workload)
     assert result["survivors"] and result["bytes_by_kind"]["exchange"]["sent"] > 100_000
     assert (result["accuracy_min"] is None) == (workload == "none")
-    assert result["bytes_between_regions"] == {}, "it is one region unless --regions says otherwise"
+    assert result["bytes_between_regions"] == {}, "without --regions, all nodes are in one region"
 
 
 @pytest.mark.slow
 def test_quadratic_workload_sends_as_many_bytes_as_full_model(spec: Path, tmp_path: Path) -> None:
-    """It computes only a few parameters, so that simulating a large model is faster than training it."""
+    """This workload trains only a few parameters, for speed, but its traffic must match the full-size model."""
     spec.write_text(SPEC.replace("dense 16", "dense 4000") + "[exchange]\nevery_steps = 8\nblocks = 0.5\n")
     args = ("--step", "50ms", "--time", "6s", "--workload")
-    toy, idle = (simulate(spec, tmp_path / workload, *args, workload) for workload in ("quadratic", "none"))
-    assert toy["accuracy_min"] > 0.5 and toy["survivors"] == idle["survivors"]
-    sent, modelled = (result["bytes_by_kind"]["exchange"]["sent"] for result in (toy, idle))
+    quadratic_result, no_training_result = (
+        simulate(spec, tmp_path / workload, *args, workload) for workload in ("quadratic", "none")
+    )
+    assert quadratic_result["accuracy_min"] > 0.5 and quadratic_result["survivors"] == no_training_result["survivors"]
+    sent, modelled = (result["bytes_by_kind"]["exchange"]["sent"] for result in (quadratic_result, no_training_result))
     assert sent == pytest.approx(modelled, rel=0.25)
     parameters = sum(layer.parameters for layer in experiment.load(spec).layers)
-    state = toy["bytes_by_kind"]["state"]["sent"]
-    assert state > parameters, "each newcomer gets one byte per parameter, and as much momentum as lz4 leaves"
+    state = quadratic_result["bytes_by_kind"]["state"]["sent"]
+    assert state > parameters, "a model download takes one byte per parameter, plus compressed momentum"
 
 
 def test_nodes_option_requires_spec() -> None:
@@ -132,7 +140,7 @@ def test_nodes_option_requires_spec() -> None:
     assert outcome.exit_code == 2 and "--nodes needs a SPEC" in outcome.output
 
 
-def test_too_many_nodes_are_refused_with_number_that_fit(
+def test_too_many_nodes_error_says_how_many_fit_in_memory(
     spec: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The memory check must run before any node is allocated."""
@@ -144,6 +152,6 @@ def test_too_many_nodes_are_refused_with_number_that_fit(
 
 
 @pytest.mark.slow
-def test_fault_trial_prints_summary() -> None:
+def test_simulate_without_spec_runs_a_random_fault_test() -> None:
     outcome = CliRunner().invoke(cli, ["simulate", "--seed", "7"])
     assert outcome.exit_code == 0 and outcome.output.startswith("1 trial passed")

@@ -1,6 +1,8 @@
-"""Tests join storms, in which many newcomers join a swarm of four at once over links of limited bandwidth.
+"""Tests join storms, in which many nodes simultaneously join a run of four members over links of limited bandwidth.
 
-That no donor serves more than its limit is an invariant, which the simulator checks after every event.
+A *newcomer* is a node that downloads the current model before it trains, and a *donor* is a peer that serves the
+download. A *fragment* is the part of a model download that fits into one message. After every event, the simulator also
+checks that no donor serves more newcomers than its limit.
 """
 
 from __future__ import annotations
@@ -17,7 +19,8 @@ from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 
 MEMBERS = 4
-FRAGMENTS = 8  # half a million parameters: 1.07 MB, plus second copies of 2 audited fragments
+# Half a million parameters, or 1.07 MB. A newcomer also fetches two fragments from a second donor, to compare them.
+FRAGMENTS = 8
 LINK = NetworkModel(delay_s=0.03, jitter_s=0.02, upload_bytes_per_s=1_250_000)  # 10 Mbit/s up
 CORRUPT_BYTE = b"l"
 
@@ -45,7 +48,8 @@ class DownloadWorkers(IdleWorkers):
                     self._is_corrupt[index] = {
                         peer: is_corrupt for peer, is_corrupt in copies.items() if peer in donors
                     }
-                return ev.DonorsCompared(tuple(self._donor_loss(peer) for peer in donors), 2.3)
+                untrained_loss = 2.3
+                return ev.DonorsCompared(tuple(self._donor_loss(peer) for peer in donors), untrained_loss)
         return super()._answer_to(effect)
 
     def _donor_loss(self, peer: bytes) -> ev.DonorLoss:
@@ -72,15 +76,15 @@ class JoinStorm:
             self._add(f"n{number}", ("n0",) if number else ())
         assert self.swarm.run(30, lambda: self._all_training(MEMBERS)) and not self.swarm.run(5)
         self.members = self.swarm.alive()
-        self.began_at = self.swarm.world.now()
+        self.started_at = self.swarm.world.now()
         for number in range(self.count):
             self.swarm.world.after(number / self.count, lambda number=number: self._add(f"j{number}", ("n0",)))  # type: ignore[misc]
 
     def run(self, seconds: float) -> list[float]:
         """Run until all newcomers train, and return their sorted joining times in seconds."""
         assert self.swarm.run(seconds, lambda: self._all_training(self.count + 1)), self.describe()
-        began = self.began_at
-        starts = [began + number / self.count for number in range(self.count)]
+        storm_start = self.started_at
+        starts = [storm_start + number / self.count for number in range(self.count)]
         return sorted(
             next(at for at, name, _ in node.events if name == "training") - start
             for node, start in zip(self.joiners(), starts, strict=True)
@@ -91,14 +95,14 @@ class JoinStorm:
 
     def events(self, name: str) -> int:
         return sum(
-            len([at for at, event_name, _ in node.events if event_name == name and at >= self.began_at])
+            len([at for at, event_name, _ in node.events if event_name == name and at >= self.started_at])
             for node in self.swarm.nodes.values()
         )
 
     def describe(self) -> str:
         joining_nodes = [node for node in self.swarm.alive() if node.node.phase == Phase.JOINING]
         return "\n".join(
-            [f"{len(joining_nodes)} still join at {self.swarm.world.now() - self.began_at:.1f} s"]
+            [f"{len(joining_nodes)} nodes are still joining at {self.swarm.world.now() - self.started_at:.1f} s"]
             + [f"{node.name}: {list(node.events)[-6:]}" for node in joining_nodes[:5]]
         )
 
@@ -131,33 +135,38 @@ def print_summary(title: str, storm: JoinStorm, waits: list[float]) -> None:
 
 @pytest.mark.slow
 def test_hundred_newcomers_join_quickly_without_false_deaths() -> None:
-    """One donor would need 107 s for the 134 MB. Newcomers become donors, which cuts that to a tenth."""
-    storm = JoinStorm(1, 100)
+    """A single donor would need 107 s to send all 134 MB.
+
+    Finished newcomers become donors, which makes it ten times faster.
+    """
+    storm = JoinStorm(seed=1, count=100)
     before = [node.node.lifecycle.last_report.steps for node in storm.members]
     waits = storm.run(60)
-    print_summary("100 at once", storm, waits)
-    seconds = storm.swarm.world.now() - storm.began_at
+    print_summary("100 newcomers", storm, waits)
+    seconds = storm.swarm.world.now() - storm.started_at
     assert waits[-1] < 20
+    # The original members keep training at more than 90 of their usual 100 steps per second.
     assert all(
         node.node.lifecycle.last_report.steps - steps > 90 * seconds
         for node, steps in zip(storm.members, before, strict=True)
     )
     assert storm.events("member_dead") == 0
     exchange_counts = [
-        len([at for at, name, _ in n.events if name == "exchange_mixed" and at > storm.began_at]) for n in storm.members
+        len([at for at, name, _ in n.events if name == "exchange_mixed" and at > storm.started_at])
+        for n in storm.members
     ]
     assert min(exchange_counts) > seconds / 2, exchange_counts
 
 
 @pytest.mark.slow
 def test_join_storm_survives_crash_of_seed_node() -> None:
-    """The only node in the newcomers' ticket crashes, and other donors supply its remaining fragments."""
-    storm = JoinStorm(2, 30)
+    """The only node whose address the newcomers were given crashes. Other donors must supply the missing fragments."""
+    storm = JoinStorm(seed=2, count=30)
     storm.swarm.run(2)
     assert storm.swarm.nodes["n0"].node.donor.joiners
     storm.swarm.kill("n0")
     waits = storm.run(60)
-    print_summary("30 at once, their one address killed after 2 s", storm, waits)
+    print_summary("30 newcomers, their only contact killed after 2 s", storm, waits)
     assert waits[-1] < 20
     victim = storm.swarm.nodes["n0"].key.hex()[:8]
     declared_dead = [
@@ -169,9 +178,9 @@ def test_join_storm_survives_crash_of_seed_node() -> None:
 @pytest.mark.slow
 def test_corrupt_fragments_do_not_spread_in_join_storm() -> None:
     """A newcomer detects and replaces corrupt fragments before it trains on them or serves them."""
-    storm = JoinStorm(3, 30, liar="n2")
+    storm = JoinStorm(seed=3, count=30, liar="n2")
     waits = storm.run(90)
-    print_summary("30 at once, one of four members lies", storm, waits)
+    print_summary("30 newcomers, one of four members lies", storm, waits)
     distrusted = [fields["peer"] for node in storm.joiners() for fields in node.events_named("donor_distrusted")]
     liar = storm.swarm.nodes["n2"].key.hex()[:8]
     print(f"{len(distrusted)} newcomers met the liar and distrusted it")

@@ -1,4 +1,10 @@
-"""End-to-end training tests with the real node, trainer and codecs on a simulated network."""
+"""End-to-end training tests with the real node, trainer and codecs on a simulated network.
+
+In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
+compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A *newcomer* joins during the
+run, and downloads the model in *fragments*. The *final averaging* follows the last training step, and gives all nodes
+the same model.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +31,7 @@ from gossip.training.trainer import Trainer
 SAMPLES = 100_000
 BATCH = 32
 EVERY_STEPS = 8
-BLOCKS = 0.5
+BLOCKS = 0.5  # the fraction of the model in each exchange
 
 
 class TrainingSwarm:
@@ -41,7 +47,7 @@ class TrainingSwarm:
         every_steps: int = EVERY_STEPS,
         average_momentum: str = "off",
         batch: int | Literal["auto"] = BATCH,
-        is_pace_free: bool = False,
+        is_pacing_auto: bool = False,
         freeze: tuple[str, ...] = (),
         **train: Any,
     ) -> None:
@@ -70,18 +76,18 @@ class TrainingSwarm:
                 average_momentum=average_momentum,
                 momentum=TrainSpec(**self.train).shared_momentum,
                 is_batch_auto=batch == "auto",
-                is_interval_auto=is_pace_free,
-                are_blocks_auto=is_pace_free,
+                is_interval_auto=is_pacing_auto,
+                are_blocks_auto=is_pacing_auto,
             ),
             network,
         )
 
-    def add(self, name: str, shard: int, seeds: tuple[str, ...] = (), pace: Timing | None = None) -> None:
+    def add(self, name: str, shard: int, seeds: tuple[str, ...] = (), timing: Timing | None = None) -> None:
         def workers(machine: Machine) -> InlineWorkers:
             self.trainers[name] = self._trainer(name, shard)
             return InlineWorkers(self.swarm.world, machine, self.trainers[name], self.every_steps)
 
-        self.swarm.add(name, seeds, pace, workers)
+        self.swarm.add(name, seeds, timing, workers)
 
     def accuracy(self, name: str) -> float:
         trainer, data = self.trainers[name], self.dataset
@@ -121,7 +127,10 @@ def test_four_nodes_with_three_classes_each_learn_all_ten() -> None:
 
 @pytest.mark.slow
 def test_two_nodes_with_crossing_offers_do_not_diverge() -> None:
-    """Offers cross when the round trip is as long as the exchange period, which can make averaging unstable."""
+    """If a round trip takes as long as the time between exchanges, both nodes often offer simultaneously.
+
+    Averaging the same blocks in both exchanges would overshoot, and could make training unstable.
+    """
     run = TrainingSwarm(1, "iid", NetworkModel(delay_s=0.02, jitter_s=0.01), every_steps=4, samples=60_000)
     run.add("a", 0)
     run.add("b", 1, ("a",))
@@ -130,7 +139,7 @@ def test_two_nodes_with_crossing_offers_do_not_diverge() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [4, 5, 10])  # in each, lost fragments delay a newcomer
+@pytest.mark.parametrize("seed", [4, 5, 10])  # with each of these seeds, lost fragments delay a newcomer
 def test_late_newcomer_matches_accuracy_despite_payload_loss(seed: int) -> None:
     """One payload in five is lost. The newcomer joins at half time and catches up by downloading the model."""
     run = TrainingSwarm(seed, partition="iid", network=NetworkModel(delay_s=0.02, jitter_s=0.01, loss=0.2))
@@ -148,7 +157,10 @@ def test_late_newcomer_matches_accuracy_despite_payload_loss(seed: int) -> None:
 
 @pytest.mark.slow
 def test_late_newcomer_matches_accuracy_with_adamw() -> None:
-    """Its moments start at 0, with bias correction. "auto" does not average them, unlike SGD momentum."""
+    """The newcomer's Adam moments and step count start at 0.
+
+    With AdamW, `average_momentum="auto"` must not average momentum, as it would with SGD.
+    """
     run = TrainingSwarm(
         5, "iid", NetworkModel(delay_s=0.02, jitter_s=0.01), every_steps=4, average_momentum="auto", samples=60_000,
         optimizer="adamw", learning_rate=0.002, clip=5.0, label_smoothing=0.1, augment=("crop 1",),
@@ -174,7 +186,9 @@ def test_momentum_is_averaged_during_training_only() -> None:
     run = TrainingSwarm(3, "classes(3)", network, samples=30_000, every_steps=4, average_momentum="on")
     for shard, name in enumerate("abcd"):
         run.add(name, shard, ("a",) if shard else ())
-    run.swarm.run(0.5)  # a first offer that is lost would hold its slot for the whole 3 s
+    # Start without message loss. No round trip is measured yet, so a lost first offer would take the full 3 s to time
+    # out.
+    run.swarm.run(0.5)
     run.swarm.network.model = replace(network, loss=0.1)
     assert run.swarm.run(600, lambda: not run.swarm.alive())
     final_exchanges: list[dict[str, Any]] = []
@@ -184,17 +198,18 @@ def test_momentum_is_averaged_during_training_only() -> None:
         training_exchanges = [fields for is_training, fields in exchanges if is_training]
         timely_exchanges = [fields for fields in training_exchanges if not fields["late"]]
         readable = sum(fields["blocks"] - fields["blocks_failed"] for fields in timely_exchanges)
-        # Momentum is not averaged in blocks where one side's is many times the other's.
+        # Momentum is not averaged in a block if one node's momentum is many times larger than the other node's.
         assert sum(fields["momentum_mixed"] for fields in timely_exchanges) > 0.8 * readable > 0
         assert not any(fields["momentum_mixed"] for fields in training_exchanges if fields["late"])
         final_exchanges += [fields for is_training, fields in exchanges if not is_training]
     assert final_exchanges and not any(fields["momentum_mixed"] for fields in final_exchanges)
-    assert min(run.accuracy(name) for name in "abcd") > 0.7  # 0.69 without momentum averaging; at most 0.3 alone
+    # The accuracy is 0.69 without momentum averaging, and at most 0.3 for a node that trains alone.
+    assert min(run.accuracy(name) for name in "abcd") > 0.7
 
 
 @pytest.mark.slow
 def test_frozen_layers_never_change_and_are_never_offered() -> None:
-    """They stay bit-identical on every node, including a newcomer that downloads the model in 8 bits.
+    """Frozen layers stay bit-identical on every node, including a newcomer that downloads the model in 8 bits.
 
     Six of 398 blocks are trainable, one of them in part. The run includes lost payloads, late answers and the final
     averaging.
@@ -219,5 +234,7 @@ def test_frozen_layers_never_change_and_are_never_offered() -> None:
         assert np.array_equal(trainer.x[:end], start[:end]), name
         assert not trainer.optimizer.arrays["momentum"][:end].any(), name
         assert np.flatnonzero(trainer.replica.arrays()["mixed_at"]).tolist() == list(range(392, 398)), name
-    assert min(run.accuracy(name) for name in ("a", "b", "c", "late")) > 0.5, "the head has 128 random features"
+    assert min(run.accuracy(name) for name in ("a", "b", "c", "late")) > 0.5, (
+        "a head on 128 frozen random features should exceed 50 %"
+    )
     assert run.relative_distance("a", "late") < 0.02

@@ -1,4 +1,11 @@
-"""Runs randomised fault trials, and checks that they catch deliberately injected bugs."""
+"""Runs randomised fault trials, and checks that they catch deliberately injected bugs.
+
+A *trial* (gossip/sim/trial.py) simulates a few nodes under random faults, and checks invariants throughout. In an
+*exchange*, two nodes average a part of their models. One node sends its compressed values in an *offer*, and the peer
+returns the resulting update in an *answer*. The *defence* is the set of checks that reject harmful updates from peers.
+`Kind.STREAMED` selects the code path for very large models, in which nodes end a run by downloading each other's models
+to compute the *final mean*.
+"""
 
 from __future__ import annotations
 
@@ -20,23 +27,24 @@ from gossip.sim.trial import TrialFailed, draw_member_kind, run_trial
 from gossip.sim.trial_members import Kind
 from gossip.transfer.transfer import ModelTransfer
 
-QUICK_SEEDS, SLOW_SEEDS, SOAK_SEEDS = 1, 16, 200  # the seeds at which make test, make check and make soak stop
-PLANTED_SEEDS = 50  # each fault is caught within the first three
+# The numbers of seeds that `make test`, `make check` and `make soak` run.
+QUICK_SEEDS, SLOW_SEEDS, SOAK_SEEDS = 1, 16, 200
+TRIALS_PER_BUG_MAX = 50  # the most trials that may be needed to catch an injected bug; three are enough in practice
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    if "drawn_seed" in metafunc.fixturenames:
+    if "trial_seed" in metafunc.fixturenames:
         requested_seed = metafunc.config.getoption("--swarm-seed")
         slow = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(QUICK_SEEDS, SLOW_SEEDS)]
         soak = [pytest.param(seed, marks=pytest.mark.soak) for seed in range(SLOW_SEEDS, SOAK_SEEDS)]
         metafunc.parametrize(
-            "drawn_seed", [*range(QUICK_SEEDS), *slow, *soak] if requested_seed is None else [requested_seed]
+            "trial_seed", [*range(QUICK_SEEDS), *slow, *soak] if requested_seed is None else [requested_seed]
         )
 
 
-def test_invariants_hold_and_swarm_recovers_after_random_faults(drawn_seed: int) -> None:
+def test_invariants_hold_and_swarm_recovers_after_random_faults(trial_seed: int) -> None:
     """Faults include crashes, restarts, partitions, broken links, pauses, and lost, late or misdirected messages."""
-    run_trial(drawn_seed)
+    run_trial(trial_seed)
 
 
 def test_ci_seeds_cover_every_member_kind() -> None:
@@ -50,8 +58,11 @@ def test_trial_is_deterministic() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [130, 158])
-def test_member_whose_model_was_damaged_returns_to_the_others(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Misdirected answers corrupt its model, so the others' defence ignores it. Seed 158 needs about 90 s."""
+def test_member_with_corrupted_model_converges_to_its_peers_again(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With these seeds, misdirected answers corrupt one member's model, so its peers ignore its updates.
+
+    The member must still recover, which takes about 90 s with seed 158.
+    """
     monkeypatch.setattr("gossip.sim.trial.RECOVERY_S", 130.0)
     assert not run_trial(seed, Kind.BUILT_IN).kept_apart
 
@@ -64,13 +75,14 @@ def test_final_mean_is_completed_despite_a_fault(seed: int) -> None:
 
 @pytest.mark.slow
 def test_defence_that_keeps_members_apart_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip.sim.trial.RELATIVE_DISTANCE_MAX", 0.15)  # nearer than members get without any exchange
+    # Require the models to be closer than they can get without exchanges.
+    monkeypatch.setattr("gossip.sim.trial.RELATIVE_DISTANCE_MAX", 0.15)
     assert not run_trial(0, Kind.BUILT_IN).kept_apart
     monkeypatch.setattr(Trust, "accepted_share", lambda self, update: 0.0)
     assert run_trial(0, Kind.BUILT_IN).kept_apart
 
 
-# -- Injected bugs ---- --------------------------------------------------------------------------------------
+# -- Injected bugs -------------------------------------------------------------------------------------------
 
 
 def skip_checksum(patch: pytest.MonkeyPatch) -> None:
@@ -145,7 +157,7 @@ def test_trials_catch_injected_bug(
 ) -> None:
     """Passing trials are meaningful only if a real bug makes them fail."""
     inject_bug(monkeypatch)
-    for seed in range(PLANTED_SEEDS):
+    for seed in range(TRIALS_PER_BUG_MAX):
         try:
             run_trial(seed)
         except TrialFailed as failure:
@@ -153,7 +165,7 @@ def test_trials_catch_injected_bug(
             print(f"seed {seed}: {text.splitlines()[0]}")
             assert f"gossip simulate --seed {seed}" in text
             return
-    raise AssertionError(f"{PLANTED_SEEDS} trials and nobody noticed")
+    raise AssertionError(f"{TRIALS_PER_BUG_MAX} trials did not detect the injected bug")
 
 
 def device_adds_twice(patch: pytest.MonkeyPatch) -> None:

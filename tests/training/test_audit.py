@@ -1,4 +1,8 @@
-"""Tests the audit of one member's work. Whole swarms are audited in tests/sim/test_lazy_members.py."""
+"""Tests audits, which check that a member really made the training steps that it claims.
+
+The member sends its `Work`: its recent losses, its parameters and one gradient. A `Judge` recomputes some of them, and
+finds the work "sound", "unsound" or "unclear". tests/sim/test_lazy_members.py audits whole swarms.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +26,14 @@ KEY = b"\x01" * 32
 OTHER_KEY = b"\x02" * 32
 STEPS = 2_400
 BATCH = 16
-NUMBER = 5
+AUDIT_NUMBER = 5  # the audit's number, which selects the part of the gradient that is checked
 AUDITS = 20  # a cheater must be caught within this many audits
-TABLE = {
+EXPERIMENT_SETTINGS = {
     "data": {"recipe": "glyphs", "shards": 2},
     "model": {"layers": ["dense 64", "relu", "dense classes"]},
     "train": {"batch": BATCH, "learning_rate": 0.01, "warmup": 0.0, "augment": ["crop 1"]},
 }
-EXPERIMENT = from_table(TABLE)
+EXPERIMENT = from_table(EXPERIMENT_SETTINGS)
 
 
 def make_judge(**changes: Any) -> Judge:
@@ -54,31 +58,31 @@ def work() -> Work:
     model = build_experiment_model(EXPERIMENT, threads=2)
     options = {"order_seed": order, "shard_number": shard}
     trainer = Trainer(EXPERIMENT.train, EXPERIMENT.seed, model, dataset, indices, **options)
-    assert trainer.show_work(NUMBER) == "NO_STEPS"
+    assert trainer.show_work(AUDIT_NUMBER) == "NO_STEPS"
     for _ in range(STEPS):
         trainer.step()
     before = trainer.x.copy()
-    work = trainer.show_work(NUMBER)
+    work = trainer.show_work(AUDIT_NUMBER)
     assert isinstance(work, Work) and np.array_equal(trainer.x, before), "an audit changes nothing"
     return work
 
 
 def audit(judge: Judge, work: Work, key: bytes = KEY, **claims: float) -> Verdict:
-    return judge.judge(key, work, NUMBER, Claims(**({"samples": STEPS * BATCH} | claims)))  # type: ignore[arg-type]
+    return judge.judge(key, work, AUDIT_NUMBER, Claims(**({"samples": STEPS * BATCH} | claims)))  # type: ignore[arg-type]
 
 
 def test_honest_work_is_sound(judge: Judge, work: Work) -> None:
     """This also holds after encoding, in which the parameters lose 8 of their bits."""
     body = encode_work(work)
     assert len(body) < 3 * judge.parameters + 8 * STEPS + 4 * judge.parameters
-    verdict = audit(judge, decode_work(body, judge.parameters, NUMBER))
+    verdict = audit(judge, decode_work(body, judge.parameters, AUDIT_NUMBER))
     assert verdict.outcome == "sound", verdict
     assert verdict.figures["gradient_cosine"] > 0.9999 and verdict.figures["loss_correlation"] > 0.5
 
 
 def test_work_with_deflation_is_sound() -> None:
-    """The judge lacks the member's directions, so the gradient that is shown must be the plain one."""
-    experiment = from_table(TABLE, {"train.optimizer": "deflated"})
+    """The judge does not have the member's preconditioner, so the member must send its gradient before deflation."""
+    experiment = from_table(EXPERIMENT_SETTINGS, {"train.optimizer": "deflated"})
     dataset = load_dataset(experiment.recipe)
     model = build_experiment_model(experiment)
     indices = experiment.indices_of(0, dataset.train_labels)
@@ -86,7 +90,7 @@ def test_work_with_deflation_is_sound() -> None:
     trainer = Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=order)
     for _ in range(STEPS):
         trainer.step()
-    work = trainer.show_work(NUMBER)
+    work = trainer.show_work(AUDIT_NUMBER)
     assert isinstance(work, Work)
     verdict = audit(Judge(experiment, model, dataset, np.random.default_rng(1)), work)
     assert verdict.outcome == "sound" and verdict.figures["gradient_cosine"] > 0.9999, verdict
@@ -95,11 +99,11 @@ def test_work_with_deflation_is_sound() -> None:
 def test_work_on_other_samples_is_unsound(judge: Judge, work: Work) -> None:
     """Copying another member's work fails, because each step's samples follow from the member's own key."""
     verdict = audit(judge, work, OTHER_KEY)
-    assert verdict.outcome == "unsound" and "its gradient is not" in verdict.why, verdict
+    assert verdict.outcome == "unsound" and "its gradient does not match" in verdict.why, verdict
 
 
 def test_invented_losses_are_found_though_the_gradient_is_right(judge: Judge, work: Work) -> None:
-    """A member that works only when it is audited. One audit may be unclear, but none finds it sound."""
+    """Simulates a member that computes only when it is audited. Some audits may be unclear, but none may be sound."""
     losses = np.random.default_rng(2).permutation(work.losses)
     for _ in range(AUDITS):
         verdict = audit(judge, replace(work, losses=losses))
@@ -118,7 +122,7 @@ def test_claims_that_contradict_the_work_are_unsound(judge: Judge, work: Work) -
 def test_work_that_could_be_computed_on_demand_is_unclear(work: Work) -> None:
     """A slow answer or a restart makes the verdict "unclear", never "unsound"."""
     judge = make_judge(sampled_steps=128)  # enough for honest losses, at a quarter of the cost
-    speed = STEPS * BATCH / 24.0  # 10 ms for each step: 6 s for those that are judged
+    speed = STEPS * BATCH / 24.0  # 10 ms per step, so the audited quarter of the steps took 6 s
     assert audit(judge, work, samples_per_s=speed, answer_s=0.4).outcome == "sound"
     late = audit(judge, work, samples_per_s=speed, answer_s=0.6)
     assert late.outcome == "unclear" and "took 0.6 s to answer" in late.why
@@ -144,7 +148,8 @@ def test_an_untrained_model_is_unsound_once_the_others_have_learned(work: Work) 
     """The limit is lowered here, so that the honest model counts as untrained."""
     judge = make_judge(sampled_steps=128, untrained_loss_share=0.0)
     assert audit(judge, work, others_loss=1.0).outcome == "sound"
-    assert "has learnt nothing" in audit(judge, work, others_loss=0.9).why  # 0.4 * log(10) = 0.92
+    # The check applies once the other members' loss is below 0.4 * log(10) = 0.92.
+    assert "has learnt nothing" in audit(judge, work, others_loss=0.9).why
 
 
 def test_damaged_work_is_refused(judge: Judge, work: Work) -> None:
@@ -154,12 +159,12 @@ def test_damaged_work_is_refused(judge: Judge, work: Work) -> None:
     infinite = replace(work, losses=np.full_like(work.losses, np.inf))
     for damaged_body in (*broken, encode_work(infinite)):
         with pytest.raises(PeerError):
-            decode_work(damaged_body, dim, NUMBER)
+            decode_work(damaged_body, dim, AUDIT_NUMBER)
     with pytest.raises(PeerError):
-        decode_work(body, dim + 1, NUMBER)
+        decode_work(body, dim + 1, AUDIT_NUMBER)
 
 
-def test_a_large_model_shows_part_of_its_gradient() -> None:
+def test_audit_of_a_large_model_checks_only_part_of_the_gradient() -> None:
     """Each audit checks a different part."""
     audited_ranges = [range(1_000_000)[audited_parameters(1_000_000, number)] for number in range(70)]
     assert max(map(len, audited_ranges)) <= 1 << 14

@@ -45,12 +45,12 @@ def test_singular_values_100_times_apart_end_within_a_factor_of_two() -> None:
 
 
 @pytest.mark.parametrize("value", [0.0, np.inf, np.nan])
-def test_a_dead_or_diverged_layer_is_left_as_it_is(value: float) -> None:
+def test_orthogonalise_leaves_zero_and_non_finite_matrices_unchanged(value: float) -> None:
     matrix = np.full((3, 4), value)
     assert np.array_equal(orthogonalised(matrix), matrix, equal_nan=True)
 
 
-def test_matrices_follow_muon_and_all_else_follows_nesterov() -> None:
+def test_hidden_matrices_use_muon_and_other_parameters_use_nesterov() -> None:
     segments = np.array([(0, 40, TRAINED), (40, 44, STATISTIC), (50, 62, TRAINED)], SEGMENT)
     hidden = [Slot(0, (2, 2, 2, 1)), Slot(10, (6, 4)), Slot(50, (3, 4))]
     rng = np.random.default_rng(3)
@@ -69,6 +69,7 @@ def test_matrices_follow_muon_and_all_else_follows_nesterov() -> None:
         for gradient in gradients:
             momentum = 0.9 * momentum + gradient[part]
             update = reference_newton_schulz((gradient[part] + 0.9 * momentum).reshape(slot.shape[0], -1))
+            # 0.05 is the learning rate, 0.01 the weight decay, and 0.1 is 1 - momentum.
             x = (1 - 0.05 * 0.01 / 0.1) * x - 0.05 * update.ravel()
         assert not np.allclose(expected[part], x, atol=1e-2)
         expected[part] = x
@@ -81,7 +82,7 @@ def test_oversized_matrix_falls_back_to_nesterov() -> None:
     x = np.zeros(side * side, np.float32)
     gradient = np.random.default_rng(4).standard_normal(x.size, np.float32)
     Optimizer(TrainSpec(optimizer="muon"), segments, x.size, [Slot(0, (side, side))]).step(x, gradient.copy(), 0.1)
-    assert np.allclose(x, -0.1 * 1.9 * gradient)
+    assert np.allclose(x, -0.1 * 1.9 * gradient)  # Nesterov's first step is (1 + momentum) times the gradient
 
 
 def test_hidden_weights_exclude_output_norm_and_frozen_layers() -> None:

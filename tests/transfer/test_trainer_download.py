@@ -1,4 +1,9 @@
-"""The built-in trainer judges a download by held-out samples: real trainers, no network."""
+"""Tests that the built-in trainer checks a downloaded model on held-out samples. No network is involved.
+
+A *newcomer* is a node that downloads the current model before it trains, and a *donor* is a peer that serves the
+download. A *fragment* is the part of a model download that fits into one message. If a fragment is *audited*, the
+newcomer keeps every donor's copy, to compare them.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +21,10 @@ from gossip.protocol.newcomers.donor_check import distrusted_donors, find_suspic
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
+# The public keys of two donors.
 A = b"a" * 32
 B = b"b" * 32
-HALVES = range(8), range(8, 13)  # fragments
+HALVES = range(8), range(8, 13)  # the fragment indices of the two halves of the model
 RECIPE = find_recipe("glyphs")
 DATASET = load_dataset(RECIPE)
 
@@ -50,6 +56,7 @@ def send_half(donor: Trainer, newcomer: Trainer, half: int, peer: bytes, is_audi
 
 
 def losses_by_donor(comparison: DonorsCompared) -> dict[bytes, tuple[float, float]]:
+    """Map each donor to the loss with its fragments, and the loss without them."""
     return {entry.peer: (entry.loss, entry.loss_without) for entry in comparison.losses}
 
 
@@ -67,7 +74,7 @@ def test_compare_donors_reports_the_accuracy_of_the_download(donor: Trainer) -> 
 
 
 def test_compare_donors_compiles_nothing(donor: Trainer) -> None:
-    """A newcomer on a new machine would stall for seconds, while its donors wait for it."""
+    """Compiling a kernel would stall a newcomer on a new machine for seconds, while its donors wait."""
     newcomer = make_trainer(2)
     send_half(donor, newcomer, 0, A, is_audited=True)
     next(newcomer.evaluate_in_slices())
@@ -77,8 +84,8 @@ def test_compare_donors_compiles_nothing(donor: Trainer) -> None:
 
 
 @pytest.mark.parametrize("scale", [10.0, 1_000.0])
-def test_liar_is_found_by_the_loss_without_its_fragments(donor: Trainer, scale: float) -> None:
-    """Only the liar sent these fragments. Untrained values replace them, and still give a far lower loss."""
+def test_malicious_donor_is_detected_by_the_loss_without_its_fragments(donor: Trainer, scale: float) -> None:
+    """Only the malicious donor has sent the second half. Even untrained values in that half give a far lower loss."""
     newcomer = make_trainer(2)
     send_half(donor, newcomer, 0, A, is_audited=False)
     send_half(donor, newcomer, 1, B, is_audited=False, scale=scale)
@@ -91,7 +98,7 @@ def test_liar_is_found_by_the_loss_without_its_fragments(donor: Trainer, scale: 
 
 
 def test_single_donor_is_compared_with_the_untrained_model(donor: Trainer) -> None:
-    """There is nothing else to compare it with."""
+    """With a single donor, there is no other donor's model to compare with."""
     for scale, expected in ((1.0, []), (1_000.0, [A])):
         newcomer = make_trainer(2)
         for half in (0, 1):
@@ -102,25 +109,24 @@ def test_single_donor_is_compared_with_the_untrained_model(donor: Trainer) -> No
 
 
 def test_accepted_download_has_the_better_donors_model_and_momentum(donor: Trainer) -> None:
-    """Two honest donors of a small model: each is compared as a whole, and neither is refused."""
+    """Two honest donors each send the whole model. Neither is distrusted, and the better model is loaded."""
     newcomer, other = make_trainer(2), make_trainer(3, steps=60)
     for half in (0, 1):
         send_half(donor, newcomer, half, A, is_audited=True)
         send_half(other, newcomer, half, B, is_audited=True)
     comparison = newcomer.compare_donors((A, B))
-    assert (
-        losses_by_donor(comparison)[A][0] < losses_by_donor(comparison)[B][0] < comparison.untrained
-        and distrusted_donors(comparison) == []
-    )
+    assert losses_by_donor(comparison)[A][0] < losses_by_donor(comparison)[B][0] < comparison.untrained
+    assert distrusted_donors(comparison) == []
     newcomer.accept_download()
     assert np.allclose(newcomer.x, donor.x, atol=0.02) and not np.allclose(newcomer.x, other.x, atol=0.02)
     newcomer_momentum, donor_momentum = (trainer.optimizer.arrays["momentum"] for trainer in (newcomer, donor))
+    # Rounding to 8 bits changes a value by at most 1/254 of the largest magnitude.
     assert np.abs(newcomer_momentum - donor_momentum).max() <= np.abs(donor_momentum).max() / 253
 
 
 @pytest.mark.parametrize("outcome", ["accepted", "dropped", "pending"])
-def test_checkpoint_holds_the_own_state_unless_a_download_was_accepted(donor: Trainer, outcome: str) -> None:
-    """The progress that is stored with a checkpoint must be that of its model."""
+def test_checkpoint_holds_the_local_state_unless_a_download_was_accepted(donor: Trainer, outcome: str) -> None:
+    """A checkpoint also stores the node's progress. An unaccepted download must not be saved with that progress."""
     restarted = make_trainer(2, steps=20)
     own_arrays = restarted.state().arrays
     for half in (0, 1):

@@ -1,4 +1,10 @@
-"""A newcomer's download in both encodings and on both parameter stores, judged by a quadratic loss."""
+"""Tests model downloads, in both encodings (8 bits, or differences from the initial weights) and on both stores.
+
+A *newcomer* is a node that downloads the current model before it trains, and a *donor* is a peer that serves the
+download. A *fragment* is the part of a model download that fits into one message. If a fragment is *audited*, the
+newcomer keeps every donor's copy. It compares the donors by a quadratic loss. A *streamed* model uses `DeviceStore`,
+the store for large models.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +27,7 @@ from gossip.transfer.files import ModelForm
 from gossip.transfer.transfer import Fragments, ModelTransfer, assemble_into, rows_reader
 from tests.mixing.members import Member, NewStore, array_store, device_store
 
+# The public keys of two donors.
 A = b"a" * 32
 B = b"b" * 32
 BLOCKS = 100
@@ -39,7 +46,10 @@ def quadratic_loss(model: Fragments) -> float:
 
 
 class Endpoint:
-    """A member that has gone the share `progress` of the way from the start to the optimum."""
+    """A member whose model lies at the fraction `progress` of the distance from the start to the optimum.
+
+    A `progress` far above 1 gives the bad model of a malicious donor.
+    """
 
     def __init__(self, new_store: NewStore, asks_for_differences: bool, folder: Path, progress: float) -> None:
         self.member = Member(new_store, START)
@@ -114,6 +124,7 @@ def test_loss_without_a_donor_has_untrained_values_in_its_fragments(new_endpoint
     newcomer.fetch(donor, B, SECOND_HALF)
     compared = newcomer.compare(A, B)
     assert compared.untrained == pytest.approx(1.0)
+    # A has sent 64 of the 100 blocks, and B the other 36.
     assert losses_by_donor(compared) == {A: pytest.approx((0, 0.64), abs=0.02), B: pytest.approx((0, 0.36), abs=0.02)}
 
 
@@ -141,8 +152,10 @@ def test_fragment_that_is_not_audited_replaces_the_earlier_copy(new_endpoint: Ne
 
 
 @pytest.mark.parametrize("progress", [10.0, 1_000.0])
-def test_liar_is_found_and_its_fragments_are_fetched_again(new_endpoint: NewEndpoint, progress: float) -> None:
-    """No other donor gave its fragments: untrained values take their place, which are still far better."""
+def test_malicious_donor_is_detected_and_its_fragments_are_fetched_again(
+    new_endpoint: NewEndpoint, progress: float
+) -> None:
+    """Only the malicious donor has sent the second half. Even untrained values in that half give a far lower loss."""
     newcomer, donor = new_endpoint(0.0), new_endpoint(1.0)
     newcomer.fetch(donor, A, FIRST_HALF)
     newcomer.fetch(new_endpoint(progress), B, SECOND_HALF)
@@ -178,8 +191,8 @@ def test_audited_copy_of_a_distrusted_donor_is_not_loaded(
     assert np.abs(newcomer.x - donors[A].x).max() < ERROR_MAX
 
 
-def test_dropped_download_leaves_the_own_model_untouched(new_endpoint: NewEndpoint) -> None:
-    """A member that comes back must train neither on half a download, nor on what arrives after it has given up."""
+def test_dropped_download_leaves_the_local_model_unchanged(new_endpoint: NewEndpoint) -> None:
+    """After a download is dropped, neither its fragments nor fragments that arrive later may change the model."""
     restarted, liar = new_endpoint(0.3), new_endpoint(1_000.0)
     x, ranges = restarted.x.copy(), restarted.member.ranges.copy()
     restarted.fetch(liar, A, FIRST_HALF, is_audited=True)
@@ -230,7 +243,7 @@ def test_newcomer_can_exchange_with_its_donor(new_endpoint: NewEndpoint) -> None
     assert np.linalg.norm(newcomer.x - donor.x) < 0.05 * np.linalg.norm(TO_OPTIMUM)
 
 
-def test_download_in_8_bits_brings_momentum_and_ranges() -> None:
+def test_download_in_8_bits_includes_momentum_and_quantisation_ranges() -> None:
     momentum = TO_OPTIMUM.copy()
     loaded = np.zeros_like(START)
     donor = Member(lambda x, *_: ArrayStore(x, PlainMoments(momentum)), START, 1)
@@ -245,6 +258,7 @@ def test_download_in_8_bits_brings_momentum_and_ranges() -> None:
         receiver.keep(A, request.index, sender.encode(request).body, is_audited=False)
     receiver.compare_donors([A], None, rows_reader(START))
     receiver.accept()
+    # Rounding to 8 bits changes a value by at most 1/254 of the largest magnitude.
     assert np.abs(newcomer.x - donor.x).max() <= np.abs(donor.x).max() / 253
     assert np.abs(loaded - momentum).max() <= np.abs(momentum).max() / 253
     assert np.array_equal(newcomer.replica.store.ref, newcomer.x)
@@ -255,7 +269,7 @@ def test_download_in_8_bits_brings_momentum_and_ranges() -> None:
     assert np.linalg.norm(donor.x - newcomer.x) < 0.01 * np.linalg.norm(donor.x)
 
 
-def test_final_model_on_a_slow_link_is_rounded_by_the_distance_between_members(tmp_path: Path) -> None:
+def test_final_model_is_rounded_more_coarsely_on_a_slow_link_if_members_are_far_apart(tmp_path: Path) -> None:
     endpoint = Endpoint(device_store, True, tmp_path, 1.0)
     bodies = []
     state = endpoint.member.replica.policy.rule_state
