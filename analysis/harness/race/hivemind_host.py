@@ -1,6 +1,7 @@
-"""Runs one host of the race with hivemind: local updates, which are averaged in 8 bits.
+"""Runs one host of the race with hivemind: local updates, which are averaged as float16.
 
 hivemind's default timeouts suit rounds of a minute on the internet, so they are shortened to suit rounds of seconds.
+Its uniform 8-bit compression is not used, because it clips the largest weights in every round.
 """
 
 from __future__ import annotations
@@ -8,14 +9,13 @@ from __future__ import annotations
 import time
 
 import hivemind
-from hivemind.compression import Float16Compression, SizeAdaptiveCompression, Uniform8BitQuantization
+from hivemind.compression import Float16Compression
 from hivemind.optim.progress_tracker import ProgressTracker
 
 from harness.race.host import BATCH, HOSTS, NEWCOMER, Settings, wait_for_message, write_message
 from harness.race.learner import Learner
 
 REPORT_EVERY_S = 0.5
-QUANTIZED_SIZE_MIN = 2**14  # smaller tensors are sent as float16, as in hivemind's example for ALBERT
 
 
 def throttle_progress_reports(tracker: ProgressTracker) -> None:
@@ -48,7 +48,6 @@ def run_host(settings: Settings) -> None:
     )
     if settings.number == 0:
         write_message("address", str(dht.get_visible_maddrs()[0]))
-    compression = SizeAdaptiveCompression(QUANTIZED_SIZE_MIN, Float16Compression(), Uniform8BitQuantization())
     learner.optimizer = hivemind.Optimizer(
         dht=dht,
         run_id="race",
@@ -56,7 +55,7 @@ def run_host(settings: Settings) -> None:
         batch_size_per_step=BATCH,
         target_batch_size=round(settings.period * HOSTS * BATCH),
         use_local_updates=True,
-        state_averaging_compression=compression,
+        state_averaging_compression=Float16Compression(),
         load_state_compression=Float16Compression(),
         matchmaking_time=1.0,
         averaging_timeout=5.0,

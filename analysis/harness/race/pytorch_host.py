@@ -36,7 +36,7 @@ def train_with_local_sgd(learner: Learner) -> None:
 def train_with_power_sgd(learner: Learner) -> None:
     learner.model = DistributedDataParallel(learner.model, init_sync=False)
     # PowerSGD requires at least two uncompressed steps, during which DDP arranges its buckets.
-    state = powerSGD_hook.PowerSGDState(None, max(1, int(learner.settings.rank)), start_powerSGD_iter=2)
+    state = powerSGD_hook.PowerSGDState(None, int(learner.settings.rank), start_powerSGD_iter=2)
     learner.model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     while True:
         learner.step()

@@ -31,8 +31,7 @@ from harness.race.host import BATCH, HOSTS, MOMENTUM, NEWCOMER, SERVER, START_TI
 from harness.race.scoring import TargetCheck, longest_stall_s, score_snapshots
 
 LAYERS = ["dense 256", "relu", "dense 128", "relu", "dense classes"]  # 235,146 parameters
-TARGET = 0.97
-LIMIT_S = 90.0
+LIMIT_S = 60.0
 POLL_EVERY_S = 0.1
 LAST_HOST = HOSTS - 1  # this host is the slow one, or the one that is killed
 HOST_MODULES = {
@@ -49,6 +48,7 @@ class Scenario(NamedTuple):
     """The conditions of a race. The newcomer takes over the shard of the killed host."""
 
     split: str = "iid"
+    target: float = 0.97  # the accuracy to reach
     slowdown: float = 1.0  # the factor on the last host's step time
     kill_at_s: float = math.inf
     join_at_s: float = math.inf
@@ -60,7 +60,7 @@ class Scenario(NamedTuple):
 
 SCENARIOS = {
     "calm": Scenario(),
-    "uneven": Scenario("dirichlet(0.3)", slowdown=4.0),
+    "uneven": Scenario("dirichlet(0.3)", target=0.95, slowdown=4.0),
     "churn": Scenario(kill_at_s=2.0, join_at_s=4.0),
 }
 
@@ -146,7 +146,7 @@ def watch_race(folder: Path, hosts: Machines, scenario: Scenario, target: float,
 
 
 def figures(
-    seed: int, method: str, scenario: str, target: float = TARGET, limit_s: float = LIMIT_S, **tuned: float
+    seed: int, method: str, scenario: str, target: float | None = None, limit_s: float = LIMIT_S, **tuned: float
 ) -> dict[str, float]:
     """Measure one race for analysis/run.py.
 
@@ -154,7 +154,7 @@ def figures(
         seed: Seeds the initial weights, the shards and the order of the samples.
         method: A key of HOST_MODULES.
         scenario: A key of SCENARIOS.
-        target: The accuracy to reach, from 0 to 1.
+        target: The accuracy to reach, from 0 to 1, in place of the scenario's.
         limit_s: The time after which the race is abandoned.
         **tuned: The learning rate `rate`, and the method's `period` or `rank`; see `Settings`.
 
@@ -170,4 +170,4 @@ def figures(
     with machines(SERVER + 1) as hosts, Lab() as lab:
         hosts.slow_down("10mbit", "15kb")
         start_hosts(lab, hosts, method, SCENARIOS[scenario], seed, tuned)
-        return watch_race(lab.folder, hosts, SCENARIOS[scenario], target, limit_s)
+        return watch_race(lab.folder, hosts, SCENARIOS[scenario], target or SCENARIOS[scenario].target, limit_s)

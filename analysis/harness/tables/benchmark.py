@@ -78,6 +78,7 @@ class Benchmark:
     kind: Kind = "simulated"
     live_method: str = ""  # a method that runs in real processes, in an otherwise simulated table
     tunes: Sequence[str] = ()  # the arguments to tune, such as the learning rate, in the cases that have them
+    integer_settings: Sequence[str] = ()  # the tuned arguments that must stay positive integers
     score: Callable[[Row], float] = model_quality  # tuning maximises this
     # Returns another case whose tuned settings a case takes over if they are stored, or None to tune the case itself.
     tuned_like: Callable[[Case], Case | None] | None = None
@@ -151,10 +152,12 @@ class Benchmark:
                 trials[key] = self.run(case, TUNING_SEED, settings)
             return self.score(trials[key])
 
-        best = {name: float(case[name]) for name in self.tunes if name in case}
+        best = {name: case[name] for name in self.tunes if name in case}
         for name in list(best):
             for _ in range(DOUBLINGS_MAX):
-                best = max([best | {name: best[name] * factor} for factor in (1, 0.5, 2)], key=score)
+                value = best[name]
+                half = max(1, value // 2) if name in self.integer_settings else value / 2
+                best = max([best, best | {name: half}, best | {name: 2 * value}], key=score)
         return list(trials.values())
 
     def measure_at_stored_rate(self, case: Case) -> list[Row]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
@@ -104,6 +104,11 @@ def share_of_pooled_gain(row: Row, all_rows: Sequence[Row]) -> float:
     return 100 * (initial_loss - row.figures["loss"]) / (initial_loss - pooled.figures["loss"])
 
 
+def cost_to_target(metric: str) -> Callable[[Row, Sequence[Row]], float]:
+    """Return a column's function that gives a race's metric, or infinity if the race did not reach its target."""
+    return lambda row, all_rows: row.figures[metric] if row.figures["reached"] else math.inf
+
+
 def rival_code(case: Case) -> list[str]:
     """Return the source files that a rival's bandwidth results depend on, or an empty list for gossip itself.
 
@@ -135,6 +140,39 @@ def bandwidth_lines(task: str, steps: int, rates: Mapping[str, float]) -> dict[s
     }
 
 
+RACE_SCENARIOS = {"calm": "Calm", "uneven": "Non-IID, one slow host", "churn": "One host killed, one joins"}
+RACE_METHODS: dict[str, Case] = {  # each with the settings from which its tuning starts
+    "gossip, PyTorch": {"method": "gossip", "rate": 0.1},
+    "gossip, built-in trainer": {"method": "built-in", "rate": 0.1},
+    "PyTorch local SGD": {"method": "local-sgd", "rate": 0.1, "period": 128},
+    "PyTorch DDP, PowerSGD": {"method": "power-sgd", "rate": 0.1, "rank": 1},
+    "Flower": {"method": "flower", "rate": 0.1, "period": 128},
+    "hivemind": {"method": "hivemind", "rate": 0.1, "period": 128},
+}
+RACE_CODE = analysis_files("harness/race/*", "harness/live/torch_shards")
+RACE = Benchmark(
+    name="race",
+    module="harness.race.runner",
+    code=RACE_CODE + SWARM_CODE + TORCH_CODE,
+    narrower_code=lambda case: [] if case["method"] in ("gossip", "built-in") else RACE_CODE,
+    kind="live",
+    tunes=["rate", "period", "rank"],
+    integer_settings=["period", "rank"],
+    score=lambda row: -row.figures["seconds"],
+    tuned_like=lambda case: case | {"scenario": "calm"} if case["scenario"] == "churn" else None,
+    heading="scenario: method",
+    lines={
+        f"{scenario}: {label}": case | {"scenario": scenario}
+        for scenario in RACE_SCENARIOS
+        for label, case in RACE_METHODS.items()
+    },
+    columns={
+        "seconds": Column({}, cost_to_target("seconds")),
+        "MB": Column({}, cost_to_target("MB")),
+        "longest stall, s": Column({}, "stall", ".2f"),
+        "CPU load, %": Column({}, "cpu", ".0f", False),
+    },
+)
 BYTES = Benchmark(
     name="bytes",
     module="bytes_to_accuracy",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import statistics
 from pathlib import Path
@@ -10,12 +11,13 @@ from typing import TYPE_CHECKING
 from harness.cli import markdown_table
 from harness.tables import frontier_plot, rows
 from harness.tables.benchmark import Benchmark
-from harness.tables.catalog import BENCHMARKS, BYTES, LARGE, NON_IID_CLASSES, PRETRAINED, SPEEDUP
+from harness.tables.catalog import BENCHMARKS, BYTES, LANGUAGE_MODEL, PRETRAINED, SPEED
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 DOCUMENTS = (rows.CHECKOUT / "README.md", rows.CHECKOUT / "analysis" / "RESULTS.md")
+NOT_REACHED = "not reached"  # stands for the infinite cost of a run that missed its target
 BLOCK = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
@@ -27,18 +29,19 @@ def cell_values(benchmark: Benchmark, line: str, column: str) -> list[float]:
     return [row.figures[figure] if isinstance(figure, str) else figure(row, stored_rows) for row in runs]
 
 
-def format_median(measurements: list[float], spec: str = ".1f", has_range: bool = True, unit: str = "") -> str:
+def format_median(measurements: list[float], spec: str = ".1f", has_range: bool = True) -> str:
     """Format the median and the range of some measurements, as in "95.4 (95.1 to 95.6)"."""
     if not measurements:
         return ""
-    low, median, high = (format(statistic(measurements), spec) for statistic in (min, statistics.median, max))
-    return median + unit + (f" ({low} to {high})" if has_range and low != high else "")
+    summary = min(measurements), statistics.median(measurements), max(measurements)
+    low, median, high = (NOT_REACHED if value == math.inf else format(value, spec) for value in summary)
+    return median + (f" ({low} to {high})" if has_range and low != high else "")
 
 
-def cell(benchmark: Benchmark, line: str, column: str, unit: str = "") -> str:
+def cell(benchmark: Benchmark, line: str, column: str) -> str:
     """Return the text of one table cell."""
     definition = benchmark.columns[column]
-    return format_median(cell_values(benchmark, line, column), definition.spec, definition.has_range, unit)
+    return format_median(cell_values(benchmark, line, column), definition.spec, definition.has_range)
 
 
 def table(benchmark: Benchmark) -> str:
@@ -59,55 +62,29 @@ def table(benchmark: Benchmark) -> str:
 
 
 def headlines() -> str:
-    """Return the Markdown table of headline results for README.md."""
+    """Return the Markdown list of headline results for README.md."""
+
+    def median(benchmark: Benchmark, line: str, column: str) -> str:
+        return format_median(cell_values(benchmark, line, column), benchmark.columns[column].spec, has_range=False)
 
     def accuracy_and_traffic(line: str) -> str:
-        return f"{cell(BYTES, line, 'non-IID, %', ' %')} for {cell(BYTES, line, 'non-IID, MB', ' MB')}"
+        return f"{median(BYTES, line, 'non-IID, %')} % for {median(BYTES, line, 'non-IID, MB')} MB"
 
-    def gap(*methods: str) -> str:
-        """Format how far the best of `methods` is below training on pooled data, over all lines and seeds."""
-        cells = [
-            [cell_values(NON_IID_CLASSES, line, column) for column in ("pooled data", *methods)]
-            for line in NON_IID_CLASSES.lines
-        ]
-        return format_median(
-            [pooled - max(accuracies) for line in cells for pooled, *accuracies in zip(*line, strict=False)]
-        )
-
-    def speedup(line: str) -> str:
-        accuracy = format_median(cell_values(SPEEDUP, f"{line}, 240,000", "accuracy, %"), ".0f", has_range=False)
-        return f"{cell(SPEEDUP, f'{line}, 240,000', 'times sooner, computed')} at {accuracy} %"
-
-    def photos(column: str) -> str:
-        return cell(PRETRAINED, "`dinov2-small`", column, " %")
-
-    comparisons = {
-        "Non-IID MNIST, 8 nodes; simulated": (
-            accuracy_and_traffic("gossip, default settings"),
-            f"4-bit DiLoCo: {accuracy_and_traffic('DiLoCo, 4 bits, H = 16')}; "
-            f"all-reduce: {accuracy_and_traffic('all-reduce, float32')}",
-        ),
-        "Non-IID CIFAR-10, points below pooled data, over six settings on a LAN; simulated": (
-            gap("gossip"),
-            f"the better of FedAvg and SCAFFOLD at equal bytes: {gap('FedAvg', 'SCAFFOLD')}",
-        ),
-        "Speed-up of 8 nodes to an accuracy, LeNet on CIFAR-10; computed from simulations": (
-            f"LAN: {speedup('gossip, 8 on `lan`')}; homes: {speedup('gossip, 8 on `home`')}",
-            f"ideal all-reduce: {speedup('all-reduce, 8 with free communication')}",
-        ),
-        "Photos of 102 classes on 10 members, frozen DINOv2; simulated": (
-            photos("10 members"),
-            f"pooled logistic regression: {photos('logistic regression')}",
-        ),
-        "Loss of distilgpt2, 2 members at 10 mbit/s; live, the others simulated": (
-            cell(LARGE, "gossip", "loss"),
-            f"alone: {cell(LARGE, 'the first member alone', 'loss')}; "
-            f"4-bit local SGD: {cell(LARGE, 'local SGD, 4 bits', 'loss')}",
-        ),
-    }
-    return markdown_table(
-        ["median (range), three seeds", "gossip", "compared with"], [(k, *v) for k, v in comparisons.items()]
-    )
+    speeds = [statistics.median(cell_values(SPEED, line, f"batch {n}")) for line in SPEED.lines for n in (32, 128)]
+    gains = {line: median(LANGUAGE_MODEL, line, "share of the pooled gain, %") for line in LANGUAGE_MODEL.lines}
+    sentences = [
+        "**Few bytes.** On non-IID MNIST, eight simulated nodes reach "
+        f"{accuracy_and_traffic('gossip, default settings')} sent by each. "
+        f"Uncompressed all-reduce reaches {accuracy_and_traffic('all-reduce, float32')}.",
+        "**Texts stay at home.** Three simulated members that fine-tune distilgpt2 on different texts get "
+        f"{gains['gossip']} % of the improvement in loss that pooling their texts would give, in one run of 500 steps.",
+        "**So do photos.** Ten simulated members with a pretrained backbone tell 102 classes apart with "
+        f"{median(PRETRAINED, '`dinov2-small`', '10 members')} % accuracy. Pooling their photos gives "
+        f"{median(PRETRAINED, '`dinov2-small`', 'logistic regression')} %.",
+        f"**A fast trainer.** On one CPU core, the built-in Numba trainer is {min(speeds):.1f} to {max(speeds):.1f} "
+        "times as fast as PyTorch, over five models from an MLP to ResNet-20.",
+    ]
+    return "\n".join(f"- {sentence}" for sentence in sentences)
 
 
 def regenerate(document: Path) -> str:

@@ -1,0 +1,24 @@
+"""Plots the learning curves that are stored with a benchmark's rows."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from harness.plots import new_figure
+from harness.tables import rows
+from harness.tables.benchmark import Benchmark
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+
+def figure(benchmark: Benchmark, title: str, xlabel: str, ylabel: str) -> Figure:
+    """Draw one curve for each measured line of the benchmark's table."""
+    fig, (panel,) = new_figure(width=7.2)
+    stored_rows = rows.read(benchmark.name)
+    for label, case in benchmark.lines.items():
+        for row in benchmark.reported_rows(case, stored_rows):
+            panel.plot(*zip(*row.curve, strict=True), marker=".", label=label)
+    panel.set(title=title, xlabel=xlabel, ylabel=ylabel)
+    fig.legend(loc="outside right center")
+    return fig
